@@ -19,10 +19,11 @@ mod resume;
 mod snapshot;
 mod template;
 mod vm;
+mod volume;
 
 pub use self::{
     backups::*, bucket::*, egress::*, eviction::*, fields::*, gateway::*, image::*, life::*,
-    map::*, membership::*, owner::*, resume::*, snapshot::*, template::*, vm::*,
+    map::*, membership::*, owner::*, resume::*, snapshot::*, template::*, vm::*, volume::*,
 };
 use crate::layout::layouts;
 
@@ -163,4 +164,12 @@ commands! {
     110: ReportBackups in "bucket",
     111: ClaimResume in "resume-anywhere",
     112: ReassignResume in "resume-anywhere",
+    113: CreateVolume in "volumes",
+    114: ResizeVolume in "volumes",
+    115: DeleteVolume in "volumes",
+    116: VolumeCreated in "volumes",
+    117: ReportVolumeUsage in "volumes",
+    118: ReportVolumeFolder in "volumes",
+    119: MoveVolume in "volumes",
+    120: ReportDrainVolumes in "volumes",
 }

@@ -52,6 +52,12 @@ inventory::submit!(Feature(RESUME_ANYWHERE));
 /// Forks and resets can boot a snapshot's disk. They are refused at once if no online node can load its memory.
 pub const BOOT_DISK: &str = "boot-disk";
 
+/// Volumes, their mounts and their quotas.
+pub const VOLUMES: &str = "volumes";
+
+/// VMs have maxima for processors and memory. Forks and resizes choose a size within them.
+pub const SIZES: &str = "sizes";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     ids::NodeId,
-    model::{Content, FileId, Image, Map, Snapshot},
+    model::{Content, FileId, Image, Map, Snapshot, Volume},
     shared_map::SharedMap,
 };
 
@@ -68,6 +68,12 @@ impl Held for Snapshot {
 }
 
 impl Held for Map {
+    fn held_files(&self) -> impl Iterator<Item = (HeldFile, NodeId)> {
+        std::iter::empty()
+    }
+}
+
+impl Held for Volume {
     fn held_files(&self) -> impl Iterator<Item = (HeldFile, NodeId)> {
         std::iter::empty()
     }

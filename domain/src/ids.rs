@@ -75,6 +75,7 @@ ulid_types! {
     BackupId,
     /// A user's certificate. Also its serial number.
     CertificateId,
+    VolumeId,
 }
 
 impl BuildId {

@@ -9,6 +9,7 @@ mod operations;
 mod rule;
 mod snapshots;
 mod vms;
+mod volumes;
 
 pub use self::rule::Violation;
 use self::rule::require;
@@ -34,6 +35,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
 
     attachments::layers(state)?;
     attachments::devices(state)?;
+    volumes::check(state)?;
     gateway::check(state)?;
     bucket::check(state)?;
     membership::replacement(state)?;
@@ -103,6 +105,7 @@ fn tombstones(state: &State) -> Result<(), Violation> {
             ObjectId::Image(id) => state.images.contains_key(id),
             ObjectId::Vm(id) => state.vms.contains_key(id),
             ObjectId::Snapshot(id) => state.snapshots.contains_key(id),
+            ObjectId::Volume(id) => state.volumes.contains_key(id),
             ObjectId::Left(id) => {
                 let vm = state.vms.get(id);
                 vm.is_some_and(|vm| tombstone.nodes.contains(&vm.node))

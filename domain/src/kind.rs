@@ -39,6 +39,7 @@ pub enum ObjectKind {
     /// The lock of a lease.
     Lock,
     Bucket,
+    Volume,
 }
 
 impl fmt::Display for ObjectKind {
@@ -63,6 +64,7 @@ impl fmt::Display for ObjectKind {
             Self::Build => "build",
             Self::Lock => "lock",
             Self::Bucket => "store",
+            Self::Volume => "volume",
             Self::EgressLimit => "egress limit of owner",
         })
     }
@@ -72,5 +74,6 @@ layouts! {
     enum ObjectKind {
         0: Node, 1: Token, 2: Image, 3: Vm, 4: Snapshot, 5: Operation, 6: Certificate, 7: Quota, 8: Authority, 9: Lease,
         10: Group, 11: Map, 12: Layer, 13: Device, 14: Secret, 15: EgressLimit, 16: Template, 17: Build, 18: Lock, 19: Bucket,
+        20: Volume,
     }
 }

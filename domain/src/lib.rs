@@ -38,6 +38,7 @@ mod quota_usage;
 mod quotas;
 mod redundancy;
 mod requests;
+mod resized;
 mod response;
 mod restore_backup;
 mod retention;
@@ -75,6 +76,7 @@ pub use proposal::*;
 pub use published::Published;
 pub use quotas::*;
 pub use requests::{RequestRecord, Requests};
+pub use resized::{RESIZED_TTL, RESIZING_LABEL};
 pub use response::*;
 pub use restore_backup::Users;
 pub use retention::{BUILD_MARK, BUILD_PREFIX, Evictable, Retained, Retention};
@@ -129,6 +131,7 @@ impl Default for State {
             builds: Default::default(),
             bucket: None,
             second_copies: Default::default(),
+            volumes: Default::default(),
         }
     }
 }

@@ -14,18 +14,20 @@ use crate::{
     features::TEMPLATES,
     ids::{
         BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId,
-        VmId,
+        VmId, VolumeId,
     },
     kind::ObjectKind,
     model::{
-        Build, Certificate, Image, Lease, Map, Node, Operation, Snapshot, State, Token, Vm,
+        Build, Certificate, Image, Lease, Map, Node, Operation, Snapshot, State, Token, Vm, Volume,
         split_tag,
     },
     owners::Actor,
     response::Rejection,
 };
 
-pub use self::rules::{MAX_NAME, check_name, check_owner, is_key, is_valid, shown};
+pub use self::rules::{
+    MAX_NAME, check_name, check_owner, check_volume_name, is_key, is_valid, shown,
+};
 pub(super) use self::search::not_found;
 pub use super::problem::KEY_RULE;
 
@@ -272,6 +274,23 @@ pub fn map<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Map>,
             all.filter(move |one| one.name.as_ref() == Some(&name))
         },
         |range: RangeInclusive<MapId>| state.maps.range(range),
+    )
+}
+
+/// Finds a volume that `by` may see. A shared one needs `OWNER/NAME` or its id. Otherwise anybody could collect the files
+/// of other users, by sharing a volume under a name that they are likely to use.
+pub fn volume<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Volume>, Rejection> {
+    let names_owner = split_owner(text).0.is_some();
+    find_owned(
+        by,
+        text,
+        |name| {
+            let name = name.to_owned();
+            state.volumes.values().filter(move |one| {
+                one.name == name && (names_owner || one.ownership.is_ruled_by(by))
+            })
+        },
+        |range: RangeInclusive<VolumeId>| state.volumes.range(range),
     )
 }
 

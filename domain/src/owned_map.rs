@@ -91,6 +91,16 @@ impl<I: Ord + Clone, T: Owned + Held> OwnedMap<I, T> {
         Some(object)
     }
 
+    /// Changes an object if it exists, under the condition of [`Self::get_mut`].
+    pub(crate) fn change(&mut self, id: &I, change: impl FnOnce(&mut T))
+    where
+        T: Clone,
+    {
+        if let Some(object) = self.get_mut(id) {
+            change(Arc::make_mut(object));
+        }
+    }
+
     /// Inserts an object, replacing one with the same id.
     pub fn insert(&mut self, id: I, object: Arc<T>) {
         self.remove(&id);

@@ -168,6 +168,46 @@ problems! {
     79: LayerTwice { name: String } => "{name:?} is named twice for one path";
     80: LayerLost => "is lost with its only node: delete it and build it again";
 
+    // Volumes
+    227: BadVolumeName { shown: String, max: usize } => "{shown} must be 1 to {max} of A-Z, a-z, 0-9, _ and -";
+    228: SizeOutOfRange { min: u64, max: u64 } => "must be {} to {}", size(*min), size(*max);
+    229: BelowVolumeUsage { used: u64 } => "is less than the {} that the volume uses: delete files first", size(*used);
+    230: HostFolderNeedsAdmin => "only an administrator can offer a folder of a host, or change its limit";
+    231: BadHostPath => "must be an absolute path without . and .., such as /srv/data";
+    232: VolumeLost => "is lost: its node was removed from the cluster; delete it and create it again";
+    233: VolumeNotShared { owner: String } => "is not shared with {owner}, who would own the VM: see `fpagent share --help`";
+    234: VolumeReadOnly { owner: String } => "is read-only for owner {owner}: mount it as PATH=NAME:ro";
+    235: VolumeTwice { name: String } => "{name:?} is named twice: a VM mounts a volume at one path";
+    236: TooManyMounts { max: usize } => "a VM can mount at most {max} volumes";
+    237: NeedsGuestAgent => "needs Forky Pig's agent in the guest: use an image with `fpguest`";
+    238: VolumeMovedMeanwhile => "was moved or lost meanwhile, or this move was given up";
+    239: VolumeHasNoLifetime => "a volume is kept until it is deleted";
+    240: OnlyVolumesAreWritable => "applies only when a volume is being shared";
+    241: GuestSetsRights => "a guest cannot change the volumes or the rate limits of its forks";
+
+    // Sizes and rates
+    242: BeyondMaxCpus { max: u32 } => "the maximum is {max}: raise it with --max-cpus {SET_MAXIMA}";
+    243: BeyondMaxMemory { max: u64 } => "the maximum is {}: raise it with --max-memory {SET_MAXIMA}", size(*max);
+    244: ImageWithoutMaxima =>
+        "needs an image with its own kernel and `fpguest`, such as a container image: resize other VMs while they are stopped";
+    245: FixedSize { cpus: u32, memory_bytes: u64 } =>
+        "the size is fixed at its maximum of {} and {cpus} {}: resize a VM while it is stopped, or set --max-memory and \
+         --max-cpus when you create the VM or build the template",
+        size(*memory_bytes), if *cpus == 1 { "processor" } else { "processors" };
+    246: MaximaNeedStop => "needs a boot for other maxima: stop it first";
+    247: DevicesWithMaxima => "a device pins all memory of its VM: use a VM without --max-memory and --max-cpus";
+    248: NoDiskToGrow => "the source has no disk: create a VM with --disk";
+    249: NoRoomToGrow { node: String, needed: u64, left: u64 } =>
+        "{node} can promise {} more of memory, and the VM needs {}: move it with `fpagent vm move`", size(*left), size(*needed);
+    250: MoreMemory { vm: String, bytes: u64 } =>
+        "has more memory than {vm:?}: give the VM {} with `fpagent vm resize` first", size(*bytes);
+    253: DiffersFromTemplate => "no longer matches the template that it resizes";
+    251: RateOutOfRange { min: u64, max: u64, is_bytes: bool } =>
+        "must be {} to {} a second", amount(*min, *is_bytes), amount(*max, *is_bytes);
+    252: BeyondOwnerRate { allowed: u64, is_bytes: bool } =>
+        "the owner's limit is {} a second: ask for less, or ask an administrator for `fpagent quota set`",
+        amount(*allowed, *is_bytes);
+
     // Devices
     81: TooManyDevices { max: usize } => "a VM can have at most {max}";
     82: BadDeviceWord => "must be a kind, VENDOR:DEVICE, a name or an address, as in `fpagent device ls`";
@@ -387,6 +427,18 @@ impl Stored for Problem {
 /// The rule for keys of settings and secrets, for messages.
 pub const KEY_RULE: &str = "1 to 63 of A-Z, a-z, 0-9 and _.-, beginning with a letter or _";
 
+/// Where a user can choose the maxima of a VM.
+const SET_MAXIMA: &str =
+    "when you create the VM or build the template, or in `fpagent vm resize` of the stopped VM";
+
+fn amount(value: u64, is_bytes: bool) -> String {
+    if is_bytes {
+        size(value)
+    } else {
+        value.to_string()
+    }
+}
+
 /// How to get below the limits for maps.
 const FREE_MAPS: &str =
     "delete some that ended with `fpagent maps rm`, or wait until those that run have ended";
@@ -422,13 +474,17 @@ pub enum Resource {
     Snapshots,
     Images,
     ImageSpace,
+    Volumes,
+    VolumeSpace,
 }
 
 impl Resource {
     fn amount(self, number: u64) -> String {
         match self {
-            Self::Memory | Self::Disks | Self::ImageSpace => size(number),
-            Self::Vms | Self::Cpus | Self::Snapshots | Self::Images => number.to_string(),
+            Self::Memory | Self::Disks | Self::ImageSpace | Self::VolumeSpace => size(number),
+            Self::Vms | Self::Cpus | Self::Snapshots | Self::Images | Self::Volumes => {
+                number.to_string()
+            }
         }
     }
 
@@ -441,10 +497,15 @@ impl Resource {
             Self::Snapshots => "snapshots",
             Self::Images => "images",
             Self::ImageSpace => "of image space",
+            Self::Volumes => "volumes",
+            Self::VolumeSpace => "of volume space",
         }
     }
 }
 
 layouts! {
-    enum Resource { 0: Vms, 1: Cpus, 2: Memory, 3: Disks, 4: Snapshots, 5: Images, 6: ImageSpace in "eviction" }
+    enum Resource {
+        0: Vms, 1: Cpus, 2: Memory, 3: Disks, 4: Snapshots, 5: Images, 6: ImageSpace in "eviction",
+        7: Volumes in "volumes", 8: VolumeSpace in "volumes",
+    }
 }

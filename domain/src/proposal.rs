@@ -84,6 +84,11 @@ impl Command {
             | Self::EndMap(_)
             | Self::Expire(_)
             | Self::SetImageCopies(_)
+            | Self::VolumeCreated(_)
+            | Self::ReportVolumeUsage(_)
+            | Self::ReportVolumeFolder(_)
+            | Self::MoveVolume(_)
+            | Self::ReportDrainVolumes(_)
             | Self::Purged(_) => true,
 
             Self::CreateToken(_)
@@ -143,6 +148,9 @@ impl Command {
             | Self::SetBucket(_)
             | Self::UnsetBucket(_)
             | Self::SetSecondCopies(_)
+            | Self::CreateVolume(_)
+            | Self::ResizeVolume(_)
+            | Self::DeleteVolume(_)
             | Self::DeleteQuota(_) => false,
         }
     }

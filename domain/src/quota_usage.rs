@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    model::{Image, State},
+    model::{Image, State, Volume},
     problem::{Problem, Resource},
-    quotas::Usage,
+    quotas::{Usage, over_limit},
     response::Rejection,
 };
 
@@ -24,6 +24,7 @@ impl State {
         let mut all: Vec<&str> = self.vms.owners().collect();
         all.extend(self.snapshots.owners());
         all.extend(self.images.owners());
+        all.extend(self.volumes.owners());
         all.sort_unstable();
         all.dedup();
         all.into_iter()
@@ -64,6 +65,48 @@ impl State {
         })
     }
 
+    /// The sum of the size limits of an owner's volumes. Visits all volumes.
+    pub fn volume_bytes_of(&self, owner: &str) -> u64 {
+        // Files may have been written between the last report and the lowering of a limit.
+        self.volumes_of(owner)
+            .filter(|volume| volume.limit_bytes != 0)
+            .map(|volume| volume.limit_bytes.max(volume.used_bytes))
+            .fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn volumes_of(&self, owner: &str) -> impl Iterator<Item = &Volume> {
+        self.volumes
+            .values()
+            .map(|volume| &**volume)
+            .filter(move |volume| volume.ownership.owner == owner)
+    }
+
+    /// Refuses a request that adds `count` volumes and `bytes` of their limits, if that would exceed the owner's quota.
+    pub(super) fn check_volume_quota(
+        &self,
+        owner: &str,
+        count: u64,
+        bytes: u64,
+    ) -> Result<(), Rejection> {
+        let Some(quota) = self.quotas.get(owner) else {
+            return Ok(());
+        };
+
+        let too_many = over_limit(
+            Resource::Volumes,
+            quota.volumes,
+            self.volumes.count_of(owner),
+            count,
+        );
+        let too_large = over_limit(
+            Resource::VolumeSpace,
+            quota.volume_bytes,
+            self.volume_bytes_of(owner),
+            bytes,
+        );
+        refuse(owner, too_many.into_iter().chain(too_large).collect())
+    }
+
     /// Refuses a request if `more` would exceed the owner's quota.
     pub(super) fn check_quota(&self, owner: &str, more: Usage) -> Result<(), Rejection> {
         let Some(quota) = self.quotas.get(owner) else {
@@ -76,15 +119,18 @@ impl State {
             exceeded
                 .extend((used >= allowed).then_some(Problem::NoSnapshotSpace { used, allowed }));
         }
-        if exceeded.is_empty() {
-            Ok(())
-        } else {
-            Err(Rejection::OverQuota {
-                owner: owner.to_owned(),
-                exceeded,
-            })
-        }
+        refuse(owner, exceeded)
     }
+}
+
+fn refuse(owner: &str, exceeded: Vec<Problem>) -> Result<(), Rejection> {
+    if exceeded.is_empty() {
+        return Ok(());
+    }
+    Err(Rejection::OverQuota {
+        owner: owner.to_owned(),
+        exceeded,
+    })
 }
 
 /// The size of the images' files, each counted once.

@@ -1,9 +1,9 @@
 //! Usage and quotas of owners. Usage is counted with each change, so that reading it takes the same time for any number
-//! of objects. The exception is the disk space of snapshots and images, which is computed when it is needed.
+//! of objects. The exception is the disk space of snapshots, images and volumes, which is computed when it is needed.
 
 use crate::{
     layout::layouts,
-    model::{Power, Vm},
+    model::{Power, RateSettings, Rates, Vm},
     problem::{Problem, Resource},
 };
 
@@ -110,6 +110,12 @@ pub struct Quota {
     pub snapshot_bytes: Option<u64>,
     /// See [`State::image_bytes_of`].
     pub image_bytes: Option<u64>,
+    /// Number of volumes.
+    pub volumes: Option<u64>,
+    /// See [`State::volume_bytes_of`].
+    pub volume_bytes: Option<u64>,
+    /// The rate limits of each of the owner's VMs. A VM can only have lower ones.
+    pub rates: RateSettings,
 }
 
 impl Quota {
@@ -124,6 +130,9 @@ impl Quota {
             images: limits.images.or(self.images),
             snapshot_bytes: limits.snapshot_bytes.or(self.snapshot_bytes),
             image_bytes: limits.image_bytes.or(self.image_bytes),
+            volumes: limits.volumes.or(self.volumes),
+            volume_bytes: limits.volume_bytes.or(self.volume_bytes),
+            rates: Rates::from(self.rates).with(limits.rates).into(),
         }
     }
 
@@ -154,20 +163,28 @@ impl Quota {
             (Resource::Images, self.images, used.images, more.images),
         ];
 
-        let too_much = resources
+        resources
             .into_iter()
-            .filter_map(|(resource, allowed, used, more)| {
-                let allowed = allowed?;
-                let is_over = more > 0 && used.saturating_add(more) > allowed;
-                is_over.then_some(Problem::OverLimit {
-                    resource,
-                    used,
-                    allowed,
-                    more,
-                })
-            });
-        too_much.collect()
+            .filter_map(|(resource, allowed, used, more)| over_limit(resource, allowed, used, more))
+            .collect()
     }
+}
+
+/// Describes a limit if `more` would exceed it.
+pub(super) fn over_limit(
+    resource: Resource,
+    allowed: Option<u64>,
+    used: u64,
+    more: u64,
+) -> Option<Problem> {
+    let allowed = allowed?;
+    let is_over = more > 0 && used.saturating_add(more) > allowed;
+    is_over.then_some(Problem::OverLimit {
+        resource,
+        used,
+        allowed,
+        more,
+    })
 }
 
 impl Vm {
@@ -181,6 +198,7 @@ impl Vm {
 layouts! {
     struct Quota {
         vms, cpus, memory_bytes, disk_bytes, snapshots, images;
-        1: snapshot_bytes in "memory-layers", 2: image_bytes in "eviction",
+        1: snapshot_bytes in "memory-layers", 2: image_bytes in "eviction", 3: volumes in "volumes",
+        4: volume_bytes in "volumes", 5: rates in "rates",
     }
 }

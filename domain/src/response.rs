@@ -3,7 +3,10 @@
 use std::slice;
 
 use crate::{
-    ids::{BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId},
+    ids::{
+        BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId,
+        VolumeId,
+    },
     kind::ObjectKind,
     layout::layouts,
     problem::Problem,
@@ -45,6 +48,10 @@ pub enum Response {
     DeletedMap(MapId),
     /// This build was created or changed.
     Build(BuildId),
+    /// This volume was created or changed.
+    Volume(VolumeId),
+    /// This volume was deleted.
+    DeletedVolume(VolumeId),
 }
 
 /// Why a command was refused. A refused command leaves the state unchanged. In all variants, `kind` and `name` describe
@@ -183,7 +190,7 @@ layouts! {
     enum Response {
         0: Done, 1: Node(id), 2: DeletedNode(id), 3: Image(id), 4: Vm(id), 5: DeletedVm(id), 6: Snapshot(id),
         7: DeletedSnapshot(id), 8: Operation(id), 9: Certificate(id), 10: Lease(id), 11: EndedLease(id), 12: Map(id),
-        13: DeletedMap(id), 14: Build(id),
+        13: DeletedMap(id), 14: Build(id), 15: Volume(id), 16: DeletedVolume(id),
     }
     enum Rejection {
         0: InvalidField { field, problem },

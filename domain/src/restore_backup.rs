@@ -72,6 +72,7 @@ impl State {
             .chain(certificates.map(|one| one.created_at.max(one.revoked_at.unwrap_or_default())))
             .chain(self.images.values().map(|one| one.created_at))
             .chain(self.vms.values().map(|one| one.created_at))
+            .chain(self.volumes.values().map(|one| one.created_at))
             .chain(self.snapshots.values().map(|one| one.created_at))
             .chain(operations.map(|one| one.created_at.max(one.ended_at.unwrap_or_default())))
             .chain(

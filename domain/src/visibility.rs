@@ -2,7 +2,7 @@
 
 use crate::{
     kind::ObjectKind,
-    model::{Image, Map, Operation, Snapshot, Vm},
+    model::{Image, Map, Operation, Snapshot, Vm, Volume},
     owners::{Actor, Captured, Owned, Ownership},
 };
 
@@ -55,6 +55,19 @@ impl Owned for Map {
     }
     fn shown_name(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.id.to_string())
+    }
+}
+
+impl Owned for Volume {
+    const KIND: ObjectKind = ObjectKind::Volume;
+    fn ownership(&self) -> &Ownership {
+        &self.ownership
+    }
+    fn ownership_mut(&mut self) -> &mut Ownership {
+        &mut self.ownership
+    }
+    fn shown_name(&self) -> String {
+        self.name.clone()
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    ids::{LeaseId, NodeId, SnapshotId, VmId},
+    ids::{LeaseId, NodeId, SnapshotId, VmId, VolumeId},
     layout::{LayoutError, Reader, Stored, Writer},
     loads::{Load, Loads, Part},
     model::{Life, Millis, Vm, VmSource},
@@ -49,6 +49,8 @@ pub struct Vms {
     labels: SharedMap<Labelled, u32>,
     /// VMs that need devices. Derived from `all`.
     with_devices: SharedMap<VmId, ()>,
+    /// Index by mounted volume. Derived from `all`.
+    mounts: SharedMap<(VolumeId, VmId), ()>,
 }
 
 impl Vms {
@@ -146,6 +148,13 @@ impl Vms {
         self.with_devices.keys().filter_map(|id| self.all.get(id))
     }
 
+    /// VMs that mount a volume, in any state, ordered by id.
+    pub fn mounting(&self, volume: VolumeId) -> impl Iterator<Item = &Arc<Vm>> {
+        self.mounts
+            .range((volume, VmId(0))..=(volume, VmId(u128::MAX)))
+            .filter_map(|((_, id), ())| self.all.get(id))
+    }
+
     /// Number of VMs of a node.
     pub fn count_of(&self, node: NodeId) -> usize {
         self.nodes.get(&node).map_or(0, SharedMap::len)
@@ -223,7 +232,7 @@ impl Vms {
     }
 
     /// Changes a VM and updates the indexes. Returns `None` if it does not exist. The change must not alter the name,
-    /// owner, node, labels or devices; to do that, insert the VM again.
+    /// owner, node, labels, devices or volumes; to do that, insert the VM again.
     pub fn change<R>(&mut self, id: &VmId, change: impl FnOnce(&mut Vm) -> R) -> Option<R> {
         let vm = Arc::make_mut(self.all.get_mut(id)?);
         let old_usage = Usage::of_vm(vm);
@@ -290,6 +299,9 @@ impl Vms {
         if vm.spec.has_devices() {
             self.with_devices.insert(id, ());
         }
+        for mount in vm.spec.attachments.volumes.values() {
+            self.mounts.insert((mount.volume, id), ());
+        }
 
         self.all.insert(id, vm);
     }
@@ -318,6 +330,9 @@ impl Vms {
         }
         self.bounded.remove(&(vm.life, *id));
         self.with_devices.remove(id);
+        for mount in vm.spec.attachments.volumes.values() {
+            self.mounts.remove(&(mount.volume, *id));
+        }
         self.active.remove(&(vm.node, *id));
 
         let owner = &vm.ownership.owner;

@@ -7,13 +7,14 @@ use super::{
     origin::{self, Origin},
     placement::{self, PlacementRequest},
     preconditions::{wrong_snapshot_state, wrong_state},
+    size,
 };
 use crate::{
     command::{Candidate, ForkSource, Placing},
     compatible,
     features::BOOT_DISK,
     ids::{NodeId, OperationId},
-    model::{Accelerator, Content, Node, OperationKind, SecondCopies, Snapshot, State, Vm},
+    model::{Accelerator, Content, Node, OperationKind, SecondCopies, Size, Snapshot, State, Vm},
     problem::Problem,
     response::Rejection,
 };
@@ -133,10 +134,12 @@ pub(super) fn place_booting(
 pub fn places_of_boots(
     state: &State,
     source: &ForkSource,
+    size: Size,
     placing: &Placing,
     demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
-    let origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    let mut origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    size::change_live(&mut origin.spec, size)?;
     place_booting(state, &origin, false, placing, demand)
 }
 

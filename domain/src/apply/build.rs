@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{life, template};
+use super::{life, size, template};
 use crate::{
     command::{AdvanceBuild, CreateBuild},
     features::DISK_LAYERS,
     ids::{BuildId, LeaseId, NodeId, SnapshotId},
     kind::ObjectKind,
-    model::{Build, BuildState, Life, Millis, Snapshot, State},
+    model::{Build, BuildState, Life, Millis, Size, Snapshot, State},
     names,
     owners::Actor,
     problem::Problem,
@@ -30,6 +30,14 @@ const SAME_TIME: Millis = 5000;
 pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateBuild) -> Outcome {
     let CreateBuild { id, spec, node } = command.clone();
     template::check(&spec.template, &spec.tags)?;
+    if spec.maxima.is_stated() {
+        let size = Size {
+            cpus: spec.cpus,
+            memory_bytes: spec.memory_bytes,
+        };
+        size::check(size, Some(spec.maxima.or(size)))?;
+    }
+
     let open_builds = builds_of(state, by).filter(|build| !build.has_ended());
     if open_builds.count() >= MAX_OPEN {
         let exceeded = vec![Problem::TooManyBuilds { max: MAX_OPEN }];

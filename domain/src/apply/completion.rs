@@ -30,6 +30,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     let stream_bytes = snapshot.stream_bytes();
     let keeps_egress = state.has_feature(EGRESS);
     let before = state.vms.change(&vm, |vm| {
+        vm.resumes += u64::from(vm.spec.has_volumes() && is_resume(vm, &operation) && !failed);
         let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
         if let Some(mut spec) = spec_after(vm, &snapshot) {
@@ -76,6 +77,13 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         collect_source(state, now, before);
     }
     serving::follow_power(state, now, vm);
+}
+
+/// True if a reset continues the guest from where it was suspended.
+pub(super) fn is_resume(vm: &Vm, reset: &Operation) -> bool {
+    vm.power == Power::Suspended
+        && vm.source == VmSource::Snapshot(reset.snapshot)
+        && !reset.boots_disk
 }
 
 /// Records the result of a suspension. On success the VM has no process and its state is on disk. On failure it
@@ -202,10 +210,24 @@ pub(super) fn forget_stay(state: &mut State, node: NodeId, vm: VmId) {
 /// that time; with another VM's snapshot it keeps its layers. `None` if these are too many.
 pub(super) fn spec_after(vm: &Vm, snapshot: &Snapshot) -> Option<VmSpec> {
     let own = &vm.spec.attachments;
-    let mut spec = snapshot.spec.clone();
+    let mut spec = with_settings_of(vm, snapshot);
     spec.attachments.devices = own.devices.clone();
     if snapshot.vm.vm != vm.id {
         spec.attachments.layers = spec.attachments.layers.with(own.layers.mounts.clone())?;
     }
     Some(spec)
+}
+
+/// The specification of a snapshot from which `vm` continues, with the VM's own size, volumes and rate limits. So a
+/// snapshot never brings rights, nor a size that the quota has not allowed.
+pub(super) fn with_settings_of(vm: &Vm, snapshot: &Snapshot) -> VmSpec {
+    let mut spec = snapshot.spec.clone();
+    if spec.can_take_size_of(&vm.spec) {
+        spec.set_size(vm.spec.size());
+    }
+    spec.rates = vm.spec.rates;
+    spec.attachments
+        .volumes
+        .clone_from(&vm.spec.attachments.volumes);
+    spec
 }

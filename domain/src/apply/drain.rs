@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    command::{DrainNode, ReportDrainCopies},
+    command::{DrainNode, ReportDrainCopies, ReportDrainVolumes},
     features::SECOND_COPIES,
     ids::NodeId,
     kind::ObjectKind,
@@ -47,6 +47,7 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
             since: now,
             stays: Default::default(),
             copies,
+            volumes_stay: None,
         });
     }
     Ok(Response::Node(id))
@@ -54,16 +55,30 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
 
 /// Never refused: the drain may have ended, or may have been requested again.
 pub(super) fn report_copies(state: &mut State, report: &ReportDrainCopies) -> Outcome {
-    if let Some(node) = state
-        .nodes
-        .get_mut(&report.node)
-        .filter(|node| node.is_leaving())
-        && let Some(drain) = &mut Arc::make_mut(node).drain
-        && drain.since == report.since
-    {
+    if let Some(drain) = moving_drain(state, report.node, report.since) {
         drain.copies.clone_from(&report.copies);
     }
     Ok(Response::Done)
+}
+
+/// Never refused, like [`report_copies`].
+pub(super) fn report_volumes(state: &mut State, report: &ReportDrainVolumes) -> Outcome {
+    if let Some(drain) = moving_drain(state, report.node, report.since) {
+        drain.volumes_stay.clone_from(&report.problem);
+    }
+    Ok(Response::Done)
+}
+
+/// The drain of a node that is leaving, if it was last requested at `since`.
+fn moving_drain(state: &mut State, node: NodeId, since: Millis) -> Option<&mut Drain> {
+    let node = state
+        .nodes
+        .get_mut(&node)
+        .filter(|node| node.is_leaving())?;
+    Arc::make_mut(node)
+        .drain
+        .as_mut()
+        .filter(|drain| drain.since == since)
 }
 
 /// Ends the rest of a node. Never refused: it may have ended already.
@@ -87,7 +102,9 @@ impl State {
         };
         match drain.how {
             DrainHow::Move => {
-                self.vms.count_of(node.id) == 0 && drain.copies == DrainCopies::Complete
+                self.vms.count_of(node.id) == 0
+                    && drain.copies == DrainCopies::Complete
+                    && self.volumes_to_move(node.id).next().is_none()
             }
             DrainHow::Rest { .. } => !self.vms.of(node.id).any(|vm| vm.may_run()),
         }

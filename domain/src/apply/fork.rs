@@ -9,14 +9,14 @@ use super::{
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
     placement::{self, PlacementRequest},
-    serving, settings,
+    rates, resized, serving, settings, size, volume_mounts,
 };
 use crate::{
     MAX_CHILDREN,
     command::{Fork, ForkSource, Placing},
     ids::{NodeId, OperationId},
     kind::ObjectKind,
-    model::{Content, Millis, OperationKind, Place, Power, State, Vm},
+    model::{Content, Millis, OperationKind, Place, Power, Size, State, Vm},
     names,
     owners::Actor,
     problem::Problem,
@@ -81,6 +81,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     if command.boots_disk {
         boot_disk::mark(state, operation);
     }
+    resized::note_use(state, now, origin.snapshot);
     Ok(response)
 }
 
@@ -109,7 +110,7 @@ pub(super) fn check_count(count: u32) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Finds the source, and applies the requested layers, devices and egress policy to the children's specification.
+/// Finds the source, and applies the requested size, attachments, rates and egress policy to the children's specification.
 /// Also returns the owner of the children.
 fn resolve_origin(
     state: &State,
@@ -132,6 +133,15 @@ fn resolve_origin(
     origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
     devices::request(&mut origin.spec, attach)?;
 
+    size::check_resizable(state, &origin.spec)?;
+    size::change_live(&mut origin.spec, command.size)?;
+    if !command.boots_disk {
+        origin = origin.prefer_resized(state, by, candidates)?;
+    }
+    if command.disk_bytes != 0 {
+        size::grow_disk(&mut origin.spec, command.disk_bytes)?;
+    }
+
     if *by_guest {
         check_guest_may_fork(state, &origin, *count)?;
     }
@@ -144,7 +154,13 @@ fn resolve_origin(
     if *by_guest && policy.is_some() {
         return Err(invalid("egress", Problem::GuestSetsEgress));
     }
+    if *by_guest && (attach.volumes != Default::default() || command.rates != Default::default()) {
+        return Err(invalid("source", Problem::GuestSetsRights));
+    }
+
     origin.spec = origin.spec.for_owner(&owner);
+    origin.spec.rates = rates::changed(state, &owner, origin.spec.rates, command.rates)?;
+    volume_mounts::choose(state, by, &owner, &mut origin.spec, &attach.volumes)?;
     egress::choose(state, &owner, &mut origin.spec, policy.as_ref(), serving)?;
     Ok((origin, owner))
 }
@@ -167,6 +183,7 @@ fn with_options(child: Vm, now: Millis, command: &Fork) -> Result<Vm, Rejection>
     };
     serving::check(&command.serving, &child)?;
     serving::begin(&mut child, now);
+    resized::isolate(&mut child);
     Ok(child)
 }
 
@@ -314,10 +331,13 @@ pub(super) fn check_names(all: &[String]) -> Result<(), Rejection> {
 pub fn places_of_fork(
     state: &State,
     source: &ForkSource,
+    size: Size,
     placing: &Placing,
     demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
-    let origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    let mut origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    size::change_live(&mut origin.spec, size)?;
+    let origin = origin.prefer_resized(state, demand.by, demand.candidates)?;
     boot_disk::place_loading(state, &origin, origin.placing(placing), demand)
 }
 

@@ -14,7 +14,7 @@ use super::{
     operation::{self, others},
     origin::Origin,
     placement::{self, PlacementRequest},
-    preconditions, schedule, vm,
+    preconditions, schedule, vm, volume_mounts,
 };
 use crate::{
     MAX_MEMBERS,
@@ -149,7 +149,8 @@ fn fork_member(
     new_operation::check_id(state, id, *count)?;
     preconditions::check_capturable(state, member)?;
 
-    let origin = Origin::of_vm(Arc::clone(member), id);
+    let mut origin = Origin::of_vm(Arc::clone(member), id);
+    volume_mounts::inherit(state, &by.owner, &mut origin.spec.attachments.volumes);
     let source = origin.moment(state);
     let demand = PlacementRequest {
         by,

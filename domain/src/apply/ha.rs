@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use super::{
-    fields::invalid, fork, moving, operation, placement::PlacementRequest, preconditions, removal,
-    reset, schedule,
+    completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
+    preconditions, removal, reset, schedule,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
@@ -185,7 +185,9 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     end_work_on(state, now, vm);
     moving::leave(state, now, vm, vm.node);
 
-    let mut spec = snapshot.spec.clone();
+    let mut spec = completion::with_settings_of(vm, &snapshot);
+    // The captured guest may use all memory that it had.
+    spec.memory_bytes = spec.memory_bytes.max(snapshot.spec.memory_bytes);
     if state.has_feature(EGRESS) {
         spec.set_egress_policy(vm.spec.egress_policy());
     }

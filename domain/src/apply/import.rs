@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     capture,
     fields::{check_line, check_note, invalid},
-    image, layers, new_operation, new_vm,
+    image, layers, new_operation, new_vm, size,
 };
 use crate::{
     MAX_MEMBERS,
@@ -54,6 +54,7 @@ pub(super) fn import(
         image::import(&mut changed, by, now, image)?;
     }
     check_images(&changed, by, &spec)?;
+    size::check_resizable(&changed, &spec)?;
 
     let id = operation.snapshot();
     let lineage = operation.child(0);
@@ -146,7 +147,7 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
         ..
     } = command;
 
-    new_vm::check_size(spec)?;
+    size::check(spec.size(), spec.maxima)?;
     new_vm::check_cpu_model(&content.cpu_model)?;
     for (field, count, max) in [
         ("devices", content.devices.len(), MAX_DEVICES),

@@ -1,7 +1,8 @@
 //! Changes the application layers of VMs.
 
 use super::{
-    fields::{check_line, invalid},
+    fields::invalid,
+    guest_paths,
     preconditions::{self, check_running_or_stopped},
 };
 use crate::{
@@ -17,42 +18,12 @@ use crate::{
 
 /// Maximum number of paths with layers in one VM. They are part of the greeting of its guest, whose size is limited.
 const MAX_PATHS: usize = 8;
-/// Maximum length of a path, bytes.
-const MAX_PATH: usize = 255;
-/// Folders that the guest's agent needs to mount layers.
-const RESERVED: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/lib/forkypig"];
 
 /// Refuses invalid paths.
 pub(super) fn check(requests: &[MountRequest]) -> Result<(), Rejection> {
-    for MountRequest { path, .. } in requests {
-        check_line("layer", path)?;
-        if path.len() > MAX_PATH || !path.strip_prefix('/').is_some_and(is_normalized) {
-            let problem = Problem::BadLayerPath { max: MAX_PATH };
-            return Err(invalid("layer", problem));
-        }
-        if let Some(reserved) = RESERVED.iter().find(|reserved| overlap(path, reserved)) {
-            return Err(invalid(
-                "layer",
-                Problem::ReservedLayerPath {
-                    path: path.clone(),
-                    reserved: (*reserved).to_owned(),
-                },
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// True if a relative path has no empty component, `.` or `..`.
-fn is_normalized(path: &str) -> bool {
-    path.split('/').all(|name| !matches!(name, "" | "." | ".."))
-}
-
-/// True if one path is the other or lies below it.
-fn overlap(one: &str, other: &str) -> bool {
-    one.split('/')
-        .zip(other.split('/'))
-        .all(|(one, other)| one == other)
+    requests
+        .iter()
+        .try_for_each(|request| guest_paths::check("layer", &request.path))
 }
 
 /// Returns the layers of `spec` after checked requests. Other paths stay as they are.
@@ -89,15 +60,7 @@ pub(super) fn changed(
                 Problem::NoLayerAtPath { path: path.clone() },
             ));
         }
-        if let Some(other) = mounts.keys().find(|other| overlap(path, other)) {
-            return Err(invalid(
-                "layer",
-                Problem::NestedLayerPaths {
-                    path: path.clone(),
-                    other: other.clone(),
-                },
-            ));
-        }
+        guest_paths::check_apart("layer", path, mounts.keys())?;
 
         if !layers.is_empty() {
             let mount = Mount {
@@ -156,6 +119,7 @@ pub(super) fn set(state: &mut State, by: &Actor, vm: &str, requests: &[MountRequ
 
     let id = vm.id;
     let mut layers = changed(state, by, &vm.spec, requests)?;
+    guest_paths::check_layers_apart(&layers, &vm.spec.attachments.volumes)?;
     if vm.phase == Phase::Stopped {
         layers.free_slots(&[]);
     }

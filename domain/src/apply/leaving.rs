@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     bucket, eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas,
-    serving, suspensions, vm,
+    serving, suspensions, vm, volume_location,
 };
 use crate::{
     KEPT_REMOVED,
@@ -59,7 +59,7 @@ pub(super) fn delete_node(
 }
 
 /// Objects that would be lost with a node, each with its kind: its VMs, unless they are suspended and have a copy, and
-/// the snapshots and images that only this node holds.
+/// the snapshots, images and volumes that only this node holds.
 fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
     let vms = state.vms.of(node);
     let vms =
@@ -70,6 +70,11 @@ fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
     vms.map(|vm| removal::dependent(vm, by))
         .chain(snapshots.map(|snapshot| removal::dependent(snapshot, by)))
         .chain(images.map(|image| removal::dependent(image, by)))
+        .chain(
+            state
+                .volumes_on(node)
+                .map(|volume| removal::dependent(volume, by)),
+        )
         .collect()
 }
 
@@ -117,6 +122,7 @@ fn remove(state: &mut State, now: Millis, node: &Node) {
     hand_over_vms(state, now, node.id, &lost);
     let snapshots = give_up_snapshots(state, now, node.id, &lost);
     let images = give_up_images(state, node.id);
+    volume_location::give_up(state, node.id);
     forget(state, node.id);
     let removed = RemovedNode {
         name: node.name.clone(),
@@ -216,8 +222,12 @@ fn hand_over_vms(state: &mut State, now: Millis, node: NodeId, lost: &str) {
 
 /// Leaves a VM suspended in its source, after the loss of the node `from`.
 fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str) {
-    let source = state.vms.get(&id).and_then(|vm| state.own_source(vm));
-    let restored = source.map(|source| Restored {
+    let source = state
+        .vms
+        .get(&id)
+        .and_then(|vm| state.own_source(vm))
+        .cloned();
+    let restored = source.as_ref().map(|source| Restored {
         from,
         snapshot: source.id,
         captured_at: source.created_at,
@@ -226,6 +236,13 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
     });
 
     state.vms.change(&id, |vm| {
+        // The VM may have got other hardware or less memory since it was saved.
+        if let Some(saved) = source.as_ref().map(|source| &source.spec) {
+            vm.spec.set_size(saved.size());
+            vm.spec.maxima = saved.maxima;
+        }
+        vm.rollbacks += u64::from(vm.spec.has_volumes());
+
         vm.power = Power::Suspended;
         vm.phase = Phase::Suspended;
         vm.reported_boot = vm.boot;

@@ -118,6 +118,7 @@ pub(super) fn set(
 ) -> Outcome {
     match object {
         ObjectName::Image(_) => Err(invalid("object", Problem::ImageHasNoLifetime)),
+        ObjectName::Volume(_) => Err(invalid("object", Problem::VolumeHasNoLifetime)),
         ObjectName::Vm(name) => {
             let vm = names::vm(state, by, name)?;
             vm.check_ruled_by(by)?;
@@ -177,6 +178,7 @@ pub(super) fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
         // No effect if the operation has ended.
         let _done = operation::fail_operation(state, now, maker, TOO_LATE, false);
     }
+    removal::release_resized(state, now, id);
     removal::collect(state, now, Some(id));
 }
 

@@ -18,6 +18,7 @@ mod expiry;
 mod fields;
 mod fork;
 mod group;
+mod guest_paths;
 mod ha;
 mod image;
 mod import;
@@ -36,21 +37,27 @@ mod placement;
 mod preconditions;
 mod published;
 mod quota;
+mod rates;
 mod relocation;
 mod removal;
 mod replicas;
 mod reset;
 mod resize;
+mod resized;
 mod resume;
 mod schedule;
 mod secrets;
 mod serving;
 mod settings;
 mod share;
+mod size;
 mod snapshot;
 mod suspensions;
 mod template;
 mod vm;
+mod volume;
+mod volume_location;
+mod volume_mounts;
 
 use self::fields::invalid;
 use crate::{
@@ -170,7 +177,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::CreateVm(c) => new_vm::create(state, by, now, c),
         Command::SetPower(c) => vm::set_power(state, by, now, &c.vm, c.action),
         Command::DeleteVm(c) => vm::delete(state, by, now, &c.vm, c.force),
-        Command::ResizeVm(c) => resize::resize(state, by, &c.vm, c.disk_bytes),
+        Command::ResizeVm(c) => resize::resize(state, by, c),
         Command::SetLayers(c) => layers::set(state, by, &c.vm, &c.to),
         Command::ReportLayers(c) => layers::report(state, c),
         Command::ReportDevices(c) => devices::report(state, c.node, &c.all),
@@ -237,7 +244,16 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::CancelMap(c) => map::cancel(state, by, now, &c.map),
         Command::DeleteMap(c) => map::delete(state, by, now, &c.map, c.force),
 
-        Command::Share(c) => share::share(state, by, &c.object, c.with.as_deref(), c.stop),
+        Command::Share(c) => share::share(state, by, c),
+
+        Command::CreateVolume(c) => volume::create(state, by, now, c),
+        Command::ResizeVolume(c) => volume::resize(state, by, c),
+        Command::DeleteVolume(c) => volume::delete(state, by, now, c),
+        Command::VolumeCreated(c) => volume::report_created(state, c.volume),
+        Command::ReportVolumeUsage(c) => volume::report_usage(state, &c.used),
+        Command::ReportVolumeFolder(c) => volume_location::report_folder(state, c),
+        Command::MoveVolume(c) => volume_location::finish_move(state, c),
+        Command::ReportDrainVolumes(c) => drain::report_volumes(state, c),
 
         Command::SetEgress(c) => egress::set(state, by, &c.vm, &c.change),
         Command::SetEgressLimit(c) => egress::set_limit(state, &c.owner, c.limit.as_ref()),

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use super::{
     devices, egress, expiry,
     fields::{SECTOR, check_labels, check_line, invalid},
-    group, ha as on_loss, layers, placement, published, removal, schedule as schedules, serving,
+    group, ha as on_loss, layers, placement, published, rates, removal, schedule as schedules,
+    serving,
+    size::{self, MAX_CPUS},
+    volume_mounts,
 };
 use crate::{
     command::{Attach, CreateVm},
@@ -22,12 +25,6 @@ use crate::{
     response::{Outcome, Rejection, Response},
 };
 
-/// Memory sizes are multiples of this, in bytes: the size of a huge page.
-const MEMORY_UNIT: u64 = 2 << 20;
-/// Minimum memory of a VM in bytes.
-const MIN_MEMORY: u64 = 32 << 20;
-/// Maximum number of virtual processors.
-const MAX_CPUS: u32 = 255;
 /// Minimum memory limit of a QEMU process in bytes. QEMU itself needs half of it.
 const MIN_MEMORY_LIMIT: u64 = 64 << 20;
 /// Minimum thread limit. QEMU needs threads of its own, one for each virtual processor, and some for disk I/O.
@@ -106,7 +103,7 @@ fn check_fields(
 
     names::check_name("name", name)?;
     names::check_owner("owner", &by.owner)?;
-    check_size(spec)?;
+    size::check(spec.size(), spec.maxima)?;
     if let Some(group) = group {
         names::check_name("group", group)?;
     }
@@ -152,7 +149,7 @@ fn check_image(image: &Image, command: &CreateVm) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Completes the requested specification with its image, disk size, layers, devices and egress policy.
+/// Completes the requested specification with its image, disk size, attachments and egress policy.
 fn resolve_spec(
     state: &State,
     by: &Actor,
@@ -173,10 +170,13 @@ fn resolve_spec(
         disk_bytes: disk_size(image, spec.disk_bytes)?,
         publish,
         attachments: Attachments::default(),
+        rates: rates::changed(state, &by.owner, Default::default(), spec.rates.into())?,
         ..spec.clone()
     };
     spec.attachments.layers = layers::changed(state, by, &spec, &attach.mounts)?;
     devices::request(&mut spec, attach)?;
+    size::check_resizable(state, &spec)?;
+    volume_mounts::choose(state, by, &by.owner, &mut spec, &attach.volumes)?;
     egress::choose(state, &by.owner, &mut spec, policy.as_ref(), serving)?;
     Ok(spec)
 }
@@ -241,15 +241,20 @@ fn place(
     Ok((node, joined.map(|joined| joined.group)))
 }
 
-/// Refuses layers and devices that are invalid, or do not go with other options.
+/// Refuses attachments that are invalid, or do not go with other options.
 fn check_attach(
     attach: &Attach,
     is_member: bool,
     first_boot: Option<&FirstBoot>,
 ) -> Result<(), Rejection> {
-    if !attach.mounts.is_empty() && first_boot.is_some_and(|first| !first.installs_agent) {
+    let lacks_agent = first_boot.is_some_and(|first| !first.installs_agent);
+    if lacks_agent && !attach.mounts.is_empty() {
         return Err(layers::no_agent());
     }
+    if lacks_agent && !attach.volumes.mounts.is_empty() {
+        return Err(volume_mounts::no_agent());
+    }
+
     if is_member && attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
         return Err(invalid("device", Problem::DevicesInGroup));
     }
@@ -329,22 +334,6 @@ fn check_limits(limits: &Limits) -> Result<(), Rejection> {
                 max: MAX_PIDS,
             },
         ));
-    }
-    Ok(())
-}
-
-pub(super) fn check_size(spec: &VmSpec) -> Result<(), Rejection> {
-    if !(1..=MAX_CPUS).contains(&spec.cpus) {
-        return Err(invalid(
-            "cpus",
-            Problem::OutOfRange {
-                min: 1,
-                max: MAX_CPUS,
-            },
-        ));
-    }
-    if spec.memory_bytes < MIN_MEMORY || !spec.memory_bytes.is_multiple_of(MEMORY_UNIT) {
-        return Err(invalid("memory", Problem::BadMemory));
     }
     Ok(())
 }

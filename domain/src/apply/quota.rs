@@ -1,5 +1,6 @@
 //! Commands for quotas.
 
+use super::rates;
 use crate::{
     kind::ObjectKind,
     model::State,
@@ -10,6 +11,8 @@ use crate::{
 
 pub(super) fn set(state: &mut State, owner: &str, limits: Quota) -> Outcome {
     names::check_owner("owner", owner)?;
+    rates::check(limits.rates, Default::default())?;
+
     let quota = state.quotas.entry(owner.to_owned()).or_default();
     *quota = quota.with(limits);
     Ok(Response::Done)

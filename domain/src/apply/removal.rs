@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use crate::{
-    ids::{ImageId, NodeId, SnapshotId},
+    ids::{ImageId, NodeId, SnapshotId, VolumeId},
     kind::ObjectKind,
     model::{
         Life, Map, Millis, ObjectId, Operation, OperationKind, OperationState, Snapshot, State,
@@ -35,9 +35,22 @@ fn dependents(
     id: SnapshotId,
     counts: impl Fn(&Vm) -> bool,
 ) -> Vec<Problem> {
-    let vms = state.vms.made_from(id).filter(|vm| counts(vm));
-    let snapshots = state.snapshots.values();
-    let snapshots = snapshots.filter(|snapshot| snapshot.parent == Some(id));
+    // Resized snapshots go with their template, so their dependents count in their place.
+    let sources: Vec<_> = state
+        .resized_of(id)
+        .map(|resized| resized.id)
+        .chain([id])
+        .collect();
+    let vms = sources
+        .iter()
+        .flat_map(|source| state.vms.made_from(*source))
+        .filter(|vm| counts(vm));
+    let snapshots = state.snapshots.values().filter(|snapshot| {
+        !sources.contains(&snapshot.id)
+            && snapshot
+                .parent
+                .is_some_and(|parent| sources.contains(&parent))
+    });
     let resets = resets_to(state, id).map(|operation| {
         operation.is_seen_by(by).then(|| Problem::Dependent {
             kind: ObjectKind::Operation,
@@ -107,6 +120,11 @@ pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<Proble
     let snapshots = snapshots.filter(|snapshot| snapshot.spec.images().any(|image| image == id));
     let all = vms.map(|vm| label(vm, by));
     known(all.chain(snapshots.map(|snapshot| label(snapshot, by))))
+}
+
+/// The VMs that mount a volume, in any state.
+pub(super) fn dependents_of_volume(state: &State, by: &Actor, id: VolumeId) -> Vec<Problem> {
+    known(state.vms.mounting(id).map(|vm| label(vm, by)))
 }
 
 pub(super) fn refuse_dependents(
@@ -205,6 +223,25 @@ pub(super) fn collect(state: &mut State, now: Millis, from: Option<SnapshotId>) 
     }
 }
 
+/// Lets the resized snapshots of a template end with their last dependent.
+pub(super) fn release_resized(state: &mut State, now: Millis, template: SnapshotId) {
+    if !state.snapshots.has_children(template) {
+        return;
+    }
+
+    let all: Vec<_> = state
+        .resized_of(template)
+        .map(|resized| resized.id)
+        .collect();
+    for id in all {
+        if let Some(resized) = state.snapshots.get_mut(&id).map(Arc::make_mut) {
+            resized.template.is_resized = false;
+            resized.life = Life::Unbounded;
+        }
+        collect(state, now, Some(id));
+    }
+}
+
 pub(super) fn delete_snapshot(
     state: &mut State,
     by: &Actor,
@@ -237,6 +274,7 @@ pub(super) fn delete_snapshot(
         kept.warm = 0;
         kept.replicas = 0;
     }
+    release_resized(state, now, snapshot.id);
     collect(state, now, Some(snapshot.id));
     Ok(Response::DeletedSnapshot(snapshot.id))
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     boot_disk, capture,
-    completion::spec_after,
+    completion::{is_resume, spec_after},
     devices,
     fields::invalid,
     layers,
@@ -111,6 +111,7 @@ fn target_snapshot(
         (Some((snapshot, of)), _, _) => {
             let found = names::snapshot_of(state, by, snapshot, of.as_deref())?;
             check_fits(state.version, vm, found)?;
+            check_memory(vm, found)?;
             Ok(Arc::clone(found))
         }
         (None, VmSource::Snapshot(id), Power::Suspended) => {
@@ -151,8 +152,19 @@ impl State {
         next.as_ref().unwrap_or(&vm.spec).attachments.layers.clone()
     }
 
+    /// The [incarnation](Vm::incarnation) of a VM in a boot, which may be the next one as in [`Self::layers_in`].
+    pub fn incarnation_in(&self, vm: &Vm, boot: u64) -> u64 {
+        if boot <= vm.boot {
+            return vm.incarnation();
+        }
+
+        let reset = open_of(self, vm.id, |kind| kind == OperationKind::Reset);
+        let continues = reset.is_some_and(|reset| is_resume(vm, reset));
+        vm.incarnation() + u64::from(!continues)
+    }
+
     /// The specification that a VM will have after its open reset, if it has one.
-    fn spec_after_reset(&self, vm: &Vm) -> Option<VmSpec> {
+    pub fn spec_after_reset(&self, vm: &Vm) -> Option<VmSpec> {
         let reset = open_of(self, vm.id, |kind| kind == OperationKind::Reset)?;
         spec_after(vm, self.snapshots.get(&reset.snapshot)?)
     }
@@ -226,6 +238,21 @@ pub(super) fn check_fits(version: u32, vm: &Vm, snapshot: &Snapshot) -> Result<(
     Ok(())
 }
 
+/// Refuses a VM's own snapshot from before it lost memory. The VM keeps its size, and that guest may need more.
+fn check_memory(vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
+    let bytes = snapshot.spec.memory_bytes;
+    if snapshot.vm.vm == vm.id && bytes > vm.spec.memory_bytes {
+        return Err(invalid(
+            "snapshot",
+            Problem::MoreMemory {
+                vm: vm.name.clone(),
+                bytes,
+            },
+        ));
+    }
+    Ok(())
+}
+
 /// True if two specifications describe the same virtual hardware. From version 2 on, disks may differ in size.
 fn is_same_machine(version: u32, one: &VmSpec, other: &VmSpec) -> bool {
     let disks_match = if version >= SECOND {
@@ -235,8 +262,7 @@ fn is_same_machine(version: u32, one: &VmSpec, other: &VmSpec) -> bool {
     };
     disks_match
         && one.image == other.image
-        && one.cpus == other.cpus
-        && one.memory_bytes == other.memory_bytes
+        && other.can_take_size_of(one)
         && one.machine == other.machine
 }
 

@@ -1,57 +1,147 @@
-//! Grows the disks of VMs.
+//! Changes the processors, memory, disk and rate limits of existing VMs.
+
+use std::sync::Arc;
 
 use super::{
-    fields::{SECTOR, invalid},
-    preconditions::{self, check_running_or_stopped},
+    preconditions::{self, check_running_or_stopped, wrong_state},
+    rates, size,
 };
 use crate::{
-    model::State,
+    command::ResizeVm,
+    estimates::memory_of_boot,
+    model::{Phase, Power, RateSettings, State, Vm, VmSpec},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
     quotas::Usage,
-    response::{Outcome, Response},
+    response::{Outcome, Rejection, Response},
+    vms::Vms,
 };
 
-/// Largest size to which a disk can grow, in bytes. A size that QEMU refuses would prevent all later boots.
-const MAX_DISK: u64 = 64 << 40;
+impl ResizeVm {
+    /// True if the guest has no part in the command.
+    pub fn is_only_rates(&self) -> bool {
+        self.rates != RateSettings::default() && self.disk_bytes == 0 && !self.states_size()
+    }
 
-pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -> Outcome {
-    let vm = names::vm(state, by, vm)?;
+    fn states_size(&self) -> bool {
+        self.size.is_stated() || self.maxima.is_stated()
+    }
+}
+
+pub(super) fn resize(state: &mut State, by: &Actor, command: &ResizeVm) -> Outcome {
+    let vm = Arc::clone(names::vm(state, by, &command.vm)?);
     vm.check_ruled_by(by)?;
-    // An open operation has copied the VM's specification, or will replace it.
-    preconditions::check_free(state, vm)?;
-    preconditions::check_not_captured(state, vm, by)?;
-    if vm.spec.disk_bytes == 0 {
-        return Err(preconditions::wrong_state(vm, Problem::NoDisk));
+    let owner = &vm.ownership.owner;
+
+    let mut spec = vm.spec.clone();
+    spec.rates = rates::changed(state, owner, spec.rates, command.rates)?;
+    if !command.is_only_rates() {
+        // An open operation has copied the VM's specification, or will replace it.
+        preconditions::check_free(state, &vm)?;
+        preconditions::check_not_captured(state, &vm, by)?;
+
+        // A command that states nothing asks for a disk of 0 bytes, and is refused for that.
+        if command.disk_bytes != 0 || !command.states_size() {
+            grow_disk(&vm, &mut spec, command.disk_bytes)?;
+        }
+        if command.states_size() {
+            change_size(state, &vm, &mut spec, command)?;
+        }
+    }
+    if spec == vm.spec {
+        return Ok(Response::Vm(vm.id));
+    }
+
+    let mut vms = state.vms.clone();
+    vms.change(&vm.id, |vm| adopt(vm, spec));
+    state.check_quota(owner, Usage::of_vm(&vms[&vm.id]).minus(Usage::of_vm(&vm)))?;
+    check_room(state, &vms, &vm)?;
+
+    state.vms = vms;
+    Ok(Response::Vm(vm.id))
+}
+
+fn grow_disk(vm: &Vm, spec: &mut VmSpec, disk_bytes: u64) -> Result<(), Rejection> {
+    if spec.disk_bytes == 0 {
+        return Err(wrong_state(vm, Problem::NoDisk));
     }
     check_running_or_stopped(vm)?;
+    size::grow_disk(spec, disk_bytes)
+}
 
-    let Some(added_bytes) = disk_bytes.checked_sub(vm.spec.disk_bytes) else {
-        let problem = Problem::DiskShrinks {
-            bytes: vm.spec.disk_bytes,
-        };
-        return Err(invalid("disk", problem));
+fn change_size(
+    state: &State,
+    vm: &Vm,
+    spec: &mut VmSpec,
+    command: &ResizeVm,
+) -> Result<(), Rejection> {
+    let requested = command.size.or(spec.size());
+    let maxima = if command.maxima.is_stated() {
+        Some(command.maxima.or(spec.maxima.unwrap_or(requested)))
+    } else {
+        spec.maxima
     };
-    if disk_bytes > MAX_DISK || !disk_bytes.is_multiple_of(SECTOR) {
-        let problem = Problem::BadDiskSize {
-            sector: SECTOR,
-            max: MAX_DISK,
-        };
-        return Err(invalid("disk", problem));
-    }
-    let usage = Usage {
-        disk_bytes: added_bytes,
-        ..Usage::default()
-    };
-    state.check_quota(&vm.ownership.owner, usage)?;
 
-    let id = vm.id;
-    if added_bytes > 0 {
-        state.vms.change(&id, |vm| {
-            vm.spec.disk_bytes = disk_bytes;
-            vm.generation += 1;
-        });
+    if matches!(vm.phase, Phase::Stopped | Phase::Failed) {
+        size::check(requested, maxima)?;
+        spec.set_size(requested);
+        spec.maxima = maxima;
+        return size::check_resizable(state, spec);
     }
-    Ok(Response::Vm(id))
+
+    if maxima != spec.maxima {
+        return Err(wrong_state(vm, Problem::MaximaNeedStop));
+    }
+    size::change_live(spec, requested)?;
+
+    // Only a running guest can say whether it can do with less memory.
+    if vm.power == Power::Suspended && requested.memory_bytes >= vm.spec.memory_bytes {
+        return Ok(());
+    }
+    check_running_or_stopped(vm)
+}
+
+fn adopt(vm: &mut Vm, spec: VmSpec) {
+    if spec.memory_bytes != vm.spec.memory_bytes {
+        let whole_bytes = memory_of_boot(spec.memory_bytes);
+        let shares_memory = vm.own_bytes < vm.spec.memory_bytes;
+        vm.own_bytes = if shares_memory {
+            vm.own_bytes.min(whole_bytes)
+        } else {
+            whole_bytes
+        };
+    }
+
+    vm.spec = spec;
+    vm.generation += 1;
+}
+
+/// Refuses more memory for `vm` if its node would promise more than it has. `resized` has the VM with its new size.
+fn check_room(state: &State, resized: &Vms, vm: &Vm) -> Result<(), Rejection> {
+    let Some(capacity) = state
+        .nodes
+        .get(&vm.node)
+        .and_then(|node| node.capacity.as_ref())
+    else {
+        return Ok(());
+    };
+
+    let before = state.vms.load_of(vm.node).promised_bytes();
+    let after = resized.load_of(vm.node).promised_bytes();
+    let grows = resized[&vm.id].spec.memory_bytes > vm.spec.memory_bytes;
+    if !grows || after <= before.max(capacity.memory_bytes) {
+        return Ok(());
+    }
+
+    let reason = Problem::NoRoomToGrow {
+        node: state.node_name(vm.node),
+        needed: after - before,
+        left: capacity.memory_bytes.saturating_sub(before),
+    };
+    Err(Rejection::NoCapacity {
+        short: 1,
+        wanted: 1,
+        reasons: vec![reason],
+    })
 }

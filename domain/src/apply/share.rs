@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::{
-    command::ObjectName,
-    model::State,
+    command::{ObjectName, Share},
+    model::{State, Volume},
     names,
-    owners::{Actor, Owned, Ownership},
+    owners::{Actor, EVERYONE, Owned, Ownership},
     problem::Problem,
     response::{Outcome, Rejection, Response},
 };
@@ -14,17 +14,20 @@ use crate::{
 /// Maximum number of individual owners that an object can be shared with.
 const MAX_SHARED: usize = 64;
 
-pub(super) fn share(
-    state: &mut State,
-    by: &Actor,
-    object: &ObjectName,
-    with: Option<&str>,
-    stop: bool,
-) -> Outcome {
+pub(super) fn share(state: &mut State, by: &Actor, command: &Share) -> Outcome {
+    let with = command.with.as_deref();
+    let stop = command.stop;
     if let Some(with) = with {
         names::check_owner("with", with)?;
     }
-    match object {
+    if command.is_writable && (stop || !matches!(command.object, ObjectName::Volume(_))) {
+        return Err(super::fields::invalid(
+            "writable",
+            Problem::OnlyVolumesAreWritable,
+        ));
+    }
+
+    match &command.object {
         ObjectName::Image(name) => {
             let id = ruled(names::image(state, by, name)?, by, with, stop)?.id;
             if let Some(image) = state.images.get_mut(&id) {
@@ -45,6 +48,14 @@ pub(super) fn share(
                 set(Arc::make_mut(snapshot).ownership_mut(), with, stop);
             }
             Ok(Response::Snapshot(id))
+        }
+        ObjectName::Volume(name) => {
+            let id = ruled(names::volume(state, by, name)?, by, with, stop)?.id;
+            state.volumes.change(&id, |volume| {
+                set(&mut volume.ownership, with, stop);
+                set_writer(volume, with.unwrap_or(EVERYONE), command.is_writable);
+            });
+            Ok(Response::Volume(id))
         }
     }
 }
@@ -79,5 +90,13 @@ fn set(ownership: &mut Ownership, with: Option<&str>, stop: bool) {
         (Some(with), true) => {
             ownership.shared_with.remove(with);
         }
+    }
+}
+
+fn set_writer(volume: &mut Volume, reader: &str, may_write: bool) {
+    if may_write && reader != volume.ownership.owner {
+        volume.writers.insert(reader.to_owned());
+    } else {
+        volume.writers.remove(reader);
     }
 }

@@ -99,6 +99,7 @@ pub enum ObjectName {
     Image(String),
     Vm(String),
     Snapshot(String),
+    Volume(String),
 }
 
 /// A VM's state as seen by its node.
@@ -119,7 +120,7 @@ pub struct VmReport {
     pub next_start: Option<Millis>,
 }
 
-/// What a user can request both for a new VM and for forks: layers and devices.
+/// What a user can request both for a new VM and for forks: layers, devices and volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attach {
     /// Changes of the layers. A fork keeps those at other paths.
@@ -128,6 +129,26 @@ pub struct Attach {
     pub devices: Option<Vec<String>>,
     /// Whether the VM waits if the devices are not free.
     pub waits_for_devices: bool,
+    pub volumes: VolumeRequests,
+}
+
+/// The volumes that a user requests for new VMs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeRequests {
+    /// Each replaces an inherited mount of the same path or the same volume.
+    pub mounts: Vec<VolumeRequest>,
+    /// Whether forks inherit no volumes.
+    pub drops_inherited: bool,
+}
+
+/// The volume that a user requests at one path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeRequest {
+    /// The path in the guest.
+    pub path: String,
+    /// Name or id. Empty to remove the inherited volume at this path.
+    pub volume: String,
+    pub is_read_only: bool,
 }
 
 /// The layers that a user requests at one path.
@@ -164,9 +185,11 @@ layouts! {
     struct Constraints { node_labels, apart_from }
     struct Candidate { node, room }
     struct Room { memory_mib, disk_mib }
-    enum ObjectName { 0: Image(name), 1: Vm(name), 2: Snapshot(name) }
+    enum ObjectName { 0: Image(name), 1: Vm(name), 2: Snapshot(name), 3: Volume(name) in "volumes" }
     struct VmReport { vm, boot, phase, reason, ending, restarts, next_start }
-    struct Attach { mounts, devices, waits_for_devices }
+    struct Attach { mounts, devices, waits_for_devices; 1: volumes in "volumes" }
+    struct VolumeRequests { mounts, drops_inherited }
+    struct VolumeRequest { path, volume, is_read_only }
     struct MountRequest { path, layers, is_read_only }
     enum ServingChange { 0: Expose(port), 1: Hide(port), 2: SleepAfter(time), 3: Timeout(time), 4: Retention(time) }
 }

@@ -10,6 +10,8 @@ pub struct Share {
     pub object: ObjectName,
     pub with: Option<String>,
     pub stop: bool,
+    /// Only for a volume: whether `with` may also change its files.
+    pub is_writable: bool,
 }
 
 /// Sets an owner's quota. Limits that are `None` stay unchanged.
@@ -26,7 +28,7 @@ pub struct DeleteQuota {
 }
 
 layouts! {
-    struct Share { object, with, stop }
+    struct Share { object, with, stop; 1: is_writable in "volumes" }
     struct SetQuota { owner, quota }
     struct DeleteQuota { owner }
 }

@@ -12,7 +12,7 @@ use crate::{
     layout::layouts,
     model::{
         CaptureMode, Checksums, ChildResult, Content, FileId, HistoryStep, Labels, Life, Millis,
-        Note, Serving, VmSpec,
+        Note, RateSettings, Serving, Size, VmSpec,
     },
 };
 
@@ -117,6 +117,12 @@ pub struct Fork {
     pub egress: Option<PolicyChange>,
     /// Whether the children boot the snapshot's disk in place of loading its memory.
     pub boots_disk: bool,
+    /// The children's processors and memory, where they differ from the source's.
+    pub size: Size,
+    /// The size of the children's disks; 0 for that of the source.
+    pub disk_bytes: u64,
+    /// Changes the rate limits that the children inherit.
+    pub rates: RateSettings,
     pub placing: Placing,
     /// How long the children are kept.
     pub life: Life,
@@ -319,7 +325,7 @@ layouts! {
         operation, source, count, name, mode, paused, labels, settings, by_guest, has_secrets, placing, life,
         constraints, candidates, expires_at;
         1: attach in base, 2: serving in base, 3: egress in "egress",
-        4: boots_disk in "boot-disk",
+        4: boots_disk in "boot-disk", 5: size in "sizes", 6: disk_bytes in "sizes", 7: rates in "rates",
     }
     struct ForkGroup { operation, group, count, name, mode, life, candidates, expires_at }
     struct GroupCaptured { captured }

@@ -7,7 +7,9 @@ use crate::{
     egress::PolicyChange,
     ids::{NodeId, VmId},
     layout::layouts,
-    model::{FirstBoot, HostDevice, Labels, Life, Mount, Schedule, Serving, VmSpec},
+    model::{
+        FirstBoot, HostDevice, Labels, Life, Mount, RateSettings, Schedule, Serving, Size, VmSpec,
+    },
 };
 
 /// Creates a VM. `node` is the user's choice; without one, the planner chooses the least loaded suitable node (see
@@ -55,11 +57,15 @@ pub struct DeleteVm {
     pub force: bool,
 }
 
-/// Grows a VM's disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Changes a VM's size and its rate limits. Fields with their default value leave the VM as it is.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResizeVm {
     pub vm: String,
     pub disk_bytes: u64,
+    pub size: Size,
+    /// Only for a stopped VM.
+    pub maxima: Size,
+    pub rates: RateSettings,
 }
 
 /// Changes the layers of a running or stopped VM. Answered with `Response::Vm`.
@@ -161,7 +167,7 @@ layouts! {
     }
     struct SetPower { vm, action }
     struct DeleteVm { vm, force }
-    struct ResizeVm { vm, disk_bytes }
+    struct ResizeVm { vm, disk_bytes; 1: size in "sizes", 2: maxima in "sizes", 3: rates in "rates" }
     struct SetLayers { vm, to }
     struct ReportLayers { vm, boot, mounts, used, problem }
     struct ReportDevices { node, all }

@@ -28,6 +28,7 @@ impl State {
             Subject::Image(id) => self.images.get(&id).map(|one| &one.ownership),
             Subject::Vm(id) => self.vms.get(&id).map(|one| &one.ownership),
             Subject::Snapshot(id) => self.snapshots.get(&id).map(|one| &one.ownership),
+            Subject::Volume(id) => self.volumes.get(&id).map(|one| &one.ownership),
             _ => None,
         };
         ownership.is_some_and(|ownership| ownership.is_seen_by(by))

@@ -176,6 +176,18 @@ kinds! {
     MapFailed = "map.failed",
     /// A map was deleted, or its retention time ended.
     MapDeleted = "map.deleted",
+    VolumeCreated = "volume.created",
+    /// The size limit of a volume changed.
+    VolumeResized = "volume.resized",
+    /// A drain moved a volume to another node.
+    VolumeMoved = "volume.moved",
+    /// The node of a volume was removed.
+    VolumeLost = "volume.lost",
+    /// A volume was shared, or a reader gained or lost the right to write.
+    VolumeShared = "volume.shared",
+    /// The sharing of a volume ended for an owner or for everybody.
+    VolumeUnshared = "volume.unshared",
+    VolumeDeleted = "volume.deleted",
 }
 
 impl EventKind {
@@ -195,6 +207,8 @@ impl EventKind {
                 | Self::VmUnshared
                 | Self::SnapshotShared
                 | Self::SnapshotUnshared
+                | Self::VolumeShared
+                | Self::VolumeUnshared
         )
     }
 }
@@ -221,5 +235,8 @@ layouts! {
         65: OperationProgressed, 66: OperationCancelling, 67: OperationComplete, 68: OperationFailed, 69: MapStarted,
         70: MapDriven, 71: MapFinished, 72: MapCancelled, 73: MapFailed, 74: MapDeleted,
         75: ImageEvicted in "eviction", 76: SnapshotEvicted in "eviction",
+        77: VolumeCreated in "volumes", 78: VolumeResized in "volumes", 79: VolumeMoved in "volumes",
+        80: VolumeLost in "volumes", 81: VolumeShared in "volumes", 82: VolumeUnshared in "volumes",
+        83: VolumeDeleted in "volumes",
     }
 }

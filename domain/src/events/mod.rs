@@ -10,7 +10,10 @@ mod tell;
 use std::sync::Arc;
 
 use crate::{
-    ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId, VmId},
+    ids::{
+        CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId, VmId,
+        VolumeId,
+    },
     layout::{LayoutError, Reader, Stored, Writer, layouts},
     model::Millis,
     owners::{Actor, Captured, Ownership},
@@ -66,6 +69,7 @@ pub enum Subject {
     Operation(OperationId),
     /// A map that the cluster runs.
     Map(MapId),
+    Volume(VolumeId),
 }
 
 /// Who may see an event.
@@ -198,7 +202,7 @@ layouts! {
     struct Event { at, kind, subject, name, node, detail, audience, vm }
     enum Subject {
         0: Cluster, 1: Node(id), 2: Token(id), 3: Certificate(id), 4: Quota, 5: Lease(id), 6: Image(id), 7: Vm(id),
-        8: Snapshot(id), 9: Operation(id), 10: Map(id),
+        8: Snapshot(id), 9: Operation(id), 10: Map(id), 11: Volume(id) in "volumes",
     }
     enum Audience { 0: Everybody, 1: Administrators, 2: Of(ownership) }
 }

@@ -2,11 +2,12 @@
 //! its changes, and events describe only real changes. `apply` calls this for each accepted command.
 //!
 //! Some changes cause no events: renewals of leases, the deletion of old records (operations, tombstones, requests),
-//! flags set by operations, and results of maps, which have their own query.
+//! flags set by operations, nodes' reports about volumes, and results of maps, which have their own query.
 
 mod maps;
 mod objects;
 mod vm;
+mod volumes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,9 +19,9 @@ use crate::{
     authority::{Replacement, ReplacementPhase},
     ids::{
         CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId,
-        TokenId, VmId,
+        TokenId, VmId, VolumeId,
     },
-    model::{DrainHow, Image, Map, Millis, Node, Operation, Snapshot, State, Vm},
+    model::{DrainHow, Image, Map, Millis, Node, Operation, Snapshot, State, Vm, Volume},
     owners::Ownership,
     quotas::Quota,
     shared_map::SharedMap,
@@ -52,6 +53,7 @@ pub struct Before {
     snapshots: SharedMap<SnapshotId, Arc<Snapshot>>,
     operations: SharedMap<OperationId, Arc<Operation>>,
     maps: SharedMap<MapId, Arc<Map>>,
+    volumes: SharedMap<VolumeId, Arc<Volume>>,
 }
 
 impl Before {
@@ -82,6 +84,7 @@ impl Before {
             snapshots: SharedMap::clone(&state.snapshots),
             operations: state.operations.clone(),
             maps: (*state.maps).clone(),
+            volumes: (*state.volumes).clone(),
         }
     }
 
@@ -124,6 +127,7 @@ impl EventWriter<'_> {
         self.quotas();
         self.leases_made();
         self.images();
+        self.volumes();
         self.maps_started();
         self.operations_begun();
         self.snapshots();
@@ -353,6 +357,13 @@ impl EventWriter<'_> {
         self.node_scheduling(then, now);
         if !has_started && then.capacity != now.capacity {
             self.node_event(EventKind::NodeChanged, now, "what it has".to_owned());
+        }
+        if then.shared_folder != now.shared_folder {
+            self.node_event(
+                EventKind::NodeChanged,
+                now,
+                "its folder for volumes".to_owned(),
+            );
         }
         if then.trust != now.trust {
             self.node_event(EventKind::NodeChanged, now, "its certificate".to_owned());

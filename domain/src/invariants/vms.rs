@@ -147,6 +147,12 @@ pub(super) fn check_spec(
     family: Option<VmId>,
     object: impl Debug,
 ) -> Result<(), Violation> {
+    require(
+        spec.cpus <= spec.max_cpus() && spec.memory_bytes <= spec.max_memory_bytes(),
+        &object,
+        "a size is within its maxima",
+    )?;
+
     let ascend = spec.publish.windows(2).all(|pair| pair[0] < pair[1]);
     require(
         ascend && !spec.publish.contains(&0),

@@ -66,6 +66,11 @@ impl Image {
         self.nodes.is_empty() && !self.is_in_bucket
     }
 
+    /// True if VMs of the image can have [maxima](crate::VmSpec::maxima).
+    pub fn allows_maxima(&self) -> bool {
+        self.guest_agent == GuestAgent::ForkyPig && self.kernel.is_some()
+    }
+
     pub fn has_blob(&self, sha256: &[u8; 32]) -> bool {
         self.blobs().any(|blob| blob.sha256 == *sha256)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Millis, Role};
 use crate::{
-    command::Constraints,
+    command::{Constraints, VolumeRequests},
     egress::PolicyChange,
     ids::{CertificateId, LeaseId, MapId, NodeId, OperationId, SnapshotId},
     layout::layouts,
@@ -119,6 +119,8 @@ pub struct MapJob {
     pub reduce: Option<String>,
     /// Changes the egress policy that the forks inherit.
     pub egress: Option<PolicyChange>,
+    /// Changes the volumes that the forks inherit.
+    pub volumes: VolumeRequests,
 }
 
 /// The result of an item.
@@ -200,7 +202,7 @@ layouts! {
     struct Requester { certificate, name, role, expires_at }
     struct MapJob {
         source, count, inputs, argv, env, user, limit, retries, parallel, lease_ttl, node, spread, constraints, reduce;
-        1: egress in "egress",
+        1: egress in "egress", 2: volumes in "volumes",
     }
     struct MapResult { index, exit_code, error, stdout, stderr, truncated, vm, node, attempts, took_us }
 }

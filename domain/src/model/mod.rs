@@ -12,14 +12,17 @@ mod life;
 mod map;
 mod node;
 mod operation;
+mod rates;
 mod secret;
 mod serving;
+mod size;
 mod snapshot;
 mod spec;
 mod state;
 mod template;
 mod values;
 mod vm;
+mod volume;
 
 pub use backups::*;
 pub use bucket::*;
@@ -30,12 +33,15 @@ pub use life::*;
 pub use map::*;
 pub use node::*;
 pub use operation::*;
+pub use rates::*;
 pub use secret::*;
 pub use serving::*;
+pub use size::*;
 pub use snapshot::*;
 pub use spec::*;
 pub use template::*;
 pub use vm::*;
+pub use volume::*;
 
 pub use self::state::{Forgotten, ObjectId, State, Tombstone};
 use crate::layout::layouts;
@@ -47,9 +53,9 @@ layouts! {
         cluster, version, next_node, nodes, removed, tokens, certificates, quotas, leases, images, vms, snapshots,
         operations, maps, tombstones, requests, events, forgotten, replacement;
         1: features in base, 2: egress_limits in "egress", 3: vault in "egress", 4: secrets in "egress",
-        5: builds in "templates", 6: bucket in "bucket", 7: second_copies in "second-copies",
+        5: builds in "templates", 6: bucket in "bucket", 7: second_copies in "second-copies", 8: volumes in "volumes",
     }
     struct Forgotten { from, to }
-    enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id) }
+    enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id), 4: Volume(id) in "volumes" }
     struct Tombstone { name, nodes, created_at }
 }

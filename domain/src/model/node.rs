@@ -39,6 +39,8 @@ pub struct Node {
     pub devices: Option<Arc<Vec<HostDevice>>>,
     /// The devices that VMs may use, by address.
     pub released: BTreeMap<String, Arc<Released>>,
+    /// Identifies the folder of `run --volumes`. Nodes with the same value see the same files there.
+    pub shared_folder: Option<u128>,
 }
 
 /// What happens to the VMs of a drained node.
@@ -64,6 +66,8 @@ pub struct Drain {
     /// again.
     pub stays: BTreeMap<VmId, String>,
     pub copies: DrainCopies,
+    /// Why some volumes cannot be moved to other nodes.
+    pub volumes_stay: Option<String>,
 }
 
 /// How far a drain has copied the images and snapshots that only its node has.
@@ -92,6 +96,7 @@ impl Node {
             drain: None,
             devices: None,
             released: BTreeMap::new(),
+            shared_folder: None,
         }
     }
 
@@ -232,10 +237,10 @@ pub struct Session {
 layouts! {
     struct Node {
         id, name, address, schedulable, labels, created_at, capacity, start_by, trust, drain;
-        1: devices in base, 2: released in base,
+        1: devices in base, 2: released in base, 3: shared_folder in "volumes",
     }
     enum DrainHow { 0: Move, 1: Rest { schedulable } }
-    struct Drain { how, since, stays; 1: copies in "second-copies" }
+    struct Drain { how, since, stays; 1: copies in "second-copies", 2: volumes_stay in "volumes" }
     enum DrainCopies { 0: Complete, 1: Pending, 2: Failing(reason) }
     struct RemovedNode { name, removed_at, vms, snapshots, images }
     struct LostVm { name, owner }

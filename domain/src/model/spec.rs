@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{DeviceRequest, Layers};
+use super::{DeviceRequest, Layers, Rates, Size, VolumeMounts};
 use crate::{
     egress::{Policy, Scope},
     estimates::{memory_of_boot, memory_of_fork},
@@ -34,10 +34,13 @@ pub enum MachineModel {
 pub struct VmSpec {
     /// The image that provides the initial disk and the kernel.
     pub image: ImageId,
-    /// Number of virtual processors.
+    /// Number of virtual processors that the guest may use now.
     pub cpus: u32,
-    /// Guest memory in bytes.
+    /// Memory that the guest may use now, in bytes.
     pub memory_bytes: u64,
+    /// The size of the virtual hardware, within which `cpus` and `memory_bytes` change without a boot. `None` for a VM
+    /// of a fixed size.
+    pub maxima: Option<Size>,
     /// Disk size in bytes; 0 for no disk.
     pub disk_bytes: u64,
     /// The machine type.
@@ -49,6 +52,8 @@ pub struct VmSpec {
     pub cmdline: String,
     /// Resource limits of the QEMU process.
     pub limits: Limits,
+    /// The VM's own rate limits. Use [`crate::State::rates_of`], which adds those of its owner.
+    pub rates: Rates,
     /// Whether the VM is restarted after an unrequested end.
     pub restart: RestartPolicy,
     pub network: Network,
@@ -60,7 +65,7 @@ pub struct VmSpec {
     pub self_fork: u32,
     /// What happens to a fork when one of its setup steps fails.
     pub unready: Unready,
-    /// Layers and devices.
+    /// Layers, devices and volumes.
     pub attachments: Attachments,
 }
 
@@ -71,12 +76,14 @@ impl Default for VmSpec {
             image: ImageId(0),
             cpus: 1,
             memory_bytes: 256 << 20,
+            maxima: None,
             disk_bytes: 0,
             machine: MachineModel::Microvm,
             accelerator: Accelerator::Auto,
             cpu_model: None,
             cmdline: String::new(),
             limits: Limits::default(),
+            rates: Rates::default(),
             restart: RestartPolicy::default(),
             network: Network::default(),
             egress: None,
@@ -89,6 +96,39 @@ impl Default for VmSpec {
 }
 
 impl VmSpec {
+    /// The present processors and memory.
+    pub fn size(&self) -> Size {
+        Size {
+            cpus: self.cpus,
+            memory_bytes: self.memory_bytes,
+        }
+    }
+
+    pub(crate) fn set_size(&mut self, size: Size) {
+        self.cpus = size.cpus;
+        self.memory_bytes = size.memory_bytes;
+    }
+
+    /// Number of processors of the virtual hardware.
+    pub fn max_cpus(&self) -> u32 {
+        self.maxima.map_or(self.cpus, |maxima| maxima.cpus)
+    }
+
+    /// Memory of the virtual hardware in bytes.
+    pub fn max_memory_bytes(&self) -> u64 {
+        self.maxima
+            .map_or(self.memory_bytes, |maxima| maxima.memory_bytes)
+    }
+
+    /// True if a guest of this specification can take the size of `other` without a boot.
+    pub(crate) fn can_take_size_of(&self, other: &Self) -> bool {
+        self.maxima == other.maxima && (self.maxima.is_some() || self.size() == other.size())
+    }
+
+    pub fn has_volumes(&self) -> bool {
+        !self.attachments.volumes.is_empty()
+    }
+
     /// The image and all layers: a node needs their files to run the VM.
     pub fn images(&self) -> impl Iterator<Item = ImageId> {
         let layers = self.attachments.layers.slots.values().copied();
@@ -150,6 +190,8 @@ pub struct Attachments {
     pub layers: Layers,
     /// Devices of the host.
     pub devices: DeviceRequest,
+    /// The volumes that the guest mounts. [`crate::State::volume_access`] says whether it may still use them.
+    pub volumes: VolumeMounts,
 }
 
 /// What a guest gets from cloud-init when it boots for the first time.
@@ -236,9 +278,9 @@ layouts! {
     struct VmSpec {
         image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
         publish, self_fork, unready;
-        1: attachments in base, 2: egress in "egress",
+        1: attachments in base, 2: egress in "egress", 3: maxima in "sizes", 4: rates in "rates",
     }
-    struct Attachments { layers, devices }
+    struct Attachments { layers, devices; 1: volumes in "volumes" }
     struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }
     struct ContainerSettings { env, entrypoint, command }
     enum Network { 0: None, 1: User { egress } }

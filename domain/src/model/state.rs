@@ -9,6 +9,7 @@ use super::{
     Build, Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Token, Vault,
     bucket::{Bucket, SecondCopies},
     values::Millis,
+    volume::Volume,
 };
 use crate::{
     authority::Replacement,
@@ -16,7 +17,7 @@ use crate::{
     events::Events,
     ids::{
         BuildId, CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId,
-        SnapshotId, TokenId, VmId,
+        SnapshotId, TokenId, VmId, VolumeId,
     },
     owned_map::OwnedMap,
     quotas::Quota,
@@ -80,6 +81,7 @@ pub struct State {
     /// The bucket that `fpagent store set` has configured.
     pub bucket: Option<Bucket>,
     pub second_copies: SecondCopies,
+    pub volumes: OwnedMap<VolumeId, Volume>,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.
@@ -99,6 +101,7 @@ pub enum ObjectId {
     Snapshot(SnapshotId),
     /// Files of a VM that stayed on its former nodes after a move. The VM itself lives on another node or was deleted.
     Left(VmId),
+    Volume(VolumeId),
 }
 
 /// A deleted object whose files still exist on some nodes.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Millis, Requester};
+use super::{Millis, Requester, Size};
 use crate::{
     ids::{BuildId, LeaseId, NodeId, SnapshotId},
     layout::layouts,
@@ -28,6 +28,8 @@ pub struct TemplateVersion {
     pub is_everywhere: bool,
     /// If not 0, the number of replicas follows the number of nodes up to this limit.
     pub max_copies: u32,
+    /// True for a [resized snapshot](crate::resized) of the template that is its parent.
+    pub is_resized: bool,
 }
 
 impl TemplateVersion {
@@ -58,6 +60,8 @@ pub struct BuildSpec {
     pub tags: Vec<String>,
     pub cpus: u32,
     pub memory_bytes: u64,
+    /// The maxima that the user has stated. The others are those of [`Size::default_maxima`].
+    pub maxima: Size,
     /// Free space on the disk after the base image.
     pub free_bytes: u64,
     /// Free space on the disk after the steps.
@@ -102,11 +106,11 @@ impl Build {
 }
 
 layouts! {
-    struct TemplateVersion { tags, build, is_everywhere; 1: max_copies in "disk-layers" }
+    struct TemplateVersion { tags, build, is_everywhere; 1: max_copies in "disk-layers", 2: is_resized in "sizes" }
     struct Build { id, owner, spec, node, state, created_at, ended_at }
     struct BuildSpec {
         template, tags, cpus, memory_bytes, free_bytes, requester;
-        1: min_free_bytes in "free-disk", 2: is_everywhere in "disk-layers",
+        1: min_free_bytes in "free-disk", 2: is_everywhere in "disk-layers", 3: maxima in "sizes",
     }
     enum BuildState {
         0: Waiting, 1: Running, 2: Ready(snapshot), 3: Failed { step, message }, 4: Cancelled,

@@ -182,6 +182,10 @@ pub struct Vm {
     pub last_capture: Option<Arc<LastCapture>>,
     /// The labels that were required of the VM's first node. It resumes only on nodes that have them, or on its own.
     pub node_labels: Labels,
+    /// How many boots only resumed the suspended guest. Counted while the VM has volumes: see [`Vm::incarnation`].
+    pub resumes: u64,
+    /// How often the VM was set back to a saved state because a node was removed. Counted like `resumes`.
+    pub rollbacks: u64,
 }
 
 /// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
@@ -337,8 +341,17 @@ impl Vm {
             first_boot: None,
             last_capture: None,
             node_labels: Labels::new(),
+            resumes: 0,
+            rollbacks: 0,
             serving: Arc::default(),
         }
+    }
+
+    /// Numbers the unbroken runs of a guest with volumes; its locks belong to one of them. The number stays through a
+    /// suspension and a move, and grows with a requested start, a reset and a restore. The state learns of a guest's own
+    /// reboot too late to count it.
+    pub fn incarnation(&self) -> u64 {
+        (self.boot + self.rollbacks).saturating_sub(self.resumes)
     }
 
     /// Records that the VM boots from its disk. Its guest will eventually touch all of its memory.
@@ -417,7 +430,7 @@ layouts! {
         has_secrets, failed_steps, lineage, life, own_bytes, disk, schedule, next_snapshot, rests_from, ha, restored,
         group;
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
-        5: node_labels in "resume-anywhere",
+        5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
     }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }

@@ -28,6 +28,25 @@ pub fn check_name(field: &str, name: &str) -> Result<(), Rejection> {
     })
 }
 
+/// Refuses an invalid name of a volume. The rule is that of E2B, whose clients choose such names.
+pub fn check_volume_name(name: &str) -> Result<(), Rejection> {
+    const LONGEST: usize = 128;
+
+    let is_plain = name
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b"_-".contains(&b));
+    if is_plain && (1..=LONGEST).contains(&name.len()) {
+        return Ok(());
+    }
+    Err(Rejection::InvalidField {
+        field: "name".to_owned(),
+        problem: Problem::BadVolumeName {
+            shown: shown(name),
+            max: LONGEST,
+        },
+    })
+}
+
 /// Refuses an invalid owner name, and the reserved word for all owners.
 pub fn check_owner(field: &str, owner: &str) -> Result<(), Rejection> {
     check_name(field, owner)?;

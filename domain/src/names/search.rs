@@ -6,6 +6,7 @@ use super::rules::MAX_NAME;
 use crate::{
     ids::{
         BuildId, CertificateId, ImageId, LeaseId, MapId, OperationId, SnapshotId, TokenId, VmId,
+        VolumeId,
     },
     kind::ObjectKind,
     owners::{Actor, Owned},
@@ -45,6 +46,7 @@ ulids!(
     TokenId,
     LeaseId,
     MapId,
+    VolumeId,
     CertificateId
 );
 

@@ -4,7 +4,7 @@ use crate::{
     apply::{
         egress,
         fields::{check_line, invalid},
-        life,
+        life, volume_mounts,
     },
     egress::Policy,
     kind::ObjectKind,
@@ -49,6 +49,7 @@ pub(super) fn check(
         return Err(invalid("keptForMs", Problem::BadRetention));
     }
     check_job(job)?;
+    volume_mounts::resolve(state, by, &by.owner, &job.volumes)?;
     if let Some(change) = &job.egress {
         egress::changed(
             state,

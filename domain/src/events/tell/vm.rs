@@ -102,7 +102,7 @@ impl EventWriter<'_> {
         }
     }
 
-    /// Reports changes of sharing, lifetime, disk size and egress policy.
+    /// Reports changes of sharing, lifetime, size, rate limits, volumes and egress policy.
     fn vm_settings(&mut self, then: &Vm, now: &Vm) {
         let sharing = (EventKind::VmShared, EventKind::VmUnshared);
         for (kind, with) in super::objects::sharing(&then.ownership, &now.ownership, sharing) {
@@ -114,6 +114,24 @@ impl EventWriter<'_> {
         if then.spec.disk_bytes < now.spec.disk_bytes {
             let disk = size(now.spec.disk_bytes);
             self.vm_event(EventKind::VmChanged, now, format!("disk of {disk}"));
+        }
+        if then.spec.size() != now.spec.size() {
+            let detail = format!(
+                "memory of {}, processors: {}",
+                size(now.spec.memory_bytes),
+                now.spec.cpus
+            );
+            self.vm_event(EventKind::VmChanged, now, detail);
+        }
+        if then.spec.rates != now.spec.rates {
+            self.vm_event(EventKind::VmChanged, now, "rate limits".to_owned());
+        }
+        if then.spec.attachments.volumes != now.spec.attachments.volumes {
+            self.vm_event(
+                EventKind::VmChanged,
+                now,
+                "a mounted volume was deleted".to_owned(),
+            );
         }
         if then.spec.egress_policy() != now.spec.egress_policy() && self.after.has_feature(EGRESS) {
             self.vm_event(EventKind::VmChanged, now, "egress policy".to_owned());

@@ -1,0 +1,169 @@
+//! Which volumes a new VM mounts, and what its guest may do with them.
+//!
+//! The rights are always those of the VM's owner, also if an administrator asks.
+
+use super::{fields::invalid, guest_paths};
+use crate::{
+    command::{VolumeRequest, VolumeRequests},
+    ids::VolumeId,
+    kind::ObjectKind,
+    model::{
+        GuestAgent, MAX_VOLUME_MOUNTS, State, Vm, VmSpec, VolumeAccess, VolumeMount, VolumeMounts,
+    },
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    response::Rejection,
+};
+
+impl State {
+    /// What the guest of `vm` may do with a volume now. `None` if the VM does not mount it, if it is deleted or lost, or
+    /// if it is no longer shared with the VM's owner.
+    pub fn volume_access(&self, vm: &Vm, volume: VolumeId) -> Option<VolumeAccess> {
+        let mount = vm
+            .spec
+            .attachments
+            .volumes
+            .values()
+            .find(|mount| mount.volume == volume)?;
+        access_through(self, &vm.ownership.owner, mount)
+    }
+}
+
+fn access_through(state: &State, owner: &str, mount: &VolumeMount) -> Option<VolumeAccess> {
+    let granted = state
+        .volumes
+        .get(&mount.volume)?
+        .access_of(&Actor::user(owner))?;
+    Some(if mount.is_read_only {
+        VolumeAccess::ReadOnly
+    } else {
+        granted
+    })
+}
+
+/// Sets the volumes of a new VM of `owner`. `spec` has its layers, and the volumes of its source.
+pub(super) fn choose(
+    state: &State,
+    by: &Actor,
+    owner: &str,
+    spec: &mut VmSpec,
+    requests: &VolumeRequests,
+) -> Result<(), Rejection> {
+    let requested = resolve(state, by, owner, requests)?;
+    let image = state.images.get(&spec.image);
+    if !requested.is_empty() && image.is_some_and(|image| image.guest_agent != GuestAgent::ForkyPig)
+    {
+        return Err(no_agent());
+    }
+
+    let mounts = &mut spec.attachments.volumes;
+    for request in &requests.mounts {
+        if mounts.remove(&request.path).is_none() && request.volume.is_empty() {
+            return Err(invalid(
+                "volume",
+                Problem::NoLayerAtPath {
+                    path: request.path.clone(),
+                },
+            ));
+        }
+    }
+    mounts.retain(|_, mount| !requests.drops_inherited && !has_volume(&requested, mount.volume));
+    inherit(state, owner, mounts);
+
+    for (path, mount) in requested {
+        guest_paths::check_apart("volume", &path, mounts.keys())?;
+        mounts.insert(path, mount);
+    }
+    check_count(mounts.len())?;
+    guest_paths::check_layers_apart(&spec.attachments.layers, &spec.attachments.volumes)
+}
+
+/// Reduces the mounts of a fork's source to what `owner` may do. A right that the owner gets later does not revive them.
+pub(super) fn inherit(state: &State, owner: &str, mounts: &mut VolumeMounts) {
+    mounts.retain(|_, mount| {
+        let access = access_through(state, owner, mount);
+        mount.is_read_only = access != Some(VolumeAccess::ReadWrite);
+        access.is_some()
+    });
+}
+
+/// Validates requests, and returns the mounts that they add.
+pub(super) fn resolve(
+    state: &State,
+    by: &Actor,
+    owner: &str,
+    requests: &VolumeRequests,
+) -> Result<VolumeMounts, Rejection> {
+    let (removals, additions): (Vec<_>, Vec<_>) = requests
+        .mounts
+        .iter()
+        .partition(|request| request.volume.is_empty());
+    check_count(removals.len().max(additions.len()))?;
+    for request in &requests.mounts {
+        guest_paths::check("volume", &request.path)?;
+    }
+
+    let mut mounts = VolumeMounts::new();
+    for request in additions {
+        guest_paths::check_apart("volume", &request.path, mounts.keys())?;
+        let mount = find(state, by, owner, request)?;
+        if has_volume(&mounts, mount.volume) {
+            return Err(invalid(
+                "volume",
+                Problem::VolumeTwice {
+                    name: request.volume.clone(),
+                },
+            ));
+        }
+        mounts.insert(request.path.clone(), mount);
+    }
+    Ok(mounts)
+}
+
+fn find(
+    state: &State,
+    by: &Actor,
+    owner: &str,
+    request: &VolumeRequest,
+) -> Result<VolumeMount, Rejection> {
+    let volume = names::volume(state, by, &request.volume)?;
+    let owner = owner.to_owned();
+
+    let problem = match volume.access_of(&Actor::user(&owner)) {
+        None if volume.is_lost() => Problem::VolumeLost,
+        None => Problem::VolumeNotShared { owner },
+        Some(VolumeAccess::ReadOnly) if !request.is_read_only => Problem::VolumeReadOnly { owner },
+        Some(_) => {
+            return Ok(VolumeMount {
+                volume: volume.id,
+                is_read_only: request.is_read_only,
+            });
+        }
+    };
+    Err(Rejection::WrongState {
+        kind: ObjectKind::Volume,
+        name: volume.name_for(by),
+        problem,
+    })
+}
+
+fn has_volume(mounts: &VolumeMounts, volume: VolumeId) -> bool {
+    mounts.values().any(|mount| mount.volume == volume)
+}
+
+fn check_count(count: usize) -> Result<(), Rejection> {
+    if count > MAX_VOLUME_MOUNTS {
+        return Err(invalid(
+            "volume",
+            Problem::TooManyMounts {
+                max: MAX_VOLUME_MOUNTS,
+            },
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn no_agent() -> Rejection {
+    invalid("volume", Problem::NeedsGuestAgent)
+}
