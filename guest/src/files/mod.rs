@@ -45,7 +45,7 @@ pub use crate::channel::message::{
 use crate::channel::mux::Broken;
 
 pub use self::{
-    part::PART_ENDING,
+    part::{PART_ENDING, is_part, part_name},
     read::{From, send},
     write::{Limits, To, receive},
 };
@@ -58,7 +58,7 @@ pub const CHUNK: usize = 64 << 10;
 /// Capacity of the message queues between the thread and the task that moves the messages.
 const QUEUE: usize = 4;
 /// Maximum number of left out entries whose paths are reported.
-const NAMED: usize = 10;
+pub const NAMED: usize = 10;
 
 /// A message from the sender.
 #[derive(Debug, Clone, PartialEq)]
@@ -85,7 +85,7 @@ pub struct Content {
 
 impl Content {
     /// Creates a chunk without bytes.
-    fn empty(offset: u64) -> Self {
+    pub fn empty(offset: u64) -> Self {
         Self {
             offset,
             bytes: Bytes::new(),

@@ -29,7 +29,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// Returns the name of the partial file for `name`.
-pub(super) fn part_name(name: &[u8]) -> Vec<u8> {
+pub fn part_name(name: &[u8]) -> Vec<u8> {
     let mut part = b".".to_vec();
     if name.len() + 1 + PART_ENDING.len() <= check::MAX_NAME {
         part.extend_from_slice(name);
@@ -42,7 +42,7 @@ pub(super) fn part_name(name: &[u8]) -> Vec<u8> {
 }
 
 /// Returns whether `name` is the name of a partial file.
-pub(super) fn is_part(name: &[u8]) -> bool {
+pub fn is_part(name: &[u8]) -> bool {
     let longer = name.len() > PART_ENDING.len() + 1;
     longer && name.starts_with(b".") && name.ends_with(PART_ENDING.as_bytes())
 }

@@ -1,6 +1,8 @@
 //! Copying files into VMs and out of them through any node: copies are exact, interrupted copies resume, and a guest
 //! cannot write outside the target folder.
 
+mod volumes;
+
 use std::{
     collections::BTreeMap,
     fs,

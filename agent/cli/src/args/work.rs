@@ -45,6 +45,7 @@ Examples:
   fpagent cp demo:/var/log/app.log .
   tar c src | fpagent cp - demo:/tmp/src.tar
   fpagent cp demo:/etc/os-release - | grep NAME
+  fpagent cp ./corpus volume@data:/
 
 Copies a file, or a directory with its contents. Permissions, modification times and
 symbolic links are kept, owners are not. If DST is an existing directory, SRC is copied
@@ -52,10 +53,11 @@ into it; SRC/. copies only the contents of SRC. Existing files are replaced, exc
 with the same size and time.
 
 Relative paths in a VM start at root's home directory. Write ./a:b for a local file whose
-name has a colon, and OWNER/NAME:PATH for the VM of another owner.
+name has a colon, and OWNER/NAME:PATH for the VM of another owner. volume@NAME:PATH is in
+a volume, which needs no VM; its paths start at the volume's root.
 
-To continue an interrupted copy, run the command again. Copies from a VM have no
-set-user-id bits, and no links that point outside the copied directory.";
+To continue an interrupted copy, run the command again. Copies from a VM or a volume have
+no set-user-id bits, and no links that point outside the copied directory.";
 
 /// Arguments of `exec`.
 #[derive(Debug, Args)]
@@ -88,13 +90,36 @@ pub struct ExecArgs {
 /// Arguments of `cp`.
 #[derive(Debug, Args)]
 pub struct CpArgs {
-    /// Source: a local path, VM:PATH, or - for standard input.
+    /// Source: a local path, VM:PATH, volume@NAME:PATH, or - for standard input.
     #[arg(value_name = "SRC")]
     pub source: OsString,
-    /// Destination: a local path, VM:PATH, or - for standard output. Exactly one side must be in a
-    /// VM.
+    /// Destination: a local path, VM:PATH, volume@NAME:PATH, or - for standard output. Exactly one side
+    /// must be in a VM or a volume.
     #[arg(value_name = "DST")]
     pub destination: OsString,
+}
+
+/// The name or id of what holds the files in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remote {
+    Vm(String),
+    Volume(String),
+}
+
+impl Remote {
+    /// Parses the text before a colon. `None` if the text belongs to a local path.
+    fn of(text: &[u8]) -> Option<Self> {
+        let name = String::from_utf8_lossy(text);
+        if let Some(volume) = name.strip_prefix("volume@") {
+            return Some(Self::Volume(volume.to_owned()));
+        }
+        (!text.contains(&b'/') || is_owned(text)).then(|| Self::Vm(name.into_owned()))
+    }
+
+    pub fn name(&self) -> &str {
+        let (Self::Vm(name) | Self::Volume(name)) = self;
+        name
+    }
 }
 
 /// One side of a copy.
@@ -104,11 +129,10 @@ pub enum CopySide {
     Standard,
     /// A local path.
     Here(PathBuf),
-    /// A path in a VM.
+    /// A path in a VM or a volume.
     In {
-        /// Name or id of the VM.
-        vm: String,
-        /// Path in the guest. May be relative.
+        remote: Remote,
+        /// May be relative.
         path: Vec<u8>,
     },
 }
@@ -121,15 +145,16 @@ impl CopySide {
         if bytes == b"-" {
             return Self::Standard;
         }
-        let first = bytes.iter().position(|byte| matches!(byte, b':' | b'/'));
-        let colon = bytes.iter().position(|byte| *byte == b':');
-        match colon {
-            Some(colon @ 1..) if first == Some(colon) || is_owned(&bytes[..colon]) => Self::In {
-                vm: String::from_utf8_lossy(&bytes[..colon]).into_owned(),
+
+        if let Some(colon @ 1..) = bytes.iter().position(|byte| *byte == b':')
+            && let Some(remote) = Remote::of(&bytes[..colon])
+        {
+            return Self::In {
+                remote,
                 path: bytes[colon + 1..].to_vec(),
-            },
-            _ => Self::Here(text.into()),
+            };
         }
+        Self::Here(text.into())
     }
 }
 
@@ -197,7 +222,11 @@ mod tests {
     fn sides_of_a_copy_are_read() {
         let here = |path: &str| CopySide::Here(path.into());
         let vm = |vm: &str, path: &str| CopySide::In {
-            vm: vm.to_owned(),
+            remote: Remote::Vm(vm.to_owned()),
+            path: path.into(),
+        };
+        let volume = |volume: &str, path: &str| CopySide::In {
+            remote: Remote::Volume(volume.to_owned()),
             path: path.into(),
         };
         for (text, side) in [
@@ -207,6 +236,10 @@ mod tests {
             ("/a:b", here("/a:b")),
             (":a", here(":a")),
             ("v:", vm("v", "")),
+            ("volume:a", vm("volume", "a")),
+            ("volume@v:", volume("v", "")),
+            ("volume@ann/My_v:/a:b", volume("ann/My_v", "/a:b")),
+            ("./volume@v:a", here("./volume@v:a")),
             ("v:/a:b", vm("v", "/a:b")),
             ("ann/v:a", vm("ann/v", "a")),
             ("./ann/v:a", here("./ann/v:a")),

@@ -1,4 +1,4 @@
-//! `fpagent cp`: copies files into or out of a VM.
+//! `fpagent cp`: copies files into or out of a VM or a volume.
 
 use std::{
     fs,
@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::{
-    args::work::{CopySide, CpArgs, name_at},
+    args::work::{CopySide, CpArgs, Remote, name_at},
     context::Context,
     terminal,
     views::copy::CopyView,
@@ -61,40 +61,40 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
     let limit = context.global.timeout;
 
     let view = match (source, destination) {
-        (CopySide::Here(path), CopySide::In { vm, path: to }) => {
+        (CopySide::Here(path), CopySide::In { remote, path: to }) => {
             let name = name_at(path.as_os_str().as_bytes());
             check_here(&path)?;
             copy_in(
                 context,
                 Source::Path(path),
                 name,
-                (vm, to),
+                (remote, to),
                 limit,
                 &progress,
             )
             .await?
         }
-        (CopySide::Standard, CopySide::In { vm, path: to }) => {
+        (CopySide::Standard, CopySide::In { remote, path: to }) => {
             let input = Input {
                 pieces: terminal::input(),
                 rest: Vec::new(),
             };
             let source = Source::Reader(Box::new(input));
-            copy_in(context, source, Vec::new(), (vm, to), limit, &progress).await?
+            copy_in(context, source, Vec::new(), (remote, to), limit, &progress).await?
         }
-        (CopySide::In { vm, path }, CopySide::Here(to)) => {
+        (CopySide::In { remote, path }, CopySide::Here(to)) => {
             let name = name_at(&path);
             let to = To::Path { path: to, name };
-            copy_out(context, vm, path, to, limit, &progress).await?
+            copy_out(context, remote, path, to, limit, &progress).await?
         }
-        (CopySide::In { vm, path }, CopySide::Standard) => {
+        (CopySide::In { remote, path }, CopySide::Standard) => {
             let to = To::Writer(Box::new(io::stdout()));
-            copy_out(context, vm, path, to, limit, &progress).await?
+            copy_out(context, remote, path, to, limit, &progress).await?
         }
         _ => {
             return Err(Failure::usage(
-                "exactly one of SRC and DST must be in a VM",
-                "write it VM:PATH",
+                "exactly one of SRC and DST must be in a VM or a volume",
+                "write it VM:PATH or volume@NAME:PATH",
             ));
         }
     };
@@ -146,12 +146,12 @@ async fn copy_in(
     context: &Context,
     source: Source,
     name: Vec<u8>,
-    (vm, path): (String, Vec<u8>),
+    (remote, path): (Remote, Vec<u8>),
     limit: Option<Duration>,
     progress: &Progress,
 ) -> Result<CopyView, Failure> {
     let start = CopyInStart {
-        vm,
+        vm: remote.name().to_owned(),
         path: path.into(),
         name: name.into(),
     };
@@ -165,7 +165,10 @@ async fn copy_in(
         let _kept = sender.try_send(first);
         // No deadline: the copy may take any time.
         let request = Request::new(ReceiverStream::new(inputs));
-        let answer = attempt.guests().copy_in(request).await?;
+        let answer = match remote {
+            Remote::Vm(_) => attempt.guests().copy_in(request).await?,
+            Remote::Volume(_) => attempt.volume_content().copy_in(request).await?,
+        };
         Ok(answer.map(|answers| (sender, answers)))
     });
     let (requests, answers) = opened.await?;
@@ -187,17 +190,17 @@ async fn copy_in(
     within(limit, converse(call, mover, work, progress)).await
 }
 
-/// Copies files out of a VM, within the time `limit` if there is one.
+/// Copies files out of a VM or a volume, within the time `limit` if there is one.
 pub(crate) async fn copy_out(
     context: &Context,
-    vm: String,
+    remote: Remote,
     path: Vec<u8>,
     to: To,
     limit: Option<Duration>,
     progress: &Progress,
 ) -> Result<CopyView, Failure> {
     let start = CopyOutStart {
-        vm,
+        vm: remote.name().to_owned(),
         path: path.into(),
     };
     let reach = context.reach()?;
@@ -208,7 +211,10 @@ pub(crate) async fn copy_out(
         };
         let _kept = sender.try_send(first);
         let request = Request::new(ReceiverStream::new(inputs));
-        let answer = attempt.guests().copy_out(request).await?;
+        let answer = match remote {
+            Remote::Vm(_) => attempt.guests().copy_out(request).await?,
+            Remote::Volume(_) => attempt.volume_content().copy_out(request).await?,
+        };
         Ok(answer.map(|answers| (sender, answers)))
     });
     let (requests, answers) = opened.await?;

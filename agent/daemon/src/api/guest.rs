@@ -3,7 +3,7 @@
 pub(super) mod access;
 pub(super) mod asked;
 mod barred;
-mod copy;
+pub(super) mod copy;
 mod copy_qemu;
 mod exec;
 mod exec_qemu;

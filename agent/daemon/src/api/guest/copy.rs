@@ -44,7 +44,7 @@ fn check_path(field: &'static str, path: &[u8]) -> Result<(), ApiError> {
 }
 
 /// Returns the start message of `CopyIn`, after checking it.
-pub(super) fn start_in(first: CopyInRequest) -> Result<CopyInStart, ApiError> {
+pub fn start_in(first: CopyInRequest) -> Result<CopyInStart, ApiError> {
     let Some(In::Start(start)) = first.part else {
         return Err(ApiError::InvalidField {
             field: "start",
@@ -62,7 +62,7 @@ pub(super) fn start_in(first: CopyInRequest) -> Result<CopyInStart, ApiError> {
 }
 
 /// Returns the start message of `CopyOut`, after checking it.
-pub(super) fn start_out(first: CopyOutRequest) -> Result<CopyOutStart, ApiError> {
+pub fn start_out(first: CopyOutRequest) -> Result<CopyOutStart, ApiError> {
     let Some(Back::Start(start)) = first.part else {
         return Err(ApiError::InvalidField {
             field: "start",

@@ -1,0 +1,270 @@
+//! The receiver of the [copy protocol](guest::files), for files in a volume. It follows no link inside the tree.
+
+use std::collections::VecDeque;
+
+use guest::{
+    files::{AHEAD, Content, Done, Piece, PieceKind, Reply, Wanted, api, check},
+    volume::SetAttributes,
+};
+use proto::v1::{CopyInRequest, CopyInResponse, CopyInStart, copy_in_request::Part as Message};
+use rustix::{
+    fs::{FileType, RenameFlags},
+    io::Errno,
+};
+use tonic::Streaming;
+
+use super::{
+    answers::AnswerSender,
+    entry::{Entry, Place, modified_at},
+    incoming::Incoming,
+    part::Part,
+    path::{self, LastLink, Resolved},
+    session::Session,
+};
+use crate::errors::{ApiError, invalid};
+
+pub async fn receive(
+    session: Session,
+    start: CopyInStart,
+    inputs: Streaming<CopyInRequest>,
+    answers: AnswerSender<CopyInResponse>,
+) -> Result<(), ApiError> {
+    let mut receiver = Receiver {
+        session,
+        answers,
+        start: Some(start),
+        folders: Vec::new(),
+        waiting: VecDeque::new(),
+    };
+    let outcome = receiver.run(inputs).await;
+
+    if let Some(Waiting::File(incoming)) = receiver.waiting.front()
+        && let Some(part) = &incoming.part
+    {
+        match &outcome {
+            Err(ApiError::Cancelled | ApiError::VolumeUnavailable(_)) => {
+                part.abandon(&receiver.session).await
+            }
+            _ => part.discard(&receiver.session).await,
+        }
+    }
+    outcome
+}
+
+struct Folder {
+    entry: Entry,
+    /// The time to set once the content is complete. Absent for a destination that only gets the source's content.
+    modified_ns: Option<i64>,
+}
+
+/// Work that must wait until all earlier entries are complete.
+enum Waiting {
+    File(Box<Incoming>),
+    Folder(Box<Folder>),
+}
+
+struct Receiver {
+    session: Session,
+    answers: AnswerSender<CopyInResponse>,
+    /// Present until the tree's root is announced.
+    start: Option<CopyInStart>,
+    /// The folders that contain the last entry, from the tree's root down.
+    folders: Vec<Folder>,
+    waiting: VecDeque<Waiting>,
+}
+
+impl Receiver {
+    async fn run(&mut self, mut inputs: Streaming<CopyInRequest>) -> Result<(), ApiError> {
+        while let Ok(Some(request)) = inputs.message().await {
+            match request.part {
+                Some(Message::Piece(piece)) => self.handle_piece(api::piece(piece)).await?,
+                Some(Message::Content(content)) => {
+                    self.handle_content(api::content(content)).await?
+                }
+                Some(Message::End(_)) => return self.finish().await,
+                Some(Message::Failed(reason)) => return Err(ApiError::WorkFailed(reason)),
+                Some(Message::Start(_)) => {
+                    return Err(invalid("start", "a call can start only one copy"));
+                }
+                // Only newer clients know this message.
+                None => {}
+            }
+        }
+        Err(ApiError::Cancelled)
+    }
+
+    async fn handle_piece(&mut self, piece: Piece) -> Result<(), ApiError> {
+        let kind =
+            check::piece(&piece).map_err(|malformed| invalid("piece", &malformed.to_string()))?;
+        if self.waiting.len() > AHEAD + check::MAX_DEPTH + 1 {
+            return Err(invalid(
+                "piece",
+                "too many entries were announced before their content",
+            ));
+        }
+        let Some((name, above)) = piece.path.split_last() else {
+            return self.handle_root(piece, kind).await;
+        };
+
+        self.leave_folders(piece.path.len()).await?;
+        let is_in_order = self
+            .folders
+            .iter()
+            .skip(1)
+            .map(|folder| &folder.entry.place.name)
+            .eq(above);
+        let parent = self.folders.last().filter(|_| is_in_order);
+        let parent =
+            parent.ok_or_else(|| invalid("piece", "an entry was announced before its folder"))?;
+
+        let place = parent.entry.child(name);
+        self.create(place, piece, kind).await
+    }
+
+    /// Finds the destination as `cp` does.
+    async fn handle_root(&mut self, piece: Piece, kind: PieceKind) -> Result<(), ApiError> {
+        let start = self
+            .start
+            .take()
+            .ok_or_else(|| invalid("piece", "the tree has two roots"))?;
+        let is_file = kind == PieceKind::File;
+
+        let place = match path::resolve(&self.session, &start.path, LastLink::Target, None).await? {
+            Resolved::Free(place) if is_file && start.path.ends_with(b"/") => {
+                return Err(place.error(Errno::NOENT));
+            }
+            Resolved::Free(place) => place,
+            Resolved::Existing(entry) if !entry.kind().is_dir() => entry.place,
+            Resolved::Existing(entry) if !start.name.is_empty() => entry.child(&start.name),
+            Resolved::Existing(entry) if is_file => return Err(entry.place.error(Errno::ISDIR)),
+            Resolved::Existing(entry) => {
+                self.folders.push(Folder {
+                    entry,
+                    modified_ns: None,
+                });
+                return Ok(());
+            }
+        };
+        self.create(place, piece, kind).await
+    }
+
+    async fn create(
+        &mut self,
+        place: Place,
+        piece: Piece,
+        kind: PieceKind,
+    ) -> Result<(), ApiError> {
+        match kind {
+            PieceKind::File => self.request_content(place, piece).await,
+            PieceKind::Link => self.create_link(&place, piece).await,
+            PieceKind::Folder => {
+                let entry = self.session.ensure_folder(&place, mode_of(&piece)).await?;
+                self.folders.push(Folder {
+                    entry,
+                    modified_ns: Some(piece.modified_ns),
+                });
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the file or link that a new one would replace. Fails for other types.
+    async fn replaced(&self, place: &Place) -> Result<Option<Entry>, ApiError> {
+        let existing = self.session.look_up(place).await?;
+        if let Some(entry) = existing.as_ref().filter(|entry| !entry.kind().is_symlink()) {
+            entry.check_file()?;
+        }
+        Ok(existing)
+    }
+
+    async fn create_link(&self, place: &Place, piece: Piece) -> Result<(), ApiError> {
+        self.replaced(place).await?;
+        let mut link = Part::private(&self.session, place, FileType::Symlink, piece.target).await?;
+        link.complete(&self.session, modified_at(piece.modified_ns))
+            .await?;
+        link.install(&self.session, RenameFlags::empty()).await
+    }
+
+    async fn request_content(&mut self, place: Place, piece: Piece) -> Result<(), ApiError> {
+        if let Some(old) = self.replaced(&place).await?
+            && old.kind().is_file()
+            && piece.bytes == Some(old.attributes.size)
+            && piece.modified_ns == old.modified_ns()
+        {
+            if old.mode() != piece.mode {
+                self.session.change(&old, mode_of(&piece)).await?;
+            }
+            return self
+                .reply(Reply::Wanted(Wanted {
+                    same: true,
+                    ..Wanted::default()
+                }))
+                .await;
+        }
+
+        let incoming = self
+            .answers
+            .while_open(Incoming::new(&self.session, place, piece))
+            .await?;
+        let wanted = incoming.wanted;
+        self.waiting.push_back(Waiting::File(Box::new(incoming)));
+        self.reply(Reply::Wanted(wanted)).await
+    }
+
+    async fn handle_content(&mut self, content: Content) -> Result<(), ApiError> {
+        let Some(Waiting::File(incoming)) = self.waiting.front_mut() else {
+            return Err(invalid("content", "no file needs it"));
+        };
+        incoming.write(&self.session, &content).await?;
+
+        if content.last || content.gone {
+            self.waiting.pop_front();
+            self.close_folders().await?;
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self) -> Result<(), ApiError> {
+        self.leave_folders(0).await?;
+        if self.start.is_some() || !self.waiting.is_empty() {
+            return Err(invalid("end", "the tree ends before all content was sent"));
+        }
+        self.reply(Reply::Done(Done::default())).await
+    }
+
+    /// Leaves all but the outermost `depth` folders.
+    async fn leave_folders(&mut self, depth: usize) -> Result<(), ApiError> {
+        let left = self.folders.split_off(depth.min(self.folders.len()));
+        self.waiting
+            .extend(left.into_iter().rev().map(Box::new).map(Waiting::Folder));
+        self.close_folders().await
+    }
+
+    /// Sets the times of the folders whose content is complete.
+    async fn close_folders(&mut self) -> Result<(), ApiError> {
+        while let Some(Waiting::Folder(folder)) = self.waiting.front() {
+            if let Some(time) = folder.modified_ns {
+                self.session
+                    .change(&folder.entry, modified_at(time))
+                    .await?;
+            }
+            self.waiting.pop_front();
+        }
+        Ok(())
+    }
+
+    async fn reply(&self, reply: Reply) -> Result<(), ApiError> {
+        self.answers
+            .send(CopyInResponse {
+                part: Some(api::copy_in_reply(reply)),
+            })
+            .await
+    }
+}
+
+fn mode_of(piece: &Piece) -> SetAttributes {
+    SetAttributes {
+        mode: Some(piece.mode),
+        ..SetAttributes::default()
+    }
+}
