@@ -42,8 +42,8 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 
 pub use self::{
     commands::{
-        BlockResize, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive,
-        BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
+        BlockResize, BlockSetIoThrottle, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen,
+        BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
         HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
         MigrateSetCapabilities, QmpCapabilities, QmpCommand, QomList, QomSet, QueryBlock,
         QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState,

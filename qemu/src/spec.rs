@@ -34,11 +34,16 @@ pub fn is_boot_rom(block: &str) -> bool {
         .is_some_and(|file| BOOT_ROMS.contains(&file))
 }
 
+/// Id of the device of the VM's own disk.
+pub(crate) const ROOT_DISK: &str = "disk";
+
 /// Id of the device and of the block node of [`CommandLine::seed`].
 pub const SEED: &str = "seed";
 
 /// Name in the guest of the serial port for Forky Pig's agent.
 pub const PORT: &str = "org.forkypig.agent";
+/// Name in the guest of the serial port for volumes.
+pub const VOLUME_PORT: &str = "org.forkypig.volumes";
 /// Name in the guest of the serial port for QEMU's agent. That agent expects this name.
 pub const QEMU_PORT: &str = "org.qemu.guest_agent.0";
 
@@ -111,6 +116,8 @@ pub struct Descriptors {
     pub console: i32,
     /// A listening Unix socket for the serial port, if the machine has one.
     pub port: Option<i32>,
+    /// A listening Unix socket for the port for volumes, if the machine has one.
+    pub volumes: Option<i32>,
     /// A connected socket for the card on the group's network, if the machine has one. Each message is one frame.
     pub group: Option<i32>,
 }
@@ -122,6 +129,12 @@ pub struct Descriptors {
 /// resolution, which never lets it idle.
 pub fn counter_words(khz: u32) -> String {
     format!("tsc_early_khz={khz} tsc=reliable")
+}
+
+/// The kernel parameter that spares an emulated guest the calibration of its delay loop, which takes up to a second for
+/// each processor that it starts later. It assumes 250 ticks a second. With more, short delays get longer.
+pub fn delay_word(khz: u32) -> String {
+    format!("lpj={}", u64::from(khz) * 4)
 }
 
 /// Input for the command line.
@@ -214,7 +227,11 @@ impl Arguments {
 
         self.push("m", format!("{}k", hardware.memory_bytes / 1024));
         // The preloaded library maps files over this memory.
-        let memory = json!({"qom-type": "memory-backend-ram", "id": MAIN_MEMORY, "size": hardware.memory_bytes});
+        let mut memory = json!({"qom-type": "memory-backend-ram", "id": MAIN_MEMORY, "size": hardware.memory_bytes});
+        if hardware.devices.contains(&Device::MemorySlots) {
+            // Linux would otherwise refuse a maximum that exceeds the host's memory.
+            memory["reserve"] = json!(false);
+        }
         self.push("object", memory.to_string());
     }
 
@@ -223,6 +240,7 @@ impl Arguments {
         for (name, fd) in always
             .into_iter()
             .chain(line.fds.port.map(|fd| ("port", fd)))
+            .chain(line.fds.volumes.map(|fd| ("volumes", fd)))
         {
             // QEMU must accept the agent before it creates the monitor. A connection that arrives while the monitor
             // moves to its own thread can get garbled commands.
@@ -331,6 +349,11 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
             }
             Device::Rng => devices.push(virtio(hardware, "rng", "rng")),
             Device::Port => devices.extend(serial_port(hardware, PORT)),
+            Device::VolumePort => {
+                devices.push(
+                    json!({"driver": "virtserialport", "name": VOLUME_PORT, "chardev": "volumes"}),
+                );
+            }
             Device::QemuPort => devices.extend(serial_port(hardware, QEMU_PORT)),
             Device::Network => devices.push(network_card(hardware, "nic", "net", line.network.mac)),
             Device::GroupNetwork => {
@@ -341,7 +364,7 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
                 devices.push(json!({"driver": "vmgenid", "id": "generation", "guid": "auto"}));
             }
             // These are properties of the machine or of another device, not `-device` options.
-            Device::FewPorts | Device::Pit | Device::Rtc | Device::Uefi => {}
+            Device::FewPorts | Device::MemorySlots | Device::Pit | Device::Rtc | Device::Uefi => {}
         }
     }
 
@@ -366,7 +389,7 @@ fn virtio(hardware: &Hardware, kind: &str, id: &str) -> Value {
 }
 
 fn root_disk(line: &CommandLine<'_>, top: &DiskNode) -> Value {
-    let mut disk = virtio(line.hardware, "blk", "disk");
+    let mut disk = virtio(line.hardware, "blk", ROOT_DISK);
     disk["drive"] = json!(top.node);
     if line.start == Start::Firmware {
         disk["bootindex"] = json!(0);
@@ -396,7 +419,7 @@ fn balloon(hardware: &Hardware) -> Value {
 fn serial_port(hardware: &Hardware, name: &str) -> [Value; 2] {
     let mut controller = virtio(hardware, "serial", "serial");
     if hardware.devices.contains(&Device::FewPorts) {
-        controller["max_ports"] = json!(2);
+        controller["max_ports"] = json!(2 + u32::from(hardware.has_volume_port()));
     }
     let port = json!({"driver": "virtserialport", "name": name, "chardev": "port"});
     [controller, port]

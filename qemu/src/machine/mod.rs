@@ -9,6 +9,7 @@ mod chain;
 mod claim;
 mod denied;
 mod devices;
+mod disk_rates;
 mod end;
 mod engine;
 mod errors;
@@ -26,6 +27,7 @@ mod recorder;
 mod rescue;
 mod rest;
 mod seed;
+mod size;
 mod spawn;
 mod start;
 pub mod starter;
@@ -59,6 +61,7 @@ use crate::{
     layer_disk::LayerDisk,
     layout,
     memory::MainMemory,
+    memory_slots::Grant,
     names::{BaseName, LayerName, StreamName, VmName},
     page_set::page_count,
     port::Line,
@@ -69,6 +72,7 @@ use crate::{
 };
 
 pub use self::{
+    disk_rates::DiskRates,
     end::{Ending, kill_unclaimed},
     engine::Engine,
     errors::{LoadProblem, MachineError, NotReady},
@@ -88,6 +92,8 @@ pub struct Machine {
     capturer: Capturer,
     merger: Merger,
     layer_files: LayerFiles,
+    /// `None` if an earlier agent has set them, or a change has failed.
+    disk_rates: Option<DiskRates>,
     /// Whether the guest's kernel is known to have started, or needs nothing from QEMU to start.
     kernel_ran: bool,
 }
@@ -120,7 +126,8 @@ impl Machine {
             recorder: Recorder::default(),
             capturer: Capturer::new(&vm, &launch.start),
             merger: Merger::default(),
-            layer_files: LayerFiles::Known(LayerDisk::default()),
+            layer_files: LayerFiles::new(Some(LayerDisk::default())),
+            disk_rates: Some(DiskRates::default()),
             kernel_ran: !matches!(launch.start, Start::Boot { .. }),
             vm,
         })
@@ -144,7 +151,8 @@ impl Machine {
             recorder: Recorder::default(),
             capturer: Capturer::adopt(&vm),
             merger: Merger::adopt(&mut vm).await?,
-            layer_files: LayerFiles::Unknown,
+            layer_files: LayerFiles::new(None),
+            disk_rates: None,
             // A snapshot is only created when the kernel runs.
             kernel_ran: vm.record.base.is_some(),
             vm,
@@ -428,6 +436,31 @@ impl Machine {
     }
 }
 
+/// The size of a guest on a machine with maxima.
+impl Machine {
+    /// Returns what the guest may use.
+    pub async fn grant(&mut self) -> Result<Grant, MachineError> {
+        match self.vm.grant {
+            Some(grant) => Ok(grant),
+            None => size::load_grant(&self.vm).await,
+        }
+    }
+
+    /// Changes what the guest may use. The guest must have ejected the slots that it loses: a write to one of them ends
+    /// the machine.
+    pub async fn set_grant(&mut self, grant: Grant) -> Result<(), MachineError> {
+        self.recorder.cancel_sample();
+        self.vm.grant = None;
+        size::set_grant(self.vm.library(), size::slots(&self.vm)?, grant).await
+    }
+
+    /// Limits the process to the time of `cpus` processors, or to `own_percent` if that is less. Returns false if this
+    /// host cannot keep the guest from using more processors.
+    pub fn limit_cpus(&self, cpus: u32, own_percent: Option<u32>) -> Result<bool, MachineError> {
+        size::limit_cpus(&self.vm, cpus, own_percent)
+    }
+}
+
 /// Disks, devices and networks.
 impl Machine {
     /// Grows the disk if the machine has one that is smaller than `bytes`.
@@ -438,6 +471,15 @@ impl Machine {
     /// Grows the disk to at least `bytes`. Notifies the guest even if the size is unchanged.
     pub async fn grow_disk(&mut self, bytes: u64) -> Result<(), MachineError> {
         self.disk.grow(&mut self.vm, bytes).await
+    }
+
+    /// Limits the rates of all disks together. Asks nothing of QEMU if the limits are unchanged.
+    pub async fn limit_disks(&mut self, rates: DiskRates) -> Result<(), MachineError> {
+        if self.disk_rates.take() != Some(rates) {
+            disk_rates::set(&self.vm, rates).await?;
+        }
+        self.disk_rates = Some(rates);
+        Ok(())
     }
 
     /// Requests a merge if the chain is too long, unless merging the same chain has failed. Returns quickly.
@@ -459,6 +501,12 @@ impl Machine {
     /// Puts files on the layer disk. A guest that has mounted layers needs them before it continues.
     pub async fn set_layer_disk(&mut self, files: &LayerDisk) -> Result<(), MachineError> {
         self.layer_files.set(&self.vm, files).await
+    }
+
+    /// Returns a file whose content the guest finds at the start of its layer disk, or `None` without that disk. The
+    /// content is not part of snapshots.
+    pub async fn open_window(&mut self) -> Result<Option<std::fs::File>, MachineError> {
+        self.layer_files.open_window(&self.vm).await
     }
 
     /// Removes the disk with the settings for the first boot, if the machine has one. The guest must run.

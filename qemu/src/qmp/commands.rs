@@ -29,6 +29,7 @@ macro_rules! commands {
 
 commands! {
     BlockResize = "block_resize" -> Done;
+    BlockSetIoThrottle = "block_set_io_throttle" -> Done;
     BlockStream = "block-stream" -> Done;
     BlockdevAdd = "blockdev-add" -> Done;
     BlockdevDel = "blockdev-del" -> Done;
@@ -168,6 +169,21 @@ pub struct BlockResize {
     pub node_name: String,
     /// The new size, bytes.
     pub size: u64,
+}
+
+/// Limits the bytes (`bps`) and operations (`iops`) a second of a disk. 0 means no limit. QEMU requires all six values.
+#[derive(Debug, Default, Serialize)]
+pub struct BlockSetIoThrottle {
+    /// The device's path below `/machine/peripheral`.
+    pub id: String,
+    /// The disks of a group share their limits.
+    pub group: &'static str,
+    pub bps: u64,
+    pub bps_rd: u64,
+    pub bps_wr: u64,
+    pub iops: u64,
+    pub iops_rd: u64,
+    pub iops_wr: u64,
 }
 
 /// Asks for all jobs.
