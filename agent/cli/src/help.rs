@@ -14,7 +14,9 @@ const MAX_WIDTH: usize = 110;
 const GROUPS: [(&str, &[&str]); 9] = [
     (
         "daily work",
-        &["fork", "vm", "exec", "cp", "snapshot", "image", "tree"],
+        &[
+            "fork", "vm", "exec", "cp", "snapshot", "image", "volume", "tree",
+        ],
     ),
     (
         "reach and watch VMs",

@@ -4,6 +4,7 @@
 pub mod args;
 mod bucket_access;
 mod commands;
+mod compatibility;
 pub mod config;
 mod context;
 mod diagram;
@@ -63,6 +64,9 @@ pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
         CliCommand::Switch { user, group } => beside_agent(switch::serve::run(user.zip(group))),
         CliCommand::EgressProxy { user, qemu_group } => {
             beside_agent(egress::serve::run(user, qemu_group).map_err(Into::into))
+        }
+        CliCommand::VolumeServer { settings } => {
+            beside_agent(agent::helpers::volume_server::run(&settings))
         }
         command => ask(global, command),
     }

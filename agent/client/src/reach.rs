@@ -13,18 +13,20 @@ use std::{
 use futures::future::LocalBoxFuture;
 use proto::v1::{
     Group, ListGroupsRequest, ListMapsRequest, ListOperationsRequest, ListSnapshotsRequest,
-    ListVmsRequest, Map, Operation, Snapshot, Vm, archive_service_client::ArchiveServiceClient,
-    cluster_service_client::ClusterServiceClient, device_service_client::DeviceServiceClient,
-    egress_service_client::EgressServiceClient, event_service_client::EventServiceClient,
-    gateway_service_client::GatewayServiceClient, guest_service_client::GuestServiceClient,
-    history_service_client::HistoryServiceClient, image_service_client::ImageServiceClient,
-    join_service_client::JoinServiceClient, layer_service_client::LayerServiceClient,
-    lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
-    node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
-    owner_service_client::OwnerServiceClient, session_service_client::SessionServiceClient,
-    snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
-    store_service_client::StoreServiceClient, template_service_client::TemplateServiceClient,
-    vm_service_client::VmServiceClient,
+    ListVmsRequest, ListVolumesRequest, Map, Operation, Snapshot, Vm, Volume,
+    archive_service_client::ArchiveServiceClient, cluster_service_client::ClusterServiceClient,
+    device_service_client::DeviceServiceClient, egress_service_client::EgressServiceClient,
+    event_service_client::EventServiceClient, gateway_service_client::GatewayServiceClient,
+    guest_service_client::GuestServiceClient, history_service_client::HistoryServiceClient,
+    image_service_client::ImageServiceClient, join_service_client::JoinServiceClient,
+    layer_service_client::LayerServiceClient, lease_service_client::LeaseServiceClient,
+    map_service_client::MapServiceClient, node_service_client::NodeServiceClient,
+    operation_service_client::OperationServiceClient, owner_service_client::OwnerServiceClient,
+    session_service_client::SessionServiceClient, snapshot_service_client::SnapshotServiceClient,
+    space_service_client::SpaceServiceClient, store_service_client::StoreServiceClient,
+    template_service_client::TemplateServiceClient, vm_service_client::VmServiceClient,
+    volume_content_service_client::VolumeContentServiceClient,
+    volume_service_client::VolumeServiceClient,
 };
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
@@ -165,6 +167,9 @@ impl Attempt {
         store: StoreServiceClient,
         sessions: SessionServiceClient,
         templates: TemplateServiceClient,
+        volumes: VolumeServiceClient,
+        /// Files in volumes.
+        volume_content: VolumeContentServiceClient,
     }
 }
 
@@ -221,6 +226,16 @@ impl Attempt {
         let request = self.request(ListSnapshotsRequest {});
         let parts = self.snapshots().list_snapshots(request).await?;
         whole(parts, |part| part.snapshots).await
+    }
+
+    /// Lists all volumes.
+    ///
+    /// # Errors
+    /// The agent's status.
+    pub async fn list_volumes<T: From<Volume>>(&self) -> Result<Response<Vec<T>>, Status> {
+        let request = self.request(ListVolumesRequest {});
+        let parts = self.volumes().list_volumes(request).await?;
+        whole(parts, |part| part.volumes).await
     }
 
     /// Lists all operations.

@@ -289,8 +289,8 @@ Examples:
   fpagent node show host-b
   fpagent node uncordon host-b
 
-Draining continues when this command ends, until `uncordon`. The exit code is 1 if VMs
-could not be moved; their names are printed. Repeat the command to try them again.
+Draining continues when this command ends, until `uncordon`. The exit code is 1 if VMs or
+volumes could not be moved; their names are printed. Repeat the command to try them again.
 Snapshots that only this node holds stay there, and are printed, too. The command is
 refused if the remaining voters would not form a majority. Without the node, the cluster
 could then not change anything; VMs would keep running.
@@ -328,7 +328,7 @@ Examples:
   fpagent node rm host-b
   fpagent node rm host-b --force
 
-Refused if VMs, snapshots or images exist only on this node. --force removes these, too.
+Refused if VMs, snapshots, images or volumes exist only on this node. --force gives them up.
 The node's agent and these VMs then end, and their files stay on the host. The data
 directory cannot be used again. To bring back a host that lost its disk, remove it with
 --force, and let it join with a new token.

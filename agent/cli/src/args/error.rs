@@ -35,6 +35,16 @@ pub enum ValueError {
     HashLength(usize),
     #[error("must be like /srv/app=v2, or /srv/app=libraries,v2:ro")]
     Mount,
+    #[error("must be a path in the guest and a volume, like /data=work or /data=work:ro")]
+    VolumeMount,
+    #[error("{0:?} is a folder, not the name of a volume: see `fpagent volume --help`")]
+    FolderAsVolume(String),
+    #[error("must begin with /")]
+    RelativePath,
+    #[error("must be a number above 0, or `none` for no limit")]
+    OperationRate,
+    #[error("must be bytes a second, like 50M, or `none` for no limit")]
+    ByteRate,
     #[error("must be like 'api.example.org=Authorization: Bearer {{{{SECRET}}}}'")]
     HeaderRule,
     #[error("must be like http://127.0.0.1:7480")]

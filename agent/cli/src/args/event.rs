@@ -22,6 +22,7 @@ Kinds of events, such as vm.failed (`--kind vm` selects all events of VMs):
   operation   begun progressed cancelling complete failed
   map         started driven finished cancelled failed deleted
   image       imported held shared unshared changed deleted
+  volume      created resized moved lost shared unshared deleted
   node        joined started moved labelled cordoned uncordoned draining drained changed removed
   lease       created ended
   quota       set deleted

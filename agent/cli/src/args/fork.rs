@@ -13,6 +13,8 @@ use super::{
     keep::KeepArgs,
     layer::LayerArgs,
     owner::OwnerArg,
+    resources::{RateArgs, SizeArgs},
+    volume::ForkVolumeArgs,
 };
 
 /// Help of `fork`.
@@ -25,6 +27,8 @@ Examples:
   fpagent fork web -n 6 --spread --where disk=ssd --apart-from db
   fpagent fork web -n 3 --label app=web --apart-from app=web     # each on another node
   fpagent fork web@warm --layer /srv/app=v2
+  fpagent fork @golden --volume /work=work --volume /data=samples:ro
+  fpagent fork @golden --cpus 2 --memory 4G --disk 20G --network-rate 10M
   fpagent fork demo@before-test --paused
   fpagent fork @golden --boot-disk
   fpagent fork demo -n 3 --set role=worker --secret token=@token.txt
@@ -32,6 +36,9 @@ Examples:
 
 One fork gets exactly the name NAME; several get NAME-1 to NAME-N. The exit code is 1 if
 any fork failed.
+
+Forks inherit size and rate limits. --cpus and --memory need a source with maxima: a
+template, or a VM that was created with --max-cpus and --max-memory.
 
 --where and --apart-from are checked now and not remembered. Without --node and --spread,
 the forks then go to the matching node that has to fetch the least data.
@@ -92,6 +99,12 @@ pub struct ForkArgs {
     pub constraints: ConstraintArgs,
     #[command(flatten)]
     pub policy: super::egress::EgressArgs,
+    #[command(flatten)]
+    pub size: SizeArgs,
+    #[command(flatten)]
+    pub rates: RateArgs,
+    #[command(flatten)]
+    pub volumes: ForkVolumeArgs,
     #[command(flatten)]
     pub layers: LayerArgs,
     #[command(flatten)]

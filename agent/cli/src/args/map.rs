@@ -8,6 +8,7 @@ use super::{
     Change,
     common::{label, request_id, timeout},
     fork::ConstraintArgs,
+    volume::ForkVolumeArgs,
 };
 
 /// Help of `map`.
@@ -16,6 +17,7 @@ Examples:
   fpagent map demo -n 100 --spread -- sh -c 'run-shard $FP_INDEX $FP_COUNT'
   fpagent map @warm --input urls.txt --spread -o json -- ./fetch > results.jsonl
   fpagent map @db -n 20 --collect /var/log/test.xml --into results -- ./test.sh
+  fpagent map demo -n 100 --volume /out=results -- sh -c './render >/out/$FP_INDEX'
   fpagent map demo -n 1000 --spread --detach --name nightly -- ./test
   fpagent map demo -n 100 --reduce 'jq -s \"map(.stdout | tonumber) | add\"' -- ./count
 
@@ -78,6 +80,8 @@ pub struct MapArgs {
     pub constraints: ConstraintArgs,
     #[command(flatten)]
     pub policy: super::egress::EgressArgs,
+    #[command(flatten)]
+    pub volumes: ForkVolumeArgs,
     /// Environment variable for the programs; repeatable.
     #[arg(long, short, value_name = "NAME=VALUE", value_parser = label)]
     pub env: Vec<(String, String)>,

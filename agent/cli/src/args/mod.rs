@@ -22,11 +22,13 @@ pub mod layer;
 pub mod map;
 pub mod owner;
 pub mod recovery;
+pub mod resources;
 pub mod snapshot;
 pub mod space;
 pub mod store;
 pub mod template;
 pub mod vm;
+pub mod volume;
 pub mod watch;
 pub mod work;
 
@@ -233,6 +235,19 @@ Runs in the data directory. Expects a listening socket as file descriptor 3."
         #[arg(long, value_name = "GID")]
         qemu_group: u32,
     },
+    /// Serve the files of one volume. The agent starts this command.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent volume-server SETTINGS
+
+Expects a listening socket as file descriptor 3."
+    )]
+    VolumeServer {
+        /// The folder, the user and the limits, as JSON.
+        settings: String,
+    },
     /// Build a template, or push or pull a snapshot. The agent starts this command.
     #[command(
         hide = true,
@@ -309,6 +324,9 @@ means that a check failed.")]
     /// Manage application layers: folders that VMs mount without a copy.
     #[command(subcommand, after_help = layer::LAYER_EXAMPLES)]
     Layer(layer::LayerCommand),
+    /// Manage volumes: folders that outlive VMs, and that many VMs can mount at once.
+    #[command(subcommand, after_help = volume::VOLUME_EXAMPLES)]
+    Volume(volume::VolumeCommand),
     /// Manage GPUs and other PCI devices of the hosts.
     #[command(subcommand, after_help = device::DEVICE_EXAMPLES)]
     Device(device::DeviceCommand),
@@ -330,7 +348,7 @@ means that a check failed.")]
     /// Manage detached maps, which run without a client. To start one, see `map`.
     #[command(subcommand, after_help = map::MAPS_EXAMPLES)]
     Maps(MapsCommand),
-    /// Copy files into or out of a VM.
+    /// Copy files into or out of a VM or a volume.
     #[command(after_help = work::CP_EXAMPLES)]
     Cp(CpArgs),
     /// Forward local TCP ports to a VM, until interrupted.
@@ -383,13 +401,13 @@ The link works once, within 15 minutes. The session has your role, and lasts 12 
     /// Manage leases. When a lease ends, the objects created under it are deleted.
     #[command(subcommand, after_help = keep::LEASE_EXAMPLES)]
     Lease(LeaseCommand),
-    /// Share an image, a snapshot or a VM with other owners.
+    /// Share an image, a snapshot, a VM or a volume with other owners.
     #[command(after_help = owner::SHARE_EXAMPLES)]
     Share(ShareArgs),
-    /// Stop sharing an image, a snapshot or a VM.
+    /// Stop sharing an image, a snapshot, a VM or a volume.
     #[command(after_help = owner::UNSHARE_EXAMPLES)]
     Unshare(owner::GrantArgs),
-    /// Manage how many VMs and resources each owner may use. For the network, see `limit`.
+    /// Manage how many VMs and resources each owner may use. For what they connect to, see `limit`.
     #[command(subcommand, after_help = owner::QUOTA_EXAMPLES)]
     Quota(QuotaCommand),
     /// Manage what the VMs of each owner may connect to. For resources, see `quota`.

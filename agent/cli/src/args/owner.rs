@@ -1,9 +1,9 @@
 //! Arguments of `share`, `unshare` and `quota`, and the option `--owner`.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use units::parse_size;
 
-use super::Change;
+use super::{Change, resources::RateArgs};
 
 /// Help of `share`.
 pub const SHARE_EXAMPLES: &str = "\
@@ -12,11 +12,13 @@ Examples:
   fpagent share snapshot golden --with team-b
   fpagent share vm web --with ann
   fpagent share vm web --with ann --stop
+  fpagent share volume work --with ann --writable
 
 The other owner sees the object as OWNER/NAME or by its name, and can use it as far as its
 role allows: create VMs from an image, fork a snapshot or a VM, and run programs in a VM.
 Only the owner and administrators can change, delete or share it. Sharing a snapshot or a
-VM reveals everything in its memory and on its disk, including secrets.";
+VM reveals everything in its memory and on its disk, including secrets. A shared volume is
+found only as OWNER/NAME, and is read-only without --writable.";
 
 /// Help of `unshare`.
 pub const UNSHARE_EXAMPLES: &str = "\
@@ -36,8 +38,9 @@ Examples:
   fpagent quota rm ann
 
 CPUs and memory count only for running and paused VMs. Disks count for all VMs, at the
-size that guests see. A new quota deletes nothing, even if the owner already exceeds it.
-Without a quota there is no limit.";
+size that guests see, and volumes with their size limits. Rate limits apply to each VM of
+the owner, also to running ones; a VM can have lower limits, but no higher ones. A new quota
+deletes nothing, even if the owner already exceeds it. Without a quota there is no limit.";
 
 #[derive(Debug, Clone, Args)]
 pub struct OwnerArg {
@@ -62,6 +65,8 @@ pub enum Shared {
     Snapshot,
     /// A VM.
     Vm,
+    /// A volume.
+    Volume,
 }
 
 /// Arguments of `share`.
@@ -73,6 +78,9 @@ pub struct ShareArgs {
     /// from it are kept.
     #[arg(long)]
     pub stop: bool,
+    /// Let the other owner change the files of a volume. To take that back, share it again without this option.
+    #[arg(long, conflicts_with = "stop")]
+    pub writable: bool,
 }
 
 /// The object and the other owner, for `share` and `unshare`.
@@ -98,8 +106,10 @@ pub enum QuotaCommand {
 Examples:
   fpagent quota set ann --vms 20 --memory 16G
   fpagent quota set ann --snapshot-space 100G
+  fpagent quota set ann --volumes 10 --volume-space 500G
+  fpagent quota set ann --disk-iops 2000 --disk-rate 100M --network-rate 20M
   fpagent quota set ci --images 0")]
-    Set(SetArgs),
+    Set(Box<SetArgs>),
     /// List the usage and the quotas of all owners.
     #[command(after_help = "Examples:\n  fpagent quota ls -o json")]
     Ls,
@@ -122,6 +132,12 @@ Examples:
 
 /// Arguments of `quota set`.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("limits")
+    .required(true)
+    .multiple(true)
+    .args(["vms", "cpus", "memory", "disk", "snapshots", "images", "volumes"])
+    .args(["snapshot_space", "image_space", "volume_space"])
+    .args(RateArgs::IDS))]
 pub struct SetArgs {
     /// Name of the owner.
     pub owner: String,
@@ -129,12 +145,13 @@ pub struct SetArgs {
     #[command(flatten)]
     pub amounts: AmountArgs,
     #[command(flatten)]
+    pub rates: RateArgs,
+    #[command(flatten)]
     pub change: Change,
 }
 
-/// The limits of a quota. At least one is required.
+/// The limits for all objects of an owner together.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true)]
 pub struct AmountArgs {
     /// Number of VMs, in any state.
     #[arg(long, value_name = "N")]
@@ -161,4 +178,10 @@ pub struct AmountArgs {
     /// Size of all images, such as 200G. A layer that several of them share counts once.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub image_space: Option<u64>,
+    /// Number of volumes.
+    #[arg(long, value_name = "N")]
+    pub volumes: Option<u64>,
+    /// Sum of the size limits of all volumes, such as 500G.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub volume_space: Option<u64>,
 }

@@ -28,7 +28,7 @@ pub struct DfArgs {
     /// Show only this node.
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// List each image, template, snapshot and VM, and say why it is kept.
+    /// List each image, template, snapshot, VM and volume, and say why it is kept.
     #[arg(short, long)]
     pub verbose: bool,
 }

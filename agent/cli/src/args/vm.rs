@@ -19,6 +19,8 @@ use super::{
     keep::KeepArgs,
     layer::{LayerArgs, stacked},
     owner::OwnerArg,
+    resources::{MaximaArgs, RESIZE_EXAMPLES, RateArgs, ResizeArgs},
+    volume,
 };
 
 /// Help of `vm`.
@@ -42,6 +44,8 @@ Examples:
   fpagent vm create web --image tiny --publish 80 443 --no-egress
   fpagent vm create web2 --image tiny --publish 8080:80    # forwards port 8080 of the node
   fpagent vm create try --image tiny --ttl 2h
+  fpagent vm create dev --image tiny --volume /work=work --volume /data=samples:ro
+  fpagent vm create job --image tiny --max-cpus 4 --max-memory 4G    # forks can be larger
   fpagent vm create pg --image postgres --env POSTGRES_PASSWORD=test -- postgres -c fsync=off
   fpagent vm create db --image tiny --group app    # shares a network with group app
   fpagent vm create job --image tiny --allow-self-fork 39    # the guest may fork its own VM
@@ -98,22 +102,9 @@ Examples:
     /// End a VM and start it from its disk.
     #[command(after_help = "Examples:\n  fpagent vm restart demo")]
     Restart(PowerArgs),
-    /// Grow the disk of a running or stopped VM, with its root partition and file system.
-    #[command(after_help = "\
-Examples:
-  fpagent vm resize demo --disk 20G
-
-A disk never shrinks. The guest agent grows ext4, XFS and btrfs: at once in a running VM,
-otherwise at the next boot. If the command fails or is interrupted, repeat it.")]
-    Resize {
-        /// Name or id of the VM.
-        vm: String,
-        /// New total size of the disk, such as 20G.
-        #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
-        disk: u64,
-        #[command(flatten)]
-        change: Change,
-    },
+    /// Change the CPUs, the memory, the disk size or the rate limits of a VM.
+    #[command(after_help = RESIZE_EXAMPLES)]
+    Resize(ResizeArgs),
     /// Let everybody reach a port of a VM through its web address, without a key.
     #[command(after_help = "\
 Examples:
@@ -142,8 +133,9 @@ Examples:
   fpagent vm reset demo --to @golden --paused
   fpagent vm reset demo --to @golden --boot-disk
 
-The snapshot must be of a VM with the same image, size and machine type, and be on the
-VM's node. Its disk may be smaller. If the reset fails, the VM continues unchanged.")]
+The snapshot must be of a VM with the same image, machine type, and size or maxima, and be
+on the VM's node. Its disk may be smaller. The files in volumes are not reset. If the reset
+fails, the VM continues unchanged.")]
     Reset {
         /// Name or id of the VM.
         vm: String,
@@ -313,6 +305,11 @@ pub struct CreateArgs {
     /// Disk size, such as 2G [default: the size of the image's disk].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     pub disk: Option<u64>,
+    #[command(flatten)]
+    pub maxima: MaximaArgs,
+    /// Mount a volume at a path of the guest, read-only with :ro; repeatable. Forks share it.
+    #[arg(long = "volume", value_name = volume::MOUNT, value_parser = volume::mount)]
+    pub volumes: Vec<v1::VolumeMount>,
     /// Name or id of the node [default: the least loaded suitable node].
     #[arg(long, default_value = "", hide_default_value = true)]
     pub node: String,
@@ -367,6 +364,8 @@ pub struct CreateArgs {
     /// Limit for threads of the VM's process, at least 16. Each fork gets the same limit.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(16..))]
     pub pids_limit: Option<u32>,
+    #[command(flatten)]
+    pub rates: RateArgs,
     /// When to start the VM again after it ended unexpectedly. A guest that reboots is always
     /// started again. Forks inherit the policy.
     #[arg(long, value_enum, value_name = "POLICY", default_value_t)]
@@ -424,6 +423,11 @@ impl CreateArgs {
             cpus: self.cpus,
             memory_bytes: self.memory.unwrap_or(0),
             disk_bytes: self.disk.unwrap_or(0),
+            max_cpus: self.maxima.max_cpus.unwrap_or(0),
+            max_memory_bytes: self.maxima.max_memory.unwrap_or(0),
+            default_maxima: false,
+            rates: self.rates.rates(),
+            volumes: self.volumes,
             node: self.node,
             constraints: Some(self.constraints.into()),
             group: self.group,

@@ -7,6 +7,7 @@ use tokio::signal::ctrl_c;
 
 use crate::{
     args::{fork::ForkArgs, layer::stacked},
+    compatibility::require_volumes_and_sizes,
     context::Context,
     secrets,
     views::fork::{ChildView, ForkView},
@@ -20,6 +21,10 @@ const NO_AGENT: &str = "no guest agent has answered, so forks may keep their par
 const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure> {
+    if args.volumes.is_stated() || args.size.is_stated() || args.rates.is_stated() {
+        require_volumes_and_sizes(context).await?;
+    }
+
     // Read secrets before the progress line starts, because a user may type them into a pipe.
     let request = read_request(args)?;
 
@@ -57,6 +62,12 @@ fn read_request(args: ForkArgs) -> Result<ForkRequest, Failure> {
         egress: args.policy.policy(),
         layers: stacked(args.layers.layers),
         devices: args.devices.request(),
+        volumes: args.volumes.mounts,
+        no_volumes: args.volumes.no_volumes,
+        cpus: args.size.cpus.unwrap_or(0),
+        memory_bytes: args.size.memory.unwrap_or(0),
+        disk_bytes: args.size.disk.unwrap_or(0),
+        rates: args.rates.rates(),
         constraints: Some(args.constraints.into()),
         request_id: args.change.id(),
     })

@@ -33,6 +33,7 @@ pub mod node;
 pub mod operation;
 pub mod owner;
 pub mod recover;
+mod removal;
 pub mod restore;
 mod secret;
 pub mod snapshot;
@@ -45,6 +46,7 @@ pub mod token;
 mod top;
 pub mod tree;
 pub mod vm;
+mod volume;
 pub mod wait;
 
 use std::io::{self, Write as _};
@@ -69,6 +71,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         | CliCommand::PageServer { .. }
         | CliCommand::Watchdog
         | CliCommand::EgressProxy { .. }
+        | CliCommand::VolumeServer { .. }
         | CliCommand::Switch { .. } => {
             Err(Failure::usage("this command belongs to the daemon", ""))
         }
@@ -91,6 +94,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Prune(args) => space::prune(&context, args).await,
         CliCommand::Image(command) => image::run(&context, command).await,
         CliCommand::Layer(command) => layer::run(&context, command).await,
+        CliCommand::Volume(command) => volume::run(&context, command).await,
         CliCommand::Device(command) => device::run(&context, command).await,
         CliCommand::Vm(command) => vm::run(&context, command).await,
         CliCommand::Exec(args) => exec::run(&context, args).await,
@@ -110,8 +114,8 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Pull(args) => archive::pull(&context, args).await,
         CliCommand::Keep(args) => keep::keep(&context, args).await,
         CliCommand::Lease(command) => keep::lease(&context, command).await,
-        CliCommand::Share(args) => owner::share(&context, args.grant, args.stop).await,
-        CliCommand::Unshare(grant) => owner::share(&context, grant, true).await,
+        CliCommand::Share(args) => owner::share(&context, args).await,
+        CliCommand::Unshare(grant) => owner::unshare(&context, grant).await,
         CliCommand::Quota(command) => owner::quota(&context, command).await,
         CliCommand::Limit(command) => egress::limit(&context, command).await,
         CliCommand::Secret(command) => secret::run(&context, command).await,

@@ -152,10 +152,12 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
     drained_as(context, NodeView::from(node))
 }
 
-/// The number of VMs and last copies on a node.
+/// The number of VMs, volumes and last copies on a node.
 fn left_to_drain(node: &Node) -> u64 {
     let drain = node.drain.as_ref().filter(|drain| !drain.suspends);
-    let copies = drain.map_or(0, |drain| drain.images.len() + drain.snapshots.len());
+    let copies = drain.map_or(0, |drain| {
+        drain.images.len() + drain.snapshots.len() + drain.volumes.len()
+    });
     u64::from(node.vms) + copies as u64
 }
 
@@ -185,7 +187,7 @@ async fn copy_images(context: &Context, node: &mut Node) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Prints the result of draining, and returns a failure if VMs or last copies are left.
+/// Prints the result of draining, and returns a failure if VMs, volumes or last copies are left.
 fn drained_as(context: &Context, node: NodeView) -> Result<(), Failure> {
     if context.for_people() {
         let lines = node.drain.iter().flat_map(|drain| drain.lines(&node.name));
@@ -215,6 +217,10 @@ fn drained_as(context: &Context, node: NodeView) -> Result<(), Failure> {
                 "{} still has the only copy of images or snapshots: {}",
                 node.name, drain.copy_problem
             ),
+            "start, uncordon or add a node with free disk space, or delete them, and drain it again",
+        )),
+        Some(drain) if !drain.volume_problem.is_empty() => Err(Failure::refused(
+            format!("{} still has volumes: {}", node.name, drain.volume_problem),
             "start, uncordon or add a node with free disk space, or delete them, and drain it again",
         )),
         Some(_) => Ok(()),

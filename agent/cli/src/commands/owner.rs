@@ -3,39 +3,78 @@
 use client::{ask, change, failure::Failure};
 use domain::EVERYONE;
 use proto::v1::{
-    DeleteQuotaRequest, GetQuotaRequest, ListQuotasRequest, Quota, SetQuotaRequest, ShareRequest,
+    DeleteQuotaRequest, GetQuotaRequest, GetVolumeRequest, ListQuotasRequest, Quota,
+    SetQuotaRequest, ShareRequest,
     share_request::{Object, With},
 };
 
 use crate::{
-    args::owner::{GrantArgs, QuotaCommand, Shared},
+    args::owner::{GrantArgs, QuotaCommand, ShareArgs, Shared},
+    compatibility::require_volumes_and_sizes,
     context::Context,
-    views::owner::{QuotaView, sharing_text},
+    views::{
+        owner::{QuotaView, sharing_text},
+        volume::VolumeView,
+    },
 };
 
-/// Shares an object, or with `stop` ends its sharing.
-pub(crate) async fn share(context: &Context, args: GrantArgs, stop: bool) -> Result<(), Failure> {
-    let name = args.name.clone();
+/// Shares an object, or with `--stop` ends its sharing.
+pub(crate) async fn share(context: &Context, args: ShareArgs) -> Result<(), Failure> {
+    let ShareArgs {
+        grant,
+        stop,
+        writable,
+    } = args;
+    let is_volume = grant.kind == Shared::Volume;
+    if writable && !is_volume {
+        return Err(Failure::usage(
+            "--writable is only for volumes",
+            "leave it out",
+        ));
+    }
+
+    let name = grant.name.clone();
     let request = ShareRequest {
-        object: Some(match args.kind {
-            Shared::Image | Shared::Layer => Object::Image(args.name),
-            Shared::Snapshot => Object::Snapshot(args.name),
-            Shared::Vm => Object::Vm(args.name),
+        object: Some(match grant.kind {
+            Shared::Image | Shared::Layer => Object::Image(grant.name),
+            Shared::Snapshot => Object::Snapshot(grant.name),
+            Shared::Vm => Object::Vm(grant.name),
+            Shared::Volume => Object::Volume(grant.name),
         }),
-        with: Some(match args.with {
+        with: Some(match grant.with {
             everyone if everyone == EVERYONE => With::Everyone(true),
             owner => With::Owner(owner),
         }),
         stop,
-        request_id: args.change.id(),
+        writable,
+        request_id: grant.change.id(),
     };
     let reach = context.reach()?;
     let shared = change!(reach, owners.share, request)?;
+
     let sharing = shared.sharing.unwrap_or_default();
-    if context.for_people() {
-        return context.say(format_args!("{name}: {}", sharing_text(&sharing)));
+    if !context.for_people() {
+        return context.data(&sharing);
     }
-    context.data(&sharing)
+
+    let text = if is_volume {
+        let request = GetVolumeRequest {
+            volume: name.clone(),
+        };
+        VolumeView::from(ask!(reach, volumes.get_volume, request.clone())?).sharing_text()
+    } else {
+        sharing_text(&sharing)
+    };
+    context.say(format_args!("{name}: {text}"))
+}
+
+pub(crate) async fn unshare(context: &Context, grant: GrantArgs) -> Result<(), Failure> {
+    let args = ShareArgs {
+        grant,
+        stop: true,
+        writable: false,
+    };
+    share(context, args).await
 }
 
 pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<(), Failure> {
@@ -43,6 +82,11 @@ pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<()
     match command {
         QuotaCommand::Set(args) => {
             let amounts = args.amounts;
+            if amounts.volumes.is_some() || amounts.volume_space.is_some() || args.rates.is_stated()
+            {
+                require_volumes_and_sizes(context).await?;
+            }
+
             let request = SetQuotaRequest {
                 owner: args.owner,
                 quota: Some(Quota {
@@ -54,6 +98,9 @@ pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<()
                     images: amounts.images,
                     snapshot_bytes: amounts.snapshot_space,
                     image_bytes: amounts.image_space,
+                    volumes: amounts.volumes,
+                    volume_bytes: amounts.volume_space,
+                    rates: args.rates.rates(),
                 }),
                 request_id: args.change.id(),
             };

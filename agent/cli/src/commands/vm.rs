@@ -1,32 +1,28 @@
 //! `fpagent vm`: creates, shows, changes and deletes VMs.
 
 use container::image::Location;
-use futures::{StreamExt as _, stream};
 use proto::v1::{
-    CreateVmRequest, DeleteVmRequest, DeleteVmResponse, Firmware, GetImageRequest, GetVmRequest,
-    MoveVmRequest, OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest,
-    ResizeVmRequest, SetVmPowerRequest, SuspendVmRequest,
+    CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, MoveVmRequest,
+    OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest, ResizeVmRequest,
+    SetVmPowerRequest, SuspendVmRequest,
 };
 use serde::Serialize;
 
-use super::{boot_progress, image};
+use super::{boot_progress, image, removal::remove_all};
 
 use crate::{
     args::{
         Change,
+        resources::ResizeArgs,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
+    compatibility::require_volumes_and_sizes,
     context::Context,
     first_boot,
-    output::Row,
     signals::interruptible,
-    views::vm::VmView,
+    views::{resources::rates_text, vm::VmView},
 };
 use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
-
-/// Number of VMs that are deleted in parallel. Each deletion waits until the VM's host has removed
-/// its files.
-const REMOVED_AT_ONCE: usize = 256;
 
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
     match command {
@@ -88,14 +84,7 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             };
             reset(context, request).await
         }
-        VmCommand::Resize { vm, disk, change } => {
-            let request = ResizeVmRequest {
-                vm,
-                disk_bytes: disk,
-                request_id: change.id(),
-            };
-            resize(context, request).await
-        }
+        VmCommand::Resize(args) => resize(context, args).await,
         VmCommand::Suspend { vm, change } => suspend(context, vm, &change).await,
         VmCommand::Move { vm, node, change } => {
             let request = MoveVmRequest {
@@ -154,13 +143,29 @@ async fn suspend(context: &Context, vm: String, change: &Change) -> Result<(), F
     context.one(VmView::from(suspended))
 }
 
-async fn resize(context: &Context, request: ResizeVmRequest) -> Result<(), Failure> {
+async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Failure> {
+    if !args.is_disk_only() {
+        require_volumes_and_sizes(context).await?;
+    }
+
+    let request = ResizeVmRequest::from(args);
     let progress = Progress::spinner(format!("resizing {}", request.vm));
     let reach = context.reach()?;
     let resized = change!(reach, vms.resize_vm, request)?;
     drop(progress);
 
-    context.one(VmView::from(resized.vm.unwrap_or_default()))?;
+    let vm = resized.vm.unwrap_or_default();
+    let rates = vm.rates.unwrap_or_default();
+    context.one(VmView::from(vm))?;
+
+    // The table has no column for the limits, and the owner's quota may be stricter than the request.
+    if request.rates.is_some() && context.for_people() {
+        context.say(format_args!(
+            "rate limits in effect: {}",
+            rates_text(&rates)
+        ))?;
+    }
+
     match resized.file_system_problem.as_str() {
         "" => Ok(()),
         problem => Err(Failure::refused(
@@ -172,6 +177,9 @@ async fn resize(context: &Context, request: ResizeVmRequest) -> Result<(), Failu
 
 async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
     let first_boot = first_boot::read(&args.first_boot)?;
+    if !args.volumes.is_empty() || args.maxima.is_stated() || args.rates.is_stated() {
+        require_volumes_and_sizes(context).await?;
+    }
     args.image = image::for_vm(context, &args).await?;
 
     let text = format!("creating {}", args.name);
@@ -319,45 +327,6 @@ async fn set_power(
     context.one(VmView::from(changed))
 }
 
-/// The result for one VM of `vm rm`.
-#[derive(Serialize)]
-struct RemovedView {
-    name: String,
-    deleted: bool,
-    completed: bool,
-    error: String,
-}
-
-impl RemovedView {
-    fn new(vm: &str, answer: &Result<DeleteVmResponse, Failure>) -> Self {
-        Self {
-            name: vm.to_owned(),
-            deleted: answer.is_ok(),
-            completed: answer.as_ref().is_ok_and(|answer| answer.completed),
-            error: match answer {
-                Ok(_) => String::new(),
-                Err(failure) => failure.line().trim_start_matches("fpagent: ").to_owned(),
-            },
-        }
-    }
-}
-
-impl Row for RemovedView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NAME", "OUTCOME"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let outcome = match (self.deleted, self.completed) {
-            (true, true) => "deleted".to_owned(),
-            (true, false) => "deleted; its node removes the rest when it is back".to_owned(),
-            (false, _) => self.error.clone(),
-        };
-        vec![self.name.clone(), outcome]
-    }
-}
-
-/// Deletes all VMs. Continues after a failure, and returns the first one at the end.
 async fn remove(
     context: &Context,
     vms: Vec<String>,
@@ -365,35 +334,13 @@ async fn remove(
     change: &Change,
 ) -> Result<(), Failure> {
     let reach = context.reach()?;
-    let count = vms.len();
-    let progress = Progress::things("deleting", count as u64);
-
-    let removals = vms.into_iter().enumerate().map(async |(index, vm)| {
+    remove_all(context, vms, change, async |vm, request_id| {
         let request = DeleteVmRequest {
-            vm: vm.clone(),
+            vm,
             force,
-            request_id: change.id_of(index, count),
+            request_id,
         };
-        let answer = change!(reach, vms.delete_vm, request);
-        progress.another();
-        (vm, answer)
-    });
-    let answers: Vec<_> = stream::iter(removals)
-        .buffered(REMOVED_AT_ONCE)
-        .collect()
-        .await;
-    drop(progress);
-
-    let removed: Vec<_> = answers
-        .iter()
-        .map(|(vm, answer)| RemovedView::new(vm, answer))
-        .collect();
-    let first_failure = answers.into_iter().find_map(|(_, answer)| answer.err());
-
-    // If the only VM was not deleted, the error line is enough.
-    let is_redundant = context.for_people() && first_failure.is_some() && count == 1;
-    if !is_redundant {
-        context.list(&removed)?;
-    }
-    first_failure.map_or(Ok(()), Err)
+        change!(reach, vms.delete_vm, request).map(|answer| answer.completed)
+    })
+    .await
 }

@@ -13,7 +13,7 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
     if args.collect.is_some() {
         return Err(Failure::usage(
             "--collect cannot be used with --detach: this command does not wait for the files",
-            "let the program print its result, or send the files itself",
+            "let the program print its result, or write its files to a --volume",
         ));
     }
 
@@ -33,6 +33,8 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
         spread: args.spread,
         constraints: Some(args.constraints.into()),
         egress: args.policy.policy(),
+        volumes: args.volumes.mounts,
+        no_volumes: args.volumes.no_volumes,
         reduce: args.reduce.unwrap_or_default(),
         name: args.name,
         kept_for_ms: args.keep_for.map_or(0, millis),

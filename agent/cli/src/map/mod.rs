@@ -36,6 +36,7 @@ use self::{input::inputs, shown::Shown};
 use crate::{
     args::{map::MapArgs, work::name_at},
     commands::copy,
+    compatibility::require_volumes_and_sizes,
     context::Context,
     signals::Ending,
 };
@@ -45,6 +46,9 @@ const INTERRUPTED: u8 = 130;
 
 /// Runs a program in forks of a VM or a snapshot.
 pub(super) async fn run(context: &Context, args: MapArgs) -> Result<(), Failure> {
+    if args.volumes.is_stated() {
+        require_volumes_and_sizes(context).await?;
+    }
     if args.detach {
         return detach::start(context, args).await;
     }
@@ -94,6 +98,8 @@ fn job(context: &Context, args: &MapArgs, source: String, lease: &Lease<'_>) -> 
             spread: args.spread,
             constraints: Some(args.constraints.clone().into()),
             egress: args.policy.policy(),
+            volumes: args.volumes.mounts.clone(),
+            no_volumes: args.volumes.no_volumes,
             labels: [("map".to_owned(), lease.id().to_owned())].into(),
             ..ForkRequest::default()
         },
@@ -169,7 +175,8 @@ impl Front for Here<'_> {
             path: folder,
         };
         let quiet = Progress::none();
-        match copy::copy_out(self.context, fork.id.clone(), path, to, None, &quiet).await {
+        let remote = crate::args::work::Remote::Vm(fork.id.clone());
+        match copy::copy_out(self.context, remote, path, to, None, &quiet).await {
             Ok(_) => Ok(()),
             Err(failure) if failure.kind == FailureKind::Unreachable => {
                 Err(Broken::Again(AttemptError::Call(failure)))

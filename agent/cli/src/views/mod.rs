@@ -24,6 +24,7 @@ pub mod node;
 pub mod operation;
 pub mod owner;
 pub mod recovery;
+pub mod resources;
 pub mod snapshot;
 pub mod space;
 pub mod store;
@@ -31,6 +32,7 @@ pub mod store_restore;
 mod summary;
 pub mod template;
 pub mod vm;
+pub mod volume;
 
 use std::{
     fmt,

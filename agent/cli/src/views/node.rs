@@ -38,6 +38,9 @@ pub struct DrainView {
     pub snapshots: Vec<String>,
     pub images: Vec<String>,
     pub copy_problem: String,
+    pub volumes: Vec<String>,
+    pub host_volumes: Vec<String>,
+    pub volume_problem: String,
     pub done: bool,
     pub suspends: bool,
 }
@@ -51,6 +54,9 @@ impl From<v1::NodeDrain> for DrainView {
             snapshots: drain.snapshots,
             images: drain.images,
             copy_problem: drain.copy_problem,
+            volumes: drain.volumes,
+            host_volumes: drain.host_volumes,
+            volume_problem: drain.volume_problem,
             done: drain.done,
             suspends: drain.suspends,
         }
@@ -65,13 +71,22 @@ impl DrainView {
             lines.push(format!(
                 "{node} is ready to be restarted: no VM runs there. They resume when its agent is back."
             ));
-        } else if self.done && self.stays.is_empty() && self.copy_problem.is_empty() {
+        } else if self.done
+            && self.stays.is_empty()
+            && self.copy_problem.is_empty()
+            && self.volume_problem.is_empty()
+        {
             lines.push(format!("{node} is drained: no VM is left there."));
         }
         for v1::StayingVm { vm, reason } in &self.stays {
             lines.push(format!("  stays: VM {vm}: {reason}"));
         }
-        for (kind, names) in [("snapshots", &self.snapshots), ("images", &self.images)] {
+        for (kind, names) in [
+            ("snapshots", &self.snapshots),
+            ("images", &self.images),
+            ("volumes", &self.volumes),
+            ("volumes that are folders of the host:", &self.host_volumes),
+        ] {
             if !names.is_empty() && !self.suspends {
                 lines.push(format!("  only there: {kind} {}", names.join(", ")));
             }
@@ -139,6 +154,7 @@ pub fn removal_lines(removed: &v1::DeleteNodeResponse) -> Vec<String> {
         ("VMs", &removed.vms),
         ("snapshots", &removed.snapshots),
         ("images", &removed.images),
+        ("volumes", &removed.volumes),
     ] {
         if !names.is_empty() {
             lines.push(format!("  given up: {kind} {}", names.join(", ")));

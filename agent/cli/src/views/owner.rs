@@ -3,14 +3,19 @@
 use proto::v1;
 use serde::Serialize;
 
+use super::resources::rates_text;
 use crate::output::Row;
 
 /// Returns the text for table format.
 pub fn sharing_text(sharing: &v1::Sharing) -> String {
+    format!("shared with {}", owners_text(sharing))
+}
+
+pub(super) fn owners_text(sharing: &v1::Sharing) -> String {
     match (sharing.everyone, sharing.owners.as_slice()) {
-        (true, _) => "shared with everyone".to_owned(),
-        (false, []) => "shared with nobody".to_owned(),
-        (false, owners) => format!("shared with {}", owners.join(", ")),
+        (true, _) => "everyone".to_owned(),
+        (false, []) => "nobody".to_owned(),
+        (false, owners) => owners.join(", "),
     }
 }
 
@@ -45,6 +50,9 @@ impl Row for QuotaView {
             "IMAGES",
             "SNAPSHOT SPACE",
             "IMAGE SPACE",
+            "VOLUMES",
+            "VOLUME SPACE",
+            "RATES",
         ]
     }
 
@@ -60,6 +68,9 @@ impl Row for QuotaView {
             count_cell(used.images, quota.images),
             size_cell(used.snapshot_bytes, quota.snapshot_bytes),
             size_cell(used.image_bytes, quota.image_bytes),
+            count_cell(used.volumes, quota.volumes),
+            size_cell(used.volume_bytes, quota.volume_bytes),
+            quota.rates.as_ref().map_or_else(String::new, rates_text),
         ]
     }
 }
@@ -92,6 +103,11 @@ mod tests {
                 vms: Some(3),
                 memory_bytes: Some(1 << 30),
                 snapshot_bytes: Some(2 << 30),
+                volume_bytes: Some(4 << 30),
+                rates: Some(v1::Rates {
+                    network_bytes: Some(1 << 20),
+                    ..Default::default()
+                }),
                 ..Default::default()
             }),
             used: Some(v1::Usage {
@@ -113,10 +129,13 @@ mod tests {
                 "0",
                 "1",
                 "48M of 2G",
-                "0"
+                "0",
+                "0",
+                "0 of 4G",
+                "network 1M/s",
             ]
         );
-        assert_eq!(QuotaView::header(false).len(), 9);
+        assert_eq!(QuotaView::header(false).len(), 12);
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["quota"]["cpus"], serde_json::Value::Null);
         assert_eq!(json["used"]["vms"], 2);

@@ -3,7 +3,7 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, holders, kept, milliseconds, time};
+use super::{TimeView, age, holders, kept, milliseconds, resources::stated, time};
 use crate::output::Row;
 
 /// A snapshot, as it is printed.
@@ -38,6 +38,16 @@ pub struct SnapshotView {
     pub freed_bytes: u64,
     pub dependents: Vec<String>,
     pub image: String,
+    /// Absent in the answer of an older agent, like `memory_bytes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpus: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Absent if the size is fixed, like `max_memory_bytes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_cpus: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_memory_bytes: Option<u64>,
     pub qemu_version: String,
     pub capture: Option<CaptureView>,
     pub warm: u32,
@@ -106,6 +116,10 @@ impl From<v1::Snapshot> for SnapshotView {
             freed_bytes: snapshot.freed_bytes,
             dependents: snapshot.dependents,
             image: snapshot.image,
+            cpus: stated(snapshot.cpus),
+            memory_bytes: stated(snapshot.memory_bytes),
+            max_cpus: stated(snapshot.max_cpus),
+            max_memory_bytes: stated(snapshot.max_memory_bytes),
             qemu_version: snapshot.qemu_version,
             capture: snapshot.capture.map(CaptureView::from),
             warm: snapshot.warm,

@@ -3,8 +3,15 @@
 use units::show_size as size;
 
 use super::{
-    TimeView, age, guest::network_text, holders, kept, labels_text, node::NodeView,
-    snapshot::SnapshotView, time_text, vm::VmView,
+    TimeView, age,
+    guest::network_text,
+    holders, kept, labels_text,
+    node::NodeView,
+    resources::{rates_text, size_text},
+    snapshot::SnapshotView,
+    time_text,
+    vm::VmView,
+    volume::{VolumeView, mount_text},
 };
 use crate::output::{Group, Summary};
 
@@ -91,7 +98,10 @@ impl Summary for VmView {
                         )
                     }),
                 ),
+                ("maxima", size_text(self.max_cpus, self.max_memory_bytes)),
                 ("disk", size(self.disk_bytes)),
+                ("rate limits", joined(&self.rates, rates_text)),
+                ("volumes", joined(&self.volumes, mount_text)),
                 ("layers", joined(&self.layers, |mount| mount.path.clone())),
                 ("devices", self.devices.join(", ")),
                 (
@@ -183,6 +193,8 @@ impl Summary for SnapshotView {
         let forks = Group::new(
             "Forks",
             [
+                ("size", size_text(self.cpus, self.memory_bytes)),
+                ("maxima", size_text(self.max_cpus, self.max_memory_bytes)),
                 ("dependents", self.dependents.len().to_string()),
                 (
                     "ready",
@@ -263,11 +275,41 @@ impl Summary for NodeView {
                         [&drain.images[..], &drain.snapshots].concat().join(", "),
                     ),
                     ("cannot copy", drain.copy_problem.clone()),
+                    ("volumes", drain.volumes.join(", ")),
+                    ("cannot move", drain.volume_problem.clone()),
+                    ("host folders", drain.host_volumes.join(", ")),
                 ]
             }),
         );
 
         vec![overview, host, free, drain]
+    }
+}
+
+impl Summary for VolumeView {
+    fn groups(&self) -> Vec<Group> {
+        let overview = Group::new(
+            format!("Volume {}: {}", self.name, self.access()),
+            [
+                ("id", self.id.clone()),
+                ("owner", self.owner.clone()),
+                ("sharing", self.sharing_text()),
+                ("created", when(self.created_at)),
+                ("labels", labels_text(&self.labels)),
+                ("VMs", self.vms_text()),
+            ],
+        );
+
+        let storage = Group::new(
+            "Storage",
+            [
+                ("location", self.place()),
+                ("used", size(self.used_bytes)),
+                ("size", joined(self.limit_bytes, size)),
+            ],
+        );
+
+        vec![overview, storage]
     }
 }
 

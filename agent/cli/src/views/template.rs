@@ -3,7 +3,11 @@
 use proto::v1::{self, BuildState};
 use serde::Serialize;
 
-use super::{TimeView, age, holders, time};
+use super::{
+    TimeView, age, holders,
+    resources::{size_text, stated},
+    time,
+};
 use crate::output::Row;
 
 /// One tag of a template.
@@ -18,6 +22,10 @@ pub struct TagView {
     pub nodes: Vec<String>,
     pub in_store: bool,
     pub single_copy: bool,
+    pub cpus: Option<u32>,
+    pub memory_bytes: Option<u64>,
+    pub max_cpus: Option<u32>,
+    pub max_memory_bytes: Option<u64>,
     pub created_at: Option<TimeView>,
 }
 
@@ -38,6 +46,10 @@ impl TagView {
                 nodes: snapshot.nodes.clone(),
                 in_store: snapshot.in_store,
                 single_copy: snapshot.single_copy,
+                cpus: stated(snapshot.cpus),
+                memory_bytes: stated(snapshot.memory_bytes),
+                max_cpus: stated(snapshot.max_cpus),
+                max_memory_bytes: stated(snapshot.max_memory_bytes),
                 created_at: time(snapshot.created_at),
             })
     }
@@ -46,18 +58,29 @@ impl TagView {
 impl Row for TagView {
     const MINOR: &'static [&'static str] = &["NODES"];
 
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NAME", "TAG", "SNAPSHOT", "NODES", "AGE"]
+    fn header(wide: bool) -> Vec<&'static str> {
+        let mut header = vec!["NAME", "TAG", "SNAPSHOT", "NODES", "AGE"];
+        if wide {
+            header.extend(["SIZE", "MAXIMA"]);
+        }
+        header
     }
 
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
+    fn cells(&self, wide: bool) -> Vec<String> {
+        let mut cells = vec![
             self.name.clone(),
             self.tag.clone(),
             self.snapshot.clone(),
             holders(&self.nodes, self.in_store).join(","),
             age(self.created_at),
-        ]
+        ];
+        if wide {
+            cells.extend([
+                size_text(self.cpus, self.memory_bytes),
+                size_text(self.max_cpus, self.max_memory_bytes),
+            ]);
+        }
+        cells
     }
 
     fn owner(&self) -> Option<&str> {

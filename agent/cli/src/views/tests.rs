@@ -8,6 +8,7 @@ mod node;
 mod operation;
 mod snapshot;
 mod vm;
+mod volume;
 
 use prost_types::Timestamp;
 use serde::Serialize;

@@ -8,7 +8,9 @@ use serde::Serialize;
 use super::{
     TimeView, age,
     guest::{GuestView, NetworkView, network_text},
-    kept, labels_text, time,
+    kept, labels_text,
+    resources::stated,
+    time,
 };
 use crate::output::Row;
 
@@ -34,6 +36,15 @@ pub struct VmView {
     pub memory_bytes: u64,
     pub cpus: u32,
     pub disk_bytes: u64,
+    /// Absent if the size is fixed, like `max_memory_bytes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_cpus: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_memory_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rates: Option<v1::Rates>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<v1::VolumeMount>,
     pub accelerator: &'static str,
     pub cpu_model: String,
     pub machine: String,
@@ -186,6 +197,10 @@ impl From<v1::Vm> for VmView {
             memory_bytes: vm.memory_bytes,
             cpus: vm.cpus,
             disk_bytes: vm.disk_bytes,
+            max_cpus: stated(vm.max_cpus),
+            max_memory_bytes: stated(vm.max_memory_bytes),
+            rates: vm.rates,
+            volumes: vm.volumes,
             accelerator,
             cpu_model: vm.cpu_model,
             machine: vm.machine,

@@ -35,6 +35,7 @@ impl<'a> Survey<'a> {
         source: &str,
         fpguest: &Path,
     ) -> Result<Self, Failure> {
+        // The programs run for a moment, and must change nothing outside the fork.
         let name = format!("fpdiff-{}", ulid::Ulid::new()).to_lowercase();
         let egress = Some(EgressPolicy {
             scope: EgressScope::None.into(),
@@ -48,7 +49,8 @@ impl<'a> Survey<'a> {
                 count: 1,
                 name: name,
                 keep: Some(lease.keeps()),
-                egress: egress
+                egress: egress,
+                no_volumes: true,
             }
         )?;
         let fork = forked.children.into_iter().next().unwrap_or_default();

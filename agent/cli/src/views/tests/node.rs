@@ -15,6 +15,7 @@ fn a_removed_node_is_printed() {
         snapshots: vec![],
         images: vec!["tiny".into()],
         rolled_back_vms: vec!["app".into()],
+        volumes: vec!["work".into()],
     };
     assert_eq!(
         removal_lines(&removed),
@@ -22,6 +23,7 @@ fn a_removed_node_is_printed() {
             "host-c was removed from the cluster.",
             "  given up: VMs web, db",
             "  given up: images tiny",
+            "  given up: volumes work",
             "  suspended in their last state that has a copy: VMs app",
         ]
     );
@@ -29,7 +31,7 @@ fn a_removed_node_is_printed() {
         &removed,
         &json!({
             "id": 3, "name": "host-c", "vms": ["web", "db"], "snapshots": [], "images": ["tiny"],
-            "rolledBackVms": ["app"],
+            "rolledBackVms": ["app"], "volumes": ["work"],
         }),
     );
 }
@@ -76,6 +78,9 @@ fn a_node_is_printed() {
             images: vec!["tiny".into()],
             suspends: false,
             copy_problem: String::new(),
+            volumes: vec!["work".into()],
+            host_volumes: vec!["models".into()],
+            volume_problem: String::new(),
             done: false,
         }),
     });
@@ -88,7 +93,8 @@ fn a_node_is_printed() {
                          "agentVersion": "0.1.0", "newestVersion": 1, "processor": "a processor", "problems": []},
             "queuedRequests": 0, "room": {"freeMemoryBytes": 8_589_934_592_u64, "freeDiskBytes": 34_359_738_368_u64, "promisedMemoryBytes": 4_294_967_296_u64},
             "drain": {"since": "2023-11-14T22:13:20.250Z", "moving": ["a"], "stays": [{"vm": "b", "reason": "no room"}],
-                      "snapshots": ["gold"], "images": ["tiny"], "copyProblem": "", "done": false, "suspends": false},
+                      "snapshots": ["gold"], "images": ["tiny"], "copyProblem": "", "done": false, "suspends": false,
+                      "volumes": ["work"], "hostVolumes": ["models"], "volumeProblem": ""},
         }),
     );
     check_columns(&node);

@@ -52,6 +52,10 @@ fn a_snapshot_is_printed() {
         owner: "ann".into(),
         sharing: None,
         vm_hidden: false,
+        cpus: 1,
+        memory_bytes: 6,
+        max_cpus: 2,
+        max_memory_bytes: 7,
     });
     check_json(
         &snapshot,
@@ -64,6 +68,7 @@ fn a_snapshot_is_printed() {
                         "pausedBytes": 0, "newBase": false, "mode": "live", "note": ""},
             "warm": 2, "ready": 1, "replicas": 2, "copiesOnDisk": 1, "scheduled": true, "copies": ["host-b", "host-c"],
             "allNodes": false, "inStore": false, "singleCopy": true,
+            "cpus": 1, "memoryBytes": 6, "maxCpus": 2, "maxMemoryBytes": 7,
         }),
     );
     check_columns(&snapshot);

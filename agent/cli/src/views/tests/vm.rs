@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::{TIME, check_columns, check_json};
 use crate::{
-    output::Row as _,
+    output::{self, Row as _},
     views::vm::{VmView, vm_state_word},
 };
 
@@ -164,6 +164,37 @@ fn a_vm_is_printed() {
         );
     }
     check_columns(&VmView::from(v1::Vm::default()));
+}
+
+#[test]
+fn the_summary_has_maxima_rate_limits_and_volumes() {
+    let vm = VmView::from(v1::Vm {
+        max_cpus: 4,
+        max_memory_bytes: 4 << 30,
+        rates: Some(v1::Rates {
+            disk_operations: Some(500),
+            disk_bytes: None,
+            network_bytes: Some(10 << 20),
+        }),
+        volumes: vec![v1::VolumeMount {
+            path: "/data".into(),
+            volume: "samples".into(),
+            read_only: true,
+        }],
+        ..Default::default()
+    });
+
+    let mut text = Vec::new();
+    output::summary(&mut text, &vm).unwrap();
+    let text = String::from_utf8(text).unwrap();
+
+    for fact in [
+        "4 CPUs, 4G\n",
+        "disk 500 IOPS, network 10M/s\n",
+        "/data=samples:ro\n",
+    ] {
+        assert!(text.contains(fact), "{text}");
+    }
 }
 
 #[test]

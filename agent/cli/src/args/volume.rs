@@ -1,0 +1,203 @@
+//! Arguments of `volume`, and the option `--volume`.
+
+use clap::{Args, Subcommand};
+use proto::v1::{CreateVolumeRequest, VolumeMount};
+
+use super::{Change, choices::nonzero_size, common::label, error::ValueError, owner::OwnerArg};
+
+/// Help of `volume`.
+pub const VOLUME_EXAMPLES: &str = "\
+Examples:
+  fpagent volume create work --size 20G
+  fpagent cp ./data volume@work:/
+  fpagent vm create web --image tiny --volume /work=work
+  fpagent fork @golden -n 10 --volume /data=work:ro
+  fpagent share volume work --with ann
+
+Guests on all nodes can use a volume at once. Forks share the volumes of their parent.
+Snapshots and backups do not contain their files.";
+
+/// Subcommands of `volume`.
+#[derive(Debug, Subcommand)]
+pub enum VolumeCommand {
+    /// Create an empty volume, or offer a folder of a host as one.
+    #[command(after_help = "\
+Examples:
+  fpagent volume create work
+  fpagent volume create cache --size 200G --node host-b
+  fpagent volume create models --node host-b --host-path /srv/models --read-only
+
+A volume on a node has no second copy. It survives the loss of a host only in the shared
+folder of `fpagent run --volumes`.")]
+    Create(CreateVolumeArgs),
+    /// List volumes.
+    #[command(
+        visible_alias = "list",
+        after_help = "Examples:\n  fpagent volume ls\n  fpagent volume ls -o wide"
+    )]
+    Ls,
+    /// Show one volume, with the VMs that mount it.
+    #[command(after_help = "Examples:\n  fpagent volume show work")]
+    Show {
+        /// Name, OWNER/NAME or id of the volume.
+        volume: String,
+    },
+    /// Change the size limit of a volume, also while VMs use it.
+    #[command(after_help = "Examples:\n  fpagent volume resize work --size 50G")]
+    Resize {
+        /// Name, OWNER/NAME or id of the volume.
+        volume: String,
+        /// New limit, at least the present size of the files.
+        #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
+        size: u64,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Delete volumes with their files. The files of a host's folder stay.
+    #[command(
+        after_help = "Examples:\n  fpagent volume rm work\n  fpagent volume rm work cache --force"
+    )]
+    Rm {
+        /// Names, OWNER/NAME or ids of the volumes.
+        #[arg(required = true, value_name = "VOLUME")]
+        volumes: Vec<String>,
+        /// Also delete volumes that VMs mount. Programs that use the files get errors.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        change: Change,
+    },
+}
+
+/// Arguments of `volume create`.
+#[derive(Debug, Args)]
+pub struct CreateVolumeArgs {
+    /// Name of the volume, unique among the volumes of its owner.
+    name: String,
+    /// Limit for the size of all files [default: 10G; none with --host-path].
+    #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
+    size: Option<u64>,
+    /// Name or id of the node for the files [default: the shared folder of `run --volumes`, or else the node with the
+    /// most free space].
+    #[arg(long)]
+    node: Option<String>,
+    /// Offer this existing folder on the host of --node: an absolute path. Only for administrators.
+    #[arg(long, value_name = "DIR", value_parser = absolute_path)]
+    host_path: Option<String>,
+    /// Let nobody change the host's folder through the volume.
+    #[arg(long, requires = "host_path")]
+    read_only: bool,
+    /// Label of the volume; repeatable.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+    labels: Vec<(String, String)>,
+    #[command(flatten)]
+    owner: OwnerArg,
+    #[command(flatten)]
+    change: Change,
+}
+
+impl From<CreateVolumeArgs> for CreateVolumeRequest {
+    fn from(args: CreateVolumeArgs) -> Self {
+        Self {
+            name: args.name,
+            limit_bytes: args.size.unwrap_or(0),
+            node: args.node.unwrap_or_default(),
+            host_path: args.host_path.unwrap_or_default(),
+            read_only: args.read_only,
+            labels: args.labels.into_iter().collect(),
+            owner: args.owner.owner,
+            request_id: args.change.id(),
+        }
+    }
+}
+
+/// The volumes of forks.
+#[derive(Debug, Args)]
+pub struct ForkVolumeArgs {
+    /// Mount a volume at a path of each fork, read-only with :ro; repeatable.
+    ///
+    /// The forks also share their source's other volumes, if their owner may use them.
+    #[arg(long = "volume", value_name = MOUNT, value_parser = mount)]
+    pub mounts: Vec<VolumeMount>,
+    /// Inherit none of the source's volumes.
+    #[arg(long)]
+    pub no_volumes: bool,
+}
+
+impl ForkVolumeArgs {
+    /// True if the command line has one of these options.
+    pub fn is_stated(&self) -> bool {
+        self.no_volumes || !self.mounts.is_empty()
+    }
+}
+
+/// The form of a value of `--volume`.
+pub(super) const MOUNT: &str = "PATH=VOLUME[:ro]";
+
+pub(super) fn mount(text: &str) -> Result<VolumeMount, ValueError> {
+    let (path, rest) = text.rsplit_once('=').ok_or(ValueError::VolumeMount)?;
+    let (volume, read_only) = match rest.split_once(':') {
+        None => (rest, false),
+        Some((volume, "rw")) => (volume, false),
+        Some((volume, "ro")) => (volume, true),
+        Some(_) => return Err(ValueError::VolumeMount),
+    };
+
+    if volume.is_empty() || !path.starts_with('/') {
+        return Err(ValueError::VolumeMount);
+    }
+    if volume.starts_with(['/', '.', '~']) {
+        return Err(ValueError::FolderAsVolume(volume.to_owned()));
+    }
+
+    Ok(VolumeMount {
+        path: absolute_path(path)?,
+        volume: volume.to_owned(),
+        read_only,
+    })
+}
+
+/// Drops the final slash that a shell's completion adds.
+fn absolute_path(text: &str) -> Result<String, ValueError> {
+    let below_root = text.strip_prefix('/').ok_or(ValueError::RelativePath)?;
+    Ok(format!("/{}", below_root.trim_end_matches('/')))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_has_a_path_a_volume_and_a_mode() {
+        for (text, path, volume, read_only) in [
+            ("/work=w", "/work", "w", false),
+            ("/work/=w:rw", "/work", "w", false),
+            ("/a=b:c=ann/w:ro", "/a=b:c", "ann/w", true),
+        ] {
+            let expected = VolumeMount {
+                path: path.into(),
+                volume: volume.into(),
+                read_only,
+            };
+            assert_eq!(mount(text), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn the_forms_of_other_tools_are_refused() {
+        for wrong in [
+            "w",
+            "w:/work",
+            "w=/work",
+            "/work=",
+            "/work=:ro",
+            "/work=w:z",
+        ] {
+            assert_eq!(mount(wrong), Err(ValueError::VolumeMount), "{wrong}");
+        }
+        assert_eq!(
+            mount("/work=./src"),
+            Err(ValueError::FolderAsVolume("./src".into()))
+        );
+    }
+}

@@ -1,0 +1,66 @@
+//! Detects agents that are too old for an option. Such an agent would ignore the option's field in the request.
+
+use client::{ask, failure::Failure};
+use domain::features::VOLUMES;
+use proto::v1::{ListNodesRequest, Node};
+
+use crate::context::Context;
+
+/// Fails unless all agents know volumes, the sizes of forks, and rate limits. These came with one release.
+pub(crate) async fn require_volumes_and_sizes(context: &Context) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    let listed = ask!(reach, nodes.list_nodes, ListNodesRequest {})?;
+
+    let outdated = nodes_without(VOLUMES, &listed.nodes);
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::refused(
+        format!(
+            "volumes, sizes and rate limits need a newer agent on {}",
+            outdated.join(", ")
+        ),
+        "upgrade and start the agents of all nodes, or leave out the option",
+    ))
+}
+
+/// Leaves out nodes that have never started: they answer no request.
+fn nodes_without<'a>(feature: &str, nodes: &'a [Node]) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for node in nodes {
+        if let Some(capacity) = &node.capacity
+            && !capacity.features.iter().any(|known| known == feature)
+        {
+            names.push(node.name.as_str());
+        }
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::NodeCapacity;
+
+    use super::*;
+
+    fn node(name: &str, feature: Option<&str>) -> Node {
+        Node {
+            name: name.into(),
+            capacity: feature.map(|feature| NodeCapacity {
+                features: vec![feature.into()],
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn only_a_started_node_without_the_feature_is_outdated() {
+        let nodes = [
+            node("new", Some(VOLUMES)),
+            node("old", Some("egress")),
+            node("joining", None),
+        ];
+        assert_eq!(nodes_without(VOLUMES, &nodes), ["old"]);
+    }
+}
