@@ -33,7 +33,21 @@ pub enum BadWelcome {
 /// # Errors
 /// Returns the reason why no session can begin.
 pub fn welcome(payload: Bytes, incarnation: &str) -> Result<Welcome, BadWelcome> {
-    let message = Welcome::decode(payload)?;
+    checked(Welcome::decode(payload)?, incarnation)
+}
+
+/// Like [`welcome`], for a `Hello` without an identity. The guest counts as `incarnation`, and has no steps to take.
+pub fn unchanged_welcome(payload: Bytes, incarnation: &str) -> Result<Welcome, BadWelcome> {
+    let message = Welcome {
+        incarnation: incarnation.to_owned(),
+        failed: Vec::new(),
+        settled: true,
+        ..Welcome::decode(payload)?
+    };
+    checked(message, incarnation)
+}
+
+fn checked(message: Welcome, incarnation: &str) -> Result<Welcome, BadWelcome> {
     let agent_version = shown(&message.agent_version);
     if !(OLDEST..=NEWEST).contains(&message.version) {
         return Err(BadWelcome::Version(agent_version));

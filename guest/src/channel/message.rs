@@ -9,11 +9,12 @@ mod attach;
 mod exec;
 mod files;
 mod session;
+mod size;
 mod vms;
 
 use prost::{Message, Oneof};
 
-pub use self::{attach::*, exec::*, files::*, session::*, vms::*};
+pub use self::{attach::*, exec::*, files::*, session::*, size::*, vms::*};
 
 /// The oldest protocol version that this agent supports.
 pub const OLDEST: u32 = 1;
@@ -26,7 +27,7 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 17, 18"
     )]
     pub what: Option<request::What>,
 }
@@ -40,8 +41,8 @@ impl From<request::What> for Request {
 /// The operation of a [`Request`].
 pub mod request {
     use super::{
-        Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Sandbox,
-        Send, Trust, Wait,
+        Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Resize,
+        Sandbox, Send, Trust, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -86,6 +87,10 @@ pub mod request {
         /// Installs the egress proxy's authority. Answered by one [`super::Answer`].
         #[prost(message, tag = "11")]
         Trust(Trust),
+        /// Changes the processors and the memory. Answered by one [`super::Resized`]. If the stream fails
+        /// instead, nothing has changed.
+        #[prost(message, tag = "15")]
+        Resize(Resize),
         /// Forks this VM. Answered by one [`super::Forked`].
         #[prost(message, tag = "16")]
         Fork(Fork),

@@ -3,10 +3,13 @@
 
 use std::{
     fs::File,
-    io,
+    io::{self, Write as _},
     net::Ipv4Addr,
     os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd},
     process::Command,
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::Duration,
 };
 
 use std::os::unix::process::CommandExt as _;
@@ -385,4 +388,36 @@ fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     } else {
         Ok(result)
     }
+}
+
+/// Writes to a file of `/sys` whose handler gives up only for a signal, and sends one after `timeout`.
+pub fn write_until(path: &str, content: &[u8], timeout: Duration) -> io::Result<()> {
+    extern "C" fn interrupt(_signal: libc::c_int) {}
+
+    let mut file = File::options().write(true).open(path)?;
+    // SAFETY: zeros are a valid `sigaction`, and its handler does nothing. The agent has no other use for SIGURG.
+    let writer = unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = interrupt as extern "C" fn(libc::c_int) as usize;
+        libc::sigaction(libc::SIGURG, &raw const action, std::ptr::null_mut());
+        libc::pthread_self()
+    };
+
+    thread::scope(|scope| {
+        let (_writing, written) = mpsc::channel::<()>();
+        thread::Builder::new().spawn_scoped(scope, move || {
+            while written.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
+                // SAFETY: the scope keeps the writing thread alive.
+                unsafe { libc::pthread_kill(writer, libc::SIGURG) };
+            }
+        })?;
+
+        // `write_all` would repeat an interrupted call.
+        match file.write(content) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {
+                Err(io::ErrorKind::TimedOut.into())
+            }
+            result => result.map(drop),
+        }
+    })
 }

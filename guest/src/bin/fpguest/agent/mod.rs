@@ -20,10 +20,12 @@ mod runner;
 mod sandbox;
 mod settle;
 mod shared;
+mod size;
 pub mod starter;
 mod tcp;
 mod trust;
 pub mod users;
+mod volumes;
 
 use std::{
     fs, io,
@@ -38,7 +40,7 @@ use fp_guest::channel::{
     link::{Link, Stream, Wire},
     message::{
         Answer, Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
-        Settled, Welcome, note, request,
+        Settled, VOLUMES_STEP, Welcome, note, request,
     },
     mux::{Broken, FrameOutcome, Side},
 };
@@ -84,6 +86,7 @@ pub fn run() -> io::Result<()> {
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
         agent.me().failed_growth = failed_growth;
+        agent.me().failed_size = size::at_boot();
         agent.me().layers = layers::Layers::remembered();
         local::listen(&agent)?;
         let port = find_port().await?;
@@ -196,7 +199,9 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
 
     let was_forked = match &hello.identity {
         Some(identity) if is_compatible => take_identity(agent, &hello, identity),
-        _ => false,
+        Some(_) => false,
+        // This is a fork that the host only resizes and captures.
+        None => true,
     };
 
     if is_new {
@@ -227,6 +232,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         kernel: agent.image().kernel.clone(),
         wants_host_keys: me.wants_host_keys,
         settled: me.settled,
+        mounts_volumes: true,
     };
     let answer = Frame {
         session: frame.session,
@@ -299,7 +305,9 @@ fn apply_identity(agent: &Agent, hello: &Hello, identity: &Arc<Identity>, is_fir
     failed.extend(Failed::of("layers", me.layers.apply(&identity.mounts)));
     let trusted = trust::install(&agent.root, &identity.egress_authority);
     failed.extend(Failed::of("egress-authority", trusted));
+    failed.extend(Failed::of(VOLUMES_STEP, agent.volumes.apply(identity)));
     failed.extend(me.failed_growth.take().filter(|_| is_first));
+    failed.extend(me.failed_size.take().filter(|_| is_first));
     me.identity_applied = Some((identity.incarnation.clone(), failed));
     me.settled = false;
 
@@ -318,7 +326,9 @@ fn apply_identity(agent: &Agent, hello: &Hello, identity: &Arc<Identity>, is_fir
 fn recall_identity(agent: &Agent, identity: &Identity) {
     let mut me = agent.me();
     if me.identity_applied.is_none() {
-        me.identity_applied = Some((identity.incarnation.clone(), Vec::new()));
+        // The client for volumes may have ended with that process.
+        let failed = Failed::of(VOLUMES_STEP, agent.volumes.apply(identity));
+        me.identity_applied = Some((identity.incarnation.clone(), Vec::from_iter(failed)));
         me.settled = identity::was_settled(&agent.root, &identity.incarnation);
     }
 }
@@ -419,6 +429,7 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
                 .await
         }
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
+        Some(request::What::Resize(resize)) => reply(stream, size::answer(resize).await).await,
         Some(request::What::Trust(asked)) => {
             let installed = trust::install(&agent.root, &asked.certificate);
             reply(stream, installed.map(|()| Answer::default())).await;

@@ -17,6 +17,7 @@ use super::{
     exec,
     identity::{self, Root, Tools},
     layers, sandbox,
+    volumes::Volumes,
 };
 
 /// Pause between two attempts to open the port. Its driver may be loaded after the agent has
@@ -37,6 +38,7 @@ pub(super) struct Agent {
     /// The programs whose stream the host can continue.
     pub(super) calls: exec::Calls,
     pub(super) sandbox: sandbox::Service,
+    pub(super) volumes: Volumes,
 }
 
 impl Agent {
@@ -49,6 +51,7 @@ impl Agent {
             identity: watch::Sender::new(None),
             calls: exec::Calls::default(),
             sandbox: sandbox::Service::default(),
+            volumes: Volumes::new(),
         }
     }
 
@@ -93,6 +96,8 @@ pub(super) struct IdentityState {
     pub(super) identity_applied: Option<(String, Vec<Failed>)>,
     /// Set if the root file system could not grow at boot. Reported with the first identity only.
     pub(super) failed_growth: Option<Failed>,
+    /// Likewise if the kernel cannot use its memory slots.
+    pub(super) failed_size: Option<Failed>,
     /// Whether the follow-up steps of the identity are complete.
     pub(super) settled: bool,
     /// Waiting fork requests of programs, by request id. A child's identity is sent to the program
