@@ -8,7 +8,10 @@ mod hostile;
 mod pulse;
 mod sys;
 
-use std::{collections::BTreeMap, io, path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    collections::BTreeMap, fs::File, io, os::fd::AsFd as _, path::PathBuf, process::ExitCode,
+    time::Duration,
+};
 
 use test_guest::pages::PAGE_SIZE;
 
@@ -18,6 +21,7 @@ usage: fptest pulse --disk FILE [--raw DEVICE [--raw-offset 0]] [--interval-ms 1
        fptest churn [--mib 64] [--disk FILE]
        fptest fill [--mib 64] [--rate MIB]
        fptest echo --port NAME
+       fptest flock
        fptest hostile --kind KIND
 
 pulse  writes numbered records with checksums to memory, to FILE (synced) and to standard output;
@@ -27,6 +31,7 @@ churn  rewrites and zeroes memory as fast as possible on each processor, and che
        content; with --disk also rewrites the blocks of a file
 fill   fills memory once; with --rate also rewrites this many MiB of it per second
 echo   sends back all data that arrives at a virtio-serial port
+flock  locks the file that is its standard input, or fails at once
 hostile
        replaces the agent with one that violates the protocol, to test the host. Kinds: silent deaf
        rubbish zeros version another length endless tiny overrun opens credits foreign; honest runs
@@ -120,6 +125,10 @@ fn run(command: &str, words: &[String]) -> io::Result<()> {
         "echo" => {
             let port = options.required("--port")?;
             echo::run(options.finish(port)?)
+        }
+        "flock" => {
+            let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+            Ok(options.finish(input)?.try_lock()?)
         }
         "hostile" => {
             let kind = options.required("--kind")?;
