@@ -92,6 +92,16 @@ impl MachineType {
         matches!(self, Self::Q35(_))
     }
 
+    /// The part of a memory of `pages` that begins at address 0. The rest begins at 4 GiB (hw/i386/microvm.c, pc_q35.c).
+    pub(crate) fn low_pages(&self, pages: u32) -> u32 {
+        const GIB: u32 = 1 << 18;
+        match self {
+            Self::Microvm => pages.min(3 * GIB),
+            Self::Q35(_) if pages < GIB / 4 * 11 => pages,
+            Self::Q35(_) => 2 * GIB,
+        }
+    }
+
     /// Returns the properties for the `-machine` option. They switch off everything that the VM does not need.
     pub(crate) fn properties(&self, devices: &[Device]) -> String {
         match self {
@@ -138,6 +148,8 @@ pub enum Device {
     /// Limits the serial controller to the agent's port and the reserved port 0. By default it has 31 ports with 64
     /// queues, which the guest allocates and every fork must set up. Snapshots of older agents have the default.
     FewPorts,
+    /// A second serial port beside [`Self::Port`], for the guest's volumes.
+    VolumePort,
     /// A network card on a user-mode network inside the QEMU process.
     Network,
     /// A network card on the network of the VM's group, if the VM is in one: see
@@ -161,6 +173,8 @@ pub enum Device {
     LayerDisk,
     /// Lets the guest report free memory, which then returns to the host. The balloon is never inflated.
     Balloon,
+    /// The processors and the memory are maxima, of which the guest uses a part: see [`crate::memory_slots`].
+    MemorySlots,
     /// A VGA card that nobody looks at, for a disk that boots with a BIOS. Without one, GRUB cannot start Linux if it
     /// has the setting `terminal_output gfxterm`.
     Display,
@@ -179,6 +193,7 @@ impl Device {
             Self::Port,
             Self::QemuPort,
             Self::FewPorts,
+            Self::VolumePort,
             Self::Network,
             Self::GroupNetwork,
             Self::Pit,
@@ -187,6 +202,7 @@ impl Device {
             Self::Generation,
             Self::LayerDisk,
             Self::Balloon,
+            Self::MemorySlots,
             Self::Display,
         ];
         all.into_iter().find(|device| device.name() == name)
@@ -200,6 +216,7 @@ impl Device {
             Self::Port => "virtio-serial",
             Self::QemuPort => "virtio-serial-qemu",
             Self::FewPorts => "virtio-serial-few-ports",
+            Self::VolumePort => "virtio-serial-volumes",
             Self::Network => "virtio-net",
             Self::GroupNetwork => "virtio-net-group",
             Self::Pit => "isa-pit",
@@ -208,6 +225,7 @@ impl Device {
             Self::Generation => "vmgenid",
             Self::LayerDisk => "virtio-blk-shelf",
             Self::Balloon => "virtio-balloon",
+            Self::MemorySlots => "memory-slots",
             Self::Display => "vga",
         }
     }
@@ -231,6 +249,10 @@ pub struct Hardware {
 }
 
 impl Hardware {
+    pub fn has_volume_port(&self) -> bool {
+        self.devices.contains(&Device::VolumePort)
+    }
+
     /// Returns whether the machine has a serial port for an agent in the guest.
     pub fn has_port(&self) -> bool {
         self.devices.contains(&Device::Port) || self.devices.contains(&Device::QemuPort)

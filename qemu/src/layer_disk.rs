@@ -15,9 +15,11 @@ pub const ID: &str = "shelf";
 pub const SERIAL: &str = "forkypig-layers";
 /// Size of a slot, bytes. QEMU reads zeros behind the end of a file.
 pub const SLOT_BYTES: u64 = 64 << 30;
-/// Number of slots. Slot 0 stays empty, because guests look there for a partition table.
+/// Number of slots. Slot 0 has no layer, because guests look there for a partition table.
 pub const SLOTS: u32 = 32;
-/// Name of an empty file beside the descriptor.
+/// Size of the file [`EMPTY`]. The agent passes data of volumes to the guest through it.
+pub const WINDOW_BYTES: u64 = 16 << 20;
+/// Name of the file in slots without a layer. It is sparse, and lies beside the descriptor.
 pub(crate) const EMPTY: &str = "shelf.empty";
 
 /// SHA-256 of the file in each used slot.

@@ -28,25 +28,45 @@ const WAITING: usize = 4;
 
 /// Receives the port's connection from each process that a VM has. The same `Line` serves all of them.
 #[derive(Debug, Clone)]
-pub struct Line(mpsc::Sender<Connection>);
+pub struct Line {
+    sender: mpsc::Sender<Connection>,
+    volumes: Option<Box<Self>>,
+}
 
 /// Creates a line and the channel that delivers its connections.
 pub fn line() -> (Line, mpsc::Receiver<Connection>) {
     let (sender, connections) = mpsc::channel(WAITING);
-    (Line(sender), connections)
+    (
+        Line {
+            sender,
+            volumes: None,
+        },
+        connections,
+    )
 }
 
 impl Line {
+    /// Returns a channel that delivers the connections to the port for volumes.
+    pub fn add_volumes(&mut self) -> mpsc::Receiver<Connection> {
+        let (volumes, connections) = line();
+        self.volumes = Some(Box::new(volumes));
+        connections
+    }
+
+    pub(crate) fn volumes(&self) -> Option<&Self> {
+        self.volumes.as_deref()
+    }
+
     /// Connects to the port's socket and sends the connection to the channel. Returns a handle for captures, which
     /// stop the connection's traffic for a moment.
     pub async fn connect_to(&self, socket: &Path) -> io::Result<Port> {
         let connection = Connection::from(UnixStream::connect(socket).await?);
         let port = Port {
-            stream: Arc::downgrade(&connection.stream),
-            gate: Arc::clone(&connection.gate),
+            streams: vec![Arc::downgrade(&connection.stream)],
+            gates: vec![Arc::clone(&connection.gate)],
         };
         // Without a receiver nothing talks to the agent in the guest. The VM runs normally.
-        if self.0.try_send(connection).is_err() {
+        if self.sender.try_send(connection).is_err() {
             tracing::debug!("the connection to a guest's agent was dropped: it has no receiver");
         }
         Ok(port)
@@ -152,37 +172,50 @@ impl AsyncWrite for Connection {
 /// the memory between the moments at which the memory and the devices are read, and the snapshot could not be loaded.
 #[derive(Debug)]
 pub struct Port {
-    stream: Weak<UnixStream>,
-    gate: Arc<Mutex<Gate>>,
+    streams: Vec<Weak<UnixStream>>,
+    gates: Vec<Arc<Mutex<Gate>>>,
 }
 
 /// The connection is held until this is dropped.
-pub(crate) struct PortHold(Arc<Mutex<Gate>>);
+pub(crate) struct PortHold(Vec<Arc<Mutex<Gate>>>);
 
 impl Drop for PortHold {
     fn drop(&mut self) {
-        let mut gate = lock(&self.0);
-        gate.is_held = false;
-        for waker in gate.waiting.drain(..) {
-            waker.wake();
+        for gate in &self.0 {
+            let mut gate = lock(gate);
+            gate.is_held = false;
+            for waker in gate.waiting.drain(..) {
+                waker.wake();
+            }
         }
     }
 }
 
 impl Port {
+    /// From now on, the connection of `other` is held together with this one.
+    pub(crate) fn include(&mut self, other: Self) {
+        self.streams.extend(other.streams);
+        self.gates.extend(other.gates);
+    }
+
     /// Stops all reads and writes of the connection.
     pub(crate) fn hold(&self) -> PortHold {
-        lock(&self.gate).is_held = true;
-        PortHold(Arc::clone(&self.gate))
+        for gate in &self.gates {
+            lock(gate).is_held = true;
+        }
+        PortHold(self.gates.clone())
     }
 
     /// Returns the number of bytes on the way to the guest and from it. While the connection is held, the numbers
     /// change until QEMU has moved all it can.
     pub(crate) fn on_the_way(&self) -> io::Result<(u64, u64)> {
-        let Some(stream) = self.stream.upgrade() else {
-            return Ok((0, 0));
-        };
-        Ok((unread_by_peer(&*stream)?, ioctl_fionread(&*stream)?))
+        let mut to_guest = 0;
+        let mut from_guest = 0;
+        for stream in self.streams.iter().filter_map(Weak::upgrade) {
+            to_guest += unread_by_peer(&*stream)?;
+            from_guest += ioctl_fionread(&*stream)?;
+        }
+        Ok((to_guest, from_guest))
     }
 }
 

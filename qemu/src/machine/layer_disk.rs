@@ -1,5 +1,7 @@
 //! Changes the files behind a machine's [layer disk](crate::layer_disk).
 
+use std::{fs::File, io};
+
 use serde_json::json;
 
 use super::{
@@ -9,7 +11,7 @@ use super::{
 };
 use crate::{
     hardware::Device,
-    layer_disk::{self, EMPTY, ID, LayerDisk},
+    layer_disk::{self, EMPTY, ID, LayerDisk, WINDOW_BYTES},
     layout::{LAYER_DISK, share, write_whole},
     qmp::{BlockdevAdd, BlockdevDel, QomSet},
 };
@@ -19,46 +21,72 @@ const NODES: [&str; 2] = ["shelf-a", "shelf-b"];
 
 /// The files on a machine's layer disk.
 #[derive(Debug)]
-pub(super) enum LayerFiles {
-    /// An earlier agent has set them, or a change has failed.
-    Unknown,
-    Known(LayerDisk),
+pub(super) struct LayerFiles {
+    /// Unknown if an earlier agent has set them, or a change has failed.
+    current: Option<LayerDisk>,
+    has_window: bool,
 }
 
 impl LayerFiles {
+    pub fn new(current: Option<LayerDisk>) -> Self {
+        Self {
+            current,
+            has_window: false,
+        }
+    }
+
     /// Does nothing in a machine from an older agent, which has no layer disk. Its guest reports that.
     pub async fn set(&mut self, vm: &Instance, files: &LayerDisk) -> Result<(), MachineError> {
-        if matches!(&*self, Self::Known(current) if current == files)
-            || !vm.has_device(Device::LayerDisk)
-        {
+        if self.current.as_ref() == Some(files) || !vm.has_device(Device::LayerDisk) {
             return Ok(());
         }
 
-        let old = match std::mem::replace(self, Self::Unknown) {
-            Self::Known(current) if current.is_empty() => None,
-            Self::Known(_) | Self::Unknown => remove_unused_nodes(vm).await?,
+        let old = match self.current.take() {
+            Some(current) if current.is_empty() && !self.has_window => None,
+            _ => remove_unused_nodes(vm).await?,
         };
-        let new = if files.is_empty() {
+        let new = if files.is_empty() && !self.has_window {
             ID
         } else {
-            open_node(vm, NODES[usize::from(old == Some(NODES[0]))], files).await?
+            open_node(vm, old, files).await?
         };
 
         if old.unwrap_or(ID) != new {
-            let switch = QomSet {
-                path: format!("/machine/peripheral/{ID}"),
-                property: "drive".to_owned(),
-                value: new.into(),
-            };
-            vm.qmp.run(switch).await?;
+            switch_to(vm, new).await?;
         }
         if let Some(node_name) = old.map(str::to_owned) {
             vm.qmp.run(BlockdevDel { node_name }).await?;
         }
 
-        *self = Self::Known(files.clone());
+        self.current = Some(files.clone());
         Ok(())
     }
+
+    /// Returns the file that the guest reads in slot 0, or `None` without a layer disk.
+    pub async fn open_window(&mut self, vm: &Instance) -> Result<Option<File>, MachineError> {
+        if !vm.has_device(Device::LayerDisk) {
+            return Ok(None);
+        }
+
+        self.has_window = true;
+        if remove_unused_nodes(vm).await?.is_none() {
+            let node = open_node(vm, None, &LayerDisk::default()).await?;
+            switch_to(vm, node).await?;
+        }
+        window_file(vm)
+            .map(Some)
+            .map_err(system("cannot open the window for volumes"))
+    }
+}
+
+async fn switch_to(vm: &Instance, node: &str) -> Result<(), MachineError> {
+    let switch = QomSet {
+        path: format!("/machine/peripheral/{ID}"),
+        property: "drive".to_owned(),
+        value: node.into(),
+    };
+    vm.qmp.run(switch).await?;
+    Ok(())
 }
 
 /// Removes a node that a killed agent has left. Returns the node that the device uses, unless that is the empty one.
@@ -79,20 +107,32 @@ async fn remove_unused_nodes(vm: &Instance) -> Result<Option<&'static str>, Mach
     Ok(used)
 }
 
+fn window_file(vm: &Instance) -> io::Result<File> {
+    File::options().write(true).open(vm.dir.path().join(EMPTY))
+}
+
+fn write_for_qemu(vm: &Instance, name: &str, content: &str) -> io::Result<()> {
+    let path = vm.dir.path().join(name);
+    write_whole(&path, content.as_bytes())?;
+    share(&path, vm.record.lineage())
+}
+
+/// Opens the node that follows `old`, and returns its name.
 async fn open_node(
     vm: &Instance,
-    name: &'static str,
+    old: Option<&str>,
     files: &LayerDisk,
 ) -> Result<&'static str, MachineError> {
-    for (file, content) in [
-        (EMPTY, String::new()),
-        (LAYER_DISK, layer_disk::descriptor(files)),
-    ] {
-        let path = vm.dir.path().join(file);
-        write_whole(&path, content.as_bytes())
-            .and_then(|()| share(&path, vm.record.lineage()))
-            .map_err(system("cannot describe the disk for layers"))?;
+    let cannot = "cannot describe the disk for layers";
+    // A process keeps its window, and never sees that of an earlier one.
+    if old.is_none() {
+        write_for_qemu(vm, EMPTY, "")
+            .and_then(|()| window_file(vm)?.set_len(WINDOW_BYTES))
+            .map_err(system(cannot))?;
     }
+    write_for_qemu(vm, LAYER_DISK, &layer_disk::descriptor(files)).map_err(system(cannot))?;
+
+    let name = NODES[usize::from(old == Some(NODES[0]))];
     let file = json!({"driver": "file", "filename": vm.dir.layer_disk_for_qemu()});
     let node = json!({"driver": "vmdk", "node-name": name, "read-only": true, "file": file});
     vm.qmp.run(BlockdevAdd(node)).await?;

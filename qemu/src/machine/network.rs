@@ -32,7 +32,7 @@ pub(super) fn pair(hardware: &Hardware) -> io::Result<Option<[OwnedFd; 2]>> {
 /// Returns the descriptor number of the card's end in the QEMU process. It follows the sockets that every machine has.
 /// The other end has the next number.
 pub(super) fn card_end(hardware: &Hardware) -> i32 {
-    FIRST_FD + 2 + i32::from(hardware.has_port())
+    FIRST_FD + 2 + i32::from(hardware.has_port()) + i32::from(hardware.has_volume_port())
 }
 
 /// Takes a copy of the switch's end from the QEMU process.

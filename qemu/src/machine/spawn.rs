@@ -34,6 +34,8 @@ const ALLOCATION: &str = "glibc.malloc.arena_max=1";
 
 /// Name of the socket of a machine's serial port.
 pub(super) const PORT_SOCKET: &str = "port";
+/// Name of the socket of the port for volumes.
+pub(super) const VOLUME_SOCKET: &str = "volumes";
 
 const NO_SOCKETS: &str = "cannot create the VM's sockets";
 
@@ -153,6 +155,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
             qmp: FIRST_FD,
             console: FIRST_FD + 1,
             port: hardware.has_port().then_some(FIRST_FD + 2),
+            volumes: hardware.has_volume_port().then_some(FIRST_FD + 3),
             group: has_group_card.then(|| network::card_end(hardware)),
         },
     })
@@ -167,6 +170,9 @@ fn qemu_descriptors(
     let mut fds = vec![listen(&sockets.qmp)?, listen(&sockets.console)?];
     if launch.hardware.has_port() {
         fds.push(listen(&socket(dir, PORT_SOCKET)?)?);
+    }
+    if launch.hardware.has_volume_port() {
+        fds.push(listen(&socket(dir, VOLUME_SOCKET)?)?);
     }
 
     let pair = network::pair(&launch.hardware).map_err(system("cannot create a socket pair"))?;

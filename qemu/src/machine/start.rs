@@ -24,13 +24,14 @@ use super::{
     instance::{Connections, Instance, log_tail},
     launch::{Launch, StartPriority},
     load::{Loader, activate_disk, map_ahead},
-    seed,
-    spawn::{PORT_SOCKET, Sockets, spawn},
+    seed, size,
+    spawn::{PORT_SOCKET, Sockets, VOLUME_SOCKET, spawn},
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
     hardware::Hardware,
     layout::{self, VmDir},
+    memory_slots::Grant,
     names::VmName,
     port::{Line, Port},
     preload,
@@ -67,6 +68,7 @@ pub(super) async fn launch(
     record.save(&dir)?;
     failpoint::reached("restore.record-saved");
     create_files(engine, &dir, launch).await?;
+    size::add_kernel_words(launch);
 
     let sockets = Sockets::of(&dir)?;
     let (process, cgroup) = spawn(engine, &program, &dir, launch, &sockets, tmpfs).await?;
@@ -230,7 +232,7 @@ async fn create_files(
     if let Some(seed) = &launch.seed {
         seed::write(dir, seed, launch.user)?;
     }
-    initrd::pad(&engine.layout, dir, launch).await?;
+    initrd::prepare(&engine.layout, dir, launch).await?;
 
     layout::remove_if_there(&dir.page_file())
         .map_err(system("cannot remove an earlier page file"))?;
@@ -303,6 +305,9 @@ async fn connect(
     if launch.start.boots() {
         // Without the library, the VM could not be forked.
         let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
+        if let Some((slots, size)) = size::at_boot(launch) {
+            size::set_grant(library.clone(), slots, Grant::Settled(size)).await?;
+        }
         in_thread("cannot set up the guest's memory", move || library.status()).await?;
     }
 
@@ -314,7 +319,7 @@ async fn connect(
     })
 }
 
-/// Connects to the serial port, if the machine has one and `line` is given.
+/// Connects to the serial ports, if the machine has any and `line` is given.
 async fn connect_port(
     dir: &VmDir,
     hardware: &Hardware,
@@ -326,5 +331,12 @@ async fn connect_port(
     let cannot = "cannot open the port to the guest's agent";
     let socket = dir.socket(PORT_SOCKET).map_err(system(cannot))?;
     let port = line.connect_to(socket.path()).await;
-    Ok(Some(port.map_err(system(cannot))?))
+    let mut port = port.map_err(system(cannot))?;
+
+    if let Some(line) = line.volumes().filter(|_| hardware.has_volume_port()) {
+        let socket = dir.socket(VOLUME_SOCKET).map_err(system(cannot))?;
+        let volume_port = line.connect_to(socket.path()).await;
+        port.include(volume_port.map_err(system(cannot))?);
+    }
+    Ok(Some(port))
 }

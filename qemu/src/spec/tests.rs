@@ -38,6 +38,7 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
             qmp: 3,
             console: 4,
             port: None,
+            volumes: None,
             group: None,
         },
     }

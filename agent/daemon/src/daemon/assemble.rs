@@ -33,7 +33,8 @@ use crate::{
     builds::{Builds, store::BuildStore, workers::Workers},
     cluster::{Cluster, clock::Clock, peers::Peers},
     helpers::{
-        egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess, switch::Switch,
+        egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess,
+        switch::Switch, volume_server,
     },
     host::{
         self, Reserves,
@@ -55,6 +56,7 @@ use crate::{
         pool::{self, Pool},
         starters::{StarterContext, Starters},
     },
+    volumes::{Folders, Servers, SharedFolder, Slots, Volumes},
 };
 
 /// A node that does not work yet, and what is needed to start it.
@@ -87,13 +89,17 @@ pub(super) async fn assemble(
     let store = Store::open(&setup.engine.layout, &setup.engine.host_boot)
         .context("cannot inspect the files of snapshots")?;
     let host = open_host(options, setup, &cluster.identity.name).await?;
+    let tasks = TaskTracker::new();
+    let volumes = open_volumes(options, &cluster, &host, &cancel, &tasks)
+        .context("cannot open the folder of volumes")?;
     let base = Base {
         options,
         cluster,
         host,
+        volumes,
         wake: Arc::default(),
         cancel,
-        tasks: TaskTracker::new(),
+        tasks,
     };
 
     let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
@@ -118,6 +124,7 @@ enum User {
     Switch,
     EgressProxy,
     FirstBuild,
+    Volumes = 500,
 }
 
 impl User {
@@ -215,11 +222,45 @@ async fn open_host(
     }))
 }
 
+fn open_volumes(
+    options: &RunOptions,
+    cluster: &Arc<Cluster>,
+    host: &host::Host,
+    cancel: &CancellationToken,
+    tasks: &TaskTracker,
+) -> std::io::Result<Arc<Volumes>> {
+    let shared = options
+        .volumes
+        .as_ref()
+        .map(|mount| SharedFolder::new(mount, cluster.id()));
+    let folders = Folders::open(host.engine.layout.root(), shared.transpose()?)?;
+    let helper = HelperProcess::new(
+        volume_server::NAME,
+        host.engine.clone(),
+        cancel.clone(),
+        tasks.clone(),
+    );
+    let servers = Servers::new(
+        cluster.clone(),
+        folders,
+        Slots::new(helper),
+        User::Volumes.id(options),
+        options.reserve_disk,
+    );
+
+    Ok(Arc::new(Volumes {
+        servers: Arc::new(servers),
+        cancel: cancel.clone(),
+        tasks: tasks.clone(),
+    }))
+}
+
 /// The parts from which all others are built.
 struct Base<'a> {
     options: &'a RunOptions,
     cluster: Arc<Cluster>,
     host: Arc<host::Host>,
+    volumes: Arc<Volumes>,
     /// Wakes the reconciler.
     wake: Arc<Notify>,
     cancel: CancellationToken,
@@ -271,6 +312,7 @@ impl Base<'_> {
             self.wake.clone(),
             requests,
             Arc::new(fence),
+            self.volumes.clone(),
         )
     }
 
@@ -383,6 +425,7 @@ impl Base<'_> {
             options,
             cluster,
             host,
+            volumes,
             wake,
             cancel,
             tasks,
@@ -412,6 +455,7 @@ impl Base<'_> {
             },
             cluster,
             host,
+            volumes,
             storage: services.storage.clone(),
             vms: services.vms.clone(),
             launcher: services.launcher.clone(),

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{ChildResult, Content, SnapshotReady};
+use domain::{ChildResult, Content, SnapshotReady, Vm};
 use futures::future::join_all;
 use os::failpoint;
 
@@ -16,7 +16,8 @@ use super::{
 use crate::{
     storage::transfer::SnapshotPin,
     vms::{
-        attach::{devices, layers},
+        VmHandle,
+        attach::{devices, disk, layers, size},
         errors::OperationError,
         guest::pending_identities::PendingIdentity,
     },
@@ -224,7 +225,7 @@ impl<'a> Fork<'a> {
         }
     }
 
-    /// Lets a child run, and waits until it has its identity, its layers and its devices.
+    /// Lets a child run, and waits until it has its identity, its size, its layers and its devices.
     async fn start_child(
         &self,
         child: &Loaded,
@@ -249,6 +250,13 @@ impl<'a> Fork<'a> {
         }
         drop(identity);
 
+        // Otherwise its programs would write to its own disk, and nobody would notice.
+        if let Some(reason) = handle.guest().volume_problem() {
+            return Err(OperationError::Volumes(reason));
+        }
+
+        self.resize(vm, handle, &mut result).await?;
+
         let app_layers = &vm.spec.attachments.layers;
         if app_layers.is_changing {
             layers::confirm(handle, vm.id, app_layers).await?;
@@ -257,6 +265,30 @@ impl<'a> Fork<'a> {
         let failed_devices = devices::attach(cluster, vms, vm.id, None).await;
         result.failed_steps.extend(failed_devices);
         Ok(result)
+    }
+
+    /// Gives a child the size that the fork has asked for. Only its file system may fall short.
+    async fn resize(
+        &self,
+        vm: &Vm,
+        handle: &VmHandle,
+        result: &mut ChildResult,
+    ) -> Result<(), OperationError> {
+        let job = self.job;
+        if vm.spec.maxima.is_some() {
+            job.unless_cancelled(size::apply(&job.services.cluster, vm.id, handle))
+                .await??;
+        }
+
+        let has_larger_disk = disk::exceeds_snapshot(job.state, vm);
+        if has_larger_disk && let Err(problem) = disk::grow_fork(handle, vm.spec.disk_bytes).await {
+            result.failed_steps.push(format!("grow: {problem}"));
+        }
+
+        if has_larger_disk || vm.spec.size() != job.snapshot.spec.size() {
+            result.ready_us = job.begun.elapsed().as_micros() as u64;
+        }
+        Ok(())
     }
 
     /// Reports the last batch, which ends this node's part.

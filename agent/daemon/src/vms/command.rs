@@ -3,7 +3,7 @@
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use domain::{HostDevice, ImageId};
-use os::priority::RaisedPriority;
+use os::{priority::RaisedPriority, process::ProcessId};
 use qemu::{
     checksum::{CheckedStream, StreamRef},
     layer_disk::LayerDisk,
@@ -11,6 +11,7 @@ use qemu::{
         Launch, MachineError, Shape,
         capture::{AfterCapture, CaptureError, Captured, Expected, Mode, PageOut, Ticket},
     },
+    memory_slots::Grant,
     names::{LayerName, StreamName, VmName},
 };
 use tokio::{sync::oneshot, time::Instant};
@@ -164,12 +165,33 @@ pub enum VmCommand {
         /// Answered when QEMU has notified the guest.
         done: oneshot::Sender<Result<(), CommandError>>,
     },
+    /// Tell what a guest with maxima may use.
+    Grant {
+        /// The command fails if the VM has another process by now.
+        process: ProcessId,
+        /// Replaces the grant first.
+        new: Option<Grant>,
+        done: oneshot::Sender<Result<Grant, CommandError>>,
+    },
+    /// Limit a guest with maxima to the time of its processors.
+    LimitCpus {
+        cpus: u32,
+        /// The VM's own limit, percent of one processor.
+        own_percent: Option<u32>,
+        /// Answered with false if the host cannot enforce the limit.
+        done: oneshot::Sender<Result<bool, CommandError>>,
+    },
     /// Change the files of the VM's layers.
     SetLayerDisk {
         /// All files.
         layer_disk: LayerDisk,
         /// Answered when the guest can read them.
         done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Put the window for volumes on the disk for layers.
+    OpenWindow {
+        /// Answered with the window's file, if the VM has that disk.
+        done: oneshot::Sender<Result<Option<std::fs::File>, CommandError>>,
     },
     /// Plug devices of the host in.
     Plug {

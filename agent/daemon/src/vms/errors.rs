@@ -13,6 +13,7 @@ use super::{
     attach::{devices::DeviceError, layers::LayerError},
     command::CommandError,
     launch::Incompatible,
+    size_status::SizeError,
 };
 use crate::{
     helpers::switch::SwitchError,
@@ -105,6 +106,9 @@ pub enum OperationError {
     /// A fork does not have the requested layers.
     #[error("cannot mount its layers")]
     Layers(#[from] LayerError),
+    /// A fork does not have the requested volumes. Contains the guest's reason.
+    #[error("cannot mount its volumes: {0}")]
+    Volumes(String),
     /// The capture failed.
     #[error(transparent)]
     Capture(#[from] CaptureError),
@@ -155,6 +159,8 @@ pub enum OperationError {
         #[source]
         source: Box<Self>,
     },
+    #[error(transparent)]
+    Size(#[from] SizeError),
     /// A VM's record cannot be read.
     #[error(transparent)]
     Record(#[from] RecordError),

@@ -17,11 +17,13 @@ pub mod pool;
 mod registry;
 pub mod report;
 pub mod secrets;
+pub mod size_status;
 pub mod starter;
 pub mod starters;
 pub mod status;
 pub mod task;
 mod users;
+mod volume_port;
 pub mod waiting;
 
 use std::{
@@ -47,7 +49,9 @@ use self::{
     status::{Throttle, VmPhase, VmStatus},
     task::{Next, VmTask},
 };
-use crate::{helpers::fence::Fence, storage::lineages::NoUser, tasks::TaskTracker};
+use crate::{
+    helpers::fence::Fence, storage::lineages::NoUser, tasks::TaskTracker, volumes::Volumes,
+};
 
 pub use self::handle::{Gone, VmHandle, vm_name};
 
@@ -71,6 +75,7 @@ pub struct Vms {
     /// Notified when a VM's condition changes.
     changed: Arc<Notify>,
     fence: Arc<Fence>,
+    volumes: Arc<Volumes>,
     /// Receives the requests from guests.
     asked: mpsc::Sender<GuestRequest>,
     pending_identities: PendingIdentities,
@@ -87,6 +92,7 @@ impl Vms {
         changed: Arc<Notify>,
         asked: mpsc::Sender<GuestRequest>,
         fence: Arc<Fence>,
+        volumes: Arc<Volumes>,
     ) -> Self {
         Self {
             engine,
@@ -97,6 +103,7 @@ impl Vms {
             threads: Handle::current(),
             changed,
             fence,
+            volumes,
             asked,
             pending_identities: PendingIdentities::default(),
             secrets: Secrets::default(),
@@ -268,7 +275,9 @@ impl Vms {
                 &self.engine.search.read(),
             ),
             is_qemu: agent == Some(GuestAgent::Qemu),
+            is_withheld: vm.resizes_template(),
             first_boot: identity::first_boot(vm),
+            volumes: identity::VolumeRoutes::of(state, vm, boot),
         });
     }
 
@@ -323,7 +332,8 @@ impl Vms {
         let process = Arc::new(watch::Sender::new(None));
         let (commands, receiver) = mpsc::channel(COMMANDS);
         let console = Wire::default();
-        let (guest, ends) = Guest::new(self.pending_identities.clone());
+        let (mut guest, ends) = Guest::new(self.pending_identities.clone());
+        let volume_ports = guest.add_volume_port();
         let id = Arc::new(Mutex::new(vm));
         let handle = VmHandle {
             id: Arc::clone(&id),
@@ -339,6 +349,8 @@ impl Vms {
 
         let speaking = guest::run(ends, self.asked.clone());
         let speaking = self.tasks.spawn_on(speaking, &self.threads);
+        let relay = volume_port::Relay::new(&handle, &self.volumes).run(volume_ports);
+        let relay = self.tasks.spawn_on(relay, &self.threads);
         let engine = Arc::clone(&self.engine);
         let fence = Arc::clone(&self.fence);
         let mut task = VmTask::new(engine, vm_name(vm), seen, process, console, guest, fence);
@@ -366,6 +378,7 @@ impl Vms {
             }
 
             speaking.abort();
+            relay.abort();
             vms.unregister(&id);
             vms.changed.notify_one();
         };

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use domain::{
-    self as model, InGroup, Layers, Response, State, Vm, VmId, VmSource,
+    self as model, InGroup, Layers, Response, State, Vm, VmId, VmSource, VolumeId,
     egress::{HOST, NAME_SERVER},
 };
 use guest::{
-    channel::message::{ContainerSettings, FirstBoot, Identity, Mount, Network, Origin},
+    channel::message::{
+        ContainerSettings, FirstBoot, Identity, Mount, Network, Origin, VolumeMount,
+    },
     group,
 };
 use prost::Message as _;
@@ -65,6 +67,9 @@ pub fn identity(
         asked_for: asked_for(state, vm),
         group: vm.group.as_ref().map(group_network),
         mounts: mounts(&state.layers_in(vm, boot)),
+        volumes: volume_mounts(vm).map(|(mount, _)| mount).collect(),
+        volume_incarnation: VolumeRoutes::of(state, vm, boot)
+            .map_or(0, |routes| routes.fingerprint()),
         container: container_settings(vm),
         egress_authority: egress_authority(state, vm).unwrap_or_default(),
     }
@@ -118,6 +123,49 @@ fn describe_mount(layers: &Layers, path: &str, mount: &model::Mount) -> Mount {
         key: crate::storage::blobs::hex(&hash.finalize()[..8]),
         is_read_only: mount.is_read_only,
     }
+}
+
+/// Where the connections of a guest's volumes lead, and in whose name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeRoutes {
+    pub vm: VmId,
+    pub incarnation: u64,
+    /// The volumes by the keys of their mounts.
+    pub volumes: BTreeMap<u64, VolumeId>,
+}
+
+impl VolumeRoutes {
+    /// Returns `None` for a VM without volumes.
+    pub fn of(state: &State, vm: &Vm, boot: u64) -> Option<Self> {
+        vm.spec.has_volumes().then(|| Self {
+            vm: vm.id,
+            incarnation: state.incarnation_in(vm, boot),
+            volumes: volume_mounts(vm)
+                .map(|(mount, volume)| (mount.key, volume))
+                .collect(),
+        })
+    }
+
+    /// A number that differs for each VM and incarnation.
+    pub fn fingerprint(&self) -> u64 {
+        short_hash(&incarnation(self.vm, self.incarnation))
+    }
+}
+
+fn volume_mounts(vm: &Vm) -> impl Iterator<Item = (VolumeMount, VolumeId)> {
+    vm.spec.attachments.volumes.iter().map(|(path, mount)| {
+        let described = VolumeMount {
+            path: path.clone(),
+            key: short_hash(&format!("{} {} {path}", mount.volume, mount.is_read_only)),
+            is_read_only: mount.is_read_only,
+        };
+        (described, mount.volume)
+    })
+}
+
+fn short_hash(text: &str) -> u64 {
+    let digest = Sha256::digest(text);
+    u64::from_le_bytes(std::array::from_fn(|index| digest[index]))
 }
 
 /// The settings of a VM's first boot, if this is it.

@@ -8,7 +8,10 @@ use guest::channel::{
     check,
     frame::{Frame, FrameKind, Malformed},
     link::{Link, Stream, Wire},
-    message::{Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled, Welcome, note},
+    message::{
+        Failed, Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled, VOLUMES_STEP,
+        Welcome, note,
+    },
     mux::{Broken, FrameOutcome, Side, Violation},
 };
 use prost::Message as _;
@@ -191,7 +194,7 @@ impl Greeting {
             oldest: OLDEST,
             newest: NEWEST,
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            identity: Some(self.known.identity.clone()),
+            identity: (!self.known.is_withheld).then(|| self.known.identity.clone()),
             clock_ns: now_ns(),
             entropy: self.entropy.clone(),
         };
@@ -321,8 +324,22 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
 }
 
 fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
-    check::welcome(frame.payload, &greeting.known.identity.incarnation)
-        .map_err(|incompatible| End::Unsound(incompatible.to_string()))
+    let identity = &greeting.known.identity;
+    let checked = if greeting.known.is_withheld {
+        check::unchanged_welcome(frame.payload, &identity.incarnation)
+    } else {
+        check::welcome(frame.payload, &identity.incarnation)
+    };
+    let mut welcome = checked.map_err(|incompatible| End::Unsound(incompatible.to_string()))?;
+
+    if !identity.volumes.is_empty() && !welcome.mounts_volumes {
+        welcome.failed.push(Failed {
+            step: VOLUMES_STEP.to_owned(),
+            reason: "the guest's fpguest is too old for volumes: build its image or template again"
+                .to_owned(),
+        });
+    }
+    Ok(welcome)
 }
 
 /// Tells a guest to perform the steps after it has applied its identity.

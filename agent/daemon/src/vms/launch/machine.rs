@@ -5,10 +5,11 @@ use std::path::Path;
 use domain::{
     Accelerator, Content, Firmware, GuestAgent, MachineModel, Network, State, Vm, VmSpec,
     compatible,
-    features::{DISPLAY_CARD, MEMORY_LAYERS},
+    features::{DISPLAY_CARD, MEMORY_LAYERS, VOLUMES},
 };
 use qemu::{
     hardware::{self, Device, Hardware, MachineType, UEFI_FIRMWARE},
+    memory_slots::{self, GuestSize},
     program::{Program, Wanted},
 };
 
@@ -19,6 +20,10 @@ use crate::host::fitness::Fitness;
 pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Incompatible> {
     let image = image(state, spec)?;
     let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
+    // Also without volumes, because a fork may get some.
+    if image.guest_agent == GuestAgent::ForkyPig && state.has_feature(VOLUMES) {
+        hardware.devices.push(Device::VolumePort);
+    }
     if image.firmware.is_some() {
         hardware.devices.push(Device::Generation);
     }
@@ -104,14 +109,31 @@ fn hardware_with(
         devices.push(Device::Rtc);
     }
 
+    if spec.maxima.is_some() {
+        devices.push(Device::MemorySlots);
+    }
+
     Ok(Hardware {
         machine,
         accelerator,
         cpu_model,
-        cpus: spec.cpus,
-        memory_bytes: spec.memory_bytes,
+        cpus: spec.max_cpus(),
+        memory_bytes: ram_bytes(spec),
         devices,
     })
+}
+
+fn ram_bytes(spec: &VmSpec) -> u64 {
+    match spec.maxima {
+        Some(maxima) => memory_slots::ram_bytes(maxima.memory_bytes),
+        None => spec.memory_bytes,
+    }
+}
+
+/// The part of its machine that a guest is to use. `None` without maxima.
+pub fn guest_size(spec: &VmSpec) -> Option<GuestSize> {
+    spec.maxima
+        .map(|_| GuestSize::new(spec.cpus, spec.memory_bytes))
 }
 
 /// The machine with which a snapshot can be restored on this host.
@@ -155,8 +177,8 @@ pub fn snapshot_hardware(
         machine,
         accelerator,
         cpu_model: content.cpu_model.clone(),
-        cpus: spec.cpus,
-        memory_bytes: spec.memory_bytes,
+        cpus: spec.max_cpus(),
+        memory_bytes: ram_bytes(spec),
         devices,
     })
 }

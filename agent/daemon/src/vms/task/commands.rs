@@ -120,9 +120,16 @@ impl VmTask {
             VmCommand::GrowDisk { disk_bytes, done } => {
                 answer(done, self.grow_disk(disk_bytes).await)
             }
+            VmCommand::Grant { process, new, done } => answer(done, self.grant(process, new).await),
+            VmCommand::LimitCpus {
+                cpus,
+                own_percent,
+                done,
+            } => answer(done, self.limit_cpus(cpus, own_percent)),
             VmCommand::SetLayerDisk { layer_disk, done } => {
                 answer(done, self.set_layer_disk(&layer_disk).await)
             }
+            VmCommand::OpenWindow { done } => answer(done, self.open_window().await),
             VmCommand::Plug { devices, done } => answer(done, self.plug_devices(&devices).await),
             VmCommand::HasDevices { done } => answer(done, self.has_devices().await),
             VmCommand::Unplug { done } => answer(done, self.unplug_devices().await),
@@ -158,6 +165,10 @@ impl VmTask {
     fn group_end(&mut self) -> Result<(OwnedFd, u32), CommandError> {
         let machine = self.machine()?;
         Ok((machine.group_end()?, machine.process().pid))
+    }
+
+    async fn open_window(&mut self) -> Result<Option<std::fs::File>, CommandError> {
+        Ok(self.machine()?.open_window().await?)
     }
 
     async fn set_layer_disk(&mut self, files: &LayerDisk) -> Result<(), CommandError> {

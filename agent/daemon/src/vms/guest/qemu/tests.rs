@@ -218,7 +218,9 @@ async fn connect(near: UnixStream) -> (Arc<Qemu>, JoinSet<()>) {
             ..Default::default()
         },
         is_qemu: true,
+        is_withheld: false,
         first_boot: None,
+        volumes: None,
     });
     let (identity, mut identities) = watch::channel(None);
     let contact = watch::Sender::new(Contact::Silent);

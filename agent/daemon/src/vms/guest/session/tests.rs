@@ -71,7 +71,9 @@ fn identity(incarnation: &str) -> Introduction {
     Introduction {
         identity,
         is_qemu: false,
+        is_withheld: false,
         first_boot: None,
+        volumes: None,
     }
 }
 
@@ -416,5 +418,24 @@ async fn a_clock_of_which_too_little_is_known_for_long_is_set_right_later() {
     while clock.off.abs() > 20_000_000 {
         assert!(Instant::now() < end, "{} ns off", clock.off);
         clock.answer(&mut fake, Duration::ZERO).await;
+    }
+}
+
+#[tokio::test]
+async fn an_agent_that_ignores_its_volumes_is_reported() {
+    for mounts_volumes in [false, true] {
+        let (host, mut fake) = host().await;
+        let mut known = identity("vm.1");
+        known.identity.volumes.push(Default::default());
+        host.guest.introduce(known);
+
+        fake.welcome(|welcome| welcome.mounts_volumes = mounts_volumes)
+            .await;
+        speaking(&host.guest, "vm.1").await;
+        let problem = host.guest.volume_problem();
+        assert_eq!(
+            problem.is_some_and(|text| text.contains("too old")),
+            !mounts_volumes
+        );
     }
 }
