@@ -51,6 +51,7 @@ impl<'a> Cluster<'a> {
             ForkRequest {
                 source: source,
                 count: 1,
+                no_volumes: true,
                 name: name,
                 keep: keep
             }

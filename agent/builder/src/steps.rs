@@ -24,6 +24,9 @@ const FREE_MACHINE_ID: &str =
 pub struct VmOptions {
     pub cpus: u32,
     pub memory_bytes: u64,
+    /// The maxima of forks. With 0, the cluster chooses.
+    pub max_cpus: u32,
+    pub max_memory_bytes: u64,
     /// Free space on the disk of the base image.
     pub free_bytes: u64,
     pub accelerator: Accelerator,
@@ -40,6 +43,9 @@ impl VmOptions {
             image: image.to_owned(),
             cpus: self.cpus,
             memory_bytes: self.memory_bytes,
+            max_cpus: self.max_cpus,
+            max_memory_bytes: self.max_memory_bytes,
+            default_maxima: true,
             accelerator: self.accelerator.into(),
             cpu_model: self.cpu_model.clone(),
             publish: self.publish.clone(),
@@ -105,6 +111,7 @@ impl<'a> Steps<'a> {
             json!(image),
             json!(vm.cpus),
             json!(vm.memory_bytes),
+            json!([vm.max_cpus, vm.max_memory_bytes]),
             json!(i32::from(vm.accelerator)),
             json!(vm.publish),
         ];

@@ -196,6 +196,8 @@ fn created_at(job: &BuildJob) -> Option<SystemTime> {
 fn is_same_machine(fork: &v1::Vm, vm: &VmOptions) -> bool {
     fork.cpus == vm.cpus
         && fork.memory_bytes == vm.memory_bytes
+        && [0, fork.max_cpus].contains(&vm.max_cpus)
+        && [0, fork.max_memory_bytes].contains(&vm.max_memory_bytes)
         && (vm.cpu_model.is_empty() || fork.cpu_model == vm.cpu_model)
 }
 

@@ -60,6 +60,8 @@ impl<'a> Recipe<'a> {
         let vm = VmOptions {
             cpus: job.cpus,
             memory_bytes: job.memory_bytes,
+            max_cpus: job.max_cpus,
+            max_memory_bytes: job.max_memory_bytes,
             free_bytes: job.free_bytes,
             accelerator: v1::Accelerator::Unspecified,
             cpu_model: job.cpu_model.clone(),

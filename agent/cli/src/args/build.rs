@@ -15,6 +15,7 @@ Examples:
   fpagent image build -t db .
   fpagent image build -t web -f docker/Dockerfile --build-arg VERSION=2 --publish 80 .
   fpagent image build -t app --pull --secret id=token,env=TOKEN .
+  fpagent image build -t job --max-cpus 16 --max-memory 64G .
   fpagent fork @db -n 10
   fpagent vm create cold --image db --memory 1G";
 
@@ -79,6 +80,12 @@ pub struct BuildArgs {
     /// Memory of the VM, and so of its forks.
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size, default_value = "1G")]
     pub memory: u64,
+    /// Most processors that a fork can have [default: that of templates].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_cpus: Option<u32>,
+    /// Most memory that a fork can have [default: that of templates].
+    #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
+    pub max_memory: Option<u64>,
     /// Free space on the VM's disk after FROM.
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size, default_value = "10G")]
     pub disk: u64,

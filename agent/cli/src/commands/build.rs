@@ -93,6 +93,8 @@ fn read_inputs(args: BuildArgs) -> Result<DockerfileBuild, Failure> {
         vm: VmOptions {
             cpus: args.cpus,
             memory_bytes: args.memory,
+            max_cpus: args.max_cpus.unwrap_or(0),
+            max_memory_bytes: args.max_memory.unwrap_or(0),
             free_bytes: args.disk,
             accelerator: accelerator(args.accel),
             cpu_model: args.cpu_model.unwrap_or_default(),
