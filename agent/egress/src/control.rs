@@ -12,14 +12,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::upstream::UpstreamProxy;
 
-/// Raise this with every change of these messages or of how a policy is enforced. A proxy outlives upgrades of the
-/// agent, and ends only if the agent's version is another one.
+/// Raise this and [`RATES_VERSION`] with every change of these messages or of how a policy is enforced. A proxy outlives
+/// upgrades of the agent, and ends only if the agent asks for a version that it does not have.
 pub const VERSION: u32 = 2;
+/// [`VERSION`] with [`Grant::network_rate`]. The agent asks for it only once a VM has a rate, because replacing a proxy
+/// resets all connections.
+pub const RATES_VERSION: u32 = 3;
 
 /// Messages from the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToProxy {
-    /// The first message, with the agent's [`VERSION`].
+    /// Asks for a version. The first message asks for [`VERSION`].
     Hello(u32),
     Configure(Settings),
     /// Sets the rights of processes. A process keeps them until it ends.
@@ -74,6 +77,9 @@ pub struct Grant {
     pub rights: Rights,
     /// The secrets that the header rules name, as far as they exist.
     pub secrets: BTreeMap<String, Hidden>,
+    /// Bytes a second in each direction, for all connections together. 0 means no limit.
+    #[serde(default)]
+    pub network_rate: u64,
 }
 
 /// A text that `Debug` does not print.

@@ -1,4 +1,5 @@
-//! Serves one UDP or ping socket of a guest.
+//! Serves one UDP or ping socket of a guest. Packets beyond the VM's rate wait in the buffers of the sockets, and are
+//! lost when those are full.
 
 use std::{
     collections::BTreeMap,
@@ -26,6 +27,8 @@ use crate::{
 };
 
 const MAX_PACKET: usize = request::HEADER + (64 << 10);
+/// The headers of IP and UDP count towards the VM's rate, so that empty packets are limited too.
+const PACKET_OVERHEAD: usize = 28;
 /// Maximum number of open queries of a socket. Further ones are dropped.
 const MAX_QUERIES: usize = 16;
 /// Number of destinations of a socket whose verdicts are remembered.
@@ -64,6 +67,7 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> 
             _ = grants.changed() => flow.peers.clear(),
             Some(answer) = queries.next() => {
                 if let Some::<Vec<u8>>(answer) = answer {
+                    vm.bandwidth.inbound.acquire(answer.len() + PACKET_OVERHEAD).await;
                     flow.deliver(&request::packet(Kind::Udp, DNS, &answer));
                 }
             }
@@ -71,7 +75,12 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> 
                 ready?;
                 flow.receive().await;
                 let Some(packet) = try_receive(&guest)? else { continue };
-                match request::parse(&packet) {
+                let request = request::parse(&packet);
+                if let Some((_, _, payload)) = request {
+                    vm.bandwidth.outbound.acquire(payload.len() + PACKET_OVERHEAD).await;
+                }
+
+                match request {
                     Some((Kind::Udp, DNS, _)) if queries.len() >= MAX_QUERIES => {}
                     Some((Kind::Udp, DNS, query)) => queries.push(resolve(vm, &config, query.to_vec())),
                     Some((kind @ (Kind::Udp | Kind::Ping), to, payload)) => flow.send(kind, to, payload).await,
@@ -148,6 +157,8 @@ impl Flow<'_> {
         if let Ok((_, SocketAddr::V4(from))) = outside.try_recv_buf_from(&mut payload)
             && self.route(kind, from, false).await.is_some()
         {
+            let inbound = &self.vm.bandwidth.inbound;
+            inbound.acquire(payload.len() + PACKET_OVERHEAD).await;
             match kind {
                 Kind::Ping => self.deliver(&payload),
                 _ => self.deliver(&request::packet(kind, from, &payload)),

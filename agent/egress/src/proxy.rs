@@ -65,9 +65,7 @@ impl Proxy {
             .get(&process.pid)
             .filter(|vm| vm.uid == process.uid)
         {
-            if *vm.grant() != grant {
-                vm.grant.send_replace(Arc::new(grant));
-            }
+            vm.set_grant(grant);
             return Ok(());
         }
 

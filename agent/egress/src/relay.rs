@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use os::rate::Bandwidth;
 use rustix::net::{SendFlags, send, sockopt::set_socket_linger};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, sink},
@@ -22,15 +23,22 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns when the connection has ended. `first` are bytes that were already read from the guest. Dropping the future
 /// resets both sides.
-pub async fn relay(mut guest: UnixStream, mut server: TcpStream, first: Vec<u8>) -> io::Result<()> {
+pub async fn relay(
+    mut guest: UnixStream,
+    mut server: TcpStream,
+    first: Vec<u8>,
+    bandwidth: &Bandwidth,
+) -> io::Result<()> {
     set_socket_linger(&server, Some(Duration::ZERO))?;
     let (mut from_guest, mut to_guest) = guest.split();
-    let (mut from_server, mut to_server) = server.split();
+    let (from_server, to_server) = server.split();
+    let mut from_server = bandwidth.throttle(from_server);
+    let mut to_server = bandwidth.throttle(to_server);
 
     let mut upload = pin!(async {
         to_server.write_all(&{ first }).await?;
         copy(&mut from_guest, &mut to_server).await?;
-        set_socket_linger(to_server.as_ref(), None)?;
+        set_socket_linger(to_server.get_ref().as_ref(), None)?;
         Ok::<_, io::Error>(from_guest)
     });
     let mut download = pin!(copy(&mut from_server, &mut to_guest));

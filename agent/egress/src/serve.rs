@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    control::{Counts, ToAgent, ToProxy, VERSION},
+    control::{Counts, RATES_VERSION, ToAgent, ToProxy, VERSION},
     datagram, journal,
     proxy::Proxy,
     request::{PACKET_SOCKET, STREAM_SOCKET},
@@ -153,7 +153,7 @@ async fn talk(proxy: &Arc<Proxy>, mut agent: UnixStream) -> io::Result<()> {
 /// Carries out a request of the agent. Fails only if the agent has another version.
 fn answer(proxy: &Arc<Proxy>, request: ToProxy) -> io::Result<ToAgent> {
     Ok(match request {
-        ToProxy::Hello(VERSION) => ToAgent::Done,
+        ToProxy::Hello(VERSION | RATES_VERSION) => ToAgent::Done,
         ToProxy::Hello(_) => {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,

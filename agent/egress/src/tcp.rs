@@ -79,6 +79,8 @@ async fn serve_dns(vm: &Vm, config: &Config, mut guest: UnixStream) -> io::Resul
     while let Ok(query) = read_message(&mut guest).await
         && let Some(answer) = dns::answer(vm, config, &query, Transport::Tcp).await
     {
+        vm.bandwidth.outbound.acquire(query.len()).await;
+        vm.bandwidth.inbound.acquire(answer.len()).await;
         write_message(&mut guest, &answer).await?;
     }
     finish(&mut guest).await
@@ -192,12 +194,13 @@ impl Flow<'_> {
                     forwarding: server.forwarding,
                     ..self.site(name)
                 };
-                Box::pin(http::forward(site, stream, server.stream, false)).await?;
+                let server = self.vm.bandwidth.throttle(server.stream);
+                Box::pin(http::forward(site, stream, server, false)).await?;
                 finish(&mut guest).await
             }
             _ => {
                 self.vm.record(&self.target(), decision, None);
-                relay(guest, server.stream, first).await
+                relay(guest, server.stream, first, &self.vm.bandwidth).await
             }
         }
     }
@@ -418,6 +421,7 @@ impl Flow<'_> {
         };
 
         // The server comes first, because the guest is offered the protocol that the server chooses.
+        let server = self.vm.bandwidth.throttle(server);
         match tls.connect(server, &name, protocols).await {
             Ok(server) => {
                 let protocol = server.get_ref().1.alpn_protocol();

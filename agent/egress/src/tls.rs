@@ -13,10 +13,7 @@ use rustls::{
     crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, pem::PemObject as _},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use crate::control::{Hidden, SignerKeys};
@@ -95,12 +92,12 @@ impl Interceptor {
     }
 
     /// Verifies the real server, and offers it those of the guest's protocols that the proxy speaks.
-    pub async fn connect(
+    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        server: TcpStream,
+        server: S,
         name: &str,
         mut protocols: Vec<Vec<u8>>,
-    ) -> io::Result<client::TlsStream<TcpStream>> {
+    ) -> io::Result<client::TlsStream<S>> {
         protocols.retain(|protocol| matches!(&protocol[..], b"h2" | b"http/1.1"));
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         TlsConnector::from(Arc::clone(&self.connector))

@@ -6,6 +6,7 @@ use std::sync::{
 };
 
 use domain::egress::{AddressClass, Hosts, Rights, Verdict};
+use os::rate::Bandwidth;
 use tokio::sync::watch;
 
 use crate::{
@@ -20,6 +21,7 @@ use crate::{
 pub struct Vm {
     pub uid: u32,
     pub grant: watch::Sender<Arc<Grant>>,
+    pub bandwidth: Bandwidth,
     pub journal: Journal,
     pub names: Names,
     /// Open TCP connections.
@@ -48,8 +50,12 @@ pub struct Decision {
 
 impl Vm {
     pub fn new(uid: u32, grant: Grant, records: Arc<NodeRecords>) -> Self {
+        let bandwidth = Bandwidth::default();
+        bandwidth.set(grant.network_rate);
+
         Self {
             uid,
+            bandwidth,
             grant: watch::Sender::new(Arc::new(grant)),
             journal: Journal::default(),
             names: Names::new(records),
@@ -60,6 +66,16 @@ impl Vm {
 
     pub fn grant(&self) -> Arc<Grant> {
         Arc::clone(&self.grant.borrow())
+    }
+
+    /// Replaces the grant. Open connections are judged again if the rights or the secrets have changed.
+    pub fn set_grant(&self, grant: Grant) {
+        self.bandwidth.set(grant.network_rate);
+        self.grant.send_if_modified(|current| {
+            let is_new = current.rights != grant.rights || current.secrets != grant.secrets;
+            *current = Arc::new(grant);
+            is_new
+        });
     }
 
     pub async fn decide(&self, resolver: &Resolver, target: &Target, claim: &Claim) -> Decision {

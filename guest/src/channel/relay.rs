@@ -4,11 +4,8 @@
 use std::io;
 
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
 };
 
 use super::{link::Stream, mux::Broken};
@@ -38,12 +35,24 @@ pub async fn carry(stream: &Stream, connection: TcpStream) -> Result<(), Ended> 
     // Send small packets immediately. Forwarding also works if this option cannot be set.
     let _as_it_is = connection.set_nodelay(true);
     let (from, to) = connection.into_split();
+    carry_halves(stream, from, to).await
+}
+
+/// Like [`carry`], for the halves of any connection.
+///
+/// # Errors
+/// See [`carry`].
+pub async fn carry_halves(
+    stream: &Stream,
+    from: impl AsyncRead + Unpin,
+    to: impl AsyncWrite + Unpin,
+) -> Result<(), Ended> {
     tokio::try_join!(sent(stream, from), received(stream, to))?;
     stream.close();
     Ok(())
 }
 
-async fn sent(stream: &Stream, mut from: OwnedReadHalf) -> Result<(), Ended> {
+async fn sent(stream: &Stream, mut from: impl AsyncRead + Unpin) -> Result<(), Ended> {
     let mut buffer = vec![0; READ];
     loop {
         let count = from.read(&mut buffer).await?;
@@ -55,7 +64,7 @@ async fn sent(stream: &Stream, mut from: OwnedReadHalf) -> Result<(), Ended> {
     }
 }
 
-async fn received(stream: &Stream, mut to: OwnedWriteHalf) -> Result<(), Ended> {
+async fn received(stream: &Stream, mut to: impl AsyncWrite + Unpin) -> Result<(), Ended> {
     while let Some(bytes) = stream.take(LANE).await? {
         to.write_all(&bytes).await?;
     }

@@ -124,12 +124,10 @@ impl<'a> DiskBoot<'a> {
 
     /// The VM as it will be booted.
     fn after_reset(&self, vm: &Vm) -> Vm {
-        let boot = vm.boot + 1;
-        let mut spec = self.job.snapshot.spec.clone();
-        spec.attachments.layers = self.job.state.layers_in(vm, boot);
+        let spec = self.job.state.spec_after_reset(vm);
         Vm {
-            boot,
-            spec,
+            boot: vm.boot + 1,
+            spec: spec.unwrap_or_else(|| self.job.snapshot.spec.clone()),
             ..vm.clone()
         }
     }
@@ -295,6 +293,7 @@ impl<'a> DiskBoot<'a> {
         };
 
         let handle = vms.get_or_create(vm.id, lineage)?;
+        handle.set_rates(state, vm.id);
         let launch = launch::boot(state, vm, &host.fitness.now(), handle.place(), None, true)?;
         let starter = self.starters.find_ready(state, vm, &launch);
         let command = VmCommand::Boot {

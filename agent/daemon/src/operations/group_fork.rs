@@ -312,6 +312,6 @@ async fn plug(job: &Job<'_>, child: &Loaded) -> Result<(), OperationError> {
         .ok_or(OperationError::ChildDeleted)?;
     job.services
         .networks
-        .plug(child.id, &child.handle, group)
+        .plug(job.state, child.id, &child.handle, group)
         .await
 }

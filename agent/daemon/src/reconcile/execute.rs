@@ -173,6 +173,7 @@ fn start(
         Err(error) => return report_no_user(node, vm, boot, chain(&error)),
     };
 
+    handle.set_rates(&state, vm);
     let command = command(&handle).unwrap_or_else(|error| {
         let problem = error.reason();
         tracing::warn!(%vm, problem, "cannot start a VM");

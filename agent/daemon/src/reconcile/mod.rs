@@ -101,6 +101,23 @@ fn introduce(node: &Node, state: &State, observed: &plan::Observed) {
     }
 }
 
+/// Passes the rates in the state to the guests.
+fn limit_rates(node: &Node, state: &State, observed: &plan::Observed) {
+    for (id, handle) in node.vms.active() {
+        let Some(vm) = state.vms.get(&id) else {
+            continue;
+        };
+
+        // After a restart, this node's state may be older than what QEMU already enforces.
+        let limits = handle.guest().limits();
+        if observed.caught_up {
+            limits.set(state.rates_of(vm));
+        } else {
+            limits.set_traffic(state.rates_of(vm));
+        }
+    }
+}
+
 /// Reports steps that failed while a guest applied its identity, unless the state has them. Later steps, such as hooks,
 /// end after the fork was answered.
 fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
@@ -172,6 +189,7 @@ pub async fn run(node: Arc<Node>) {
 /// Does the work of a round that needs no plan: egress rules, identities, attachments, ports and prepared operations.
 async fn tend(node: &Arc<Node>, state: &Arc<State>, observed: &plan::Observed) {
     node.egress.changed.notify_one();
+    limit_rates(node, state, observed);
     introduce(node, state, observed);
     if observed.caught_up {
         node.attacher.tend(state);

@@ -58,7 +58,7 @@ impl Observer {
             fetching: node.storage.fetching(),
             storing: node.storage.store.is_busy(),
             coming: node.storage.transfers.coming(),
-            plugged: node.networks.switch.observe(|vm| node.vms.pid_of(vm)),
+            plugged: node.networks.plugged(&node.cluster.state()),
             caught_up: node.cluster.has_caught_up(),
             ..Observed::default()
         };

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, io, path::PathBuf, sync::Arc, time::Duratio
 
 use domain::{State, Vm, VmId};
 use egress::{
-    control::{Connection, Counts, Grant, Process, Settings, ToAgent, ToProxy},
+    control::{Connection, Counts, Grant, Process, RATES_VERSION, Settings, ToAgent, ToProxy},
     resolver::HostConfig,
 };
 use guest::channel::message::{Answer, Trust, request::What};
@@ -255,6 +255,10 @@ impl EgressDriver {
         }
 
         sent.grants = grants;
+        if news.iter().any(|(_, grant)| grant.network_rate != 0) {
+            // An older proxy would ignore the rate. It ends now, and a new one is started.
+            link.call(&ToProxy::Hello(RATES_VERSION)).await?;
+        }
         if !news.is_empty() {
             link.call(&ToProxy::Grant(news)).await?;
         }
@@ -299,6 +303,7 @@ fn grant(state: &State, vm: &Vm, vault: Option<&OpenVault>) -> Grant {
         names.filter_map(|name| Some((name.to_owned(), vault?.secret(state, owner, name)?)));
     Grant {
         secrets: secrets.collect(),
+        network_rate: state.rates_of(vm).network_bytes,
         rights,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::VmId;
+use domain::{State, VmId};
 use os::process::ProcessId;
 use qemu::{
     console::{ConsoleWriter, Wire},
@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 use super::{
     command::VmCommand,
     guest::Guest,
+    size_status::SizeStatus,
     status::{VmPhase, VmStatus},
 };
 use crate::helpers::fence::FencedVm;
@@ -33,7 +34,7 @@ pub struct VmHandle {
     pub(super) attached: Arc<Attached>,
 }
 
-/// What the tasks share that give a VM its layers and devices.
+/// What the tasks share that give a VM its layers, devices and size.
 #[derive(Debug, Default)]
 pub(super) struct Attached {
     /// Locked by the one task that does this in the background.
@@ -42,6 +43,7 @@ pub(super) struct Attached {
     pub notified: Mutex<Option<ProcessId>>,
     /// Why the devices could not be attached.
     pub warning: watch::Sender<Option<String>>,
+    pub size: SizeStatus,
 }
 
 /// The VM's task has ended, because the VM is being deleted.
@@ -107,6 +109,13 @@ impl VmHandle {
     /// The guest's agent.
     pub fn guest(&self) -> &Guest {
         &self.guest
+    }
+
+    /// Gives the guest the rates that `state` has for `vm`. Call this before the command that starts the guest.
+    pub fn set_rates(&self, state: &State, vm: VmId) {
+        if let Some(vm) = state.vms.get(&vm) {
+            self.guest.limits().set(state.rates_of(vm));
+        }
     }
 
     /// Receives the VM's console output from now on.

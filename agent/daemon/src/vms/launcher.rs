@@ -290,6 +290,7 @@ impl Launcher {
 
         let name = vm_name(id);
         let state = self.cluster.state();
+        handle.set_rates(&state, id);
         let layers = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
         let layer_disk =
             layers::fetch(&self.cluster, &self.storage, &layers.unwrap_or_default()).await?;

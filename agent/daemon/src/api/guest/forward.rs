@@ -5,6 +5,7 @@ use guest::channel::{
     message::{Sandbox, request::What},
     mux::Broken,
 };
+use os::rate::{Bandwidth, RateLimit};
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
     forward_response::Part as Out,
@@ -57,10 +58,17 @@ pub(super) async fn open(
         connect(&guest, &start.host, start.port).await
     };
     let stream = opened.map_err(|problem| found.unheard(problem))?;
+
+    // The sandbox service runs programs and copies files. Like `exec` and `cp`, it is not network traffic.
+    let bandwidth = if start.sandbox {
+        Bandwidth::default()
+    } else {
+        guest.limits().network.clone()
+    };
     Ok(super::access::attended(
         guests,
         found,
-        |answers| async move { Ok(attend(&stream, inputs, &answers).await?) },
+        |answers| async move { Ok(attend(&stream, inputs, &answers, &bandwidth).await?) },
     ))
 }
 
@@ -71,14 +79,22 @@ async fn attend(
     stream: &Stream,
     mut inputs: Streaming<ForwardRequest>,
     answers: &Answer,
+    bandwidth: &Bandwidth,
 ) -> Result<(), Broken> {
     send(answers, Out::Connected(true)).await?;
-    tokio::try_join!(to_guest(stream, &mut inputs), to_caller(stream, answers))?;
+    tokio::try_join!(
+        to_guest(stream, &mut inputs, &bandwidth.inbound),
+        to_caller(stream, answers, &bandwidth.outbound)
+    )?;
     stream.close();
     Ok(())
 }
 
-async fn to_guest(stream: &Stream, inputs: &mut Streaming<ForwardRequest>) -> Result<(), Broken> {
+async fn to_guest(
+    stream: &Stream,
+    inputs: &mut Streaming<ForwardRequest>,
+    limit: &RateLimit,
+) -> Result<(), Broken> {
     loop {
         let next = inputs.message().await.map_err(|_| Broken::Cancelled)?;
         let Some(next) = next else {
@@ -88,7 +104,10 @@ async fn to_guest(stream: &Stream, inputs: &mut Streaming<ForwardRequest>) -> Re
             Some(In::Data(bytes)) if bytes.len() > MAX_DATA => {
                 return Err(Broken::Failed("a message is larger than 64 KiB".to_owned()));
             }
-            Some(In::Data(bytes)) => stream.send(0, bytes).await?,
+            Some(In::Data(bytes)) => {
+                limit.acquire(bytes.len()).await;
+                stream.send(0, bytes).await?;
+            }
             Some(In::End(_)) => {
                 stream.end(0);
                 return Ok(());
@@ -104,8 +123,9 @@ async fn to_guest(stream: &Stream, inputs: &mut Streaming<ForwardRequest>) -> Re
     }
 }
 
-async fn to_caller(stream: &Stream, answers: &Answer) -> Result<(), Broken> {
+async fn to_caller(stream: &Stream, answers: &Answer, limit: &RateLimit) -> Result<(), Broken> {
     while let Some(bytes) = stream.take(0).await? {
+        limit.acquire(bytes.len()).await;
         send(answers, Out::Data(bytes)).await?;
     }
     send(answers, Out::End(true)).await

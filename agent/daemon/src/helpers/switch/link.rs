@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, IoSlice},
     mem::MaybeUninit,
+    num::NonZeroU64,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     sync::Arc,
     time::Duration,
@@ -22,7 +23,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::wire::{ToAgent, ToSwitch};
+use super::{
+    outdated,
+    wire::{ToAgent, ToSwitch},
+};
 use crate::{
     helpers::supervisor::{HelperProcess, is_absence, line},
     tasks::TaskTracker,
@@ -38,6 +42,17 @@ pub struct Member {
     pub group: VmId,
     /// The member's number in the group.
     pub number: u8,
+    /// Bytes a second in each direction. 0 means no limit.
+    pub rate: u64,
+}
+
+/// How a VM is connected. It must be connected again when this changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Attachment {
+    /// The process id of its QEMU, or 0 without a process.
+    pub pid: u32,
+    /// See [`Member::rate`].
+    pub rate: u64,
 }
 
 /// The agent's link to the switch of this node.
@@ -60,8 +75,8 @@ type PlugError = Arc<dyn std::error::Error + Send + Sync>;
 /// The connection state of all members.
 #[derive(Debug, Default)]
 struct Plugged {
-    /// Connected VMs, with the process id of their QEMU.
-    vms: BTreeMap<VmId, u32>,
+    /// Connected VMs.
+    vms: BTreeMap<VmId, Attachment>,
     /// VMs that are being connected.
     under_way: BTreeSet<VmId>,
     /// Why a VM could not be connected.
@@ -102,11 +117,11 @@ impl Switch {
         }
     }
 
-    /// The VMs whose current processes are connected or being connected. `pid_of` returns the process id of a VM.
-    pub fn observe(&self, pid_of: impl Fn(VmId) -> u32) -> BTreeSet<VmId> {
+    /// The VMs that are being connected, or are connected as `desired` says.
+    pub fn observe(&self, desired: impl Fn(VmId) -> Attachment) -> BTreeSet<VmId> {
         let mut plugged = self.plugged.lock();
-        plugged.vms.retain(|vm, pid| pid_of(*vm) == *pid);
-        plugged.problems.retain(|vm, _| pid_of(*vm) != 0);
+        plugged.vms.retain(|vm, current| desired(*vm) == *current);
+        plugged.problems.retain(|vm, _| desired(*vm).pid != 0);
         let all = plugged.vms.keys().chain(&plugged.under_way);
         all.copied().collect()
     }
@@ -122,13 +137,13 @@ impl Switch {
     }
 
     /// Ends the attempt to connect a VM, and records the result.
-    pub fn end(&self, vm: VmId, pid: u32, outcome: Result<(), PlugError>) {
+    pub fn end(&self, vm: VmId, attachment: Attachment, outcome: Result<(), PlugError>) {
         let mut plugged = self.plugged.lock();
         plugged.under_way.remove(&vm);
         match outcome {
             Ok(()) => {
                 plugged.problems.remove(&vm);
-                plugged.vms.insert(vm, pid);
+                plugged.vms.insert(vm, attachment);
             }
             Err(problem) => {
                 plugged.problems.insert(vm, problem);
@@ -147,7 +162,13 @@ impl Switch {
                     Some(existing) => link.insert(existing),
                     None => link.insert(self.reach().await?),
                 };
-                to.plug(member, socket).await
+                match to.plug(member, socket).await {
+                    Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                        self.replace(to).await?;
+                        to.plug(member, socket).await
+                    }
+                    other => other,
+                }
             };
             match exchange.await {
                 Ok(()) => return Ok(()),
@@ -171,6 +192,17 @@ impl Switch {
         Ok(())
     }
 
+    /// Replaces the switch of an earlier version. The reconciler then connects all members again.
+    async fn replace(&self, link: &mut Link) -> io::Result<()> {
+        timeout(TIMEOUT, outdated::kill(link.stream.get_mut())).await??;
+        self.plugged.lock().vms.clear();
+        self.changed.notify_one();
+
+        self.start()?;
+        *link = self.connect(&self.process.socket()?).await?;
+        Ok(())
+    }
+
     /// Connects to the running switch, or starts a new one.
     async fn reach(&self) -> io::Result<Link> {
         let path = self.process.socket()?;
@@ -189,7 +221,7 @@ impl Switch {
             let gid = gid.to_string();
             ["--user".into(), uid.into(), "--group".into(), gid.into()]
         });
-        self.process.start(user.into_iter().flatten())
+        self.process.start(user.into_iter().flatten()).map(drop)
     }
 
     async fn connect(&self, path: &SocketPath) -> io::Result<Link> {
@@ -230,10 +262,12 @@ impl Switch {
 }
 
 impl Link {
+    /// Fails with [`io::ErrorKind::Unsupported`] if the switch ignores the member's rate.
     async fn plug(&mut self, member: &Member, socket: &OwnedFd) -> io::Result<()> {
         let message = line(&ToSwitch::Plug {
             segment: member.group.to_string(),
             number: member.number,
+            rate: NonZeroU64::new(member.rate),
         })?;
         let exchange = async {
             send_with(self.stream.get_ref(), &message, socket.as_fd()).await?;
@@ -248,8 +282,10 @@ impl Link {
             Ok(Err(error)) => Err(error),
             Ok(Ok(ToAgent::Done {
                 problem: Some(problem),
+                ..
             })) => Err(io::Error::other(problem)),
-            Ok(Ok(ToAgent::Done { problem: None })) => Ok(()),
+            Ok(Ok(ToAgent::Done { knows_rates, .. })) if knows_rates || member.rate == 0 => Ok(()),
+            Ok(Ok(ToAgent::Done { .. })) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 }

@@ -2,12 +2,17 @@
 //! has disconnected.
 //!
 //! It forwards frames one after the other, a few from each member in turn. Frames for which a receiver has no room are
-//! dropped, as on any network, so the switch needs no queues and never blocks.
+//! dropped, as on any network, so no member blocks another. Only members with a rate have a queue.
 
-use std::{cell::RefCell, io, mem::MaybeUninit, os::fd::OwnedFd, rc::Rc, time::Duration};
+use std::{
+    cell::RefCell, io, mem::MaybeUninit, num::NonZeroU64, os::fd::OwnedFd, rc::Rc, time::Duration,
+};
 
 use anyhow::Context as _;
-use os::sys::spawn::{become_user, given_listener};
+use os::{
+    rate::RateLimit,
+    sys::spawn::{become_user, given_listener},
+};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, recv, recvmsg, send,
     sockopt::socket_type,
@@ -16,8 +21,8 @@ use tokio::{
     io::{AsyncWriteExt as _, Interest},
     net::{UnixListener, UnixStream},
     runtime::Builder,
-    sync::Notify,
-    task::{JoinHandle, LocalSet, spawn_local, yield_now},
+    sync::{Notify, mpsc},
+    task::{JoinSet, LocalSet, spawn_local, yield_now},
 };
 
 use super::{
@@ -30,6 +35,8 @@ use crate::helpers::{log::say, supervisor::line};
 const BURST: usize = 32;
 /// Maximum length of a frame, as in QEMU.
 const FRAME: usize = 4096 + 65_536;
+/// Number of frames that wait for a receiver's rate. TCP reaches the rate only with some queue.
+const QUEUE: usize = 128;
 /// How long the switch waits for its first member.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the switch runs after the last member has disconnected, because another one may follow.
@@ -38,7 +45,10 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The connection to a member.
 struct Port {
     socket: Rc<UnixStream>,
-    reads: JoinHandle<()>,
+    /// The frames to a member with a rate.
+    queue: Option<mpsc::Sender<Vec<u8>>>,
+    /// They end with the port.
+    _tasks: JoinSet<()>,
 }
 
 #[derive(Default)]
@@ -135,17 +145,26 @@ async fn talk(shared: &Rc<Shared>, mut agent: UnixStream) -> io::Result<()> {
         let message = serde_json::from_slice::<ToSwitch>(&received[..end]);
         received.drain(..=end);
         let problem = match (message, sockets.pop()) {
-            (Ok(ToSwitch::Plug { segment, number }), Some(socket)) => {
-                plug(shared, segment, number, socket).err()
-            }
+            (
+                Ok(ToSwitch::Plug {
+                    segment,
+                    number,
+                    rate,
+                }),
+                Some(socket),
+            ) => plug(shared, segment, number, rate, socket).err(),
             (Ok(ToSwitch::Plug { .. }), None) => {
                 Some(io::Error::other("the message came without a socket"))
             }
             (Err(error), _) => Some(error.into()),
         };
         sockets.clear();
-        let problem = problem.map(|error| error.to_string());
-        agent.write_all(&line(&ToAgent::Done { problem })?).await?;
+
+        let answer = ToAgent::Done {
+            problem: problem.map(|error| error.to_string()),
+            knows_rates: true,
+        };
+        agent.write_all(&line(&answer)?).await?;
     }
 }
 
@@ -174,7 +193,13 @@ fn hear(
 }
 
 /// Connects a member through `socket`.
-fn plug(shared: &Rc<Shared>, segment: String, number: u8, socket: OwnedFd) -> io::Result<()> {
+fn plug(
+    shared: &Rc<Shared>,
+    segment: String,
+    number: u8,
+    rate: Option<NonZeroU64>,
+    socket: OwnedFd,
+) -> io::Result<()> {
     if socket_type(&socket)? != rustix::net::SocketType::SEQPACKET {
         return Err(io::Error::other("the socket has the wrong type"));
     }
@@ -187,8 +212,9 @@ fn plug(shared: &Rc<Shared>, segment: String, number: u8, socket: OwnedFd) -> io
     let from = Rc::clone(shared);
     let own_socket = Rc::clone(&socket);
     let name = segment.clone();
-    let reads = spawn_local(async move {
-        read(&from, &name, number, &own_socket).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn_local(async move {
+        read(&from, &name, number, &own_socket, limit(rate)).await;
 
         let mut segments = from.segments.borrow_mut();
         // Another process of the member may have replaced this one.
@@ -202,17 +228,30 @@ fn plug(shared: &Rc<Shared>, segment: String, number: u8, socket: OwnedFd) -> io
         from.changed.notify_waiters();
     });
 
-    let port = Port { socket, reads };
-    let before = shared.segments.borrow_mut().plug(&segment, number, port);
-    if let Some(before) = before {
-        before.reads.abort();
-    }
+    let queue = rate.is_some().then(|| {
+        let (queue, frames) = mpsc::channel(QUEUE);
+        tasks.spawn_local(deliver_queued(frames, Rc::clone(&socket), limit(rate)));
+        queue
+    });
+
+    let port = Port {
+        socket,
+        queue,
+        _tasks: tasks,
+    };
+    shared.segments.borrow_mut().plug(&segment, number, port);
     shared.changed.notify_waiters();
     Ok(())
 }
 
+fn limit(rate: Option<NonZeroU64>) -> RateLimit {
+    let limit = RateLimit::default();
+    limit.set(rate.map_or(0, NonZeroU64::get));
+    limit
+}
+
 /// Forwards a member's frames until its QEMU has ended.
-async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream) {
+async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream, limit: RateLimit) {
     let mut frame = vec![0; FRAME];
     let flags = RecvFlags::DONTWAIT | RecvFlags::TRUNC;
     loop {
@@ -228,6 +267,7 @@ async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream) {
                 // With `TRUNC`, a frame that is too long is reported with its full length. It is dropped.
                 Ok((_, length)) => {
                     if let Some(frame) = frame.get(..length) {
+                        limit.acquire(length).await;
                         forward(shared, segment, number, frame);
                     }
                 }
@@ -244,13 +284,27 @@ async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream) {
 
 fn forward(shared: &Shared, segment: &str, from: u8, frame: &[u8]) {
     for port in shared.segments.borrow().receivers(segment, from, frame) {
-        // Receivers without room, or that have ended, miss the frame.
-        let _lost = send(
-            &port.socket,
-            frame,
-            SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
-        );
+        match &port.queue {
+            Some(queue) => drop(queue.try_send(frame.to_vec())),
+            None => deliver(&port.socket, frame),
+        }
     }
+}
+
+async fn deliver_queued(
+    mut frames: mpsc::Receiver<Vec<u8>>,
+    socket: Rc<UnixStream>,
+    limit: RateLimit,
+) {
+    while let Some(frame) = frames.recv().await {
+        limit.acquire(frame.len()).await;
+        deliver(&socket, &frame);
+    }
+}
+
+/// A receiver without room, or that has ended, misses the frame.
+fn deliver(socket: &UnixStream, frame: &[u8]) {
+    let _lost = send(socket, frame, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }
 
 #[cfg(test)]
@@ -301,7 +355,7 @@ mod tests {
             let mut qemus = Vec::new();
             for (segment, number) in [("a", 1), ("a", 2), ("b", 1), ("b", 2)] {
                 let (qemu, ours) = pair();
-                plug(&shared, segment.to_owned(), number, ours).unwrap();
+                plug(&shared, segment.to_owned(), number, None, ours).unwrap();
                 qemus.push(qemu);
             }
             let write = |from: usize, frame: &[u8]| {
@@ -332,11 +386,11 @@ mod tests {
         local(async {
             let shared = Rc::new(Shared::default());
             let (sender, ours) = pair();
-            plug(&shared, "a".to_owned(), 1, ours).unwrap();
+            plug(&shared, "a".to_owned(), 1, None, ours).unwrap();
             let (slow, ours) = pair();
-            plug(&shared, "a".to_owned(), 2, ours).unwrap();
+            plug(&shared, "a".to_owned(), 2, None, ours).unwrap();
             let (other, ours) = pair();
-            plug(&shared, "a".to_owned(), 3, ours).unwrap();
+            plug(&shared, "a".to_owned(), 3, None, ours).unwrap();
             for _ in 0..5_000 {
                 let _full = send(&sender, &frame(2, "x"), SendFlags::NOSIGNAL);
                 yield_now().await;
@@ -344,7 +398,7 @@ mod tests {
             send(&sender, &frame(3, "past it"), SendFlags::NOSIGNAL).unwrap();
             assert_eq!(came(&other).await, ["past it"]);
             let (new, ours) = pair();
-            plug(&shared, "a".to_owned(), 2, ours).unwrap();
+            plug(&shared, "a".to_owned(), 2, None, ours).unwrap();
             send(&sender, &frame(2, "anew"), SendFlags::NOSIGNAL).unwrap();
             assert_eq!(came(&new).await, ["anew"]);
             assert_eq!(came(&slow).await.last().unwrap(), "end");
@@ -358,7 +412,7 @@ mod tests {
             let flags = SocketFlags::CLOEXEC;
             let (stream, _other) =
                 socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).unwrap();
-            assert!(plug(&shared, "a".to_owned(), 1, stream).is_err());
+            assert!(plug(&shared, "a".to_owned(), 1, None, stream).is_err());
             assert!(shared.segments.borrow().is_empty());
         });
     }

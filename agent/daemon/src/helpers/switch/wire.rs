@@ -1,6 +1,8 @@
 //! Messages between the agent and the switch: JSON, one message a line, over a Unix socket. The agent waits for the
 //! answer before it sends the next message. A `Plug` message carries the member's socket.
 
+use std::num::NonZeroU64;
+
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a message, in bytes.
@@ -16,6 +18,9 @@ pub enum ToSwitch {
         segment: String,
         /// The member's number in the group.
         number: u8,
+        /// The member's bytes a second in each direction.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rate: Option<NonZeroU64>,
     },
 }
 
@@ -27,6 +32,9 @@ pub enum ToAgent {
     Done {
         /// The reason for a failure; `None` after success.
         problem: Option<String>,
+        /// False for the switch of an earlier version, which ignores rates.
+        #[serde(default)]
+        knows_rates: bool,
     },
 }
 
@@ -40,6 +48,7 @@ mod tests {
         let message = ToSwitch::Plug {
             segment: "01A".into(),
             number: 3,
+            rate: None,
         };
         let line = line(&message).unwrap();
         assert_eq!(line, b"{\"plug\":{\"segment\":\"01A\",\"number\":3}}\n");

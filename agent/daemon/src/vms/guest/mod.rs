@@ -7,6 +7,7 @@ pub mod identity;
 mod inspect;
 mod introductions;
 mod keys;
+mod limits;
 pub mod pending_identities;
 pub mod ports;
 mod qemu;
@@ -25,7 +26,8 @@ use ::qemu::port::{Connection, Line, line};
 use guest::channel::{
     link::{Link, Stream},
     message::{
-        Answer, FirstBoot, Forward, Identity, Mounts, Note, Request, Welcome, note, request,
+        Answer, FirstBoot, Forward, Identity, Mounts, Note, Request, VOLUMES_STEP, Welcome, note,
+        request,
     },
     mux::Broken,
 };
@@ -121,6 +123,7 @@ pub struct Guest {
     contact: watch::Sender<Contact>,
     /// See [`Guest::is_absent`].
     unexpected: Arc<AtomicBool>,
+    limits: Arc<Limits>,
 }
 
 /// The identity for a guest, and the kind of its agent.
@@ -129,8 +132,12 @@ pub struct Introduction {
     pub identity: Identity,
     /// True if the guest runs QEMU's guest agent, which does not apply identities.
     pub is_qemu: bool,
+    /// True if the guest must not learn the identity, and stays what it was in its snapshot.
+    pub is_withheld: bool,
     /// The settings of the first boot, if this is it.
     pub first_boot: Option<FirstBoot>,
+    /// Absent for a VM without volumes.
+    pub volumes: Option<identity::VolumeRoutes>,
 }
 
 /// Reasons why a guest's agent cannot be asked.
@@ -201,6 +208,7 @@ impl Guest {
             identity: watch::Sender::new(None),
             contact: watch::Sender::new(Contact::Silent),
             unexpected: Arc::default(),
+            limits: Arc::default(),
         };
         let ends = Ends {
             connections,
@@ -214,6 +222,21 @@ impl Guest {
     /// Receives the connections to the guest from the VM's processes.
     pub fn line(&self) -> Line {
         self.line.clone()
+    }
+
+    /// The limits on the guest's disk and traffic.
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// Returns the connections to the port for volumes. Must be called before this value is cloned.
+    pub fn add_volume_port(&mut self) -> mpsc::Receiver<Connection> {
+        self.line.add_volumes()
+    }
+
+    /// Notifies of the guest's identities.
+    pub fn introductions(&self) -> watch::Receiver<Option<Arc<Introduction>>> {
+        self.identity.subscribe()
     }
 
     /// Sets the guest's identity, which is used in greetings from now on. Does nothing if the incarnation has not
@@ -279,6 +302,17 @@ impl Guest {
             Contact::Qemu(_) => Err(GuestUnreachable::Unable("it has no streams")),
             Contact::Unsound(why) => Err(GuestUnreachable::Unsound(why.clone())),
         }
+    }
+
+    /// Returns the reason if the guest has answered that it cannot mount its volumes.
+    pub fn volume_problem(&self) -> Option<String> {
+        let session = self.session().ok()?;
+        let failed = session
+            .welcome
+            .failed
+            .iter()
+            .find(|failed| failed.step == VOLUMES_STEP)?;
+        Some(shown(&failed.reason, MAX_STEP))
     }
 
     /// Opens a stream for a request.
@@ -359,6 +393,7 @@ pub use self::{
     clock::Clock,
     flush::flush,
     inspect::inspect,
+    limits::Limits,
     pending_identities::PendingIdentities,
     qemu::{MAX_INPUT, ProgramOutcome, Qemu},
     session::run,

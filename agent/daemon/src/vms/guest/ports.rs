@@ -285,7 +285,13 @@ async fn carry(guest: &Guest, port: u16, connection: TcpStream) {
             return;
         }
     };
-    if let Err(error) = relay::carry(&stream, connection).await {
+
+    // Forwarding also works if small packets are delayed.
+    let _delayed = connection.set_nodelay(true);
+    let (from, to) = connection.into_split();
+    let network = &guest.limits().network;
+    let carried = relay::carry_halves(&stream, network.throttle(from), network.throttle(to));
+    if let Err(error) = carried.await {
         tracing::debug!(%error, "a connection to a published port broke");
     }
 }

@@ -9,6 +9,8 @@ mod devices;
 mod end;
 mod halt;
 mod paging;
+mod rates;
+mod size;
 mod start;
 
 use std::{future::pending, sync::Arc, time::Duration};
@@ -99,7 +101,9 @@ impl VmTask {
     /// Large futures are boxed, so that a dormant VM takes little memory. The agent's size delays each start of a
     /// process.
     pub async fn run(&mut self, mut commands: mpsc::Receiver<VmCommand>) {
+        let mut disk_rates = self.guest.limits().disk();
         loop {
+            Box::pin(self.update_disk_rates()).await;
             if let Some(machine) = &mut self.machine {
                 machine.request_merge();
             }
@@ -120,6 +124,7 @@ impl VmTask {
                 () = at(self.kill_at) => {
                     self.kill("its guest did not end within 30 s after its power button was pressed").await;
                 }
+                Ok(()) = disk_rates.changed() => {}
                 () = at(self.check_disk_at) => self.check_disk_space(),
                 () = at(self.reconnect_at) => next = Box::pin(self.adopt()).await,
             }

@@ -20,6 +20,7 @@ use super::{
     VmTask,
     boot::{AgentAnswer, Boot, BootMethod},
     devices,
+    rates::limit_disks,
 };
 use crate::{
     helpers::fence::FenceError,
@@ -69,8 +70,12 @@ impl VmTask {
         launch
     }
 
-    /// Starts the guest of a new process. If the fencing does not allow that, kills the process.
+    /// Starts the guest of a new process. If its limits fail or the fencing does not allow it, kills the process.
     async fn admit_and_resume(&self, machine: &mut Machine) -> Result<(), CannotRun> {
+        if let Err(error) = limit_disks(machine, &self.guest).await {
+            machine.kill().await?;
+            return Err(error.into());
+        }
         if let Err(problem) = self.fence.admit(&self.name, machine.process()).await {
             machine.kill().await?;
             return Err(CannotRun::Fenced(problem));
@@ -388,6 +393,7 @@ impl VmTask {
 
         machine.set_boot(boot);
         machine.set_layer_disk(layer_disk).await?;
+        limit_disks(machine, &self.guest).await?;
         let since = match then {
             AfterLoad::Pause => machine.claim().map(|()| Instant::now())?,
             AfterLoad::Run => machine.resume().await?,
