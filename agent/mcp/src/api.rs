@@ -16,6 +16,9 @@ pub enum Error {
     Unreachable(#[from] reqwest::Error),
     #[error("the answer is not from a gateway of Forky Pig")]
     Garbled(#[from] serde_json::Error),
+    /// An agent is too old for the call, with this explanation.
+    #[error("{0}")]
+    Unimplemented(String),
     /// The gateway or the guest refused, with this explanation.
     #[error("{0}")]
     Refused(String),
@@ -97,9 +100,13 @@ impl Api {
 }
 
 fn refusal(error: &Value) -> Error {
-    Error::Refused(
-        error["message"]
-            .as_str()
-            .map_or_else(|| error.to_string(), str::to_owned),
-    )
+    let message = error["message"]
+        .as_str()
+        .map_or_else(|| error.to_string(), str::to_owned);
+
+    if error["code"] == "unimplemented" {
+        Error::Unimplemented(message)
+    } else {
+        Error::Refused(message)
+    }
 }

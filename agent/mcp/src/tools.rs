@@ -8,7 +8,7 @@ use rmcp::{
     schemars::{self, JsonSchema},
     tool, tool_handler, tool_router,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
@@ -33,10 +33,42 @@ struct Create {
     image: String,
     /// Memory in MiB.
     memory_mib: Option<u32>,
+    /// Most processors that forks of the VM can get. Default: 1.
+    max_cpus: Option<u32>,
+    /// Most memory in MiB that forks of the VM can get. Default: that of the VM.
+    max_memory_mib: Option<u32>,
+    /// Volumes to mount.
+    volumes: Option<Vec<Mount>>,
     /// Minutes after which the VM is deleted. Default: 60.
     minutes: Option<u32>,
     /// What the VM may connect to.
     network: Option<Network>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct CreateVolume {
+    /// Name of the new volume: letters, digits and hyphens.
+    name: String,
+    /// Limit for its files in MiB. Default: 10240.
+    size_mib: Option<u32>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct DeleteVolume {
+    /// Name of the volume.
+    name: String,
+}
+
+#[derive(Deserialize, Serialize, JsonSchema)]
+#[schemars(inline)]
+struct Mount {
+    /// Absolute path in the VM.
+    path: String,
+    /// Name of a volume, from `list`.
+    volume: String,
+    /// The VM cannot change the files.
+    #[serde(default)]
+    read_only: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -150,6 +182,12 @@ struct Fork {
     source: String,
     /// Number of copies. Default: 1.
     count: Option<u32>,
+    /// Processors of each copy, up to the source's `maxCpus`.
+    cpus: Option<u32>,
+    /// Memory of each copy in MiB, up to the source's `maxMemoryBytes`.
+    memory_mib: Option<u32>,
+    /// Volumes to mount, in addition to those of the source.
+    volumes: Option<Vec<Mount>>,
     /// Minutes after which the copies are deleted. Default: 60.
     minutes: Option<u32>,
     /// What the copies may connect to. Default: the same as their source.
@@ -202,7 +240,7 @@ impl Tools {
         Ok(json!({"differences": shown, "omitted": omitted}).to_string())
     }
 
-    /// Lists the images, VMs and snapshots that you can use.
+    /// Lists the images, VMs, snapshots and volumes that you can use.
     #[tool(annotations(read_only_hint = true))]
     async fn list(&self) -> Result<String, Error> {
         let mut lists = json!({});
@@ -210,14 +248,21 @@ impl Tools {
             ("ImageService/ListImages", "images"),
             ("VmService/ListVms", "vms"),
             ("SnapshotService/ListSnapshots", "snapshots"),
+            ("VolumeService/ListVolumes", "volumes"),
         ] {
             let mut all = Vec::new();
-            self.0
+            let listed = self
+                .0
                 .stream(method, &[json!({})], &mut |part| {
                     all.extend(briefs(&part[field]))
                 })
-                .await?;
-            lists[field] = all.into();
+                .await;
+
+            match listed {
+                // An older agent has no volumes.
+                Ok(()) | Err(Error::Unimplemented(_)) => lists[field] = all.into(),
+                Err(error) => return Err(error),
+            }
         }
         Ok(lists.to_string())
     }
@@ -225,16 +270,49 @@ impl Tools {
     /// Boots a Linux VM from an image. `fork` is much faster if a fitting VM or snapshot exists.
     #[tool(annotations(destructive_hint = false))]
     async fn create(&self, Parameters(new): Parameters<Create>) -> Result<String, Error> {
-        let memory = u64::from(new.memory_mib.unwrap_or(0)) << 20;
         let request = json!({
             "name": new.name,
             "image": new.image,
-            "memoryBytes": memory,
+            "memoryBytes": new.memory_mib.map(bytes),
+            "maxCpus": new.max_cpus,
+            "maxMemoryBytes": new.max_memory_mib.map(bytes),
+            "volumes": new.volumes,
             "keep": keep(new.minutes),
             "wait": true,
             "network": {"egress": new.network.map(Network::policy)},
         });
-        Ok(brief(&self.0.call("VmService/CreateVm", request).await?).to_string())
+        Ok(brief(
+            &self
+                .0
+                .call("VmService/CreateVm", without_nulls(request))
+                .await?,
+        )
+        .to_string())
+    }
+
+    /// Creates a folder that outlives VMs, for `volumes` of `create` and `fork`. All VMs that mount it, and their forks,
+    /// share its files. Snapshots do not contain them.
+    #[tool(annotations(destructive_hint = false))]
+    async fn create_volume(
+        &self,
+        Parameters(new): Parameters<CreateVolume>,
+    ) -> Result<String, Error> {
+        let request = json!({"name": new.name, "limitBytes": new.size_mib.map(bytes)});
+        Ok(brief(&self.0.call("VolumeService/CreateVolume", request).await?).to_string())
+    }
+
+    /// Deletes a volume that no VM mounts, with all its files. Nothing can bring them back.
+    #[tool]
+    async fn delete_volume(
+        &self,
+        Parameters(DeleteVolume { name }): Parameters<DeleteVolume>,
+    ) -> Result<String, Error> {
+        let request = json!({"volume": name});
+        Ok(self
+            .0
+            .call("VolumeService/DeleteVolume", request)
+            .await?
+            .to_string())
     }
 
     /// Runs a shell command as root in a VM. Returns how it ended, and the last 64 KiB of each output.
@@ -306,20 +384,27 @@ impl Tools {
         .to_string())
     }
 
-    /// Makes independent running copies of a VM or snapshot, to try several things from the same state.
+    /// Makes independent running copies of a VM or snapshot, to try several things from the same state. Only volumes
+    /// are not copied: the copies share them with their source.
     #[tool(annotations(destructive_hint = false))]
     async fn fork(&self, Parameters(args): Parameters<Fork>) -> Result<String, Error> {
         let request = json!({
             "source": args.source,
             "count": args.count.unwrap_or(1),
+            "cpus": args.cpus,
+            "memoryBytes": args.memory_mib.map(bytes),
+            "volumes": args.volumes,
             "keep": keep(args.minutes),
             "egress": args.network.map(Network::policy),
         });
-        let forked = self.0.call("VmService/Fork", request).await?;
+        let forked = self
+            .0
+            .call("VmService/Fork", without_nulls(request))
+            .await?;
         Ok(briefs(&forked["children"]).collect::<Value>().to_string())
     }
 
-    /// Puts a VM back to a snapshot. Everything that happened in the VM since then is lost.
+    /// Puts a VM back to a snapshot. Everything that happened in the VM since then is lost. Volumes are not put back.
     #[tool]
     async fn reset(&self, Parameters(args): Parameters<Snapshot>) -> Result<String, Error> {
         let request = json!({"vm": args.vm, "snapshot": args.snapshot});
@@ -386,13 +471,37 @@ async fn read_range(api: &Api, file: &Read, range: &str) -> Result<Vec<u8>, Erro
     Ok(outcome.successful()?.output)
 }
 
+fn bytes(mib: u32) -> u64 {
+    u64::from(mib) << 20
+}
+
+/// Leaves out the fields that the assistant has not set. An older agent refuses fields that it does not know.
+fn without_nulls(mut request: Value) -> Value {
+    if let Some(fields) = request.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    request
+}
+
 fn keep(minutes: Option<u32>) -> Value {
     json!({"ttlMs": u64::from(minutes.unwrap_or(MINUTES)) * 60_000})
 }
 
 /// The few fields of an object that matter to an assistant.
 fn brief(object: &Value) -> Value {
-    let fields = ["name", "state", "image", "expiresAt", "reason", "error"].into_iter();
+    let fields = [
+        "name",
+        "state",
+        "image",
+        "maxCpus",
+        "maxMemoryBytes",
+        "volumes",
+        "readOnly",
+        "expiresAt",
+        "reason",
+        "error",
+    ]
+    .into_iter();
     fields
         .filter_map(|field| Some((field, object.get(field)?.clone())))
         .collect()

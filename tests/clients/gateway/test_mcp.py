@@ -61,6 +61,28 @@ def test_an_assistant_tries_a_step_and_goes_back(key):
     asyncio.run(main())
 
 
+def test_an_assistant_keeps_files_in_a_volume_and_gets_a_larger_fork(key):
+    async def main():
+        name = unique()
+        async with assistant(key) as call:
+            await call("create_volume", name=name, size_mib=16)
+            assert {"name": name} in (await call("list"))["volumes"]
+            await call("create", name=name, image="tiny", max_cpus=2, volumes=[{"path": "/work", "volume": name}])
+            await call("write_file", vm=name, path="/work/note", text="kept")
+
+            mount = {"path": "/work", "volume": name, "read_only": True}
+            [copy] = await call("fork", source=name, cpus=2, volumes=[mount])
+            ran = await call("run", vm=copy["name"], command="nproc; rm -f /work/note; cat /work/note")
+            assert ran["stdout"] == "2\nkept"
+
+            assert copy["name"] in await call("delete_volume", name=name)
+            for vm in copy["name"], name:
+                await call("delete", name=vm)
+            assert await call("delete_volume", name=name) == {"completed": True}
+
+    asyncio.run(main())
+
+
 def test_a_wrong_key_is_reported_at_the_start():
     done = subprocess.run([os.environ["FPAGENT"], "mcp"], env={**os.environ, "FORKYPIG_KEY": "fp_wrong"},
                           capture_output=True, text=True, input="")
