@@ -27,6 +27,7 @@ use crate::{
     storage::Storage,
     vms::{
         VmHandle, Vms,
+        attach::size,
         guest::{self, Contact, ports::Ports},
         launch,
         network::Networks,
@@ -273,6 +274,7 @@ fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) ->
     let mut warnings = observer.vms.engine().cgroups.not_enforced(pid, &limits);
     warnings.extend(observer.ports.problems(vm.id));
     warnings.extend(handle.device_warning());
+    warnings.extend(size::warnings(handle, &vm.spec));
 
     let paging = handle.seen().paging;
     if paging.bytes_on_disk > 0 {

@@ -23,6 +23,7 @@ use crate::{
     storage::transfer::SnapshotPin,
     vms::{
         VmHandle,
+        attach::size,
         command::{AfterLoad, VmCommand},
         errors::OperationError,
         launch::Child,
@@ -233,6 +234,11 @@ impl<'a> Reset<'a> {
         {
             let _pending = vms.pending_identities().one();
             children::wait_for_identity(job, handle, id, self.boot, &mut result).await;
+        }
+
+        // The VM keeps its size, which may differ from the snapshot's. After a failure it runs with a warning.
+        if let Err(error) = size::apply(cluster, id, handle).await {
+            result.failed_steps.push(format!("size: {}", error.reason));
         }
 
         job.attach_devices().await;

@@ -32,7 +32,7 @@ use crate::{
 
 pub use self::errors::{Incompatible, image};
 
-pub use self::machine::{hardware, hardware_of, snapshot_hardware};
+pub use self::machine::{guest_size, hardware, hardware_of, snapshot_hardware};
 
 /// Boot timeout. Applies only to images with a ready line.
 pub fn timeout(image: &Image) -> Duration {
@@ -91,6 +91,7 @@ pub fn boot(
         network,
         boot: vm.boot,
         has_run,
+        boot_size: guest_size(&vm.spec),
         ready_line: ready_line(image, vm, &start),
         start,
         layers: layers.unwrap_or_else(|| {
@@ -112,7 +113,11 @@ fn boot_start(
     accelerator: Accelerator,
     fitness: &Fitness,
 ) -> Result<Start, Incompatible> {
-    let cmdline = format!("{} {}", image.cmdline, vm.spec.cmdline);
+    let mut cmdline = format!("{} {}", image.cmdline, vm.spec.cmdline);
+    if let (Some(_), Accelerator::Tcg, Some(khz)) = (vm.spec.maxima, accelerator, fitness.tsc_khz) {
+        cmdline = format!("{} {cmdline}", spec::delay_word(khz));
+    }
+
     match &image.kernel {
         Some(kernel) => Ok(Start::Boot {
             kernel: layout::image(&hex(&kernel.sha256)),
@@ -362,6 +367,7 @@ pub(super) fn skeleton(
         owner: None,
         hardware,
         limits,
+        boot_size: None,
         start: Start::Incoming,
         stream: None,
         layers: vec![],

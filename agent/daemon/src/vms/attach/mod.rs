@@ -1,11 +1,13 @@
-//! Gives running VMs the layers and devices that the replicated state names.
+//! Gives running VMs the layers, devices and size that the replicated state names.
 //!
 //! Operations do this for their VMs before they answer. [`Attacher`] does it in all other cases, also after a killed
 //! agent. Every step can be repeated.
 
 pub mod devices;
+pub mod disk;
 mod guest;
 pub mod layers;
+pub mod size;
 
 use std::{sync::Arc, time::Duration};
 
@@ -71,6 +73,7 @@ impl Attacher {
     /// Starts a task for each running VM of this node that needs one. The state must have been up to date once.
     pub fn tend(&self, state: &State) {
         for vm in state.vms.active_of(self.cluster.here()) {
+            self.tend_size(state, vm);
             if Work::of(state, vm).is_some()
                 && let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot))
                 && let Ok(turn) = Arc::clone(&handle.attached.tending).try_lock_owned()
@@ -87,6 +90,48 @@ impl Attacher {
                 });
             }
         }
+    }
+
+    /// Starts tasks that give a running VM its processors, memory and disk, if it may lack them.
+    fn tend_size(&self, state: &State, vm: &Vm) {
+        let has_larger_disk = disk::exceeds_snapshot(state, vm);
+        if vm.is_going_back || !(has_larger_disk || vm.spec.maxima.is_some()) {
+            return;
+        }
+        let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot)) else {
+            return;
+        };
+
+        let id = vm.id;
+        if size::is_due(&handle, &vm.spec) {
+            let cluster = Arc::clone(&self.cluster);
+            let handle = handle.clone();
+            self.spawn_resize(id, async move {
+                size::apply(&cluster, id, &handle)
+                    .await
+                    .map_err(|error| error.reason)
+            });
+        }
+        if has_larger_disk && disk::is_due(&handle) {
+            let disk_bytes = vm.spec.disk_bytes;
+            self.spawn_resize(
+                id,
+                async move { disk::grow_fork(&handle, disk_bytes).await },
+            );
+        }
+    }
+
+    fn spawn_resize(
+        &self,
+        vm: VmId,
+        work: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
+        let cancel = self.cancel.clone();
+        self.tasks.spawn(async move {
+            if let Some(Err(problem)) = cancel.run_until_cancelled(work).await {
+                tracing::info!(%vm, problem, "a guest has not taken its size");
+            }
+        });
     }
 
     /// What there is to do for a VM, if it runs on this node.

@@ -93,8 +93,8 @@ impl Entry {
         StarterInfo {
             key: self.key().to_owned(),
             owner: self.profile.owner.clone(),
-            cpus: self.profile.hardware.cpus,
-            memory_bytes: self.profile.hardware.memory_bytes,
+            cpus: self.profile.cpus(),
+            memory_bytes: self.profile.memory_bytes(),
             files: FileSet::clone(&self.starter.files),
             bytes: files.map(|file| allocated_bytes(&file)).sum(),
             last_used: self.last_used,

@@ -73,7 +73,7 @@ impl Maker {
     ) -> Result<(), StarterProblem> {
         self.host.admit(Need {
             memory: 0,
-            disk: KERNEL_BYTES + profile.hardware.memory_bytes / 64,
+            disk: KERNEL_BYTES + profile.memory_bytes() / 64,
         })?;
 
         let stream = names::stream_name(Ulid::new().0);
@@ -138,6 +138,7 @@ fn waiting_guest(id: VmId, profile: &Profile, mut start: Start, wiring: VmWiring
         start,
         layers: vec![names::layer_name(id.0)],
         disk_bytes: EMPTY_DISK_BYTES,
+        boot_size: profile.boot_size,
         ready_line: ReadyLine::Text(WAITING_LINE.to_owned()),
         ..launch::skeleton(id, 1, profile.hardware.clone(), Limits::default(), wiring)
     }

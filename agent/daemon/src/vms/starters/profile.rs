@@ -5,6 +5,7 @@ use guest::starter::{self, EMPTY_DISK_BYTES};
 use qemu::{
     hardware::{Device, Hardware},
     machine::Launch,
+    memory_slots::GuestSize,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,9 @@ pub(super) struct Profile {
     /// Without the rate of the time stamp counter, which each agent measures a little differently.
     cmdline: String,
     pub hardware: Hardware,
+    /// Set if the hardware has maxima.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_size: Option<GuestSize>,
     qemu: String,
     processor: String,
 }
@@ -51,9 +55,21 @@ impl Profile {
             initrd: hex(&image.initrd.as_ref()?.sha256),
             cmdline,
             hardware: launch.hardware.clone(),
+            boot_size: launch.boot_size,
             qemu: fitness.qemu_version().to_owned(),
             processor: fitness.processor.to_string(),
         })
+    }
+
+    /// The number of processors that the guest uses.
+    pub fn cpus(&self) -> u32 {
+        self.boot_size.map_or(self.hardware.cpus, |size| size.cpus)
+    }
+
+    /// The memory that the guest uses.
+    pub fn memory_bytes(&self) -> u64 {
+        self.boot_size
+            .map_or(self.hardware.memory_bytes, GuestSize::memory_bytes)
     }
 
     /// True if the owner can use an image with this kernel and initrd, or has a VM of one.
