@@ -1,0 +1,125 @@
+//! What the programs of two Debian guests see of each other: closed files, mappings and locks.
+
+use harness::{cluster::Cluster, guests::ready, image::Image};
+
+use super::support::*;
+
+/// Takes the place of the lasting shell: [`hold`] then runs statements of Python.
+const INTERPRETER: &str = r#"exec python3 -c '
+import contextlib, fcntl, mmap, os, signal, sqlite3
+from pathlib import Path
+os.chdir("/work")
+for order in open(os.open("/tmp/orders", os.O_RDWR)):
+    with open("/tmp/output", "w") as output, contextlib.redirect_stdout(output):
+        try:
+            exec(order)
+        except BaseException as error:
+            print(repr(error))
+    Path("/tmp/status").write_text("0\n")
+'"#;
+
+fn python(cluster: &Cluster, vm: &str, statements: &str, expected: &str) -> anyhow::Result<()> {
+    assert_eq!(
+        hold(cluster, vm, statements)?,
+        expected,
+        "{vm}: {statements}"
+    );
+    Ok(())
+}
+
+#[test]
+fn closed_files_mappings_and_locks_are_consistent_between_guests() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    cluster.import_image("debian", Image::Debian, "")?;
+    run(&cluster, "volume create work")?;
+    run(
+        &cluster,
+        "vm create a --image debian --memory 512M --volume /work=work",
+    )?;
+    ready(&cluster, 1, "a")?;
+    sh(&cluster, "a", "mkfifo /tmp/orders /tmp/status")?;
+    start_script(&cluster, "a", "holder", INTERPRETER)?;
+
+    within_one_guest(&cluster)?;
+    dirty_pages_in_forks(&cluster)?;
+    locks(&cluster)?;
+    take_turns(&cluster)
+}
+
+fn within_one_guest(cluster: &Cluster) -> anyhow::Result<()> {
+    let overwrite = r#"w = open("own", "wb", 0); w.write(b"old"); r = open("own", "rb", 0); r.read(); os.pwrite(w.fileno(), b"new", 0)"#;
+    python(
+        cluster,
+        "a",
+        &format!("{overwrite}; print(os.pread(r.fileno(), 9, 0))"),
+        "b'new'",
+    )?;
+
+    let connect = r#"x, y = (sqlite3.connect("db", isolation_level=None) for _ in "xy"); x.execute("pragma journal_mode=wal")"#;
+    let query = r#"x.execute("create table t as select 7"); print(*y.execute("select * from t")); x.close(); y.close()"#;
+    python(cluster, "a", &format!("{connect}; {query}"), "(7,)")?;
+
+    let many =
+        "cd /work; mkdir many; cd many; seq 1500 | xargs touch; ls | wc -l; cd ..; rm -r many";
+    assert_eq!(sh(cluster, "a", many)?, "1500");
+    Ok(())
+}
+
+/// Creates the guest `b`.
+fn dirty_pages_in_forks(cluster: &Cluster) -> anyhow::Result<()> {
+    let map = r#"f = open("mapped", "w+b", 0); f.write(b"zero"); os.fsync(f); m = mmap.mmap(f.fileno(), 4); m[:] = b"snap""#;
+    python(cluster, "a", map, "")?;
+    run(cluster, "snapshot create a dirty")?;
+    run(cluster, "fork a@dirty --name b")?;
+    python(cluster, "b", "m.flush(); print(m[:])", "b'snap'")?;
+
+    python(cluster, "a", r#"m[:] = b"next"; m.flush()"#, "")?;
+    run(cluster, "fork a@dirty --name late")?;
+    python(cluster, "late", "m.flush()", "")?;
+    assert_eq!(download(cluster, "mapped")?, "next");
+    run(cluster, "vm rm --force late")
+}
+
+fn locks(cluster: &Cluster) -> anyhow::Result<()> {
+    python(
+        cluster,
+        "a",
+        r#"fcntl.lockf(f, fcntl.LOCK_EX, 4); m[:] = b"lock""#,
+        "",
+    )?;
+    python(
+        cluster,
+        "b",
+        "fcntl.lockf(f, fcntl.LOCK_EX, 4, 4); fcntl.flock(f, fcntl.LOCK_EX)",
+        "",
+    )?;
+    let wait = "signal.signal(signal.SIGALRM, signal.default_int_handler); signal.alarm(1); fcntl.lockf(f, fcntl.LOCK_SH, 4)";
+    python(cluster, "b", wait, "KeyboardInterrupt()")?;
+
+    python(cluster, "a", "fcntl.lockf(f, fcntl.LOCK_UN)", "")?;
+    python(
+        cluster,
+        "b",
+        "fcntl.lockf(f, fcntl.LOCK_SH, 4); print(m[:])",
+        "b'lock'",
+    )?;
+
+    assert_eq!(
+        sh(cluster, "a", "timeout 1 flock /work/mapped true || echo $?")?,
+        "124"
+    );
+    start_script(cluster, "a", "waiter", "flock /work/mapped echo acquired")?;
+    python(cluster, "b", "m.close(); f.close()", "")?;
+    wait_output(cluster, "a", "cat /tmp/waiter.log", "acquired")
+}
+
+/// The guests answer each other faster than any cache expires.
+fn take_turns(cluster: &Cluster) -> anyhow::Result<()> {
+    upload(cluster, "turns.py", include_str!("turns.py"))?.success()?;
+    start_script(cluster, "a", "turns", "cd /work; python3 turns.py write")?;
+    assert_eq!(
+        sh(cluster, "b", "cd /work; python3 turns.py check")?,
+        "current"
+    );
+    Ok(())
+}
