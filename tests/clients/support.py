@@ -43,7 +43,8 @@ def new_key(owner="admin", role="operator", name=None, ttl="1d"):
 def use_new_key():
     """Configures all clients through their variables."""
     key = new_key()
-    os.environ.update(E2B_API_URL=URLS[0], E2B_SANDBOX_URL=URL, E2B_API_KEY=key, FORKYPIG_URL=URL, FORKYPIG_KEY=key)
+    os.environ.update(E2B_API_URL=URLS[0], E2B_SANDBOX_URL=URL, E2B_VOLUME_API_URL=URL, E2B_API_KEY=key,
+                      FORKYPIG_URL=URL, FORKYPIG_KEY=key)
     return key
 
 

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use domain::{Certificate, CertificateId, State, VmId};
+use domain::{Certificate, CertificateId, State};
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use hyper::HeaderMap;
 use tonic::Status;
@@ -75,10 +75,10 @@ impl Visit<'_> {
     pub async fn with_token(
         self,
         token: &str,
-        vm: VmId,
+        subject: u128,
         purpose: Purpose,
     ) -> Result<Caller, Status> {
-        self.admit(|state| secret::key_of_token(state, token, vm, purpose))
+        self.admit(|state| secret::key_of_token(state, token, subject, purpose))
             .await
     }
 

@@ -86,6 +86,12 @@ pub fn problem(status: StatusCode, message: &str) -> Answer {
 
 /// Like [`problem`], for an error of the API with its hint.
 pub fn failure(status: &Status) -> Answer {
+    let (code, message) = explain(status);
+    problem(code, &message)
+}
+
+/// Returns the HTTP status of an error of the API, and its message with its hint.
+pub fn explain(status: &Status) -> (StatusCode, String) {
     let info = status.get_details_error_info();
 
     // The request can succeed when the node is back, and clients repeat only after a 5xx.
@@ -100,8 +106,8 @@ pub fn failure(status: &Status) -> Answer {
 
     let hint = info.and_then(|mut info| info.metadata.remove("hint"));
     match hint.filter(|hint| !hint.is_empty()) {
-        Some(hint) => problem(code, &format!("{}; {hint}", status.message())),
-        None => problem(code, status.message()),
+        Some(hint) => (code, format!("{}; {hint}", status.message())),
+        None => (code, status.message().to_owned()),
     }
 }
 

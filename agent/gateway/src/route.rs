@@ -88,6 +88,9 @@ impl Gateway {
             None if path.starts_with("/forkypig.") => {
                 connect::answer(visit, &self.api, request).await
             }
+            None if path.starts_with(e2b::volume_content::PREFIX) => {
+                e2b::volume_content::answer(visit, request).await
+            }
             None => e2b::manage(visit, &self.domain, self.has_tls, request).await,
         }
     }

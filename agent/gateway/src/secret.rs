@@ -2,7 +2,7 @@
 
 use std::io;
 
-use domain::{CertificateId, State, VmId};
+use domain::{CertificateId, State};
 use ring::{digest, hmac, rand};
 
 /// The beginning of every key and token.
@@ -63,7 +63,7 @@ pub(crate) fn same(one: &str, other: &str) -> bool {
     sha256(one.as_bytes()) == sha256(other.as_bytes())
 }
 
-/// What a token permits in its sandbox.
+/// What a token permits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Purpose {
     /// Commands and files.
@@ -72,32 +72,35 @@ pub(crate) enum Purpose {
     Ports = 2,
     /// The upload of one archive for a build.
     Upload = 3,
+    /// The files of a volume.
+    Volume = 4,
 }
 
-/// The token of a key for one sandbox. Every node can derive it, and it ends with its key.
+/// The token of a key for one sandbox, upload or volume, whose id is `subject`.
+/// Every node can derive it, and it ends with its key.
 pub(crate) fn token(
     state: &State,
     key: CertificateId,
-    vm: VmId,
+    subject: u128,
     purpose: Purpose,
 ) -> Option<String> {
     let signer = hmac::Key::new(hmac::HMAC_SHA256, &state.certificates.get(&key)?.key_hash?);
     let tag = hmac::sign(
         &signer,
-        &[&vm.0.to_be_bytes()[..], &[purpose as u8]].concat(),
+        &[&subject.to_be_bytes()[..], &[purpose as u8]].concat(),
     );
     Some(format!("{PREFIX}{key}_{}", hex(tag.as_ref())))
 }
 
-/// The key from which a token for this sandbox was derived.
+/// The key from which a token for this subject was derived.
 pub(crate) fn key_of_token(
     state: &State,
     text: &str,
-    vm: VmId,
+    subject: u128,
     purpose: Purpose,
 ) -> Option<CertificateId> {
     let key = text.strip_prefix(PREFIX)?.split_once('_')?.0.parse().ok()?;
-    same(text, &token(state, key, vm, purpose)?).then_some(key)
+    same(text, &token(state, key, subject, purpose)?).then_some(key)
 }
 
 #[cfg(test)]
@@ -121,14 +124,11 @@ mod tests {
             };
             state.certificates.insert(id, record);
         }
-        let text = token(&state, key, VmId(7), Purpose::Ports).unwrap();
-        assert_eq!(
-            key_of_token(&state, &text, VmId(7), Purpose::Ports),
-            Some(key)
-        );
-        assert_eq!(key_of_token(&state, &text, VmId(8), Purpose::Ports), None);
-        assert_eq!(key_of_token(&state, &text, VmId(7), Purpose::Guest), None);
+        let text = token(&state, key, 7, Purpose::Ports).unwrap();
+        assert_eq!(key_of_token(&state, &text, 7, Purpose::Ports), Some(key));
+        assert_eq!(key_of_token(&state, &text, 8, Purpose::Ports), None);
+        assert_eq!(key_of_token(&state, &text, 7, Purpose::Guest), None);
         let forged = text.replace(&key.to_string(), &other.to_string());
-        assert_eq!(key_of_token(&state, &forged, VmId(7), Purpose::Ports), None);
+        assert_eq!(key_of_token(&state, &forged, 7, Purpose::Ports), None);
     }
 }

@@ -65,6 +65,34 @@ def test_image(Sandbox, key):
         assert result.stdout == "yes /root/disk\n"
 
 
+def test_size(Sandbox):
+    """`cpu_count` and `memory_mb` of `create` and `connect`"""
+    def check(sandbox, cpus, memory):
+        seen = sandbox.commands.run("nproc; grep MemTotal /proc/meminfo", shell=["sh", "-c"]).stdout.split()
+        assert int(seen[0]) == cpus and memory - 128 < int(seen[2]) / 1024 <= memory
+        info = sandbox.get_info()
+        assert (info.cpu_count, info.memory_mb) == (cpus, memory)
+
+    name = unique()
+    fp("vm", "create", name, "--image", "tiny", "--memory", "256M", "--max-cpus", 2, "--max-memory", "1G", "--wait")
+    fp("snapshot", "create", name, name)
+    fp("vm", "rm", "--force", name)
+
+    with Sandbox.create(name, cpu_count=2, memory_mb=512) as sandbox:
+        check(sandbox, 2, 512)
+        check(sandbox.connect(cpu_count=1), 1, 512)
+        for memory in 1024, 640:
+            sandbox.pause()
+            with pytest.raises(e2b.SandboxException, match="maximum is 2"):
+                sandbox.connect(cpu_count=3)
+            assert sandbox.get_info().state == "paused"
+            check(sandbox.connect(memory_mb=memory), 1, memory)
+
+    for template in name, "base":
+        with pytest.raises(e2b.SandboxException, match="max_memory_mb"):
+            Sandbox.create(template, memory_mb=2048)
+
+
 def test_keys(Sandbox, box):
     """wrong, revoked and read-only keys; sandboxes of other owners"""
     with pytest.raises(e2b.AuthenticationException):
@@ -330,10 +358,7 @@ def test_unsupported_administration(flavour, key):
         assert refused.status_code == 501 and "E2B's cloud" in refused.text
 
 
-def test_unsupported_storage(Sandbox, box):
-    """volumes, snapshots without memory, resizing a snapshot"""
-    for call in [lambda: Sandbox.create(volume_mounts={"/data": "volume"}),
-                 lambda: box.create_snapshot(mode="filesystem"),
-                 lambda: Sandbox.create(cpu_count=7)]:
-        with pytest.raises(e2b.SandboxException, match="does not support"):
-            call()
+def test_unsupported_storage(box):
+    """snapshots without memory"""
+    with pytest.raises(e2b.SandboxException, match="does not support"):
+        box.create_snapshot(mode="filesystem")

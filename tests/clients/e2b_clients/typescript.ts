@@ -7,7 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 
 import * as e2b from 'e2b'
 
-const { Sandbox, Template } = e2b
+const { Sandbox, Template, Volume } = e2b
 const box = await Sandbox.create({ timeoutMs: 900_000, envs: { SHARED: 'a b' } })
 const { commands, files, git, pty } = box
 after(() => box.kill())
@@ -193,6 +193,36 @@ test('network', async () => {
   await closed.kill()
 })
 
-test('unsupported_storage', async () => {
-  await assert.rejects(e2b.Volume.create('new'), /does not support/)
+test('volumes', async () => {
+  const { volumeId, domain } = await Volume.create('ts-listed')
+  assert.equal(domain, `localhost:${new URL(process.env.E2B_API_URL!).port}`)
+  assert.equal((await Volume.connect(volumeId)).domain, domain)
+  assert.equal((await Volume.getInfo(volumeId)).name, 'ts-listed')
+  assert((await Volume.list()).some((one) => one.volumeId === volumeId))
+  assert.deepEqual([await Volume.destroy(volumeId), await Volume.destroy(volumeId)], [true, false])
+})
+
+test('volume_files', async () => {
+  const volume = await Volume.create('ts-files')
+  await volume.makeDir('/a/b', { force: true })
+  for (const text of ['', 'é'.repeat(1 << 20)]) {
+    await volume.writeFile('/a/b/file', new Blob([text]).stream(), { force: true })
+    assert.equal(await volume.readFile('/a/b/file'), text)
+  }
+
+  await volume.updateMetadata('/a/b/file', { uid: 7 })
+  assert.equal((await volume.getInfo('/a/b/file')).uid, 7)
+  assert.deepEqual((await volume.list('/a', { depth: 2 })).map((entry) => entry.name), ['b', 'file'])
+  await volume.remove('/a')
+  assert(!(await volume.exists('/a')))
+  await Volume.destroy(volume.volumeId)
+})
+
+test('volume_mounts', async () => {
+  const volume = await Volume.create('ts-mounted')
+  const sandbox = await Sandbox.create({ volumeMounts: { '/work': volume } })
+  await sandbox.files.write('/work/result', 'kept')
+  await sandbox.kill()
+  assert.equal(await volume.readFile('/result'), 'kept')
+  await Volume.destroy(volume.volumeId)
 })

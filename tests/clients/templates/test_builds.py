@@ -3,7 +3,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from e2b import BuildException, Sandbox, Template, wait_for_file
+from e2b import BuildException, Sandbox, SandboxException, Template, wait_for_file
 from support import URL, data, fp, new_key, until
 
 
@@ -35,6 +35,29 @@ def test_steps_keep_their_memory_and_are_cached(image, build, tmp_path):
 
     build(Template().from_template("app").run_cmd("busybox rm pid"), "larger", memory_mb=320, cpu_count=2)
     assert output("larger", "kill -0 $(<pid) && echo $USER $A $(busybox nproc)") == ["ann", "x", "2"]
+
+
+def test_a_template_serves_all_sizes_up_to_its_maxima(image, build, key):
+    build(image(), "generous")
+    with Sandbox.create("generous", cpu_count=2, memory_mb=2048) as box:
+        seen = box.commands.run("busybox nproc; busybox grep MemTotal /proc/meminfo").stdout.split()
+        assert seen[0] == "2" and int(seen[2]) > 1900 << 10
+
+    build(Template().from_template("generous"), "narrow", max_cpu_count=2, max_memory_mb=512)
+    shown = httpx.get(f"{URL}/templates/narrow", headers={"x-api-key": key}).json()
+    assert (shown["maxCpuCount"], shown["maxMemoryMB"]) == (2, 512)
+    with pytest.raises(SandboxException, match="maximum is 512.*max_memory_mb"):
+        Sandbox.create("narrow", memory_mb=1024)
+    with pytest.raises(BuildException, match="maximum is 128"):
+        build(image(), "impossible", max_memory_mb=128)
+
+
+def test_names_of_templates_ignore_case(image, build, key):
+    build(image(), "Mixed:V1")
+    with httpx.Client(base_url=f"{URL}/templates", headers={"x-api-key": key}, timeout=60) as api:
+        assert api.get("/aliases/MIXED").json()["templateID"] == "mixed"
+        assert api.get("/MIXED/files/abc").json()["present"] is False
+        assert api.patch("/MIXED", json={"public": False}).json()["names"] == ["admin/mixed"]
 
 
 def test_the_images_user_and_folder_are_the_defaults(image, build):

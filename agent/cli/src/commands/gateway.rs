@@ -127,7 +127,7 @@ fn print_new_key(
     );
     match e2b {
         Some(url) => context.say(format_args!(
-            "export E2B_API_URL='{url}' E2B_SANDBOX_URL='{url}' E2B_API_KEY={key}"
+            "export E2B_API_URL='{url}' E2B_SANDBOX_URL='{url}' E2B_VOLUME_API_URL='{url}' E2B_API_KEY={key}"
         )),
         None => context.say(key),
     }

@@ -1,4 +1,4 @@
-//! Tells E2B's clients that the cluster has no room for a sandbox, in their own terms.
+//! Tells E2B's clients that the cluster or the template has no room for a sandbox, in their own terms.
 
 use std::time::Duration;
 
@@ -31,6 +31,12 @@ fn refusal(status: &Status, waited: Duration) -> Option<Answer> {
         "NO_CAPACITY" if problem.starts_with("cannot place") => Some(answer::problem(
             StatusCode::BAD_REQUEST,
             &format!("this does not fit even an empty cluster: {problem}; ask for less"),
+        )),
+        "INVALID_FIELD" if problem.contains("--max-") => Some(answer::problem(
+            StatusCode::BAD_REQUEST,
+            &format!(
+                "{problem}; the options of Template.build are max_cpu_count and max_memory_mb"
+            ),
         )),
         "PENDING" if info.metadata.contains_key("operation") => {
             Some(try_later("the sandbox's node is too busy or away", waited))

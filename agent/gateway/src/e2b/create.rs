@@ -17,9 +17,11 @@ use super::{
     guest::{Call, GUEST_PORT},
     life,
     outgoing::Outgoing,
-    team::{SandboxAccess, Team, timeout, untagged},
+    size,
+    team::{Mount, SandboxAccess, Team, timeout, untagged},
     templates::lookup::{Template, template},
     unclaimed::Unclaimed,
+    volumes,
 };
 use crate::{
     answer::{self, Answer, Problem},
@@ -56,7 +58,7 @@ pub struct New {
     metadata: Pairs,
     env_vars: Pairs,
     iam: Option<Value>,
-    volume_mounts: Vec<Value>,
+    volume_mounts: Vec<Mount>,
     #[serde(flatten)]
     _others: NoOthers,
 }
@@ -75,8 +77,8 @@ struct NetworkOptions {
 impl New {
     /// Refuses options that would have no effect, and reads the network's options.
     pub fn settings(&mut self) -> Result<v1::Sandbox, Status> {
-        if self.iam.is_some() || !self.volume_mounts.is_empty() {
-            return Err(unsupported("volumes and workload identities"));
+        if self.iam.is_some() {
+            return Err(unsupported("workload identities"));
         }
         let NetworkOptions {
             allow_public_traffic,
@@ -162,7 +164,7 @@ async fn restore(
     settings: v1::Sandbox,
     request_id: String,
 ) -> Result<Sandbox, Status> {
-    life::check_size(&snapshot.spec, new.cpu_count, new.memory)?;
+    let size = size::difference(&snapshot.spec, new.cpu_count, new.memory);
     let boot_disk = boot_disk::is_requested(&new.metadata)?;
     let timeout = settings.timeout_ms;
     let timeout_ms = if boot_disk { timeout + BOOT } else { timeout };
@@ -177,6 +179,11 @@ async fn restore(
             timeout_ms,
             ..settings
         }),
+        cpus: size.cpus,
+        memory_bytes: size.memory_bytes,
+        volumes: volumes::resolve(team, &new.volume_mounts)?,
+        // Programs for E2B do not expect a snapshot to pass on access to volumes.
+        no_volumes: snapshot.spec.has_volumes(),
         boot_disk,
         request_id,
         queue_ms: QUEUE_MS,
@@ -212,6 +219,7 @@ async fn boot(
             timeout_ms: timeout + BOOT,
             ..settings
         }),
+        volumes: volumes::resolve(team, &new.volume_mounts)?,
         wait: true,
         request_id,
         queue_ms: QUEUE_MS,

@@ -53,7 +53,7 @@ async fn route(
         (true, vm) => signed::admit(visit, vm, &method, query).await?,
         (false, Some(vm)) => {
             let token = body::header(request.headers(), "x-access-token");
-            (visit.with_token(token, vm, Purpose::Guest).await?, vm)
+            (visit.with_token(token, vm.0, Purpose::Guest).await?, vm)
         }
         (false, None) => {
             return Err(visit.refuse("the request has neither a sandbox's id nor a signature"));

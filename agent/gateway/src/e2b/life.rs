@@ -1,6 +1,6 @@
 //! Changes, pauses, resumes and ends sandboxes.
 
-use domain::{Power, State, Vm, VmId, VmSource, VmSpec, features::BOOT_DISK};
+use domain::{Power, State, Vm, VmId, VmSource, features::BOOT_DISK};
 use guest::sandbox::What;
 use hyper::StatusCode;
 use proto::v1::{
@@ -17,6 +17,7 @@ use super::{
     fields::NoOthers,
     guest::Call,
     outgoing::Outgoing,
+    size,
     team::{Team, timeout},
 };
 use crate::{
@@ -100,49 +101,59 @@ async fn pause_without_memory(team: &Team, sandbox: &Sandbox) -> Result<(), Stat
     power(team, sandbox, PowerAction::ForceStop).await
 }
 
-/// Resumes a paused sandbox. The time-out of a running one is only ever extended.
+/// Resumes a paused sandbox, and resizes it on request. The time-out of a running one is only ever extended.
 pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
-    check_size(&sandbox.vm.spec, options.cpu_count, options.memory_size)?;
     if options.auto_pause == Some(true) && !sandbox.settings.pauses {
         return Err(unsupported(
             "autoPause when a sandbox is resumed: set it when the sandbox is created",
         ));
     }
 
+    // The size comes first where possible: a refusal then changes nothing, and the resume finds a node with room.
+    let size = size::difference(&sandbox.vm.spec, options.cpu_count, options.memory_size);
+    if !size::needs_resume(&sandbox.vm, size) {
+        size::apply(team, sandbox.vm.id, size).await?;
+    }
+
     let timeout = timeout(options.timeout);
     if sandbox.is_paused() || team.caller.agent.now() + timeout > sandbox.settings.ends_at {
         set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
     }
-    if !sandbox.is_paused() {
-        return Ok(answer::json(StatusCode::OK, &team.hand_over(&sandbox)));
-    }
 
+    let status = if sandbox.is_paused() {
+        resume(team, &sandbox, options.memory == Some(false)).await?;
+        size::apply(team, sandbox.vm.id, size).await?;
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok(answer::json(status, &team.hand_over(&team.find(id).await?)))
+}
+
+async fn resume(team: &Team, sandbox: &Sandbox, drops_memory: bool) -> Result<(), Status> {
     let has_memory = matches!(sandbox.vm.power, Power::Suspended | Power::Paused);
-    let reboots = options.memory == Some(false)
-        || (sandbox.vm.power == Power::Suspended && sandbox.settings.boots_on_resume);
+    let reboots =
+        drops_memory || (sandbox.vm.power == Power::Suspended && sandbox.settings.boots_on_resume);
     if has_memory && (!reboots || has_saved_disk(&team.caller.agent.state(), &sandbox.vm)) {
         let request = SetVmPowerRequest {
             boot_disk: reboots,
-            ..power_request(&sandbox, PowerAction::Resume)
+            ..power_request(sandbox, PowerAction::Resume)
         };
 
         // Another client may have been first.
         if let Err(status) = change!(team.caller, VmServiceClient::set_vm_power, request).await
-            && team.find_settled(id).await?.is_paused()
+            && team.find_settled(&sandbox.id).await?.is_paused()
         {
             return Err(boot_disk::offer_for_connect(status));
         }
-    } else {
-        if has_memory {
-            power(team, &sandbox, PowerAction::ForceStop).await?;
-        }
-        power(team, &sandbox, PowerAction::Start).await?;
+        return Ok(());
     }
-    Ok(answer::json(
-        StatusCode::CREATED,
-        &team.hand_over(&team.find(id).await?),
-    ))
+
+    if has_memory {
+        power(team, sandbox, PowerAction::ForceStop).await?;
+    }
+    power(team, sandbox, PowerAction::Start).await
 }
 
 /// True if a VM is suspended, and any node can boot the disk in its snapshot. Other VMs reboot on their own node.
@@ -225,20 +236,6 @@ async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<()
     change!(team.caller, VmServiceClient::set_vm_power, request)
         .await
         .map(drop)
-}
-
-/// Refuses another size than a machine has. `memory` is in MiB.
-pub fn check_size(spec: &VmSpec, cpus: Option<u32>, memory: Option<u32>) -> Result<(), Status> {
-    let mib = spec.memory_bytes >> 20;
-    if cpus.is_none_or(|cpus| cpus == spec.cpus)
-        && memory.is_none_or(|memory| u64::from(memory) == mib)
-    {
-        return Ok(());
-    }
-    Err(unsupported(&format!(
-        "resizing a machine of {} processors and {mib} MiB: use an image as the template",
-        spec.cpus
-    )))
 }
 
 /// Replaces the whole policy of a sandbox.

@@ -1,4 +1,4 @@
-//! The two APIs that E2B's clients call: one manages sandboxes, the other works inside a sandbox.
+//! The three APIs that E2B's clients call: one manages sandboxes, one works inside a sandbox, and one inside a volume.
 
 pub mod binary;
 mod boot_disk;
@@ -16,10 +16,14 @@ mod outgoing;
 mod rpc;
 mod secrets;
 mod signed;
+mod size;
 mod snapshots;
 mod team;
 pub mod templates;
 mod unclaimed;
+mod upload;
+pub mod volume_content;
+mod volumes;
 
 use hyper::StatusCode;
 use tonic::Status;
@@ -97,6 +101,10 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         ("GET", ["secrets", id]) => secrets::show(team, id, StatusCode::OK).await,
         ("POST", ["secrets", id]) => secrets::update(team, id, body::json(request).await?).await,
         ("DELETE", ["secrets", id]) => secrets::delete(team, id).await,
+        ("GET", ["volumes"]) => volumes::list(team).await,
+        ("POST", ["volumes"]) => volumes::create(team, body::json(request).await?).await,
+        ("GET", ["volumes", id]) => volumes::show(team, id, StatusCode::OK).await,
+        ("DELETE", ["volumes", id]) => volumes::delete(team, id).await,
         _ => Err(Status::unimplemented(format!(
             "Forky Pig does not support {method} {path}: {}",
             alternative(&parts)
@@ -107,7 +115,6 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
 /// What to use instead of an unsupported call.
 fn alternative(path: &[&str]) -> &'static str {
     match path.first().copied() {
-        Some("volumes") => "there are no volumes; `fpagent layer` gives folders to many VMs",
         Some("teams" | "nodes" | "admin" | "api-keys" | "access-tokens") => {
             "this call administers E2B's cloud; see `fpagent key`, `fpagent node` and `fpagent quota`"
         }

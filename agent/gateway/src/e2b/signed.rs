@@ -107,7 +107,8 @@ fn search(state: &State, only: Option<VmId>, url: &SignedUrl) -> Option<(Certifi
     sandboxes.find_map(|vm| {
         let mut of_owner = keys.get(&state.vms.get(vm)?.ownership.owner)?.iter();
         let key = of_owner.find(|key| {
-            token(state, **key, *vm, Purpose::Guest).is_some_and(|token| url.is_signed_with(&token))
+            token(state, **key, vm.0, Purpose::Guest)
+                .is_some_and(|token| url.is_signed_with(&token))
         })?;
         Some((*key, *vm))
     })

@@ -6,13 +6,16 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use domain::{Build, Labels, Millis, State, VmSpec, egress::Scope};
+use domain::{Actor, Build, Labels, Millis, Owned as _, State, VmSpec, egress::Scope};
 use prost_types::Timestamp;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 use ulid::Ulid;
 
-use super::outgoing::{self, PolicyView};
+use super::{
+    fields::NoOthers,
+    outgoing::{self, PolicyView},
+};
 use crate::{
     body::{Request, authority, header},
     caller::Caller,
@@ -72,6 +75,11 @@ impl Team {
         })
     }
 
+    /// The key's owner, without the rights of an administrator.
+    pub fn owner(&self) -> Actor {
+        Actor::user(&self.caller.user.owner)
+    }
+
     pub fn owns(&self, sandbox: &Sandbox) -> bool {
         sandbox.vm.ownership.owner == self.caller.user.owner
     }
@@ -114,6 +122,7 @@ impl Team {
             end_at: time(settings.paused_at.unwrap_or(settings.ends_at)),
             size: Size::of(&vm.spec),
             metadata: settings.metadata.clone(),
+            volume_mounts: self.mounts(&vm.spec),
             allow_internet_access: policy.scope != Scope::None,
             network: NetworkView {
                 outgoing: outgoing::describe(&policy),
@@ -133,14 +142,28 @@ impl Team {
         }
     }
 
+    fn mounts(&self, spec: &VmSpec) -> Vec<Mount> {
+        let state = self.caller.agent.state();
+        let owner = self.owner();
+        let mounts = spec.attachments.volumes.iter().filter_map(|(path, mount)| {
+            let volume = state.volumes.get(&mount.volume)?;
+            volume.ownership.is_seen_by(&owner).then(|| Mount {
+                name: volume.name_for(&owner),
+                path: path.clone(),
+                _others: NoOthers,
+            })
+        });
+        mounts.collect()
+    }
+
     /// Describes a sandbox with the tokens that give access to it.
     pub fn hand_over(&self, sandbox: &Sandbox) -> SandboxAccess {
         let state = self.caller.agent.state();
         let key = self.caller.user.certificate;
         SandboxAccess {
             sandbox: self.describe(sandbox),
-            envd_access_token: token(&state, key, sandbox.vm.id, Purpose::Guest),
-            traffic_access_token: token(&state, key, sandbox.vm.id, Purpose::Ports),
+            envd_access_token: token(&state, key, sandbox.vm.id.0, Purpose::Guest),
+            traffic_access_token: token(&state, key, sandbox.vm.id.0, Purpose::Ports),
         }
     }
 }
@@ -163,6 +186,7 @@ pub struct SandboxView {
     #[serde(flatten)]
     size: Size,
     metadata: Labels,
+    volume_mounts: Vec<Mount>,
     allow_internet_access: bool,
     network: NetworkView,
     lifecycle: Lifecycle,
@@ -196,6 +220,15 @@ pub struct SandboxAccess {
     sandbox: SandboxView,
     envd_access_token: Option<String>,
     traffic_access_token: Option<String>,
+}
+
+/// A volume in a sandbox.
+#[derive(Deserialize, Serialize)]
+pub struct Mount {
+    pub name: String,
+    pub path: String,
+    #[serde(flatten, skip_serializing)]
+    _others: NoOthers,
 }
 
 /// The size of a sandbox or of a template.

@@ -42,7 +42,7 @@ async fn admit_with_token(
 ) -> Result<(Caller, Arc<Vm>), Status> {
     let agent = &visit.admission.agent;
     let caller = visit
-        .with_token(token, id, Purpose::Ports)
+        .with_token(token, id.0, Purpose::Ports)
         .await
         .map_err(forbid)?;
     let vm = agent.find(|state| state.vms.get(&id).cloned()).await?;

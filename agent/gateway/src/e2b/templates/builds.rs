@@ -31,6 +31,9 @@ pub struct NewBuild {
     cpu_count: u32,
     #[serde(rename = "memoryMB")]
     memory: u32,
+    max_cpu_count: Option<u32>,
+    #[serde(rename = "maxMemoryMB")]
+    max_memory: Option<u32>,
     min_free_disk_mb: u32,
     #[serde(flatten)]
     _others: NoOthers,
@@ -63,6 +66,8 @@ pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
         free_bytes: u64::from(new.min_free_disk_mb) << 20,
         request_id: team.request_id(),
         all_nodes: false,
+        max_cpus: new.max_cpu_count.unwrap_or(0),
+        max_memory_bytes: u64::from(new.max_memory.unwrap_or(0)) << 20,
     };
     let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
 

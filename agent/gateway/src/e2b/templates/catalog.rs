@@ -189,7 +189,7 @@ impl BuildView {
         };
 
         Self {
-            summary: BuildSummary::new(build.id, size),
+            summary: BuildSummary::new(build.id, size, None),
             status,
             tags,
             times: BuildTimes::new(build.id, build.ended_at),
@@ -199,7 +199,7 @@ impl BuildView {
     fn of_version(version: &Snapshot, tags: Vec<String>) -> Self {
         let id = build_of(version);
         Self {
-            summary: BuildSummary::new(id, Size::of(&version.spec)),
+            summary: BuildSummary::new(id, Size::of(&version.spec), version.spec.maxima),
             status: "ready",
             tags,
             times: BuildTimes::new(id, Some(version.created_at)),
@@ -216,14 +216,20 @@ struct BuildSummary {
     #[serde(flatten)]
     size: Size,
     envd_version: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_cpu_count: Option<u32>,
+    #[serde(rename = "maxMemoryMB", skip_serializing_if = "Option::is_none")]
+    max_memory_mib: Option<u64>,
 }
 
 impl BuildSummary {
-    fn new(id: BuildId, size: Size) -> Self {
+    fn new(id: BuildId, size: Size, maxima: Option<domain::Size>) -> Self {
         Self {
             id: id.to_uuid(),
             size,
             envd_version: GUEST_VERSION,
+            max_cpu_count: maxima.map(|maxima| maxima.cpus),
+            max_memory_mib: maxima.map(|maxima| maxima.memory_bytes >> 20),
         }
     }
 }
@@ -320,6 +326,7 @@ struct AliasView<'a> {
 pub async fn alias(team: &Team, name: &str) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
     let by = team.caller.actor();
+    let name = &name.to_ascii_lowercase();
     let is_public = match lookup::template(&state, &by, name) {
         Ok(Template::Snapshot(snapshot)) => snapshot.ownership.everyone,
         Ok(Template::Image(_)) => false,

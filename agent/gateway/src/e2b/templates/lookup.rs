@@ -41,7 +41,7 @@ fn result_of_build<'a>(state: &'a State, by: &Actor, uuid: &str) -> Option<&'a A
 pub fn template(state: &State, by: &Actor, name: &str) -> Result<Template, Status> {
     match (
         snapshot(state, by, name),
-        names::image(state, by, untagged(name)),
+        names::image(state, by, untagged(&name.to_ascii_lowercase())),
     ) {
         (Ok(snapshot), Ok(image))
             if snapshot.ownership.owner != by.owner && image.ownership.owner == by.owner =>

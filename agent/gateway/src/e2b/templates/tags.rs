@@ -144,6 +144,7 @@ pub struct Visibility {
 pub async fn publish(team: &Team, name: &str, visibility: Visibility) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
     let by = team.caller.actor();
+    let name = &name.to_ascii_lowercase();
     let versions: Vec<_> = state
         .versions(&by.owner, name)
         .map(|version| version.id.to_string())

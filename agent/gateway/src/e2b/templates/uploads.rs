@@ -1,36 +1,29 @@
 //! The archives that builds copy files from. The clients send them to a signed URL, without their key.
 
-use domain::{BuildId, UPLOAD_TIME, VmId};
-use futures::{StreamExt as _, stream};
+use domain::{BuildId, UPLOAD_TIME};
+use futures::stream;
 use hyper::{Method, StatusCode};
 use proto::v1::{UploadArchiveRequest, template_service_client::TemplateServiceClient};
 use serde::Serialize;
 use serde_json::json;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::io::ReaderStream;
 use tonic::Status;
 
 use crate::{
     admission::Visit,
     agent::retry,
     answer::{self, Answer},
-    body::{self, Query, Request, invalid},
-    e2b::team::Team,
+    body::{Query, Request, invalid},
+    e2b::{team::Team, upload},
     secret::{Purpose, sha256, token},
 };
 
 pub const PATH: &str = "/template-uploads";
-/// Size of the parts of an upload, bytes.
-const PART: usize = 256 << 10;
 
-/// What a URL's token is made for, in the place of a VM.
-fn subject(build: BuildId, archive: &str) -> VmId {
+/// What a URL's token is made for.
+fn subject(build: BuildId, archive: &str) -> u128 {
     let hash = sha256(format!("{build}/{archive}").as_bytes());
-    VmId(
-        hash.iter()
-            .fold(0, |number, byte| number << 8 | u128::from(*byte)),
-    )
+    hash.iter()
+        .fold(0, |number, byte| number << 8 | u128::from(*byte))
 }
 
 fn first_part(build: BuildId, archive: &str) -> UploadArchiveRequest {
@@ -51,7 +44,7 @@ struct UploadLink {
 /// The clients name only the template. Any of its builds will do, because they have the same node.
 pub async fn link(team: &Team, template: &str, archive: &str) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
-    let build = team.builds(&state, template).last();
+    let build = team.builds(&state, &template.to_ascii_lowercase()).last();
     let build = build
         .ok_or_else(|| Status::not_found(format!("template {template:?} has no build")))?
         .id;
@@ -96,26 +89,17 @@ pub async fn receive(visit: Visit<'_>, request: Request) -> Result<Answer, Statu
         return Err(visit.refuse("this URL allows only PUT, and only for two hours"));
     }
 
-    let (sender, parts) = mpsc::channel(1);
-    let mut content = ReaderStream::with_capacity(body::reader(request)?, PART);
-    let send = async move {
-        loop {
-            let chunk = content.next().await.transpose().map_err(invalid)?;
-            let complete = chunk.is_none();
-            let part = UploadArchiveRequest {
-                chunk: chunk.unwrap_or_default(),
-                complete,
-                ..Default::default()
-            };
-            // If the call has ended, its answer says why.
-            if sender.send(part).await.is_err() || complete {
-                return Ok(());
-            }
-        }
-    };
-
     let mut client = TemplateServiceClient::new(caller);
-    let parts = stream::iter([first_part(build, archive)]).chain(ReceiverStream::new(parts));
-    tokio::try_join!(send, client.upload_archive(parts))?;
+    upload::pass(
+        request,
+        first_part(build, archive),
+        |chunk, complete| UploadArchiveRequest {
+            chunk,
+            complete,
+            ..Default::default()
+        },
+        |parts| async move { client.upload_archive(parts).await },
+    )
+    .await?;
     Ok(answer::json(StatusCode::OK, &json!({})))
 }
