@@ -9,10 +9,13 @@ usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--again] [--out DIR]
        deploy/bench.sh work [--only SCENARIO] [--out DIR]
        deploy/bench.sh archives [--out DIR]
+       deploy/bench.sh rates [--out DIR]
+       deploy/bench.sh sizes [--out DIR]
        deploy/bench.sh failover
        deploy/bench.sh http [--quick]
        deploy/bench.sh soak [--quick] [--at-once N] [--interval SECONDS] [--out DIR]
        deploy/bench.sh paused [--quick] [--out DIR]
+       deploy/bench.sh volumes [--out DIR]
        deploy/bench.sh egress --beside PROGRAM [--out DIR]
        deploy/bench.sh start --beside PROGRAM [--beside-images DIR] [--only IMAGE] [--out DIR]
 
@@ -53,6 +56,10 @@ Commands:
                      (writer), and 200 snapshots (history); about 20 minutes. Only prints the results
   archives           pushes a guest with PostgreSQL to another cluster, compares export and import with zstd, and
                      times `diff` of 100,000 files; about 20 minutes. Only prints the results
+  rates              measures what a guest reaches under limits on its disk and network, and its pause in a
+                     capture. Fails if a rate is not within a fifth of its limit; about six minutes
+  sizes              compares forks of templates with and without maxima, and forks of another size; about five
+                     minutes. Only prints the results
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results
@@ -63,6 +70,8 @@ Commands:
                      --quick, runs for two minutes and does not compare resources. Copies the agents' logs to DIR
   paused             compares creates and changes on a node with 10,000 paused sandboxes (--quick: 500) and with
                      none; about half an hour, and 2 GB of disk. Copies the agent's log to DIR
+  volumes            compares large and small files in a volume and on a Debian guest's own disk; about five
+                     minutes. Only prints the results
   egress             measures the egress proxy's memory with 1,000 VMs and 10,000 connections, and compares forks
                      and a guest's throughput with another fpagent; about five minutes. Only prints the results
   start              compares a fork and its first commands with those of another fpagent, and 100 paused forks
@@ -110,7 +119,7 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | egress | archives | soak | paused | start)
+    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | rates | sizes | egress | archives | soak | paused | start | volumes)
         what=$1; shift ;;
 esac
 mode=continue beside='' beside_images='' out='' prototypes='' arguments=() products=()
@@ -118,7 +127,7 @@ while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
         failover*) usage >&2; exit 2 ;;
-        work--quick | archives--quick | start--quick) usage >&2; exit 2 ;;
+        work--quick | archives--quick | rates--quick | sizes--quick | start--quick) usage >&2; exit 2 ;;
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
         forks--only | work--only | start--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
@@ -171,6 +180,32 @@ if [ "$what" = archives ]; then
     find_fpagent "${FP_PROFILE:-dist}"
     PATH=$PATH:$repo/.local/docker-registry/usr/bin PYTHONPATH=$repo/tests/bench exec unshare --net \
         sh -c 'ip link set lo up && exec python3 -Bu -m work.archives "$@"' - "$fpagent" "$out/images/postgres" "$out"
+fi
+
+if [ "$what" = rates ]; then
+    "$repo/deploy/deps.sh" --test
+    mkdir -p "$out"
+    "$repo/deploy/build-image.sh" debian "$repo/.local/image/debian"
+    find_fpagent "${FP_PROFILE:-dist}"
+    PYTHONPATH=$repo/tests/bench exec unshare --net sh -c 'ip link set lo up && exec python3 -Bu -m work.rates "$@"' - \
+        "$fpagent" "$repo/.local/image/debian" "$out"
+fi
+
+if [ "$what" = sizes ]; then
+    mkdir -p "$out"
+    "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
+    find_fpagent "${FP_PROFILE:-dist}"
+    PYTHONPATH=$repo/tests/bench exec unshare --net sh -c 'ip link set lo up && exec python3 -Bu -m work.sizes "$@"' - \
+        "$fpagent" "$repo/.local/image/tiny" "$out"
+fi
+
+if [ "$what" = volumes ]; then
+    "$repo/deploy/deps.sh" --test
+    "$repo/deploy/build-image.sh" debian "$repo/.local/image/debian"
+    find_fpagent "${FP_PROFILE:-dist}"
+
+    mkdir -p "$out"
+    PYTHONPATH=$repo/tests/bench exec python3 -Bu -m work.volumes "$fpagent" "$repo/.local/image/debian" "$out"
 fi
 
 if [ "$what" = egress ]; then

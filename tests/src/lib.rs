@@ -36,6 +36,7 @@ pub mod probe;
 pub mod processes;
 pub mod pulse;
 pub mod random;
+pub mod rates;
 pub mod raw;
 pub mod requests;
 pub mod secrecy;

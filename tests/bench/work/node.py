@@ -6,7 +6,7 @@ import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ LIMIT = 1800
 """Seconds that one command may take."""
 
 
-def timed(work: Callable[..., object], *arguments: str) -> float:
+def timed(work: Callable[..., object], *arguments: object) -> float:
     """Returns the seconds that a call takes."""
     begun = time.monotonic()
     work(*arguments)
@@ -49,14 +49,15 @@ class Node:
         """Runs a script in a guest."""
         return self.call("exec", vm, "--", "sh", "-ec", script)
 
-    def boot(self, name: str, image: Path, memory: str, words: str = "") -> None:
-        """Boots a VM from the image in a folder. `words` are added to the kernel's command line."""
+    def boot(self, name: str, image: Path, memory: str, words: str = "", options: Sequence[str] = ()) -> None:
+        """Boots a VM from the image in a folder. `words` are for the kernel, and `options` for `vm create`."""
         if all(known["name"] != image.name for known in self.json("image", "ls")["items"]):
             settings = dict(re.findall(r'(\w+)="(.*)"', (image / "image.env").read_text()))
             files = (f"--kernel={image}/vmlinuz", f"--initrd={image}/initrd", f"--disk={image}/disk.qcow2")
             lines = (f"--cmdline={settings['CMDLINE']}", f"--ready-line={settings['READY_LINE']}")
             self.call("image", "import", image.name, *files, *lines, "--boot-timeout=10m")
-        self.call("vm", "create", name, "--image", image.name, "--memory", memory, f"--cmdline={words}", "--wait")
+        machine = ("--image", image.name, "--memory", memory, f"--cmdline={words}")
+        self.call("vm", "create", name, *machine, *options, "--wait")
         deadline = time.monotonic() + LIMIT
         while "fp.fill" in words and "fp.fill done" not in self.call("logs", name):
             if time.monotonic() > deadline:

@@ -80,6 +80,13 @@ fn network() -> anyhow::Result<()> {
 }
 
 #[test]
+fn rates() -> anyhow::Result<()> {
+    Page::read("guides/rates.md")?
+        .run(&Cluster::with_image(1)?)
+        .map(drop)
+}
+
+#[test]
 fn history() -> anyhow::Result<()> {
     let cluster = Cluster::with_image(1)?;
     let registry = harness::containers::Registry::start(cluster.folder())?;
@@ -199,6 +206,25 @@ fn vms() -> anyhow::Result<()> {
         .map(drop)
 }
 
+#[test]
+fn volumes() -> anyhow::Result<()> {
+    let copied = "grep -x sample results/result-1";
+    let mounts = "fpagent exec reader -- sh -c 'test -f /work/note && ! touch /work/note'
+        fpagent exec other -- test -d /work/corpus
+        fpagent exec bare -- test ! -e /work/note";
+
+    let printed = Page::read("guides/volumes.md")?
+        .before("fpagent cp", "mkdir corpus models; touch corpus/sample")?
+        .before("fpagent fork web --name reader", copied)?
+        .before("fpagent volume create models", mounts)?
+        .replace(&[("-n 100", "-n 2"), ("/srv/models", "$PWD/models")])?
+        .run(&Cluster::with_image(2)?)?;
+
+    assert!(printed.contains("\nhello\n"), "{printed}");
+    assert!(printed.contains("writable for ann"), "{printed}");
+    Ok(())
+}
+
 /// `cloud.rs` runs the first section, and deploy/test.sh has built the image.
 #[test]
 fn images() -> anyhow::Result<()> {
@@ -273,5 +299,12 @@ fn suspending() -> anyhow::Result<()> {
         .run(&cluster)?;
 
     assert_eq!(cluster.vm(1, "web")?["node"], "node2");
+    Ok(())
+}
+
+#[test]
+fn sizes() -> anyhow::Result<()> {
+    let printed = Page::read("guides/sizes.md")?.run(&Cluster::with_image(1)?)?;
+    assert!(printed.lines().any(|line| line == "2"), "{printed}");
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Upgrades a cluster from the program of a released version. `FP_RELEASED` names the directory with these programs.
 
 mod containers;
+mod rates;
 
 use std::{
     env, fs,
@@ -75,6 +76,23 @@ fn add_objects(cluster: &Cluster, through: usize, files: &Path) -> anyhow::Resul
         &files.display().to_string(),
         &format!("layer{through}"),
     ])
+}
+
+/// Checks that an upgraded node refuses what the released agent of `node3` could not apply.
+fn check_held_back(cluster: &Cluster) -> anyhow::Result<()> {
+    for request in [
+        "volume create data",
+        "fork parent --volume /data=data",
+        "fork parent --cpus 2",
+        "vm create large --image minimal --max-cpus 2",
+        "vm resize parent --disk-iops 100",
+    ] {
+        cluster
+            .node(1)
+            .fp(&Vec::from_iter(request.split(' ')))?
+            .refused(&["node3"])?;
+    }
+    Ok(())
 }
 
 /// Checks that all agents have the same state, byte for byte. Returns a node's status.
@@ -169,6 +187,9 @@ fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
                     .to_string()
                     .contains("node node3: its agent");
                 anyhow::ensure!(is_named == (number > 1), "{status}");
+                if number == 3 {
+                    check_held_back(&cluster)?;
+                }
 
                 restart(
                     &mut cluster,
