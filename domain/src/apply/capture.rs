@@ -7,7 +7,7 @@ use super::{
     fields::check_note,
     new_operation::{self, NewOperation, Target},
     preconditions::check_capturable,
-    replicas,
+    replicas, resized,
 };
 use crate::{
     command::CreateSnapshot,
@@ -46,6 +46,7 @@ pub(super) fn create_snapshot(
 
     let vm = Arc::clone(names::vm(state, by, vm)?);
     check_capturable(state, &vm)?;
+    resized::check_capture(state, &vm)?;
     if let Some(name) = name {
         check_name(state, name, &by.owner, None)?;
     }
@@ -72,6 +73,7 @@ pub(super) fn create_snapshot(
         snapshot.note = note.clone();
         snapshot.replicas = *replicas;
         snapshot.copies = copies;
+        snapshot.template.is_resized = vm.resizes_template() && name.is_none();
     }
     outcome
 }

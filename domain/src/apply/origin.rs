@@ -67,6 +67,29 @@ impl Origin {
         }
     }
 
+    /// Lets the children load a [resized snapshot](crate::resized) of their size, if the user has one. They inherit
+    /// everything else from the template.
+    pub(super) fn prefer_resized(
+        self,
+        state: &State,
+        by: &Actor,
+        candidates: &[Candidate],
+    ) -> Result<Self, Rejection> {
+        let template = state.snapshots.get(&self.snapshot);
+        let Some(resized) = template.and_then(|template| {
+            state.resized_for(template, &by.owner, self.spec.size(), candidates)
+        }) else {
+            return Ok(self);
+        };
+
+        Ok(Self {
+            parent: self.parent,
+            prefix: self.prefix,
+            spec: self.spec,
+            ..of_snapshot(state, by, resized, candidates)?
+        })
+    }
+
     /// Forks cannot stay with a source that is only in the bucket.
     pub(super) fn placing<'a>(&self, requested: &'a Placing) -> &'a Placing {
         match requested {

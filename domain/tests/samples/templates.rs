@@ -18,6 +18,7 @@ fn spec() -> BuildSpec {
         memory_bytes: 1 << 30,
         free_bytes: 3,
         min_free_bytes: 0,
+        maxima: Default::default(),
         is_everywhere: false,
         requester: Some(requester),
     }
@@ -99,6 +100,7 @@ pub fn added_to(mut state: State) -> State {
         build: Some(id),
         is_everywhere: true,
         max_copies: 0,
+        is_resized: false,
     };
     state
 }

@@ -1,0 +1,50 @@
+//! The part of forks and captures that concerns [resized snapshots](crate::resized).
+
+use std::sync::Arc;
+
+use super::preconditions::wrong_state;
+use crate::{
+    egress::{Policy, Scope},
+    ids::SnapshotId,
+    model::{Life, Millis, State, Vm, VmSource},
+    problem::Problem,
+    resized::RESIZED_TTL,
+    response::Rejection,
+};
+
+/// Takes all connections from a fork that resizes its template.
+pub(super) fn isolate(vm: &mut Vm) {
+    if vm.resizes_template() {
+        vm.spec.set_egress_policy(Arc::new(Policy::of(Scope::None)));
+        vm.spec.publish.clear();
+    }
+}
+
+/// Refuses to capture such a fork unless it differs from a template only in its size.
+pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    let template = match vm.source {
+        VmSource::Snapshot(id) => state.snapshots.get(&id),
+        VmSource::Image => None,
+    };
+    let fits = template.is_some_and(|template| {
+        template.can_be_resized_ahead()
+            && vm.boot == 1
+            && vm.spec.disk_bytes == template.spec.disk_bytes
+            && vm.spec.attachments == template.spec.attachments
+    });
+
+    if vm.resizes_template() && !fits {
+        return Err(wrong_state(vm, Problem::DiffersFromTemplate));
+    }
+    Ok(())
+}
+
+/// Keeps a resized snapshot that is forked. Most forks change nothing.
+pub(super) fn note_use(state: &mut State, now: Millis, id: SnapshotId) {
+    let ends_soon = state.snapshots.get(&id).is_some_and(|snapshot| {
+        snapshot.template.is_resized && matches!(snapshot.life, Life::Until(end) if end.saturating_sub(now) < RESIZED_TTL / 2)
+    });
+    if ends_soon && let Some(snapshot) = state.snapshots.get_mut(&id) {
+        Arc::make_mut(snapshot).life = Life::Until(now.saturating_add(RESIZED_TTL));
+    }
+}

@@ -1,0 +1,148 @@
+//! Tests for the resized snapshots of templates.
+
+use super::*;
+
+const LARGE: Size = Size {
+    cpus: 2,
+    memory_bytes: 512 * MIB,
+};
+
+/// A cluster with the snapshot `job` of a VM with maxima.
+fn world() -> (World, SnapshotId) {
+    let mut world = World::new();
+    world.state.version = version::THIRD;
+    world
+        .state
+        .features
+        .extend([features::TEMPLATES, features::SIZES].map(str::to_owned));
+
+    let vm = world.running("vm");
+    world.state.vms.change(&vm, |vm| {
+        vm.spec.maxima = Some(Size {
+            cpus: 4,
+            memory_bytes: 1024 * MIB,
+        });
+        vm.spec.network = Network::User { egress: true };
+    });
+    let capture = world.capture("vm", Some("job"));
+    world.ready(capture);
+    (world, capture.snapshot())
+}
+
+fn tag(world: &mut World) {
+    world.ok(TagTemplate {
+        snapshot: "job".into(),
+        template: "job".into(),
+        tags: vec!["v1".into()],
+    });
+}
+
+fn fork(world: &mut World, name: &str, size: Size, labels: Labels) -> Arc<Vm> {
+    let source = ForkSource::Snapshot {
+        snapshot: "job".into(),
+        vm: None,
+    };
+    let command = Fork {
+        size,
+        labels,
+        ..world.fork_command(source, 1, Some(name))
+    };
+    let operation = world.begun(command);
+    world.children(operation, &[(0, "")]);
+    world.find(name)
+}
+
+/// Does what the API does up to the capture, and returns that command.
+fn begin_resizing(world: &mut World) -> CreateSnapshot {
+    let vm = fork(
+        world,
+        "resizing",
+        LARGE,
+        [(RESIZING_LABEL.to_owned(), String::new())].into(),
+    );
+    assert_eq!(vm.spec.network, Network::User { egress: false });
+    CreateSnapshot {
+        life: Life::Until(world.now + RESIZED_TTL),
+        ..world.capture_command("resizing", None)
+    }
+}
+
+fn make_resized(world: &mut World) -> SnapshotId {
+    let command = begin_resizing(world);
+    let capture = world.begun(command);
+    world.ready(capture);
+    world.delete("resizing");
+    capture.snapshot()
+}
+
+#[test]
+fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
+    let (mut world, id) = world();
+    tag(&mut world);
+    let template = Arc::clone(&world.state.snapshots[&id]);
+    let owner = &template.ownership.owner;
+    assert!(world.state.wants_resized(&template, owner, LARGE));
+
+    let resized = make_resized(&mut world);
+    assert!(!world.state.wants_resized(&template, owner, LARGE));
+    assert_eq!(
+        world
+            .state
+            .resized_for(&template, "other", LARGE, &online(1..=2)),
+        None
+    );
+    assert_eq!(world.state.resized_for(&template, owner, LARGE, &[]), None);
+
+    world.now += RESIZED_TTL * 3 / 4;
+    let large = fork(&mut world, "large", LARGE, Labels::new());
+    assert_eq!(large.source, VmSource::Snapshot(resized));
+    assert_eq!(large.spec.network, template.spec.network);
+    assert_eq!(large.parent.as_ref(), Some(&template.vm));
+    assert_eq!(
+        world.state.overdue(world.now + RESIZED_TTL / 2).snapshots,
+        []
+    );
+
+    let other = fork(
+        &mut world,
+        "other",
+        Size { cpus: 3, ..LARGE },
+        Labels::new(),
+    );
+    assert_eq!(other.source, VmSource::Snapshot(id));
+}
+
+#[test]
+fn a_snapshot_that_is_no_template_is_never_resized_ahead() {
+    let (mut world, id) = world();
+    let snapshot = &world.state.snapshots[&id];
+    assert!(
+        !world
+            .state
+            .wants_resized(snapshot, &snapshot.ownership.owner, LARGE)
+    );
+
+    let capture = begin_resizing(&mut world);
+    assert!(world.wrong_state(capture).contains("template"));
+}
+
+#[test]
+fn a_resized_snapshot_ends_with_its_template_and_its_last_fork() {
+    let (mut world, _) = world();
+    tag(&mut world);
+    make_resized(&mut world);
+    fork(&mut world, "large", LARGE, Labels::new());
+
+    let refusal = world.refused(DeleteSnapshot {
+        snapshot: "job".into(),
+    });
+    assert!(refusal.to_string().contains("large"), "{refusal}");
+
+    world.ok(DeleteTemplate {
+        template: "job".into(),
+        tags: Vec::new(),
+    });
+    assert_eq!(world.state.snapshots.len(), 2);
+    world.delete("large");
+    assert_eq!(world.state.snapshots.len(), 0);
+}
