@@ -276,7 +276,7 @@ if [ "${1:-}" = --quick ]; then
     gather "$work/in" fp-tests:guests:lifecycle::a_microvm_with_one_processor_lives
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}:: \
-        fp-tests:guests:starters::vms_of_one_starter fp-qemu:engine:sharing::
+        fp-tests:guests:starters::vms_of_one_starter fp-tests:guests:sizes::one_snapshot fp-qemu:engine:sharing::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
     say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"
     tracking=marks gather "$work/in-older" 'fp-qemu:engine:forks:: --skip created_early' fp-qemu:engine:layers:: \
