@@ -17,10 +17,12 @@ mod build;
 pub mod egress;
 mod map;
 mod node;
+pub mod rates;
 mod snapshot;
 pub mod spec;
 mod time;
 mod vm;
+pub mod volume;
 
 pub use self::{
     build::build,

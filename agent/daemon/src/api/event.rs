@@ -245,6 +245,7 @@ fn id(subject: Subject) -> String {
         Subject::Snapshot(id) => id.to_string(),
         Subject::Operation(id) => id.to_string(),
         Subject::Map(id) => id.to_string(),
+        Subject::Volume(id) => id.to_string(),
     }
 }
 

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
-    Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, State, names,
-    places_of_boots, places_of_fork,
+    Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, Size, State,
+    features::VOLUMES, names, places_of_boots, places_of_fork,
 };
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
 use tokio::{sync::oneshot, time::Instant};
@@ -24,7 +24,7 @@ use super::{
     queue::{RoomRequest, is_shortage},
     reachable,
     secrets::{send_ahead, send_to_remaining_nodes},
-    subjects::forked,
+    subjects::{forked, with_volumes},
     vault::policy_change,
     wake::Waker,
 };
@@ -102,6 +102,22 @@ fn locate_source(
     }
 }
 
+/// Returns what the children will load: a resized snapshot of their template, or the source itself.
+fn loaded_source(state: &State, by: &Actor, command: &Fork) -> ForkSource {
+    if let ForkSource::Snapshot { snapshot, vm } = &command.source
+        && command.size.is_stated()
+        && let Ok(template) = names::snapshot_of(state, by, snapshot, vm.as_deref())
+        && let Some(resized) =
+            state.resized_for(template, &by.owner, command.size, &command.candidates)
+    {
+        return ForkSource::Snapshot {
+            snapshot: resized.id.to_string(),
+            vm: None,
+        };
+    }
+    command.source.clone()
+}
+
 /// Predicts the node of each child.
 fn places(
     state: &State,
@@ -128,9 +144,9 @@ fn places(
         count: command.count,
     };
     if command.boots_disk {
-        return places_of_boots(state, &command.source, placing, &demand);
+        return places_of_boots(state, &command.source, command.size, placing, &demand);
     }
-    places_of_fork(state, &command.source, placing, &demand)
+    places_of_fork(state, &command.source, command.size, placing, &demand)
 }
 
 /// True for a snapshot with a holder that no user has chosen. That node may be full.
@@ -247,15 +263,23 @@ impl Forker {
         let lifetime = lifetime(&self.cluster, request.keep.as_ref())?;
         let constraints = convert::constraints(request.constraints.clone());
         let placing = placing(request, &constraints)?;
-        audit::about(|| forked(by, &source));
+        let mut volumes = convert::volume::requests(&request.volumes, request.no_volumes);
+        audit::about(|| with_volumes(forked(by, &source), &volumes));
 
-        let attach = attach(
+        // An older cluster has no volumes to drop, and would refuse the field.
+        if volumes.drops_inherited && !self.cluster.state().has_feature(VOLUMES) {
+            volumes.drops_inherited = self.cluster.read(deadline).await?.has_feature(VOLUMES);
+        }
+
+        let mut attach = attach(
             &self.cluster,
             &request.layers,
             request.devices.as_ref(),
             deadline,
         )
         .await?;
+        attach.volumes = volumes;
+
         let egress = policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
         let serving = serving(
             &self.cluster,
@@ -278,6 +302,12 @@ impl Forker {
             by_guest,
             has_secrets: false,
             boots_disk: request.boot_disk,
+            size: Size {
+                cpus: request.cpus,
+                memory_bytes: request.memory_bytes,
+            },
+            disk_bytes: request.disk_bytes,
+            rates: convert::rates::settings(request.rates),
             attach,
             placing,
             constraints,
@@ -392,8 +422,8 @@ impl Forker {
         }
 
         let state = self.cluster.state();
-        let (node, parent) =
-            locate_source(&state, by, &command.source, &command.candidates).ok()?;
+        let source = loaded_source(&state, by, command);
+        let (node, parent) = locate_source(&state, by, &source, &command.candidates).ok()?;
         let places = places(&state, by, command, &command.placing, &command.candidates).ok()?;
         let mut children = BTreeMap::from([(node, Vec::new())]);
         for (number, place) in (0..).zip(places) {

@@ -225,6 +225,7 @@ fn job(request: StartMapRequest, egress: Option<PolicyChange>) -> MapJob {
         spread: request.spread,
         constraints: convert::constraints(request.constraints),
         egress,
+        volumes: convert::volume::requests(&request.volumes, request.no_volumes),
         reduce: Some(request.reduce).filter(|line| !line.is_empty()),
     }
 }

@@ -44,6 +44,8 @@ mod peer;
 mod queue;
 mod reachable;
 mod replicate;
+mod resize;
+mod resized;
 mod secrets;
 mod session;
 mod snapshot;
@@ -55,6 +57,9 @@ mod template;
 mod transitions;
 mod vault;
 mod vm;
+mod volume;
+mod volume_content;
+mod volume_node;
 mod wait;
 mod wake;
 
@@ -65,6 +70,7 @@ use std::sync::Arc;
 use proto::{
     peer::{
         peer_service_server::PeerServiceServer, store_node_service_server::StoreNodeServiceServer,
+        volume_node_service_server::VolumeNodeServiceServer,
     },
     v1::{
         archive_service_server::ArchiveServiceServer, cluster_service_server::ClusterServiceServer,
@@ -79,6 +85,8 @@ use proto::{
         snapshot_service_server::SnapshotServiceServer, space_service_server::SpaceServiceServer,
         store_service_server::StoreServiceServer, template_service_server::TemplateServiceServer,
         vm_service_server::VmServiceServer,
+        volume_content_service_server::VolumeContentServiceServer,
+        volume_service_server::VolumeServiceServer,
     },
 };
 use tonic::service::Routes;
@@ -107,6 +115,9 @@ use self::{
     store::{StoreApi, StoreNodes},
     template::TemplateApi,
     vm::VmApi,
+    volume::VolumeApi,
+    volume_content::VolumeContentApi,
+    volume_node::VolumeNodeApi,
 };
 use crate::node::{FromNode as _, Node};
 
@@ -153,6 +164,11 @@ pub fn routes(
         .add_service(StoreServiceServer::new(StoreApi::from_node(node)))
         .add_service(TemplateServiceServer::new(TemplateApi::from_node(node)))
         .add_service(VmServiceServer::new(VmApi::from_node(node)))
+        .add_service(VolumeContentServiceServer::new(
+            VolumeContentApi::from_node(node),
+        ))
+        .add_service(VolumeServiceServer::new(VolumeApi::from_node(node)))
+        .add_service(VolumeNodeServiceServer::new(VolumeNodeApi::from_node(node)))
         .add_service(raft)
         .add_service(reflection)
         .add_service(health_service);

@@ -152,8 +152,19 @@ impl NodeService for NodeApi {
             vms: removed.vms.values().map(|vm| vm.name.clone()).collect(),
             snapshots: removed.snapshots.values().cloned().collect(),
             images: removed.images.values().cloned().collect(),
+            volumes: lost_volumes(&self.cluster.state(), id),
         }))
     }
+}
+
+fn lost_volumes(state: &State, node: NodeId) -> Vec<String> {
+    let lost = domain::VolumeLocation::Lost { node };
+    state
+        .volumes
+        .values()
+        .filter(|volume| volume.location == lost)
+        .map(|volume| volume.name.clone())
+        .collect()
 }
 
 /// Names of the VMs that the removal of `node` has set back to a saved state.

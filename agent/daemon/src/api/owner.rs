@@ -44,7 +44,12 @@ impl OwnerService for OwnerApi {
             Some(Object::Image(name)) => ObjectName::Image(name),
             Some(Object::Vm(name)) => ObjectName::Vm(name),
             Some(Object::Snapshot(name)) => ObjectName::Snapshot(name),
-            None => return Err(invalid("object", "name an image, a VM or a snapshot").into()),
+            Some(Object::Volume(name)) => ObjectName::Volume(name),
+            None => {
+                return Err(
+                    invalid("object", "name an image, a VM, a snapshot or a volume").into(),
+                );
+            }
         };
         let with = match request.with {
             Some(With::Owner(owner)) => Some(owner),
@@ -58,6 +63,7 @@ impl OwnerService for OwnerApi {
             object,
             with,
             stop: request.stop,
+            is_writable: request.writable,
         }
         .into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
@@ -70,6 +76,10 @@ impl OwnerService for OwnerApi {
                 .snapshots
                 .get(&id)
                 .map(|snapshot| snapshot.ownership.clone()),
+            Outcome::Volume(id) => state
+                .volumes
+                .get(&id)
+                .map(|volume| volume.ownership.clone()),
             other => return Err(unexpected(other).into()),
         };
         // The object may have been deleted meanwhile.
@@ -96,6 +106,9 @@ impl OwnerService for OwnerApi {
                 images: limits.images,
                 snapshot_bytes: limits.snapshot_bytes,
                 image_bytes: limits.image_bytes,
+                volumes: limits.volumes,
+                volume_bytes: limits.volume_bytes,
+                rates: convert::rates::settings(limits.rates),
             },
         }
         .into();
@@ -174,6 +187,9 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             images: quota.images,
             snapshot_bytes: quota.snapshot_bytes,
             image_bytes: quota.image_bytes,
+            volumes: quota.volumes,
+            volume_bytes: quota.volume_bytes,
+            rates: convert::rates::message(quota.rates),
         }),
         used: Some(Usage {
             vms: used.vms,
@@ -184,6 +200,8 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             images: used.images,
             snapshot_bytes: state.snapshot_bytes_of(owner),
             image_bytes: state.image_bytes_of(owner),
+            volumes: state.volumes.count_of(owner),
+            volume_bytes: state.volume_bytes_of(owner),
         }),
     }
 }

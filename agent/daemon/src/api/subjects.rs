@@ -8,7 +8,7 @@ use domain::{
     PutSecret, ReclaimDevice, ReleaseDevice, RenewLease, ReplaceAuthority, ReplicateSnapshot,
     ResetVm, ResizeVm, RevokeCertificate, RevokeToken, SetBootTimeout, SetEgress, SetEgressLimit,
     SetLayers, SetLife, SetPower, SetQuota, SetServing, Share, StartMap, SuspendVm, TagSnapshot,
-    WarmSnapshot, egress::PolicyChange,
+    VolumeRequests, WarmSnapshot, egress::PolicyChange,
 };
 use trust::authority::unit_of;
 
@@ -76,7 +76,9 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::SetBootTimeout(SetBootTimeout { image, .. }) => {
             format!("image {image}")
         }
-        Command::CreateVm(CreateVm { name, .. }) => made(by, format!("VM {name}")),
+        Command::CreateVm(CreateVm { name, attach, .. }) => {
+            with_volumes(made(by, format!("VM {name}")), &attach.volumes)
+        }
         Command::SetPower(SetPower { vm, action }) => format!("VM {vm}, {action:?}"),
         Command::DeleteVm(DeleteVm { vm, .. })
         | Command::ResetVm(ResetVm { vm, .. })
@@ -89,7 +91,9 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
             None => format!("VM {vm}"),
         },
         Command::CreateSnapshot(CreateSnapshot { vm, .. }) => made(by, format!("VM {vm}")),
-        Command::Fork(Fork { source, .. }) => forked(by, source),
+        Command::Fork(Fork { source, attach, .. }) => {
+            with_volumes(forked(by, source), &attach.volumes)
+        }
         Command::ForkGroup(ForkGroup { group, .. }) => made(by, format!("group {group}")),
         Command::DeleteGroup(DeleteGroup { group, .. }) => format!("group {group}"),
         Command::CancelOperation(CancelOperation { operation }) => format!("operation {operation}"),
@@ -98,11 +102,21 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::ReplicateSnapshot(ReplicateSnapshot { snapshot, .. })
         | Command::DeleteSnapshot(DeleteSnapshot { snapshot }) => format!("snapshot {snapshot}"),
 
-        Command::Share(Share { object, with, stop }) => {
+        Command::CreateVolume(command) => made(by, format!("volume {}", command.name)),
+        Command::ResizeVolume(command) => format!("volume {}", command.volume),
+        Command::DeleteVolume(command) => format!("volume {}", command.volume),
+
+        Command::Share(Share {
+            object,
+            with,
+            stop,
+            is_writable,
+        }) => {
             let what = called(object);
             let with = with.as_deref().unwrap_or("everyone");
             let shared = if *stop { "not shared" } else { "shared" };
-            format!("{what}, {shared} with {with}")
+            let access = if *is_writable { ", writable" } else { "" };
+            format!("{what}, {shared} with {with}{access}")
         }
         Command::CreateLease(CreateLease { id, .. }) => made(by, format!("lease {id}")),
         Command::RenewLease(RenewLease { lease }) | Command::EndLease(EndLease { lease }) => {
@@ -185,12 +199,30 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::FinishBackup(_)
         | Command::ExpireBackups(_)
         | Command::ReportBackups(_)
+        | Command::VolumeCreated(_)
+        | Command::ReportVolumeUsage(_)
+        | Command::ReportVolumeFolder(_)
+        | Command::MoveVolume(_)
+        | Command::ReportDrainVolumes(_)
         | Command::Purged(_) => String::new(),
         Command::SetBucket(command) => format!("store {}", command.settings.location.url),
         Command::UnsetBucket(command) if command.force => "store, forced".to_owned(),
         Command::UnsetBucket(_) => "store".to_owned(),
         Command::SetSecondCopies(command) => format!("second copies, {:?}", command.scope),
     }
+}
+
+/// Adds the volumes that a request for new VMs names.
+pub(super) fn with_volumes(mut subject: String, requests: &VolumeRequests) -> String {
+    for mount in requests
+        .mounts
+        .iter()
+        .filter(|mount| !mount.volume.is_empty())
+    {
+        subject.push_str(", volume ");
+        subject.push_str(&mount.volume);
+    }
+    subject
 }
 
 /// Describes a change of a policy. Leaves out the values of headers, into which a user may have written a secret.
@@ -216,6 +248,7 @@ pub(super) fn called(object: &ObjectName) -> String {
         ObjectName::Image(name) => format!("image {name}"),
         ObjectName::Vm(name) => format!("VM {name}"),
         ObjectName::Snapshot(name) => format!("snapshot {name}"),
+        ObjectName::Volume(name) => format!("volume {name}"),
     }
 }
 

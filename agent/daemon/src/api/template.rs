@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use domain::{
     Actor, AdvanceBuild, BuildId, BuildSpec, BuildState, CreateBuild, DEFAULT_TAG, DeleteTemplate,
-    NodeId, Requester, Response as Outcome, TagTemplate, features::DISK_LAYERS, names,
+    NodeId, Requester, Response as Outcome, Size, TagTemplate, features::DISK_LAYERS, names,
 };
 use proto::v1::{
     Build, CancelBuildRequest, CreateBuildRequest, DeleteTemplateRequest, DeleteTemplateResponse,
@@ -30,8 +30,10 @@ use crate::{
 };
 
 /// The default size of a template, as with E2B.
-const CPUS: u32 = 2;
-const MEMORY_BYTES: u64 = 1 << 30;
+const DEFAULT_SIZE: Size = Size {
+    cpus: 2,
+    memory_bytes: 1 << 30,
+};
 /// Limits for the free space on a template's disk.
 const MIN_FREE_BYTES: u64 = 10 << 30;
 const MAX_FREE_BYTES: u64 = 1 << 40;
@@ -200,16 +202,19 @@ fn build_spec(
         tags.push(DEFAULT_TAG.to_owned());
     }
 
+    let size = Size {
+        cpus: request.cpus,
+        memory_bytes: request.memory_bytes,
+    }
+    .or(DEFAULT_SIZE);
     BuildSpec {
         template: request.template,
         tags,
-        cpus: match request.cpus {
-            0 => CPUS,
-            cpus => cpus,
-        },
-        memory_bytes: match request.memory_bytes {
-            0 => MEMORY_BYTES,
-            bytes => bytes,
+        cpus: size.cpus,
+        memory_bytes: size.memory_bytes,
+        maxima: Size {
+            cpus: request.max_cpus,
+            memory_bytes: request.max_memory_bytes,
         },
         free_bytes: request.free_bytes.max(MIN_FREE_BYTES),
         min_free_bytes: request.free_bytes,

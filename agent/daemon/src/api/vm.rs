@@ -7,7 +7,7 @@ use std::{
 
 use domain::{
     self as model, Actor, Candidate, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction,
-    ProtectVm, Response as Outcome, SetPower, VmId, names, version::SECOND,
+    ProtectVm, Response as Outcome, SetPower, VmId, features::SIZES, names, version::SECOND,
 };
 use futures::StreamExt as _;
 use proto::{
@@ -38,13 +38,15 @@ use super::{
     fork::Forker,
     gateway::serving,
     group::{self, Groups},
-    guest::{access::Guests, resize::Resizer},
+    guest::access::Guests,
     layer::{attach, wait_for_layers},
     lease::lifetime,
     lists::in_parts,
     observe::{Observer, message},
     queue::RoomRequest,
     reachable,
+    resize::Resizes,
+    resized::ResizedSnapshots,
     suspended::check_stoppable,
     transitions::Transitions,
     vault::policy_change,
@@ -71,7 +73,8 @@ from_node! {
         transitions: Transitions,
         waiter: Waiter,
         guests: Guests,
-        resizer: Resizer,
+        resizes: Resizes,
+        resized: ResizedSnapshots,
         groups: Groups,
     }
 }
@@ -265,7 +268,7 @@ impl VmService for VmApi {
         request: Request<ResizeVmRequest>,
     ) -> Result<Response<ResizeVmResponse>, Status> {
         let (by, deadline) = asked(&request)?;
-        let resized = self.resizer.resize(&by, request.into_inner(), deadline);
+        let resized = self.resizes.resize(&by, request.into_inner(), deadline);
         resized.await.map(Response::new)
     }
 
@@ -293,8 +296,12 @@ impl VmService for VmApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
-        let forked = self.forker.fork(&by, request, false, arrived, deadline);
-        forked.await.map(Response::new).map_err(Status::from)
+        let forked = self
+            .forker
+            .fork(&by, request, false, arrived, deadline)
+            .await?;
+        self.resized.note_fork(&by, &forked);
+        Ok(Response::new(forked))
     }
 
     async fn fork_group(
@@ -470,7 +477,9 @@ impl VmApi {
         let lifetime = lifetime(cluster, keep)?;
         let ha = spec::ha(request.on_host_loss())? == Some(true);
         let node_ports = self.node_ports(request, deadline).await?;
-        let attach = attach(cluster, &request.layers, request.devices.as_ref(), deadline).await?;
+        let mut attach =
+            attach(cluster, &request.layers, request.devices.as_ref(), deadline).await?;
+        attach.volumes = convert::volume::requests(&request.volumes, false);
 
         let network = request.network.as_ref();
         let policy = network.and_then(|network| network.egress.as_ref());
@@ -478,8 +487,13 @@ impl VmApi {
         let sandbox = request.sandbox.as_ref();
         let serving = serving(cluster, request.sleep_after_ms, sandbox, keep, deadline).await?;
 
-        let boots_from_disk = self.boots_from_disk(by, &request.image, deadline).await?;
-        let spec = spec::of_request(request, boots_from_disk.is_some(), &attach)?;
+        let image = self.image(by, &request.image, deadline).await?;
+        let boots_from_disk = image
+            .as_ref()
+            .and_then(|image| image.firmware.map(|_| image.guest_agent));
+        let allows_maxima =
+            image.is_some_and(|image| image.allows_maxima()) && cluster.state().has_feature(SIZES);
+        let spec = spec::of_request(request, boots_from_disk.is_some(), allows_maxima, &attach)?;
         let first_boot = self
             .first_boot(by, request, boots_from_disk, deadline)
             .await?;
@@ -577,20 +591,19 @@ impl VmApi {
         })
     }
 
-    /// Returns the kind of the guest's agent if VMs of an image boot from its disk.
-    async fn boots_from_disk(
+    /// Finds the image of a new VM. If there is none, the state refuses the command.
+    async fn image(
         &self,
         by: &Actor,
         image: &str,
         deadline: Instant,
-    ) -> Result<Option<GuestAgent>, ApiError> {
+    ) -> Result<Option<Arc<model::Image>>, ApiError> {
         // An image never changes, so an old state is as good as the latest if it has the image.
         let mut state = self.cluster.state();
         if names::image(&state, by, image).is_err() {
             state = self.cluster.read(deadline).await?;
         }
-        let image = names::image(&state, by, image).ok();
-        Ok(image.and_then(|image| image.firmware.map(|_| image.guest_agent)))
+        Ok(names::image(&state, by, image).ok().cloned())
     }
 
     /// Returns the ports of the node that the request maps to ports of the VM.

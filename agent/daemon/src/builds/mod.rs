@@ -107,6 +107,8 @@ impl Builds {
             recipe: Some(recipe),
             cpus: build.spec.cpus,
             memory_bytes: build.spec.memory_bytes,
+            max_cpus: build.spec.maxima.cpus,
+            max_memory_bytes: build.spec.maxima.memory_bytes,
             free_bytes: build.spec.free_bytes,
             min_free_bytes: build.spec.min_free_bytes,
             cpu_model: self.cpu_model.clone(),

@@ -12,6 +12,7 @@ pub fn request(layers: &[v1::LayerMount], devices: Option<&v1::DeviceRequest>) -
         mounts: mounts(layers),
         devices: named.map(|devices| devices.wanted.clone()),
         waits_for_devices: devices.is_some_and(|devices| devices.wait),
+        volumes: Default::default(),
     }
 }
 

@@ -1,8 +1,10 @@
 //! Converts nodes, certificates and roles.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use domain::{self, Actor, CertificateId, DrainCopies, Holding, Node, NodeId, Owned, State, Vm};
+use domain::{
+    self, Actor, CertificateId, DrainCopies, Holding, Node, NodeId, Owned, State, Vm, Volume,
+};
 use proto::v1;
 use raft::node::Status;
 
@@ -129,7 +131,7 @@ fn is_pending(drain: &domain::Drain, vm: &Vm) -> bool {
     !drain.stays.contains_key(&vm.id) && is_affected(drain, vm)
 }
 
-/// Reports the progress of a drain, with the VMs, snapshots and images that `by` may see.
+/// Reports the progress of a drain, with the VMs, snapshots, images and volumes that `by` may see.
 pub(super) fn drain(
     state: &State,
     by: &Actor,
@@ -168,13 +170,31 @@ pub(super) fn drain(
     };
     let is_copying = drain.copies == DrainCopies::Pending && is_online(node.id);
 
+    let (host_volumes, volumes): (Vec<_>, Vec<_>) = state
+        .volumes_on(node.id)
+        .filter(|_| node.is_leaving())
+        .partition(|volume| volume.is_host_folder());
+    let volume_problem = match &drain.volumes_stay {
+        _ if volumes.is_empty() => "",
+        Some(reason) if by.is_admin => reason,
+        Some(_) => "an administrator can see the reason",
+        None if !is_online(node.id) => "the node is offline",
+        None => "",
+    };
+    let is_moving_volumes = !volumes.is_empty() && volume_problem.is_empty();
+
     let mut message = v1::NodeDrain {
         since: Some(timestamp(drain.since)),
         moving: moving.map(|vm| vm.name_for(by)).collect(),
         stays: stays.collect(),
-        done: !is_copying && !state.vms.of(node.id).any(|vm| is_pending(drain, vm)),
+        done: !is_copying
+            && !is_moving_volumes
+            && !state.vms.of(node.id).any(|vm| is_pending(drain, vm)),
         suspends: drain.how != domain::DrainHow::Move,
         copy_problem: copy_problem.to_owned(),
+        volumes: visible_volumes(&volumes, by),
+        volume_problem: volume_problem.to_owned(),
+        host_volumes: visible_volumes(&host_volumes, by),
         ..Default::default()
     };
     for object in stranded {
@@ -186,6 +206,13 @@ pub(super) fn drain(
         }
     }
     message
+}
+
+fn visible_volumes(volumes: &[&Arc<Volume>], by: &Actor) -> Vec<String> {
+    volumes
+        .iter()
+        .filter_map(|volume| visible_name(&***volume, by))
+        .collect()
 }
 
 fn visible_name(object: &impl Owned, by: &Actor) -> Option<String> {

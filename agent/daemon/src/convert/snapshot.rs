@@ -83,6 +83,7 @@ pub fn snapshot(
     // An imported snapshot has no VM in this cluster.
     let visible_vm = Some(&snapshot.vm).filter(|_| !vm_hidden && snapshot.imported.is_empty());
     let in_store = state.is_whole_in_bucket(snapshot);
+    let maxima = snapshot.spec.maxima.unwrap_or_default();
 
     v1::Snapshot {
         id: snapshot.id.to_string(),
@@ -121,6 +122,10 @@ pub fn snapshot(
             .map(ToString::to_string)
             .collect(),
         image: image_name(state, by, snapshot.spec.image),
+        cpus: snapshot.spec.cpus,
+        memory_bytes: snapshot.spec.memory_bytes,
+        max_cpus: maxima.cpus,
+        max_memory_bytes: maxima.memory_bytes,
         qemu_version: content.map_or_else(String::new, |content| content.qemu_version.clone()),
         capture: content.map(|content| report_message(&content.report)),
         warm: snapshot.warm,

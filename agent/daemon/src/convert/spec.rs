@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use domain::{
-    Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits, MachineModel,
-    Network, RestartPolicy, Schedule, ScheduleChange, Unready, Vm, VmSpec,
+    Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits,
+    MAX_RESIZABLE_MEMORY, MachineModel, Network, RestartPolicy, Schedule, ScheduleChange, Size,
+    Unready, Vm, VmSpec,
 };
 use proto::v1;
 
@@ -13,10 +14,12 @@ use crate::errors::{ApiError, invalid};
 /// Default memory of a VM that boots a distribution from its disk, bytes.
 const DISTRIBUTION_MEMORY: u64 = 1 << 30;
 
-/// Reads the specification that a request asks for. `attach` has the request's devices.
+/// Reads the specification that a request asks for. `attach` has the request's devices. `allows_maxima` says whether
+/// its image and the cluster support maxima.
 pub fn of_request(
     request: &v1::CreateVmRequest,
     boots_from_disk: bool,
+    allows_maxima: bool,
     attach: &Attach,
 ) -> Result<VmSpec, ApiError> {
     if request.network.as_ref().is_some_and(is_contradictory) {
@@ -30,15 +33,20 @@ pub fn of_request(
     if boots_from_disk {
         default.memory_bytes = DISTRIBUTION_MEMORY;
     }
-    if boots_from_disk || attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
+    let has_devices = attach.devices.as_ref().is_some_and(|all| !all.is_empty());
+    if boots_from_disk || has_devices {
         default.machine = MachineModel::Q35;
     }
 
+    let size = Size {
+        cpus: request.cpus,
+        memory_bytes: request.memory_bytes,
+    }
+    .or(default.size());
     Ok(VmSpec {
-        cpus: unless_zero(request.cpus).unwrap_or(default.cpus),
-        memory_bytes: Some(request.memory_bytes)
-            .filter(|bytes| *bytes != 0)
-            .unwrap_or(default.memory_bytes),
+        cpus: size.cpus,
+        memory_bytes: size.memory_bytes,
+        maxima: maxima(request, size, allows_maxima && !has_devices),
         disk_bytes: request.disk_bytes,
         machine: machine(request.machine()).unwrap_or(default.machine),
         accelerator: accelerator(request.accelerator()),
@@ -49,6 +57,7 @@ pub fn of_request(
         },
         cmdline: request.cmdline.clone(),
         limits: limits(request.limits.unwrap_or_default()),
+        rates: super::rates::settings(request.rates).into(),
         restart: restart_policy(request.restart()),
         network: network(request.network.as_ref()),
         publish: publish(&request.publish)?,
@@ -59,6 +68,18 @@ pub fn of_request(
         attachments: default.attachments,
         egress: default.egress,
     })
+}
+
+/// Completes the maxima of a request. Stated ones are kept even if they are not possible, so that the state refuses them.
+fn maxima(request: &v1::CreateVmRequest, size: Size, are_possible: bool) -> Option<Size> {
+    let stated = Size {
+        cpus: request.max_cpus,
+        memory_bytes: request.max_memory_bytes,
+    };
+    if request.default_maxima && are_possible && size.memory_bytes <= MAX_RESIZABLE_MEMORY {
+        return Some(stated.or(size.default_maxima()));
+    }
+    stated.is_stated().then(|| stated.or(size))
 }
 
 fn is_contradictory(network: &v1::Network) -> bool {
@@ -76,9 +97,13 @@ pub(super) fn message(spec: &VmSpec) -> v1::Vm {
         MachineModel::Microvm => "microvm",
         MachineModel::Q35 => "q35",
     };
+    let maxima = spec.maxima.unwrap_or_default();
+
     v1::Vm {
         cpus: spec.cpus,
         memory_bytes: spec.memory_bytes,
+        max_cpus: maxima.cpus,
+        max_memory_bytes: maxima.memory_bytes,
         disk_bytes: spec.disk_bytes,
         machine: machine.to_owned(),
         accelerator: accelerator_message(spec.accelerator).into(),
@@ -344,6 +369,33 @@ mod tests {
         for one in [GuestAgent::ForkyPig, GuestAgent::Qemu, GuestAgent::None] {
             assert_eq!(guest_agent(guest_agent_message(one)), one);
         }
+    }
+
+    #[test]
+    fn default_maxima_apply_only_where_they_are_possible() {
+        let size = Size {
+            cpus: 2,
+            memory_bytes: 1 << 30,
+        };
+        let mut request = v1::CreateVmRequest::default();
+        assert_eq!(maxima(&request, size, true), None);
+
+        request.default_maxima = true;
+        assert_eq!(maxima(&request, size, true), Some(size.default_maxima()));
+        assert_eq!(maxima(&request, size, false), None);
+
+        request.max_cpus = 3;
+        assert_eq!(
+            maxima(&request, size, true),
+            Some(Size {
+                cpus: 3,
+                ..size.default_maxima()
+            })
+        );
+        assert_eq!(
+            maxima(&request, size, false),
+            Some(Size { cpus: 3, ..size })
+        );
     }
 
     #[test]

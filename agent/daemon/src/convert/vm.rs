@@ -4,7 +4,8 @@ use domain::{Actor, Ha, Holding, OperationId, Phase, Power, State, Vm, VmSource}
 use proto::{peer::ObservedVm, v1};
 
 use super::{
-    attach, ending_message, image_name, lifetime, sharing, snapshot::snapshot_id, spec, timestamp,
+    attach, ending_message, image_name, lifetime, rates, sharing, snapshot::snapshot_id, spec,
+    timestamp, volume,
 };
 use crate::vms::{guest::identity, status::VmPhase};
 
@@ -31,6 +32,8 @@ pub fn vm(
         Ha::Off => None,
         Ha::Arming | Ha::Restore => state.restore_point(vm),
     };
+    let mut warnings = observed.map_or_else(Vec::new, |observed| observed.warnings.clone());
+    warnings.extend(volume::warnings(state, vm));
 
     v1::Vm {
         id: vm.id.to_string(),
@@ -42,6 +45,8 @@ pub fn vm(
         state: vm_state(vm, observed, online).into(),
         reason: reason(state, vm, online),
         layers: attach::layers(state, by, &vm.spec.attachments.layers),
+        volumes: volume::mounts(state, by, vm),
+        rates: rates::message(state.rates_of(vm).into()),
 
         devices: state
             .devices_of(vm.id, vm.node)
@@ -84,7 +89,7 @@ pub fn vm(
             Power::Suspended => v1::PowerState::Suspended,
         }
         .into(),
-        warnings: observed.map_or_else(Vec::new, |observed| observed.warnings.clone()),
+        warnings,
 
         memory_use: observed.and_then(|observed| observed.memory_use),
         cpu_seconds: observed.map_or(0.0, |observed| observed.cpu_seconds),

@@ -58,6 +58,11 @@ impl ApiError {
                 Reason::NoQuorum,
                 "see `fpagent status`: most of the voters must run and reach each other",
             ),
+            Self::VolumeUnavailable(_) => Answer::new(
+                Unavailable,
+                Reason::NodeOffline,
+                "try again; `fpagent volume show` names the volume's node, and `fpagent doctor` checks it",
+            ),
             Self::NodeOffline { .. } => Answer::new(
                 Unavailable,
                 Reason::NodeOffline,
@@ -150,6 +155,10 @@ impl ApiError {
                 ..Answer::new(OutOfRange, Reason::BadPosition, FROM_THE_OLDEST)
             },
             Self::Store(error) => Answer::new(FailedPrecondition, Reason::WrongState, error.hint()),
+            Self::Path(error) => {
+                let (code, reason) = error.class();
+                Answer::new(code, reason, error.hint())
+            }
             Self::Internal(_) => Answer::new(Internal, Reason::WorkFailed, "see the agent's log"),
         }
     }
@@ -230,6 +239,14 @@ fn for_rejection(rejection: &Rejection) -> Answer {
                 "correct the value and try again",
             )
         },
+        Rejection::NotFound {
+            kind: ObjectKind::Volume,
+            ..
+        } => Answer::new(
+            NotFound,
+            Reason::NotFound,
+            "list the existing ones with `fpagent volume ls`; name that of another owner as OWNER/NAME",
+        ),
         Rejection::NotFound { kind, .. } => Answer::new(
             NotFound,
             Reason::NotFound,
@@ -247,6 +264,10 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             field: Some("name".to_owned()),
             ..Answer::new(AlreadyExists, Reason::NameTaken, "choose another name")
         },
+        Rejection::NotOwner {
+            kind: ObjectKind::Volume,
+            ..
+        } => Answer::new(PermissionDenied, Reason::NotAllowed, "ask its owner"),
         Rejection::NotOwner { .. } => Answer::new(
             PermissionDenied,
             Reason::NotAllowed,
@@ -291,6 +312,14 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             "only the store has these: copy them to nodes with `fpagent snapshot replicate` and `fpagent image \
              replicate`, or give them up with --force",
         ),
+        Rejection::InUse {
+            kind: ObjectKind::Volume,
+            ..
+        } => Answer::new(
+            FailedPrecondition,
+            Reason::InUse,
+            "delete these first, or take the volume from them with --force",
+        ),
         Rejection::InUse { .. } => {
             Answer::new(FailedPrecondition, Reason::InUse, "delete these first")
         }
@@ -310,6 +339,14 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             FailedPrecondition,
             Reason::NodeOffline,
             "see `fpagent node ls`",
+        ),
+        Rejection::WrongState {
+            problem: Problem::VolumeReadOnly { .. } | Problem::VolumeNotShared { .. },
+            ..
+        } => Answer::new(
+            PermissionDenied,
+            Reason::NotAllowed,
+            "its owner grants access with `fpagent share volume`, and writing with --writable",
         ),
         Rejection::WrongState { kind, .. } => Answer::new(
             FailedPrecondition,
@@ -367,6 +404,7 @@ fn list_command(kind: ObjectKind) -> &'static str {
         ObjectKind::Lock => "lease ls",
         ObjectKind::EgressLimit => "limit ls",
         ObjectKind::Bucket => "store show",
+        ObjectKind::Volume => "volume ls",
     }
 }
 

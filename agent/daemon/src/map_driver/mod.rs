@@ -263,6 +263,13 @@ fn job(map: &Map, most_output: usize) -> Job {
                 apart_from: spec.constraints.apart_from.clone(),
             }),
             egress: spec.egress.as_ref().map(convert::egress::change_message),
+            volumes: spec
+                .volumes
+                .mounts
+                .iter()
+                .map(convert::volume::request_message)
+                .collect(),
+            no_volumes: spec.volumes.drops_inherited,
             labels: [("map".to_owned(), map.id.to_string())].into(),
             ..ForkRequest::default()
         },

@@ -156,6 +156,30 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
         &[("SetLayers", OPERATOR), ("ReadLayerIndex", OPERATOR)],
     ),
     (
+        "forkypig.v1.VolumeService",
+        &[
+            ("CreateVolume", OPERATOR),
+            ("ListVolumes", VIEWER),
+            ("GetVolume", VIEWER),
+            ("ResizeVolume", OPERATOR),
+            ("DeleteVolume", OPERATOR),
+        ],
+    ),
+    (
+        "forkypig.v1.VolumeContentService",
+        &[
+            ("StatPath", OPERATOR),
+            ("ListFolder", OPERATOR),
+            ("ReadFile", OPERATOR),
+            ("WriteFile", OPERATOR),
+            ("CreateFolder", OPERATOR),
+            ("UpdatePath", OPERATOR),
+            ("RemovePath", OPERATOR),
+            ("CopyIn", OPERATOR),
+            ("CopyOut", OPERATOR),
+        ],
+    ),
+    (
         "forkypig.v1.DeviceService",
         &[
             ("ListDevices", VIEWER),
@@ -285,6 +309,15 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
     (
         "forkypig.peer.v1.StoreNodeService",
         &[("ProbeStore", NODE), ("ObserveStore", NODE)],
+    ),
+    (
+        "forkypig.peer.v1.VolumeNodeService",
+        &[
+            ("ConnectVolume", NODE),
+            ("ImportVolume", NODE),
+            ("ConfirmVolume", NODE),
+            ("CheckHostFolder", NODE),
+        ],
     ),
     (
         "grpc.health.v1.Health",

@@ -6,7 +6,7 @@ use archive::manifest::{self, Key, Manifest};
 use domain::{
     Accelerator, Blob, Content, DiskBlob, DiskLayer, FileId, FileUse, Firmware, GuestAgent,
     HistoryStep, Image, ImageId, ImportImage, ImportSnapshot, MachineModel, Mount, Network, NodeId,
-    Note, OperationId, Safety, SnapshotFiles, State, VmSpec,
+    Note, OperationId, Safety, Size, SnapshotFiles, State, VmSpec,
 };
 use qemu::hardware::Device;
 use ulid::Ulid;
@@ -198,8 +198,14 @@ fn vm_spec(manifest: &Manifest, image: ImageId, accelerator: Accelerator) -> VmS
 
     VmSpec {
         image,
-        cpus: machine.cpus,
-        memory_bytes: manifest.memory_bytes(),
+        cpus: machine.resizable.map_or(machine.cpus, |size| size.cpus),
+        memory_bytes: machine
+            .resizable
+            .map_or(manifest.memory_bytes(), |size| size.memory_bytes),
+        maxima: machine.resizable.map(|size| Size {
+            cpus: machine.cpus,
+            memory_bytes: size.max_memory_bytes,
+        }),
         disk_bytes: machine.disk_bytes,
         machine: if machine.machine_type == "microvm" {
             MachineModel::Microvm

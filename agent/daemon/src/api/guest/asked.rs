@@ -113,6 +113,7 @@ impl GuestRequests {
             | What::Receive(_)
             | What::Forward(_)
             | What::Grow(_)
+            | What::Resize(_)
             | What::Sandbox(_)
             | What::Trust(_)
             | What::Mounts(_)

@@ -16,6 +16,7 @@ fn state(vms: u128) -> State {
             how: DrainHow::Move,
             since: 10,
             stays: BTreeMap::new(),
+            volumes_stay: None,
         }),
         ..Member::new(NODE, "n1", "h:1", 0)
     };
@@ -140,6 +141,7 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
             how,
             since: 10,
             stays: BTreeMap::new(),
+            volumes_stay: None,
         });
     };
     own(&mut state, Some(DrainHow::Rest { schedulable: true }));

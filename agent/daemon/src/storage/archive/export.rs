@@ -13,7 +13,7 @@ use domain::{
 };
 use futures::{TryStreamExt as _, stream::BoxStream};
 use os::PAGE;
-use qemu::{checksum, memory_map::MemoryMap, names::BaseName, stream::map_trailer};
+use qemu::{checksum, memory_map::MemoryMap, memory_slots, names::BaseName, stream::map_trailer};
 use rustix::{
     fs::{SeekFrom, seek},
     io::Errno,
@@ -81,7 +81,11 @@ impl Export {
         }
 
         // A flat snapshot has no map.
-        let pages = (snapshot.spec.memory_bytes / PAGE as u64) as u32;
+        let spec = &snapshot.spec;
+        let ram_bytes = spec.maxima.map_or(spec.memory_bytes, |maxima| {
+            memory_slots::ram_bytes(maxima.memory_bytes)
+        });
+        let pages = (ram_bytes / PAGE as u64) as u32;
         let map = map.unwrap_or_else(|| MemoryMap::of_base(base_name(content.base), pages));
         let outline = outline(snapshot, content, &images, &map, entries);
         Ok(Arc::new(Self {
@@ -226,7 +230,12 @@ fn outline(
 
 fn machine(snapshot: &Snapshot, content: &Content) -> Machine {
     Machine {
-        cpus: snapshot.spec.cpus,
+        cpus: snapshot.spec.max_cpus(),
+        resizable: snapshot.spec.maxima.map(|maxima| manifest::Resizable {
+            cpus: snapshot.spec.cpus,
+            memory_bytes: snapshot.spec.memory_bytes,
+            max_memory_bytes: maxima.memory_bytes,
+        }),
         disk_bytes: snapshot.spec.disk_bytes,
         cmdline: snapshot.spec.cmdline.clone(),
         member: snapshot.member,
