@@ -97,8 +97,17 @@ impl ServerProcess {
 
     /// Ends the process if it runs, and removes its socket and its log.
     pub async fn stop(&self) -> io::Result<()> {
-        match self.open(&Command::Stop).await {
+        let connected = UnixStream::connect(self.0.socket()?.path()).await;
+        match connected {
             Ok(mut stream) => {
+                // The server also exits after a refusal, as when another node has deleted a shared volume.
+                if let Err(error) = self
+                    .wait_or_kill(control::call(&mut stream, &Command::Stop))
+                    .await?
+                    && error.kind() != io::ErrorKind::Other
+                {
+                    return Err(error);
+                }
                 let _closed_by_exit = self.wait_or_kill(stream.read_u8()).await?;
             }
             Err(error) if is_absence(&error) => {}
