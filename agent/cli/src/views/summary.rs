@@ -304,7 +304,7 @@ impl Summary for VolumeView {
             "Storage",
             [
                 ("location", self.place()),
-                ("used", size(self.used_bytes)),
+                ("used", self.used_text()),
                 ("size", joined(self.limit_bytes, size)),
             ],
         );

@@ -71,6 +71,12 @@ impl VolumeView {
         }
     }
 
+    /// Empty for a host's folder without a limit, whose files are not counted.
+    pub(super) fn used_text(&self) -> String {
+        self.limit_bytes
+            .map_or_else(String::new, |_| show_size(self.used_bytes))
+    }
+
     /// Says what the caller may do with the files.
     pub(super) fn access(&self) -> &'static str {
         if self.read_only {
@@ -126,7 +132,7 @@ impl Row for VolumeView {
     fn cells(&self, wide: bool) -> Vec<String> {
         let mut cells = vec![
             self.name.clone(),
-            show_size(self.used_bytes),
+            self.used_text(),
             self.limit_bytes.map_or_else(String::new, show_size),
             self.place(),
             self.access().to_owned(),
