@@ -20,6 +20,7 @@ use crate::{
         inode::{Access, Inode},
         tree::Tree,
     },
+    sessions::registry::REPLIES,
     volume::{SESSION_FOLDERS, Volume},
     wire::FrameWriter,
 };
@@ -135,7 +136,10 @@ impl<'a> Export<'a> {
         for name in beneath::own_names(&folder)? {
             // The agent may end sessions meanwhile.
             if let Some(file) = if_present(beneath::open(&folder, &name, OFlags::RDONLY))? {
-                file.lock_shared()?;
+                // After an early thaw, a client would hold the lock of its replies for ever.
+                if folder_name != REPLIES {
+                    file.lock_shared()?;
+                }
                 self.send(Item::SessionFile(folder_name.to_owned()), name.as_bytes())?;
                 self.send_data(&file, 0..file.metadata()?.len())?;
             }
