@@ -18,7 +18,7 @@ use guest::{
 };
 use proto::v1::{
     CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, CopyOutStart,
-    copy_in_request::Part as In, copy_out_request::Part as Out,
+    Reason, copy_in_request::Part as In, copy_out_request::Part as Out,
 };
 use tokio::{
     signal::ctrl_c,
@@ -171,7 +171,9 @@ async fn copy_in(
         };
         Ok(answer.map(|answers| (sender, answers)))
     });
-    let (requests, answers) = opened.await?;
+    let (requests, answers) = opened
+        .await
+        .map_err(|failure| with_volume_hint(failure, &remote))?;
 
     let (mut ends, mover) = files::sender();
     let work = Work::start(move |meter| files::send(source, &mut ends, meter));
@@ -217,7 +219,9 @@ pub(crate) async fn copy_out(
         };
         Ok(answer.map(|answers| (sender, answers)))
     });
-    let (requests, answers) = opened.await?;
+    let (requests, answers) = opened
+        .await
+        .map_err(|failure| with_volume_hint(failure, &remote))?;
 
     let (mut ends, mover) = files::receiver();
     let work = Work::start(move |meter| files::receive(to, Limits::OF_GUESTS, &mut ends, meter));
@@ -231,6 +235,16 @@ pub(crate) async fn copy_out(
         failed: None,
     };
     within(limit, converse(call, mover, work, progress)).await
+}
+
+/// A user who names a missing VM may mean a volume.
+fn with_volume_hint(failure: Failure, remote: &Remote) -> Failure {
+    match remote {
+        Remote::Vm(name) if failure.reason == Reason::NotFound => {
+            failure.and(&format!("a volume is written volume@{name}:PATH"))
+        }
+        _ => failure,
+    }
 }
 
 /// Ends a copy that takes longer than `limit`.

@@ -24,6 +24,7 @@ impl PathError {
             Errno::NAMETOOLONG => "a name or the path is too long, or the folders are too deep",
             Errno::NODATA => "the file became shorter while it was read",
             Errno::NOSPC | Errno::DQUOT | Errno::FBIG => "the volume is full",
+            Errno::ROFS => "the volume is read-only",
             other => return other.to_string(),
         };
         text.to_owned()
@@ -49,6 +50,9 @@ impl PathError {
                 "delete files, or raise the limit with `fpagent volume resize`; `fpagent df` shows whether its node is full"
             }
             Reason::NameTaken => "replace it, or choose another name",
+            Reason::NotAllowed if self.errno == Errno::ROFS => {
+                "its owner allows writing with `fpagent share volume --writable`, unless it is a read-only folder of a host"
+            }
             Reason::NotAllowed | Reason::WorkFailed => "check the volume's folder on its host",
             _ => "check the path, which begins at the volume's root",
         }

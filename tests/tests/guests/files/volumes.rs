@@ -44,11 +44,7 @@ fn a_tree_comes_back_from_a_volume_unchanged() -> anyhow::Result<()> {
 
     for (source, destination) in [("tree", "volume@data:"), ("volume@data:tree/.", "back")] {
         assert_eq!(copy(&cluster, source, destination)?.json()?["files"], files);
-        assert_eq!(
-            copy(&cluster, source, destination)?.json()?["sameFiles"],
-            files - 1,
-            "all but the empty file"
-        );
+        assert_eq!(copy(&cluster, source, destination)?.json()?["bytes"], 0);
     }
     assert_eq!(
         listed(&folder.join("tree/a"))?,
@@ -131,6 +127,7 @@ fn links_and_paths_stay_in_the_volume() -> anyhow::Result<()> {
         ("tree", "volume@data:file", "exists already"),
         ("tree/file", "volume@data:missing/", "no such file"),
         ("tree/file", "volume@missing:", "volume ls"),
+        ("tree/file", "data:", "volume@data:"),
     ] {
         copy(&cluster, source, destination)?.refused(&[problem])?;
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use domain::{Actor, VolumeAccess, VolumeId};
+use domain::{Actor, ObjectKind, Rejection, VolumeAccess, VolumeId};
 use guest::volume::{Create, FileId, Operation, ROOT, Read, Rename, Reply, SetAttributes};
 use proto::v1::VolumeEntry;
 use rustix::{
@@ -14,7 +14,11 @@ use tokio::time::timeout;
 use volume::client::{CallError, Client};
 
 use super::entry::{Entry, Place};
-use crate::{api::cluster_access::ClusterAccess, errors::ApiError, volumes::Connection};
+use crate::{
+    api::cluster_access::ClusterAccess,
+    errors::{ApiError, PathError},
+    volumes::Connection,
+};
 
 /// Size of reads and writes in bytes. A call holds a few such blocks in memory.
 pub const BLOCK: usize = 512 << 10;
@@ -34,12 +38,17 @@ impl Grant {
     pub fn check(&self) -> Result<(), ApiError> {
         let state = self.cluster.state();
         let volume = state.volumes.get(&self.volume);
-        let problem = match volume.and_then(|volume| volume.access_of(&self.by)) {
-            Some(access) if access >= self.access => return Ok(()),
-            Some(_) => "the volume is read-only for this owner",
-            None => "the volume was deleted, or is no longer shared",
-        };
-        Err(ApiError::NotAllowed(problem.to_owned()))
+        match volume.and_then(|volume| volume.access_of(&self.by)) {
+            Some(access) if access >= self.access => Ok(()),
+            Some(_) => Err(ApiError::Path(PathError {
+                path: "/".to_owned(),
+                errno: Errno::ROFS,
+            })),
+            None => Err(ApiError::Rejected(Rejection::NotFound {
+                kind: ObjectKind::Volume,
+                name: self.volume.to_string(),
+            })),
+        }
     }
 }
 
