@@ -123,8 +123,8 @@ fn a_running_guest_grows_and_gives_memory_back() -> anyhow::Result<()> {
     fp(&cluster, "fork v --name child")?;
     fp(&cluster, "vm resize child --memory 2G --cpus 2")?;
     check(&cluster, "child", 2, 2048)?;
-    let processes = shell(&cluster, 1, "child", "ulimit -u")?;
-    assert!(processes.trim().parse::<u32>()? > 7000, "{processes}");
+    let threads = shell(&cluster, 1, "child", "cat /proc/sys/kernel/threads-max")?;
+    assert!(threads.trim().parse::<u32>()? > 14_000, "{threads}");
 
     let digest = memory::write(&cluster, "child", "data", 16)?;
     fill(&cluster, "child", 600)?;

@@ -24,7 +24,7 @@ use crate::vms::{
 
 /// How long [work on files](crate::storage::snapshots::work) still pauses after a fork.
 const FIRST_REQUESTS: Duration = Duration::from_secs(1);
-/// How long a guest has priority while it applies its identity. A hostile guest never finishes.
+/// How long a guest has priority while it applies its identity, or its size. A hostile guest never finishes.
 const HEAD_START: Duration = Duration::from_secs(3);
 
 /// A child whose process has loaded the snapshot.
@@ -201,7 +201,7 @@ pub(super) async fn wait_for_identity(
 
 /// Lets a new guest run before all others, for [`HEAD_START`] or until the future is dropped. Only a few guests have
 /// this priority at once: hundreds together would take the processors from the agent.
-async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
+pub(super) async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
     if let Some(process) = handle.process() {
         let _turn = job
             .services

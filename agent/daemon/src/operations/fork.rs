@@ -275,9 +275,13 @@ impl<'a> Fork<'a> {
         result: &mut ChildResult,
     ) -> Result<(), OperationError> {
         let job = self.job;
+        let has_other_size = vm.spec.size() != job.snapshot.spec.size();
         if vm.spec.maxima.is_some() {
-            job.unless_cancelled(size::apply(&job.services.cluster, vm.id, handle))
-                .await??;
+            let resizing = size::apply(&job.services.cluster, vm.id, handle);
+            tokio::select! {
+                resized = job.unless_cancelled(resizing) => resized??,
+                never = children::run_first(job, handle), if has_other_size => match never {},
+            }
         }
 
         let has_larger_disk = disk::exceeds_snapshot(job.state, vm);
@@ -285,7 +289,7 @@ impl<'a> Fork<'a> {
             result.failed_steps.push(format!("grow: {problem}"));
         }
 
-        if has_larger_disk || vm.spec.size() != job.snapshot.spec.size() {
+        if has_larger_disk || has_other_size {
             result.ready_us = job.begun.elapsed().as_micros() as u64;
         }
         Ok(())
