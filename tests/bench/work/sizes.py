@@ -13,7 +13,7 @@ from .node import LIMIT, MIB, Node, running, timed
 
 MAXIMA = ("--max-memory", "8G", "--max-cpus", "4")
 """The defaults of templates."""
-SMALL = ("--memory", "512M", "--cpus", "1")
+SMALL = ("--memory", "1G", "--cpus", "1")
 LARGE = ("--memory", "4G", "--cpus", "2")
 REST = 1
 """Seconds in which a fork, or the agent, finishes its background work."""
@@ -79,7 +79,7 @@ def compare(node: Node, rounds: int) -> None:
 def resize(node: Node) -> None:
     node.fork_and_ask("@job", "child")
     print(f"\n`vm resize` to 4 GiB and two processors: {timed(node.call, 'vm', 'resize', 'child', *LARGE):.2f} s")
-    print(f"`vm resize` back: {timed(node.call, 'vm', 'resize', 'child', *SMALL):.2f} s")
+    print(f"Then to 1 GiB and one: {timed(node.call, 'vm', 'resize', 'child', *SMALL):.2f} s")
 
     node.call("fork", "@job", *LARGE, "--name", "full")
     script = "mount -o remount,size=100% /dev/shm; dd if=/dev/zero of=/dev/shm/fill bs=1M count=3700; free -m"

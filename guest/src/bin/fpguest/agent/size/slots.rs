@@ -97,13 +97,31 @@ impl Slots {
             return Ok(());
         }
         self.check_kernel()?;
+        self.grow(count, &plugged, &missing)
+    }
 
-        let of_kernel = plugged.iter().filter(|slot| slot.zone() == KERNEL_ZONE);
+    /// Plugs the `missing` ones of `count` slots. The kernel gets its share in the lower half, because the guest can
+    /// hardly shrink below a slot of the kernel.
+    fn grow(&self, count: u32, plugged: &[Slot], missing: &[Slot]) -> io::Result<()> {
+        let fixed = self.pluggable.start;
+        let (of_kernel, movable): (Vec<Slot>, Vec<Slot>) =
+            plugged.iter().partition(|slot| slot.zone() == KERNEL_ZONE);
         let lacking =
-            (count / KERNEL_RATIO).saturating_sub(self.pluggable.start + of_kernel.count() as u32);
-        let (for_kernel, movable) = missing.split_at(missing.len().min(lacking as usize));
+            (count / KERNEL_RATIO).saturating_sub(fixed + of_kernel.len() as u32) as usize;
+
+        let low = missing.partition_point(|slot| fixed + slot.0 < count / 2);
+        let (for_kernel, rest) = missing.split_at(low.min(lacking));
         plug(for_kernel, KERNEL_ZONE)?;
-        plug(movable, MOVABLE_ZONE)
+        plug(rest, MOVABLE_ZONE)?;
+
+        // This moves pages, which a fork then no longer shares. If one is pinned, the kernel does with less.
+        for slot in movable.iter().take(lacking - for_kernel.len()) {
+            if slot.take_offline().is_err() {
+                break;
+            }
+            slot.bring_online(KERNEL_ZONE)?;
+        }
+        Ok(())
     }
 
     fn devices(&self) -> impl DoubleEndedIterator<Item = Slot> + use<> {
@@ -121,10 +139,9 @@ impl Slots {
         order.sort_by_key(|(_, zone)| *zone != KERNEL_ZONE);
 
         for (done, (slot, _)) in order.iter().enumerate() {
-            // The kernel would try for ever to move a page that is pinned.
-            if let Err(error) = write_until(&slot.file("physical_node/online"), b"0", TIMEOUT) {
+            if let Err(error) = slot.take_offline() {
                 for (slot, zone) in &order[..done] {
-                    fs::write(slot.file("physical_node/state"), zone)?;
+                    slot.bring_online(zone)?;
                 }
                 let end = self.fixed_bytes() + u64::from(slot.0 + 1) * SLOT_BYTES;
                 return Err(io::Error::other(format!(
@@ -215,6 +232,15 @@ impl Slot {
             Ok(status) => status.trim() != "0",
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
+    }
+
+    /// Moves all data out of the slot. The kernel would try for ever to move a page that is pinned.
+    fn take_offline(self) -> io::Result<()> {
+        write_until(&self.file("physical_node/online"), b"0", TIMEOUT)
+    }
+
+    fn bring_online(self, zone: &str) -> io::Result<()> {
+        fs::write(self.file("physical_node/state"), zone)
     }
 
     fn zone(self) -> &'static str {
