@@ -185,10 +185,11 @@ fi
 if [ "$what" = rates ]; then
     "$repo/deploy/deps.sh" --test
     mkdir -p "$out"
-    "$repo/deploy/build-image.sh" debian "$repo/.local/image/debian"
+    images=$repo/.local/image
+    for image in tiny debian; do "$repo/deploy/build-image.sh" $image "$images/$image"; done
     find_fpagent "${FP_PROFILE:-dist}"
     PYTHONPATH=$repo/tests/bench exec unshare --net sh -c 'ip link set lo up && exec python3 -Bu -m work.rates "$@"' - \
-        "$fpagent" "$repo/.local/image/debian" "$out"
+        "$fpagent" "$images" "$out"
 fi
 
 if [ "$what" = sizes ]; then

@@ -1,7 +1,7 @@
 """The measurements of `deploy/bench.sh rates`: what a guest reaches under each limit, and its pause in a capture.
 
-Arguments: the program, the folder of the Debian image, and a folder for logs. Runs in a network namespace of its own.
-Fails if a rate differs from its limit by more than a fifth.
+Arguments: the program, the folder with the images tiny and debian, and a folder for logs. Runs in a network namespace
+of its own. Fails if a rate differs from its limit by more than a fifth.
 """
 
 import socket
@@ -20,7 +20,7 @@ SECONDS = 10
 """How long each transfer takes at its limit."""
 OPERATIONS, DISK_RATE, NETWORK_RATE = 200, 10 * MIB, MIB
 AMOUNT = SECONDS * NETWORK_RATE
-PACKET, CAPTURES = 1400, 7
+PACKET, CAPTURES = 1400, 5
 SOURCE, SINK = 7001, 7002
 HOST = "10.0.2.2"
 
@@ -168,13 +168,13 @@ def pause(node: Node) -> float:
 
 
 def main() -> None:
-    program, image, logs = (Path(argument).resolve() for argument in sys.argv[1:])
+    program, images, logs = (Path(argument).resolve() for argument in sys.argv[1:])
     missed = []
     with running(program, logs) as node:
         node.call("volume", "create", "data", "--size=1G")
         options = ["--group=app", f"--publish={SOURCE}", f"--publish={SINK}", "--volume=/data=data"]
-        node.boot("v", image, "1G", options=options)
-        node.boot("peer", image, "512M", options=["--group=app"])
+        node.boot("v", images / "debian", "1G", options=options)
+        node.boot("peer", images / "tiny", "256M", options=["--group=app"])
         node.call("vm", "pause", "peer")
 
         for result in results(node):
