@@ -158,6 +158,9 @@ impl VmHandle {
 
     /// Kills the VM's process, and deletes its files. Waits only until the command is queued.
     pub async fn destroy(&self) {
+        // Otherwise the reconciler would report a failed fork as running, until its process has ended.
+        self.seen.send_modify(|seen| seen.busy = true);
+
         // If the task has ended, there is nothing left to destroy.
         let _gone = self.tell(VmCommand::Destroy).await;
     }
