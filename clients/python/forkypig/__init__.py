@@ -1,7 +1,10 @@
 """Fork, reset and map running virtual machines. `forkypig.aio` has the same classes for asyncio."""
 
 from ._egress import Egress
+from ._rates import Rates
 from ._results import CommandError, Error, Output, Result
-from ._sync import Cluster, Group, Snapshot, Vm
+from ._sync import Cluster, Group, Snapshot, Vm, Volume
 
-__all__ = ["Cluster", "CommandError", "Egress", "Error", "Group", "Output", "Result", "Snapshot", "Vm"]
+__all__ = [
+    "Cluster", "CommandError", "Egress", "Error", "Group", "Output", "Rates", "Result", "Snapshot", "Vm", "Volume",
+]

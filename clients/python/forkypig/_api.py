@@ -16,7 +16,10 @@ from grpclib.events import SendRequest, listen
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from ._results import Error
-from .v1 import archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, map_grpc, snapshot_grpc, vm_grpc
+from .v1 import (
+    archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, map_grpc, node_grpc, node_pb2, snapshot_grpc,
+    vm_grpc, volume_content_grpc, volume_grpc,
+)
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
@@ -53,6 +56,20 @@ class Api:
         self.maps = map_grpc.MapServiceStub(self.channel)
         self.egress = egress_grpc.EgressServiceStub(self.channel)
         self.gateway = gateway_grpc.GatewayServiceStub(self.channel)
+        self.nodes = node_grpc.NodeServiceStub(self.channel)
+        self.volumes = volume_grpc.VolumeServiceStub(self.channel)
+        self.volume_content = volume_content_grpc.VolumeContentServiceStub(self.channel)
+        self._knows_volumes = False
+
+    async def require_volumes_and_sizes(self) -> None:
+        """Fails if an agent is older than volumes, sizes and rate limits. It would ignore them in a request."""
+        if self._knows_volumes:
+            return
+
+        for node in (await call(self.nodes.ListNodes, node_pb2.ListNodesRequest())).nodes:
+            if node.HasField("capacity") and "volumes" not in node.capacity.features:
+                raise Error(f"volumes, sizes and rate limits need a newer agent on {node.name}", "NOT_SUPPORTED")
+        self._knows_volumes = True
 
 
 @contextmanager

@@ -58,6 +58,10 @@ def _groups(groups: list[aio.Group]) -> list[Group]:
     return [Group(group) for group in groups]
 
 
+def _volumes(volumes: list[aio.Volume]) -> list[Volume]:
+    return [Volume(volume) for volume in volumes]
+
+
 class _Object(Generic[Inner]):
     def __init__(self, inner: Inner) -> None:
         self._inner, self.id, self.name = inner, inner.id, inner.name
@@ -101,6 +105,7 @@ class Vm(_Object[aio.Vm]):
     set_egress = _plain(aio.Vm.set_egress)
     connections = _plain(aio.Vm.connections)
     snapshot = _wrapped(aio.Vm.snapshot, Snapshot)
+    resize = _plain(aio.Vm.resize)
     suspend = _plain(aio.Vm.suspend)
     resume = _plain(aio.Vm.resume)
     delete = _plain(aio.Vm.delete)
@@ -128,6 +133,20 @@ class Group(_Object[aio.Group]):
     delete = _plain(aio.Group.delete)
 
 
+class Volume(_Object[aio.Volume]):
+    """A folder that outlives VMs. Leaving its `with` block deletes it, with its files."""
+
+    info = _plain(aio.Volume.info)
+    resize = _plain(aio.Volume.resize)
+    read = _plain(aio.Volume.read)
+    write = _plain(aio.Volume.write)
+    download = _plain(aio.Volume.download)
+    upload = _plain(aio.Volume.upload)
+    entries = _plain(aio.Volume.entries)
+    remove = _plain(aio.Volume.remove)
+    delete = _plain(aio.Volume.delete)
+
+
 class Cluster:
     """A connection to the HTTP gateway of any node. The defaults are FORKYPIG_URL and FORKYPIG_KEY."""
 
@@ -150,6 +169,9 @@ class Cluster:
     pull = _wrapped(aio.Cluster.pull, Snapshot)
     pull_image = _plain(aio.Cluster.pull_image)
     group = _wrapped(aio.Cluster.group, Group)
+    create_volume = _wrapped(aio.Cluster.create_volume, Volume)
+    volume = _wrapped(aio.Cluster.volume, Volume)
+    volumes = _wrapped(aio.Cluster.volumes, _volumes)
     create_secret = _plain(aio.Cluster.create_secret)
     secrets = _plain(aio.Cluster.secrets)
     delete_secret = _plain(aio.Cluster.delete_secret)

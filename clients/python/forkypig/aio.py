@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
 import math
 import os
@@ -14,13 +15,14 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol, Self
 
-from . import _archives, _egress, _images, _streams
+from . import _archives, _egress, _images, _rates, _streams, _volumes
 from ._api import Api, call
 from ._egress import Egress
+from ._rates import Rates
 from ._results import CommandError, Error, Output, Result
 from .v1 import (
     archive_pb2, egress_pb2, gateway_pb2, guest_pb2, history_pb2, lease_pb2, map_pb2, snapshot_pb2, template_pb2,
-    vm_pb2,
+    vm_pb2, volume_content_pb2, volume_pb2,
 )
 
 Command = str | Sequence[str]
@@ -28,10 +30,14 @@ Command = str | Sequence[str]
 
 
 class Identified(Protocol):
-    """A VM or a snapshot, of this client or of the blocking one."""
+    """A VM, a snapshot or a volume, of this client or of the blocking one."""
 
     @property
     def id(self) -> str: ...
+
+
+Mounts = Mapping[str, Identified | str]
+"""Volumes by their path in the guest. Each is a `Volume`, a name, or `NAME:ro` for a read-only mount."""
 
 
 class Cluster:
@@ -60,16 +66,23 @@ class Cluster:
     async def create(
         self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
         ttl: float | None = None, sleep_after: float | None = None, egress: Egress | None = None,
+        volumes: Mounts | None = None, max_cpus: int = 0, max_memory_mib: int = 0, rates: Rates | None = None,
     ) -> Vm:
         """Boots a VM, and waits until it runs. It is deleted after `ttl`.
 
         `image` is a name, or docker://NAME:TAG, which is imported if it is missing: see `pull_image`.
+        Within `max_cpus` and `max_memory_mib`, the VM and its forks can change their size without a boot.
         """
+        if volumes or max_cpus or max_memory_mib or rates:
+            await self.api.require_volumes_and_sizes()
         if ":" in image:
             image = await self.pull_image(image)
+
         request = vm_pb2.CreateVmRequest(
             name=name, image=image, cpus=cpus, memory_bytes=memory_mib << 20, group=group, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), network=vm_pb2.Network(egress=_egress.message(egress)),
+            volumes=_mounts(volumes), max_cpus=max_cpus, max_memory_bytes=max_memory_mib << 20,
+            rates=_rates.message(rates),
         )
         vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
         await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)
@@ -123,6 +136,21 @@ class Cluster:
         found = await call(self.api.vms.GetGroup, vm_pb2.GetGroupRequest(group=name))
         return Group(self.api, found.id, found.name)
 
+    async def create_volume(self, name: str, *, size_mib: int = 0, node: str = "") -> Volume:
+        """Creates an empty volume, which holds 10 GiB by default."""
+        request = volume_pb2.CreateVolumeRequest(name=name, limit_bytes=size_mib << 20, node=node)
+        return Volume(self.api, (await call(self.api.volumes.CreateVolume, request)).id, name)
+
+    async def volume(self, name: str) -> Volume:
+        """Finds a volume by its name or id."""
+        found = await call(self.api.volumes.GetVolume, volume_pb2.GetVolumeRequest(volume=name))
+        return Volume(self.api, found.id, found.name)
+
+    async def volumes(self) -> list[Volume]:
+        """Lists the volumes that the key may see."""
+        parts = await call(self.api.volumes.ListVolumes, volume_pb2.ListVolumesRequest())
+        return [Volume(self.api, volume.id, volume.name) for part in parts for volume in part.volumes]
+
     async def create_secret(self, name: str, value: str, *, replace: bool = False) -> None:
         """Stores a value for `Egress.inject`, encrypted. No guest and no call can read it."""
         request = egress_pb2.CreateSecretRequest(name=name, value=value, replace=replace)
@@ -169,15 +197,24 @@ class Source(Object):
         self, count: int = 1, *, name: str = "", node: str = "", spread: bool = False, ttl: float | None = None,
         sleep_after: float | None = None, settings: Mapping[str, str] | None = None,
         secrets: Mapping[str, str | bytes] | None = None, egress: Egress | None = None, boot_disk: bool = False,
+        volumes: Mounts | None = None, inherit_volumes: bool = True, cpus: int = 0, memory_mib: int = 0,
+        disk_mib: int = 0, rates: Rates | None = None,
     ) -> list[Vm]:
         """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret.
 
         With `boot_disk`, copies of a snapshot boot its disk, without its processes and unwritten data.
+        `volumes` adds to those that the copies share with the source. `cpus` and `memory_mib` must be within the
+        source's maxima.
         """
+        if volumes or cpus or memory_mib or disk_mib or rates:
+            await self._api.require_volumes_and_sizes()
+
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), settings=settings, egress=_egress.message(egress),
             secrets={key: _bytes(value) for key, value in (secrets or {}).items()}, boot_disk=boot_disk,
+            volumes=_mounts(volumes), no_volumes=not inherit_volumes, cpus=cpus, memory_bytes=memory_mib << 20,
+            disk_bytes=disk_mib << 20, rates=_rates.message(rates),
         )
         children = (await call(self._api.vms.Fork, request)).children
         vms = [Vm(self._api, child.id, child.name) for child in children]
@@ -199,15 +236,19 @@ class Source(Object):
     async def map(
         self, command: Command, inputs: Iterable[str | bytes], *, parallel: int = 8, spread: bool = False,
         retries: int = 2, timeout: float | None = None, egress: Egress | None = None,
+        volumes: Mounts | None = None, inherit_volumes: bool = True,
     ) -> list[Result]:
         """Runs a command once for each standard input, each time in a new fork. Results are in the inputs' order."""
         items = [_bytes(item) for item in inputs]
         if not items:
             return []
+        if volumes:
+            await self._api.require_volumes_and_sizes()
+
         request = map_pb2.StartMapRequest(
             source=self._PREFIX + self.id, count=len(items), inputs=items, argv=_argv(command), parallel=parallel,
             spread=spread, retries=retries, limit_ms=_ms(timeout), lease_ttl_ms=60_000,
-            egress=_egress.message(egress),
+            egress=_egress.message(egress), volumes=_mounts(volumes), no_volumes=not inherit_volumes,
         )
         started = await call(self._api.maps.StartMap, request)
         try:
@@ -338,6 +379,20 @@ class Vm(Source):
         to = snapshot if isinstance(snapshot, str) else snapshot.id
         await call(self._api.vms.ResetVm, vm_pb2.ResetVmRequest(vm=self.id, snapshot=to, boot_disk=boot_disk))
 
+    async def resize(
+        self, *, cpus: int = 0, memory_mib: int = 0, disk_mib: int = 0, rates: Rates | None = None,
+    ) -> None:
+        """Changes the stated values without a boot. `cpus` and `memory_mib` must be within the VM's maxima."""
+        if cpus or memory_mib or rates:
+            await self._api.require_volumes_and_sizes()
+
+        request = vm_pb2.ResizeVmRequest(
+            vm=self.id, cpus=cpus, memory_bytes=memory_mib << 20, disk_bytes=disk_mib << 20,
+            rates=_rates.message(rates),
+        )
+        if problem := (await call(self._api.vms.ResizeVm, request)).file_system_problem:
+            raise Error(f"the disk has grown, but not its root file system: {problem}")
+
     async def suspend(self) -> None:
         """Saves the VM to disk, and frees its memory."""
         await call(self._api.vms.SuspendVm, vm_pb2.SuspendVmRequest(vm=self.id))
@@ -373,6 +428,53 @@ class Group(Object):
         await call(self._api.vms.DeleteGroup, vm_pb2.DeleteGroupRequest(group=self.id, force=True))
 
 
+class Volume(Object):
+    """A folder that outlives VMs. Paths begin at its root. None of the methods needs a VM."""
+
+    async def info(self) -> volume_pb2.Volume:
+        """Returns the volume's size and location, and the VMs that mount it."""
+        return await call(self._api.volumes.GetVolume, volume_pb2.GetVolumeRequest(volume=self.id))
+
+    async def resize(self, size_mib: int) -> None:
+        """Changes the size limit, also while VMs use the volume."""
+        request = volume_pb2.ResizeVolumeRequest(volume=self.id, limit_bytes=size_mib << 20)
+        await call(self._api.volumes.ResizeVolume, request)
+
+    async def read(self, path: str) -> Output:
+        """Returns the content of a file."""
+        content = io.BytesIO()
+        await _volumes.read(self._api, volume_content_pb2.ReadFileRequest(volume=self.id, path=path), content)
+        return Output(content.getvalue())
+
+    async def write(self, path: str, content: str | bytes) -> None:
+        """Creates or replaces a file, and creates missing folders. Guests never see a part of the content."""
+        await _volumes.write(self._api, self.id, path, io.BytesIO(_bytes(content)))
+
+    async def download(self, path: str, file: str | Path) -> None:
+        """Like `read`, into a local file of any size."""
+        await _volumes.download(self._api, volume_content_pb2.ReadFileRequest(volume=self.id, path=path), Path(file))
+
+    async def upload(self, file: str | Path, path: str) -> None:
+        """Like `write`, from a local file of any size."""
+        with open(file, "rb") as content:
+            await _volumes.write(self._api, self.id, path, content)
+
+    async def entries(self, path: str = "/", *, depth: int = 1) -> list[volume_content_pb2.VolumeEntry]:
+        """Lists `depth` levels of a folder, sorted by path."""
+        request = volume_content_pb2.ListFolderRequest(volume=self.id, path=path, depth=depth)
+        parts = await call(self._api.volume_content.ListFolder, request)
+        return sorted((entry for part in parts for entry in part.entries), key=lambda entry: entry.path)
+
+    async def remove(self, path: str, *, recursive: bool = False) -> None:
+        """Removes a file, a link or a folder. A folder with content needs `recursive`."""
+        request = volume_content_pb2.RemovePathRequest(volume=self.id, path=path, recursive=recursive)
+        await call(self._api.volume_content.RemovePath, request)
+
+    async def delete(self, *, force: bool = False) -> None:
+        """Deletes the volume with its files. Without `force`, fails while VMs mount it."""
+        await call(self._api.volumes.DeleteVolume, volume_pb2.DeleteVolumeRequest(volume=self.id, force=force))
+
+
 async def _all_or_none(copies: Sequence[Object], errors: Iterable[str]) -> None:
     if error := next(filter(None, errors), None):
         await asyncio.gather(*(copy.__aexit__() for copy in copies))
@@ -385,6 +487,17 @@ def _ms(seconds: float | None) -> int:
 
 def _keep(ttl: float | None) -> lease_pb2.Keep | None:
     return None if ttl is None else lease_pb2.Keep(ttl_ms=_ms(ttl))
+
+
+def _mounts(volumes: Mounts | None) -> list[volume_pb2.VolumeMount]:
+    mounts = []
+    for path, volume in (volumes or {}).items():
+        text = volume if isinstance(volume, str) else volume.id
+        name = text.removesuffix(":ro")
+        if not name:
+            raise ValueError(f"the volume for {path} has no name")
+        mounts.append(volume_pb2.VolumeMount(path=path, volume=name, read_only=name != text))
+    return mounts
 
 
 def _login(login: tuple[str, str] | None) -> template_pb2.RegistryLogin | None:

@@ -18,8 +18,12 @@ def cluster():
         yield cluster
 
 
+def examples():
+    return re.findall(r"```python\n(.*?)```", (REPOSITORY / "clients/python/README.md").read_text(), re.DOTALL)
+
+
 def test_the_example_in_its_documentation(capsys, cluster):
-    example = re.search(r"```python\n(.*?)```", (REPOSITORY / "clients/python/README.md").read_text(), re.DOTALL)[1]
+    example = examples()[0]
     for _ in range(2):
         exec(example.replace("fork(10", "fork(2"), {})
         assert capsys.readouterr().out.split() == ["demo-1", "s3cret", "demo-2", "s3cret"]
@@ -30,7 +34,7 @@ def test_both_clients_have_the_same_methods():
     def methods(module, name):
         return {method for method in dir(getattr(module, name)) if method[0] != "_"} - {"api"}
 
-    for name in "Cluster", "Vm", "Snapshot", "Group":
+    for name in "Cluster", "Vm", "Snapshot", "Group", "Volume":
         assert methods(forkypig, name) == methods(aio, name)
 
 
@@ -99,3 +103,53 @@ def test_history_and_archives(cluster, vm, tmp_path):
     assert snapshot.push(reference, login=login).moved_bytes > 0
     for copy in cluster.import_snapshot(tmp_path / "a.fps", name=unique()), cluster.pull(reference, login=login):
         assert copy.diff(snapshot, path="/root") == []
+
+
+def test_the_example_of_volumes_and_sizes(capsys, cluster):
+    exec(examples()[1], {})
+    assert capsys.readouterr().out.strip() == "hello from 2 processors"
+    cluster.volume("work").delete()
+
+
+def test_files_of_a_volume(cluster, tmp_path):
+    content = random.Random(1).randbytes(5_000_000)
+    (tmp_path / "sent").write_bytes(content)
+
+    with cluster.create_volume(unique(), size_mib=1, node="node1") as volume:
+        with pytest.raises(forkypig.Error, match="full"):
+            volume.write("/large", content * 8)
+        volume.resize(16)
+        assert volume.info().limit_bytes == 16 << 20
+
+        volume.upload(tmp_path / "sent", "/a/grüß")
+        volume.write("/empty", "")
+        volume.download("/a/grüß", tmp_path / "received")
+        assert [entry.path for entry in volume.entries(depth=2)] == ["/a", "/a/grüß", "/empty"]
+        assert volume.read("/empty") == b""
+
+        volume.remove("/a", recursive=True)
+        with pytest.raises(forkypig.Error) as failed:
+            volume.download("/a/grüß", tmp_path / "received")
+        assert failed.value.reason == "NOT_FOUND"
+        assert (tmp_path / "received").read_bytes() == content
+        assert volume.id in [one.id for one in cluster.volumes()]
+
+    assert volume.id not in [one.id for one in cluster.volumes()]
+
+
+def test_volumes_of_forks_and_maps_and_a_resize(cluster):
+    with cluster.create_volume(unique()) as volume, cluster.create(unique(), "tiny", max_cpus=2) as vm:
+        vm.map("cat >/out/$FP_INDEX", ["one", "two"], volumes={"/out": volume})
+        with vm.fork(volumes={"/in": f"{volume.name}:ro"})[0] as reader:
+            assert reader.read("/in/1") == b"two"
+            assert "Read-only" in reader.run("touch /in/new", check=False).stderr.text
+            with pytest.raises(forkypig.Error, match=reader.name):
+                volume.delete()
+            with reader.fork(inherit_volumes=False)[0] as without:
+                assert without.run("test -e /in/1", check=False).exit_code == 1
+
+        vm.resize(cpus=2, rates=forkypig.Rates(disk_operations=500, network_bytes=1 << 20))
+        vm.resize(rates=forkypig.Rates(network_bytes=0))
+        rates = vm.info().rates
+        assert (rates.disk_operations, rates.network_bytes) == (500, 0)
+        assert vm.run("nproc").stdout == b"2\n"

@@ -1,0 +1,41 @@
+"""Streams files to and from volumes."""
+
+import asyncio
+import os
+import tempfile
+from pathlib import Path
+from typing import BinaryIO
+
+from ._api import Api, translated
+from .v1.volume_content_pb2 import ReadFileRequest, WriteFileRequest
+
+CHUNK = 1 << 20
+
+
+async def read(api: Api, request: ReadFileRequest, file: BinaryIO) -> None:
+    with translated():
+        async with api.volume_content.ReadFile.open() as stream:
+            await stream.send_message(request, end=True)
+            async for part in stream:
+                await asyncio.to_thread(file.write, part.chunk)
+
+
+async def download(api: Api, request: ReadFileRequest, path: Path) -> None:
+    """The file gets its name only when it is complete."""
+    with tempfile.TemporaryDirectory(prefix=".fpagent-download", dir=path.parent) as folder:
+        partial = Path(folder, "partial")
+        with partial.open("wb") as file:
+            await read(api, request, file)
+        os.replace(partial, path)
+
+
+async def write(api: Api, volume: str, path: str, file: BinaryIO) -> None:
+    with translated():
+        async with api.volume_content.WriteFile.open() as stream:
+            # After a refusal, leaving the block raises its reason.
+            await stream.send_message(WriteFileRequest(volume=volume, path=path, replace=True, parents=True))
+            while chunk := await asyncio.to_thread(file.read, CHUNK):
+                await stream.send_message(WriteFileRequest(chunk=chunk))
+
+            await stream.send_message(WriteFileRequest(complete=True), end=True)
+            await stream.recv_message()
