@@ -1,4 +1,4 @@
-//! The description of an exported snapshot. It has no field for rights: ports, policies and devices never travel.
+//! The description of an exported snapshot. It has no field for rights: ports, policies, devices and volumes never travel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,9 @@ use std::{
 
 use os::PAGE;
 use qemu::{
+    hardware::Device,
     memory_map::{MemoryMap, PageSource},
+    memory_slots,
     page_set::PageSet,
     sparse,
 };
@@ -77,7 +79,11 @@ pub struct Manifest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Machine {
+    /// The processors of the virtual hardware.
     pub cpus: u32,
+    /// Set for a VM with maxima.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resizable: Option<Resizable>,
     pub disk_bytes: u64,
     /// The VM's addition to the image's kernel command line.
     pub cmdline: String,
@@ -91,6 +97,15 @@ pub struct Machine {
     pub devices: Vec<String>,
     /// Whether the guest's agent answered at the capture.
     pub agent_answers: bool,
+}
+
+/// The part of its virtual hardware that a guest with maxima had at the capture.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Resizable {
+    pub cpus: u32,
+    pub memory_bytes: u64,
+    pub max_memory_bytes: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -198,6 +213,7 @@ impl Manifest {
         // The later checks rely on each named file being listed.
         self.check_files()?;
         self.check_memory()?;
+        self.check_maxima()?;
         self.check_image()?;
 
         require(
@@ -319,6 +335,26 @@ impl Manifest {
             )?;
         }
         Ok(())
+    }
+
+    fn check_maxima(&self) -> Result<(), &'static str> {
+        let has_slots = self
+            .machine
+            .devices
+            .iter()
+            .any(|device| device == Device::MemorySlots.name());
+        require(
+            has_slots == self.machine.resizable.is_some(),
+            "it needs both maxima and memory slots, or neither",
+        )?;
+
+        let maximum = self.machine.resizable.map(|size| size.max_memory_bytes);
+        require(
+            maximum.is_none_or(|bytes| {
+                bytes <= MAX_MEMORY && memory_slots::ram_bytes(bytes) == self.memory_bytes()
+            }),
+            "its memory does not match its maximum",
+        )
     }
 
     pub fn memory_bytes(&self) -> u64 {

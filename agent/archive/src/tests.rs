@@ -66,6 +66,35 @@ fn a_manifest_cannot_point_outside_its_files() {
 }
 
 #[test]
+fn maxima_must_match_the_memory_and_the_devices() {
+    // The memory of a VM with a maximum of 1 GiB.
+    let mut manifest = changed("7680", "294400").unwrap();
+    let problem = |manifest: &Manifest| {
+        Manifest::parse(&serde_json::to_vec(manifest).unwrap())
+            .err()
+            .map(|error| error.to_string())
+    };
+    let size = |max_memory_bytes| {
+        Some(crate::manifest::Resizable {
+            cpus: 1,
+            memory_bytes: 256 << 20,
+            max_memory_bytes,
+        })
+    };
+
+    manifest.machine.resizable = size(1 << 30);
+    assert!(problem(&manifest).unwrap().contains("memory slots"));
+
+    manifest.machine.devices.push("memory-slots".into());
+    assert_eq!(problem(&manifest), None);
+
+    for wrong in [2 << 30, u64::MAX] {
+        manifest.machine.resizable = size(wrong);
+        assert!(problem(&manifest).unwrap().contains("its maximum"));
+    }
+}
+
+#[test]
 fn a_snapshot_needs_only_the_segments_with_new_pages() {
     let (old, mut new) = (
         changed("", "").unwrap(),
