@@ -144,6 +144,7 @@ fn second_proposals() -> Vec<(&'static str, Proposal)> {
         command: ResizeVm {
             vm: "web".into(),
             disk_bytes: 1 << 30,
+            ..Default::default()
         }
         .into(),
         ..create.clone()
@@ -289,6 +290,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::eviction::proposals());
     all.extend(samples::templates::everywhere());
     all.extend(samples::durability::proposals());
+    all.extend(samples::resources::proposals());
     all
 }
 
@@ -297,7 +299,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 9] {
+fn third_states() -> [(String, State); 10] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -332,6 +334,10 @@ fn third_states() -> [(String, State); 9] {
         (
             features::BUCKET.to_owned(),
             samples::durability::added_to(full.clone()),
+        ),
+        (
+            features::VOLUMES.to_owned(),
+            samples::resources::added_to(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

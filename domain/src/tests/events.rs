@@ -28,6 +28,7 @@ impl World {
             object: ObjectName::Vm(vm.into()),
             with: Some(with.into()),
             stop,
+            is_writable: false,
         });
     }
 }
@@ -210,6 +211,7 @@ impl World {
             object: ObjectName::Image("tiny".into()),
             with: None,
             stop: false,
+            is_writable: false,
         });
     }
 }

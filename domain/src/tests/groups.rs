@@ -35,7 +35,12 @@ impl World {
     }
 
     /// Starts a group fork and returns its operations.
-    fn fork_group(&mut self, group: &str, count: u32, name: Option<&str>) -> Vec<OperationId> {
+    pub(super) fn fork_group(
+        &mut self,
+        group: &str,
+        count: u32,
+        name: Option<&str>,
+    ) -> Vec<OperationId> {
         let command = self.group_fork(group, count, name);
         let first = self.begun(command);
         // Skips the ids that the group fork's operations use. Real ids are never that close.

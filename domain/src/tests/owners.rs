@@ -16,6 +16,7 @@ impl World {
             object,
             with: with.map(Into::into),
             stop,
+            is_writable: false,
         })
     }
 }
@@ -84,6 +85,7 @@ fn naming(
         object,
         with: None,
         stop: false,
+        is_writable: false,
     };
     let source = |vm: Option<&str>| ForkSource::Snapshot {
         snapshot: named(snapshot),

@@ -286,6 +286,7 @@ fn nobody_finds_out_by_being_apart_where_others_vms_are() {
         object: ObjectName::Vm("a".into()),
         with: Some("ann".into()),
         stop: false,
+        is_writable: false,
     });
     world.by = Actor::user("ann");
     let spread = |world: &mut World, apart: &str| {

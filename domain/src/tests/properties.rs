@@ -3,6 +3,7 @@
 mod cluster;
 mod forks;
 mod maps;
+mod resources;
 mod rules;
 mod values;
 mod vms;
@@ -102,7 +103,7 @@ fn actor() -> impl Strategy<Value = Actor> {
     })
 }
 
-fn proposal() -> impl Strategy<Value = Proposal> {
+fn proposal(command: impl Strategy<Value = Command>) -> impl Strategy<Value = Proposal> {
     let request = (0..40u8, 0..10u8).prop_map(|(id, body)| RequestKey {
         id: format!("r{id}"),
         // Sometimes the same request id with another body.
@@ -111,7 +112,7 @@ fn proposal() -> impl Strategy<Value = Proposal> {
     let request = option::weighted(0.3, request);
     // Sometimes after the leases' expiry.
     let now = prop_oneof![9 => 0..100u64, 1 => 20_000..40_000u64];
-    (request, actor(), now, command()).prop_map(|(request, by, now, command)| Proposal {
+    (request, actor(), now, command).prop_map(|(request, by, now, command)| Proposal {
         request,
         by,
         now,
@@ -137,64 +138,155 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_commands_keep_the_invariants(from_nothing: bool, version in select(vec![FIRST, SECOND, THIRD]), proposals in vec(proposal(), 1..80)) {
-        let first = State { version, ..if from_nothing { State::new() } else { start() } };
-        let mut state = first.clone();
-        for proposal in &proposals {
-            let before = state.clone();
-            let outcome = apply(&mut state, proposal);
-            if let Err(mut rejection) = outcome.clone() {
-                let has_text = rejection.problems_mut().iter().any(|one| matches!(one, Problem::Text { .. }));
-                prop_assert!(!has_text || version < THIRD, "no code: {:?}", rejection);
-                prop_assert_eq!(without_requests(&state), without_requests(&before), "{:?}", proposal);
-            }
-            if !proposal.by.is_admin && is_user_command(&proposal.command) {
-                let owner = &proposal.by.owner;
-                prop_assert_eq!(objects_of_others(&state, owner), objects_of_others(&before, owner), "{:?}", proposal);
-            }
-            prop_assert_eq!(exceeded_quota(&before, &state), None, "{:?}", proposal);
-            if state.events == before.events {
-                prop_assert_eq!(without_silent_parts(&state), without_silent_parts(&before), "no event: {:?}", proposal);
-            } else {
-                prop_assert_ne!(without_requests(&state), State { events: state.events.clone(), ..without_requests(&before) }, "no change: {:?}", proposal);
-            }
-            prop_assert_eq!(misplaced_vm(&before, &state, proposal), None, "{:?}", proposal);
-            prop_assert_eq!(wrong_map_change(&before, &state, proposal), None, "{:?}", proposal);
-            let held = check(&state);
-            prop_assert!(held.is_ok(), "{:?} after {:?}", held, proposal);
-
-            if proposal.request.is_some() {
-                let after = state.clone();
-                prop_assert_eq!(&apply(&mut state, proposal), &outcome);
-                prop_assert_eq!(&state, &after, "the repetition had an effect: {:?}", proposal);
-            } else if proposal.command.is_repeatable() {
-                // Repeating a report changes nothing, and a success stays a success.
-                let after = without_requests(&state);
-                let again = apply(&mut state, proposal);
-                prop_assert_eq!(without_requests(&state), after, "the repetition had an effect: {:?}", proposal);
-                // A snapshot without dependents is deleted as soon as it is ready: see `is_repeatable`.
-                let gone = match &proposal.command {
-                    Command::SnapshotReady(SnapshotReady { operation, .. }) => {
-                        !state.snapshots.contains_key(&operation.snapshot())
-                    }
-                    Command::GroupCaptured(GroupCaptured { captured }) => {
-                        let mut ids = captured.iter().map(|(id, _)| id.snapshot());
-                        ids.any(|id| !state.snapshots.contains_key(&id))
-                    }
-                    _ => false,
-                };
-                prop_assert!(gone || again.is_ok() == outcome.is_ok(), "{:?}", proposal);
-            }
-        }
-        // A second member applies the encoded proposals.
-        let mut other = first;
-        for proposal in &proposals {
-            let record = codec::encode_proposal(proposal, other.version);
-            // The first member applied each proposal twice. The repetition must have had no effect.
-            let _ = apply(&mut other, &codec::decode_proposal(&record).unwrap());
-        }
-        prop_assert_eq!(digest(&other), digest(&state));
-        let record = codec::encode_state(&state);
-        prop_assert_eq!(codec::decode_state(&record).unwrap(), state);
+    fn any_commands_keep_the_invariants(from_nothing: bool, version in select(vec![FIRST, SECOND, THIRD]), proposals in vec(proposal(command()), 1..80)) {
+        run(State { version, ..if from_nothing { State::new() } else { start() } }, &proposals)?;
     }
+
+    #[test]
+    fn volumes_sizes_and_rates_keep_the_invariants(proposals in vec(proposal(resources::commands()), 1..60)) {
+        run(resources::start(), &proposals)?;
+    }
+}
+
+/// Applies the proposals, and checks the rules after each.
+fn run(first: State, proposals: &[Proposal]) -> Result<(), TestCaseError> {
+    let mut state = first.clone();
+    for proposal in proposals {
+        let before = state.clone();
+        let outcome = apply(&mut state, proposal);
+        check_change(&before, &state, proposal, &outcome)?;
+        check_repetition(&mut state, proposal, &outcome)?;
+    }
+
+    // A second member applies the encoded proposals.
+    let mut other = first;
+    for proposal in proposals {
+        let record = codec::encode_proposal(proposal, other.version);
+        // The first member applied each proposal twice. The repetition must have had no effect.
+        let _ = apply(&mut other, &codec::decode_proposal(&record).unwrap());
+    }
+    prop_assert_eq!(digest(&other), digest(&state));
+
+    let record = codec::encode_state(&state);
+    prop_assert_eq!(codec::decode_state(&record).unwrap(), state);
+    Ok(())
+}
+
+fn check_change(
+    before: &State,
+    state: &State,
+    proposal: &Proposal,
+    outcome: &Outcome,
+) -> Result<(), TestCaseError> {
+    if let Err(mut rejection) = outcome.clone() {
+        let has_text = rejection
+            .problems_mut()
+            .iter()
+            .any(|one| matches!(one, Problem::Text { .. }));
+        prop_assert!(
+            !has_text || state.version < THIRD,
+            "no code: {:?}",
+            rejection
+        );
+        prop_assert_eq!(
+            without_requests(state),
+            without_requests(before),
+            "{:?}",
+            proposal
+        );
+    }
+    if !proposal.by.is_admin && is_user_command(&proposal.command) {
+        let owner = &proposal.by.owner;
+        prop_assert_eq!(
+            objects_of_others(state, owner),
+            objects_of_others(before, owner),
+            "{:?}",
+            proposal
+        );
+    }
+    // A restored VM gets back the memory and the disk of its snapshot, whatever its quota says.
+    if !(matches!(proposal.command, Command::RestoreVms(_)) && state.has_feature(features::SIZES)) {
+        prop_assert_eq!(exceeded_quota(before, state), None, "{:?}", proposal);
+    }
+
+    if state.events == before.events {
+        prop_assert_eq!(
+            without_silent_parts(state),
+            without_silent_parts(before),
+            "no event: {:?}",
+            proposal
+        );
+    } else {
+        prop_assert_ne!(
+            without_requests(state),
+            State {
+                events: state.events.clone(),
+                ..without_requests(before)
+            },
+            "no change: {:?}",
+            proposal
+        );
+    }
+    prop_assert_eq!(
+        misplaced_vm(before, state, proposal),
+        None,
+        "{:?}",
+        proposal
+    );
+    prop_assert_eq!(
+        wrong_map_change(before, state, proposal),
+        None,
+        "{:?}",
+        proposal
+    );
+    prop_assert_eq!(
+        resources::wrong_mount(before, state),
+        None,
+        "{:?}",
+        proposal
+    );
+
+    let held = check(state);
+    prop_assert!(held.is_ok(), "{:?} after {:?}", held, proposal);
+    Ok(())
+}
+
+fn check_repetition(
+    state: &mut State,
+    proposal: &Proposal,
+    outcome: &Outcome,
+) -> Result<(), TestCaseError> {
+    if proposal.request.is_some() {
+        let after = state.clone();
+        prop_assert_eq!(&apply(state, proposal), outcome);
+        prop_assert_eq!(
+            &*state,
+            &after,
+            "the repetition had an effect: {:?}",
+            proposal
+        );
+    } else if proposal.command.is_repeatable() {
+        // Repeating a report changes nothing, and a success stays a success.
+        let after = without_requests(state);
+        let again = apply(state, proposal);
+        prop_assert_eq!(
+            without_requests(state),
+            after,
+            "the repetition had an effect: {:?}",
+            proposal
+        );
+        // A snapshot without dependents is deleted as soon as it is ready: see `is_repeatable`.
+        let gone = match &proposal.command {
+            Command::SnapshotReady(SnapshotReady { operation, .. }) => {
+                !state.snapshots.contains_key(&operation.snapshot())
+            }
+            Command::GroupCaptured(GroupCaptured { captured }) => {
+                let mut ids = captured.iter().map(|(id, _)| id.snapshot());
+                ids.any(|id| !state.snapshots.contains_key(&id))
+            }
+            _ => false,
+        };
+        prop_assert!(gone || again.is_ok() == outcome.is_ok(), "{:?}", proposal);
+    }
+    Ok(())
 }

@@ -16,6 +16,7 @@ fn world(quota: Quota) -> World {
         object: ObjectName::Image("tiny".into()),
         with: None,
         stop: false,
+        is_writable: false,
     });
     world.ok(of("ann", quota));
     world.by = Actor::user("ann");

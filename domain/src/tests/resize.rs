@@ -7,6 +7,7 @@ fn resize(disk_bytes: u64) -> ResizeVm {
     ResizeVm {
         vm: "a".into(),
         disk_bytes,
+        ..Default::default()
     }
 }
 

@@ -111,6 +111,7 @@ pub(super) fn map_job() -> MapJob {
         constraints: Constraints::default(),
         reduce: None,
         egress: None,
+        volumes: Default::default(),
     }
 }
 

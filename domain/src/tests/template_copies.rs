@@ -67,6 +67,7 @@ fn build(world: &mut World, template: &str) -> SnapshotId {
         min_free_bytes: 0,
         is_everywhere: false,
         requester: None,
+        maxima: Default::default(),
     };
     world.ok(CreateBuild { id, spec, node: 1 });
 

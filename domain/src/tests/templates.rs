@@ -32,6 +32,7 @@ fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
         min_free_bytes: 0,
         is_everywhere: false,
         requester: None,
+        maxima: Default::default(),
     };
     world.ok(CreateBuild { id, spec, node: 1 });
     world.ok(advance(id, BuildState::Running));

@@ -40,6 +40,64 @@ impl World {
         world
     }
 
+    /// Like [`Self::new`], with all features. Ann sends the commands, and everyone may use the image.
+    pub(super) fn upgraded() -> Self {
+        let mut world = Self::new();
+        world.state.version = version::THIRD;
+        world.state.features = features::supported().clone();
+
+        world.ok(Share {
+            object: ObjectName::Image("tiny".into()),
+            with: None,
+            stop: false,
+            is_writable: false,
+        });
+        world.by = Actor::user("ann");
+        world
+    }
+
+    /// Creates a VM and reports it as running.
+    pub(super) fn run(&mut self, command: CreateVm) -> VmId {
+        let id = command.id;
+        self.ok(command);
+        self.report(id, Phase::Running);
+        id
+    }
+
+    /// Takes a snapshot of a VM, and shares it with everyone.
+    pub(super) fn publish_snapshot(&mut self, vm: &str, name: &str) {
+        let operation = self.capture(vm, Some(name));
+        self.ready(operation);
+        self.ok(Share {
+            object: ObjectName::Snapshot(name.into()),
+            with: None,
+            stop: false,
+            is_writable: false,
+        });
+    }
+
+    /// The command for one fork of a snapshot.
+    pub(super) fn snapshot_fork(&mut self, snapshot: &str, name: &str) -> Fork {
+        let source = ForkSource::Snapshot {
+            snapshot: snapshot.into(),
+            vm: None,
+        };
+        self.fork_command(source, 1, Some(name))
+    }
+
+    /// Carries out a fork of a snapshot with one child, or a reset.
+    pub(super) fn carry_out(&mut self, command: impl Into<Command>) {
+        let operation = self.begun(command);
+        self.children(operation, &[(0, "")]);
+    }
+
+    /// Expects a refusal whose text contains `words`.
+    #[track_caller]
+    pub(super) fn refused_with(&mut self, command: impl Into<Command>, words: &str) {
+        let text = self.refused(command).to_string();
+        assert!(text.contains(words), "no {words:?} in: {text}");
+    }
+
     /// Returns a new id for any kind of object, with room for derived ids.
     pub(super) fn id(&mut self) -> u128 {
         self.last_id += DERIVED_IDS;
@@ -120,10 +178,7 @@ impl World {
     /// Creates a running VM.
     pub(super) fn running(&mut self, name: &str) -> VmId {
         let command = self.vm(name);
-        self.ok(command);
-        let id = self.find(name).id;
-        self.report(id, Phase::Running);
-        id
+        self.run(command)
     }
 
     pub(super) fn find(&self, name: &str) -> Arc<Vm> {
@@ -178,6 +233,9 @@ impl World {
             attach: Default::default(),
             serving: Default::default(),
             egress: None,
+            size: Default::default(),
+            disk_bytes: 0,
+            rates: Default::default(),
         }
     }
 

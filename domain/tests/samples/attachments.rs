@@ -47,6 +47,7 @@ pub fn proposals() -> impl Iterator<Item = (&'static str, Proposal)> {
             mounts: to.clone(),
             devices: Some(vec!["gpu".into()]),
             waits_for_devices: true,
+            volumes: Default::default(),
         };
         fork.serving = super::gateway::serving();
     }
@@ -133,5 +134,6 @@ pub fn attachments() -> Attachments {
     Attachments {
         layers: layers(),
         devices,
+        volumes: Default::default(),
     }
 }

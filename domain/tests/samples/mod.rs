@@ -9,6 +9,7 @@ pub mod eviction;
 pub mod gateway;
 pub mod history;
 pub mod memory_layers;
+pub mod resources;
 mod states;
 pub mod templates;
 
@@ -353,6 +354,7 @@ pub fn map_job() -> MapJob {
         },
         reduce: Some("wc -l".into()),
         egress: None,
+        volumes: Default::default(),
     }
 }
 

@@ -47,6 +47,7 @@ pub fn state() -> State {
                 how: DrainHow::Rest { schedulable: true },
                 since: 12,
                 stays: Default::default(),
+                volumes_stay: None,
             }),
             capacity,
             ..Node::new(id, "", "", 0)
@@ -207,7 +208,7 @@ fn events() -> Events {
     let later = [EventKind::ImageEvicted, EventKind::SnapshotEvicted];
     EventKind::ALL
         .iter()
-        .filter(|kind| !later.contains(kind))
+        .filter(|kind| !later.contains(kind) && !kind.is_meant_by("volume"))
         .enumerate()
         .map(event)
         .collect()

@@ -12,3 +12,4 @@ mod secrets;
 mod shared_guests;
 mod strings;
 mod trust;
+mod volumes;

@@ -90,10 +90,21 @@ impl World {
 struct Theirs {
     vm: String,
     image: String,
+    volume: String,
 }
 
-/// Creates an image and a VM for Ann. The VM fails, because the image has no real kernel. These tests do not need a
-/// guest.
+impl Theirs {
+    /// Replaces these ids in `text` by one that never existed.
+    fn replace_ids(&self, text: &str) -> String {
+        let ids = [&self.vm, &self.image, &self.volume];
+        ids.iter().fold(text.to_owned(), |text, id| {
+            text.replace(*id, "7ZZZZZZZZZZZZZZZZZZZZZZZZZ")
+        })
+    }
+}
+
+/// Creates an image, a volume and a VM for Ann. The VM fails, because the image has no real kernel. These tests do not
+/// need a guest.
 fn anns(world: &World) -> anyhow::Result<Theirs> {
     world.import("ann", "none")?;
     let image = world.json_as("ann", &["image", "show", "none"])?;
@@ -106,6 +117,7 @@ fn anns(world: &World) -> anyhow::Result<Theirs> {
     Ok(Theirs {
         vm: id(&vm),
         image: id(&image),
+        volume: id(&world.json_as("ann", &["volume", "create", "data"])?),
     })
 }
 
@@ -132,6 +144,8 @@ const NAMELESS: &[&str] = &[
     "LeaseService/CreateLease",
     "LeaseService/ListLeases",
     "MapService/ListMaps",
+    "VolumeService/CreateVolume",
+    "VolumeService/ListVolumes",
     "TemplateService/CreateBuild",
     "TemplateService/ListBuilds",
     "ArchiveService/ImportSnapshot",
@@ -150,7 +164,7 @@ const NAMELESS: &[&str] = &[
 
 /// Returns requests for `call` that name Ann's objects, one for each field that can name an object.
 fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
-    let Theirs { vm, image } = theirs;
+    let Theirs { vm, image, volume } = theirs;
     // A snapshot or an operation cannot be created without a guest, so these requests name them through the VM.
     let of_vm = format!("{vm}@moment");
     match call {
@@ -160,7 +174,17 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         | "ImageService/ReplicateImage" => vec![json!({"image": image})],
         "LayerService/ReadLayerIndex" => vec![json!({"layer": image})],
         "ImageService/CommitImage" => vec![json!({"name": "mine", "snapshot": of_vm})],
-        "VmService/CreateVm" => vec![json!({"name": "mine", "image": image})],
+        "VmService/CreateVm" => vec![
+            json!({"name": "mine", "image": image}),
+            json!({"name": "more", "image": "own", "volumes": [{"path": "/data", "volume": volume}]}),
+        ],
+        "VolumeContentService/CopyIn" | "VolumeContentService/CopyOut" => {
+            vec![json!({"start": {"vm": volume, "path": "L3RtcA=="}})]
+        }
+        _ if call.starts_with("VolumeContentService/") => {
+            vec![json!({"volume": volume, "path": "/file"})]
+        }
+        _ if call.starts_with("VolumeService/") => vec![json!({"volume": volume})],
         "VmService/SetVmPower" => (1..=6)
             .map(|action| json!({"vm": vm, "action": action}))
             .collect(),
@@ -201,6 +225,7 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         "OwnerService/Share" => vec![
             json!({"vm": vm, "everyone": true}),
             json!({"image": image, "owner": "bob"}),
+            json!({"volume": volume, "owner": "bob", "writable": true}),
             json!({"snapshot": of_vm, "owner": "bob", "stop": true}),
         ],
         "LeaseService/SetLock" | "LeaseService/RenewLease" | "LeaseService/EndLease" => {
@@ -277,9 +302,7 @@ async fn objects_of_other_owners_look_nonexistent_in_every_call() -> anyhow::Res
         for message in &messages {
             // Repeat each request with ids that never existed. The answers must be the same.
             let text = message.to_string();
-            let nothing = text
-                .replace(&theirs.vm, "7ZZZZZZZZZZZZZZZZZZZZZZZZZ")
-                .replace(&theirs.image, "7ZZZZZZZZZZZZZZZZZZZZZZZZZ");
+            let nothing = theirs.replace_ids(&text);
             let mut said = Vec::new();
             for text in [&text, &nothing] {
                 let json: Value = serde_json::from_str(text)?;
@@ -291,10 +314,7 @@ async fn objects_of_other_owners_look_nonexistent_in_every_call() -> anyhow::Res
                 if status.code() != Code::NotFound {
                     problems.push(format!("{short}: {text}: {status:?}"));
                 }
-                let words = status
-                    .message()
-                    .replace(&theirs.vm, "7ZZZZZZZZZZZZZZZZZZZZZZZZZ");
-                said.push(words.replace(&theirs.image, "7ZZZZZZZZZZZZZZZZZZZZZZZZZ"));
+                said.push(theirs.replace_ids(status.message()));
             }
             if said[0] != said[1] {
                 problems.push(format!("{short}: {said:?}"));

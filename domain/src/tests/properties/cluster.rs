@@ -131,6 +131,7 @@ pub(super) fn sharing() -> impl Strategy<Value = Command> {
             object,
             with,
             stop: stop.is_some(),
+            is_writable: false,
         }
         .into()
     })
@@ -151,6 +152,7 @@ pub(super) fn quotas() -> impl Strategy<Value = Command> {
             // These proposals are also encoded in versions 1 and 2, which cannot store these limits.
             snapshot_bytes: None,
             image_bytes: None,
+            ..Default::default()
         };
         SetQuota { owner, quota }.into()
     });

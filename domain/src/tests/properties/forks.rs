@@ -45,6 +45,9 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     attach: Default::default(),
                     serving: Default::default(),
                     egress: None,
+                    size: Default::default(),
+                    disk_bytes: 0,
+                    rates: Default::default(),
                 }
                 .into()
             },

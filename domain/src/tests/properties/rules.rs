@@ -34,6 +34,9 @@ pub(super) fn without_silent_parts(state: &State) -> State {
             }
         }
     }
+    for id in state.volumes.keys().copied().collect::<Vec<_>>() {
+        state.volumes.change(&id, forget_reports);
+    }
     for lease in state.leases.values_mut() {
         lease.expires_at = 0;
     }
@@ -47,6 +50,14 @@ pub(super) fn without_silent_parts(state: &State) -> State {
         }
     }
     state
+}
+
+fn forget_reports(volume: &mut Volume) {
+    volume.used_bytes = 0;
+    volume.has_folder = false;
+    if let VolumeLocation::Node { moves, .. } = &mut volume.location {
+        *moves = 0;
+    }
 }
 
 /// True for commands that ordinary users send. The others come from nodes or administrators.
@@ -76,7 +87,12 @@ pub(super) fn is_user_command(command: &Command) -> bool {
         | Command::CancelMap(_)
         | Command::DeleteMap(_)
         | Command::SetLife(_)
+        | Command::ResizeVm(_)
+        | Command::CreateVolume(_)
+        | Command::ResizeVolume(_)
         | Command::Share(_) => true,
+        // With force, other owners' VMs lose the volume.
+        Command::DeleteVolume(DeleteVolume { force, .. }) => !force,
         // A fork requested by a guest belongs to the VM's owner.
         Command::Fork(Fork { by_guest, .. }) => !by_guest,
         _ => false,
@@ -98,6 +114,11 @@ pub(super) fn objects_of_others(state: &State, owner: &str) -> State {
     others.snapshots = snapshots.map(|(id, one)| (*id, Arc::clone(one))).collect();
     let maps = state.maps.iter().filter(|(_, map)| not_own(&map.ownership));
     others.maps = maps.map(|(id, one)| (*id, Arc::clone(one))).collect();
+    let volumes = state
+        .volumes
+        .iter()
+        .filter(|(_, one)| not_own(&one.ownership));
+    others.volumes = volumes.map(|(id, one)| (*id, Arc::clone(one))).collect();
     others
 }
 
@@ -112,6 +133,11 @@ pub(super) fn exceeded_quota(before: &State, after: &State) -> Option<String> {
             (quota.disk_bytes, was.disk_bytes, is.disk_bytes),
             (quota.snapshots, was.snapshots, is.snapshots),
             (quota.images, was.images, is.images),
+            (
+                quota.volumes,
+                before.volumes.count_of(owner),
+                after.volumes.count_of(owner),
+            ),
         ] {
             if is > was && allowed.is_some_and(|allowed| is > allowed) {
                 return Some(format!(

@@ -44,6 +44,9 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
             attach: Default::default(),
             serving: Default::default(),
             egress: None,
+            size: Default::default(),
+            disk_bytes: 0,
+            rates: Default::default(),
         }
         .into()
     };

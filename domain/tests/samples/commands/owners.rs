@@ -12,6 +12,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 object: ObjectName::Vm("a".into()),
                 with: Some("bob".into()),
                 stop: false,
+                is_writable: false,
             }
             .into(),
         ),
@@ -21,6 +22,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 object: ObjectName::Image("tiny".into()),
                 with: None,
                 stop: false,
+                is_writable: false,
             }
             .into(),
         ),
@@ -30,6 +32,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 object: ObjectName::Snapshot("a@gold".into()),
                 with: None,
                 stop: true,
+                is_writable: false,
             }
             .into(),
         ),

@@ -286,6 +286,9 @@ impl World {
             attach: Default::default(),
             serving: Default::default(),
             egress: None,
+            size: Default::default(),
+            disk_bytes: 0,
+            rates: Default::default(),
         }
         .into()
     }
@@ -310,7 +313,13 @@ impl World {
                 count: MAX_CHILDREN,
             };
             let begun = Instant::now();
-            let nodes = places_of_fork(&self.state, &ForkSource::Vm(vm.clone()), placing, &wanted)?;
+            let nodes = places_of_fork(
+                &self.state,
+                &ForkSource::Vm(vm.clone()),
+                Default::default(),
+                placing,
+                &wanted,
+            )?;
             decided.push(millis(begun));
             let operation = OperationId(u128::from(round) << 64);
             let command = self.fork_command(operation, &vm, MAX_CHILDREN, placing, constraints);

@@ -132,6 +132,9 @@ impl FakeHost {
                 attach: Default::default(),
                 serving: Default::default(),
                 egress: None,
+                size: Default::default(),
+                disk_bytes: 0,
+                rates: Default::default(),
             }
             .into(),
         )
