@@ -24,6 +24,20 @@ export function copies(of: { nodes?: string[]; inStore?: boolean; singleCopy?: b
   return places.length ? places.join(", ") + (of.singleCopy ? warning : "") : "none";
 }
 
+/** The size of a VM, or its maxima. Empty if it has none. */
+export const machine = (cpus = 0, memoryBytes = "0"): string =>
+  cpus ? `${count(cpus, "processor")}, ${size(memoryBytes)} memory` : "";
+
+/** Empty without any limit. */
+export function rates(of: { diskOperations?: string; diskBytes?: string; networkBytes?: string } = {}): string {
+  const limits = [
+    of.diskOperations && `disk ${of.diskOperations} IOPS`,
+    of.diskBytes && `disk ${size(of.diskBytes)}/s`,
+    of.networkBytes && `network ${size(of.networkBytes)}/s`,
+  ];
+  return limits.filter(Boolean).join(", ");
+}
+
 export const pairs = (labels: Record<string, string> = {}): string[] =>
   Object.entries(labels).map((pair) => pair.join("="));
 

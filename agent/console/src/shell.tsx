@@ -1,6 +1,6 @@
 // The frame around all pages: navigation, account, and problems of the cluster.
 
-import { Activity, GitFork, KeyRound, ListChecks, LogOut, Package, Server, SunMoon } from "lucide-preact";
+import { Activity, GitFork, HardDrive, KeyRound, ListChecks, LogOut, Package, Server, SunMoon } from "lucide-preact";
 import type { VNode } from "preact";
 import { useEffect } from "preact/hooks";
 import { follow, hosts, isLoaded, lost } from "./api/cluster";
@@ -12,6 +12,7 @@ import { Forks } from "./pages/forks";
 import { Hosts } from "./pages/hosts";
 import { Images } from "./pages/images";
 import { Operations } from "./pages/operations";
+import { Volumes } from "./pages/volumes";
 import { route } from "./route";
 import { ActionDialog, openAction } from "./ui/action";
 import { IconButton } from "./ui/parts";
@@ -21,6 +22,7 @@ const PAGES = [
   START,
   { path: "hosts", title: "Hosts", Icon: Server, Page: Hosts },
   { path: "images", title: "Images", Icon: Package, Page: Images },
+  { path: "volumes", title: "Volumes", Icon: HardDrive, Page: Volumes },
   { path: "operations", title: "Operations", Icon: ListChecks, Page: Operations },
   { path: "events", title: "Events", Icon: Activity, Page: Events },
   { path: "access", title: "Access", Icon: KeyRound, Page: Access },

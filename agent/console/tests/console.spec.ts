@@ -123,6 +123,35 @@ test("the other pages show the cluster, also on a phone", async ({ page, request
   await inspect(page, "phone-panel");
 });
 
+test("a volume is created, mounted in a larger fork, and deleted", async ({ page }) => {
+  fp("vm create job --image tiny --max-cpus 2 --max-memory 1G --wait --timeout 3m");
+  await page.goto(fp("open"));
+  await follow(page, "Volumes");
+  await act(page, "Create a volume", { Name: "work", Size: "1" });
+  expect(await act(page, "Resize work", { Size: "2" })).toBe("fpagent volume resize work --size 2G");
+
+  await follow(page, "Forks");
+  await page.getByRole("searchbox").fill("job");
+  await card(page, "job").click();
+  expect(await act(page, "Fork job", { Processors: "2", Volume: "/data=work:ro" })).toBe(
+    "fpagent fork job -n 1 --cpus 2 --volume /data=work:ro",
+  );
+  await card(page, "job-1").click();
+  expect(await act(page, "Resize job-1", { Memory: "512", "Disk rate": "0", Network: "10" })).toBe(
+    "fpagent vm resize job-1 --memory 512M --disk-rate none --network-rate 10M",
+  );
+  for (const fact of ["2 processors, 512 MiB", "1 GiB memory", "network 10 MiB/s", "work at /data, read-only"])
+    await expect(page.locator(".view")).toContainText(fact);
+  await inspect(page, "resized");
+
+  await follow(page, "work");
+  await expect(page.getByRole("row", { name: /work/ })).toContainText(/of 2 GiB.*job-1/);
+  await inspect(page, "volumes");
+  fp("vm rm --force job job-1");
+  await act(page, "Delete work");
+  await expect(page.getByText("There are no volumes yet")).toBeVisible();
+});
+
 test("a viewer is offered no action, and its session ends with its key", async ({ page }) => {
   const key = fp("key create vic --role viewer --owner admin");
   await page.goto("/");

@@ -1,12 +1,23 @@
 // What can be done with a VM or a snapshot.
 
-import { ArrowRightLeft, Camera, GitFork, Moon, Play, RotateCcw, Trash2 } from "lucide-preact";
+import { ArrowRightLeft, Camera, GitFork, Moon, Play, RotateCcw, Scaling, Trash2 } from "lucide-preact";
 import { type Api, call } from "../api/client";
 import { hosts, snapshots, vms } from "../api/cluster";
 import { isOperator, mayChange, nameOf } from "../api/session";
 import { word } from "../format";
 import { href } from "../route";
-import { type Action, action, type Field, option } from "../ui/action";
+import { type Action, action, bytes, type Field, option, sizeOption } from "../ui/action";
+import {
+  type Maxima,
+  RATE_FIELDS,
+  rateOptions,
+  ratesRequest,
+  sizeFields,
+  sizeOptions,
+  sizeRequest,
+  VOLUME_FIELD,
+  volumesRequest,
+} from "./resources";
 
 type Vm = Api["Vm"];
 
@@ -14,11 +25,12 @@ export function vmActions(vm: Vm): (Action | false)[] {
   const state = word(vm.state);
   const hasProcess = ["running", "paused"].includes(state);
   const own = [...snapshots.value.values()].filter((one) => one.id === vm.snapshot || (one.name && one.vm === vm.id));
-  const using = [hasProcess && fork(nameOf(vm), `${vm.id}`), hasProcess && capture(vm)];
+  const using = [hasProcess && fork(nameOf(vm), `${vm.id}`, vm), hasProcess && capture(vm)];
   const changing = [
     ["paused", "suspended"].includes(state) && power(vm, "Resume"),
     ["stopped", "failed"].includes(state) && power(vm, "Start"),
     own.length > 0 && reset(vm, own),
+    resize(vm),
     hasProcess && suspend(vm),
     hosts.value.length > 1 && move(vm),
     remove(
@@ -34,7 +46,7 @@ export function vmActions(vm: Vm): (Action | false)[] {
 export function snapshotActions(snapshot: Api["Snapshot"]): (Action | false)[] {
   const vm = vms.value.get(snapshot.vm ?? "");
   return [
-    isOperator() && fork(`@${nameOf(snapshot)}`, `@${snapshot.id}`),
+    isOperator() && fork(`@${nameOf(snapshot)}`, `@${snapshot.id}`, snapshot),
     vm !== undefined && mayChange(vm) && reset(vm, [snapshot]),
     mayChange(snapshot) &&
       remove(nameOf(snapshot), "Nobody can fork it any more. Its forks stay.", ["snapshot", "rm"], () =>
@@ -43,35 +55,46 @@ export function snapshotActions(snapshot: Api["Snapshot"]): (Action | false)[] {
   ];
 }
 
-function hostField(except?: string): Field {
+export function hostField(except?: string): Field {
   const usable = hosts.value.filter(
     ({ name, state, schedulable }) => name !== except && schedulable && state === "NODE_STATE_ONLINE",
   );
   return { label: "Host", optional: true, choices: ["", ...usable.map(({ name = "" }) => name)] };
 }
 
-const fork = (object: string, source: string): Action =>
+const fork = (object: string, source: string, maxima: Maxima): Action =>
   action({
     verb: "Fork",
     object,
     icon: GitFork,
     style: "primary",
-    effect: "Each fork is a running copy with the same memory and disk.",
+    effect: "Each fork is a running copy with the same memory and disk. Volumes are shared, not copied.",
     fields: {
       count: { label: "Number of forks", value: "1", min: 1 },
       name: { label: "Name", optional: true },
       node: hostField(),
+      ...(maxima.maxCpus ? sizeFields(maxima) : {}),
+      volume: VOLUME_FIELD,
     },
-    command: ({ count, name, node }) => [
+    command: ({ count, name, node, volume, ...size }) => [
       "fork",
       object,
       "-n",
       count,
       ...option("--name", name),
       ...option("--node", node),
+      ...sizeOptions(size),
+      ...option("--volume", volume),
     ],
-    async run({ count, name, node }) {
-      const { children = [] } = await call("VmService/Fork", { source, count: Number(count), name, node });
+    async run({ count, name, node, volume, ...size }) {
+      const { children = [] } = await call("VmService/Fork", {
+        source,
+        count: Number(count),
+        name,
+        node,
+        ...sizeRequest(size),
+        volumes: volumesRequest(volume),
+      });
       const failed = children.filter(({ error }) => error);
       if (failed[0]) throw new Error(`${failed.length} of ${children.length} forks failed: ${failed[0].error}`);
     },
@@ -93,10 +116,40 @@ const reset = (vm: Vm, targets: Api["Snapshot"][]): Action =>
     verb: "Reset",
     object: nameOf(vm),
     icon: RotateCcw,
-    effect: "The VM continues from the snapshot. All later changes are lost.",
+    effect: "The VM continues from the snapshot. All later changes are lost, except those in volumes.",
     fields: { snapshot: { label: "Snapshot", choices: targets.map((one) => `@${nameOf(one)}`).reverse() } },
     command: ({ snapshot }) => ["vm", "reset", nameOf(vm), "--to", snapshot],
     run: ({ snapshot }) => call("VmService/ResetVm", { vm: vm.id, snapshot }),
+  });
+
+const resize = (vm: Vm): Action =>
+  action({
+    verb: "Resize",
+    object: nameOf(vm),
+    icon: Scaling,
+    effect: "Values that you leave empty stay as they are. A disk never shrinks. 0 removes a rate limit.",
+    fields: {
+      ...(vm.maxCpus || vm.state === "VM_STATE_STOPPED" ? sizeFields(vm) : {}),
+      disk: { label: "Disk size in GiB", min: 1, optional: true },
+      ...RATE_FIELDS,
+    },
+    command: (values) => [
+      "vm",
+      "resize",
+      nameOf(vm),
+      ...sizeOptions(values),
+      ...sizeOption("--disk", values.disk, "G"),
+      ...rateOptions(values),
+    ],
+    async run(values) {
+      const { fileSystemProblem } = await call("VmService/ResizeVm", {
+        vm: vm.id,
+        ...sizeRequest(values),
+        diskBytes: bytes(values.disk, "G"),
+        rates: ratesRequest(values),
+      });
+      if (fileSystemProblem) throw new Error(`the disk has grown, but not its root file system: ${fileSystemProblem}`);
+    },
   });
 
 const suspend = (vm: Vm): Action => ({

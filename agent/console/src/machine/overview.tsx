@@ -4,7 +4,7 @@ import type { VNode } from "preact";
 import { type Api, call } from "../api/client";
 import { snapshots, vms } from "../api/cluster";
 import { nameOf } from "../api/session";
-import { copies, count, duration, pairs, size, time, word } from "../format";
+import { copies, duration, machine, pairs, rates, size, time, word } from "../format";
 import { href } from "../route";
 import { snapshotName } from "../tree/forest";
 import { Chart } from "../ui/chart";
@@ -33,6 +33,13 @@ const tags = (values?: Record<string, string>): VNode[] | undefined =>
     </span>
   ));
 
+const mount = ({ path, volume, readOnly }: Api["VolumeMount"]): VNode => (
+  <div key={path}>
+    {volume ? <a href="#/volumes">{volume}</a> : "(hidden)"} at <code>{path}</code>
+    {readOnly && ", read-only"}
+  </div>
+);
+
 function vmLink(id?: string, name?: string): VNode | string | undefined {
   if (!id) return undefined;
   return vms.value.has(id) ? <a href={href(`#/vm/${id}`)}>{name}</a> : `${name} (deleted)`;
@@ -52,7 +59,7 @@ function origin(vm: Api["Vm"]): VNode | string | undefined {
 
 export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
   const { value: samples = [], error } = useLoad<Sample[]>((signal, earlier) => sample(vm.id, signal, earlier), 1000);
-  const { copies: copied, guest, memoryUse, warnings = [] } = samples.at(-1)?.vm ?? vm;
+  const { copies: copied, guest, memoryUse, rates: limits, warnings = [] } = samples.at(-1)?.vm ?? vm;
   return (
     <>
       <Problem error={error} />
@@ -82,7 +89,10 @@ export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
           Metadata: tags(vm.sandbox?.metadata),
           "Fork took": vm.forkMs && duration(vm.forkMs),
           Image: vm.image,
-          Machine: `${count(vm.cpus ?? 0, "processor")}, ${size(vm.memoryBytes)} memory, ${size(vm.diskBytes)} disk`,
+          Machine: `${machine(vm.cpus, vm.memoryBytes)}, ${size(vm.diskBytes)} disk`,
+          Maxima: machine(vm.maxCpus, vm.maxMemoryBytes),
+          "Rate limits": rates(limits),
+          Volumes: vm.volumes?.map(mount),
           "Shared memory": memoryUse && size(memoryUse.sharedBytes),
           "Free in the guest": guest?.availableBytes && size(guest.availableBytes),
           System: guest && [guest.os, guest.kernel].filter(Boolean).join(", "),
@@ -110,6 +120,8 @@ export function SnapshotOverview({ snapshot }: { snapshot: Api["Snapshot"] }): V
           VM: !snapshot.build && vmLink(snapshot.vm, snapshot.vmName),
           "VM was paused": snapshot.capture?.pauseMs && duration(snapshot.capture.pauseMs),
           Image: snapshot.image,
+          Machine: machine(snapshot.cpus, snapshot.memoryBytes),
+          Maxima: machine(snapshot.maxCpus, snapshot.maxMemoryBytes),
           Tags: snapshot.tags?.join(", "),
           Copies: copies(latest.value ?? snapshot),
           Safety: word(snapshot.safety),

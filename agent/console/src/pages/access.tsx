@@ -4,7 +4,8 @@ import { Plus } from "lucide-preact";
 import type { ComponentChildren, VNode } from "preact";
 import { type Api, call } from "../api/client";
 import { isAdmin, newKey, session } from "../api/session";
-import { size, time, word } from "../format";
+import { rates, size, time, word } from "../format";
+import { RATE_FIELDS, rateOptions, ratesRequest } from "../machine/resources";
 import { type Action, Actions, action, option } from "../ui/action";
 import { Loaded, useLoad } from "../ui/load";
 import { Bar, Empty, Section, State, Table } from "../ui/parts";
@@ -17,7 +18,7 @@ export const Access = (): VNode => (
 );
 
 const GIB = 2 ** 30;
-const LIMITS: { name: keyof Api["Quota"]; label: string; flag: string; isSize?: boolean }[] = [
+const LIMITS: { name: keyof Api["Usage"]; label: string; flag: string; isSize?: boolean }[] = [
   { name: "vms", label: "VMs", flag: "--vms" },
   { name: "cpus", label: "Processors", flag: "--cpus" },
   { name: "memoryBytes", label: "Memory", flag: "--memory", isSize: true },
@@ -25,6 +26,8 @@ const LIMITS: { name: keyof Api["Quota"]; label: string; flag: string; isSize?: 
   { name: "snapshots", label: "Snapshots", flag: "--snapshots" },
   { name: "snapshotBytes", label: "Snapshot space", flag: "--snapshot-space", isSize: true },
   { name: "images", label: "Images", flag: "--images" },
+  { name: "volumes", label: "Volumes", flag: "--volumes" },
+  { name: "volumeBytes", label: "Volume space", flag: "--volume-space", isSize: true },
 ];
 
 function Quotas(): VNode {
@@ -58,6 +61,7 @@ function Quotas(): VNode {
             columns={{
               Owner: ({ owner }) => <strong>{owner}</strong>,
               ...Object.fromEntries(uses),
+              "Rate limits": ({ quota }) => rates(quota?.rates) || "none",
               Actions: ({ owner = "", quota = {} }) => (
                 <Actions of={[isAdmin() && Object.keys(quota).length > 0 && removeQuota(owner)]} />
               ),
@@ -98,7 +102,7 @@ const setQuota: Action = {
   verb: "Set",
   object: "a quota",
   icon: Plus,
-  effect: "Limits that you leave empty stay as they are.",
+  effect: "Limits that you leave empty stay as they are. Rate limits apply to each VM, and 0 removes one.",
   fields: {
     owner: { label: "Owner" },
     ...Object.fromEntries(
@@ -107,19 +111,24 @@ const setQuota: Action = {
         { label: isSize ? `${label} in GiB` : label, min: 0, optional: true },
       ]),
     ),
+    ...RATE_FIELDS,
   },
   command: (values) => [
     "quota",
     "set",
     values.owner ?? "",
     ...LIMITS.flatMap(({ name, flag, isSize }) => option(flag, values[name] ? values[name] + (isSize ? "G" : "") : "")),
+    ...rateOptions(values),
   ],
   run(values) {
     const given = LIMITS.filter(({ name }) => values[name]).map(({ name, isSize }) => [
       name,
       String(Number(values[name]) * (isSize ? GIB : 1)),
     ]);
-    return call("OwnerService/SetQuota", { owner: values.owner, quota: Object.fromEntries(given) });
+    return call("OwnerService/SetQuota", {
+      owner: values.owner,
+      quota: { ...Object.fromEntries(given), rates: ratesRequest(values) },
+    });
   },
 };
 

@@ -6,8 +6,9 @@ import { type Api, call } from "../api/client";
 import { snapshots } from "../api/cluster";
 import { isOperator, mayChange, nameOf } from "../api/session";
 import { copies, size, time } from "../format";
+import { VOLUME_FIELD, volumesRequest } from "../machine/resources";
 import { route } from "../route";
-import { type Action, Actions, action } from "../ui/action";
+import { type Action, Actions, action, option } from "../ui/action";
 import { Loaded, useLoad } from "../ui/load";
 import { Command, Empty, Scroller, Section, State, Table } from "../ui/parts";
 
@@ -140,8 +141,9 @@ const boot = (image: Api["Image"]): Action =>
       name: { label: "Name" },
       cpus: { label: "Processors", value: "1", min: 1 },
       memory: { label: "Memory in MiB", value: "512", min: 1 },
+      volume: VOLUME_FIELD,
     },
-    command: ({ name, cpus, memory }) => [
+    command: ({ name, cpus, memory, volume }) => [
       "vm",
       "create",
       name,
@@ -151,13 +153,15 @@ const boot = (image: Api["Image"]): Action =>
       cpus,
       "--memory",
       `${memory}M`,
+      ...option("--volume", volume),
     ],
-    async run({ name, cpus, memory }) {
+    async run({ name, cpus, memory, volume }) {
       const vm = await call("VmService/CreateVm", {
         name,
         image: image.id,
         cpus: Number(cpus),
         memoryBytes: String(Number(memory) * 2 ** 20),
+        volumes: volumesRequest(volume),
       });
       location.hash = `#/vm/${vm.id}`;
     },

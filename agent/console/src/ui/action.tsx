@@ -32,6 +32,17 @@ export const action = <Name extends string>(definition: Action<Name>): Action =>
 /** The words of an option, or none if it has no value. */
 export const option = (name: string, value: string): string[] => (value ? [name, value] : []);
 
+const UNITS = { M: 2 ** 20, G: 2 ** 30 };
+type Unit = keyof typeof UNITS;
+
+/** Like `option`, for a field with a number of MiB or GiB. */
+export const sizeOption = (name: string, value: string | undefined, unit: Unit): string[] =>
+  value ? [name, value + unit] : [];
+
+/** Converts such a field for a request, which leaves out an empty one. */
+export const bytes = (value: string | undefined, unit: Unit): string | undefined =>
+  value ? String(Number(value) * UNITS[unit]) : undefined;
+
 export const openAction = signal<Action>();
 
 /** `false` stands for an action that the user's role or the object's state forbids. */
