@@ -10,8 +10,9 @@ use tokio::sync::SemaphorePermit;
 use super::{
     errors::{FetchError, FetchFailure},
     file::FileName,
+    pack::find_data,
     part::Part,
-    queue::Queue,
+    queue::{Queue, Segment},
     quiet::Quiet,
     receive::Fetch,
     source::Source,
@@ -21,6 +22,9 @@ use super::{
 const NODE_LANES: usize = 2;
 /// Number of concurrent segments from the bucket, whose single connections are slow.
 const BUCKET_LANES: usize = 8;
+/// After this many segments without data, a lane asks for as many at once. The base of a VM with maxima has gigabytes
+/// of holes.
+const LARGE_HOLE: usize = 24;
 /// Bytes at the beginning of a disk's file in which QEMU reads one table after another when it opens the file.
 const DISK_HEADER: u64 = 1 << 20;
 
@@ -101,9 +105,12 @@ impl Fetch<'_> {
         part: &Part,
         queue: &Mutex<Queue>,
     ) -> Result<(), FetchError> {
+        let is_memory = matches!(self.wanted.file, FileName::Base(_));
+        let mut holes = 0;
         while !queue.lock().is_empty() {
             let _turn = self.lane_turn(source, part).await;
-            let Some(segment) = queue.lock().take() else {
+            let count = if holes < LARGE_HOLE { 1 } else { LARGE_HOLE };
+            let Some(segment) = queue.lock().take_joined(count) else {
                 break;
             };
 
@@ -115,6 +122,11 @@ impl Fetch<'_> {
                 queue.lock().give_back(&segment, received_to);
                 return Err(error);
             }
+            holes = if is_memory && is_hole(part, &segment) {
+                holes + 1
+            } else {
+                0
+            };
         }
         Ok(())
     }
@@ -153,6 +165,13 @@ impl Fetch<'_> {
             Source::Bucket(_) => &self.storage.transfers.bucket_reads.quiet,
         }
     }
+}
+
+/// True if a segment has arrived without any data.
+fn is_hole(part: &Part, segment: &Segment) -> bool {
+    segment
+        .iter()
+        .all(|range| matches!(find_data(&part.file, range.clone(), 1), Ok(None)))
 }
 
 fn lanes_of(source: Source) -> iter::RepeatN<Source> {

@@ -48,6 +48,19 @@ impl Queue {
         self.waiting.pop_front()
     }
 
+    /// Takes up to `count` segments as one, as far as they continue each other without a gap.
+    pub fn take_joined(&mut self, count: usize) -> Option<Segment> {
+        let mut segment = self.take()?;
+        for _ in 1..count {
+            match (segment.last_mut(), self.waiting.front().map(Vec::as_slice)) {
+                (Some(last), Some([next])) if last.end == next.start => last.end = next.end,
+                _ => break,
+            }
+            self.waiting.pop_front();
+        }
+        Some(segment)
+    }
+
     /// Returns the rest of a segment: everything beyond the offset `got`.
     pub fn give_back(&mut self, segment: &Segment, got: u64) {
         let rest: Segment = segment
@@ -99,6 +112,22 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn joined_segments_end_at_a_gap() {
+        let mut queue = Queue::of(&[0..4 * SEGMENT, 5 * SEGMENT..6 * SEGMENT]);
+        let taken: Vec<_> = std::iter::from_fn(|| queue.take_joined(3))
+            .flatten()
+            .collect();
+        assert_eq!(
+            taken,
+            [
+                0..3 * SEGMENT,
+                3 * SEGMENT..4 * SEGMENT,
+                5 * SEGMENT..6 * SEGMENT
+            ]
+        );
+    }
 
     proptest! {
         #[test]
