@@ -60,8 +60,8 @@ const FIXED: [&str; 33] = [
     "verify.summed",
 ];
 
-/// The starts of the names of the failpoints at which the tests in `durability` kill the agent.
-const OF_DURABILITY: [&str; 3] = ["resume.", "upkeep.", "upload."];
+/// The starts of the names of the failpoints at which the tests in `durability` and `guests` kill the agent.
+const TESTED_ELSEWHERE: [&str; 4] = ["resume.", "upkeep.", "upload.", "volume."];
 
 /// The request that brings an agent to a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,7 +203,9 @@ fn every_failpoint_is_tested() -> anyhow::Result<()> {
         );
         let is_tested = trigger(&name).is_some()
             || devices::STEPS.contains(&name.as_str())
-            || OF_DURABILITY.iter().any(|prefix| name.starts_with(prefix))
+            || TESTED_ELSEWHERE
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
             || name.starts_with(evictions::PREFIX)
             || name.starts_with(images::PREFIX)
             || name.starts_with(imports::PREFIX)

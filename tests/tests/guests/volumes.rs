@@ -1,0 +1,10 @@
+//! Volumes in a cluster: guests on several nodes, whose agents, servers and hosts come and go.
+
+mod caches;
+mod drains;
+mod folders;
+mod mounts;
+mod open_files;
+mod permissions;
+mod programs;
+mod support;
