@@ -150,7 +150,9 @@ fn a_quota_limits_volumes_sizes_and_rates() -> anyhow::Result<()> {
         "quota set ann --volumes 1 --volume-space 2G --memory 512M --disk-iops 500",
     )?;
 
-    world.json("ann", "volume create data --size 1G")?;
+    // The default size yields to the quota.
+    world.json("ann", "volume create data")?;
+    world.json("ann", "volume resize data --size 1G")?;
     world.refused("ann", "volume create more --size 1G", "1 of 1 volumes")?;
     world.refused("ann", "volume resize data --size 3G", "of volume space")?;
 

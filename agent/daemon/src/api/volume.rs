@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use domain::{
     Actor, CreateVolume, DeleteVolume, ObjectId, ObjectKind, Rejection, ResizeVolume,
-    Response as Outcome, VolumeId, VolumePlacing, names,
+    Response as Outcome, State, VolumeId, VolumePlacing, names,
 };
 use proto::v1::{
     CreateVolumeRequest, DeleteVolumeRequest, DeleteVolumeResponse, GetVolumeRequest,
@@ -34,6 +34,7 @@ use crate::{
 
 /// Default size limit in bytes. A host folder has none.
 const DEFAULT_LIMIT: u64 = 10 << 30;
+const SMALLEST_DEFAULT_LIMIT: u64 = 1 << 20;
 
 from_node! {
     /// Implements `VolumeService`.
@@ -58,7 +59,9 @@ impl VolumeService for VolumeApi {
             id: VolumeId(Ulid::new().0),
             placing: self.placing(&by, &request)?,
             limit_bytes: match request.limit_bytes {
-                0 if request.host_path.is_empty() => DEFAULT_LIMIT,
+                0 if request.host_path.is_empty() => {
+                    default_limit(&self.cluster.state(), &by.owner)
+                }
                 bytes => bytes,
             },
             name: request.name,
@@ -246,4 +249,15 @@ impl VolumeApi {
         })?;
         Ok(convert::volume::message(&state, by, volume))
     }
+}
+
+/// Lowers the default to what the owner's quota leaves, because E2B's clients cannot state a size.
+fn default_limit(state: &State, owner: &str) -> u64 {
+    let Some(allowed) = state.quotas.get(owner).and_then(|quota| quota.volume_bytes) else {
+        return DEFAULT_LIMIT;
+    };
+
+    // If too little is left, the refusal names the quota and not the size.
+    let left = allowed.saturating_sub(state.volume_bytes_of(owner));
+    left.clamp(SMALLEST_DEFAULT_LIMIT, DEFAULT_LIMIT)
 }
