@@ -116,6 +116,9 @@ impl Fetch<'_> {
             }
             self.advance(part, segment, received_to, told_to).await;
         }
+
+        // A call that is dropped before its trailers is reset, and h2 ends a connection after too many resets.
+        let _trailers = timeout(SILENCE, parts.message()).await;
         Ok(())
     }
 
