@@ -27,7 +27,7 @@ use super::layers::load_module;
 use crate::volumes::control::{self, Desired, SOCKET};
 
 /// Time limit for the client's answer. Mounting does not need the volume's server.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// During a boot, the port for volumes gets its name just after the agent's own port.
 const PORT_PAUSE: Duration = Duration::from_millis(20);

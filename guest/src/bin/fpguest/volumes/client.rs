@@ -12,8 +12,8 @@ use std::{
 
 use super::{fork, outbox::Outbox, recovery, requests::locks, volume::Volume};
 
-/// Period of the timer, which only runs while volumes are used. Buffered writes wait for at most this long.
-const TICK: Duration = Duration::from_millis(20);
+/// Period of the timer, which only runs while volumes are used. Buffered writes wait for at most two periods.
+const TICK: Duration = Duration::from_millis(50);
 
 pub struct Client {
     /// By [instance](fp_guest::volume::Hello::instance).
@@ -63,7 +63,7 @@ impl Client {
         for volume in self.volumes.values_mut() {
             locks::retry_due(volume);
             recovery::fail_overdue(volume, self.has_host);
-            volume.connection.hurry();
+            volume.connection.hurry_after(TICK);
         }
 
         let is_busy = self.volumes.values().any(Volume::is_busy);

@@ -198,6 +198,14 @@ impl<T> Connection<T> {
         self.is_urgent = !self.unsent.is_empty();
     }
 
+    /// Hurries if a buffered request has waited for `delay`.
+    pub fn hurry_after(&mut self, delay: Duration) {
+        self.is_urgent |= self
+            .unsent
+            .front()
+            .is_some_and(|call| call.since.elapsed() >= delay);
+    }
+
     /// Connects, or sends the requests that are due. The server keeps open files only for a connection.
     pub fn send(&mut self, outbox: &mut Outbox, has_open_files: bool) {
         match self.phase {

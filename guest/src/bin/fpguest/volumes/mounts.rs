@@ -152,6 +152,17 @@ fn unmount(path: &str) -> io::Result<()> {
 }
 
 fn serve(shared: &Shared, instance: u64, device: &Device, mut reader: Reader) -> io::Result<()> {
+    // With this policy, a request for which no program waits does not interrupt that program. Switches between processes
+    // are most of a request's cost.
+    // SAFETY: the call only reads its parameter.
+    unsafe {
+        libc::sched_setscheduler(
+            0,
+            libc::SCHED_BATCH,
+            &libc::sched_param { sched_priority: 0 },
+        )
+    };
+
     while let Some((caller, arguments)) = reader.next(device)? {
         shared.update(|client| match client.volumes.get_mut(&instance) {
             Some(volume) => requests::handle(volume, caller, arguments),
