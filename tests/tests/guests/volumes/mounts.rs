@@ -3,7 +3,8 @@
 use harness::{
     cluster::Cluster,
     guests::{put_script, ready},
-    starters::import_task,
+    image::Image,
+    starters::{import_task, inside},
 };
 
 use super::support::*;
@@ -17,7 +18,8 @@ const COPIER: &str = r#"while :; do
 done"#;
 
 fn cluster() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_guests(1)?;
+    let cluster = Cluster::start(1)?;
+    cluster.import_image("tiny", Image::Tiny, "")?;
     run(&cluster, "volume create work")?;
     Ok(cluster)
 }
@@ -77,7 +79,7 @@ fn a_fork_has_exactly_its_own_volumes_before_its_hooks_run() -> anyhow::Result<(
 #[test]
 fn forks_in_the_middle_of_large_reads_and_writes_get_the_right_data() -> anyhow::Result<()> {
     let cluster = cluster()?;
-    boot(&cluster, "f0", "")?;
+    boot(&cluster, "f0", "--egress none")?;
     let sum = sh(
         &cluster,
         "f0",
@@ -109,7 +111,7 @@ fn forks_in_the_middle_of_large_reads_and_writes_get_the_right_data() -> anyhow:
 fn the_client_outlives_the_agent_and_a_lack_of_memory_and_is_replaced_if_killed()
 -> anyhow::Result<()> {
     let cluster = cluster()?;
-    boot(&cluster, "a", "")?;
+    boot(&cluster, "a", "--egress none")?;
     let kill = |name| format!("kill -9 $(ps | awk '/[f]pguest {name}/ {{ print $1 }}')");
 
     lock(&cluster, "a")?;
@@ -149,7 +151,13 @@ fn the_entry_point_of_a_container_finds_its_volume() -> anyhow::Result<()> {
 
     run(
         &cluster,
-        "vm create job --image job --volume /work=work --wait --entrypoint sh -- /work/main.sh",
+        "vm create job --image job --volume /work=work --wait --entrypoint /dev/.forkypig/busybox -- sh /work/main.sh",
     )?;
-    wait_output(&cluster, "job", "cat /work/result", "job")
+    inside(
+        &cluster,
+        "job",
+        "until [ -s /work/result ]; do sleep 0.1; done",
+    )?;
+    assert_eq!(download(&cluster, "result")?, "job\n");
+    Ok(())
 }

@@ -2,14 +2,15 @@
 
 import os
 import sys
+import time
 from pathlib import Path
 
-TURNS = 40
+TURNS = 8
 
 
 def wait_for(name: str) -> None:
     while not os.path.exists(name):
-        pass
+        time.sleep(0.02)
 
 
 def write(turn: str) -> None:
