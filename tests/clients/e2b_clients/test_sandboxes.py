@@ -74,7 +74,8 @@ def test_size(Sandbox):
         assert (info.cpu_count, info.memory_mb) == (cpus, memory)
 
     name = unique()
-    fp("vm", "create", name, "--image", "tiny", "--memory", "256M", "--max-cpus", 2, "--max-memory", "1G", "--wait")
+    fp("vm", "create", name, "--image", "tiny", "--memory", "256M", "--max-cpus", 2, "--max-memory", "1G",
+       "--wait", "--timeout", "5m")
     fp("snapshot", "create", name, name)
     fp("vm", "rm", "--force", name)
 
