@@ -18,7 +18,7 @@ from .node import MIB, Node, running, timed
 
 SECONDS = 10
 """How long each transfer takes at its limit."""
-OPERATIONS, DISK_RATE, NETWORK_RATE = 200, 10 * MIB, MIB
+OPERATIONS, DISK_RATE, NETWORK_RATE = 50, 2 * MIB, MIB // 4
 AMOUNT = SECONDS * NETWORK_RATE
 PACKET, CAPTURES = 1400, 5
 SOURCE, SINK = 7001, 7002
@@ -142,7 +142,7 @@ def ports_and_group(node: Node) -> Iterator[Result]:
 
 def results(node: Node) -> Iterator[Result]:
     yield from disk(node)
-    with limit(node, "network-rate", f"{NETWORK_RATE // MIB}M"):
+    with limit(node, "network-rate", f"{NETWORK_RATE >> 10}K"):
         yield from tcp(node)
         yield from ports_and_group(node)
         yield from udp(node)
