@@ -81,13 +81,13 @@ def test_size(Sandbox):
 
     with Sandbox.create(name, cpu_count=2, memory_mb=512) as sandbox:
         check(sandbox, 2, 512)
-        check(sandbox.connect(cpu_count=1), 1, 512)
+        check(sandbox.connect(on_resume={"cpu_count": 1}), 2, 512)
         for memory in 1024, 640:
             sandbox.pause()
             with pytest.raises(e2b.SandboxException, match="maximum is 2"):
-                sandbox.connect(cpu_count=3)
+                sandbox.connect(on_resume={"cpu_count": 3})
             assert sandbox.get_info().state == "paused"
-            check(sandbox.connect(memory_mb=memory), 1, memory)
+            check(sandbox.connect(on_resume={"cpu_count": 1, "memory_mb": memory}), 1, memory)
 
     for template in name, "base":
         with pytest.raises(e2b.SandboxException, match="max_memory_mb"):

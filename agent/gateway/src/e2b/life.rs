@@ -101,7 +101,7 @@ async fn pause_without_memory(team: &Team, sandbox: &Sandbox) -> Result<(), Stat
     power(team, sandbox, PowerAction::ForceStop).await
 }
 
-/// Resumes a paused sandbox, and resizes it on request. The time-out of a running one is only ever extended.
+/// Resumes a paused sandbox at the requested size. A running one keeps its size, and its time-out is only ever extended.
 pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
     if options.auto_pause == Some(true) && !sandbox.settings.pauses {
@@ -112,7 +112,7 @@ pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answ
 
     // The size comes first where possible: a refusal then changes nothing, and the resume finds a node with room.
     let size = size::difference(&sandbox.vm.spec, options.cpu_count, options.memory_size);
-    if !size::needs_resume(&sandbox.vm, size) {
+    if sandbox.is_paused() && !size::needs_resume(&sandbox.vm, size) {
         size::apply(team, sandbox.vm.id, size).await?;
     }
 
