@@ -1,6 +1,10 @@
 //! Changes the files behind a machine's [layer disk](crate::layer_disk).
 
-use std::{fs::File, io};
+use std::{
+    fs::{File, Permissions},
+    io,
+    os::unix::fs::{PermissionsExt as _, fchown},
+};
 
 use serde_json::json;
 
@@ -111,9 +115,19 @@ fn window_file(vm: &Instance) -> io::Result<File> {
     File::options().write(true).open(vm.dir.path().join(EMPTY))
 }
 
-fn write_for_qemu(vm: &Instance, name: &str, content: &str) -> io::Result<()> {
-    let path = vm.dir.path().join(name);
-    write_whole(&path, content.as_bytes())?;
+/// Creates a window that only this VM's user can read. Other VMs of the lineage may belong to other owners.
+fn create_window(vm: &Instance) -> io::Result<()> {
+    write_whole(&vm.dir.path().join(EMPTY), &[])?;
+
+    let window = window_file(vm)?;
+    window.set_len(WINDOW_BYTES)?;
+    window.set_permissions(Permissions::from_mode(0o600))?;
+    fchown(window, vm.record.user.map(|(uid, _)| uid), None)
+}
+
+fn write_descriptor(vm: &Instance, files: &LayerDisk) -> io::Result<()> {
+    let path = vm.dir.path().join(LAYER_DISK);
+    write_whole(&path, layer_disk::descriptor(files).as_bytes())?;
     share(&path, vm.record.lineage())
 }
 
@@ -126,11 +140,9 @@ async fn open_node(
     let cannot = "cannot describe the disk for layers";
     // A process keeps its window, and never sees that of an earlier one.
     if old.is_none() {
-        write_for_qemu(vm, EMPTY, "")
-            .and_then(|()| window_file(vm)?.set_len(WINDOW_BYTES))
-            .map_err(system(cannot))?;
+        create_window(vm).map_err(system(cannot))?;
     }
-    write_for_qemu(vm, LAYER_DISK, &layer_disk::descriptor(files)).map_err(system(cannot))?;
+    write_descriptor(vm, files).map_err(system(cannot))?;
 
     let name = NODES[usize::from(old == Some(NODES[0]))];
     let file = json!({"driver": "file", "filename": vm.dir.layer_disk_for_qemu()});

@@ -1,5 +1,8 @@
 //! Open files and locks through everything that happens to a VM, an agent and a server.
 
+use std::{fs, os::unix::fs::MetadataExt as _};
+
+use anyhow::Context as _;
 use harness::cluster::Cluster;
 
 use super::support::*;
@@ -12,12 +15,23 @@ fn with_guest() -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
+/// Data of volumes passes through the window, so the group of the VM's lineage must not read it.
+fn assert_private_window(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
+    let shown = cluster.node(1).json(&["vm", "show", vm])?;
+    let id = shown["id"].as_str().context("no id")?;
+    let folder = cluster.data_of(&shown["node"])?.join("vms").join(id);
+
+    assert_eq!(fs::metadata(folder.join("shelf.empty"))?.mode() & 0o77, 0);
+    Ok(())
+}
+
 #[test]
 fn a_fork_on_another_node_shares_open_files_but_no_locks() -> anyhow::Result<()> {
     let mut cluster = with_guest()?;
     hold(&cluster, "a", "exec 3>>/work/log; echo before >&3")?;
     lock(&cluster, "a")?;
     run(&cluster, "fork a --name b --node node2")?;
+    assert_private_window(&cluster, "b")?;
 
     let refused = hold(&cluster, "b", "echo child >&5")
         .unwrap_err()
