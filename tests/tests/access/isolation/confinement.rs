@@ -47,9 +47,9 @@ pub(super) fn check_start(node: &ProbedNode, report: &Report) -> anyhow::Result<
         let fits = match fd {
             0 => path == Path::new("/dev/null"),
             1 | 2 => *path == log,
-            // Listening sockets for the agent: control, console, port and memory.
-            3..=6 => path.to_string_lossy().starts_with("socket:["),
-            7 => is_shared_memory(path),
+            // Listening sockets for the agent: control, console, both ports and memory.
+            3..=7 => path.to_string_lossy().starts_with("socket:["),
+            8 => is_shared_memory(path),
             // Opened by the preloaded library.
             _ => path == Path::new("anon_inode:[userfaultfd]"),
         };
