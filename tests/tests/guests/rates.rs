@@ -150,7 +150,9 @@ fn fetch_over_udp(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
                 return;
             };
             let block = [&DATA, &number.to_be_bytes(), &[0; BLOCK][..left.min(BLOCK)]].concat();
-            socket.send_to(&block, guest).unwrap();
+            if socket.send_to(&block, guest).is_err() {
+                return;
+            }
         }
     });
 

@@ -1,5 +1,6 @@
 //! The processors, memory and disks of guests with maxima.
 
+use anyhow::Context as _;
 use harness::{
     archives,
     cluster::{Cluster, TIMEOUT},
@@ -63,7 +64,7 @@ fn refused(cluster: &Cluster, line: &str, words: &str) -> anyhow::Result<()> {
 
 fn private_mib(cluster: &Cluster, vm: &str) -> anyhow::Result<u64> {
     let bytes = cluster.vm(1, vm)?["memoryUse"]["privateBytes"].as_u64();
-    Ok(bytes.unwrap() / MIB)
+    Ok(bytes.context("the VM reports no private memory")? / MIB)
 }
 
 /// Lets the guest's root write to a physical address beyond its memory, which must end the VM.
