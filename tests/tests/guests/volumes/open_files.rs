@@ -3,7 +3,10 @@
 use std::{fs, os::unix::fs::MetadataExt as _};
 
 use anyhow::Context as _;
-use harness::cluster::Cluster;
+use harness::{
+    cluster::{Cluster, TIMEOUT},
+    wait_for,
+};
 
 use super::support::*;
 
@@ -15,12 +18,16 @@ fn with_guest() -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Data of volumes passes through the window, so the group of the VM's lineage must not read it.
+/// Large reads pass through the window, so the group of the VM's lineage must not read it.
 fn assert_private_window(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
     let shown = cluster.node(1).json(&["vm", "show", vm])?;
     let id = shown["id"].as_str().context("no id")?;
     let folder = cluster.data_of(&shown["node"])?.join("vms").join(id);
 
+    // The descriptor is written after the window.
+    wait_for("the window to open", TIMEOUT, || {
+        Ok(folder.join("shelf.vmdk").exists().then_some(()))
+    })?;
     assert_eq!(fs::metadata(folder.join("shelf.empty"))?.mode() & 0o77, 0);
     Ok(())
 }
@@ -31,7 +38,6 @@ fn a_fork_on_another_node_shares_open_files_but_no_locks() -> anyhow::Result<()>
     hold(&cluster, "a", "exec 3>>/work/log; echo before >&3")?;
     lock(&cluster, "a")?;
     run(&cluster, "fork a --name b --node node2")?;
-    assert_private_window(&cluster, "b")?;
 
     let refused = hold(&cluster, "b", "echo child >&5")
         .unwrap_err()
@@ -47,6 +53,10 @@ fn a_fork_on_another_node_shares_open_files_but_no_locks() -> anyhow::Result<()>
         sh(&cluster, "b", "cat /work/renamed")?,
         "before\nchild\nparent"
     );
+
+    sh(&cluster, "a", "truncate -s 2M /work/large")?;
+    sh(&cluster, "b", "cat /work/large >/dev/null")?;
+    assert_private_window(&cluster, "b")?;
 
     assert_locked(&cluster, "b")?;
     run(&cluster, "vm rm --force a")?;
