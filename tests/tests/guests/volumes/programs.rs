@@ -24,6 +24,10 @@ const CLONE: &str =
     git init -q; git add .; git commit -qm first
     git clone -q file:///tmp/origin /work/repo";
 
+/// From its wheel, pip compiles itself at each start, which is slow in an emulated guest beside a busy writer.
+const COMPILE_PIP: &str = "mkdir /tmp/tools; cd /tmp/tools; busybox unzip -q /work/pip-*.whl
+    python3 pip install --help >/dev/null";
+
 #[test]
 fn git_pip_and_sqlite_lose_nothing_through_a_fork_a_pause_and_killed_agents() -> anyhow::Result<()>
 {
@@ -38,11 +42,12 @@ fn git_pip_and_sqlite_lose_nothing_through_a_fork_a_pause_and_killed_agents() ->
     )?;
     ready(&cluster, 1, "a")?;
 
+    sh(&cluster, "a", COMPILE_PIP)?;
     sh(&cluster, "a", CLONE)?;
     fork_within_a_transaction(&cluster)?;
     commit(&cluster, "b", "forked")?;
 
-    let install = "cd /work; mkdir tmp; TMPDIR=/work/tmp python3 $(echo pip-*.whl)/pip install --no-index --no-compile --target site pip-*.whl";
+    let install = "cd /work; mkdir tmp; TMPDIR=/work/tmp python3 /tmp/tools/pip install --no-index --no-compile --target site pip-*.whl";
     start_script(
         &cluster,
         "a",
