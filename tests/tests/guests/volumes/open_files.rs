@@ -5,10 +5,17 @@ use std::{fs, os::unix::fs::MetadataExt as _};
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
+    guests::Program,
     wait_for,
 };
 
 use super::support::*;
+
+/// Lists the descriptors of the guest's agent, and of each of its processes that has not executed its program yet.
+const AGENT_DESCRIPTORS: &str = r#"agent=$(cat /proc/$PPID/cmdline)
+for process in /proc/[0-9]*; do
+    [ -e $process/fd/0 ] && [ "$(cat $process/cmdline)" = "$agent" ] && echo "<$(echo $(ls $process/fd))>"
+done"#;
 
 /// The volume is on node2. Guest `a` is on node1, and has no network.
 fn with_guest() -> anyhow::Result<Cluster> {
@@ -123,6 +130,11 @@ fn calls_wait_for_an_absent_node_then_fail_and_work_again_when_it_returns() -> a
         "a",
         "exec 3>>/work/log; echo before >&3; sync /work/log",
     )?;
+    sh(
+        &cluster,
+        "a",
+        "mkdir /work/bin; ln -s /bin/true /work/bin/true",
+    )?;
 
     cluster.node_mut(2).kill()?;
     start_script(
@@ -132,7 +144,13 @@ fn calls_wait_for_an_absent_node_then_fail_and_work_again_when_it_returns() -> a
         "mkdir /work/waited; echo status $?",
     )?;
     assert_eq!(sh(&cluster, "a", "sleep 3; cat /tmp/waiter.log")?, "");
+
+    // Other commands run while a start waits. The waiting process has only its standard streams.
+    let waiting = Program::start(&cluster, 1, "a", &[], &["/work/bin/true"])?;
+    wait_output(&cluster, "a", AGENT_DESCRIPTORS, "<0 1 2>")?;
+
     restart(&mut cluster, 2)?;
+    assert_eq!(waiting.end()?.0, Some(0));
     wait_output(&cluster, "a", "cat /tmp/waiter.log", "status 0")?;
 
     cluster.node_mut(2).kill()?;
@@ -144,6 +162,6 @@ fn calls_wait_for_an_absent_node_then_fail_and_work_again_when_it_returns() -> a
     wait_output(&cluster, "a", "cat /work/log", "before")?;
     hold(&cluster, "a", "echo after >&3; exec 3>&-")?;
     assert_eq!(download(&cluster, "log")?, "before\nafter\n");
-    assert_eq!(sh(&cluster, "a", "ls /work")?, "log\nwaited");
+    assert_eq!(sh(&cluster, "a", "ls /work")?, "bin\nlog\nwaited");
     Ok(())
 }

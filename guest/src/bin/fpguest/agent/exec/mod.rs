@@ -10,7 +10,9 @@ mod input;
 mod output;
 
 use std::{
+    io,
     os::unix::process::ExitStatusExt as _,
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -29,7 +31,7 @@ use self::{
     output::Output,
 };
 use super::{
-    runner::{self, Control, Exit, OutputPipe, Process, Program},
+    runner::{self, Control, Exit, Offload, OutputPipe, Process, Program},
     shared::Agent,
 };
 
@@ -41,6 +43,7 @@ const RETURN: Duration = Duration::from_secs(30);
 const RESTART: Duration = Duration::from_secs(120);
 /// The largest piece of output in bytes.
 const PIECE: usize = 32 << 10;
+const ABORTED: &str = "the program is being ended";
 
 /// A running program, as its streams see it.
 #[derive(Debug)]
@@ -58,7 +61,7 @@ struct Call {
 }
 
 /// Runs a program and reports its result to the host.
-pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
+pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec) {
     if agent.calls.has(&request.key) {
         // The host repeats its request, because the connection broke before it was answered.
         let from_start = Continue {
@@ -69,17 +72,23 @@ pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
     }
 
     let begun = Instant::now();
+    let limit = match request.timeout_ms {
+        0 => Duration::MAX,
+        ms => Duration::from_millis(ms),
+    };
+
+    // Register first: a request that is repeated during a slow start must not start the program again.
+    let mut registered = agent.calls.register(request.key.clone());
     let Program {
         process,
         control,
         input,
         outputs,
-    } = match runner::start(&request) {
+    } = match start(&agent, request, &mut stream, &mut registered).await {
         Ok(program) => program,
         Err(error) => return report_not_started(stream, error.to_string()).await,
     };
 
-    let registered = agent.calls.register(request.key);
     let has_key = registered.has_key();
     let [(output, output_reader), (errors, errors_reader)] =
         outputs.map(|pipe| read(pipe, has_key));
@@ -94,11 +103,31 @@ pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
     });
     let serving = tokio::spawn(serve(agent, Arc::clone(&call), stream, registered));
 
-    let limit = match request.timeout_ms {
-        0 => Duration::MAX,
-        ms => Duration::from_millis(ms),
-    };
     call.supervise(process, limit, serving).await;
+}
+
+/// Starts a program. If the host continues the call meanwhile, its new stream replaces `stream`.
+async fn start(
+    agent: &Agent,
+    request: Exec,
+    stream: &mut Stream,
+    registered: &mut Registered,
+) -> io::Result<Program> {
+    let offload = Offload::new(agent.identity.subscribe());
+    let mut starting = pin!(runner::start(request, &offload));
+    loop {
+        let next = tokio::select! {
+            biased;
+            started = &mut starting => return started,
+            next = registered.next() => next,
+        };
+        *stream = next.stream;
+        if next.aborts {
+            // The program is ended as soon as `serve` finds the failed stream.
+            stream.fail(ABORTED);
+            return starting.await;
+        }
+    }
 }
 
 async fn report_not_started(stream: Stream, reason: String) {
@@ -143,7 +172,7 @@ async fn serve(
             next = registered.next() => next,
         };
         if next.aborts {
-            next.stream.fail("the program is being ended");
+            next.stream.fail(ABORTED);
             return Broken::Cancelled;
         }
         if call.resume(&next) {

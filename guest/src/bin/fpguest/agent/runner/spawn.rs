@@ -4,7 +4,7 @@
 //! score. The agent would then also take a page fault for each page that it writes next.
 
 use std::{
-    ffi::{CString, c_char, c_int, c_void},
+    ffi::{CString, c_char, c_int, c_uint, c_void},
     io,
     os::fd::BorrowedFd,
     ptr,
@@ -33,6 +33,8 @@ pub(super) struct Launch {
     pub credentials: Option<Credentials>,
     /// Whether standard input becomes the terminal of a new session.
     pub has_terminal: bool,
+    /// Whether the process may have to wait for a volume before it executes the program.
+    pub has_volumes: bool,
 }
 
 /// What the new process shares with the agent. That process must not allocate, lock or panic.
@@ -91,12 +93,22 @@ extern "C" fn enter(handover: *mut c_void) -> c_int {
     libc::EXIT_FAILURE
 }
 
+/// Closes all but the standard streams, so that a waiting process does not keep the pipes of other programs open.
+/// Before Linux 5.9, they stay open until the program is executed.
+fn close_inherited() {
+    // SAFETY: the new process has its own table of descriptors, and no longer uses these.
+    unsafe { libc::syscall(libc::SYS_close_range, 3, c_uint::MAX, 0) };
+}
+
 impl Handover<'_> {
     fn prepare(&self) -> Result<(), Errno> {
         let [input, output, errors] = self.streams;
         dup2_stdin(input)?;
         dup2_stdout(output)?;
         dup2_stderr(errors)?;
+        if self.launch.has_volumes {
+            close_inherited();
+        }
         chdir(self.launch.folder.as_c_str())?;
 
         if self.launch.has_terminal {

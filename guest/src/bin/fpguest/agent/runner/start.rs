@@ -16,6 +16,7 @@ use rustix::io::ioctl_fionbio;
 use tokio::net::unix::pipe::{Receiver, Sender};
 
 use super::{
+    offload::Offload,
     pipe::{InputPipe, OutputPipe},
     process::{Control, Process},
     spawn::Launch,
@@ -57,10 +58,17 @@ pub enum StartError {
 ///
 /// # Errors
 /// The request is invalid, or the process cannot be created.
-pub fn start(request: &Exec) -> Result<Program, StartError> {
+pub async fn start(request: Exec, offload: &Offload) -> io::Result<Program> {
+    let has_volumes = offload.has_volumes();
+    offload
+        .run(move || start_blocking(&request, has_volumes).map_err(io::Error::other))
+        .await
+}
+
+pub(super) fn start_blocking(request: &Exec, has_volumes: bool) -> Result<Program, StartError> {
     let name = request.argv.first().ok_or(StartError::NoCommand)?;
     let user = User::find(&request.user)?;
-    let launch = describe(name, request, &user)?;
+    let launch = describe(name, request, &user, has_volumes)?;
 
     let spawned = match request.terminal {
         Some(size) => with_terminal(&launch, size, &user),
@@ -76,7 +84,12 @@ pub fn start(request: &Exec) -> Result<Program, StartError> {
     })
 }
 
-fn describe(name: &[u8], request: &Exec, user: &User) -> Result<Launch, StartError> {
+fn describe(
+    name: &[u8],
+    request: &Exec,
+    user: &User,
+    has_volumes: bool,
+) -> Result<Launch, StartError> {
     let container = Config::load().map_err(StartError::Container)?;
     let folder = match &request.cwd[..] {
         [] => user.folder(container.as_ref()).as_bytes(),
@@ -111,6 +124,7 @@ fn describe(name: &[u8], request: &Exec, user: &User) -> Result<Launch, StartErr
         folder: CString::new(folder.to_vec())?,
         credentials: user.credentials(),
         has_terminal: request.terminal.is_some(),
+        has_volumes,
     })
 }
 

@@ -9,7 +9,14 @@ use std::{
 use fp_guest::channel::message::{Exec, Size};
 use tokio::io::AsyncWriteExt as _;
 
-use super::*;
+use super::{
+    Exit, Program,
+    start::{StartError, start_blocking},
+};
+
+fn start(request: &Exec) -> Result<Program, StartError> {
+    start_blocking(request, false)
+}
 
 fn request(words: &[&str]) -> Exec {
     Exec {

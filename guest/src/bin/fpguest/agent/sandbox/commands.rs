@@ -28,7 +28,7 @@ use super::{
     output::Followers,
     talk::Talk,
 };
-use crate::agent::runner::{self, Control, Exit, InputPipe, OutputPipe, Process};
+use crate::agent::runner::{self, Control, Exit, InputPipe, Offload, OutputPipe, Process};
 
 const KILLED: &str = "the command was killed at its time limit";
 const HELD_OPEN: &str =
@@ -53,8 +53,17 @@ pub struct RunningCommand {
 
 impl Commands {
     /// Starts a command. Its output is not read before the caller's next `await`, so the caller can follow all of it.
-    pub fn start(&self, account: &Account, request: Start) -> io::Result<Arc<RunningCommand>> {
-        let program = runner::start(&as_exec(account, &request)?)
+    pub async fn start(
+        &self,
+        account: Account,
+        request: Start,
+        offload: &Offload,
+    ) -> io::Result<Arc<RunningCommand>> {
+        let (exec, request) = offload
+            .run(move || Ok((as_exec(&account, &request)?, request)))
+            .await?;
+        let program = runner::start(exec, offload)
+            .await
             .map_err(|error| invalid(error.to_string()))?;
         let command = Arc::new(RunningCommand {
             request,

@@ -26,14 +26,40 @@ use super::{
     errors::{at, invalid},
     talk::Talk,
 };
+use crate::agent::runner::Offload;
 
 /// The size of reads and writes in bytes. Each is handed to another thread.
 const PIECE: usize = 256 << 10;
 
 /// Sends a file, or the part of it that `range` selects. With a range, a [`fp_guest::sandbox::FilePart`] comes first.
-pub async fn read(path: &Path, range: Option<ByteRange>, talk: &Talk) -> io::Result<()> {
-    check_regular(path)?;
+pub async fn read(
+    path: &Path,
+    range: Option<ByteRange>,
+    talk: &Talk,
+    offload: &Offload,
+) -> io::Result<()> {
+    let source = path.to_owned();
+    offload.run(move || check_regular(&source)).await?;
     let mut file = File::open(path).await.map_err(at(path))?;
+
+    let sent = send(&mut file, path, range, talk).await;
+
+    // In a volume, closing waits for the writes of all programs to the file.
+    let file = file.into_std().await;
+    offload
+        .run(move || {
+            drop(file);
+            sent
+        })
+        .await
+}
+
+async fn send(
+    file: &mut File,
+    path: &Path,
+    range: Option<ByteRange>,
+    talk: &Talk,
+) -> io::Result<()> {
     let found = file.metadata().await.map_err(at(path))?;
     let mut length = u64::MAX;
     // Files in /proc and /sys occupy no blocks, and their sizes say nothing.
@@ -57,11 +83,26 @@ pub async fn read(path: &Path, range: Option<ByteRange>, talk: &Talk) -> io::Res
 
 /// Writes a file in place, so that it keeps its links and its mode, and watchers see writes to it.
 pub async fn write(
-    account: &Account,
-    path: &Path,
-    metadata: &Pairs,
+    account: Account,
+    path: PathBuf,
+    metadata: Pairs,
     talk: &mut Talk,
+    offload: &Offload,
 ) -> io::Result<Value> {
+    let destination = path.clone();
+    let file = offload.run(move || create(&account, &destination)).await?;
+    let mut file = File::from_std(file);
+
+    let received = receive(&mut file, &path, talk).await;
+
+    // Closing can wait for a volume, also after a failure.
+    let file = file.into_std().await;
+    offload
+        .run(move || received.and_then(|()| finish(&file, &path, &metadata)))
+        .await
+}
+
+fn create(account: &Account, path: &Path) -> io::Result<fs::File> {
     check_regular(path)?;
     account.make_parents(path)?;
     let is_new = !path.exists();
@@ -69,12 +110,19 @@ pub async fn write(
     if is_new {
         account.user.own(&file)?;
     }
-    let mut file = BufWriter::with_capacity(PIECE, File::from_std(file));
+    Ok(file)
+}
+
+async fn receive(file: &mut File, path: &Path, talk: &mut Talk) -> io::Result<()> {
+    let mut file = BufWriter::with_capacity(PIECE, file);
     while let Some(bytes) = talk.data().await? {
         file.write_all(&bytes).await.map_err(at(path))?;
     }
-    file.flush().await.map_err(at(path))?;
-    confirm_writes(file.get_ref())
+    file.flush().await.map_err(at(path))
+}
+
+fn finish(file: &fs::File, path: &Path, metadata: &Pairs) -> io::Result<Value> {
+    confirm_writes(file)
         .map_err(io::Error::from)
         .map_err(at(path))?;
     replace_metadata(path, metadata)

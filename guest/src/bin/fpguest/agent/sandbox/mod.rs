@@ -29,6 +29,7 @@ use self::{
     talk::Talk,
     watch::Watchers,
 };
+use super::runner::Offload;
 
 /// What outlives a call.
 #[derive(Debug, Default)]
@@ -41,19 +42,23 @@ pub struct Service {
 impl Service {
     /// Answers one call.
     pub async fn answer(&self, stream: Stream, identities: Identities) {
+        let offload = Offload::new(identities.clone());
         self.history.record(identities);
         let mut talk = Talk::new(stream);
-        let outcome = self.carry_out(&mut talk).await;
+        let outcome = self.carry_out(&mut talk, &offload).await;
         talk.finish(outcome).await;
     }
 
-    async fn carry_out(&self, talk: &mut Talk) -> Result<(), Failure> {
+    async fn carry_out(&self, talk: &mut Talk, offload: &Offload) -> Result<(), Failure> {
         let Call { user, what } =
             serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
         let account = Account::find(&user)?;
 
         let answer = match what {
-            What::Start(start) => return self.commands.start(&account, start)?.follow(talk).await,
+            What::Start(start) => {
+                let command = self.commands.start(account, start, offload).await?;
+                return command.follow(talk).await;
+            }
             What::Connect { process } => return self.commands.find(&process)?.follow(talk).await,
             What::List {} => self.commands.list(),
             What::Update { process, pty } => empty(self.commands.find(&process)?.resize(pty))?,
@@ -65,31 +70,46 @@ impl Service {
             }
             What::Input { process } => empty(self.commands.find(&process)?.feed(talk).await)?,
 
-            What::Stat(place) => entries::stat(&account.path(&place.path))?,
+            What::Stat(place) => {
+                offload
+                    .run(move || entries::stat(&account.path(&place.path)))
+                    .await?
+            }
             What::ListDir(place) => {
                 blocking(move || entries::list(&account.path(&place.path), place.depth)).await?
             }
-            What::MakeDir(place) => files::make_folder(&account, &account.path(&place.path))?,
+            What::MakeDir(place) => {
+                offload
+                    .run(move || files::make_folder(&account, &account.path(&place.path)))
+                    .await?
+            }
             What::Remove(place) => {
                 empty(blocking(move || files::remove(&account, &place.path)).await)?
             }
             What::Move {
                 source,
                 destination,
-            } => files::rename(&account, &source, &destination)?,
+            } => {
+                offload
+                    .run(move || files::rename(&account, &source, &destination))
+                    .await?
+            }
             What::Read { path, range } => {
-                return Ok(files::read(&account.path(&path), range, talk).await?);
+                return Ok(files::read(&account.path(&path), range, talk, offload).await?);
             }
             What::Write { path, metadata } => {
-                files::write(&account, &account.path(&path), &metadata, talk).await?
+                let path = account.path(&path);
+                files::write(account, path, metadata, talk, offload).await?
             }
             What::Compose {
                 sources,
                 destination,
             } => blocking(move || files::compose(&account, &sources, &destination)).await?,
 
-            What::WatchDir(place) => return Ok(watch::follow(&account, place, talk).await?),
-            What::CreateWatcher(place) => self.watchers.create(&account, place)?,
+            What::WatchDir(place) => {
+                return Ok(watch::follow(&account, place, talk, offload).await?);
+            }
+            What::CreateWatcher(place) => self.watchers.create(&account, place, offload).await?,
             What::GetWatcherEvents { watcher_id } => self.watchers.events(&watcher_id)?,
             What::RemoveWatcher { watcher_id } => empty(self.watchers.remove(&watcher_id))?,
 

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{account::Account, entries::Names, errors::at, talk::Talk};
-use crate::agent::kernel;
+use crate::agent::{kernel, runner::Offload};
 
 /// Number of events that are kept until they are fetched. Further ones wait in the kernel.
 const KEPT: usize = 4096;
@@ -37,6 +37,8 @@ const KINDS: [(ReadFlags, &str); 5] = [
 ];
 
 type Events = mpsc::Receiver<io::Result<Value>>;
+/// An event of the kernel: the descriptor of the folder, what happened, and the name in that folder.
+type RawEvent = (i32, ReadFlags, Option<PathBuf>);
 
 /// The watchers whose events are fetched by later calls.
 #[derive(Debug, Default)]
@@ -46,9 +48,15 @@ pub struct Watchers {
 }
 
 impl Watchers {
-    pub fn create(&self, account: &Account, place: Place) -> io::Result<Value> {
+    pub async fn create(
+        &self,
+        account: &Account,
+        place: Place,
+        offload: &Offload,
+    ) -> io::Result<Value> {
+        let events = watch(account, place, offload).await?;
         let id = self.created.fetch_add(1, Ordering::Relaxed).to_string();
-        self.all().insert(id.clone(), watch(account, place)?);
+        self.all().insert(id.clone(), events);
         Ok(json!({"watcherId": id}))
     }
 
@@ -73,8 +81,13 @@ fn unknown() -> io::Error {
 }
 
 /// Sends events until the caller leaves.
-pub async fn follow(account: &Account, place: Place, talk: &Talk) -> io::Result<()> {
-    let mut events = watch(account, place)?;
+pub async fn follow(
+    account: &Account,
+    place: Place,
+    talk: &Talk,
+    offload: &Offload,
+) -> io::Result<()> {
+    let mut events = watch(account, place, offload).await?;
     talk.tell(&json!({"start": {}})).await?;
     loop {
         tokio::select! {
@@ -85,7 +98,7 @@ pub async fn follow(account: &Account, place: Place, talk: &Talk) -> io::Result<
 }
 
 /// Watches a folder until the receiver is dropped.
-fn watch(account: &Account, place: Place) -> io::Result<Events> {
+async fn watch(account: &Account, place: Place, offload: &Offload) -> io::Result<Events> {
     let root = account.path(&place.path);
     let mut watcher = Watcher {
         queue: kernel::watch(
@@ -97,23 +110,40 @@ fn watch(account: &Account, place: Place) -> io::Result<Events> {
         is_recursive: place.recursive,
         names: place.include_entry.then(Names::load),
     };
-    watcher.add(&root, &mut drop).map_err(at(&root))?;
+    let watcher = offload
+        .run(move || {
+            watcher.add(&root, &mut drop).map_err(at(&root))?;
+            Ok(watcher)
+        })
+        .await?;
+
     let (sender, events) = mpsc::channel(KEPT);
-    tokio::spawn(async move {
-        loop {
-            let batch = tokio::select! {
-                batch = watcher.next() => batch,
-                () = sender.closed() => return,
-            };
-            for event in batch.map_or_else(
-                |error| vec![Err(error)],
-                |all| all.into_iter().map(Ok).collect(),
-            ) {
-                let _gone = sender.send(event).await;
-            }
-        }
-    });
+    tokio::spawn(pass_events(watcher, sender, offload.clone()));
     Ok(events)
+}
+
+async fn pass_events(
+    mut watcher: Watcher,
+    sender: mpsc::Sender<io::Result<Value>>,
+    offload: Offload,
+) -> io::Result<()> {
+    loop {
+        let raw = tokio::select! {
+            raw = watcher.queue.async_io(Interest::READABLE, read) => raw,
+            () = sender.closed() => return Ok(()),
+        };
+        let (batch, updated) = offload
+            .run(move || Ok((raw.and_then(|raw| watcher.handle(raw)), watcher)))
+            .await?;
+        watcher = updated;
+
+        for event in batch.map_or_else(
+            |error| vec![Err(error)],
+            |all| all.into_iter().map(Ok).collect(),
+        ) {
+            let _gone = sender.send(event).await;
+        }
+    }
 }
 
 struct Watcher {
@@ -148,9 +178,10 @@ impl Watcher {
         Ok(())
     }
 
-    async fn next(&mut self) -> io::Result<Vec<Value>> {
+    /// Describes the kernel's events, and watches new folders.
+    fn handle(&mut self, raw: Vec<RawEvent>) -> io::Result<Vec<Value>> {
         let mut events = Vec::new();
-        for (descriptor, flags, name) in self.queue.async_io(Interest::READABLE, read).await? {
+        for (descriptor, flags, name) in raw {
             if flags.contains(ReadFlags::QUEUE_OVERFLOW) {
                 return Err(io::Error::other(
                     "events were lost, because they were not fetched in time",
@@ -187,7 +218,7 @@ impl Watcher {
 }
 
 /// Reads the waiting events with one system call.
-fn read(queue: &OwnedFd) -> io::Result<Vec<(i32, ReadFlags, Option<PathBuf>)>> {
+fn read(queue: &OwnedFd) -> io::Result<Vec<RawEvent>> {
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut reader = inotify::Reader::new(queue, &mut buffer);
     let mut all = Vec::new();
