@@ -8,7 +8,8 @@ use crate::{
     ids::VolumeId,
     kind::ObjectKind,
     model::{
-        GuestAgent, MAX_VOLUME_MOUNTS, State, Vm, VmSpec, VolumeAccess, VolumeMount, VolumeMounts,
+        GuestAgent, MAX_VOLUME_MOUNTS, State, Vm, VmSource, VmSpec, VolumeAccess, VolumeMount,
+        VolumeMounts,
     },
     names,
     owners::{Actor, Owned as _},
@@ -27,6 +28,28 @@ impl State {
             .values()
             .find(|mount| mount.volume == volume)?;
         access_through(self, &vm.ownership.owner, mount)
+    }
+
+    /// The paths at which `vm` has no volume, while its snapshot has one that is deleted, lost, or not shared with the
+    /// VM's owner.
+    pub fn missing_volume_paths(&self, vm: &Vm) -> Vec<&str> {
+        let source = match vm.source {
+            VmSource::Snapshot(id) => self.snapshots.get(&id),
+            VmSource::Image => None,
+        };
+        let Some(source) = source else {
+            return Vec::new();
+        };
+
+        let mut paths = Vec::new();
+        for (path, mount) in &source.spec.attachments.volumes {
+            if !vm.spec.attachments.volumes.contains_key(path)
+                && access_through(self, &vm.ownership.owner, mount).is_none()
+            {
+                paths.push(path.as_str());
+            }
+        }
+        paths
     }
 }
 

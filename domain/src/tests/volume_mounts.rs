@@ -111,6 +111,31 @@ fn a_fork_inherits_adds_replaces_and_drops_volumes() {
 }
 
 #[test]
+fn a_fork_misses_only_the_volumes_that_it_cannot_have() {
+    let missing = |world: &World, vm: &str| {
+        let vm = world.find(vm);
+        world.state.missing_volume_paths(&vm).join(" ")
+    };
+    let mut world = world();
+    world.mounts_of_fork("bare", requests(&["/data="]));
+    assert_eq!(missing(&world, "bare"), "");
+
+    world.by = Actor::user("bob");
+    world.mounts_of_fork("stranger", requests(&[]));
+    assert_eq!(missing(&world, "stranger"), "/data");
+
+    world.by = Actor::user("ann");
+    world.ok(DeleteVolume {
+        volume: "data".into(),
+        force: true,
+    });
+    world.mounts_of_fork("late", requests(&[]));
+    assert_eq!(missing(&world, "late"), "/data");
+    world.mounts_of_fork("replaced", requests(&["/data=cache"]));
+    assert_eq!(missing(&world, "replaced"), "");
+}
+
+#[test]
 fn unusable_mounts_are_refused() {
     let mut world = world();
     for (mounts, words) in [
