@@ -277,8 +277,8 @@ pub fn map<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Map>,
     )
 }
 
-/// Finds a volume that `by` may see. A shared one needs `OWNER/NAME` or its id. Otherwise anybody could collect the files
-/// of other users, by sharing a volume under a name that they are likely to use.
+/// Finds a volume that `by` may see. That of another owner needs `OWNER/NAME` or its id, also for an administrator.
+/// Otherwise anybody could collect the files of other users, with a volume under a name that they are likely to use.
 pub fn volume<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Volume>, Rejection> {
     let names_owner = split_owner(text).0.is_some();
     find_owned(
@@ -287,7 +287,7 @@ pub fn volume<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vo
         |name| {
             let name = name.to_owned();
             state.volumes.values().filter(move |one| {
-                one.name == name && (names_owner || one.ownership.is_ruled_by(by))
+                one.name == name && (names_owner || one.ownership.owner == by.owner)
             })
         },
         |range: RangeInclusive<VolumeId>| state.volumes.range(range),

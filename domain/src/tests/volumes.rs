@@ -74,6 +74,10 @@ fn names_belong_to_an_owner_and_follow_the_rule_of_e2b() {
     let again = world.volume_command("My_data-1");
     world.refused_with(again.clone(), "already exists");
 
+    world.by = Actor::admin("bob");
+    world.refused_with(delete("My_data-1", true), "there is no volume");
+    world.ok(resize("ann/My_data-1", MIB));
+
     world.by = Actor::user("bob");
     world.refused_with(delete("ann/My_data-1", true), "there is no volume");
     world.ok(again);
