@@ -49,7 +49,7 @@ struct Create {
 struct CreateVolume {
     /// Name of the new volume: letters, digits and hyphens.
     name: String,
-    /// Limit for its files in MiB. Default: 10240.
+    /// Limit for its files in MiB. Default: 10240, or less if your quota leaves less.
     size_mib: Option<u32>,
 }
 

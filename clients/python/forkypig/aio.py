@@ -137,7 +137,7 @@ class Cluster:
         return Group(self.api, found.id, found.name)
 
     async def create_volume(self, name: str, *, size_mib: int = 0, node: str = "") -> Volume:
-        """Creates an empty volume, which holds 10 GiB by default."""
+        """Creates an empty volume, which holds 10 GiB by default, or less if the owner's quota leaves less."""
         request = volume_pb2.CreateVolumeRequest(name=name, limit_bytes=size_mib << 20, node=node)
         return Volume(self.api, (await call(self.api.volumes.CreateVolume, request)).id, name)
 

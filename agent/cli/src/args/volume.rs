@@ -74,7 +74,7 @@ folder of `fpagent run --volumes`.")]
 pub struct CreateVolumeArgs {
     /// Name of the volume, unique among the volumes of its owner.
     name: String,
-    /// Limit for the size of all files [default: 10G; none with --host-path].
+    /// Limit for the size of all files [default: 10G, or less if the owner's quota leaves less; none with --host-path].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     size: Option<u64>,
     /// Name or id of the node for the files [default: the shared folder of `run --volumes`, or else the node with the
