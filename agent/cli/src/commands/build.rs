@@ -14,6 +14,7 @@ use container::dockerfile::{Dockerfile, Scope, Variables};
 
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
+    compatibility::require_volumes_and_sizes,
     context::Context,
     signals::interruptible,
     text,
@@ -24,7 +25,11 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
+    let has_maxima = args.max_cpus.is_some() || args.max_memory.is_some();
     let inputs = read_inputs(args)?;
+    if has_maxima {
+        require_volumes_and_sizes(context).await?;
+    }
 
     let lease_reach = context.reach()?;
     let reach = context.reach_for(CALL_TIMEOUT)?;
