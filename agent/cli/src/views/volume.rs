@@ -79,7 +79,9 @@ impl VolumeView {
 
     /// Says what the caller may do with the files.
     pub(super) fn access(&self) -> &'static str {
-        if self.read_only {
+        if self.location == location_word(VolumeLocation::Lost) {
+            "no access"
+        } else if self.read_only {
             "read-only"
         } else {
             "read-write"

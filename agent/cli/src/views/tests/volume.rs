@@ -62,5 +62,9 @@ fn every_location_has_a_text() {
             ..Default::default()
         });
         assert_eq!(volume.place(), text);
+        assert_eq!(
+            volume.access() == "no access",
+            location == VolumeLocation::Lost
+        );
     }
 }
