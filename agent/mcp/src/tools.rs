@@ -254,7 +254,11 @@ impl Tools {
             let listed = self
                 .0
                 .stream(method, &[json!({})], &mut |part| {
-                    all.extend(briefs(&part[field]))
+                    if field == "volumes" {
+                        all.extend(volume_briefs(&part[field]));
+                    } else {
+                        all.extend(briefs(&part[field]));
+                    }
                 })
                 .await;
 
@@ -505,6 +509,17 @@ fn brief(object: &Value) -> Value {
     fields
         .filter_map(|field| Some((field, object.get(field)?.clone())))
         .collect()
+}
+
+/// Describes volumes under `OWNER/NAME`, because a name alone never finds a shared one.
+fn volume_briefs(list: &Value) -> impl Iterator<Item = Value> {
+    list.as_array().into_iter().flatten().map(|volume| {
+        let owner = volume["owner"].as_str().unwrap_or_default();
+        let name = volume["name"].as_str().unwrap_or_default();
+        let mut described = brief(volume);
+        described["name"] = format!("{owner}/{name}").into();
+        described
+    })
 }
 
 /// Returns how many bytes at the start of a part belong to the last character of the part before it.

@@ -66,8 +66,8 @@ def test_an_assistant_keeps_files_in_a_volume_and_gets_a_larger_fork(key):
         name = unique()
         async with assistant(key) as call:
             await call("create_volume", name=name, size_mib=16)
-            assert {"name": name} in (await call("list"))["volumes"]
-            await call("create", name=name, image="tiny", max_cpus=2, volumes=[{"path": "/work", "volume": name}])
+            [listed] = [one["name"] for one in (await call("list"))["volumes"] if one["name"].endswith(name)]
+            await call("create", name=name, image="tiny", max_cpus=2, volumes=[{"path": "/work", "volume": listed}])
             await call("write_file", vm=name, path="/work/note", text="kept")
 
             mount = {"path": "/work", "volume": name, "read_only": True}
