@@ -33,6 +33,7 @@ pub async fn receive(
         session,
         answers,
         start: Some(start),
+        root: None,
         folders: Vec::new(),
         waiting: VecDeque::new(),
     };
@@ -68,6 +69,8 @@ struct Receiver {
     answers: AnswerSender<CopyInResponse>,
     /// Present until the tree's root is announced.
     start: Option<CopyInStart>,
+    /// The place of the tree's root. Absent for a destination that only gets the source's content.
+    root: Option<Place>,
     /// The folders that contain the last entry, from the tree's root down.
     folders: Vec<Folder>,
     waiting: VecDeque<Waiting>,
@@ -145,6 +148,7 @@ impl Receiver {
                 return Ok(());
             }
         };
+        self.root = Some(place.clone());
         self.create(place, piece, kind).await
     }
 
@@ -193,6 +197,7 @@ impl Receiver {
         {
             if old.mode() != piece.mode {
                 self.session.change(&old, mode_of(&piece)).await?;
+                self.session.sync(&old).await?;
             }
             return self
                 .reply(Reply::Wanted(Wanted {
@@ -229,6 +234,10 @@ impl Receiver {
         if self.start.is_some() || !self.waiting.is_empty() {
             return Err(invalid("end", "the tree ends before all content was sent"));
         }
+
+        if let Some(root) = &self.root {
+            self.session.sync_name(root).await?;
+        }
         self.reply(Reply::Done(Done::default())).await
     }
 
@@ -240,7 +249,7 @@ impl Receiver {
         self.close_folders().await
     }
 
-    /// Sets the times of the folders whose content is complete.
+    /// Sets the times of the folders whose content is complete, and syncs them.
     async fn close_folders(&mut self) -> Result<(), ApiError> {
         while let Some(Waiting::Folder(folder)) = self.waiting.front() {
             if let Some(time) = folder.modified_ns {
@@ -248,6 +257,7 @@ impl Receiver {
                     .change(&folder.entry, modified_at(time))
                     .await?;
             }
+            self.session.sync(&folder.entry).await?;
             self.waiting.pop_front();
         }
         Ok(())

@@ -139,7 +139,6 @@ async fn store(
     }
 
     part.complete(session, change).await?;
-    session.call(&part.file, Operation::Sync(())).await?;
     part.install(session, flags).await
 }
 
@@ -171,7 +170,7 @@ pub async fn update(
     let entry = path::find(session, request.path.as_bytes(), LastLink::Target).await?;
 
     let entry = session.change(&entry, change).await?;
-    session.call(&entry, Operation::Sync(())).await?;
+    session.sync(&entry).await?;
     Ok(entry.message(&[]))
 }
 

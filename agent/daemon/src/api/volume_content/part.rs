@@ -171,7 +171,7 @@ impl Part {
         Ok(())
     }
 
-    /// Writes the remaining content, and sets the final attributes.
+    /// Writes the remaining content, sets the final attributes, and syncs.
     pub async fn complete(
         &mut self,
         session: &Session,
@@ -179,6 +179,11 @@ impl Part {
     ) -> Result<(), ApiError> {
         self.flush(session).await?;
         self.file = session.change(&self.file, change).await?;
+
+        // A link cannot be opened. It reaches the disk with its folder.
+        if self.file.kind().is_file() {
+            session.sync(&self.file).await?;
+        }
         Ok(())
     }
 

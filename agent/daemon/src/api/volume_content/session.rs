@@ -210,6 +210,11 @@ impl Session {
         self.call_folder(&entry.place, operation).await.map(drop)
     }
 
+    /// Writes a file's content or a folder's names to disk, with its attributes.
+    pub async fn sync(&self, entry: &Entry) -> Result<(), ApiError> {
+        self.call(entry, Operation::Sync(())).await.map(drop)
+    }
+
     /// Writes the creation or the removal of a name to disk.
     pub async fn sync_name(&self, place: &Place) -> Result<(), ApiError> {
         self.call_folder(place, Operation::Sync(())).await.map(drop)
