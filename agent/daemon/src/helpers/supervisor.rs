@@ -1,7 +1,13 @@
 //! Helper processes beside the agent, which must outlive the agent because guests depend on them, as they depend on
 //! QEMU. The agent starts a helper when it is needed; the next agent finds a running helper by its socket.
 
-use std::{ffi::OsString, fs, io, path::PathBuf, sync::Arc};
+use std::{
+    ffi::OsString,
+    fs, io,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use os::{
     cgroups::Limits,
@@ -13,6 +19,9 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::tasks::TaskTracker;
+
+/// Most bytes that the agent reads of a log. A compromised helper can give its log any length.
+const LOG_TAIL_BYTES: u64 = 4096;
 
 /// One helper process. It listens on `run/NAME.sock` in the data directory.
 #[derive(Debug)]
@@ -138,7 +147,7 @@ impl HelperProcess {
 
     /// The last line that the helper printed, as `": LINE"`, to append to an error message. Empty if there is none.
     pub fn log_tail(&self) -> String {
-        let log = fs::read_to_string(self.log()).unwrap_or_default();
+        let log = read_tail(&self.log()).unwrap_or_default();
         match log.trim().lines().last() {
             Some(line) => format!(": {line}"),
             None => String::new(),
@@ -171,4 +180,27 @@ pub fn line(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     Ok(line)
+}
+
+fn read_tail(path: &Path) -> io::Result<String> {
+    let log = fs::File::open(path)?;
+    let start = log.metadata()?.len().saturating_sub(LOG_TAIL_BYTES);
+    let mut tail = [0; LOG_TAIL_BYTES as usize];
+    let length = log.read_at(&mut tail, start)?;
+    Ok(String::from_utf8_lossy(&tail[..length]).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_end_of_a_long_log_is_read() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        log.as_file().write_all_at(b"last", 1 << 20).unwrap();
+
+        let tail = read_tail(log.path()).unwrap();
+        assert_eq!(tail.len() as u64, LOG_TAIL_BYTES);
+        assert!(tail.ends_with("last"));
+    }
 }
