@@ -8,13 +8,15 @@
 //! | `trash` | Trees that are being deleted |
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     str::FromStr,
+    sync::Arc,
 };
 
 use domain::VolumeId;
+use parking_lot::Mutex;
 
 use super::{errors::VolumeError, shared::SharedFolder, trash::Trash};
 use crate::blocking::blocking;
@@ -23,11 +25,15 @@ use crate::blocking::blocking;
 pub const FOLDER: &str = "volumes";
 const ARRIVING: &str = "arriving";
 
+/// Held by the thread that checks a host folder, so that a folder that hangs takes only one thread.
+type CheckLock = Arc<tokio::sync::Mutex<()>>;
+
 #[derive(Debug, Clone)]
 pub struct Folders {
     data: PathBuf,
     pub local: PathBuf,
     pub shared: Option<SharedFolder>,
+    checks: Arc<Mutex<BTreeMap<String, CheckLock>>>,
 }
 
 impl Folders {
@@ -39,6 +45,7 @@ impl Folders {
             data,
             local,
             shared,
+            checks: Arc::default(),
         })
     }
 
@@ -97,7 +104,13 @@ impl Folders {
     pub(super) async fn check_host_folder(&self, path: &str) -> Result<(), VolumeError> {
         let folders = self.clone();
         let offered = PathBuf::from(path);
-        let problem = match blocking(move || folders.objection_to(&offered)).await {
+        let turn = self.check_lock(path).lock_owned().await;
+        let check = blocking(move || {
+            let _turn = turn;
+            folders.objection_to(&offered)
+        });
+
+        let problem = match check.await {
             Ok(None) => return Ok(()),
             Ok(Some(objection)) => objection,
             Err(error) => format!("cannot be opened: {error}"),
@@ -106,6 +119,12 @@ impl Folders {
             path: path.to_owned(),
             problem,
         })
+    }
+
+    fn check_lock(&self, path: &str) -> CheckLock {
+        let mut checks = self.checks.lock();
+        checks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(checks.entry(path.to_owned()).or_default())
     }
 
     fn objection_to(&self, path: &Path) -> io::Result<Option<String>> {
