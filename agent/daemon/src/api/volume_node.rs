@@ -99,8 +99,9 @@ impl VolumeNodeService for VolumeNodeApi {
         &self,
         request: Request<CheckHostFolderRequest>,
     ) -> Result<Response<CheckHostFolderResponse>, Status> {
+        let CheckHostFolderRequest { path, read_only } = request.into_inner();
         self.volumes
-            .check_host_folder(self.cluster.here(), &request.into_inner().path)
+            .check_host_folder(self.cluster.here(), &path, read_only)
             .await?;
         Ok(Response::new(CheckHostFolderResponse {}))
     }

@@ -10,6 +10,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     str::FromStr,
     sync::Arc,
@@ -17,6 +18,7 @@ use std::{
 
 use domain::VolumeId;
 use parking_lot::Mutex;
+use rustix::fs::{StatVfsMountFlags, getxattr, statvfs};
 
 use super::{errors::VolumeError, shared::SharedFolder, trash::Trash};
 use crate::blocking::blocking;
@@ -100,14 +102,21 @@ impl Folders {
         Ok(())
     }
 
-    /// Checks a folder that an administrator offers as a volume.
-    pub(super) async fn check_host_folder(&self, path: &str) -> Result<(), VolumeError> {
+    /// Checks a folder that an administrator offers as a volume. Unless `is_read_only`, its server must be able to write.
+    pub(super) async fn check_host_folder(
+        &self,
+        path: &str,
+        is_read_only: bool,
+    ) -> Result<(), VolumeError> {
         let folders = self.clone();
         let offered = PathBuf::from(path);
         let turn = self.check_lock(path).lock_owned().await;
         let check = blocking(move || {
             let _turn = turn;
-            folders.objection_to(&offered)
+            match folders.objection_to(&offered)? {
+                None if !is_read_only => objection_to_writing(&offered),
+                objection => Ok(objection),
+            }
         });
 
         let problem = match check.await {
@@ -161,6 +170,34 @@ impl Folders {
     }
 }
 
+fn objection_to_writing(path: &Path) -> io::Result<Option<String>> {
+    if statvfs(path)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return Ok(Some(
+            "is on a read-only file system: use --read-only".to_owned(),
+        ));
+    }
+
+    // An access control list may allow more than the mode shows.
+    let has_acl = getxattr(path, "system.posix_acl_access", &mut [0_u8; 4096]).is_ok();
+    let folder = fs::metadata(path)?;
+    if has_acl || server_may_write(folder.uid(), folder.gid(), folder.mode()) {
+        return Ok(None);
+    }
+    let objection = "is not writable for the volume's server, which never runs as root: \
+                     give it another owner with write permission, or use --read-only";
+    Ok(Some(objection.to_owned()))
+}
+
+/// The server has the owner and the group of its host folder, unless they are root.
+fn server_may_write(uid: u32, gid: u32, mode: u32) -> bool {
+    let needed = match (uid, gid) {
+        (0, 0) => 0o003,
+        (0, _) => 0o030,
+        _ => 0o300,
+    };
+    mode & needed == needed
+}
+
 /// Deletes a tree below `root`, the local or the shared folder.
 pub(super) async fn delete(root: &Path, tree: PathBuf) -> io::Result<()> {
     let trash = Trash::of(root);
@@ -185,4 +222,20 @@ async fn names_in<T: FromStr + Ord + Send + 'static>(folder: PathBuf) -> io::Res
         Ok(names)
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_has_the_rights_of_any_owner_but_root() {
+        assert!(server_may_write(7, 0, 0o700));
+        assert!(server_may_write(0, 7, 0o770));
+        assert!(server_may_write(0, 0, 0o1777));
+
+        assert!(!server_may_write(7, 7, 0o577));
+        assert!(!server_may_write(0, 7, 0o755));
+        assert!(!server_may_write(0, 0, 0o775));
+    }
 }

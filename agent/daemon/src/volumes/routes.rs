@@ -153,16 +153,23 @@ impl Volumes {
     }
 
     /// Checks that a folder of a node's host can be offered as a volume.
-    pub async fn check_host_folder(&self, node: NodeId, path: &str) -> Result<(), VolumeError> {
+    pub async fn check_host_folder(
+        &self,
+        node: NodeId,
+        path: &str,
+        is_read_only: bool,
+    ) -> Result<(), VolumeError> {
         let cluster = &self.servers.cluster;
         if node == cluster.here() {
-            return timeout(TIMEOUT, self.servers.folders.check_host_folder(path)).await?;
+            let check = self.servers.folders.check_host_folder(path, is_read_only);
+            return timeout(TIMEOUT, check).await?;
         }
 
         let mut peer = cluster.peers.volume_client(node)?;
         let answer = peer
             .check_host_folder(CheckHostFolderRequest {
                 path: path.to_owned(),
+                read_only: is_read_only,
             })
             .await;
         answer

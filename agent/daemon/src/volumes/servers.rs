@@ -185,7 +185,8 @@ impl Servers {
                 settings.backing = Backing::Shared;
             }
             VolumeLocation::Host { path, .. } => {
-                self.folders.check_host_folder(path).await?;
+                // Guests can still read a folder that is no longer writable.
+                self.folders.check_host_folder(path, true).await?;
                 settings.backing = Backing::HostFolder(path.into());
             }
             VolumeLocation::Lost { .. } => return Err(VolumeError::Lost),

@@ -96,6 +96,7 @@ fn a_folder_of_a_host_is_served_but_never_moved_or_deleted() -> anyhow::Result<(
         chown(path, Some(4321), Some(4321))?;
     }
     symlink(&offered, cluster.folder().join("link"))?;
+    fs::create_dir(cluster.folder().join("of-root"))?;
 
     let create = |name: &str| {
         let path = cluster.folder().join(name);
@@ -113,6 +114,7 @@ fn a_folder_of_a_host_is_served_but_never_moved_or_deleted() -> anyhow::Result<(
         ("absent", "cannot be opened"),
         ("offered/old", "not a folder"),
         ("link", "through a link"),
+        ("of-root", "not writable"),
         ("node2/vms", "own folder"),
         ("", "own folder"),
     ] {
