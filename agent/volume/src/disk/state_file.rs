@@ -75,7 +75,8 @@ impl StateFile {
             .write_all_at([offset, length].map(u32::to_le_bytes).as_flattened(), 0)?;
         self.offset = offset;
         self.length = length;
-        Ok(())
+        // A network file system would report a failed write only when the file is closed.
+        os::sys::write_back::flush(&self.file)
     }
 
     pub fn sync(&self) -> io::Result<()> {
