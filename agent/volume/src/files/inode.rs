@@ -81,6 +81,17 @@ pub enum Access {
     Write,
 }
 
+impl Access {
+    /// The flags for a regular file. They are harmless if a host program has put a FIFO in its place.
+    pub fn flags(self) -> OFlags {
+        let mode = match self {
+            Self::Inspect | Self::Read => OFlags::RDONLY,
+            Self::Write => OFlags::RDWR,
+        };
+        mode | OFlags::NONBLOCK | OFlags::NOCTTY
+    }
+}
+
 /// A file that is open for one request.
 pub struct Inode {
     pub file: File,
@@ -209,11 +220,9 @@ impl Inodes {
 
     pub fn open(&self, folder: &File, name: Name<'_>, access: Access) -> io::Result<Inode> {
         let name = name.bytes();
-        // A host program may put a FIFO here between the two calls.
-        let harmless = OFlags::NONBLOCK | OFlags::NOCTTY;
-        let flags = match (type_of(&stat(folder, name)?), access) {
-            (FileType::RegularFile, Access::Write) => OFlags::RDWR | harmless,
-            (FileType::RegularFile | FileType::Directory, _) => OFlags::RDONLY | harmless,
+        let flags = match type_of(&stat(folder, name)?) {
+            FileType::RegularFile => access.flags(),
+            FileType::Directory => Access::Read.flags(),
             _ => OFlags::PATH,
         };
 

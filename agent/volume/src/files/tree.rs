@@ -144,12 +144,18 @@ impl Tree {
             let top = beneath::open(&self.top, ".", OFlags::DIRECTORY)?;
             return self.inodes.examine(top).map(Some);
         }
-        if let Some(Located { inode, .. }) = self.locate(id, access)? {
-            if access == Access::Write {
-                self.replace_anchor(&inode)?;
+
+        let paths = self.places.lock().paths(id);
+        for path in paths {
+            let inode = if_present(self.open_path(&path, access))?;
+            if let Some(inode) = inode.filter(|inode| inode.id == id) {
+                if access == Access::Write {
+                    self.replace_anchor(&inode)?;
+                }
+                return Ok(Some(inode));
             }
-            return Ok(Some(inode));
         }
+
         match self.anchor_of(id) {
             Some(anchor) => self.inodes.examine(anchor.lock().try_clone()?).map(Some),
             None => self.open_orphan(&numbered(id), access),
@@ -180,6 +186,19 @@ impl Tree {
         Ok(None)
     }
 
+    /// Like [`Self::follow`], but usually opens the file with one system call.
+    fn open_path(&self, path: &[impl AsRef<[u8]>], access: Access) -> io::Result<Inode> {
+        // Only a host folder can contain real FIFOs and devices, which must not be opened.
+        if !self.is_host_folder() {
+            let names: Vec<&[u8]> = path.iter().map(AsRef::as_ref).collect();
+            // This fails for a symbolic link, and for a very long path.
+            if let Ok(file) = beneath::open(&self.top, names.join(&b'/'), access.flags()) {
+                return self.inodes.examine(file);
+            }
+        }
+        Ok(self.follow(path, access)?.inode)
+    }
+
     fn follow(&self, path: &[impl AsRef<[u8]>], access: Access) -> io::Result<Located> {
         let (name, folders) = path.split_last().ok_or(io::ErrorKind::InvalidInput)?;
         let folder = beneath::descend(&self.top, folders)?;
@@ -199,8 +218,8 @@ impl Tree {
         names
             .iter()
             .try_for_each(|name| Name::new(name).map(drop))?;
-        let located = if_accessible(self.follow(&names, Access::Inspect))?;
-        if located.is_none_or(|located| located.inode.id != id) {
+        let inode = if_accessible(self.open_path(&names, Access::Inspect))?;
+        if inode.is_none_or(|inode| inode.id != id) {
             return Ok(false);
         }
 

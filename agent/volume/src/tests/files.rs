@@ -149,3 +149,18 @@ fn appends_through_several_servers_lose_nothing() {
     assert_eq!(Guest::new(&volume, "a").stat(file).unwrap().size, 600 << 10);
     assert_eq!(volume.used().unwrap(), 604 << 10);
 }
+
+#[test]
+fn a_file_is_reached_by_a_path_that_is_too_long_for_the_host() {
+    let site = Site::local();
+    let volume = site.serve();
+    let mut guest = Guest::new(&volume, "a");
+    let name = "n".repeat(255);
+    let folder = (0..20).fold(ROOT, |folder, _| {
+        guest.create(folder, &name, FOLDER).unwrap()
+    });
+
+    let file = guest.create(folder, "file", FILE).unwrap();
+    guest.write(file, None, b"deep").unwrap();
+    assert_eq!(guest.read(file).unwrap(), b"deep");
+}
