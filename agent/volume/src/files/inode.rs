@@ -98,6 +98,8 @@ pub struct Inode {
     pub id: FileId,
     pub stat: Statx,
     pub record: Record,
+    /// False if `record` only repeats the real attributes, and is stored nowhere.
+    pub has_stored_record: bool,
     /// Identifies the file on this file system, and is not used again.
     pub key: u64,
     /// True if it has no name that guests see.
@@ -246,6 +248,7 @@ impl Inodes {
             id: ROOT,
             stat,
             record: Record::default(),
+            has_stored_record: false,
             key,
             is_orphan: false,
         };
@@ -301,7 +304,9 @@ impl Inodes {
     /// Reads the inode's record.
     pub fn load(&self, inode: &mut Inode) -> io::Result<()> {
         let real = self.implied(&inode.stat);
-        let stored = self.records.read(self.slot(inode))?.unwrap_or(real);
+        let stored = self.records.read(self.slot(inode))?;
+        inode.has_stored_record = stored.is_some();
+        let stored = stored.unwrap_or(real);
 
         let is_placeholder = inode.host_type() == FileType::RegularFile && is_special(stored.mode);
         let kind = if is_placeholder {
@@ -344,7 +349,15 @@ impl Inodes {
             record.host_mode = mode.bits();
         }
 
-        self.records.write(self.slot(inode), record)?;
+        let real = Record {
+            mode: u32::from(inode.stat.stx_mode) & libc::S_IFMT | record.host_mode,
+            host_mode: record.host_mode,
+            ..self.implied(&inode.stat)
+        };
+        if inode.has_stored_record || record != real {
+            self.records.write(self.slot(inode), record)?;
+            inode.has_stored_record = true;
+        }
         inode.record = record;
         inode.refresh()
     }

@@ -164,3 +164,23 @@ fn a_file_is_reached_by_a_path_that_is_too_long_for_the_host() {
     guest.write(file, None, b"deep").unwrap();
     assert_eq!(guest.read(file).unwrap(), b"deep");
 }
+
+#[test]
+fn a_mode_that_the_host_shows_needs_no_record() {
+    let site = Site::shared();
+    let volume = site.serve();
+    let mut guest = Guest::new(&volume, "a");
+    fs::write(site.files.join("file"), "").unwrap();
+    let file = guest.lookup(ROOT, "file").unwrap();
+
+    for (mode, records) in [(0o755, 0), (0o400, 1), (0o600, 1)] {
+        let change = SetAttributes {
+            mode: Some(mode),
+            ..SetAttributes::default()
+        };
+        guest.call(file, Operation::SetAttributes(change)).unwrap();
+        assert_eq!(guest.stat(file).unwrap().mode, libc::S_IFREG | mode);
+        let stored = fs::read_dir(site.settings.folder.join("records")).unwrap();
+        assert_eq!(stored.count(), records);
+    }
+}
