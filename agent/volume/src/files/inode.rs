@@ -130,13 +130,6 @@ impl Inode {
         Ok(())
     }
 
-    /// The time since the last change.
-    pub fn age(&self) -> Duration {
-        let ctime = self.stat.stx_ctime;
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        now.saturating_sub(Duration::new(ctime.tv_sec.max(0) as u64, ctime.tv_nsec))
-    }
-
     pub fn set_times(&self, atime: Option<Time>, mtime: Option<Time>) -> io::Result<()> {
         let times = Timestamps {
             last_access: timespec(atime),
@@ -166,6 +159,13 @@ pub fn stat(base: &File, name: &[u8]) -> io::Result<Statx> {
 
 pub fn type_of(stat: &Statx) -> FileType {
     FileType::from_raw_mode(stat.stx_mode.into())
+}
+
+/// The time since the last change.
+pub fn age_of(stat: &Statx) -> Duration {
+    let ctime = stat.stx_ctime;
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_sub(Duration::new(ctime.tv_sec.max(0) as u64, ctime.tv_nsec))
 }
 
 fn timespec(time: Option<Time>) -> Timespec {
@@ -377,7 +377,7 @@ impl Inodes {
             atime: time(stat.stx_atime),
             mtime: time(stat.stx_mtime),
             ctime: time(stat.stx_ctime),
-            is_settled: inode.age() > if is_fine { FINE_TICK } else { COARSE_TICK },
+            is_settled: age_of(stat) > if is_fine { FINE_TICK } else { COARSE_TICK },
         }
     }
 }

@@ -6,13 +6,14 @@
 use std::{collections::HashSet, io, thread, time::Duration};
 
 use guest::volume::FileId;
+use rustix::fs::Statx;
 
 use super::{
-    inode::{Access, Inode},
+    inode::{Access, age_of, stat},
     ledger::{BLOCK, content_cost},
     tree::Tree,
 };
-use crate::disk::beneath::{self, numbered};
+use crate::disk::beneath::{self, if_present, numbered};
 
 const GRACE: Duration = Duration::from_mins(10);
 /// Most orphans that stay without being open.
@@ -69,13 +70,12 @@ pub fn reclaim(tree: &Tree, in_use: InUse<'_>) -> io::Result<()> {
 fn unused(tree: &Tree, in_use: InUse<'_>) -> io::Result<Vec<Orphan>> {
     let mut orphans = Vec::new();
     for name in beneath::own_names(&tree.orphans)? {
-        if let Some(inode) = tree.open_orphan(&name, Access::Inspect)? {
-            // Not the inode's id: in a folder that was restored from a backup, the two differ.
+        if let Some(stat) = if_present(stat(&tree.orphans, name.as_bytes()))? {
             let id = FileId::from_str_radix(&name, 16).map_err(io::Error::other)?;
             orphans.push(Orphan {
                 id,
-                age: inode.age(),
-                cost: cost(&inode),
+                age: age_of(&stat),
+                cost: cost(&stat),
             });
         }
     }
@@ -89,15 +89,15 @@ fn unused(tree: &Tree, in_use: InUse<'_>) -> io::Result<Vec<Orphan>> {
 }
 
 /// A server that is killed in the middle of a deletion leaves an orphan that still has its name.
-fn has_name(inode: &Inode) -> bool {
-    inode.stat.stx_nlink > 1
+fn has_name(stat: &Statx) -> bool {
+    stat.stx_nlink > 1
 }
 
-fn cost(inode: &Inode) -> u64 {
-    if has_name(inode) {
+fn cost(stat: &Statx) -> u64 {
+    if has_name(stat) {
         BLOCK
     } else {
-        BLOCK + content_cost(&inode.stat)
+        BLOCK + content_cost(stat)
     }
 }
 
@@ -111,8 +111,8 @@ fn delete(tree: &Tree, id: FileId) -> io::Result<()> {
     let _content = tree.lock_content(&mut inode)?;
 
     if beneath::remove_file(&tree.orphans, name)? {
-        tree.ledger.adjust(cost(&inode), 0);
-        if !has_name(&inode) {
+        tree.ledger.adjust(cost(&inode.stat), 0);
+        if !has_name(&inode.stat) {
             tree.forget(&inode)?;
         }
     }
