@@ -89,7 +89,8 @@ fn no_call_for_sandboxes_fails_when_the_leader_is_killed() -> anyhow::Result<()>
 
 /// Writes a new certificate and its key. Windows programs save text like this.
 fn write_certificate(folder: &Path) -> anyhow::Result<()> {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    let made =
+        rcgen::generate_simple_self_signed(["localhost", "api.localhost"].map(str::to_owned))?;
     fs::write(folder.join("trusted.pem"), made.cert.pem())?;
     fs::write(
         folder.join("cert.pem"),
@@ -99,6 +100,34 @@ fn write_certificate(folder: &Path) -> anyhow::Result<()> {
         folder.join("key.pem"),
         made.signing_key.serialize_pem(),
     )?)
+}
+
+/// Writes and reads a file as E2B's clients do without `E2B_VOLUME_API_URL`.
+fn use_a_volume_at_its_domain(address: &str, trusted: &str, key: &str) -> anyhow::Result<()> {
+    let curl = |token: &str, arguments: &[&str]| -> anyhow::Result<Vec<u8>> {
+        let output = Command::new("curl")
+            .args(["-sSf", "--cacert", trusted, "--oauth2-bearer", token])
+            .args(["--noproxy", "*", "--connect-to", "::127.0.0.1:"])
+            .args(arguments)
+            .output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(output.stdout)
+    };
+
+    let url = format!(
+        "https://{}/volumes",
+        address.replace("127.0.0.1", "localhost")
+    );
+    let json = "content-type: application/json";
+    let created = curl(key, &["-H", json, "-d", r#"{"name":"work"}"#, &url])?;
+    let volume: serde_json::Value = serde_json::from_slice(&created)?;
+    let [domain, id, token] =
+        ["domain", "volumeID", "token"].map(|field| volume[field].as_str().unwrap_or_default());
+
+    let url = format!("https://api.{domain}/volumecontent/{id}/file?path=/note");
+    curl(token, &["--http1.1", "-X", "PUT", "-d", "kept", &url])?;
+    assert_eq!(curl(token, &["--http2", &url])?, b"kept");
+    Ok(())
 }
 
 #[test]
@@ -134,6 +163,11 @@ fn tls_is_required_outside_loopback_and_its_certificate_is_reloaded() -> anyhow:
         )?)
     };
     assert_eq!([get("--http1.1")?, get("--http2")?], ["1.1 200", "2 200"]);
+
+    let created = cluster
+        .node(1)
+        .fp(&["key", "create", "ann", "--role", "operator"])?;
+    use_a_volume_at_its_domain(&addresses[0], &trusted, created.out.trim())?;
 
     fs::write(&key, "half written")?;
     wait_for("a warning", TIMEOUT, || {
