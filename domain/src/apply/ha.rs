@@ -186,8 +186,6 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     moving::leave(state, now, vm, vm.node);
 
     let mut spec = completion::with_settings_of(vm, &snapshot);
-    // The captured guest may use all memory that it had.
-    spec.memory_bytes = spec.memory_bytes.max(snapshot.spec.memory_bytes);
     if state.has_feature(EGRESS) {
         spec.set_egress_policy(vm.spec.egress_policy());
     }

@@ -202,3 +202,28 @@ fn what_it_could_be_restored_from_is_known() {
     });
     assert_eq!(point(&world), Some(second.snapshot()));
 }
+
+#[test]
+fn a_restored_vm_keeps_the_size_that_its_quota_counts() {
+    let mut world = World::upgraded();
+    let mut create = world.vm("a");
+    create.node = Some("n1".to_owned());
+    create.ha = true;
+    create.spec.maxima = Some(create.spec.size());
+    world.run(create);
+    world.held_by(2);
+
+    let size = Size {
+        cpus: 1,
+        memory_bytes: 128 * MIB,
+    };
+    world.ok(ResizeVm {
+        vm: "a".into(),
+        size,
+        ..ResizeVm::default()
+    });
+    world.lose(1, [2]);
+
+    let restored = world.find("a");
+    assert_eq!((restored.node, restored.spec.size()), (2, size));
+}

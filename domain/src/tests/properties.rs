@@ -204,7 +204,7 @@ fn check_change(
             proposal
         );
     }
-    // A restored VM gets back the memory and the disk of its snapshot, whatever its quota says.
+    // A restored VM gets back the disk of its snapshot, whatever its quota says.
     if !(matches!(proposal.command, Command::RestoreVms(_)) && state.has_feature(features::SIZES)) {
         prop_assert_eq!(exceeded_quota(before, state), None, "{:?}", proposal);
     }
