@@ -23,3 +23,8 @@ pub fn memory_of_fork(memory_bytes: u64, stream_bytes: u64) -> u64 {
         .saturating_add(brought)
         .min(memory_of_boot(memory_bytes))
 }
+
+/// Private memory in bytes that a guest writes as soon as its memory grows: Linux has 64 bytes for each new page.
+pub(crate) fn memory_of_growth(before_bytes: u64, after_bytes: u64) -> u64 {
+    after_bytes.saturating_sub(before_bytes) / 64
+}

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     KEPT_OPERATIONS,
+    estimates::memory_of_growth,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     model::{
@@ -92,6 +93,9 @@ fn wrong_state(id: OperationId, problem: Problem) -> Rejection {
 
 /// Updates the children's memory estimates once the size of the stream is known.
 fn weigh_children(state: &mut State, id: OperationId, children: u32, stream_bytes: u64) {
+    let snapshot = state.snapshots.get(&id.snapshot());
+    let captured_bytes = snapshot.map_or(u64::MAX, |snapshot| snapshot.spec.memory_bytes);
+
     for child in (0..children).map(|index| id.child(index)) {
         let Some(vm) = state
             .vms
@@ -100,10 +104,10 @@ fn weigh_children(state: &mut State, id: OperationId, children: u32, stream_byte
         else {
             continue;
         };
-        if vm.own_bytes != vm.spec.memory_of_fork(stream_bytes) {
-            state
-                .vms
-                .change(&child, |vm| vm.continues_from(stream_bytes));
+        let own_bytes = vm.spec.memory_of_fork(stream_bytes)
+            + memory_of_growth(captured_bytes, vm.spec.memory_bytes);
+        if vm.own_bytes != own_bytes {
+            state.vms.change(&child, |vm| vm.own_bytes = own_bytes);
         }
     }
 }

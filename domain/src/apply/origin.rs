@@ -29,6 +29,8 @@ pub(super) struct Origin {
     pub(super) prefix: String,
     /// The children's specification.
     pub(super) spec: VmSpec,
+    /// The memory of the guest that the children load.
+    captured_memory_bytes: u64,
     family: Option<VmId>,
     lineage: VmId,
     /// The VM's node, or one of the nodes that hold the snapshot.
@@ -49,6 +51,7 @@ impl Origin {
             snapshot: operation.snapshot(),
             parent: Captured::of(&vm),
             spec: vm.spec.clone(),
+            captured_memory_bytes: vm.spec.memory_bytes,
             family: vm.family,
             lineage: vm.lineage,
             node: vm.node,
@@ -170,6 +173,7 @@ impl Origin {
             holders: &self.holders,
             lineage: self.lineage,
             spec: &self.spec,
+            captured_memory_bytes: self.captured_memory_bytes,
             content: self.content.as_ref(),
             accelerator,
             processor,
@@ -255,6 +259,7 @@ fn of_snapshot(
         snapshot: snapshot.id,
         parent: snapshot.vm.clone(),
         spec: snapshot.spec.clone(),
+        captured_memory_bytes: snapshot.spec.memory_bytes,
         family: snapshot.family,
         lineage: snapshot.lineage,
         node: node.copied().unwrap_or_default(),

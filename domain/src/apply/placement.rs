@@ -12,7 +12,7 @@ use crate::{
     command::{Candidate, Constraints, Placing, Room},
     compatible,
     devices::enough_for,
-    estimates::memory_of_boot,
+    estimates::{memory_of_boot, memory_of_growth},
     features::DISK_LAYERS,
     footprint::Footprint,
     ids::{NodeId, VmId},
@@ -197,6 +197,8 @@ pub(super) struct SourceSnapshot<'a> {
     pub holders: &'a BTreeSet<NodeId>,
     pub lineage: VmId,
     pub spec: &'a VmSpec,
+    /// The memory of the captured guest, which may differ from that in `spec`.
+    pub captured_memory_bytes: u64,
     /// The snapshot's content. `None` if the capture is still to come.
     pub content: Option<&'a Content>,
     pub accelerator: Accelerator,
@@ -233,6 +235,7 @@ impl SourceSnapshot<'_> {
     /// Estimated private memory of a new fork in bytes.
     pub(super) fn own_bytes(&self) -> u64 {
         self.spec.memory_of_fork(self.stream_bytes())
+            + memory_of_growth(self.captured_memory_bytes, self.spec.memory_bytes)
     }
 
     /// Why `node` cannot restore the snapshot.

@@ -91,6 +91,20 @@ fn forks_and_resizes_stay_within_the_maxima_the_node_and_the_quota() {
 }
 
 #[test]
+fn each_fork_that_grows_needs_room_for_its_page_structures() {
+    let mut world = world();
+    let fork = sized_fork(&mut world, size(1, 2304));
+    let many = Fork {
+        count: 80,
+        ..fork.clone()
+    };
+    world.refused_with(many, "cannot place");
+
+    world.carry_out(fork);
+    assert_eq!(world.find("b").own_bytes, CHILD_BYTES + 32 * MIB);
+}
+
+#[test]
 fn the_load_of_a_node_follows_a_resize() {
     let mut world = world();
     for size in [size(3, 2048), size(2, 512)] {
