@@ -68,6 +68,9 @@ pub async fn apply(cluster: &Cluster, id: VmId, handle: &VmHandle) -> Result<(),
         return attempt.result;
     }
 
+    // If this attempt is cancelled and the earlier size is recorded again, the guest may no longer have that size.
+    status.last.lock().take_if(|last| last.size != size);
+
     let mut change = Change {
         handle,
         process,
