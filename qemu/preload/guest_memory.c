@@ -385,7 +385,8 @@ __attribute__((visibility("default"))) int madvise(void *address, size_t length,
     if (advice != MADV_DONTNEED || !memory || at >= size || length > size - at)
         return advise(address, length, advice);
     pthread_mutex_lock(&lock);
-    int error = give_back(at, length);
+    /* A guest that reports the window as free must not change the stored limit. */
+    int error = give_back_beside_window(at, at + length);
     pthread_mutex_unlock(&lock);
     if (error)
         errno = error;

@@ -336,6 +336,7 @@ static void a_limit_holds_through_new_mappings(void)
     check_limit_of_one_block();
     CHECK(madvise(memory, SIZE, MADV_DONTNEED) == 0);
     check_limit_of_one_block();
+    CHECK(*(uint32_t *)(memory + 2 * BLOCK) == BLOCK_PAGES);
 }
 
 static void a_limit_comes_from_the_memory_and_frees_what_it_closes(void)
