@@ -440,10 +440,12 @@ impl Machine {
 impl Machine {
     /// Returns what the guest may use.
     pub async fn grant(&mut self) -> Result<Grant, MachineError> {
-        match self.vm.grant {
-            Some(grant) => Ok(grant),
-            None => size::load_grant(&self.vm).await,
+        if let Some(grant) = self.vm.grant {
+            return Ok(grant);
         }
+        let grant = size::load_grant(&self.vm).await?;
+        self.vm.grant = Some(grant);
+        Ok(grant)
     }
 
     /// Changes what the guest may use. The guest must have ejected the slots that it loses: a write to one of them ends

@@ -23,6 +23,7 @@ use crate::{
     },
     memory::Memory,
     memory_map::MemoryMap,
+    memory_slots::SLOT_BYTES,
     names::BaseName,
     page_set::{PageSet, gaps, page_count, split},
     sparse::allocated_bytes,
@@ -208,7 +209,8 @@ fn longest(mut runs: Vec<Range<u32>>, count: usize) -> Vec<Range<u32>> {
 
 /// The number of runs that the process may still map.
 fn room_for_runs(vm: &Instance) -> usize {
-    if outdated_bytes(vm) > vm.record.hardware.memory_bytes {
+    let granted_bytes = vm.grant.map(|grant| u64::from(grant.slots()) * SLOT_BYTES);
+    if outdated_bytes(vm) > granted_bytes.unwrap_or(vm.record.hardware.memory_bytes) {
         return 0;
     }
 
