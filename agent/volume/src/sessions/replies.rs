@@ -19,6 +19,7 @@ use crate::{
 
 /// Holds any reply to a change. It divides a page, so a kill cannot tear a slot.
 const SLOT_BYTES: usize = 512;
+const RING_BYTES: usize = MAX_UNANSWERED * SLOT_BYTES;
 /// How long the VM's previous server may take to finish its requests.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -45,13 +46,18 @@ impl Replies {
         }
 
         let mut ids = [0; MAX_UNANSWERED];
-        let slots = read_at(&file, 0, MAX_UNANSWERED * SLOT_BYTES)?;
+        let slots = read_at(&file, 0, RING_BYTES)?;
         for (id, slot) in ids.iter_mut().zip(slots.chunks(SLOT_BYTES)) {
             *id = Reply::decode_length_delimited(slot)?.id;
         }
         let newest = (0..MAX_UNANSWERED)
             .max_by_key(|slot| ids[*slot])
             .unwrap_or(0);
+
+        // Takes the space now, so that a guest can delete files when the disk is full. NFS 4.1 has no `fallocate`.
+        // A guest can read without this space, and `put` reports its lack.
+        let _may_be_full =
+            file.write_all_at(&vec![0; RING_BYTES - slots.len()], slots.len() as u64);
         Ok(Self { file, ids, newest })
     }
 
@@ -61,9 +67,10 @@ impl Replies {
     }
 
     pub fn clear(&mut self) -> io::Result<()> {
-        // After a truncation, ext4 writes a file to the disk when it is closed.
+        // A truncation would give up the space.
         if self.ids[self.newest] != 0 {
-            self.file.set_len(0)?;
+            let length = RING_BYTES.min(stat(&self.file, b"")?.stx_size as usize);
+            self.file.write_all_at(&vec![0; length], 0)?;
             self.ids.fill(0);
         }
         Ok(())
@@ -98,5 +105,35 @@ impl Replies {
         self.ids[slot] = reply.id;
         self.newest = slot;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ring_has_its_full_size_from_the_start_and_after_clearing() {
+        let temporary = tempfile::tempdir().unwrap();
+        let folder = File::open(temporary.path()).unwrap();
+        let mut replies = Replies::open(&folder, "a").unwrap();
+        assert_eq!(replies.file.metadata().unwrap().len(), RING_BYTES as u64);
+
+        replies
+            .put(&Reply {
+                id: 1,
+                ..Reply::default()
+            })
+            .unwrap();
+        replies.clear().unwrap();
+        assert_eq!(replies.file.metadata().unwrap().len(), RING_BYTES as u64);
+        drop(replies);
+        assert!(
+            Replies::open(&folder, "a")
+                .unwrap()
+                .get(1)
+                .unwrap()
+                .is_none()
+        );
     }
 }
