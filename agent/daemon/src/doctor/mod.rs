@@ -5,6 +5,7 @@ pub mod devices;
 pub mod egress;
 mod finding;
 mod memory;
+mod nfs;
 pub mod snapshots;
 pub mod volumes;
 

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use domain::{ObjectId, State, Volume, VolumeLocation};
 use proto::v1::{HostCheck, HostCheckResult};
 
-use super::finding::result;
+use super::{finding::result, nfs};
 use crate::{
     node::Node,
     volumes::{Folders, SharedFolder},
@@ -79,6 +79,9 @@ async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result
         return Ok(result(SHARED, HostCheckResult::Failed, found, hint));
     };
 
+    if let Some(failed) = nfs::check(SHARED, &folder.root).await? {
+        return Ok(failed);
+    }
     if SharedFolder::known_ids(state).any(|known| known != id) {
         let found = format!("other nodes or volumes have a different shared folder than {mount}");
         return Ok(result(SHARED, HostCheckResult::Failed, found, hint));
