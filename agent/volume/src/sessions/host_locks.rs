@@ -20,11 +20,29 @@ pub struct HostLocks(Mutex<HashMap<LockKey, File>>);
 impl HostLocks {
     /// Takes or releases a lock. Fails with `EAGAIN` if a host program's lock is in the way.
     pub fn set(&self, tree: &Tree, key: &LockKey, lock: &Lock) -> io::Result<()> {
+        if !key.is_flock {
+            // A shared lock on a range may become exclusive, which needs a file that is open for writing.
+            return self.set_with(tree, key, lock, Access::Write);
+        }
+
+        // Only NFS needs write access for an exclusive `flock`. That access keeps the host from executing the file.
+        match self.set_with(tree, key, lock, Access::Read) {
+            Err(error) if error.raw_os_error() == Some(libc::EBADF) => {
+                // As in Linux, a conversion first gives up the shared lock.
+                self.release(key);
+                self.set_with(tree, key, lock, Access::Write)
+            }
+            other => other,
+        }
+    }
+
+    /// Opens the file with `access`, unless the owner has it open already.
+    fn set_with(&self, tree: &Tree, key: &LockKey, lock: &Lock, access: Access) -> io::Result<()> {
         let mut files = self.0.lock();
         if let Some(file) = files.get(key) {
             return set(file, lock);
         }
-        if let Some(file) = open(tree, key)? {
+        if let Some(file) = open(tree, key, access)? {
             set(&file, lock)?;
             files.insert(key.clone(), file);
         }
@@ -56,16 +74,10 @@ impl HostLocks {
 }
 
 /// Returns `None` for a file without a name, which cannot be opened again.
-fn open(tree: &Tree, key: &LockKey) -> io::Result<Option<File>> {
+fn open(tree: &Tree, key: &LockKey, access: Access) -> io::Result<Option<File>> {
     if key.file == guest::volume::ROOT {
         return Ok(tree.open_known(key.file, Access::Read)?.map(|top| top.file));
     }
-    // A shared lock on a range may become exclusive, which needs a file that is open for writing.
-    let access = if key.is_flock {
-        Access::Read
-    } else {
-        Access::Write
-    };
     let located = tree
         .locate(key.file, access)
         .or_else(|_| tree.locate(key.file, Access::Read))?;
