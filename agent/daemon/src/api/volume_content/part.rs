@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use guest::{
     files::part_name,
-    volume::{Create, END_OF_FILE, Lock, LockKind, Operation, SetAttributes, Write},
+    volume::{Attributes, Create, END_OF_FILE, Lock, LockKind, Operation, SetAttributes, Write},
 };
 use rustix::{
     fs::{FileType, RenameFlags},
@@ -88,6 +88,7 @@ impl Part {
     }
 
     /// Takes over what an earlier attempt has left. Waits up to `timeout` for the end of that attempt.
+    /// Removes a file that a guest's user could have written.
     pub async fn adopt(
         session: &Session,
         destination: &Place,
@@ -107,7 +108,13 @@ impl Part {
         // The previous holder of the lock may have completed the file.
         match session.look_up(&place).await? {
             Some(file) if file.attributes.id == found.attributes.id => {
-                Ok(Some(Self::new(file, destination, true)))
+                let part = Self::new(file, destination, true);
+                if is_private_to_root(&part.file.attributes) {
+                    return Ok(Some(part));
+                }
+                // A new owner would not be enough: a guest's user may have the file open.
+                part.discard(session).await;
+                unlock(session, &found).await.map(|()| None)
             }
             _ => unlock(session, &found).await.map(|()| None),
         }
@@ -213,6 +220,10 @@ impl Part {
     }
 }
 
+fn is_private_to_root(attributes: &Attributes) -> bool {
+    attributes.uid == 0 && attributes.mode & 0o777 == MODE
+}
+
 fn beside(destination: &Place, name: &[u8]) -> Place {
     Place {
         name: part_name(name),
@@ -253,4 +264,25 @@ async fn unlock(session: &Session, file: &Entry) -> Result<(), ApiError> {
         session.call(file, flock(LockKind::Unlock)).await,
     )
     .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_a_user_can_open_is_not_private() {
+        for (uid, mode, expected) in [
+            (0, 0o100_600, true),
+            (1000, 0o100_600, false),
+            (0, 0o100_666, false),
+        ] {
+            let attributes = Attributes {
+                uid,
+                mode,
+                ..Attributes::default()
+            };
+            assert_eq!(is_private_to_root(&attributes), expected);
+        }
+    }
 }
