@@ -68,7 +68,7 @@ impl Server {
             Command::Connect {
                 identity,
                 read_only,
-            } => match self.gate.admit(stream, identity) {
+            } => match self.gate.admit(stream, identity, read_only) {
                 Ok(ticket) => {
                     send(stream, &Ok(Status::default()))?;
                     // Not logged, because a guest could fill the log.

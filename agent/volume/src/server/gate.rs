@@ -6,13 +6,14 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::control::{Identity, Incarnation, Refusal};
 
-/// Each connection takes a thread. All calls of the API count as one client.
+/// Each connection takes a thread. Read-only connections of the API count as one client, and its others as another.
 const MAX_OF_API: usize = 512;
 const MAX_OF_VM: usize = 8;
 
 struct Peer {
     stream: Arc<UnixStream>,
     identity: Identity,
+    is_read_only: bool,
     /// Known after the client's hello.
     mount: Option<u64>,
 }
@@ -43,6 +44,7 @@ impl Gate {
         &self,
         stream: &Arc<UnixStream>,
         identity: Identity,
+        is_read_only: bool,
     ) -> Result<Ticket<'_>, Refusal> {
         let mut peers = self.peers.lock();
         if peers.is_closed {
@@ -57,6 +59,7 @@ impl Gate {
             .connected
             .values()
             .filter(|peer| peer.identity == identity)
+            .filter(|peer| identity != Identity::Api || peer.is_read_only == is_read_only)
             .count()
             >= limit
         {
@@ -72,6 +75,7 @@ impl Gate {
             Peer {
                 stream: Arc::clone(stream),
                 identity: identity.clone(),
+                is_read_only,
                 mount: None,
             },
         );
@@ -153,5 +157,22 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.gate.peers.lock().connected.remove(&self.number);
         self.gate.departure.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readers_cannot_take_the_connections_of_writers() {
+        let gate = Gate::default();
+        let stream = Arc::new(UnixStream::pair().unwrap().0);
+        let _readers: Vec<_> = (0..MAX_OF_API)
+            .map(|_| gate.admit(&stream, Identity::Api, true).unwrap())
+            .collect();
+
+        assert!(gate.admit(&stream, Identity::Api, true).is_err());
+        assert!(gate.admit(&stream, Identity::Api, false).is_ok());
     }
 }
