@@ -230,6 +230,8 @@ impl VolumeContentApi {
             return Err(VolumeError::Lost.into());
         }
 
+        // Read-only connections have their own limit. Callers who may write stay out of it, even when they read.
+        let read_only = access.is_read_only() && volume.access_of(&by) != Some(ReadWrite);
         let grant = Grant {
             cluster: self.cluster.clone(),
             by,
@@ -240,9 +242,7 @@ impl VolumeContentApi {
 
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
         loop {
-            let client = Client::Api {
-                read_only: access.is_read_only(),
-            };
+            let client = Client::Api { read_only };
             match self.volumes.connect(volume.id, client).await {
                 Err(error) if error.is_temporary() && Instant::now() + CONNECT_PAUSE < deadline => {
                     sleep(CONNECT_PAUSE).await

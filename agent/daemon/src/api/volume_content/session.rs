@@ -85,6 +85,9 @@ impl Session {
         data: &[u8],
     ) -> Result<(Reply, Bytes), ApiError> {
         self.grant.check()?;
+        if self.grant.access.is_read_only() && operation.is_change() {
+            return Err(place.error(Errno::ROFS));
+        }
         let reply = timeout(REPLY_TIMEOUT, self.client.call(file, operation, data))
             .await
             .map_err(broken)?;
