@@ -225,7 +225,12 @@ impl VolumeApi {
         command: &CreateVolume,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let VolumePlacing::Host { node, path, .. } = &command.placing else {
+        let VolumePlacing::Host {
+            node,
+            path,
+            is_read_only,
+        } = &command.placing
+        else {
             return Ok(());
         };
 
@@ -234,7 +239,10 @@ impl VolumeApi {
             .try_out_on(&state, by, None, command.clone().into())?;
 
         let node = names::node(&state, node).map_err(ApiError::from)?;
-        Ok(self.volumes.check_host_folder(node.id, path).await?)
+        Ok(self
+            .volumes
+            .check_host_folder(node.id, path, *is_read_only)
+            .await?)
     }
 
     fn volume_message(&self, by: &Actor, outcome: Outcome) -> Result<Volume, ApiError> {
