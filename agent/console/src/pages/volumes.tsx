@@ -75,7 +75,7 @@ const create = (): Action =>
     object: "a volume",
     icon: Plus,
     effect: "The volume is empty, and takes only the space of its files.",
-    fields: { name: { label: "Name" }, limit: { label: "Size in GiB", value: "10", min: 1 }, node: hostField() },
+    fields: { name: { label: "Name" }, limit: { label: "Size in GiB", optional: true, min: 1 }, node: hostField() },
     command: ({ name, limit, node }) => [
       "volume",
       "create",
