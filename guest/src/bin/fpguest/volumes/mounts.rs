@@ -23,8 +23,8 @@ use super::{
     volume::{Purge, Stale, Volume},
 };
 
-/// The kernel's default of 128 KiB would also limit the size of a read.
-const READ_AHEAD_KIB: &str = "2048";
+/// Fills all slots of the window at once. The kernel's default of 128 KiB would also limit the size of a read.
+const READ_AHEAD_KIB: &str = "4096";
 
 struct Mounted {
     spec: VolumeMount,

@@ -15,7 +15,7 @@ use rustix::{
 use super::{
     client::{Client, Shared},
     recovery,
-    window::Window,
+    window::{FilledSlot, Window},
 };
 
 pub fn open() -> io::Result<File> {
@@ -37,6 +37,7 @@ pub fn receive(shared: &Shared, port: &File) -> io::Result<()> {
         shared,
         greeting: None,
         window: None,
+        unread: Vec::new(),
     };
     let mut decoder = Decoder::default();
     let mut buffer = [0; 8192];
@@ -51,6 +52,7 @@ pub fn receive(shared: &Shared, port: &File) -> io::Result<()> {
 
         match result {
             Ok(0) | Err(Errno::AGAIN) => {
+                session.read_slots();
                 retry_on_intr(|| {
                     epoll::wait(&changes, &mut [MaybeUninit::uninit()], None).map(drop)
                 })?;
@@ -76,6 +78,8 @@ struct Session<'a> {
     shared: &'a Shared,
     greeting: Option<Greeting>,
     window: Option<Window>,
+    /// These slots are read together, before any other packet and when the port is empty.
+    unread: Vec<FilledSlot>,
 }
 
 impl Session<'_> {
@@ -86,6 +90,7 @@ impl Session<'_> {
         }
 
         self.window = None;
+        self.unread.clear();
         self.shared.update(|client| {
             client.restart_as(greeting.incarnation);
             client.outbox.begin_session(greeting);
@@ -93,10 +98,18 @@ impl Session<'_> {
     }
 
     fn handle(&mut self, header: Header, payload: &[u8]) {
-        let route = header.route;
+        if !matches!(header.kind, PacketKind::DataInSlot(_)) {
+            self.read_slots();
+        }
+
+        let Header { route, length, .. } = header;
         match header.kind {
             PacketKind::Data => self.shared.update(|client| deliver(client, route, payload)),
-            PacketKind::DataInSlot(slot) => self.read_slot(header, slot),
+            PacketKind::DataInSlot(number) => self.unread.push(FilledSlot {
+                number,
+                length,
+                route,
+            }),
             PacketKind::WindowOpen => self.accept_window(),
             PacketKind::Closed | PacketKind::Refused => self.shared.update(|client| {
                 if let Some(volume) = client.mounted(route.mount) {
@@ -120,18 +133,27 @@ impl Session<'_> {
         }
     }
 
-    fn read_slot(&mut self, header: Header, slot: u8) {
-        let bytes = self
-            .window
-            .as_mut()
-            .and_then(|window| window.read(slot, header.length).ok());
-        self.shared.update(|client| match bytes {
-            Some(bytes) => {
-                free_slot(client, slot);
-                deliver(client, header.route, bytes);
-            }
+    fn read_slots(&mut self) {
+        if self.unread.is_empty() {
+            return;
+        }
+
+        let slots = std::mem::take(&mut self.unread);
+        let Some(Ok(contents)) = self.window.as_mut().map(|window| window.read(&slots)) else {
             // The guest runs in another QEMU by now.
-            None => client.outbox.end_session(),
+            return self.shared.update(|client| client.outbox.end_session());
+        };
+
+        self.shared.update(|client| {
+            // The host fills the slots again while the kernel copies their content.
+            for slot in &slots {
+                free_slot(client, slot.number);
+            }
+            client.outbox.flush();
+
+            for (slot, bytes) in slots.iter().zip(contents) {
+                deliver(client, slot.route, bytes);
+            }
         });
     }
 }

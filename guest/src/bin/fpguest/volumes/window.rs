@@ -3,23 +3,40 @@
 use std::{
     fs::File,
     io,
+    ops::Range,
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::Path,
 };
 
 use fp_guest::{
     layers,
-    volume::port::{BLOCK_BYTES, SLOT_BYTES, WINDOW_START, slot_start},
+    volume::port::{BLOCK_BYTES, Route, SLOTS, WINDOW_START, slot_start},
 };
 use rustix::mm::{Advice, madvise};
 
-/// In a huge page, a slot is one piece of memory, and takes one request to the disk.
+/// In huge pages, a slot is one or two pieces of memory, and takes one request to the disk.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+const COPY_BYTES: usize = position(SLOTS).next_multiple_of(HUGE_PAGE_BYTES);
+
+/// A slot that the host has filled.
+#[derive(Debug, Clone, Copy)]
+pub struct FilledSlot {
+    pub number: u8,
+    pub length: usize,
+    pub route: Route,
+}
+
+impl FilledSlot {
+    fn range(&self) -> Range<usize> {
+        let start = position(self.number);
+        start..start + self.length
+    }
+}
 
 pub struct Window {
     disk: File,
     session: u64,
-    /// Contains an aligned huge page.
+    /// Contains a copy of the window, in aligned huge pages.
     memory: Vec<u8>,
 }
 
@@ -31,40 +48,58 @@ impl Window {
             .custom_flags(libc::O_DIRECT)
             .open(Path::new("/dev").join(name))?;
 
-        let mut memory = vec![0; 2 * HUGE_PAGE_BYTES];
-        let page = huge_page(&mut memory);
+        let mut memory = vec![0; COPY_BYTES + HUGE_PAGE_BYTES];
+        let copy = aligned(&mut memory);
         // SAFETY: the range belongs to `memory`, and this advice does not change its content.
         let _optional =
-            unsafe { madvise(page.as_mut_ptr().cast(), page.len(), Advice::LinuxHugepage) };
+            unsafe { madvise(copy.as_mut_ptr().cast(), copy.len(), Advice::LinuxHugepage) };
 
         let mut window = Self {
             disk,
             session,
             memory,
         };
-        window.read(0, 0)?;
+        window.check_session()?;
         Ok(window)
     }
 
-    /// Fails if the window is not that of the session.
-    pub fn read(&mut self, slot: u8, length: usize) -> io::Result<&[u8]> {
-        let (data, stamp) = huge_page(&mut self.memory).split_at_mut(SLOT_BYTES);
-        self.disk.read_exact_at(
-            &mut data[..length.next_multiple_of(BLOCK_BYTES)],
-            slot_start(slot),
-        )?;
+    /// Returns the content of each slot. Fails if the window is not that of the session.
+    ///
+    /// One read covers all slots and what lies between them: a wait for the disk costs more than the host's copy.
+    pub fn read(&mut self, slots: &[FilledSlot]) -> io::Result<Vec<&[u8]>> {
+        let ranges = slots.iter().map(FilledSlot::range);
+        let start = ranges.clone().map(|range| range.start).min().unwrap_or(0);
+        let end = ranges.clone().map(|range| range.end).max().unwrap_or(0);
+        self.refresh(start..end.next_multiple_of(BLOCK_BYTES))?;
 
         // After the data: the guest may have been forked or moved at any moment.
-        self.disk
-            .read_exact_at(&mut stamp[..BLOCK_BYTES], WINDOW_START)?;
-        if !stamp.starts_with(&self.session.to_le_bytes()) {
+        self.check_session()?;
+
+        let copy = &*aligned(&mut self.memory);
+        Ok(ranges.map(|range| &copy[range]).collect())
+    }
+
+    fn check_session(&mut self) -> io::Result<()> {
+        self.refresh(0..BLOCK_BYTES)?;
+        if !aligned(&mut self.memory).starts_with(&self.session.to_le_bytes()) {
             return Err(io::Error::other("the window belongs to another session"));
         }
-        Ok(&data[..length])
+        Ok(())
+    }
+
+    fn refresh(&mut self, range: Range<usize>) -> io::Result<()> {
+        let offset = WINDOW_START + range.start as u64;
+        self.disk
+            .read_exact_at(&mut aligned(&mut self.memory)[range], offset)
     }
 }
 
-fn huge_page(memory: &mut [u8]) -> &mut [u8] {
+/// Returns the position of a slot in the window.
+const fn position(slot: u8) -> usize {
+    (slot_start(slot) - WINDOW_START) as usize
+}
+
+fn aligned(memory: &mut [u8]) -> &mut [u8] {
     let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
-    &mut memory[start..][..HUGE_PAGE_BYTES]
+    &mut memory[start..][..COPY_BYTES]
 }
