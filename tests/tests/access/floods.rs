@@ -124,6 +124,8 @@ fn ten_thousand_idle_connections_do_not_block_clients() -> anyhow::Result<()> {
 const ANNOUNCED: u32 = 1 << 30;
 /// At most this much may be sent before the call is refused. Some data is always in flight.
 const MAX_SENT: u64 = 64 << 20;
+/// The audit log only counts further refused calls of nodes in the same minute.
+const LOGGED_NODE_REFUSALS: usize = 30;
 
 /// A message of [`ANNOUNCED`] bytes, sent as fast as the agent accepts it.
 struct Endless {
@@ -243,8 +245,12 @@ async fn a_message_of_one_gibibyte_is_refused_early() -> anyhow::Result<()> {
         before.is_string() && before == after,
         "a refused call changed the state"
     );
+
     let log = fs::read_to_string(node.data.join("audit.log"))?;
-    for call in &calls {
+    let (of_nodes, of_users): (Vec<_>, Vec<_>) = calls
+        .iter()
+        .partition(|call| call.starts_with("forkypig.peer."));
+    for call in of_nodes.iter().take(LOGGED_NODE_REFUSALS).chain(&of_users) {
         let line = log.lines().find(|line| {
             line.contains(&format!("\"call\":\"{call}\"")) && line.contains("out-of-range")
         });
