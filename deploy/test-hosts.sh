@@ -235,7 +235,7 @@ fi
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
     gather "$work/in" fp-qemu:engine:{forks,layers,sharing,chains,stream,echo}:: fp-tests:guests:lifecycle:: \
-        fp-tests:forking:zygotes::copies
+        fp-tests:forking:zygotes::copies fp-tests:guests:{sizes::one_snapshot,volumes::open_files::a_fork}
     for name in noble trixie sid; do
         make_root "$name"
         say "testing the engine with $name's QEMU"
@@ -276,7 +276,8 @@ if [ "${1:-}" = --quick ]; then
     gather "$work/in" fp-tests:guests:lifecycle::a_microvm_with_one_processor_lives
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}:: \
-        fp-tests:guests:starters::vms_of_one_starter fp-tests:guests:sizes::one_snapshot fp-qemu:engine:sharing::
+        fp-tests:guests:starters::vms_of_one_starter fp-tests:guests:sizes::one_snapshot fp-qemu:engine:sharing:: \
+        fp-tests:guests:volumes::open_files::a_fork_reads
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
     say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"
     tracking=marks gather "$work/in-older" 'fp-qemu:engine:forks:: --skip created_early' fp-qemu:engine:layers:: \
@@ -290,7 +291,8 @@ fi
 make_root trixie
 make_disk trixie
 say "testing in an emulated host with KVM"
-emulate trixie "$work/in" 3600
+# A fork of 4 GiB must find room.
+emulate trixie "$work/in" 5400 -m 6G
 [ "${1:-}" != --quick ] || exit 0
 
 make_root older

@@ -73,6 +73,30 @@ fn a_fork_on_another_node_shares_open_files_but_no_locks() -> anyhow::Result<()>
     wait_empty(&cluster, 2)
 }
 
+/// Also runs under KVM. The emulated host is too slow for two agents.
+#[test]
+fn a_fork_reads_and_appends_where_its_parent_was() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    run(&cluster, "volume create work")?;
+    boot(&cluster, "a", "--egress none")?;
+
+    // The file is larger than the window.
+    let write = "dd if=/dev/urandom of=/tmp/large bs=1M count=12 && cp /tmp/large /work/";
+    sh(&cluster, "a", write)?;
+    hold(&cluster, "a", "exec 3>>/work/log 4</work/large")?;
+    hold(&cluster, "a", "dd bs=1M count=1 <&4 >/tmp/read")?;
+    run(&cluster, "fork a --name b")?;
+
+    let digest = sh(&cluster, "a", "md5sum </tmp/large")?;
+    for vm in ["b", "a"] {
+        hold(&cluster, vm, "cat <&4 >>/tmp/read; hostname >&3")?;
+        assert_eq!(sh(&cluster, vm, "md5sum </tmp/read")?, digest);
+        assert_private_window(&cluster, vm)?;
+    }
+    assert_eq!(download(&cluster, "log")?, "b\na\n");
+    Ok(())
+}
+
 #[test]
 fn writes_and_locks_last_through_pauses_moves_and_kills() -> anyhow::Result<()> {
     let mut cluster = with_guest()?;
