@@ -14,6 +14,8 @@ use std::{
 
 use parking_lot::Mutex;
 
+use crate::mounts;
+
 /// Period of the processor limit, microseconds. This is the kernel's default.
 const PERIOD_US: u64 = 100_000;
 /// Magic number of the cgroup v2 file system (statfs(2)).
@@ -398,21 +400,12 @@ pub struct NewGroup {
     pub path: PathBuf,
 }
 
-fn mount_point() -> io::Result<Option<PathBuf>> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(find_mount(&mounts).map(PathBuf::from))
-}
-
-/// Finds the mount point of cgroup v2 in `/proc/self/mountinfo`. The fifth field of a line is the mount point. The file
-/// system's type follows after a single `-` (proc_pid_mountinfo(5)).
-fn find_mount(mounts: &str) -> Option<&str> {
-    mounts.lines().find_map(|line| {
-        let (left, right) = line.split_once(" - ")?;
-        right
-            .starts_with("cgroup2 ")
-            .then(|| left.split(' ').nth(4))
-            .flatten()
-    })
+/// Where cgroup v2 is mounted.
+pub fn mount_point() -> io::Result<Option<PathBuf>> {
+    let mount = mounts::read()?
+        .into_iter()
+        .find(|mount| mount.file_system == "cgroup2");
+    Ok(mount.map(|mount| mount.point))
 }
 
 /// Parses the path of the cgroup v2 group from `/proc/PID/cgroup`.

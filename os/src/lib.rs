@@ -8,6 +8,7 @@ pub mod failpoint;
 pub mod jail;
 pub mod ksm;
 pub mod memory_limit;
+pub mod mounts;
 pub mod oom;
 pub mod priority;
 pub mod process;

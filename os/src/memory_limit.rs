@@ -1,9 +1,11 @@
-//! The memory limits of the container or unit in which the agent runs, from control groups of version 1 or 2.
+//! The memory limits of the host, and of the container or unit in which the agent runs (control groups of version 1 or 2).
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+
+use crate::mounts::{self, Mount};
 
 /// An amount of memory, and how much of it can still be used without swapping, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,16 +46,12 @@ impl MemoryLimits {
     /// Finds the groups of this process and of `vms`, with their ancestors.
     pub fn find(vms: Option<PathBuf>) -> io::Result<Self> {
         let membership = read(Path::new("/proc/self/cgroup"))?.unwrap_or_default();
-        Ok(Self::parse(
-            &fs::read_to_string("/proc/self/mountinfo")?,
-            &membership,
-            vms,
-        ))
+        Ok(Self::parse(&mounts::read()?, &membership, vms))
     }
 
-    fn parse(mounts: &str, membership: &str, vms: Option<PathBuf>) -> Self {
+    fn parse(mounts: &[Mount], membership: &str, vms: Option<PathBuf>) -> Self {
         let own = mounts
-            .lines()
+            .iter()
             .filter_map(|mount| own_group(mount, membership));
 
         let mut groups = Vec::new();
@@ -109,14 +107,16 @@ impl Interface {
     }
 }
 
-/// Returns this process's group below a line of `/proc/self/mountinfo`, if that mount can limit memory.
-fn own_group(mount: &str, membership: &str) -> Option<(PathBuf, &'static Interface)> {
-    let (places, file_system) = mount.split_once(" - ")?;
-    let (controller, interface) = match file_system.split_once(' ')? {
-        ("cgroup2", _) => ("", &V2),
-        ("cgroup", options) if options.split(',').any(|option| option == "memory") => {
-            ("memory", &V1)
-        }
+/// Whether the host refuses to map more memory than it has, even if nothing uses it: `vm.overcommit_memory=2`.
+pub fn is_overcommit_forbidden() -> bool {
+    fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.trim_ascii() == b"2")
+}
+
+/// Returns this process's group in a mount, if that mount can limit memory.
+fn own_group(mount: &Mount, membership: &str) -> Option<(PathBuf, &'static Interface)> {
+    let (controller, interface) = match mount.file_system.as_str() {
+        "cgroup2" => ("", &V2),
+        "cgroup" if mount.options.split(',').any(|option| option == "memory") => ("memory", &V1),
         _ => return None,
     };
 
@@ -127,9 +127,8 @@ fn own_group(mount: &str, membership: &str) -> Option<(PathBuf, &'static Interfa
         groups.find(|(controllers, _)| controllers.split(',').any(|name| name == controller))?;
 
     // A container may have mounted only its own part of the tree.
-    let mut places = places.split(' ').skip(3);
-    let below_root = Path::new(group).strip_prefix(places.next()?).ok()?;
-    Some((Path::new(places.next()?).join(below_root), interface))
+    let below_root = Path::new(group).strip_prefix(&mount.root).ok()?;
+    Some((mount.point.join(below_root), interface))
 }
 
 /// Returns `None` for a missing file, and for `max`.
@@ -181,8 +180,11 @@ mod tests {
             root.path().display()
         );
 
-        let limits =
-            MemoryLimits::parse(&mounts, "0::/slice/agent\n", Some(root.path().join("vms")));
+        let limits = MemoryLimits::parse(
+            &mounts::parse(&mounts),
+            "0::/slice/agent\n",
+            Some(root.path().join("vms")),
+        );
 
         assert_eq!(
             limits.narrow(HOST).unwrap(),
@@ -205,7 +207,11 @@ mod tests {
             root.path().display()
         );
 
-        let limits = MemoryLimits::parse(&mounts, "5:cpu:/\n4:memory:/docker/a\n", None);
+        let limits = MemoryLimits::parse(
+            &mounts::parse(&mounts),
+            "5:cpu:/\n4:memory:/docker/a\n",
+            None,
+        );
 
         assert_eq!(
             limits.narrow(HOST).unwrap(),

@@ -102,16 +102,8 @@ pub fn of_folder(folder: &Path) -> anyhow::Result<Vec<u32>> {
 pub fn group(pid: u32) -> anyhow::Result<Option<PathBuf>> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/"));
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let mount = mounts.lines().find_map(|line| {
-        let (left, right) = line.split_once(" - ")?;
-        right
-            .starts_with("cgroup2 ")
-            .then(|| left.split(' ').nth(4))?
-    });
-    Ok(own
-        .zip(mount)
-        .map(|(own, mount)| Path::new(mount).join(own)))
+    let mount = os::cgroups::mount_point()?;
+    Ok(own.zip(mount).map(|(own, mount)| mount.join(own)))
 }
 
 #[cfg(test)]

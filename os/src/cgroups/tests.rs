@@ -78,11 +78,7 @@ fn only_an_exceeded_group_limit_counts_as_out_of_memory() {
 }
 
 #[test]
-fn mount_points_and_paths_of_groups_are_parsed() {
-    let mounts = "30 23 0:26 / /sys/fs/cgroup/cpu rw shared:9 - cgroup cgroup rw,cpu\n\
-                  31 23 0:27 / /sys/fs/cgroup/unified rw shared:10 - cgroup2 cgroup2 rw\n";
-    assert_eq!(find_mount(mounts), Some("/sys/fs/cgroup/unified"));
-    assert_eq!(find_mount("1 2 0:1 / / rw - ext4 /dev/a rw"), None);
+fn paths_of_groups_are_parsed() {
     assert_eq!(own_path("8:pids:/\n0::/a/b\n"), Some("/a/b"));
     assert_eq!(own_path("8:pids:/\n"), None);
 }

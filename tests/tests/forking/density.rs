@@ -137,10 +137,7 @@ fn limits_are_enforced_or_reported_as_not_enforced() -> anyhow::Result<()> {
     fork(&cluster, 1, &["limited", "--name", "child"])?;
     let doctor = check(&cluster, "limits")?;
     let found = doctor["found"].as_str().unwrap_or_default().to_owned();
-    let controllers = fs::read_to_string("/proc/self/mountinfo")?
-        .lines()
-        .find(|line| line.contains(" - cgroup2 "))
-        .and_then(|line| line.split(' ').nth(4).map(PathBuf::from))
+    let controllers = os::cgroups::mount_point()?
         .map(|mount| fs::read_to_string(mount.join("cgroup.controllers")))
         .transpose()?
         .unwrap_or_default();

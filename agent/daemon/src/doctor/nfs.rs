@@ -2,17 +2,19 @@
 
 use std::{io, path::Path};
 
+use os::mounts;
 use proto::v1::{HostCheck, HostCheckResult};
 
 use super::finding::result;
+use crate::blocking::blocking;
 
 /// Returns a failed check if `folder` is on NFS with wrong options.
 pub(super) async fn check(name: &str, folder: &Path) -> io::Result<Option<HostCheck>> {
     let folder = tokio::fs::canonicalize(folder).await?;
-    let mounts = tokio::fs::read("/proc/self/mountinfo").await?;
-    let mounts = String::from_utf8_lossy(&mounts);
-    let wrong = nfs_options(&mounts, &folder)
-        .map(wrong_options)
+    let mounts = blocking(mounts::read).await?;
+    let wrong = mounts::containing(&mounts, &folder)
+        .filter(|mount| matches!(mount.file_system.as_str(), "nfs" | "nfs4"))
+        .map(|mount| wrong_options(&mount.options))
         .unwrap_or_default();
     if wrong.is_empty() {
         return Ok(None);
@@ -25,32 +27,6 @@ pub(super) async fn check(name: &str, folder: &Path) -> io::Result<Option<HostCh
     );
     let hint = "unmount it, and mount it with lookupcache=none and vers=4.1 or newer, without nolock and local_lock";
     Ok(Some(result(name, HostCheckResult::Failed, found, hint)))
-}
-
-/// Finds the mount of `folder` in the text of proc_pid_mountinfo(5). Returns `None` unless it is NFS.
-fn nfs_options<'a>(mounts: &'a str, folder: &Path) -> Option<&'a str> {
-    let above = mounts.lines().filter_map(|line| {
-        let (places, file_system) = line.split_once(" - ")?;
-        let point = unescape(places.split(' ').nth(4)?);
-        folder
-            .starts_with(&point)
-            .then_some((point.len(), file_system))
-    });
-    // The last of several mounts at one point covers the others.
-    let (_, file_system) = above.max_by_key(|(length, _)| *length)?;
-
-    let mut fields = file_system.split(' ');
-    match fields.next()? {
-        "nfs" | "nfs4" => fields.nth(1),
-        _ => None,
-    }
-}
-
-fn unescape(path: &str) -> String {
-    path.replace(r"\040", " ")
-        .replace(r"\011", "\t")
-        .replace(r"\012", "\n")
-        .replace(r"\134", "\\")
 }
 
 fn wrong_options(options: &str) -> Vec<&str> {
@@ -73,26 +49,20 @@ fn wrong_options(options: &str) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    const MOUNTS: &str = r"1 0 8:1 / / rw - ext4 /dev/sda1 rw
-2 1 0:2 / /old rw - autofs systemd-1 rw
-3 2 0:3 / /old rw shared:1 - nfs s:/a rw,vers=3,nolock,local_lock=all
-4 3 0:4 / /old/good rw - nfs4 s:/b rw,vers=4.1,lookupcache=none,local_lock=none
-5 1 0:5 / /a\040b rw - nfs4 s:/c rw,vers=4.0,lookupcache=pos,local_lock=flock";
-
     #[test]
-    fn the_wrong_options_of_the_innermost_mount_are_found() {
-        for (folder, expected) in [
-            ("/older", None),
+    fn wrong_options_and_defaults_are_found() {
+        for (options, expected) in [
+            ("rw,vers=4.1,lookupcache=none,local_lock=none", ""),
             (
-                "/old/x",
-                Some("vers=3,nolock,local_lock=all,lookupcache=all"),
+                "rw,vers=3,nolock,local_lock=all",
+                "vers=3,nolock,local_lock=all,lookupcache=all",
             ),
-            ("/old/good", Some("")),
-            ("/a b", Some("vers=4.0,lookupcache=pos,local_lock=flock")),
+            (
+                "rw,vers=4.0,lookupcache=pos,local_lock=flock",
+                "vers=4.0,lookupcache=pos,local_lock=flock",
+            ),
         ] {
-            let wrong = nfs_options(MOUNTS, Path::new(folder))
-                .map(|options| wrong_options(options).join(","));
-            assert_eq!(wrong.as_deref(), expected, "{folder}");
+            assert_eq!(wrong_options(options).join(","), expected);
         }
     }
 }
