@@ -157,6 +157,8 @@ pub struct CommandLine<'a> {
     pub search: &'a [String],
     /// Whether the kernel may merge equal pages of guest memory. QEMU's default is yes.
     pub merge_memory: bool,
+    /// Whether the host maps memory without reserving it. Otherwise QEMU refuses `reserve=off`.
+    pub can_overcommit: bool,
     /// Inherited file descriptors.
     pub fds: Descriptors,
 }
@@ -228,7 +230,7 @@ impl Arguments {
         self.push("m", format!("{}k", hardware.memory_bytes / 1024));
         // The preloaded library maps files over this memory.
         let mut memory = json!({"qom-type": "memory-backend-ram", "id": MAIN_MEMORY, "size": hardware.memory_bytes});
-        if hardware.devices.contains(&Device::MemorySlots) {
+        if hardware.devices.contains(&Device::MemorySlots) && line.can_overcommit {
             // Linux would otherwise refuse a maximum that exceeds the host's memory.
             memory["reserve"] = json!(false);
         }

@@ -151,6 +151,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         network: launch.network,
         search: &engine.search.read(),
         merge_memory: engine.merge_memory,
+        can_overcommit: !os::memory_limit::is_overcommit_forbidden(),
         fds: Descriptors {
             qmp: FIRST_FD,
             console: FIRST_FD + 1,

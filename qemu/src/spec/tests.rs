@@ -34,6 +34,7 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
         search: &[],
         seed: None,
         merge_memory: false,
+        can_overcommit: true,
         fds: Descriptors {
             qmp: 3,
             console: 4,
@@ -256,4 +257,19 @@ fn a_machine_without_a_disk_has_no_disk_device() {
     assert!(!devices.iter().any(|device| device.contains("blk")));
     assert!(devices[0].contains("\"pvpanic\""), "{devices:?}");
     assert_eq!(value_after(&args, "-append"), ["console=ttyS0"]);
+}
+
+#[test]
+fn maximum_memory_is_reserved_only_if_the_host_demands_it() {
+    let mut hardware = hardware();
+    hardware.devices.push(Device::MemorySlots);
+
+    for can_overcommit in [true, false] {
+        let args = arguments(&CommandLine {
+            can_overcommit,
+            ..line(&hardware)
+        });
+        let is_unreserved = args.iter().any(|arg| arg.contains(r#""reserve":false"#));
+        assert_eq!(is_unreserved, can_overcommit);
+    }
 }

@@ -1,7 +1,7 @@
 //! The `doctor` checks for hosts with many VMs.
 
 use client::failure::chain;
-use os::ksm::Ksm;
+use os::{ksm::Ksm, memory_limit::is_overcommit_forbidden};
 use proto::v1::{HostCheck, HostCheckResult};
 
 use crate::{
@@ -9,15 +9,31 @@ use crate::{
     node::Node,
 };
 
-/// Checks limits, merging, memory pressure, the order of the OOM killer, and huge pages.
+/// Checks limits, merging, memory pressure, overcommit, the order of the OOM killer, and huge pages.
 pub fn check(node: &Node) -> Vec<HostCheck> {
     vec![
         limits(node),
         merging(node),
         short(node),
+        overcommit(),
         order(),
         huge_pages(),
     ]
+}
+
+fn overcommit() -> HostCheck {
+    let name = "overcommit";
+    if is_overcommit_forbidden() {
+        return warning(
+            name,
+            "vm.overcommit_memory is 2: each VM and fork reserves all its memory, up to its maximum".to_owned(),
+            "run `sysctl vm.overcommit_memory=0`, or build templates with a small --max-memory",
+        );
+    }
+    ok(
+        name,
+        "VMs reserve no memory that they do not use".to_owned(),
+    )
 }
 
 /// Checks that the kernel's OOM killer chooses VMs before the agent.
