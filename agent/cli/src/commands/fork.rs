@@ -116,6 +116,9 @@ fn report(context: &Context, request: &ForkRequest, fork: &ForkView) -> Result<(
     if !request.paused && fork.children.iter().any(has_no_agent) {
         eprintln!("fpagent: warning: {NO_AGENT}");
     }
+    for warning in &fork.warnings {
+        eprintln!("fpagent: warning: {warning}");
+    }
 
     if context.for_people() {
         context.list(&fork.children)?;

@@ -16,6 +16,8 @@ pub struct ForkView {
     pub children: Vec<ChildView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub capture: Option<CaptureView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// One of the forks.
@@ -46,6 +48,7 @@ impl From<v1::ForkResponse> for ForkView {
             pause_ms: milliseconds(fork.pause_ms),
             children: fork.children.into_iter().map(ChildView::from).collect(),
             capture,
+            warnings: fork.warnings,
         }
     }
 }

@@ -200,6 +200,7 @@ impl vm_service_server::VmService for Shared {
             pause_ms: 5.5,
             children: (1..=request.count).map(child).collect(),
             capture: None,
+            warnings: Vec::new(),
         }))
     }
 

@@ -461,12 +461,19 @@ impl Forker {
         let report = snapshot
             .and_then(|snapshot| Some(&snapshot.content.as_ref()?.report))
             .filter(|_| operation.vm.is_some());
+
+        // All forks of one request have the same volumes.
+        let any_fork =
+            (0..operation.count).find_map(|number| state.vms.get(&operation.id.child(number)));
+        let warnings = any_fork.map(|vm| convert::volume::warnings(&state, vm).collect());
+
         ForkResponse {
             operation: operation.id.to_string(),
             snapshot: operation.snapshot.to_string(),
             pause_ms: report.map_or(0.0, |report| convert::ms(report.pause_us)),
             children: children.collect(),
             capture: report.map(convert::report_message),
+            warnings: warnings.unwrap_or_default(),
         }
     }
 }

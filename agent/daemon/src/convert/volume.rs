@@ -106,11 +106,11 @@ pub(super) fn mounts(state: &State, by: &Actor, vm: &Vm) -> Vec<v1::VolumeMount>
 }
 
 /// One sentence for each mount that the VM can no longer use as it was requested, or could not inherit.
-pub(super) fn warnings(state: &State, vm: &Vm) -> impl Iterator<Item = String> {
+pub fn warnings(state: &State, vm: &Vm) -> impl Iterator<Item = String> {
     // All causes have one text: other owners must not learn whether the volume exists.
     let missing = state.missing_volume_paths(vm).into_iter().map(|path| {
         format!(
-            "its source's volume at {path} is not mounted: it is deleted, lost, or not shared with the VM's owner"
+            "the source's volume at {path} is not mounted: it is deleted, lost, or not shared with the VM's owner"
         )
     });
 

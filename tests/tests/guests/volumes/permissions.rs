@@ -44,11 +44,12 @@ fn check_other_owner(cluster: &Cluster) -> anyhow::Result<()> {
     };
     run(cluster, "share snapshot base --with ann")?;
 
-    fork("stranger")?;
+    let warnings = fork("stranger")?["warnings"].to_string();
+    assert!(warnings.contains("/work is not mounted"), "{warnings}");
     assert!(!attempt(cluster, "ann/stranger", "cat /work/file")?.contains("first"));
 
     run(cluster, "share volume work --with ann --writable")?;
-    fork("friend")?;
+    assert!(fork("friend")?["warnings"].is_null());
     sh(cluster, "ann/friend", "echo second >/work/file")?;
     lock(cluster, "ann/friend")?;
     assert_locked(cluster, "a")?;

@@ -28,6 +28,7 @@ fn fork() -> v1::ForkResponse {
         pause_ms: 5.25,
         children: vec![child("demo-1", ""), child("demo-2", "no memory")],
         capture: None,
+        warnings: Vec::new(),
     }
 }
 
