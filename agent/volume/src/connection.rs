@@ -168,8 +168,8 @@ impl<'a> Connection<'a> {
         match operation {
             Operation::Hello(_) => return Err(Errno::PROTO.into()),
             Operation::Lookup(name) => {
-                reply.attributes =
-                    describe(&tree.lookup(&open(Access::Inspect)?, Name::new(name)?)?);
+                let mut folder = open(Access::Inspect)?;
+                reply.attributes = describe(&names::lookup(tree, &mut folder, Name::new(name)?)?);
             }
             Operation::GetAttributes(()) => {
                 reply.attributes = describe(&self.inspect(request.file, is_moved)?)

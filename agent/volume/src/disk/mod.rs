@@ -2,5 +2,6 @@
 
 pub mod beneath;
 pub mod roots;
+pub mod silly_names;
 pub mod state_file;
 pub mod walk;

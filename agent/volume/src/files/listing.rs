@@ -5,7 +5,10 @@ use std::{collections::BinaryHeap, io};
 use guest::volume::{Entry, FileId};
 
 use super::{inode::Inode, tree::Tree};
-use crate::disk::beneath::{self, Name, if_present};
+use crate::disk::{
+    beneath::{self, Name, if_present},
+    silly_names::is_silly,
+};
 
 /// So many entries always fit into a reply.
 const PART: usize = 256;
@@ -22,13 +25,14 @@ struct Window {
 }
 
 impl Window {
-    fn read(folder: &Inode, after: &[u8]) -> io::Result<Self> {
+    fn read(tree: &Tree, folder: &Inode, after: &[u8]) -> io::Result<Self> {
         let mut first = BinaryHeap::new();
         let mut reaches_end = true;
         for entry in beneath::entries(&folder.file)? {
             let entry = entry?;
             let name = entry.file_name().to_bytes();
-            if name > after {
+            let is_hidden = tree.roots.is_shared && is_silly(&entry);
+            if name > after && !is_hidden {
                 first.push(name.to_vec());
             }
             if first.len() > WINDOW {
@@ -66,7 +70,7 @@ impl Lister {
             .take_if(|window| window.folder == folder.id && window.after == after)
         {
             Some(window) => window,
-            None => Window::read(folder, after)?,
+            None => Window::read(tree, folder, after)?,
         };
 
         let mut entries = Vec::new();
@@ -75,7 +79,7 @@ impl Lister {
                 if window.reaches_end {
                     return Ok((entries, true));
                 }
-                window = Window::read(folder, &window.after)?;
+                window = Window::read(tree, folder, &window.after)?;
                 continue;
             };
             window.after.clone_from(&name);

@@ -1,4 +1,4 @@
-//! Creates, links, renames and removes names. Each function refreshes the folders that it changes.
+//! Looks up, creates, links, renames and removes names. Each function refreshes the folders that it changes.
 
 use std::io;
 
@@ -19,10 +19,29 @@ use super::{
     search::{find, search},
     tree::Tree,
 };
-use crate::disk::beneath::{self, Name, if_present, numbered};
+use crate::disk::{
+    beneath::{self, Name, errno, if_present, numbered},
+    silly_names,
+};
 
 /// Every usual file system allows more, so that a volume can move to any node.
 const MAX_LINKS: u32 = 32_000;
+
+/// Like [`Tree::lookup`], but never misses a name that a rename is replacing.
+pub fn lookup(tree: &Tree, folder: &mut Inode, name: Name<'_>) -> io::Result<Inode> {
+    let result = tree.lookup(folder, name);
+    if result.is_ok() || !tree.roots.is_shared {
+        return result;
+    }
+
+    // NFS replaces a file that is in use in two steps. The first has just changed the folder.
+    folder.refresh()?;
+    if tree.inodes.attributes(folder).is_settled {
+        return result;
+    }
+    let _names = tree.lock_names()?;
+    tree.lookup(folder, name)
+}
 
 pub fn create(tree: &Tree, folder: &mut Inode, request: &Create) -> io::Result<Inode> {
     let name = Name::new(&request.name)?;
@@ -158,6 +177,17 @@ fn removal_flags(is_folder: bool) -> AtFlags {
 }
 
 pub fn remove(tree: &Tree, folder: &mut Inode, name: Name<'_>, is_folder: bool) -> io::Result<()> {
+    match try_remove(tree, folder, name, is_folder) {
+        Err(error) if errno(&error) == Errno::NOTEMPTY && tree.roots.is_shared => {
+            // Without the lock of names, for which the requests that use these files may wait.
+            silly_names::clear(&tree.lookup(folder, name)?.file)?;
+            try_remove(tree, folder, name, is_folder)
+        }
+        result => result,
+    }
+}
+
+fn try_remove(tree: &Tree, folder: &mut Inode, name: Name<'_>, is_folder: bool) -> io::Result<()> {
     let _names = tree.lock_names()?;
     folder.refresh()?;
     let victim = tree.lookup(folder, name)?;

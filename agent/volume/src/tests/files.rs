@@ -167,7 +167,7 @@ fn a_file_is_reached_by_a_path_that_is_too_long_for_the_host() {
 
 #[test]
 fn a_mode_that_the_host_shows_needs_no_record() {
-    let site = Site::shared();
+    let site = Site::without_extended_attributes();
     let volume = site.serve();
     let mut guest = Guest::new(&volume, "a");
     fs::write(site.files.join("file"), "").unwrap();

@@ -5,5 +5,6 @@ mod guards;
 mod limit;
 mod model;
 mod sessions;
+mod shared;
 mod sockets;
 mod support;

@@ -11,7 +11,7 @@ use guest::volume::*;
 use os::sys::range_lock::RangeLock;
 use proptest::{collection::vec, prelude::*, sample::select};
 use rustix::{
-    fs::{CWD, RenameFlags, renameat_with},
+    fs::{CWD, RenameFlags, renameat_with, statfs},
     io::Errno,
 };
 
@@ -79,9 +79,7 @@ fn in_volume(guest: &mut Guest<'_>, path: &str, step: Step) -> Result<(), Errno>
         Step::Create => guest.create(folder, name, FILE).map(drop),
         Step::MakeFolder => guest.create(folder, name, FOLDER).map(drop),
         Step::Unlink => guest.unlink(folder, name),
-        Step::RemoveFolder => guest
-            .call(folder, Operation::RemoveFolder(name.into()))
-            .map(drop),
+        Step::RemoveFolder => guest.remove_folder(folder, name),
         Step::Link(source) => {
             resolve(guest, source).and_then(|source| guest.link(folder, name, source))
         }
@@ -95,12 +93,16 @@ fn in_volume(guest: &mut Guest<'_>, path: &str, step: Step) -> Result<(), Errno>
     }
 }
 
+fn is_on_nfs(site: &Site) -> bool {
+    statfs(&site.files).unwrap().f_type == libc::NFS_SUPER_MAGIC
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
     fn ids_behave_like_open_files(steps in vec((0..2usize, select(PATHS), step()), 0..80)) {
-        let site = Site::shared();
+        let site = Site::without_extended_attributes();
         let model = tempfile::tempdir().unwrap();
         let volumes = [site.serve(), site.serve()];
         let mut guests = [Guest::new(&volumes[0], "a"), Guest::new(&volumes[1], "b")];
@@ -108,6 +110,9 @@ proptest! {
         let mut files = Vec::new();
         for (server, path, step) in steps {
             let result = in_volume(&mut guests[server], path, step);
+            if matches!(step, Step::Rename(_, libc::RENAME_EXCHANGE)) && result == Err(Errno::INVAL) && is_on_nfs(&site) {
+                continue;
+            }
             prop_assert_eq!(result.is_ok(), on_host(model.path(), path, step).is_ok());
             volumes[server].publish().unwrap();
             if result.is_ok() && matches!(step, Step::Create) {

@@ -1,9 +1,10 @@
 //! A volume in a temporary folder, and a client with one method for each request.
 
 use std::{
+    env,
     fs::{self, File},
     path::PathBuf,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
 use guest::volume::*;
@@ -27,22 +28,42 @@ pub struct Site {
     pub settings: Settings,
     /// The top of the volume on the host.
     pub files: PathBuf,
+    /// The volume's folder as each host sees it. New servers take turns.
+    folders: Vec<PathBuf>,
+    servers: AtomicUsize,
 }
 
 impl Site {
     pub fn local() -> Self {
-        let scratch = tempfile::tempdir().unwrap();
+        Self::in_mounts(&[env::temp_dir()], Backing::Local)
+    }
+
+    /// `FP_TEST_MOUNTS` can list several mounts of one network file system, separated by colons.
+    pub fn shared() -> Self {
+        let mounts = match env::var_os("FP_TEST_MOUNTS") {
+            Some(list) => env::split_paths(&list).collect(),
+            None => vec![env::temp_dir()],
+        };
+        Self::in_mounts(&mounts, Backing::Shared)
+    }
+
+    fn in_mounts(mounts: &[PathBuf], backing: Backing) -> Self {
+        let scratch = tempfile::tempdir_in(&mounts[0]).unwrap();
         let folder = scratch.path().join("volume");
         fs::create_dir(&folder).unwrap();
+
+        let below_mount = folder.strip_prefix(&mounts[0]).unwrap();
         let limits = Limits {
             size: Some(LIMIT),
             reserve: 0,
         };
         Self {
             files: folder.join("files"),
+            folders: mounts.iter().map(|mount| mount.join(below_mount)).collect(),
+            servers: AtomicUsize::new(0),
             settings: Settings {
                 folder,
-                backing: Backing::Local,
+                backing,
                 user: 61_234,
                 limits,
             },
@@ -50,10 +71,9 @@ impl Site {
         }
     }
 
-    /// Without extended attributes, as on NFS 3.
-    pub fn shared() -> Self {
-        let mut site = Self::local();
-        site.settings.backing = Backing::Shared;
+    /// As on NFS 4.1.
+    pub fn without_extended_attributes() -> Self {
+        let site = Self::shared();
         site.serve();
 
         let mut file =
@@ -74,13 +94,23 @@ impl Site {
         site
     }
 
-    pub fn of_each_kind() -> [Self; 3] {
-        [Self::local(), Self::shared(), Self::host_folder()]
+    pub fn of_each_kind() -> [Self; 4] {
+        [
+            Self::local(),
+            Self::shared(),
+            Self::without_extended_attributes(),
+            Self::host_folder(),
+        ]
     }
 
     /// A new server, which knows only what is in the folder.
     pub fn serve(&self) -> Volume {
-        Volume::unconfined(&self.settings).unwrap()
+        let host = self.servers.fetch_add(1, Ordering::Relaxed) % self.folders.len();
+        let settings = Settings {
+            folder: self.folders[host].clone(),
+            ..self.settings.clone()
+        };
+        Volume::unconfined(&settings).unwrap()
     }
 }
 
@@ -232,6 +262,11 @@ impl<'a> Guest<'a> {
 
     pub fn unlink(&mut self, folder: FileId, name: &str) -> Result<(), Errno> {
         self.call(folder, Operation::Unlink(name.into())).map(drop)
+    }
+
+    pub fn remove_folder(&mut self, parent: FileId, name: &str) -> Result<(), Errno> {
+        self.call(parent, Operation::RemoveFolder(name.into()))
+            .map(drop)
     }
 
     pub fn rename(
