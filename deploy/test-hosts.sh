@@ -7,6 +7,7 @@ usage() {
 usage: deploy/test-hosts.sh kvm [--quick]
        deploy/test-hosts.sh devices
        deploy/test-hosts.sh memory
+       deploy/test-hosts.sh nfs
        deploy/test-hosts.sh qemu
        deploy/test-hosts.sh package DEB
        deploy/test-hosts.sh run SUITE DIR [SECONDS [QEMU_OPTION...]]
@@ -24,6 +25,8 @@ Commands:
            about five minutes
   memory   lets forks write twice the memory of an emulated host with KVM and 1 GiB, and more than the limit of
            the agent's control group. Ends after an hour at most
+  nfs      tests volumes on NFS 4.1 and 4.2, with the server and two clients of Linux in an emulated host. Takes
+           about a quarter of an hour
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
            machine's kernel. Also resumes a suspended VM with each of them. Takes ten minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
@@ -39,7 +42,7 @@ USAGE
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
-    kvm | devices | memory | qemu | package | run) what=$1; shift ;;
+    kvm | devices | memory | nfs | qemu | package | run) what=$1; shift ;;
     *) usage >&2; exit 2 ;;
 esac
 
@@ -56,9 +59,9 @@ make_root() { # NAME
     local -a sources
     case "$name" in noble | systemd | older) suite=trixie ;; esac
     [ "$name" != systemd ] || more=,systemd-sysv,udev,dbus
-    # For `deploy/bench.sh kvm`. microsandbox does not start without certificates.
-    [ "$name" != trixie ] || more=,python3,ca-certificates
-    stamp=$({ declare -f make_root make_disk && cat "$repo"/deploy/host/*; } | sha256sum)
+    # Python is for `deploy/bench.sh kvm`, whose microsandbox does not start without certificates.
+    [ "$name" != trixie ] || more=,python3,ca-certificates,nfs-kernel-server
+    stamp=$({ declare -f make_root make_disk && cat "$repo"/deploy/host/{init,initrd-init,run,service}; } | sha256sum)
     [ "$(cat "$hosts/$name/.stamp" 2>/dev/null)" != "$stamp" ] || return 0
     say "making a host with $name's QEMU"
     rm -rf "${hosts:?}/$name"
@@ -156,14 +159,20 @@ in_chroot() { # NAME FOLDER
         exec chroot "$1" /usr/bin/env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin HOME=/root bash /in/run.sh' - "$root" "$2" </dev/null
 }
 
+# Builds a test program, and prints its path.
+test_program() { # PACKAGE PROGRAM
+    # Builds the whole workspace, as deploy/test.sh does. A single package would need a new build with other features.
+    (cd "$repo" && cargo test --quiet --workspace --no-run --message-format json) |
+        grep "#$1@" | grep "\"name\":\"$2\"" | grep -oP '"executable":"\K[^"]+' ||
+        die "cannot build the test program $2 of $1"
+}
+
 # Copies test programs, the tiny image and the agent to FOLDER, and writes a run.sh there that runs the tests from any
 # path. Each TEST is PACKAGE:PROGRAM[:NAME]. With NAME, only tests with NAME in their name run.
 gather() { # FOLDER TEST...
-    local folder=$1 test package program name path programs
+    local folder=$1 test package program name path
     shift
     mkdir -p "$folder"
-    # Builds the whole workspace, as deploy/test.sh does. A single package would need a new build with other features.
-    programs=$(cd "$repo" && cargo test --quiet --workspace --no-run --message-format json)
     cp -r "$repo/.local/image/tiny" "$folder/tiny"
     cp "$fpagent" "$folder/fpagent"
     {
@@ -176,8 +185,7 @@ gather() { # FOLDER TEST...
         printf 'qemu-system-x86_64 --version | head -n 1; uname -r\n'
         for test in "$@"; do
             IFS=: read -r package program name <<<"$test"
-            path=$(grep "#$package@" <<<"$programs" | grep "\"name\":\"$program\"" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
-            [ -n "$path" ] || die "$package has no test program $program"
+            path=$(test_program "$package" "$program")
             cp "$path" "$folder/$program"
             printf '"$here"/%s %s --test-threads %s || failed=1\n' "$program" "$name" "$threads"
         done
@@ -221,14 +229,25 @@ else
 fi
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
 
-if [ "$what" = memory ]; then
-    mkdir "$work/in"
+# Runs a script of deploy/host in an emulated host, with the agent, the tiny image and what else is in $work/in.
+emulate_script() { # SCRIPT [QEMU_OPTION...]
+    install -D "$repo/deploy/host/$1" "$work/in/run.sh"
     cp -r "$repo/.local/image/tiny" "$work/in/tiny"
     cp "$fpagent" "$work/in/fpagent"
-    cp "$repo/deploy/host/memory-peak" "$work/in/run.sh"
     make_root trixie
     make_disk trixie
-    emulate trixie "$work/in" 3600 -m 1G
+    emulate trixie "$work/in" 3600 "${@:2}"
+}
+
+if [ "$what" = memory ]; then
+    emulate_script memory-peak -m 1G
+    exit
+fi
+
+if [ "$what" = nfs ]; then
+    path=$(test_program fp-volume volume)
+    install -D "$path" "$work/in/volume"
+    emulate_script nfs
     exit
 fi
 
