@@ -11,6 +11,9 @@ import pytest
 from e2b_clients.conftest import Awaiting, inside
 from support import URL, fp, new_key, shell, unique, until
 
+# Seconds. An emulated Debian can boot for longer than the minute that the client waits by default.
+BOOT_TIMEOUT = 300
+
 HTTPS_SERVER = """
 import http.server, ssl
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -170,7 +173,8 @@ def test_lifecycle_without_memory(Sandbox, key):
         sandbox.set_timeout(1)
         until(lambda: sandbox.get_info().state == "paused")
         assert not sandbox.is_running()
-        assert sandbox.connect().files.read("disk") == "cached" and not sandbox.files.exists("/run/memory")
+        sandbox.connect(request_timeout=BOOT_TIMEOUT)
+        assert sandbox.files.read("disk") == "cached" and not sandbox.files.exists("/run/memory")
     for wrong in {}, {"autoPause": True, "autoResume": {"enabled": True}}:
         asked = {"templateID": "base", "autoPauseMemory": False, **wrong}
         refused = httpx.post(f"{URL}/sandboxes", json=asked, headers={"x-api-key": key})

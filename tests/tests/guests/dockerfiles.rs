@@ -98,6 +98,33 @@ fn a_build_is_warm_and_repeats_only_what_changed() -> anyhow::Result<()> {
     image(&cluster, "build app -t mine")?.refused(&["was not made by a build"])
 }
 
+#[test]
+fn forks_of_a_build_grow_up_to_its_maxima() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let folder = cluster.folder();
+    let fp = |words: &str| cluster.node(1).fp(&Vec::from_iter(words.split(' ')));
+    save(folder, "base.tar", "amd64", &json!({"Cmd": ["sh"]}))?;
+    fs::create_dir(folder.join("app"))?;
+    fs::write(
+        folder.join("app/Dockerfile"),
+        "FROM docker-archive:base.tar\nRUN touch /built",
+    )?;
+
+    image(
+        &cluster,
+        "build app --memory 256M --max-memory 1G --max-cpus 2",
+    )?
+    .success()?;
+    fp("fork @app --memory 2G")?.refused(&["1 GiB", "--max-memory"])?;
+    fp("fork @app --cpus 3")?.refused(&["--max-cpus"])?;
+
+    // The cached steps have the smaller maxima.
+    image(&cluster, "build app --memory 256M")?.success()?;
+    fp("fork @app --name large --memory 2G --cpus 3")?.success()?;
+    assert_eq!(shell(&cluster, 1, "large", "busybox nproc")?.trim(), "3");
+    Ok(())
+}
+
 const WITH_MOUNTS: &str = r#"
 FROM docker-archive:base.tar AS base
 COPY --parents --exclude=*.log --chmod=+x src/./**/* /tree/
