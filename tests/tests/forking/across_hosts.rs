@@ -364,6 +364,50 @@ fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()>
 }
 
 #[test]
+fn a_child_that_is_deleted_before_it_has_a_process_never_runs() -> anyhow::Result<()> {
+    let cluster = with_minimal_parent()?;
+    let node = cluster.node(2);
+    let parent = u32::try_from(cluster.vm(1, "parent")?["pid"].as_u64().context("no pid")?)?;
+
+    signal(parent, Signal::STOP)?;
+    let request = Request::begin(
+        &cluster,
+        2,
+        &["fork", "parent", "-n", "2", "--node", "node2"],
+    );
+    wait_for("node2 to wait for the capture", TIMEOUT, || {
+        let operations = node.json(&["op", "ls"])?;
+        let Some(id) = operations["items"][0]["id"].as_str() else {
+            return Ok(None);
+        };
+        let shown = node.json(&["op", "show", id])?;
+        Ok(shown["phases"].to_string().contains("peer").then_some(()))
+    })?;
+
+    let deleted = cluster.vm(2, "parent-1")?;
+    let folder = node
+        .data
+        .join("vms")
+        .join(deleted["id"].as_str().context("no id")?);
+    node.fp(&["vm", "rm", "--force", "parent-1"])?.success()?;
+    signal(parent, Signal::CONT)?;
+
+    let answer = request.answer()?;
+    wait_for(
+        "only the parent and the other child to be left",
+        TIMEOUT,
+        || Ok((!folder.exists() && cluster.processes()?.len() == 2).then_some(())),
+    )?;
+    assert!(
+        answer.err.contains("1 of 2 forks failed: it was deleted"),
+        "{}",
+        answer.err
+    );
+    assert_eq!(cluster.vm(2, "parent-2")?["state"], "running");
+    Ok(())
+}
+
+#[test]
 fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     const RATE: u64 = 8 << 20;
     let mut cluster = Cluster::start_apart(3)?;

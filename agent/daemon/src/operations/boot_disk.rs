@@ -80,13 +80,9 @@ impl<'a> DiskBoot<'a> {
 
         job.enter(Phase::Start);
         let boots = join_all(numbers.iter().map(|number| self.boot_child(*number)));
-        let results = job.unless_cancelled(boots).await;
-        for vm in vms {
-            self.destroy_if_deleted(vm.id).await;
-        }
+        let results = job.unless_cancelled(boots).await?;
 
-        job.report(numbers.into_iter().zip(results?).collect())
-            .await;
+        job.report(numbers.into_iter().zip(results).collect()).await;
         Ok(())
     }
 
@@ -112,7 +108,6 @@ impl<'a> DiskBoot<'a> {
 
         job.enter(Phase::Start);
         let booted = self.boot(&next).await;
-        self.destroy_if_deleted(old.id).await;
         job.services.storage.left_over.notify_one();
 
         match booted {
@@ -332,13 +327,6 @@ impl<'a> DiskBoot<'a> {
         answer
             .map(|_| handle)
             .ok_or(OperationError::BootUnconfirmed)
-    }
-
-    /// The reconciler misses a VM that was deleted while it had no task here.
-    async fn destroy_if_deleted(&self, vm: VmId) {
-        if !self.job.services.cluster.state().vms.contains_key(&vm) {
-            self.job.services.vms.destroy(vm).await;
-        }
     }
 
     /// Returns when the VM's process and record are gone.

@@ -383,10 +383,6 @@ impl<'a> MoveTarget<'a> {
         failpoint::reached("move.resumed");
 
         vms.introduce(&cluster.state(), vm, vm.boot);
-        if !cluster.state().vms.contains_key(&vm.id) {
-            // The VM was deleted in the meantime, perhaps while there were no files under its id.
-            handle.destroy().await;
-        }
         self.job.attach_devices().await;
         running(stopped.map_or(Duration::ZERO, |stopped| started - stopped))
     }

@@ -255,10 +255,6 @@ impl<'a> Reset<'a> {
 
         // The files of the old process are now unused.
         services.storage.left_over.notify_one();
-        if !services.cluster.state().vms.contains_key(&self.vm.id) {
-            // The VM was deleted in the meantime, perhaps while there was no process under its id.
-            handle.destroy().await;
-        }
     }
 }
 

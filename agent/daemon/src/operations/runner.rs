@@ -7,7 +7,7 @@ use std::{
 };
 
 use domain::{
-    CaptureMode, FailOperation, Operation, OperationId, OperationKind, ReportChildren, State,
+    CaptureMode, FailOperation, Operation, OperationId, OperationKind, ReportChildren, State, VmId,
     features::MEMORY_LAYERS,
 };
 use os::failpoint;
@@ -306,6 +306,7 @@ impl Operations {
         }
 
         services.cluster.catch_up().await;
+        let vms = vms_started_by(&services.cluster.state(), ids);
         let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
         if let Some(preparation) = preparation {
             prepared[0] = preparation.work.await.unwrap_or_default();
@@ -324,6 +325,7 @@ impl Operations {
         for (id, prepared) in ids.iter().zip(&mut prepared) {
             prepared.discard_children(services, *id).await;
         }
+        self.destroy_deleted(&vms).await;
         if let Err(problem) = &outcome
             && !self.cancel.is_cancelled()
         {
@@ -350,6 +352,14 @@ impl Operations {
         }
         services.pool.wake();
         self.wake.notify_one();
+    }
+
+    /// The reconciler misses a VM that was deleted before its process started: its tombstone is gone by then.
+    async fn destroy_deleted(&self, vms: &[VmId]) {
+        let state = self.services.cluster.state();
+        for vm in vms.iter().filter(|vm| !state.vms.contains_key(vm)) {
+            self.services.vms.destroy(*vm).await;
+        }
     }
 
     /// Waits for the owner's turn, and carries out one operation, or those of a group.
@@ -464,6 +474,21 @@ impl Operations {
 
         FailureScope::Children(open_children(&self.services, &state, operation))
     }
+}
+
+/// The VMs for which these operations may start a process.
+fn vms_started_by(state: &State, operations: &[OperationId]) -> Vec<VmId> {
+    let mut vms = Vec::new();
+    for operation in operations.iter().filter_map(|id| state.operations.get(id)) {
+        match operation.kind {
+            OperationKind::Fork => {
+                vms.extend((0..operation.count).map(|number| operation.id.child(number)))
+            }
+            OperationKind::Reset | OperationKind::Move => vms.extend(operation.vm),
+            OperationKind::Snapshot | OperationKind::Suspend => {}
+        }
+    }
+    vms
 }
 
 /// What fails when this node cannot do its part of an operation.

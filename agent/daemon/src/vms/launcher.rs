@@ -275,7 +275,7 @@ impl Launcher {
     }
 
     /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`AfterLoad::Pause`] the
-    /// guest stays paused.
+    /// guest stays paused. Fails if the VM has been deleted meanwhile.
     pub async fn resume(
         &self,
         handle: &VmHandle,
@@ -290,10 +290,10 @@ impl Launcher {
 
         let name = vm_name(id);
         let state = self.cluster.state();
+        let vm = state.vms.get(&id).ok_or(OperationError::VmDeleted)?;
         handle.set_rates(&state, id);
-        let layers = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
-        let layer_disk =
-            layers::fetch(&self.cluster, &self.storage, &layers.unwrap_or_default()).await?;
+        let layers = state.layers_in(vm, boot);
+        let layer_disk = layers::fetch(&self.cluster, &self.storage, &layers).await?;
         Ok(handle
             .ask(|done| VmCommand::Go {
                 name,
