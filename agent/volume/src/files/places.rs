@@ -2,15 +2,17 @@
 
 use std::{
     collections::HashMap,
-    mem,
+    iter, mem,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use guest::volume::{FileId, ROOT};
 
-/// The cache holds up to twice as many files.
-const GENERATION: usize = 200_000;
+/// Holds about 200,000 files with usual names. The cache has two generations.
+const GENERATION_BYTES: usize = 32 << 20;
+/// The estimated memory of a file, and of each of its places besides the name.
+const OVERHEAD_BYTES: usize = 80;
 /// Names that are kept of one file.
 const MAX_PLACES: usize = 3;
 /// The deepest folder that clients can use. Also ends the loops that outdated places can form.
@@ -27,15 +29,31 @@ struct Place {
 
 enum Whereabouts {
     /// The latest place is the first.
-    Seen(Vec<Place>),
+    Seen(Box<[Place]>),
     Missing {
         until: Instant,
     },
 }
 
+impl Whereabouts {
+    fn places(&self) -> &[Place] {
+        match self {
+            Self::Seen(places) => places,
+            Self::Missing { .. } => &[],
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let places = self.places();
+        let names: usize = places.iter().map(|place| place.name.len()).sum();
+        (1 + places.len().max(1)) * OVERHEAD_BYTES + names
+    }
+}
+
 #[derive(Default)]
 pub struct Places {
     recent: HashMap<FileId, Whereabouts>,
+    recent_bytes: usize,
     older: HashMap<FileId, Whereabouts>,
 }
 
@@ -45,18 +63,19 @@ impl Places {
             folder,
             name: name.into(),
         };
-        if let Some(Whereabouts::Seen(places)) = self.get(file) {
-            places.retain(|known| known.folder != folder || *known.name != *name);
-            places.truncate(MAX_PLACES - 1);
-            places.insert(0, place);
-        } else {
-            self.insert(file, Whereabouts::Seen(vec![place]));
-        }
+        let others = self
+            .places(file)
+            .iter()
+            .filter(|known| known.folder != folder || *known.name != *name)
+            .cloned();
+
+        let places = iter::once(place).chain(others).take(MAX_PLACES).collect();
+        self.insert(file, Whereabouts::Seen(places));
     }
 
     /// Remembers a file that no client has asked for, if that displaces nothing.
     pub fn offer(&mut self, file: FileId, folder: FileId, name: &[u8]) {
-        if self.recent.len() < GENERATION {
+        if self.recent_bytes < GENERATION_BYTES {
             self.remember(file, folder, name);
         }
     }
@@ -77,10 +96,7 @@ impl Places {
 
     /// Returns the paths at which the file may be, the most likely one first.
     pub fn paths(&mut self, file: FileId) -> Vec<Path> {
-        let Some(Whereabouts::Seen(places)) = self.get(file) else {
-            return Vec::new();
-        };
-        let places = places.clone();
+        let places = self.places(file).to_vec();
         places
             .into_iter()
             .filter_map(|place| self.path(place))
@@ -95,26 +111,33 @@ impl Places {
                 path.reverse();
                 return Some(path);
             }
-            let Whereabouts::Seen(places) = self.get(place.folder)? else {
-                break;
-            };
-            place = places.first()?.clone();
+            place = self.places(place.folder).first()?.clone();
         }
         None
     }
 
-    fn get(&mut self, file: FileId) -> Option<&mut Whereabouts> {
+    fn places(&mut self, file: FileId) -> &[Place] {
+        self.get(file).map_or(&[], Whereabouts::places)
+    }
+
+    fn get(&mut self, file: FileId) -> Option<&Whereabouts> {
         if !self.recent.contains_key(&file) {
             let whereabouts = self.older.remove(&file)?;
             self.insert(file, whereabouts);
         }
-        self.recent.get_mut(&file)
+        self.recent.get(&file)
     }
 
     fn insert(&mut self, file: FileId, whereabouts: Whereabouts) {
-        if self.recent.len() >= GENERATION {
-            self.older = mem::take(&mut self.recent);
+        if let Some(replaced) = self.recent.remove(&file) {
+            self.recent_bytes -= replaced.bytes();
         }
+        if self.recent_bytes >= GENERATION_BYTES {
+            self.older = mem::take(&mut self.recent);
+            self.recent_bytes = 0;
+        }
+
+        self.recent_bytes += whereabouts.bytes();
         self.recent.insert(file, whereabouts);
     }
 }
@@ -130,7 +153,7 @@ mod tests {
         places.remember(3, 2, b"used");
         places.remember(4, 2, b"unused");
 
-        for file in 5..2 * GENERATION as u64 + 10 {
+        for file in 5..500_000 {
             places.set_missing(file, Duration::ZERO);
             if file % 50_000 == 0 {
                 assert_eq!(places.paths(3).len(), 1);
@@ -138,6 +161,21 @@ mod tests {
         }
         assert_eq!(places.paths(3)[0].join(&b'/'), b"folder/used");
         assert!(places.paths(4).is_empty());
+    }
+
+    #[test]
+    fn long_names_take_no_more_memory_than_short_ones() {
+        let mut places = Places::default();
+        for file in 2..100_000 {
+            for letter in b'a'..=b'c' {
+                places.remember(file, ROOT, &[letter; 255]);
+            }
+        }
+
+        let files = places.recent.values().chain(places.older.values());
+        let names = files.flat_map(Whereabouts::places).count();
+        assert!(names * 255 < 2 * GENERATION_BYTES, "{names} names");
+        assert_eq!(places.paths(99_999).len(), 3);
     }
 
     #[test]
