@@ -108,12 +108,16 @@ impl Folders {
         path: &str,
         is_read_only: bool,
     ) -> Result<(), VolumeError> {
-        let folders = self.clone();
+        let mut own_folders = vec![self.data.clone()];
+        if let Some(shared) = &self.shared {
+            own_folders.push(shared.real_root().await);
+        }
+
         let offered = PathBuf::from(path);
         let turn = self.check_lock(path).lock_owned().await;
         let check = blocking(move || {
             let _turn = turn;
-            match folders.objection_to(&offered)? {
+            match objection_to(&offered, &own_folders)? {
                 None if !is_read_only => objection_to_writing(&offered),
                 objection => Ok(objection),
             }
@@ -135,39 +139,32 @@ impl Folders {
         checks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(checks.entry(path.to_owned()).or_default())
     }
+}
 
-    fn objection_to(&self, path: &Path) -> io::Result<Option<String>> {
-        // A guest that has a folder further up as a volume could point a link anywhere.
-        let real = path.canonicalize()?;
-        if real != path {
-            return Ok(Some(format!(
-                "leads through a link: use {}",
-                real.display()
-            )));
-        }
-        if !real.is_dir() {
-            return Ok(Some("is not a folder".to_owned()));
-        }
-
-        if ["/dev", "/proc", "/sys"]
-            .iter()
-            .any(|special| real.starts_with(special))
-        {
-            return Ok(Some("belongs to the host's kernel".to_owned()));
-        }
-
-        let shared = self.shared.as_ref().map(|shared| {
-            shared
-                .root
-                .canonicalize()
-                .unwrap_or_else(|_| shared.root.clone())
-        });
-        let mut private = shared.iter().chain([&self.data]);
-        let overlap =
-            private.find(|private| private.starts_with(&real) || real.starts_with(private));
-        Ok(overlap
-            .map(|private| format!("overlaps with the agent's own folder {}", private.display())))
+fn objection_to(path: &Path, own_folders: &[PathBuf]) -> io::Result<Option<String>> {
+    // A guest that has a folder further up as a volume could point a link anywhere.
+    let real = path.canonicalize()?;
+    if real != path {
+        return Ok(Some(format!(
+            "leads through a link: use {}",
+            real.display()
+        )));
     }
+    if !real.is_dir() {
+        return Ok(Some("is not a folder".to_owned()));
+    }
+
+    if ["/dev", "/proc", "/sys"]
+        .iter()
+        .any(|special| real.starts_with(special))
+    {
+        return Ok(Some("belongs to the host's kernel".to_owned()));
+    }
+
+    let overlap = own_folders
+        .iter()
+        .find(|own| own.starts_with(&real) || real.starts_with(own));
+    Ok(overlap.map(|own| format!("overlaps with the agent's own folder {}", own.display())))
 }
 
 fn objection_to_writing(path: &Path) -> io::Result<Option<String>> {

@@ -12,7 +12,10 @@ use std::{
 };
 
 use domain::{ClusterId, State, VolumeLocation};
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout_at},
+};
 use ulid::Ulid;
 
 use super::trash::Trash;
@@ -28,7 +31,7 @@ pub struct SharedFolder {
     pub mount: PathBuf,
     /// The cluster's subfolder.
     pub root: PathBuf,
-    /// Held by the thread that reads the marker, so that a file system that hangs takes only one thread.
+    /// Held by the thread that reads the folder, so that a file system that hangs takes only one thread.
     reading: Arc<Mutex<()>>,
 }
 
@@ -46,19 +49,36 @@ impl SharedFolder {
     /// The id in the marker. `None` if there is no marker.
     pub async fn id(&self) -> io::Result<Option<u128>> {
         let marker = self.root.join(MARKER);
-        let turn = timeout(TIMEOUT, Arc::clone(&self.reading).lock_owned()).await?;
-        let read = blocking(move || {
-            let _turn = turn;
-            fs::read_to_string(marker)
-        });
-
-        match timeout(TIMEOUT, read).await? {
+        match self.read(|| fs::read_to_string(marker)).await {
             Ok(text) => Ok(Some(
                 text.trim().parse::<Ulid>().map_err(io::Error::other)?.0,
             )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// [`Self::root`] without links, or unchanged while the folder is missing or does not answer.
+    pub(super) async fn real_root(&self) -> PathBuf {
+        let root = self.root.clone();
+        let real = self.read(|| fs::canonicalize(root)).await;
+        real.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot resolve the path of the shared folder of volumes");
+            self.root.clone()
+        })
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let deadline = Instant::now() + TIMEOUT;
+        let turn = timeout_at(deadline, Arc::clone(&self.reading).lock_owned()).await?;
+        let result = blocking(move || {
+            let _turn = turn;
+            read()
+        });
+        timeout_at(deadline, result).await?
     }
 
     /// Like [`Self::id`], but first writes the marker if the cluster has no shared folder yet.
@@ -107,6 +127,23 @@ mod tests {
     use domain::Node;
 
     use super::*;
+
+    #[tokio::test]
+    async fn resolving_the_root_does_not_wait_for_a_file_system_that_hangs() {
+        let mount = tempfile::tempdir().unwrap();
+        let link = mount.path().join("link");
+        std::os::unix::fs::symlink(".", &link).unwrap();
+        let folder = SharedFolder::new(&link, ClusterId(1)).unwrap();
+        folder.mark().unwrap();
+        assert_eq!(
+            folder.real_root().await,
+            folder.root.canonicalize().unwrap()
+        );
+
+        let _hanging_read = folder.reading.lock().await;
+        tokio::time::pause();
+        assert_eq!(folder.real_root().await, folder.root);
+    }
 
     #[tokio::test]
     async fn each_cluster_marks_a_folder_once_and_never_an_empty_mount_point() {
