@@ -32,7 +32,7 @@ use crate::{
     args::work::{CopySide, CpArgs, Remote, name_at},
     context::Context,
     terminal,
-    views::copy::CopyView,
+    views::copy::{CopyView, show_files},
 };
 use client::{
     failure::{Failure, FailureKind},
@@ -405,7 +405,7 @@ async fn receive_answers<A, In>(
 fn show(progress: &Progress, meter: &Meter) {
     let done = meter.bytes.load(Relaxed) + meter.spared.load(Relaxed) + meter.holes.load(Relaxed);
     let files = meter.files.load(Relaxed) + meter.same.load(Relaxed);
-    progress.at_of(done, meter.total.load(Relaxed), format!("{files} files"));
+    progress.at_of(done, meter.total.load(Relaxed), show_files(files));
 }
 
 /// Converts the end of a call to the reason for the thread, and to the failure for the user.

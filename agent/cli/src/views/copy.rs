@@ -55,12 +55,16 @@ impl From<&Meter> for CopyView {
 impl CopyView {
     /// Returns the line for table format.
     pub fn line(&self) -> String {
-        let mut line = format!("{} copied, {}", files(self.files), show_size(self.bytes));
+        let mut line = format!(
+            "{} copied, {}",
+            show_files(self.files),
+            show_size(self.bytes)
+        );
         if self.same_bytes > 0 || self.same_files > 0 {
             let there = show_size(self.same_bytes);
             line.push_str(&format!("; {there} were there already"));
             if self.same_files > 0 {
-                line.push_str(&format!(" ({})", files(self.same_files)));
+                line.push_str(&format!(" ({})", show_files(self.same_files)));
             }
         }
         line
@@ -109,7 +113,7 @@ impl CopyView {
     }
 }
 
-fn files(count: u64) -> String {
+pub fn show_files(count: u64) -> String {
     match count {
         1 => "1 file".to_owned(),
         count => format!("{count} files"),
