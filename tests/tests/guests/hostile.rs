@@ -7,7 +7,11 @@ use std::{
 };
 
 use anyhow::Context as _;
-use harness::cluster::Cluster;
+use harness::{
+    cluster::{Cluster, TIMEOUT},
+    fpagent::Answer,
+    wait_for,
+};
 
 /// Limit for the memory that a guest may cost the host's agent, in KiB.
 const MAX_MEMORY: u64 = 64 << 10;
@@ -87,10 +91,7 @@ fn check(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<()> {
     std::thread::scope(|scope| -> anyhow::Result<()> {
         let lied_to = scope.spawn(|| {
             let begun = Instant::now();
-            let answer = match said {
-                [LATE] => node.fp(&["exec", "--timeout", "2s", vm, "--", "true"])?,
-                _ => node.fp(&["exec", vm, "--", "true"])?,
-            };
+            let answer = exec_once_greeted(cluster, vm, said)?;
             anyhow::Ok((answer, begun.elapsed()))
         });
         // Use the honest VM while the other guest misbehaves.
@@ -108,6 +109,23 @@ fn check(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<()> {
             answer.err
         );
         Ok(())
+    })
+}
+
+/// Runs `exec`, and again if it ended before the guest's first answer. On a busy host, an emulated fork waits seconds
+/// for a processor.
+fn exec_once_greeted(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<Answer> {
+    let node = cluster.node(1);
+    wait_for(&format!("the first answer of {vm}"), TIMEOUT, || {
+        let answer = match said {
+            [LATE] => node.fp(&["exec", "--timeout", "2s", vm, "--", "true"])?,
+            _ => node.fp(&["exec", vm, "--", "true"])?,
+        };
+
+        let is_too_early = ["no answer within", "does not answer"]
+            .iter()
+            .any(|words| answer.err.contains(words) && !said.contains(words));
+        Ok((!is_too_early).then_some(answer))
     })
 }
 
