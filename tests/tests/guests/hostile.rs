@@ -9,7 +9,6 @@ use std::{
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
-    fpagent::Answer,
     wait_for,
 };
 
@@ -88,10 +87,20 @@ fn check(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<()> {
     let node = cluster.node(1);
     // The fork has not sent anything yet. Its name selects how it misbehaves.
     node.fp(&["fork", "@liar", "--name", vm])?.success()?;
+    if said == [LATE] {
+        // On a busy host, an emulated fork can wait longer for a processor than the program's time limit.
+        wait_for(&format!("the first answer of {vm}"), TIMEOUT, || {
+            Ok(cluster.vm(1, vm)?["guest"].is_object().then_some(()))
+        })?;
+    }
+
     std::thread::scope(|scope| -> anyhow::Result<()> {
         let lied_to = scope.spawn(|| {
             let begun = Instant::now();
-            let answer = exec_once_greeted(cluster, vm, said)?;
+            let answer = match said {
+                [LATE] => node.fp(&["exec", "--timeout", "2s", vm, "--", "true"])?,
+                _ => node.fp(&["exec", vm, "--", "true"])?,
+            };
             anyhow::Ok((answer, begun.elapsed()))
         });
         // Use the honest VM while the other guest misbehaves.
@@ -109,23 +118,6 @@ fn check(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<()> {
             answer.err
         );
         Ok(())
-    })
-}
-
-/// Runs `exec`, and again if it ended before the guest's first answer. On a busy host, an emulated fork waits seconds
-/// for a processor.
-fn exec_once_greeted(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<Answer> {
-    let node = cluster.node(1);
-    wait_for(&format!("the first answer of {vm}"), TIMEOUT, || {
-        let answer = match said {
-            [LATE] => node.fp(&["exec", "--timeout", "2s", vm, "--", "true"])?,
-            _ => node.fp(&["exec", vm, "--", "true"])?,
-        };
-
-        let is_too_early = ["no answer within", "does not answer"]
-            .iter()
-            .any(|words| answer.err.contains(words) && !said.contains(words));
-        Ok((!is_too_early).then_some(answer))
     })
 }
 
