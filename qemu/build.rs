@@ -9,20 +9,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 6] = [
+const SOURCES: [&str; 5] = [
     "preload/descriptor_table.c",
     "preload/page_cache.c",
     "preload/zygote.c",
-    "preload/egress.c",
     "preload/write_tracking.c",
     "preload/guest_memory.c",
 ];
 
 /// The generated headers, each with the Rust file that defines its constants.
-const HEADERS: [(&str, &str); 3] = [
+const HEADERS: [(&str, &str); 2] = [
     ("zygote_protocol.h", "src/zygote/protocol.rs"),
     ("memory_protocol.h", "src/preload/protocol.rs"),
-    ("egress_protocol.h", "../agent/egress/src/protocol.rs"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -150,7 +150,7 @@ pub enum Device {
     FewPorts,
     /// A second serial port beside [`Self::Port`], for the guest's volumes.
     VolumePort,
-    /// A network card on a user-mode network inside the QEMU process.
+    /// A network card whose frames go to the egress proxy: see [`crate::network_link`].
     Network,
     /// A network card on the network of the VM's group, if the VM is in one: see
     /// [`crate::machine::Machine::group_end`].

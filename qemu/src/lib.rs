@@ -22,6 +22,7 @@ pub mod memory;
 pub mod memory_map;
 pub mod memory_slots;
 pub mod names;
+pub mod network_link;
 pub mod page_set;
 pub mod port;
 pub mod preload;

@@ -100,6 +100,10 @@ pub struct VmRecord {
     /// Whether the process reaches networks only through the egress proxy. Older agents started processes without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uses_proxy: bool,
+    /// Whether the process has no network stack, and only the files that the agent lends it. Older agents started
+    /// processes that open files and sockets themselves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_confined: bool,
     /// Whether the kernel may merge pages of the process.
     #[serde(default)]
     pub merge_memory: bool,
@@ -311,6 +315,7 @@ mod tests {
             exits: ExitHistory::default(),
             has_devices: false,
             uses_proxy: false,
+            is_confined: false,
         }
     }
 

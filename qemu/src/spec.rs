@@ -60,14 +60,6 @@ fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// QEMU's user-mode network. It restricts nothing: its sockets lead to the egress proxy (`preload/egress.c`).
-fn user_network(search: &[String]) -> String {
-    let search = search
-        .iter()
-        .map(|name| format!(",dnssearch={}", escape_commas(name)));
-    format!("user,id=net,ipv6=off{}", search.collect::<String>())
-}
-
 /// What the process does after its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
@@ -120,6 +112,8 @@ pub struct Descriptors {
     pub volumes: Option<i32>,
     /// A connected socket for the card on the group's network, if the machine has one. Each message is one frame.
     pub group: Option<i32>,
+    /// A listening Unix socket for the frames of the network card, if the machine has one.
+    pub network: Option<i32>,
 }
 
 /// Kernel parameters that tell an emulated guest the rate of its time stamp counter (TSC), which is the host's.
@@ -153,8 +147,6 @@ pub struct CommandLine<'a> {
     pub seed: Option<String>,
     /// Network configuration, for machines with a network card.
     pub network: NetworkLine,
-    /// The DNS search domains that the guest gets through DHCP.
-    pub search: &'a [String],
     /// Whether the kernel may merge equal pages of guest memory. QEMU's default is yes.
     pub merge_memory: bool,
     /// Whether the host maps memory without reserving it. Otherwise QEMU refuses `reserve=off`.
@@ -280,8 +272,11 @@ impl Arguments {
     }
 
     fn add_networks(&mut self, line: &CommandLine<'_>) {
-        if line.hardware.devices.contains(&Device::Network) {
-            self.push("netdev", user_network(line.search));
+        if let Some(fd) = line.fds.network {
+            self.push(
+                "netdev",
+                format!("stream,id=net,server=on,addr.type=fd,addr.str={fd}"),
+            );
         }
         if let Some(fd) = line.fds.group {
             self.push(

@@ -23,6 +23,7 @@ use crate::{
     hardware::Device,
     layout::VmDir,
     memory_slots::Grant,
+    network_link::Card,
     port::{Port, PortHold},
     preload::Library,
     program::features::Supports,
@@ -55,6 +56,7 @@ pub enum GuestState {
 pub(super) struct Connections {
     pub console: Console,
     pub port: Option<Port>,
+    pub card: Option<Arc<Card>>,
     pub qmp: Qmp,
     pub events: mpsc::Receiver<Event>,
 }
@@ -83,6 +85,8 @@ pub(super) struct Instance {
     pub console: Console,
     /// The port of the agent in the guest, if it is connected.
     port: Option<Port>,
+    /// The VM's network link leads to this process while the card is kept.
+    _card: Option<Arc<Card>>,
     /// Path of the process's control group.
     pub cgroup: Option<PathBuf>,
     /// Raises the priority of the process. Held while a stream is loaded, since a client waits for that.
@@ -117,6 +121,7 @@ impl Instance {
             reported: Reported::default(),
             console: connections.console,
             port: connections.port,
+            _card: connections.card,
             cgroup,
             raised_priority: None,
             was_killed: false,

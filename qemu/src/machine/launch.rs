@@ -10,6 +10,7 @@ use crate::{
     hardware::Hardware,
     memory_slots::GuestSize,
     names::{LayerName, StreamName, VmName},
+    network_link::NetworkLink,
     port::Line,
     spec::{NetworkLine, Start},
 };
@@ -59,6 +60,8 @@ pub struct Launch {
     pub console: Wire,
     /// Network configuration, for machines with a network card.
     pub network: NetworkLine,
+    /// Leads to the network card while the process runs.
+    pub network_link: NetworkLink,
     /// Receives the connection to the agent in the guest. With `None` the port is not connected.
     pub port: Option<Line>,
 }

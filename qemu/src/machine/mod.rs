@@ -63,6 +63,7 @@ use crate::{
     memory::MainMemory,
     memory_slots::Grant,
     names::{BaseName, LayerName, StreamName, VmName},
+    network_link::NetworkLink,
     page_set::page_count,
     port::Line,
     qmp::{QueryRamblock, SystemPowerdown},
@@ -141,8 +142,10 @@ impl Machine {
         record: VmRecord,
         console: Wire,
         port: Option<&Line>,
+        network_link: &NetworkLink,
     ) -> Result<Option<Self>, MachineError> {
-        let Some(mut vm) = start::adopt(engine, name, record, console, port).await? else {
+        let Some(mut vm) = start::adopt(engine, name, record, console, port, network_link).await?
+        else {
             return Ok(None);
         };
         Ok(Some(Self {

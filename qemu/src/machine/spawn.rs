@@ -22,7 +22,7 @@ use crate::{
     kvm,
     layout::{self, SocketPath, VmDir},
     memory::Tracking,
-    preload,
+    network_link, preload,
     program::Program,
     shared_memory::Tmpfs,
     spec::{self, CommandLine, Descriptors},
@@ -138,6 +138,7 @@ async fn start_process(
 fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
     let hardware = &launch.hardware;
     let has_group_card = hardware.devices.contains(&Device::GroupNetwork);
+    let has_card = hardware.devices.contains(&Device::Network);
     spec::arguments(&CommandLine {
         name: &format!("fp-{}", launch.vm),
         hardware,
@@ -149,7 +150,6 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         ),
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
         network: launch.network,
-        search: &engine.search.read(),
         merge_memory: engine.merge_memory,
         can_overcommit: !os::memory_limit::is_overcommit_forbidden(),
         fds: Descriptors {
@@ -158,6 +158,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
             port: hardware.has_port().then_some(FIRST_FD + 2),
             volumes: hardware.has_volume_port().then_some(FIRST_FD + 3),
             group: has_group_card.then(|| network::card_end(hardware)),
+            network: has_card.then(|| network::card_end(hardware) + 2 * i32::from(has_group_card)),
         },
     })
 }
@@ -178,6 +179,9 @@ fn qemu_descriptors(
 
     let pair = network::pair(&launch.hardware).map_err(system("cannot create a socket pair"))?;
     fds.extend(pair.into_iter().flatten());
+    if launch.hardware.devices.contains(&Device::Network) {
+        fds.push(listen(&socket(dir, network_link::SOCKET)?)?);
+    }
     Ok(fds)
 }
 

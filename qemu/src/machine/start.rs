@@ -12,7 +12,7 @@ use futures::future::try_join;
 use os::{
     failpoint,
     priority::{self, RaisedPriority},
-    process::{Exit, Process},
+    process::{Exit, Process, ProcessId},
     sys::spawn::GUEST_NICE,
 };
 use tokio::time::sleep;
@@ -29,10 +29,11 @@ use super::{
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
-    hardware::Hardware,
+    hardware::{Device, Hardware},
     layout::{self, VmDir},
     memory_slots::Grant,
     names::VmName,
+    network_link::{Card, NetworkLink},
     port::{Line, Port},
     preload,
     program::features::Supports,
@@ -82,7 +83,7 @@ pub(super) async fn launch(
 
     // Connect before a stream is loaded: a guest that was captured with a full console buffer waits until its console
     // is read.
-    let connecting = connect(&dir, &sockets, launch, program.supports);
+    let connecting = connect(&dir, &sockets, launch, process.id(), program.supports);
     let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
     let mapping = map_ahead(&engine.bases, library, launch.stream.clone());
     let connected = tokio::select! {
@@ -115,6 +116,7 @@ pub(super) async fn adopt(
     record: VmRecord,
     console: Wire,
     port: Option<&Line>,
+    network_link: &NetworkLink,
 ) -> Result<Option<Instance>, MachineError> {
     const NO_SOCKETS: &str = "cannot open the folder of the VM's sockets";
     let dir = engine.layout.vm(name);
@@ -130,9 +132,15 @@ pub(super) async fn adopt(
     let socket = dir.socket("qmp").map_err(system(NO_SOCKETS))?;
     let (qmp, events) = Qmp::connect(socket.path(), ADOPT_TIMEOUT).await?;
 
+    let card = (record.is_confined && record.hardware.devices.contains(&Device::Network))
+        .then(|| network_link.attach(&dir, process.id()))
+        .transpose()
+        .map_err(system(NO_SOCKETS))?;
+
     let connections = Connections {
         console,
         port,
+        card,
         qmp,
         events,
     };
@@ -209,6 +217,7 @@ fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> VmReco
         has_seed: launch.seed.is_some(),
         has_devices: false,
         uses_proxy: true,
+        is_confined: true,
         merge_memory: engine.merge_memory,
         exits: launch.exits.clone(),
     }
@@ -285,6 +294,7 @@ async fn connect(
     dir: &VmDir,
     sockets: &Sockets,
     launch: &Launch,
+    process: ProcessId,
     supports: Supports,
 ) -> Result<Connections, MachineError> {
     let log = dir.console_log();
@@ -297,6 +307,7 @@ async fn connect(
     .await
     .map_err(system("cannot open the console"))?;
     let port = connect_port(dir, &launch.hardware, launch.port.as_ref()).await?;
+    let card = connect_card(dir, launch, process)?;
     let (qmp, events) = Qmp::connect(sockets.qmp.path(), START_TIMEOUT).await?;
 
     if launch.start == Start::Shapeless && supports.set_active {
@@ -314,9 +325,27 @@ async fn connect(
     Ok(Connections {
         console,
         port,
+        card,
         qmp,
         events,
     })
+}
+
+/// Connects to the network card, if the machine has one.
+fn connect_card(
+    dir: &VmDir,
+    launch: &Launch,
+    process: ProcessId,
+) -> Result<Option<Arc<Card>>, MachineError> {
+    const CANNOT: &str = "cannot connect to the network card";
+    if !launch.hardware.devices.contains(&Device::Network) {
+        return Ok(None);
+    }
+
+    let card = launch.network_link.attach(dir, process);
+    let card = card.map_err(system(CANNOT))?;
+    card.connect_ahead().map_err(system(CANNOT))?;
+    Ok(Some(card))
 }
 
 /// Connects to the serial ports, if the machine has any and `line` is given.

@@ -65,11 +65,6 @@ fn the_library_tracks_writes() {
     analyze_and_test("write_tracking.c");
 }
 
-#[test]
-fn the_library_leads_sockets_to_the_proxy() {
-    analyze_and_test("egress.c");
-}
-
 fn read_word(socket: &mut UnixStream) -> io::Result<u32> {
     let mut bytes = [0; 4];
     socket.read_exact(&mut bytes)?;

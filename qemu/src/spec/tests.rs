@@ -31,7 +31,6 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
             mac: [2, 0, 0, 0, 0, 0x1f],
             group_mac: [2, 0, 0, 0, 1, 3],
         },
-        search: &[],
         seed: None,
         merge_memory: false,
         can_overcommit: true,
@@ -41,6 +40,7 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
             port: None,
             volumes: None,
             group: None,
+            network: None,
         },
     }
 }
@@ -143,29 +143,24 @@ fn a_q35_has_its_version_pci_devices_and_free_ports() {
 }
 
 #[test]
-fn a_network_has_the_hosts_search_domains() {
+fn a_network_card_passes_its_frames_over_a_socket() {
     let mut hardware = hardware();
     let without = arguments(&line(&hardware));
     assert!(value_after(&without, "-netdev").is_empty());
+
     hardware.devices.push(Device::Network);
-    let search = ["a.example".to_owned()];
-    let searching = CommandLine {
-        search: &search,
-        ..line(&hardware)
-    };
-    for (line, end) in [
-        (line(&hardware), "ipv6=off"),
-        (searching, ",dnssearch=a.example"),
-    ] {
-        let args = arguments(&line);
-        let backend = value_after(&args, "-netdev")[0];
-        assert!(backend.starts_with("user,id=net,"), "{backend}");
-        assert!(backend.ends_with(end));
-        let card = value_after(&args, "-device").into_iter().last().unwrap();
-        let card: Value = serde_json::from_str(card).unwrap();
-        assert_eq!(card["mac"], "02:00:00:00:00:1f");
-        assert_eq!(card["netdev"], "net");
-    }
+    let mut line = line(&hardware);
+    line.fds.network = Some(5);
+    let args = arguments(&line);
+    assert_eq!(
+        value_after(&args, "-netdev"),
+        ["stream,id=net,server=on,addr.type=fd,addr.str=5"]
+    );
+
+    let card = value_after(&args, "-device").into_iter().last().unwrap();
+    let card: Value = serde_json::from_str(card).unwrap();
+    assert_eq!(card["mac"], "02:00:00:00:00:1f");
+    assert_eq!(card["netdev"], "net");
 }
 
 #[test]
@@ -186,7 +181,7 @@ fn a_group_card_uses_its_socket_and_fits_into_a_microvm() {
     line.fds.group = Some(6);
     let args = arguments(&line);
     assert_eq!(
-        value_after(&args, "-netdev")[1],
+        value_after(&args, "-netdev")[0],
         "dgram,id=group,local.type=fd,local.str=6"
     );
     let devices: Vec<Value> = value_after(&args, "-device")

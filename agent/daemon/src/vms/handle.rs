@@ -8,6 +8,7 @@ use qemu::{
     console::{ConsoleWriter, Wire},
     exits::End,
     names::VmName,
+    network_link::NetworkLink,
     port::Line,
 };
 use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
@@ -29,6 +30,7 @@ pub struct VmHandle {
     pub(super) seen: Arc<watch::Sender<VmStatus>>,
     pub(super) process: Arc<watch::Sender<Option<ProcessId>>>,
     pub(super) console: Wire,
+    pub(super) network_link: NetworkLink,
     pub(super) guest: Guest,
     pub(super) user: Option<(u32, u32)>,
     pub(super) attached: Arc<Attached>,
@@ -93,7 +95,13 @@ impl VmHandle {
             user: self.user,
             console: self.console.clone(),
             port: self.guest.line(),
+            network_link: self.network_link.clone(),
         }
+    }
+
+    /// Leads to the network card of the VM's process.
+    pub fn network_link(&self) -> &NetworkLink {
+        &self.network_link
     }
 
     /// Group id of the VM's lineage.
@@ -215,6 +223,8 @@ pub struct VmWiring {
     pub console: Wire,
     /// Receives the connections to the guest's agent.
     pub port: Line,
+    /// Leads to the network card.
+    pub network_link: NetworkLink,
 }
 
 /// Name of a VM's folder.

@@ -383,6 +383,7 @@ pub(super) fn skeleton(
             // A VM that is loaded from a stream gets its address from there.
             group_mac: guest::group::mac(0),
         },
+        network_link: wiring.network_link,
         port: Some(wiring.port),
         priority: StartPriority::Normal,
     }

@@ -35,7 +35,9 @@ use std::{
 
 use domain::{GuestAgent, State, Vm, VmId, VmSource};
 use parking_lot::{Mutex, MutexGuard};
-use qemu::{console::Wire, exits::ExitHistory, machine::Engine, record::VmRecord};
+use qemu::{
+    console::Wire, exits::ExitHistory, machine::Engine, network_link::NetworkLink, record::VmRecord,
+};
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, oneshot, watch},
@@ -331,17 +333,17 @@ impl Vms {
         let seen = Arc::new(watch::Sender::new(first_status(adopt)));
         let process = Arc::new(watch::Sender::new(None));
         let (commands, receiver) = mpsc::channel(COMMANDS);
-        let console = Wire::default();
         let (mut guest, ends) = Guest::new(self.pending_identities.clone());
         let volume_ports = guest.add_volume_port();
         let id = Arc::new(Mutex::new(vm));
         let handle = VmHandle {
             id: Arc::clone(&id),
             commands,
-            seen: Arc::clone(&seen),
-            process: Arc::clone(&process),
-            console: console.clone(),
-            guest: guest.clone(),
+            seen,
+            process,
+            console: Wire::default(),
+            network_link: NetworkLink::default(),
+            guest,
             attached: Arc::default(),
             user,
         };
@@ -353,7 +355,7 @@ impl Vms {
         let relay = self.tasks.spawn_on(relay, &self.threads);
         let engine = Arc::clone(&self.engine);
         let fence = Arc::clone(&self.fence);
-        let mut task = VmTask::new(engine, vm_name(vm), seen, process, console, guest, fence);
+        let mut task = VmTask::new(engine, vm_name(vm), &handle, fence);
 
         let (adopted, done) = oneshot::channel();
         let vms = Arc::clone(self);

@@ -243,6 +243,7 @@ impl Host {
                 mac: [2, 0, 0, 0, 0, 1],
                 group_mac: [2, 0, 0, 0, 1, 1],
             },
+            network_link: Default::default(),
             port: self.port.clone(),
             seed: None,
             priority: qemu::machine::StartPriority::Normal,
@@ -379,7 +380,15 @@ impl Host {
         let loaded =
             VmRecord::load(&self.engine.layout.vm(&vm))?.context("the VM has no record")?;
         assert_eq!(loaded, record);
-        Ok(Machine::adopt(&self.engine, &vm, loaded, Wire::default(), None).await?)
+        Ok(Machine::adopt(
+            &self.engine,
+            &vm,
+            loaded,
+            Wire::default(),
+            None,
+            &Default::default(),
+        )
+        .await?)
     }
 }
 

@@ -75,7 +75,14 @@ impl VmTask {
         let line = self.guest.line();
         let console = self.console.clone();
 
-        let adopted = Machine::adopt(&self.engine, &self.name, record, console, Some(&line));
+        let adopted = Machine::adopt(
+            &self.engine,
+            &self.name,
+            record,
+            console,
+            Some(&line),
+            &self.network_link,
+        );
         match adopted.await {
             Ok(Some(machine)) => {
                 let state = machine.state().await;

@@ -20,6 +20,7 @@ use qemu::{
     console::Wire,
     machine::{Engine, Machine, MachineError, MachineEvent},
     names::VmName,
+    network_link::NetworkLink,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -30,6 +31,7 @@ use self::boot::Boot;
 use super::{
     command::{CommandError, VmCommand},
     guest::Guest,
+    handle::VmHandle,
     status::{Paging, Throttle, VmPhase, VmStatus},
 };
 use crate::{cluster::clock, helpers::fence::Fence, host::fitness::RunsOn};
@@ -56,6 +58,7 @@ pub struct VmTask {
     seen: Arc<watch::Sender<VmStatus>>,
     process: Arc<watch::Sender<Option<ProcessId>>>,
     console: Wire,
+    network_link: NetworkLink,
     guest: Guest,
     fence: Arc<Fence>,
 }
@@ -71,15 +74,7 @@ pub enum Next {
 
 impl VmTask {
     /// Creates the task of a VM without a process.
-    pub fn new(
-        engine: Arc<Engine>,
-        name: VmName,
-        seen: Arc<watch::Sender<VmStatus>>,
-        process: Arc<watch::Sender<Option<ProcessId>>>,
-        console: Wire,
-        guest: Guest,
-        fence: Arc<Fence>,
-    ) -> Self {
+    pub fn new(engine: Arc<Engine>, name: VmName, handle: &VmHandle, fence: Arc<Fence>) -> Self {
         Self {
             engine,
             name,
@@ -88,10 +83,11 @@ impl VmTask {
             kill_at: None,
             reconnect_at: None,
             check_disk_at: None,
-            seen,
-            process,
-            console,
-            guest,
+            seen: Arc::clone(&handle.seen),
+            process: Arc::clone(&handle.process),
+            console: handle.console.clone(),
+            network_link: handle.network_link.clone(),
+            guest: handle.guest.clone(),
             fence,
         }
     }
