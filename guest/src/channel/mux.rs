@@ -28,7 +28,7 @@ pub use self::{
 
 /// Maximum number of queued frames that do not belong to a lane. A peer that causes more answers
 /// than this without reading them violates the protocol.
-const ANSWERS: usize = 1024;
+const ANSWERS: usize = 4 * HOST_STREAMS;
 
 /// The result of a received frame.
 #[derive(Debug)]

@@ -185,6 +185,9 @@ pub struct Welcome {
     /// False in an older agent, which ignores [`Identity::volumes`].
     #[prost(bool, tag = "12")]
     pub mounts_volumes: bool,
+    /// How many streams the host may have open. 0 in an older agent, which takes 256.
+    #[prost(uint32, tag = "13")]
+    pub max_streams: u32,
 }
 
 /// A step that failed while a guest applied its identity.

@@ -9,7 +9,7 @@ pub const WINDOW: u32 = 256 << 10;
 /// The window of the message lane, in bytes.
 pub const MESSAGE_WINDOW: u32 = 64 << 10;
 /// Maximum number of open streams that the host opened.
-pub const HOST_STREAMS: usize = 256;
+pub const HOST_STREAMS: usize = 768;
 /// Maximum number of open streams that the guest opened.
 pub const GUEST_STREAMS: usize = 32;
 

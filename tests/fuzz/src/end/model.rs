@@ -16,7 +16,7 @@ pub use self::received::FrameOutcome;
 use self::stream::{Break, Stream, opener};
 
 /// Maximum number of queued frames that do not belong to a lane.
-pub const MAX_ANSWERS: usize = 1024;
+pub const MAX_ANSWERS: usize = 4 * HOST_STREAMS;
 /// Maximum number of bytes of a lane in one frame, and maximum length of a message.
 const PIECE: usize = 32 << 10;
 /// Size of a lane's send queue, in bytes. A single piece may be longer.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use domain::{NodePort, State, VmId};
-use guest::channel::relay;
+use guest::channel::{mux::HOST_STREAMS, relay};
 use parking_lot::Mutex;
 use proto::v1::PublishedPort;
 use qemu::layout::Layout;
@@ -32,8 +32,12 @@ use crate::{
 const FILE: &str = "ports.json";
 /// How long a VM waits for its previous port: the last process that listened on it may need a moment to end.
 const FREED_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent connections to one published port.
-const MAX_CONNECTIONS: usize = 128;
+/// Maximum number of concurrent connections to one published port. It leaves streams of the channel for other requests.
+const MAX_CONNECTIONS: u32 = 512;
+/// The same for a guest whose agent is older, and takes fewer streams.
+const FEW_CONNECTIONS: u32 = 128;
+/// Number of connections that wait in the kernel's queue. The default of 128 would drop some of a burst.
+const BACKLOG: i32 = 1024;
 
 /// The published ports of one VM.
 #[derive(Debug)]
@@ -210,6 +214,7 @@ impl Ports {
             }
             other => other?,
         };
+        rustix::net::listen(&listener, BACKLOG)?;
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let address = listener.local_addr()?;
@@ -248,10 +253,11 @@ async fn accept(
     end: &CancellationToken,
     tasks: &TaskTracker,
 ) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS as usize));
     loop {
         // Further connections wait in the kernel's queue.
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+        let cost = MAX_CONNECTIONS / max_connections(guest);
+        let Ok(place) = Arc::clone(&places).acquire_many_owned(cost).await else {
             return;
         };
         let connection = match listener.accept().await {
@@ -272,6 +278,13 @@ async fn accept(
             }
             drop(place);
         });
+    }
+}
+
+fn max_connections(guest: &Guest) -> u32 {
+    match guest.session() {
+        Ok(session) if session.welcome.max_streams as usize >= HOST_STREAMS => MAX_CONNECTIONS,
+        _ => FEW_CONNECTIONS,
     }
 }
 

@@ -42,7 +42,7 @@ use fp_guest::channel::{
         Answer, Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
         Settled, VOLUMES_STEP, Welcome, note, request,
     },
-    mux::{Broken, FrameOutcome, Side},
+    mux::{Broken, FrameOutcome, HOST_STREAMS, Side},
 };
 use prost::Message as _;
 use tokio::{sync::oneshot, time::sleep};
@@ -233,6 +233,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         wants_host_keys: me.wants_host_keys,
         settled: me.settled,
         mounts_volumes: true,
+        max_streams: HOST_STREAMS as u32,
     };
     let answer = Frame {
         session: frame.session,
