@@ -7,6 +7,7 @@ pub mod environment;
 pub mod failpoint;
 pub mod jail;
 pub mod ksm;
+pub mod lines;
 pub mod memory_limit;
 pub mod mounts;
 pub mod oom;

@@ -1,8 +1,8 @@
 //! Messages between the agent and the proxy: JSON, one message a line, over a Unix socket. Each message is answered
-//! before the next one is sent.
+//! before the next one is sent. A grant can carry file descriptors.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     net::{Ipv4Addr, SocketAddr},
 };
@@ -12,12 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::upstream::UpstreamProxy;
 
-/// Raise this and [`RATES_VERSION`] with every change of these messages or of how a policy is enforced. A proxy outlives
-/// upgrades of the agent, and ends only if the agent asks for a version that it does not have.
-pub const VERSION: u32 = 2;
-/// [`VERSION`] with [`Grant::network_rate`]. The agent asks for it only once a VM has a rate, because replacing a proxy
-/// resets all connections.
-pub const RATES_VERSION: u32 = 3;
+/// Raise this with every change of these messages or of how a policy is enforced. A proxy outlives upgrades of the agent,
+/// and ends only if the agent asks for a version that it does not have.
+pub const VERSION: u32 = 4;
 
 /// Messages from the agent.
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,8 +22,14 @@ pub enum ToProxy {
     /// Asks for a version. The first message asks for [`VERSION`].
     Hello(u32),
     Configure(Settings),
-    /// Sets the rights of processes. A process keeps them until it ends.
-    Grant(Vec<(Process, Grant)>),
+    /// Sets the rights and the rate of a process. The process keeps them until it ends.
+    Grant {
+        process: Process,
+        grant: Box<Grant>,
+        attached: Attached,
+    },
+    /// Asks which processes have a link.
+    Links,
     /// Asks for the journal of a process, after the entry with this time.
     Connections {
         pid: u32,
@@ -40,6 +43,8 @@ pub enum ToProxy {
 pub enum ToAgent {
     Done,
     Failed(String),
+    /// Process ids.
+    Links(BTreeSet<u32>),
     Connections(Vec<Connection>),
     Counts(Counts),
 }
@@ -48,6 +53,8 @@ pub enum ToAgent {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub name_servers: Vec<SocketAddr>,
+    /// The search domains that guests get through DHCP.
+    pub search: Vec<String>,
     pub upstream: Option<UpstreamProxy>,
     /// Authorities of servers, in PEM, in addition to those of the host.
     pub authorities: String,
@@ -77,9 +84,15 @@ pub struct Grant {
     pub rights: Rights,
     /// The secrets that the header rules name, as far as they exist.
     pub secrets: BTreeMap<String, Hidden>,
-    /// Bytes a second in each direction, for all connections together. 0 means no limit.
-    #[serde(default)]
-    pub network_rate: u64,
+}
+
+/// Which descriptors come with a grant, in this order.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Attached {
+    /// The file of the VM's network rate (`os::rate::Bandwidth::share`). Without it, the VM has no limit.
+    pub rate: bool,
+    /// The socket with the frames of the VM's network card. Without it, the VM keeps the link that it has.
+    pub link: bool,
 }
 
 /// A text that `Debug` does not print.

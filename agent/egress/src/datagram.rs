@@ -1,5 +1,5 @@
-//! Serves one UDP or ping socket of a guest. Packets beyond the VM's rate wait in the buffers of the sockets, and are
-//! lost when those are full.
+//! Serves one UDP or ping socket of a guest. Packets beyond the VM's rate wait in the queues of the sockets, and are lost
+//! when those are full.
 
 use std::{
     collections::BTreeMap,
@@ -10,51 +10,55 @@ use std::{
 
 use domain::egress::{AddressClass, Verdict};
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use netstack::DatagramKind;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tokio::{
-    net::{UdpSocket, UnixStream},
-    time::sleep,
+    net::UdpSocket,
+    time::{sleep, timeout},
 };
 
 use crate::{
     control::Protocol,
     dns,
-    proxy::{Config, Proxy},
-    request::{self, Kind},
+    guest_port::{GuestPort, MAX_PAYLOAD, Packet},
+    proxy::Proxy,
     resolver::Transport,
     target::{DNS, Target},
-    vm::{Claim, Decision, Vm, too_many},
+    vm::{Claim, Decision, Vm},
 };
 
-const MAX_PACKET: usize = request::HEADER + (64 << 10);
 /// The headers of IP and UDP count towards the VM's rate, so that empty packets are limited too.
 const PACKET_OVERHEAD: usize = 28;
-/// Maximum number of open queries of a socket. Further ones are dropped.
+/// Maximum number of open queries of a socket, and of a VM. Further ones are dropped.
 const MAX_QUERIES: usize = 16;
+const MAX_VM_QUERIES: u32 = 512;
 /// Number of destinations of a socket whose verdicts are remembered.
 const MAX_PEERS: usize = 256;
-/// How long a socket is kept that has only asked for names. QEMU ends all others after some idle minutes.
-const QUERIES_IDLE: Duration = Duration::from_secs(1);
 
-pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> {
-    let config = proxy.config();
-    let Some(_slot) = vm.sockets.take(config.max_connections) else {
-        // The first packet is sent together with the connection.
-        if let Some((_, to, _)) = try_receive(&guest)?.as_deref().and_then(request::parse) {
-            vm.journal.add(
-                &Target::new(Protocol::Udp, to),
-                None,
-                too_many(config.max_connections),
-                None,
-            );
+// How long a silent socket is kept. The proxy does not learn when the guest closes it.
+const UDP_IDLE: Duration = Duration::from_secs(240);
+const PING_IDLE: Duration = Duration::from_secs(20);
+/// For a socket that has only asked for names, or was refused.
+const UNUSED_IDLE: Duration = Duration::from_secs(1);
+
+pub async fn serve(proxy: &Proxy, vm: &Vm, mut guest: GuestPort) {
+    let _slots = match proxy.admit(&vm.sockets, proxy.config().max_connections) {
+        Ok(slots) => slots,
+        Err(verdict) => {
+            // The first packet comes together with the socket.
+            if let Ok(Some(packet)) = timeout(Duration::ZERO, guest.receive(vm)).await {
+                let target = target(packet.kind, packet.to);
+                vm.journal.add(&target, None, verdict, None);
+                guest.reject(&packet);
+            }
+            return;
         }
-        return Ok(());
     };
 
     let mut flow = Flow {
         proxy,
         vm,
-        guest: &guest,
+        guest,
         outside: None,
         peers: BTreeMap::new(),
     };
@@ -62,88 +66,84 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> 
     let mut queries = FuturesUnordered::new();
 
     loop {
+        let idle = sleep(flow.idle_timeout());
         tokio::select! {
             biased;
             _ = grants.changed() => flow.peers.clear(),
-            Some(answer) = queries.next() => {
-                if let Some::<Vec<u8>>(answer) = answer {
-                    vm.bandwidth.inbound.acquire(answer.len() + PACKET_OVERHEAD).await;
-                    flow.deliver(&request::packet(Kind::Udp, DNS, &answer));
-                }
-            }
-            ready = either_readable(&guest, flow.outside.as_ref()) => {
-                ready?;
-                flow.receive().await;
-                let Some(packet) = try_receive(&guest)? else { continue };
-                let request = request::parse(&packet);
-                if let Some((_, _, payload)) = request {
-                    vm.bandwidth.outbound.acquire(payload.len() + PACKET_OVERHEAD).await;
-                }
+            Some(answer) = queries.next() => flow.deliver_answer(answer).await,
+            packet = flow.guest.receive(vm) => {
+                let Some(packet) = packet else { return };
+                vm.bandwidth.outbound.acquire(packet.payload().len() + PACKET_OVERHEAD).await;
 
-                match request {
-                    Some((Kind::Udp, DNS, _)) if queries.len() >= MAX_QUERIES => {}
-                    Some((Kind::Udp, DNS, query)) => queries.push(resolve(vm, &config, query.to_vec())),
-                    Some((kind @ (Kind::Udp | Kind::Ping), to, payload)) => flow.send(kind, to, payload).await,
-                    // An empty read is the end of the socket.
-                    _ => return Ok(()),
+                if (packet.kind, packet.to) != (DatagramKind::Udp, DNS) {
+                    flow.send(&packet).await;
+                } else if queries.len() < MAX_QUERIES {
+                    queries.push(resolve(proxy, vm, packet));
                 }
+                // A guest that keeps sending must still get its answers.
+                flow.receive().await;
             }
-            () = sleep(QUERIES_IDLE), if queries.is_empty() && flow.outside.is_none() => return Ok(()),
+            Some(()) = readable(flow.outside.as_ref()) => flow.receive().await,
+            () = idle, if queries.is_empty() => return,
         }
     }
 }
 
-async fn resolve(vm: &Vm, config: &Config, query: Vec<u8>) -> Option<Vec<u8>> {
-    dns::answer(vm, config, &query, Transport::Udp).await
+async fn resolve(proxy: &Proxy, vm: &Vm, query: Packet) -> Option<Vec<u8>> {
+    let _slots = proxy.admit(&vm.queries, MAX_VM_QUERIES).ok()?;
+    dns::answer(vm, &proxy.config(), query.payload(), Transport::Udp).await
 }
 
-async fn either_readable(
-    guest: &UnixStream,
-    outside: Option<&(Kind, UdpSocket)>,
-) -> io::Result<()> {
-    // Waiting for readiness does not yield to other tasks by itself, and a guest can keep its socket readable.
+/// Waits for a packet from outside. Returns `None` if there is no socket.
+async fn readable(outside: Option<&(DatagramKind, UdpSocket)>) -> Option<()> {
+    let (_, socket) = outside?;
+    // Waiting for readiness does not yield to other tasks by itself, and a peer can keep the socket readable.
     tokio::task::consume_budget().await;
-    match outside {
-        Some((_, outside)) => tokio::select! {
-            ready = guest.readable() => ready,
-            ready = outside.readable() => ready,
-        },
-        None => guest.readable().await,
-    }
+    socket.readable().await.ok()
 }
 
-fn try_receive(guest: &UnixStream) -> io::Result<Option<Vec<u8>>> {
-    let mut packet = Vec::with_capacity(MAX_PACKET);
-    match guest.try_read_buf(&mut packet) {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-        read => read.map(|_| Some(packet)),
+fn target(kind: DatagramKind, peer: SocketAddrV4) -> Target {
+    match kind {
+        DatagramKind::Udp => Target::new(Protocol::Udp, peer),
+        DatagramKind::Ping => Target::new(Protocol::Ping, peer),
     }
 }
 
 struct Flow<'a> {
     proxy: &'a Proxy,
     vm: &'a Vm,
-    guest: &'a UnixStream,
+    guest: GuestPort,
     /// The socket on the host, from the first allowed packet on.
-    outside: Option<(Kind, UdpSocket)>,
+    outside: Option<(DatagramKind, UdpSocket)>,
     /// Where packets for an address go under the current policy. `None` if they are refused.
     peers: BTreeMap<SocketAddrV4, Option<SocketAddrV4>>,
 }
 
 impl Flow<'_> {
-    async fn send(&mut self, kind: Kind, to: SocketAddrV4, payload: &[u8]) {
+    fn idle_timeout(&self) -> Duration {
+        match self.outside {
+            Some((DatagramKind::Udp, _)) => UDP_IDLE,
+            Some((DatagramKind::Ping, _)) => PING_IDLE,
+            None => UNUSED_IDLE,
+        }
+    }
+
+    async fn send(&mut self, packet: &Packet) {
+        let kind = packet.kind;
         if self.outside.as_ref().is_some_and(|(own, _)| *own != kind) {
             return;
         }
-        let is_sent = match (self.route(kind, to, true).await, &self.outside) {
-            (Some(to), Some((_, outside))) => outside.send_to(payload, to).await.is_ok(),
+        // The name server has no other ports, and a host in the node's network may have its address.
+        if packet.to.ip() == DNS.ip() {
+            return self.guest.reject(packet);
+        }
+
+        let is_sent = match (self.route(kind, packet.to, true).await, &self.outside) {
+            (Some(to), Some((_, outside))) => outside.send_to(packet.payload(), to).await.is_ok(),
             _ => false,
         };
-        // QEMU answers the guest with "unreachable".
-        match kind {
-            _ if is_sent => {}
-            Kind::Ping => self.deliver(&[]),
-            _ => self.deliver(&request::packet(Kind::Refused, to, &[])),
+        if !is_sent {
+            self.guest.reject(packet);
         }
     }
 
@@ -153,37 +153,42 @@ impl Flow<'_> {
             return;
         };
         let kind = *kind;
-        let mut payload = Vec::with_capacity(MAX_PACKET);
-        if let Ok((_, SocketAddr::V4(from))) = outside.try_recv_buf_from(&mut payload)
+        let mut payload = Vec::with_capacity(MAX_PAYLOAD);
+        let Ok((length, SocketAddr::V4(from))) = outside.try_recv_buf_from(&mut payload) else {
+            return;
+        };
+
+        payload.shrink_to_fit();
+        if let Some(_memory) = self.vm.hold_packet(length)
             && self.route(kind, from, false).await.is_some()
         {
-            let inbound = &self.vm.bandwidth.inbound;
-            inbound.acquire(payload.len() + PACKET_OVERHEAD).await;
-            match kind {
-                Kind::Ping => self.deliver(&payload),
-                _ => self.deliver(&request::packet(kind, from, &payload)),
-            }
+            self.deliver(kind, from, &payload).await;
         }
+    }
+
+    async fn deliver_answer(&self, answer: Option<Vec<u8>>) {
+        if let Some(answer) = answer {
+            self.deliver(DatagramKind::Udp, DNS, &answer).await;
+        }
+    }
+
+    async fn deliver(&self, kind: DatagramKind, from: SocketAddrV4, payload: &[u8]) {
+        let inbound = &self.vm.bandwidth.inbound;
+        inbound.acquire(payload.len() + PACKET_OVERHEAD).await;
+        self.guest.deliver(kind, from, payload);
     }
 
     async fn route(
         &mut self,
-        kind: Kind,
+        kind: DatagramKind,
         peer: SocketAddrV4,
         is_outgoing: bool,
     ) -> Option<SocketAddrV4> {
         if let Some(known) = self.peers.get(&peer) {
             return *known;
         }
-        let target = Target::new(
-            if kind == Kind::Ping {
-                Protocol::Ping
-            } else {
-                Protocol::Udp
-            },
-            peer,
-        );
-        let decision = self.decide(&target).await;
+        let target = target(kind, peer);
+        let decision = Box::pin(self.decide(&target)).await;
         let mut problem = None;
         if decision.verdict.is_allowed && self.outside.is_none() {
             self.outside = open(kind)
@@ -218,23 +223,12 @@ impl Flow<'_> {
         }
         decision
     }
-
-    /// Drops the packet if the guest has no room for it, as any network does.
-    fn deliver(&self, packet: &[u8]) {
-        use rustix::net::{SendFlags, send};
-        let _dropped = send(
-            self.guest,
-            packet,
-            SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
-        );
-    }
 }
 
-fn open(kind: Kind) -> io::Result<(Kind, UdpSocket)> {
-    let protocol = if kind == Kind::Ping {
-        ipproto::ICMP
-    } else {
-        ipproto::UDP
+fn open(kind: DatagramKind) -> io::Result<(DatagramKind, UdpSocket)> {
+    let protocol = match kind {
+        DatagramKind::Udp => ipproto::UDP,
+        DatagramKind::Ping => ipproto::ICMP,
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(

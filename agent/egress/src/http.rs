@@ -32,6 +32,11 @@ use tokio::{
 
 use crate::{opening::name_in, target::Target, upstream::Forwarding, vm::Vm};
 
+/// Maximum size of each buffer of a connection or of a stream of HTTP/2, and so of the head of a message in HTTP/1.
+const MAX_BUFFER: usize = 64 << 10;
+/// Maximum number of concurrent requests in a connection of HTTP/2.
+const MAX_STREAMS: u32 = 100;
+
 type Answer = Response<Either<Incoming, Full<Bytes>>>;
 /// The status and the text with which the proxy answers a request itself.
 type Refusal = (StatusCode, String);
@@ -91,7 +96,12 @@ pub async fn forward(
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
+        .http2()
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_send_buf_size(MAX_BUFFER);
+    builder
         .http1()
+        .max_buf_size(MAX_BUFFER)
         .preserve_header_case(true)
         .half_close(true)
         .auto_date_header(false);
@@ -123,11 +133,15 @@ async fn handshake(
 ) -> hyper::Result<(Sender, BoxFuture<'static, hyper::Result<()>>)> {
     let server = TokioIo::new(server);
     if is_http2 {
-        let (sender, connection) = http2::handshake(TokioExecutor::new(), server).await?;
+        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+            .max_send_buf_size(MAX_BUFFER)
+            .handshake(server)
+            .await?;
         return Ok((Sender::Two(sender), connection.boxed()));
     }
 
     let (sender, connection) = http1::Builder::new()
+        .max_buf_size(MAX_BUFFER)
         .preserve_header_case(true)
         .handshake(server)
         .await?;
@@ -154,6 +168,7 @@ pub async fn fail(guest: impl Stream, problem: String) -> io::Result<()> {
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     let serving = builder
+        .max_buf_size(MAX_BUFFER)
         .keep_alive(false)
         .serve_connection(TokioIo::new(guest), service);
     serving.await.map_err(io::Error::other)

@@ -1,18 +1,21 @@
 //! The egress proxy: the process `fpagent egress-proxy`, one for each node.
 //!
-//! QEMU processes run in a network namespace without links. The library that is preloaded into them turns each socket
-//! of QEMU's user-mode network into a Unix socket to this proxy ([`request`]). The kernel says which process is at the
-//! other end, the agent says what that process may reach ([`control`]), and the proxy connects on its behalf. It runs
-//! as a user of its own, and outlives the agent.
+//! QEMU processes run in a network namespace without links. The agent gives the proxy a socket with the frames of each
+//! guest's network card, and says what the guest may reach ([`control`]). The crate `netstack` turns the frames into
+//! connections and datagrams, and the proxy connects on the guest's behalf. It runs as a user of its own, and outlives
+//! the agent.
 
 pub mod control;
 mod datagram;
 pub mod dns;
+mod guest_port;
+mod guest_stream;
 mod http;
 mod journal;
+mod library;
+mod link;
 mod names;
 pub mod opening;
-mod protocol;
 mod proxy;
 mod relay;
 pub mod request;

@@ -1,10 +1,11 @@
 //! What all connections share: the node's settings, and the VMs by their processes.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, os::fd::BorrowedFd, sync::Arc, time::Duration};
 
+use domain::egress::Verdict;
 use os::sys::readiness;
 use parking_lot::RwLock;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Resource, getrlimit, pidfd_open};
 use tokio::{net::UnixStream, sync::watch, time::timeout};
 
 use crate::{
@@ -13,20 +14,25 @@ use crate::{
     resolver::Resolver,
     tls::Interceptor,
     upstream::UpstreamProxy,
-    vm::{Gauge, Vm},
+    vm::{Gauge, Slot, Vm},
 };
 
-/// How long a connection waits for the rights of its process. A fork does not wait for them before it runs.
+/// How long a socket of the library waits for the rights of its process, which a new proxy does not have yet.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections that wait so.
 const MAX_WAITING: u32 = 8192;
+/// A VM counts its connections, its sockets and its queries apart.
+const GAUGES_OF_VM: u64 = 3;
 
 /// [`Settings`], ready for use.
 #[derive(Debug, Default)]
 pub struct Config {
     pub resolver: Resolver,
+    pub search: Vec<String>,
     pub upstream: Option<UpstreamProxy>,
     pub max_connections: u32,
+    /// How many files the process can open.
+    max_files: u64,
     pub interceptor: Option<Interceptor>,
 }
 
@@ -36,6 +42,8 @@ pub struct Proxy {
     /// By process id.
     pub vms: watch::Sender<BTreeMap<u32, Arc<Vm>>>,
     waiting: Gauge,
+    /// The connections, sockets and queries of all VMs. Each has a descriptor.
+    open: Gauge,
     records: Arc<NodeRecords>,
 }
 
@@ -50,38 +58,46 @@ impl Proxy {
             .map(|keys| Interceptor::new(&keys, &settings.authorities));
         *self.config.write() = Arc::new(Config {
             resolver: Resolver::new(settings.name_servers),
+            search: settings.search,
             upstream: settings.upstream,
             max_connections: settings.max_connections,
+            max_files: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
             interceptor: interceptor.transpose()?,
         });
         Ok(())
     }
 
-    /// Sets the rights of a process, and forgets them when it ends: its user and its id will be given to other VMs.
-    pub fn grant(self: &Arc<Self>, process: Process, grant: Grant) -> io::Result<()> {
-        if let Some(vm) = self
-            .vms
-            .borrow()
-            .get(&process.pid)
-            .filter(|vm| vm.uid == process.uid)
-        {
+    /// Sets the rights and the rate of a process, and forgets them when it ends: its user and its id will be given to
+    /// other VMs. Returns `None` if the process has ended.
+    pub fn grant(
+        self: &Arc<Self>,
+        process: Process,
+        grant: Grant,
+        rate: Option<BorrowedFd<'_>>,
+    ) -> io::Result<Option<Arc<Vm>>> {
+        let known = self.vms.borrow().get(&process.pid).cloned();
+        if let Some(vm) = known.filter(|vm| vm.uid == process.uid) {
             vm.set_grant(grant);
-            return Ok(());
+            vm.bandwidth.join(rate)?;
+            return Ok(Some(vm));
         }
 
         let pid = Pid::from_raw(process.pid.cast_signed()).ok_or(io::ErrorKind::InvalidInput)?;
         let pidfd = match pidfd_open(pid, PidfdFlags::NONBLOCK) {
-            Err(rustix::io::Errno::SRCH) => return Ok(()),
+            Err(rustix::io::Errno::SRCH) => return Ok(None),
             other => readiness::watch(other?)?,
         };
         let vm = Arc::new(Vm::new(process.uid, grant, Arc::clone(&self.records)));
+        vm.bandwidth.join(rate)?;
         self.vms
             .send_modify(|vms| drop(vms.insert(process.pid, Arc::clone(&vm))));
 
         let proxy = Arc::clone(self);
+        let granted = Arc::clone(&vm);
         tokio::spawn(async move {
             // An error means that the runtime ends.
             let _ended = pidfd.readable().await;
+            vm.set_link(None);
             proxy.vms.send_if_modified(|vms| {
                 let is_current = vms
                     .get(&process.pid)
@@ -89,7 +105,34 @@ impl Proxy {
                 is_current && vms.remove(&process.pid).is_some()
             });
         });
-        Ok(())
+        Ok(Some(granted))
+    }
+
+    /// Counts one more connection, socket or query in `gauge`, which belongs to a VM and may reach `max`.
+    ///
+    /// Half of the process's descriptors go to the VMs that ask first. A quarter is divided equally, so that no VMs can
+    /// take all. The rest is for links, and for the lookups of the proxy itself.
+    pub fn admit<'a>(&'a self, gauge: &'a Gauge, max: u32) -> Result<[Slot<'a>; 2], Verdict> {
+        let own = gauge.take(max).ok_or_else(|| {
+            Verdict::refuse(format!(
+                "more than {max} at once (fpagent run --egress-connections)"
+            ))
+        })?;
+
+        let max_files = self.config.read().max_files;
+        let gauges = GAUGES_OF_VM * self.vms.borrow().len().max(1) as u64;
+        let is_within_share = u64::from(gauge.get()) <= max_files / 4 / gauges;
+        let limit = if is_within_share {
+            max_files / 4 * 3
+        } else {
+            max_files / 2
+        };
+
+        let shared = self.open.take(limit.try_into().unwrap_or(u32::MAX));
+        let shared = shared.ok_or_else(|| {
+            Verdict::refuse("the node is short of file descriptors: raise the agent's LimitNOFILE")
+        })?;
+        Ok([own, shared])
     }
 
     /// Returns the VM at the other end of a socket. `None` if the agent gives that process no rights.
@@ -106,5 +149,32 @@ impl Proxy {
         let _slot = self.waiting.take(MAX_WAITING)?;
         let granted = timeout(GRANT_TIMEOUT, vms.wait_for(|vms| find(vms).is_some())).await;
         find(&*granted.ok()?.ok()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vms_that_take_all_they_can_leave_descriptors_for_the_others() {
+        let proxy = Proxy::default();
+        *proxy.config.write() = Arc::new(Config {
+            max_files: 1200,
+            ..Config::default()
+        });
+        let new_vm = || Arc::new(Vm::new(0, Grant::default(), Arc::default()));
+        let vms: BTreeMap<_, _> = (0..10).map(|pid| (pid, new_vm())).collect();
+        proxy.vms.send_replace(vms.clone());
+
+        let mut slots = Vec::new();
+        for vm in vms.values() {
+            for gauge in [&vm.streams, &vm.sockets, &vm.queries] {
+                slots.extend(std::iter::from_fn(|| proxy.admit(gauge, 2048).ok()));
+                assert!(gauge.get() >= 10);
+            }
+        }
+        assert_eq!(vms[&0].streams.get(), 600);
+        assert!(slots.len() <= 900);
     }
 }

@@ -10,73 +10,72 @@ use std::{
 };
 
 use os::rate::Bandwidth;
-use rustix::net::{SendFlags, send, sockopt::set_socket_linger};
+use rustix::net::sockopt::set_socket_linger;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, sink},
-    net::{TcpStream, UnixStream},
-    time::sleep,
+    net::TcpStream,
 };
 
+use crate::guest_stream::GuestStream;
+
 const BUFFER: usize = 64 << 10;
-/// Interval of the check whether QEMU has closed a socket that it no longer writes to.
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns when the connection has ended. `first` are bytes that were already read from the guest. Dropping the future
 /// resets both sides.
 pub async fn relay(
-    mut guest: UnixStream,
+    guest: GuestStream,
     mut server: TcpStream,
     first: Vec<u8>,
     bandwidth: &Bandwidth,
 ) -> io::Result<()> {
     set_socket_linger(&server, Some(Duration::ZERO))?;
-    let (mut from_guest, mut to_guest) = guest.split();
+    let window = guest.window();
+    let mut from_guest = guest.clone();
+    let mut to_guest = guest.clone();
     let (from_server, to_server) = server.split();
     let mut from_server = bandwidth.throttle(from_server);
     let mut to_server = bandwidth.throttle(to_server);
 
     let mut upload = pin!(async {
         to_server.write_all(&{ first }).await?;
-        copy(&mut from_guest, &mut to_server).await?;
+        copy(&mut from_guest, &mut to_server, window).await?;
         set_socket_linger(to_server.get_ref().as_ref(), None)?;
-        Ok::<_, io::Error>(from_guest)
+        Ok::<_, io::Error>(())
     });
-    let mut download = pin!(copy(&mut from_server, &mut to_guest));
+    let mut download = pin!(copy(&mut from_server, &mut to_guest, window));
 
-    let uploaded = tokio::select! {
+    tokio::select! {
         downloaded = &mut download => {
             downloaded?;
-            return upload.await.map(drop);
+            return upload.await;
         }
-        uploaded = &mut upload => uploaded,
-    };
-    match uploaded {
-        Ok(from_guest) => tokio::select! {
-            downloaded = download => downloaded,
-            () = closed(from_guest.as_ref()) => Ok(()),
-        },
-        // A server may answer before it stops reading.
-        Err(_) => download.await,
+        // Also after a failure, because a server may answer before it stops reading.
+        _uploaded = &mut upload => {}
+    }
+    tokio::select! {
+        downloaded = download => downloaded,
+        () = guest.closed() => Ok(()),
     }
 }
 
-/// Ends a guest's connection in order. Closing the socket first would reset the connection, and lose what QEMU has not
-/// delivered yet.
-pub async fn finish(guest: &mut UnixStream) -> io::Result<()> {
+/// Ends a guest's connection in order. Dropping it first would reset the connection, and could lose what the guest has
+/// not received yet.
+pub async fn finish(guest: &mut GuestStream) -> io::Result<()> {
     guest.shutdown().await?;
-    copy(guest, &mut sink()).await
+    copy(guest, &mut sink(), BUFFER).await
 }
 
-/// Copies until the end, and passes the end on. Keeps a buffer only while the receiver has no room: most connections
-/// are idle most of the time.
+/// Copies until the end, and passes the end on. Keeps up to `window` bytes, and only while the receiver has no room: most
+/// connections are idle most of the time.
 async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
+    window: usize,
 ) -> io::Result<()> {
     loop {
         let rest = poll_fn(|context| {
             let mut space = [MaybeUninit::uninit(); BUFFER];
-            let mut buffer = ReadBuf::uninit(&mut space);
+            let mut buffer = ReadBuf::uninit(&mut space[..window.min(BUFFER)]);
             ready!(Pin::new(&mut *from).poll_read(context, &mut buffer))?;
             if buffer.filled().is_empty() {
                 return Poll::Ready(Ok::<_, io::Error>(None));
@@ -90,17 +89,6 @@ async fn copy(
         match rest.await? {
             Some(rest) => to.write_all(&rest).await?,
             None => return to.shutdown().await,
-        }
-    }
-}
-
-async fn closed(guest: &UnixStream) {
-    loop {
-        sleep(CLOSE_POLL_INTERVAL).await;
-        if send(guest, &[], SendFlags::DONTWAIT | SendFlags::NOSIGNAL)
-            == Err(rustix::io::Errno::PIPE)
-        {
-            return;
         }
     }
 }

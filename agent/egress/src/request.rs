@@ -1,5 +1,5 @@
-//! What a QEMU process sends to the proxy. `qemu/preload/egress.c` is the other side. Running processes keep their
-//! library through upgrades, so the proxy must understand every earlier version of this format.
+//! What the library in a QEMU process of a release up to 0.4.0 sends to the proxy. Running processes keep their library
+//! through upgrades, so this format is fixed.
 //!
 //! A TCP connection is a stream socket. It begins with a header and [`PADDING`]. While the padding is unread, QEMU's
 //! socket is not writable, which QEMU takes for a connection in progress. The proxy reads it to accept the connection,
@@ -10,17 +10,27 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-pub use crate::protocol::{HEADER, PACKET_SOCKET, PADDING, STREAM_SOCKET};
-use crate::protocol::{PING, REFUSED, TCP, UDP, VERSION};
+/// The second byte of each header. Version 0 has the same messages.
+const VERSION: u8 = 1;
+
+/// The socket for TCP, relative to the data directory.
+pub const STREAM_SOCKET: &str = "run/egress-stream.sock";
+/// The socket for UDP and pings, relative to the data directory.
+pub const PACKET_SOCKET: &str = "run/egress-packet.sock";
+
+/// Length of a header: its kind, the version, the port and the address.
+pub const HEADER: usize = 8;
+/// Bytes after the header of a TCP connection.
+pub const PADDING: usize = 32 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    Tcp = TCP,
-    Udp = UDP,
-    Ping = PING,
+    Tcp = 1,
+    Udp = 2,
+    Ping = 3,
     /// From the proxy: a UDP packet was refused.
-    Refused = REFUSED,
+    Refused = 4,
 }
 
 /// Splits a packet into its kind, its address and its payload. Returns `None` for an unknown kind or version.
@@ -75,8 +85,8 @@ mod tests {
 
     #[test]
     fn unknown_versions_and_kinds_and_short_headers_are_refused() {
-        assert_eq!(parse(&[TCP, VERSION + 1, 1, 187, 192, 0, 2, 1]), None);
+        assert_eq!(parse(&[1, VERSION + 1, 1, 187, 192, 0, 2, 1]), None);
         assert_eq!(parse(&packet(Kind::Refused, ADDRESS, &[])), None);
-        assert_eq!(parse(&[TCP, VERSION, 1, 187, 192, 0, 2]), None);
+        assert_eq!(parse(&[1, VERSION, 1, 187, 192, 0, 2]), None);
     }
 }

@@ -1,113 +1,58 @@
-//! The process of the proxy: its sockets, its conversation with the agent, and its end.
+//! The process of the proxy: its start, its conversation with the agent, and its end.
 
 use std::{
-    fs::{self, Permissions},
     io,
-    os::unix::fs::{PermissionsExt as _, chown},
+    os::fd::{AsFd as _, OwnedFd},
     sync::Arc,
     time::Duration,
 };
 
-use os::sys::spawn::{become_user, given_listener};
-use rustix::net::{
-    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
+use os::{
+    lines,
+    sys::spawn::{become_user, given_listener},
 };
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::AsyncWriteExt as _,
     net::{UnixListener, UnixStream},
     runtime::Builder,
-    time::sleep,
 };
 
 use crate::{
-    control::{Counts, RATES_VERSION, ToAgent, ToProxy, VERSION},
-    datagram, journal,
+    control::{Attached, Counts, Grant, Process, ToAgent, ToProxy, VERSION},
+    journal,
+    library::{Listeners, next_client},
+    link,
     proxy::Proxy,
-    request::{PACKET_SOCKET, STREAM_SOCKET},
-    tcp,
+    vm::Vm,
 };
 
-const MAX_THREADS: usize = 4;
-/// Pause after a connection could not be accepted, usually for lack of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// How long a new proxy waits for the agent that started it.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum length of a message from the agent, in bytes.
+const MAX_MESSAGE: usize = 64 << 20;
+/// Number of turns of busy VMs after which a thread looks for other VMs' frames.
+const EVENT_INTERVAL: u32 = 4;
 
 /// Runs the proxy in the data directory, as `uid`, until it has neither an agent nor VMs. `qemu_gid` is the group that
 /// all QEMU processes are in. The socket for agents comes from the agent that started the process.
 pub fn run(uid: u32, qemu_gid: u32) -> io::Result<()> {
     let agents = given_listener()?;
     agents.set_nonblocking(true)?;
-    let streams = listen_for_qemu(STREAM_SOCKET, SocketType::STREAM, qemu_gid)?;
-    let packets = listen_for_qemu(PACKET_SOCKET, SocketType::SEQPACKET, qemu_gid)?;
+    let listeners = Listeners::bind(qemu_gid)?;
     become_user(uid, uid)?;
 
-    let threads = std::thread::available_parallelism()
-        .map_or(1, usize::from)
-        .min(MAX_THREADS);
+    // The runtime has a thread for each processor.
     let runtime = Builder::new_multi_thread()
-        .worker_threads(threads)
+        .event_interval(EVENT_INTERVAL)
         .enable_all()
         .build()?;
     let served = runtime.block_on(async {
         let proxy = Arc::new(Proxy::default());
-        tokio::spawn(accept(
-            Arc::clone(&proxy),
-            UnixListener::from_std(streams)?,
-            SocketType::STREAM,
-        ));
-        tokio::spawn(accept(
-            Arc::clone(&proxy),
-            UnixListener::from_std(packets)?,
-            SocketType::SEQPACKET,
-        ));
+        listeners.spawn(&proxy)?;
         serve_agents(&proxy, UnixListener::from_std(agents)?).await
     });
     runtime.shutdown_background();
     served
-}
-
-fn listen_for_qemu(
-    path: &str,
-    kind: SocketType,
-    gid: u32,
-) -> io::Result<std::os::unix::net::UnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let socket = socket_with(
-        AddressFamily::UNIX,
-        kind,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?;
-    bind(&socket, &SocketAddrUnix::new(path)?)?;
-    // The kernel lowers this to its maximum.
-    listen(&socket, i32::MAX)?;
-    chown(path, None, Some(gid))?;
-    fs::set_permissions(path, Permissions::from_mode(0o660))?;
-    Ok(socket.into())
-}
-
-async fn accept(proxy: Arc<Proxy>, listener: UnixListener, kind: SocketType) {
-    loop {
-        let Ok((guest, _)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-        let proxy = Arc::clone(&proxy);
-        tokio::spawn(async move {
-            let Some(vm) = Box::pin(proxy.vm_of(&guest)).await else {
-                return;
-            };
-            // The guest sees an error as a reset, and the journal has the reasons that matter.
-            let _ended = match kind {
-                SocketType::STREAM => tcp::serve(&proxy, &vm, guest).await,
-                _ => Box::pin(datagram::serve(&proxy, &vm, guest)).await,
-            };
-        });
-    }
 }
 
 /// Serves one agent after the other.
@@ -124,36 +69,25 @@ async fn serve_agents(proxy: &Arc<Proxy>, listener: UnixListener) -> io::Result<
         }
         agent = tokio::select! {
             _ = vms.wait_for(|vms| vms.is_empty()) => return Ok(()),
-            next = next_agent(&listener) => next,
+            next = next_client(&listener) => next,
         };
     }
 }
 
-async fn next_agent(listener: &UnixListener) -> UnixStream {
-    loop {
-        match listener.accept().await {
-            Ok((agent, _)) => return agent,
-            Err(_) => sleep(ACCEPT_PAUSE).await,
-        }
-    }
-}
-
 async fn talk(proxy: &Arc<Proxy>, mut agent: UnixStream) -> io::Result<()> {
-    let (from, mut to) = agent.split();
-    let mut lines = BufReader::new(from).lines();
-    while let Some(line) = lines.next_line().await? {
-        let answer = answer(proxy, serde_json::from_str(&line)?)?;
+    while let Some(request) = lines::receive(&agent, MAX_MESSAGE).await? {
+        let answer = answer(proxy, serde_json::from_slice(&request.text)?, request.files)?;
         let mut line = serde_json::to_vec(&answer)?;
         line.push(b'\n');
-        to.write_all(&line).await?;
+        agent.write_all(&line).await?;
     }
     Ok(())
 }
 
 /// Carries out a request of the agent. Fails only if the agent has another version.
-fn answer(proxy: &Arc<Proxy>, request: ToProxy) -> io::Result<ToAgent> {
+fn answer(proxy: &Arc<Proxy>, request: ToProxy, files: Vec<OwnedFd>) -> io::Result<ToAgent> {
     Ok(match request {
-        ToProxy::Hello(VERSION | RATES_VERSION) => ToAgent::Done,
+        ToProxy::Hello(VERSION) => ToAgent::Done,
         ToProxy::Hello(_) => {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -161,11 +95,16 @@ fn answer(proxy: &Arc<Proxy>, request: ToProxy) -> io::Result<ToAgent> {
             ));
         }
         ToProxy::Configure(settings) => done_or_failed(proxy.configure(settings)),
-        ToProxy::Grant(grants) => done_or_failed(
-            grants
-                .into_iter()
-                .try_for_each(|(process, grant)| proxy.grant(process, grant)),
-        ),
+        ToProxy::Grant {
+            process,
+            grant: rights,
+            attached,
+        } => done_or_failed(grant(proxy, process, *rights, attached, files)),
+        ToProxy::Links => {
+            let vms = proxy.vms.borrow();
+            let linked = vms.iter().filter(|(_, vm)| vm.has_link());
+            ToAgent::Links(linked.map(|(pid, _)| *pid).collect())
+        }
         ToProxy::Connections { pid, after_us } => {
             let vms = proxy.vms.borrow();
             let entries = vms.get(&pid).map(|vm| vm.journal.after(after_us));
@@ -181,6 +120,40 @@ fn answer(proxy: &Arc<Proxy>, request: ToProxy) -> io::Result<ToAgent> {
                 .sum(),
         }),
     })
+}
+
+fn grant(
+    proxy: &Arc<Proxy>,
+    process: Process,
+    grant: Grant,
+    attached: Attached,
+    files: Vec<OwnedFd>,
+) -> io::Result<()> {
+    let mut files = files.into_iter();
+    let mut take = |is_attached: bool| {
+        let missing = || io::Error::other("the proxy has too many open files");
+        let file = is_attached.then(|| files.next().ok_or_else(missing));
+        file.transpose()
+    };
+    let rate = take(attached.rate)?;
+    let link = take(attached.link)?;
+
+    let vm = proxy.grant(process, grant, rate.as_ref().map(|file| file.as_fd()))?;
+    match (vm, link) {
+        (Some(vm), Some(link)) => serve_link(proxy, &vm, link),
+        _ => Ok(()),
+    }
+}
+
+fn serve_link(proxy: &Arc<Proxy>, vm: &Arc<Vm>, link: OwnedFd) -> io::Result<()> {
+    let link = std::os::unix::net::UnixStream::from(link);
+    link.set_nonblocking(true)?;
+    let link = UnixStream::from_std(link)?;
+
+    // The agent learns from `ToProxy::Links` that the task has ended, and sends a new link.
+    let task = tokio::spawn(link::serve(Arc::clone(proxy), Arc::clone(vm), link));
+    vm.set_link(Some(task.abort_handle()));
+    Ok(())
 }
 
 fn done_or_failed(outcome: io::Result<()>) -> ToAgent {

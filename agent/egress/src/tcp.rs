@@ -1,12 +1,12 @@
 //! Serves one TCP connection of a guest: decides, connects, checks the name in the first bytes, and relays.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddrV4, sync::Arc, time::Duration};
 
 use domain::egress::{AddressClass, Verdict};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, join},
-    net::{TcpStream, UnixStream},
+    net::TcpStream,
     sync::watch,
     time::timeout,
 };
@@ -14,45 +14,49 @@ use tokio::{
 use crate::{
     control::{Grant, Protocol},
     dns,
+    guest_stream::GuestStream,
     http::{self, Site, Stream},
     opening::{self, Opening},
     proxy::{Config, Proxy},
     relay::{finish, relay},
-    request::{self, Kind},
     resolver::{Transport, read_message, write_message},
     target::{DNS, Target},
     upstream::{self, Forwarding, UpstreamProxy},
-    vm::{Claim, Decision, Vm, too_many},
+    vm::{Claim, Decision, Vm},
 };
 
 /// How long a guest may take for the rest of an opening.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a guest may take to begin an opening on which the choice of the server depends.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of a VM's connections in which the proxy speaks HTTP/2. Each can buffer megabytes.
+const MAX_HTTP2: u32 = 32;
 
-pub async fn serve(proxy: &Proxy, vm: &Arc<Vm>, mut guest: UnixStream) -> io::Result<()> {
+/// Serves a connection that the guest has asked for, and that is not accepted yet.
+pub async fn serve(
+    proxy: &Proxy,
+    vm: &Arc<Vm>,
+    to: SocketAddrV4,
+    guest: GuestStream,
+) -> io::Result<()> {
     let config = proxy.config();
-    let slot = vm.streams.take(config.max_connections);
-    let mut header = [0; request::HEADER];
-    // Without a slot nothing bounds the number of waiting connections, so they do not wait long.
-    let limit = if slot.is_some() {
-        OPENING_TIMEOUT
-    } else {
-        Duration::from_millis(10)
-    };
-    timeout(limit, guest.read_exact(&mut header)).await??;
-    let Some((Kind::Tcp, to, _)) = request::parse(&header) else {
-        return Ok(());
-    };
     let target = Target::new(Protocol::Tcp, to);
-    if slot.is_none() {
-        vm.journal
-            .add(&target, None, too_many(config.max_connections), None);
-        return Ok(());
-    }
+    let _slots = match proxy.admit(&vm.streams, config.max_connections) {
+        Ok(slots) => slots,
+        Err(verdict) => {
+            vm.journal.add(&target, None, verdict, None);
+            return Ok(());
+        }
+    };
+
     if to == DNS {
         return Box::pin(serve_dns(vm, &config, guest)).await;
     }
+    // The name server has no other ports, and a host in the node's network may have its address.
+    if to.ip() == DNS.ip() {
+        return Ok(());
+    }
+
     let grants = vm.grant.subscribe();
     let flow = Flow {
         vm,
@@ -66,18 +70,12 @@ pub async fn serve(proxy: &Proxy, vm: &Arc<Vm>, mut guest: UnixStream) -> io::Re
     }
 }
 
-/// Lets QEMU see that the connection is established.
-async fn accept(guest: &mut UnixStream) -> io::Result<()> {
-    guest
-        .read_exact(&mut vec![0; request::PADDING])
-        .await
-        .map(drop)
-}
-
-async fn serve_dns(vm: &Vm, config: &Config, mut guest: UnixStream) -> io::Result<()> {
-    accept(&mut guest).await?;
+async fn serve_dns(vm: &Vm, config: &Config, mut guest: GuestStream) -> io::Result<()> {
+    guest.accept().await?;
     while let Ok(query) = read_message(&mut guest).await
+        && let Some(_query_memory) = vm.hold_packet(query.len())
         && let Some(answer) = dns::answer(vm, config, &query, Transport::Tcp).await
+        && let Some(_answer_memory) = vm.hold_packet(answer.len())
     {
         vm.bandwidth.outbound.acquire(query.len()).await;
         vm.bandwidth.inbound.acquire(answer.len()).await;
@@ -162,7 +160,7 @@ impl Flow<'_> {
         }
     }
 
-    async fn carry(&self, mut guest: UnixStream) -> io::Result<()> {
+    async fn carry(&self, mut guest: GuestStream) -> io::Result<()> {
         // The steps before and instead of the relay are boxed: an idle connection should not hold their memory.
         let Some(Opened {
             server,
@@ -181,7 +179,7 @@ impl Flow<'_> {
                 name: Some(name),
                 protocols,
             } if !rights.headers(&name, port).is_empty() => {
-                let (stream, mut guest) = replay(guest, first)?;
+                let stream = replay(&guest, first);
                 Box::pin(self.intercept(stream, server.stream, name, protocols, decision)).await?;
                 finish(&mut guest).await
             }
@@ -189,7 +187,7 @@ impl Flow<'_> {
                 if server.forwarding.is_some() || (name.is_some() && self.depends_on_name()) =>
             {
                 self.vm.record(&self.target(), decision, None);
-                let (stream, mut guest) = replay(guest, first)?;
+                let stream = replay(&guest, first);
                 let site = Site {
                     forwarding: server.forwarding,
                     ..self.site(name)
@@ -206,11 +204,11 @@ impl Flow<'_> {
     }
 
     /// Returns `None` if the connection is refused or the server cannot be reached.
-    async fn open(&self, guest: &mut UnixStream) -> io::Result<Option<Opened>> {
+    async fn open(&self, guest: &mut GuestStream) -> io::Result<Option<Opened>> {
         let Some(mut early) = self.connect_early().await else {
             return Ok(None);
         };
-        accept(guest).await?;
+        guest.accept().await?;
 
         let (opening, first) = self.read_opening(guest, &early).await?;
         let claim = match &opening {
@@ -360,7 +358,7 @@ impl Flow<'_> {
     /// Reads the guest's first bytes, unless the server speaks first. Waits for more only if the policy needs a name.
     async fn read_opening(
         &self,
-        guest: &mut UnixStream,
+        guest: &mut GuestStream,
         early: &Early,
     ) -> io::Result<(Opening, Vec<u8>)> {
         let server_speaks = async {
@@ -403,7 +401,7 @@ impl Flow<'_> {
         guest: impl Stream,
         server: TcpStream,
         name: String,
-        protocols: Vec<Vec<u8>>,
+        mut protocols: Vec<Vec<u8>>,
         decision: Decision,
     ) -> io::Result<()> {
         let Some(tls) = &self.config.interceptor else {
@@ -420,12 +418,18 @@ impl Flow<'_> {
             return Err(io::ErrorKind::PermissionDenied.into());
         };
 
+        let http2_slot = self.vm.http2.take(MAX_HTTP2);
+        if http2_slot.is_none() {
+            protocols.retain(|protocol| protocol != b"h2");
+        }
+
         // The server comes first, because the guest is offered the protocol that the server chooses.
         let server = self.vm.bandwidth.throttle(server);
         match tls.connect(server, &name, protocols).await {
             Ok(server) => {
                 let protocol = server.get_ref().1.alpn_protocol();
                 let is_http2 = protocol == Some(b"h2");
+                let _http2_slot = http2_slot.filter(|_| is_http2);
                 let guest = tls.accept(guest, &name, protocol).await;
                 let problem = guest
                     .as_ref()
@@ -459,10 +463,7 @@ impl Flow<'_> {
     }
 }
 
-/// Returns a stream that begins with `first` again, and a second handle with which to [`finish`] the connection.
-fn replay(guest: UnixStream, first: Vec<u8>) -> io::Result<(impl Stream, UnixStream)> {
-    let guest = guest.into_std()?;
-    let second = UnixStream::from_std(guest.try_clone()?)?;
-    let (read, write) = UnixStream::from_std(guest)?.into_split();
-    Ok((join(io::Cursor::new(first).chain(read), write), second))
+/// Returns a stream that begins with `first` again.
+fn replay(guest: &GuestStream, first: Vec<u8>) -> impl Stream + use<> {
+    join(io::Cursor::new(first).chain(guest.clone()), guest.clone())
 }

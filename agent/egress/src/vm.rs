@@ -7,7 +7,11 @@ use std::sync::{
 
 use domain::egress::{AddressClass, Hosts, Rights, Verdict};
 use os::rate::Bandwidth;
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    task::AbortHandle,
+};
 
 use crate::{
     control::Grant,
@@ -16,6 +20,11 @@ use crate::{
     resolver::Resolver,
     target::Target,
 };
+
+/// Memory for the datagrams and DNS messages of a VM that wait in the proxy, in bytes.
+const PACKET_MEMORY: usize = 4 << 20;
+/// What a waiting packet costs beside its payload, in bytes.
+const PACKET_COST: usize = 256;
 
 #[derive(Debug)]
 pub struct Vm {
@@ -28,6 +37,13 @@ pub struct Vm {
     pub streams: Gauge,
     /// Open UDP and ping sockets. They are counted apart, so that a VM with too many connections still resolves names.
     pub sockets: Gauge,
+    /// Open queries over UDP.
+    pub queries: Gauge,
+    /// Connections in which the proxy speaks HTTP/2.
+    pub http2: Gauge,
+    packet_memory: Arc<Semaphore>,
+    /// The task that serves the VM's link.
+    link: Mutex<Option<AbortHandle>>,
 }
 
 /// What a guest has said about the host that it means.
@@ -50,18 +66,38 @@ pub struct Decision {
 
 impl Vm {
     pub fn new(uid: u32, grant: Grant, records: Arc<NodeRecords>) -> Self {
-        let bandwidth = Bandwidth::default();
-        bandwidth.set(grant.network_rate);
-
         Self {
             uid,
-            bandwidth,
+            bandwidth: Bandwidth::default(),
             grant: watch::Sender::new(Arc::new(grant)),
             journal: Journal::default(),
             names: Names::new(records),
             streams: Gauge::default(),
             sockets: Gauge::default(),
+            queries: Gauge::default(),
+            http2: Gauge::default(),
+            packet_memory: Arc::new(Semaphore::new(PACKET_MEMORY)),
+            link: Mutex::default(),
         }
+    }
+
+    /// Replaces the task that serves the VM's link, and ends the earlier one.
+    pub fn set_link(&self, task: Option<AbortHandle>) {
+        if let Some(earlier) = std::mem::replace(&mut *self.link.lock(), task) {
+            earlier.abort();
+        }
+    }
+
+    pub fn has_link(&self) -> bool {
+        let link = self.link.lock();
+        link.as_ref().is_some_and(|task| !task.is_finished())
+    }
+
+    /// Takes the memory for a packet that waits in the proxy. `None` if the packet must be dropped.
+    pub fn hold_packet(&self, length: usize) -> Option<OwnedSemaphorePermit> {
+        let cost = u32::try_from(length + PACKET_COST).ok()?;
+        let memory = Arc::clone(&self.packet_memory);
+        memory.try_acquire_many_owned(cost).ok()
     }
 
     pub fn grant(&self) -> Arc<Grant> {
@@ -70,9 +106,8 @@ impl Vm {
 
     /// Replaces the grant. Open connections are judged again if the rights or the secrets have changed.
     pub fn set_grant(&self, grant: Grant) {
-        self.bandwidth.set(grant.network_rate);
         self.grant.send_if_modified(|current| {
-            let is_new = current.rights != grant.rights || current.secrets != grant.secrets;
+            let is_new = **current != grant;
             *current = Arc::new(grant);
             is_new
         });
@@ -207,11 +242,4 @@ impl Drop for Slot<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// The verdict on a connection beyond a VM's bound.
-pub fn too_many(max: u32) -> Verdict {
-    Verdict::refuse(format!(
-        "more than {max} at once (fpagent run --egress-connections)"
-    ))
 }

@@ -1,39 +1,54 @@
 //! A token bucket with a fair queue.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
-};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tokio::{
     sync::{Mutex, Notify},
-    time::{Instant, timeout_at},
+    time::timeout,
 };
 
-/// How much unused time can be made up for. It also covers late timers.
-const BURST: Duration = Duration::from_millis(100);
+use super::bucket::Bucket;
+
+/// Users of a limit take turns at about this frequency, so that a bulk transfer hardly delays the others.
+const TURNS_PER_SECOND: u64 = 100;
+/// Bounds of the bytes in one turn.
+const MIN_TURN: u64 = 1 << 10;
+const MAX_TURN: u64 = 64 << 10;
 
 /// A limit on bytes a second. The default is no limit.
 #[derive(Debug, Default)]
 pub struct RateLimit {
-    /// 0 means no limit.
-    rate: AtomicU64,
+    bucket: RwLock<Arc<Bucket>>,
     changed: Notify,
-    /// When the bytes that have passed were due. Callers queue for this lock in the order of their arrival.
-    used_until: Mutex<Option<Instant>>,
+    /// Callers queue for this lock in the order of their arrival. So each process has one reservation at a time, and
+    /// processes that share a bucket take turns.
+    queue: Mutex<()>,
 }
 
 impl RateLimit {
-    /// Sets the bytes a second, also for callers that are waiting. 0 removes the limit.
+    /// Sets the bytes a second, also for callers of this process that are waiting. 0 removes the limit.
     pub fn set(&self, rate: u64) {
-        if self.rate.swap(rate, Ordering::SeqCst) != rate {
+        if self.bucket.read().set_rate(rate) {
             self.changed.notify_waiters();
         }
     }
 
     /// Returns the bytes a second, or `None` without a limit.
     pub fn get(&self) -> Option<u64> {
-        Some(self.rate.load(Ordering::SeqCst)).filter(|rate| *rate != 0)
+        Some(self.bucket.read().rate()).filter(|rate| *rate != 0)
+    }
+
+    /// How many bytes a bulk transfer should acquire at once.
+    pub fn turn_bytes(&self) -> usize {
+        let rate = self.get().unwrap_or(u64::MAX);
+        (rate / TURNS_PER_SECOND).clamp(MIN_TURN, MAX_TURN) as usize
+    }
+
+    /// Uses another bucket, and its rate, also for callers that are waiting.
+    pub(super) fn replace_bucket(&self, bucket: Bucket) {
+        *self.bucket.write() = Arc::new(bucket);
+        self.changed.notify_waiters();
     }
 
     /// Waits until `bytes` may pass. A call that is cancelled uses nothing.
@@ -45,19 +60,16 @@ impl RateLimit {
     }
 
     async fn wait_in_queue(&self, bytes: usize) {
-        let mut used_until = self.used_until.lock().await;
+        let _turn = self.queue.lock().await;
         loop {
             let changed = self.changed.notified();
-            let Some(rate) = self.get() else { return };
-
-            let now = Instant::now();
-            let earliest = now - BURST;
-            let start = used_until.map_or(earliest, |until| until.max(earliest));
-            let due = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
-
-            if due <= now || timeout_at(due, changed).await.is_err() {
-                *used_until = Some(due);
+            let bucket = Arc::clone(&self.bucket.read());
+            let Some(reservation) = bucket.reserve(bytes) else {
                 return;
+            };
+
+            if reservation.delay.is_zero() || timeout(reservation.delay, changed).await.is_err() {
+                return reservation.consume();
             }
         }
     }

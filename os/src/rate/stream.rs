@@ -15,37 +15,6 @@ use tokio::{
 
 use super::limit::RateLimit;
 
-/// Streams take turns at about this frequency, so that a bulk transfer hardly delays the others.
-const TURNS_PER_SECOND: u64 = 100;
-/// Bounds of the bytes in one turn.
-const MIN_TURN: u64 = 1 << 10;
-const MAX_TURN: u64 = 64 << 10;
-
-/// A limit for each direction. Clones share the limits.
-#[derive(Debug, Clone, Default)]
-pub struct Bandwidth {
-    pub inbound: Arc<RateLimit>,
-    pub outbound: Arc<RateLimit>,
-}
-
-impl Bandwidth {
-    /// Sets the bytes a second of each direction. 0 removes the limits.
-    pub fn set(&self, rate: u64) {
-        self.inbound.set(rate);
-        self.outbound.set(rate);
-    }
-
-    /// Limits a connection to the outside: its reads are inbound, and its writes outbound.
-    pub fn throttle<T>(&self, outside: T) -> Throttled<T> {
-        Throttled {
-            inner: outside,
-            reads: Allowance::new(&self.inbound),
-            writes: Allowance::new(&self.outbound),
-            held: Vec::new(),
-        }
-    }
-}
-
 /// What one direction of a stream has acquired from its limit.
 struct Allowance {
     limit: Arc<RateLimit>,
@@ -67,15 +36,10 @@ impl Allowance {
         self.limit.get().is_none()
     }
 
-    fn turn_bytes(&self) -> usize {
-        let rate = self.limit.get().unwrap_or(u64::MAX);
-        (rate / TURNS_PER_SECOND).clamp(MIN_TURN, MAX_TURN) as usize
-    }
-
     /// Returns how many of `bytes` may pass now. The caller subtracts from `unused` what it has passed on.
     fn poll_acquire(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
         if self.unused == 0 && self.acquiring.is_none() {
-            let turn = bytes.min(self.turn_bytes());
+            let turn = bytes.min(self.limit.turn_bytes());
             let limit = Arc::clone(&self.limit);
             self.acquiring.insert(JoinSet::new()).spawn(async move {
                 limit.acquire(turn).await;
@@ -93,7 +57,7 @@ impl Allowance {
     }
 }
 
-/// A stream, or a half of one, under a [`Bandwidth`].
+/// A stream, or a half of one, under a [`Bandwidth`](super::Bandwidth).
 pub struct Throttled<T> {
     inner: T,
     reads: Allowance,
@@ -103,6 +67,15 @@ pub struct Throttled<T> {
 }
 
 impl<T> Throttled<T> {
+    pub(super) fn new(inner: T, reads: &Arc<RateLimit>, writes: &Arc<RateLimit>) -> Self {
+        Self {
+            inner,
+            reads: Allowance::new(reads),
+            writes: Allowance::new(writes),
+            held: Vec::new(),
+        }
+    }
+
     pub fn get_ref(&self) -> &T {
         &self.inner
     }

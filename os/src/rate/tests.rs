@@ -1,6 +1,6 @@
 //! These tests run on a simulated clock.
 
-use std::time::Duration;
+use std::{os::fd::AsFd as _, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, repeat, sink},
@@ -92,4 +92,53 @@ async fn bulk_transfers_and_stalled_streams_do_not_hold_others_up() {
     let begun = Instant::now();
     timeout(SECOND, echo(bandwidth, 100)).await.unwrap();
     assert_took(begun, 0.0);
+}
+
+/// Returns limits with a mapping of their own, as another process has.
+fn joined(owner: &Bandwidth, rate: usize) -> Bandwidth {
+    let file = owner.share(rate as u64).unwrap().unwrap();
+    let other = Bandwidth::default();
+    other.join(Some(file.as_fd())).unwrap();
+    other
+}
+
+#[tokio::test(start_paused = true)]
+async fn processes_share_one_rate_equally() {
+    let owner = limited();
+    let begun = Instant::now();
+
+    let all = [joined(&owner, RATE), joined(&owner, RATE), owner];
+    let echoes = all.map(|bandwidth| async move {
+        echo(bandwidth, RATE).await;
+        begun.elapsed()
+    });
+    let times = JoinSet::from_iter(echoes).join_all().await;
+
+    assert_took(begun, 2.9);
+    assert!(times.iter().all(|time| *time > SECOND * 5 / 2), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_rate_changes_for_all_and_a_cancelled_call_uses_nothing() {
+    let owner = Bandwidth::default();
+    let other = joined(&owner, 1);
+    owner.set(RATE as u64);
+    timeout(SECOND, owner.inbound.acquire(100 * RATE))
+        .await
+        .unwrap_err();
+
+    let begun = Instant::now();
+    echo(other.clone(), RATE).await;
+    assert_took(begun, 0.9);
+
+    other.join(None).unwrap();
+    assert_eq!(other.inbound.get(), None);
+    assert_eq!(owner.inbound.get(), Some(RATE as u64));
+}
+
+#[test]
+fn a_file_that_could_shrink_is_not_joined() {
+    let file = tempfile::tempfile().unwrap();
+    file.set_len(32).unwrap();
+    Bandwidth::default().join(Some(file.as_fd())).unwrap_err();
 }

@@ -4,5 +4,6 @@ pub mod cpuid;
 pub mod file_handle;
 pub mod range_lock;
 pub mod readiness;
+pub mod shared_words;
 pub mod spawn;
 pub mod write_back;

@@ -1,11 +1,12 @@
 //! The agent's connection to the egress proxy (crate `egress`): starts the proxy, or finds the one that an earlier
 //! agent started.
 
-use std::{io, time::Duration};
+use std::{io, os::fd::BorrowedFd, time::Duration};
 
 use egress::control::{ToAgent, ToProxy, VERSION};
+use os::lines;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, BufReader},
     net::UnixStream,
     time::timeout,
 };
@@ -50,9 +51,18 @@ impl ProxyLink {
 
     /// Sends a message, and returns its answer. After an error, or if the future is dropped, the link must not be used.
     pub async fn call(&mut self, message: &ToProxy) -> io::Result<ToAgent> {
+        self.call_with(message, &[]).await
+    }
+
+    /// Like [`call`](Self::call), for a message with descriptors.
+    pub async fn call_with(
+        &mut self,
+        message: &ToProxy,
+        files: &[BorrowedFd<'_>],
+    ) -> io::Result<ToAgent> {
         let mut answer = String::new();
         let asked = async {
-            self.stream.write_all(&line(message)?).await?;
+            lines::send(self.stream.get_mut(), &line(message)?, files).await?;
             self.stream.read_line(&mut answer).await
         };
         if timeout(TIMEOUT, asked).await?? == 0 {

@@ -1,10 +1,19 @@
-//! Keeps the egress proxy running, and tells it what each QEMU process of this node may reach.
+//! Keeps the egress proxy running, gives it the link of each QEMU process of this node, and tells it what the
+//! process may reach.
 
-use std::{collections::BTreeMap, fs, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    os::fd::{AsFd, OwnedFd},
+    path::PathBuf,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use domain::{State, Vm, VmId};
 use egress::{
-    control::{Connection, Counts, Grant, Process, RATES_VERSION, Settings, ToAgent, ToProxy},
+    control::{Attached, Connection, Counts, Grant, Process, Settings, ToAgent, ToProxy},
     resolver::HostConfig,
 };
 use guest::channel::message::{Answer, Trust, request::What};
@@ -27,7 +36,7 @@ use crate::{
     tasks::TaskTracker,
 };
 
-/// Interval at which the host's DNS configuration is read.
+/// Interval at which the host's DNS configuration is read, and lost links are replaced.
 const TICK: Duration = Duration::from_secs(5);
 /// Pause after the proxy could not be reached.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -138,7 +147,55 @@ impl Egress {
 #[derive(Default)]
 struct Sent {
     settings: Option<Settings>,
-    grants: BTreeMap<u32, (ProcessId, Grant)>,
+    /// By process id.
+    terms: BTreeMap<u32, Terms>,
+    /// The processes whose link the proxy had when it was last asked, or has got since.
+    linked: BTreeSet<u32>,
+    /// The processes that could not be connected. They are tried again after the next [`TICK`].
+    unreachable: BTreeSet<u32>,
+}
+
+/// What the proxy enforces for one process.
+#[derive(PartialEq)]
+struct Terms {
+    process: ProcessId,
+    grant: Grant,
+    /// Bytes a second in each direction. 0 means no limit.
+    rate: u64,
+}
+
+impl Sent {
+    /// Asks the proxy which links it has. It keeps them through a restart of the agent, and drops one that fails.
+    async fn refresh_links(&mut self, proxy: &mut ProxyLink) -> io::Result<()> {
+        let ToAgent::Links(linked) = proxy.call(&ToProxy::Links).await? else {
+            return Err(io::Error::other("it does not list its links"));
+        };
+
+        self.linked = linked;
+        self.unreachable.clear();
+        Ok(())
+    }
+
+    /// Connects to the network card of `process`, unless the proxy has its link.
+    fn new_link(&mut self, vm: VmId, handle: &VmHandle, process: ProcessId) -> Option<OwnedFd> {
+        if self.linked.contains(&process.pid) || self.unreachable.contains(&process.pid) {
+            return None;
+        }
+
+        match handle.network_link().connect() {
+            Ok(link) => {
+                // The card of a later process is connected again when that process gets its grant.
+                let (_, link) = link.filter(|(owner, _)| *owner == process)?;
+                self.linked.insert(process.pid);
+                Some(link)
+            }
+            Err(error) => {
+                tracing::warn!(%vm, %error, "cannot connect to a VM's network card; trying again");
+                self.unreachable.insert(process.pid);
+                None
+            }
+        }
+    }
 }
 
 impl EgressDriver {
@@ -176,6 +233,8 @@ impl EgressDriver {
         let mut sent = Sent::default();
         let mut question: Option<Question> = None;
         self.read_dns_config(&egress.vms);
+        sent.refresh_links(&mut link).await?;
+        let mut tick = pin!(next_tick(TICK));
 
         loop {
             // After a restart, this node's state may be older than what the proxy already enforces.
@@ -196,7 +255,11 @@ impl EgressDriver {
             tokio::select! {
                 () = link.ended() => return Err(io::Error::other("it has ended")),
                 () = egress.changed.notified() => {}
-                () = next_tick(TICK) => self.read_dns_config(&egress.vms),
+                () = &mut tick => {
+                    tick.set(next_tick(TICK));
+                    self.read_dns_config(&egress.vms);
+                    sent.refresh_links(&mut link).await?;
+                }
                 asked = self.questions.recv() => match asked {
                     None => return Ok(()),
                     asked => question = asked,
@@ -209,6 +272,7 @@ impl EgressDriver {
         // Without the file, the C library asks a local name server, too.
         let config = HostConfig::parse(&fs::read(&self.resolv_conf).unwrap_or_default());
         self.settings.name_servers = config.name_servers;
+        self.settings.search.clone_from(&config.search);
         *vms.engine().search.write() = config.search;
     }
 
@@ -224,44 +288,37 @@ impl EgressDriver {
             sent.settings = Some(settings);
         }
 
-        let mut grants = BTreeMap::new();
-        let mut news = Vec::new();
+        let mut earlier = std::mem::take(&mut sent.terms);
         for (id, handle) in vms.active() {
             let (Some(process), Some((uid, _))) = (handle.process(), handle.user) else {
                 continue;
             };
-            let before = sent
-                .grants
-                .remove(&process.pid)
-                .filter(|(known, _)| *known == process);
-            let grant = match state.vms.get(&id) {
-                Some(vm) => grant(&state, vm, vault.as_ref()),
+            let (grant, rate) = match state.vms.get(&id) {
+                Some(vm) => (
+                    grant(&state, vm, vault.as_ref()),
+                    state.rates_of(vm).network_bytes,
+                ),
                 // The guest of a deleted VM loses its network at once.
-                None if handle.has_started() => Grant::default(),
+                None if handle.has_started() => (Grant::default(), 0),
                 // A process that waits to become a fork has no rights yet.
                 None => continue,
             };
+            let terms = Terms {
+                process,
+                grant,
+                rate,
+            };
 
-            if before.is_none_or(|(_, before)| before != grant) {
-                news.push((
-                    Process {
-                        pid: process.pid,
-                        uid,
-                    },
-                    grant.clone(),
-                ));
+            let before = earlier.remove(&process.pid);
+            let card = sent.new_link(id, &handle, process);
+            if card.is_some() || before.as_ref() != Some(&terms) {
+                send_grant(link, &handle, uid, &terms, card).await?;
             }
-            grants.insert(process.pid, (process, grant));
+            sent.terms.insert(process.pid, terms);
         }
 
-        sent.grants = grants;
-        if news.iter().any(|(_, grant)| grant.network_rate != 0) {
-            // An older proxy would ignore the rate. It ends now, and a new one is started.
-            link.call(&ToProxy::Hello(RATES_VERSION)).await?;
-        }
-        if !news.is_empty() {
-            link.call(&ToProxy::Grant(news)).await?;
-        }
+        // Other processes will get these ids.
+        sent.linked.retain(|pid| !earlier.contains_key(pid));
         Ok(())
     }
 
@@ -294,6 +351,32 @@ impl EgressDriver {
     }
 }
 
+/// Sends the terms of a process, and the connection to its network card if that is new.
+async fn send_grant(
+    proxy: &mut ProxyLink,
+    handle: &VmHandle,
+    uid: u32,
+    terms: &Terms,
+    card: Option<OwnedFd>,
+) -> io::Result<()> {
+    let rate = handle.guest().limits().network.share(terms.rate)?;
+    let message = ToProxy::Grant {
+        process: Process {
+            pid: terms.process.pid,
+            uid,
+        },
+        grant: Box::new(terms.grant.clone()),
+        attached: Attached {
+            rate: rate.is_some(),
+            link: card.is_some(),
+        },
+    };
+
+    let files = rate.as_deref().into_iter().chain(&card);
+    let files: Vec<_> = files.map(AsFd::as_fd).collect();
+    proxy.call_with(&message, &files).await.map(drop)
+}
+
 fn grant(state: &State, vm: &Vm, vault: Option<&OpenVault>) -> Grant {
     let rights = state.egress_rights(vm);
     let owner = &vm.ownership.owner;
@@ -303,7 +386,6 @@ fn grant(state: &State, vm: &Vm, vault: Option<&OpenVault>) -> Grant {
         names.filter_map(|name| Some((name.to_owned(), vault?.secret(state, owner, name)?)));
     Grant {
         secrets: secrets.collect(),
-        network_rate: state.rates_of(vm).network_bytes,
         rights,
     }
 }

@@ -85,6 +85,7 @@ impl Networks {
         let member = Member {
             group: group.map_or(vm, |group| group.id),
             number: group.map_or(0, number),
+            bandwidth: handle.guest().limits().network.clone(),
             rate,
         };
         let plugged = async {

@@ -3,20 +3,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, IoSlice},
-    mem::MaybeUninit,
-    num::NonZeroU64,
-    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    io,
+    os::fd::{AsFd, OwnedFd},
     sync::Arc,
     time::Duration,
 };
 
 use domain::VmId;
+use os::{lines, rate::Bandwidth};
 use parking_lot::Mutex;
 use qemu::{layout::SocketPath, machine::Engine};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Interest},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     net::UnixStream,
     sync::Notify,
     time::timeout,
@@ -36,12 +34,14 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member of a group, as the switch identifies it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Member {
     /// Id of the group, which is the id of its first VM.
     pub group: VmId,
     /// The member's number in the group.
     pub number: u8,
+    /// The limits that the switch shares with the other paths of the VM.
+    pub bandwidth: Bandwidth,
     /// Bytes a second in each direction. 0 means no limit.
     pub rate: u64,
 }
@@ -264,13 +264,17 @@ impl Switch {
 impl Link {
     /// Fails with [`io::ErrorKind::Unsupported`] if the switch ignores the member's rate.
     async fn plug(&mut self, member: &Member, socket: &OwnedFd) -> io::Result<()> {
+        let rate = member.bandwidth.share(member.rate)?;
+        let files = rate.as_deref().into_iter().chain([socket]);
+        let files: Vec<_> = files.map(AsFd::as_fd).collect();
         let message = line(&ToSwitch::Plug {
             segment: member.group.to_string(),
             number: member.number,
-            rate: NonZeroU64::new(member.rate),
+            has_rate: rate.is_some(),
         })?;
+
         let exchange = async {
-            send_with(self.stream.get_ref(), &message, socket.as_fd()).await?;
+            lines::send(self.stream.get_mut(), &message, &files).await?;
             let mut answer = String::new();
             match self.stream.read_line(&mut answer).await? {
                 0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -284,34 +288,10 @@ impl Link {
                 problem: Some(problem),
                 ..
             })) => Err(io::Error::other(problem)),
-            Ok(Ok(ToAgent::Done { knows_rates, .. })) if knows_rates || member.rate == 0 => Ok(()),
+            Ok(Ok(ToAgent::Done { shares_rates, .. })) if shares_rates || member.rate == 0 => {
+                Ok(())
+            }
             Ok(Ok(ToAgent::Done { .. })) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
-}
-
-/// Sends a short message in one piece, together with a file descriptor.
-async fn send_with(to: &UnixStream, message: &[u8], file: BorrowedFd<'_>) -> io::Result<()> {
-    to.async_io(Interest::WRITABLE, || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        let files = [file];
-        if !control.push(SendAncillaryMessage::ScmRights(&files)) {
-            return Err(io::Error::other(
-                "a message has no room for a file descriptor",
-            ));
-        }
-        let sent = sendmsg(
-            to,
-            &[IoSlice::new(message)],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
-        if sent == message.len() {
-            Ok(())
-        } else {
-            Err(io::Error::other("a message was sent only in part"))
-        }
-    })
-    .await
 }

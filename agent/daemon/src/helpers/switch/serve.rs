@@ -5,18 +5,21 @@
 //! dropped, as on any network, so no member blocks another. Only members with a rate have a queue.
 
 use std::{
-    cell::RefCell, io, mem::MaybeUninit, num::NonZeroU64, os::fd::OwnedFd, rc::Rc, time::Duration,
+    cell::RefCell,
+    io,
+    os::fd::{AsFd as _, OwnedFd},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
 };
 
 use anyhow::Context as _;
 use os::{
-    rate::RateLimit,
+    lines::{self, Line},
+    rate::{Bandwidth, RateLimit},
     sys::spawn::{become_user, given_listener},
 };
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, recv, recvmsg, send,
-    sockopt::socket_type,
-};
+use rustix::net::{RecvFlags, SendFlags, recv, send, sockopt::socket_type};
 use tokio::{
     io::{AsyncWriteExt as _, Interest},
     net::{UnixListener, UnixStream},
@@ -49,6 +52,32 @@ struct Port {
     queue: Option<mpsc::Sender<Vec<u8>>>,
     /// They end with the port.
     _tasks: JoinSet<()>,
+}
+
+/// Bytes that one direction of a member has acquired from its limit. With one frame in each turn, the group would get
+/// almost nothing beside a download on another path.
+struct Credit {
+    limit: Arc<RateLimit>,
+    unused: usize,
+}
+
+impl Credit {
+    fn new(limit: &Arc<RateLimit>) -> Self {
+        Self {
+            limit: Arc::clone(limit),
+            unused: 0,
+        }
+    }
+
+    /// Waits until `bytes` may pass.
+    async fn spend(&mut self, bytes: usize) {
+        if self.unused < bytes {
+            let turn = (bytes - self.unused).max(self.limit.turn_bytes());
+            self.limit.acquire(turn).await;
+            self.unused += turn;
+        }
+        self.unused -= bytes;
+    }
 }
 
 #[derive(Default)]
@@ -124,72 +153,33 @@ async fn unused(shared: &Shared) {
 
 /// Serves an agent until it disconnects.
 async fn talk(shared: &Rc<Shared>, mut agent: UnixStream) -> io::Result<()> {
-    let mut received = Vec::new();
-    let mut sockets = Vec::new();
-    loop {
-        let count = agent
-            .async_io(Interest::READABLE, || {
-                hear(&agent, &mut received, &mut sockets)
-            })
-            .await?;
-        if count == 0 {
-            return Ok(());
-        }
-        let Some(end) = received.iter().position(|byte| *byte == b'\n') else {
-            if received.len() > LONGEST {
-                return Err(io::Error::other("the message is too long"));
-            }
-            continue;
-        };
-
-        let message = serde_json::from_slice::<ToSwitch>(&received[..end]);
-        received.drain(..=end);
-        let problem = match (message, sockets.pop()) {
-            (
-                Ok(ToSwitch::Plug {
-                    segment,
-                    number,
-                    rate,
-                }),
-                Some(socket),
-            ) => plug(shared, segment, number, rate, socket).err(),
-            (Ok(ToSwitch::Plug { .. }), None) => {
-                Some(io::Error::other("the message came without a socket"))
-            }
-            (Err(error), _) => Some(error.into()),
-        };
-        sockets.clear();
-
+    while let Some(request) = lines::receive(&agent, LONGEST).await? {
         let answer = ToAgent::Done {
-            problem: problem.map(|error| error.to_string()),
-            knows_rates: true,
+            problem: carry_out(shared, request)
+                .err()
+                .map(|error| error.to_string()),
+            shares_rates: true,
         };
         agent.write_all(&line(&answer)?).await?;
     }
+    Ok(())
 }
 
-/// Reads available bytes and file descriptors.
-fn hear(
-    agent: &UnixStream,
-    received: &mut Vec<u8>,
-    sockets: &mut Vec<OwnedFd>,
-) -> io::Result<usize> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut bytes = [0; LONGEST];
-    let heard = recvmsg(
-        agent,
-        &mut [io::IoSliceMut::new(&mut bytes)],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?;
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(files) = message {
-            sockets.extend(files);
-        }
-    }
-    received.extend_from_slice(&bytes[..heard.bytes]);
-    Ok(heard.bytes)
+fn carry_out(shared: &Rc<Shared>, mut request: Line) -> io::Result<()> {
+    let ToSwitch::Plug {
+        segment,
+        number,
+        has_rate,
+    } = serde_json::from_slice(&request.text)?;
+    let socket = request.files.pop();
+    let rate = request.files.pop();
+    let Some(socket) = socket.filter(|_| rate.is_some() == has_rate) else {
+        return Err(io::Error::other("the message came without its descriptors"));
+    };
+
+    let bandwidth = Bandwidth::default();
+    bandwidth.join(rate.as_ref().map(|file| file.as_fd()))?;
+    plug(shared, segment, number, &bandwidth, socket)
 }
 
 /// Connects a member through `socket`.
@@ -197,7 +187,7 @@ fn plug(
     shared: &Rc<Shared>,
     segment: String,
     number: u8,
-    rate: Option<NonZeroU64>,
+    bandwidth: &Bandwidth,
     socket: OwnedFd,
 ) -> io::Result<()> {
     if socket_type(&socket)? != rustix::net::SocketType::SEQPACKET {
@@ -212,9 +202,10 @@ fn plug(
     let from = Rc::clone(shared);
     let own_socket = Rc::clone(&socket);
     let name = segment.clone();
+    let outbound = Credit::new(&bandwidth.outbound);
     let mut tasks = JoinSet::new();
     tasks.spawn_local(async move {
-        read(&from, &name, number, &own_socket, limit(rate)).await;
+        read(&from, &name, number, &own_socket, outbound).await;
 
         let mut segments = from.segments.borrow_mut();
         // Another process of the member may have replaced this one.
@@ -228,9 +219,10 @@ fn plug(
         from.changed.notify_waiters();
     });
 
-    let queue = rate.is_some().then(|| {
+    let queue = bandwidth.inbound.get().map(|_| {
+        let inbound = Credit::new(&bandwidth.inbound);
         let (queue, frames) = mpsc::channel(QUEUE);
-        tasks.spawn_local(deliver_queued(frames, Rc::clone(&socket), limit(rate)));
+        tasks.spawn_local(deliver_queued(frames, Rc::clone(&socket), inbound));
         queue
     });
 
@@ -244,14 +236,8 @@ fn plug(
     Ok(())
 }
 
-fn limit(rate: Option<NonZeroU64>) -> RateLimit {
-    let limit = RateLimit::default();
-    limit.set(rate.map_or(0, NonZeroU64::get));
-    limit
-}
-
 /// Forwards a member's frames until its QEMU has ended.
-async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream, limit: RateLimit) {
+async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream, mut credit: Credit) {
     let mut frame = vec![0; FRAME];
     let flags = RecvFlags::DONTWAIT | RecvFlags::TRUNC;
     loop {
@@ -267,7 +253,7 @@ async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream, l
                 // With `TRUNC`, a frame that is too long is reported with its full length. It is dropped.
                 Ok((_, length)) => {
                     if let Some(frame) = frame.get(..length) {
-                        limit.acquire(length).await;
+                        credit.spend(length).await;
                         forward(shared, segment, number, frame);
                     }
                 }
@@ -294,10 +280,10 @@ fn forward(shared: &Shared, segment: &str, from: u8, frame: &[u8]) {
 async fn deliver_queued(
     mut frames: mpsc::Receiver<Vec<u8>>,
     socket: Rc<UnixStream>,
-    limit: RateLimit,
+    mut credit: Credit,
 ) {
     while let Some(frame) = frames.recv().await {
-        limit.acquire(frame.len()).await;
+        credit.spend(frame.len()).await;
         deliver(&socket, &frame);
     }
 }
@@ -355,7 +341,14 @@ mod tests {
             let mut qemus = Vec::new();
             for (segment, number) in [("a", 1), ("a", 2), ("b", 1), ("b", 2)] {
                 let (qemu, ours) = pair();
-                plug(&shared, segment.to_owned(), number, None, ours).unwrap();
+                plug(
+                    &shared,
+                    segment.to_owned(),
+                    number,
+                    &Bandwidth::default(),
+                    ours,
+                )
+                .unwrap();
                 qemus.push(qemu);
             }
             let write = |from: usize, frame: &[u8]| {
@@ -386,11 +379,11 @@ mod tests {
         local(async {
             let shared = Rc::new(Shared::default());
             let (sender, ours) = pair();
-            plug(&shared, "a".to_owned(), 1, None, ours).unwrap();
+            plug(&shared, "a".to_owned(), 1, &Bandwidth::default(), ours).unwrap();
             let (slow, ours) = pair();
-            plug(&shared, "a".to_owned(), 2, None, ours).unwrap();
+            plug(&shared, "a".to_owned(), 2, &Bandwidth::default(), ours).unwrap();
             let (other, ours) = pair();
-            plug(&shared, "a".to_owned(), 3, None, ours).unwrap();
+            plug(&shared, "a".to_owned(), 3, &Bandwidth::default(), ours).unwrap();
             for _ in 0..5_000 {
                 let _full = send(&sender, &frame(2, "x"), SendFlags::NOSIGNAL);
                 yield_now().await;
@@ -398,7 +391,7 @@ mod tests {
             send(&sender, &frame(3, "past it"), SendFlags::NOSIGNAL).unwrap();
             assert_eq!(came(&other).await, ["past it"]);
             let (new, ours) = pair();
-            plug(&shared, "a".to_owned(), 2, None, ours).unwrap();
+            plug(&shared, "a".to_owned(), 2, &Bandwidth::default(), ours).unwrap();
             send(&sender, &frame(2, "anew"), SendFlags::NOSIGNAL).unwrap();
             assert_eq!(came(&new).await, ["anew"]);
             assert_eq!(came(&slow).await.last().unwrap(), "end");
@@ -412,7 +405,7 @@ mod tests {
             let flags = SocketFlags::CLOEXEC;
             let (stream, _other) =
                 socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).unwrap();
-            assert!(plug(&shared, "a".to_owned(), 1, None, stream).is_err());
+            assert!(plug(&shared, "a".to_owned(), 1, &Bandwidth::default(), stream).is_err());
             assert!(shared.segments.borrow().is_empty());
         });
     }

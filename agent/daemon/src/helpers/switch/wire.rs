@@ -1,7 +1,6 @@
 //! Messages between the agent and the switch: JSON, one message a line, over a Unix socket. The agent waits for the
-//! answer before it sends the next message. A `Plug` message carries the member's socket.
-
-use std::num::NonZeroU64;
+//! answer before it sends the next message. A `Plug` message carries the member's socket, after the file of its rate if it
+//! has one.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,9 +17,9 @@ pub enum ToSwitch {
         segment: String,
         /// The member's number in the group.
         number: u8,
-        /// The member's bytes a second in each direction.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        rate: Option<NonZeroU64>,
+        /// True if the file of the member's network rate is attached (`os::rate::Bandwidth::share`).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_rate: bool,
     },
 }
 
@@ -32,9 +31,9 @@ pub enum ToAgent {
     Done {
         /// The reason for a failure; `None` after success.
         problem: Option<String>,
-        /// False for the switch of an earlier version, which ignores rates.
+        /// False for the switch of an earlier version, which ignores the file of a rate.
         #[serde(default)]
-        knows_rates: bool,
+        shares_rates: bool,
     },
 }
 
@@ -48,7 +47,7 @@ mod tests {
         let message = ToSwitch::Plug {
             segment: "01A".into(),
             number: 3,
-            rate: None,
+            has_rate: false,
         };
         let line = line(&message).unwrap();
         assert_eq!(line, b"{\"plug\":{\"segment\":\"01A\",\"number\":3}}\n");

@@ -1,5 +1,5 @@
-//! The rates of a guest, as far as the agent and QEMU enforce them. The egress proxy and the switch get theirs from
-//! `vms::egress` and `vms::network`.
+//! The rates of a guest, as far as the agent and QEMU enforce them. `vms::egress` and `vms::network` share the network's
+//! limits with the egress proxy and the switch.
 
 use domain::Rates;
 use os::rate::{Bandwidth, RateLimit};
@@ -9,7 +9,7 @@ use tokio::sync::watch;
 /// The limits of one guest.
 #[derive(Debug, Default)]
 pub struct Limits {
-    /// For the traffic that the agent carries: published and forwarded ports, web addresses, and volumes.
+    /// For all traffic of the guest. The agent carries that of published and forwarded ports, web addresses, and volumes.
     pub network: Bandwidth,
     /// The disk's byte rate, for both directions of all volumes.
     volumes: RateLimit,

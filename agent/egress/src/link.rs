@@ -1,0 +1,318 @@
+//! Serves the link of one VM: the socket over which QEMU passes the frames of the guest's network card.
+//!
+//! One task runs the VM's network stack and all its connections. So a VM gets one share of the proxy's threads, however
+//! many connections it opens, and a panic ends only its own link.
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    io,
+    mem::MaybeUninit,
+    net::SocketAddrV4,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use netstack::{Datagram, DatagramKind, Event, Settings, Stack};
+use ring::rand::{SystemRandom, generate};
+use tokio::{
+    io::{AsyncRead as _, ReadBuf},
+    net::UnixStream,
+    sync::mpsc,
+    task::yield_now,
+    time::{Instant, Sleep, sleep_until},
+};
+
+use crate::{
+    datagram,
+    guest_port::{GuestPort, Packet},
+    guest_stream::GuestStream,
+    proxy::Proxy,
+    tcp,
+    vm::Vm,
+};
+
+/// Maximum number of bytes that one step reads.
+const READ: usize = 64 << 10;
+/// Number of steps after which other VMs have their turn.
+const STEPS_PER_TURN: usize = 4;
+/// Number of packets that wait in one UDP or ping socket. Further ones are dropped.
+const PORT_QUEUE: usize = 256;
+/// How many connections and sockets exist beyond the VM's limit, while they are refused or end.
+const SPARE: usize = 128;
+
+/// Identifies a UDP or ping socket of the guest.
+type PortKey = (DatagramKind, SocketAddrV4);
+
+struct Link {
+    proxy: Arc<Proxy>,
+    vm: Arc<Vm>,
+    socket: UnixStream,
+    stack: Stack,
+    /// The origin of the stack's times.
+    start: Instant,
+    timer: Pin<Box<Sleep>>,
+    /// Bytes from QEMU that the stack has not taken yet.
+    unread: Vec<u8>,
+    /// Serve the connections and sockets. That of a socket returns its key.
+    flows: FuturesUnordered<BoxFuture<'static, Option<PortKey>>>,
+    ports: BTreeMap<PortKey, mpsc::Sender<Packet>>,
+}
+
+/// Runs until QEMU closes the link or sends something else than frames. All connections end with it.
+pub async fn serve(proxy: Arc<Proxy>, vm: Arc<Vm>, socket: UnixStream) -> io::Result<()> {
+    let seed = generate(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
+    let start = Instant::now();
+    let mut link = Link {
+        proxy,
+        vm,
+        socket,
+        stack: Stack::new(u64::from_ne_bytes(seed.expose())),
+        start,
+        timer: Box::pin(sleep_until(start)),
+        unread: Vec::new(),
+        flows: FuturesUnordered::new(),
+        ports: BTreeMap::new(),
+    };
+
+    loop {
+        for _ in 0..STEPS_PER_TURN {
+            poll_fn(|context| link.poll_step(context)).await?;
+        }
+        yield_now().await;
+    }
+}
+
+impl Link {
+    /// Moves one batch in each direction. Is pending if there was nothing to do.
+    fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stack.clear_waker();
+        let received = self.poll_receive(context)?;
+        self.run_flows(context);
+        let transmitted = self.poll_transmit(context)?;
+
+        if received.is_ready() || transmitted.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        self.poll_timer(context).map(Ok)
+    }
+
+    fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The link is not read, so QEMU holds the guest's frames back. `poll_transmit` waits for the end of this.
+        if self.stack.is_blocked() {
+            return Poll::Pending;
+        }
+        if !self.unread.is_empty() && self.feed(&[])? {
+            return Poll::Ready(Ok(()));
+        }
+
+        let mut space = [MaybeUninit::uninit(); READ];
+        let mut buffer = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer))?;
+        if buffer.filled().is_empty() {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        Poll::Ready(self.feed(buffer.filled()).map(drop))
+    }
+
+    /// Passes the unread bytes and then `fresh` to the stack. Returns true if it has taken any.
+    fn feed(&mut self, fresh: &[u8]) -> io::Result<bool> {
+        let mut joined = std::mem::take(&mut self.unread);
+        let bytes = if joined.is_empty() {
+            fresh
+        } else {
+            joined.extend_from_slice(fresh);
+            &joined
+        };
+
+        let config = self.proxy.config();
+        let settings = Settings {
+            search: &config.search,
+            max_connections: config.max_connections as usize + SPARE,
+        };
+        let (used, events) = self.stack.receive(bytes, settings, self.start.elapsed())?;
+        self.unread = bytes[used..].to_vec();
+
+        for event in events {
+            match event {
+                Event::Connection(stream) => self.open_connection(stream),
+                Event::Datagram(datagram) => self.route(datagram, settings.max_connections),
+            }
+        }
+        Ok(used > 0)
+    }
+
+    fn open_connection(&mut self, stream: netstack::TcpStream) {
+        let proxy = Arc::clone(&self.proxy);
+        let vm = Arc::clone(&self.vm);
+        let to = stream.destination();
+        let guest = GuestStream::Link(Arc::new(stream));
+
+        self.flows.push(Box::pin(async move {
+            // The guest sees an error as a reset, and the journal has the reasons that matter.
+            let _ended = tcp::serve(&proxy, &vm, to, guest).await;
+            None
+        }));
+    }
+
+    /// Queues a datagram for its socket, or drops it if there is no room.
+    fn route(&mut self, datagram: Datagram, max_ports: usize) {
+        let key = (datagram.kind, datagram.source);
+        if self.ports.len() < max_ports && !self.ports.contains_key(&key) {
+            self.open_port(key);
+        }
+
+        if let Some(port) = self.ports.get(&key)
+            && let Some(packet) = Packet::from_link(&self.vm, datagram)
+        {
+            let _dropped = port.try_send(packet);
+        }
+    }
+
+    fn open_port(&mut self, key: PortKey) {
+        let proxy = Arc::clone(&self.proxy);
+        let vm = Arc::clone(&self.vm);
+        let (port, packets) = mpsc::channel(PORT_QUEUE);
+        let guest = GuestPort::Link {
+            stack: self.stack.clone(),
+            source: key.1,
+            packets,
+        };
+
+        self.ports.insert(key, port);
+        self.flows.push(Box::pin(async move {
+            datagram::serve(&proxy, &vm, guest).await;
+            Some(key)
+        }));
+    }
+
+    fn run_flows(&mut self, context: &mut Context<'_>) {
+        while let Poll::Ready(Some(ended)) = self.flows.poll_next_unpin(context) {
+            if let Some(key) = ended {
+                self.ports.remove(&key);
+            }
+        }
+    }
+
+    fn poll_transmit(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // `try_write` also works when busy flows have used up the task's budget.
+        let write = &mut |bytes: &[u8]| self.socket.try_write(bytes);
+        let now = self.start.elapsed();
+
+        match self.stack.transmit(now, context.waker(), write) {
+            Ok(0) => Poll::Pending,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.socket.poll_write_ready(context)
+            }
+            written => Poll::Ready(written.map(drop)),
+        }
+    }
+
+    fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(deadline) = self.stack.deadline() else {
+            return Poll::Pending;
+        };
+
+        let deadline = self.start + deadline;
+        if self.timer.deadline() != deadline {
+            self.timer.as_mut().reset(deadline);
+        }
+        self.timer.poll_unpin(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink},
+        task::JoinHandle,
+        time::timeout,
+    };
+
+    use super::*;
+    use crate::control::{self, Grant};
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    const ICMP: u8 = 1;
+    const TCP: u8 = 6;
+    const UDP: u8 = 17;
+
+    /// A VM that may reach nothing, with the test in place of its QEMU.
+    fn start(proxy: &Arc<Proxy>) -> (UnixStream, JoinHandle<io::Result<()>>) {
+        let (qemu, link) = UnixStream::pair().unwrap();
+        let vm = Arc::new(Vm::new(0, Grant::default(), Arc::default()));
+        (qemu, tokio::spawn(serve(Arc::clone(proxy), vm, link)))
+    }
+
+    fn new_proxy() -> Arc<Proxy> {
+        let proxy = Proxy::default();
+        let settings = control::Settings {
+            max_connections: 64,
+            ..Default::default()
+        };
+        proxy.configure(settings).unwrap();
+        Arc::new(proxy)
+    }
+
+    /// A frame for the gateway, with its length. The message begins with `start`, and suits all three protocols.
+    fn frame(protocol: u8, start: u16) -> Vec<u8> {
+        let parts = [
+            &[0, 0, 0, 54, 0x52, 0x55, 10, 0, 2, 2, 2, 0, 0, 0, 0, 1, 8, 0][..],
+            &[0x45, 0, 0, 40, 0, 0, 0, 0, 64, protocol, 0, 0],
+            &[10, 0, 2, 15, 10, 0, 2, 2],
+            &start.to_be_bytes(),
+            &[0, 7, 0, 20, 0, 0, 0, 0, 0, 0, 0x50, 2, 1, 0, 0, 0, 0, 0],
+        ];
+        parts.concat()
+    }
+
+    async fn ping(qemu: &mut UnixStream) {
+        let mut reply = [0; 64];
+        qemu.write_all(&frame(ICMP, 0x0800)).await.unwrap();
+        let read = timeout(TIMEOUT, qemu.read_exact(&mut reply)).await;
+        read.unwrap().unwrap();
+        assert_eq!((reply[27], reply[38]), (ICMP, 0));
+    }
+
+    /// The test has one thread, so a link that did not yield would stop it.
+    #[tokio::test]
+    async fn floods_of_other_vms_do_not_hold_a_vm_up() {
+        let proxy = new_proxy();
+        let mut answered = Vec::new();
+        for (protocol, reads_answers) in [(TCP, true), (UDP, true), (TCP, false), (0, false)] {
+            let flood: Vec<u8> = (1..5000).flat_map(|port| frame(protocol, port)).collect();
+            let (mut from, mut to) = start(&proxy).0.into_split();
+            tokio::spawn(async move { while to.write_all(&flood).await.is_ok() {} });
+            if reads_answers {
+                answered.push(from.read_u32().await.unwrap());
+                tokio::spawn(async move { copy(&mut from, &mut sink()).await });
+            }
+        }
+        // A reset, and an error that quotes the datagram.
+        assert_eq!(answered, [60, 82]);
+
+        let (mut qemu, _task) = start(&proxy);
+        for _ in 0..20 {
+            ping(&mut qemu).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn frames_may_come_in_pieces_and_other_bytes_end_the_link() {
+        let (mut qemu, task) = start(&new_proxy());
+        for byte in frame(ICMP, 0x0800) {
+            qemu.write_u8(byte).await.unwrap();
+            yield_now().await;
+        }
+        qemu.read_exact(&mut [0; 64]).await.unwrap();
+        ping(&mut qemu).await;
+
+        qemu.write_all(b"no frame").await.unwrap();
+        let error = task.await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    }
+}
