@@ -311,6 +311,13 @@ impl EgressDriver {
 
             let before = earlier.remove(&process.pid);
             let card = sent.new_link(id, &handle, process);
+            if card.is_some()
+                && before
+                    .as_ref()
+                    .is_some_and(|before| before.process == process)
+            {
+                tracing::warn!(vm = %id, "the egress proxy has dropped a VM's link; connecting it again");
+            }
             if card.is_some() || before.as_ref() != Some(&terms) {
                 send_grant(link, &handle, uid, &terms, card).await?;
             }

@@ -10,7 +10,7 @@ use std::{
 
 use smoltcp::{
     socket::tcp::{RecvError, State},
-    wire::{TcpControl, TcpRepr},
+    wire::{TcpControl, TcpRepr, TcpSeqNumber},
 };
 
 use super::{
@@ -49,6 +49,8 @@ pub struct Connection {
     syn: TcpRepr<'static>,
     /// `None` until the connection is accepted.
     socket: Option<Box<Socket>>,
+    /// The acknowledgment in the guest's last segment.
+    acknowledged: Option<TcpSeqNumber>,
     owner: Owner,
     /// True once no more segments are exchanged. The socket may still have bytes for the stream.
     is_closed: bool,
@@ -68,6 +70,7 @@ impl Connection {
                 ..*syn
             },
             socket: None,
+            acknowledged: None,
             owner: Owner::Present,
             is_closed: false,
             reader: None,
@@ -122,18 +125,25 @@ impl Connection {
     pub(super) fn receive(
         &mut self,
         packet: &[u8],
-        control: TcpControl,
+        segment: &TcpRepr<'_>,
         now: Duration,
         output: &mut Output,
     ) {
         let Some(socket) = &mut self.socket else {
-            if control == TcpControl::Rst {
+            if segment.control == TcpControl::Rst {
                 self.close();
             }
             return;
         };
 
-        if control == TcpControl::Fin {
+        // smoltcp takes repeated acknowledgments for lost data. If only its FIN is open, it then never sends that again.
+        let previous = std::mem::replace(&mut self.acknowledged, segment.ack_number);
+        let is_repeated = previous == segment.ack_number && segment.is_empty();
+        if is_repeated && socket.awaits_only_fin() {
+            return;
+        }
+
+        if segment.control == TcpControl::Fin {
             socket.tcp().set_keep_alive(Some(PROBE_INTERVAL.into()));
         }
         socket.receive(packet, now, output);

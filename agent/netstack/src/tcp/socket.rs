@@ -63,6 +63,12 @@ impl Socket {
         self.set.get_mut(self.handle)
     }
 
+    /// True if the guest has acknowledged all bytes, but not the FIN after them.
+    pub fn awaits_only_fin(&mut self) -> bool {
+        use tcp::State::{Closing, FinWait1, LastAck};
+        matches!(self.tcp().state(), FinWait1 | Closing | LastAck) && self.tcp().send_queue() == 0
+    }
+
     /// Handles an IP packet from the guest.
     pub fn receive(&mut self, packet: &[u8], now: Duration, output: &mut Output) {
         let mut port = Port::new(self.guest, output);

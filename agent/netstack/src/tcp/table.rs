@@ -109,7 +109,7 @@ impl Connections {
                 // The guest has forgotten the earlier connection, for example in a reboot.
                 connection.close();
             } else {
-                connection.receive(packet.as_ref(), segment.control, now, output);
+                connection.receive(packet.as_ref(), &segment, now, output);
             }
 
             if connection.is_closed() {

@@ -16,7 +16,7 @@ use smoltcp::{
     wire::IpCidr,
 };
 
-use super::wire::{CLIENT, Frame, MAC, MAX_CONNECTIONS, SERVER, Wire};
+use super::wire::{CLIENT, Frame, MAC, MAX_CONNECTIONS, SERVER, Wire, arp_request};
 use crate::{
     Event, Stack, TcpStream,
     addresses::{GATEWAY, GUEST},
@@ -131,7 +131,10 @@ impl World {
     fn disturb(&mut self, frames: Vec<Frame>) -> Vec<Frame> {
         let mut passed = Vec::new();
         for frame in frames {
-            match self.faults.pop() {
+            // smoltcp does not always repeat a lost FIN. The stack makes up for that, but this guest does not.
+            let is_guests_fin =
+                frame[6..12] == MAC.0 && frame.get(47).is_some_and(|flags| flags & 1 != 0);
+            match self.faults.pop().filter(|_| !is_guests_fin) {
                 Some(0) => {}
                 Some(1) => passed.extend([frame.clone(), frame]),
                 Some(2) => passed.insert(0, frame),
@@ -165,6 +168,8 @@ impl World {
 
     fn pass(&mut self, time: Duration) {
         self.wire.now += time;
+        // The guest's ARP cache has expired, and smoltcp would drop its answers.
+        self.wire.send(&arp_request(MAC, GATEWAY));
         self.settle();
     }
 
@@ -304,6 +309,26 @@ fn a_connection_survives_a_pause_of_a_day() {
 }
 
 #[test]
+fn a_lost_fin_is_sent_again_after_repeated_acknowledgments() {
+    let (mut world, client, stream) = World::connected();
+    write(&stream, b"all");
+    world.card.received.extend(world.wire.take());
+    world.socket(client).set_ack_delay(None);
+    world
+        .interface
+        .poll(Instant::from_secs(1), &mut world.card, &mut world.sockets);
+    let acknowledgment = world.card.sent.remove(0);
+
+    stream.shutdown();
+    world.wire.take();
+    world.wire.send(&vec![acknowledgment; 5]);
+    world.wire.take();
+
+    world.pass(Duration::from_secs(2));
+    assert_eq!(world.socket(client).state(), State::CloseWait);
+}
+
+#[test]
 fn bytes_wait_for_a_slow_server_after_both_sides_have_ended() {
     let (mut world, client, stream) = World::connected();
     stream.shutdown();
@@ -317,7 +342,7 @@ fn bytes_wait_for_a_slow_server_after_both_sides_have_ended() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(64))]
 
     /// The stream is dropped as soon as both directions have ended, as the proxy does.
     #[test]
@@ -339,7 +364,7 @@ proptest! {
             prop_assert!(world.wire.now < HOUR, "the connection stalls");
             let socket = world.socket(client);
             to_upload = &to_upload[socket.send_slice(to_upload).unwrap_or(0)..];
-            if to_upload.is_empty() {
+            if to_upload.is_empty() && socket.send_queue() == 0 {
                 socket.close();
             }
 

@@ -2,8 +2,8 @@
 //! move.
 //!
 //! The kernel would notice only when a program sends. So the agent sends each connection a SYN in the name of its peer.
-//! The kernel answers that with an ACK to the real peer (RFC 5961, section 4). QEMU resets a connection that it does
-//! not know, and a peer that is still there ignores the ACK.
+//! The kernel answers that with an ACK to the real peer (RFC 5961, section 4). The node resets a connection that it
+//! does not know, and a peer that is still there ignores the ACK.
 
 use std::{
     collections::BTreeMap,
