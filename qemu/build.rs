@@ -9,16 +9,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 9] = [
+    "preload/start.c",
+    "preload/zygote.c",
+    "preload/confinement.c",
+    "preload/system_calls.c",
+    "preload/loans.c",
     "preload/descriptor_table.c",
     "preload/page_cache.c",
-    "preload/zygote.c",
     "preload/write_tracking.c",
     "preload/guest_memory.c",
 ];
+const INCLUDES: [&str; 2] = ["preload/library.h", "preload/allowed_calls.h"];
 
 /// The generated headers, each with the Rust file that defines its constants.
-const HEADERS: [(&str, &str); 2] = [
+const HEADERS: [(&str, &str); 3] = [
+    ("confinement_protocol.h", "src/confinement/protocol.rs"),
     ("zygote_protocol.h", "src/zygote/protocol.rs"),
     ("memory_protocol.h", "src/preload/protocol.rs"),
 ];
@@ -29,7 +35,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo:rerun-if-changed={source}");
         fs::write(out_dir.join(header), c_header(source)?)?;
     }
+    fs::write(out_dir.join("system_call_names.h"), system_call_names()?)?;
     compile(&out_dir)
+}
+
+/// Returns the initializers of an array with the name of each system call, as the kernel's headers define them.
+fn system_call_names() -> Result<String, Box<dyn Error>> {
+    let macros = cc::Build::new()
+        .get_compiler()
+        .to_command()
+        .args(["-E", "-dM", "-include", "asm/unistd.h", "-xc", "/dev/null"])
+        .output()?;
+
+    let mut initializers = String::new();
+    for line in String::from_utf8(macros.stdout)?.lines() {
+        let call = line.strip_prefix("#define __NR_");
+        if let Some((name, number)) = call.and_then(|call| call.split_once(' ')) {
+            writeln!(initializers, "[{number}] = \"{name}\",")?;
+        }
+    }
+    Ok(initializers)
 }
 
 /// Translates each `pub const NAME: TYPE = VALUE;` of a Rust file to `#define NAME (VALUE)`.
@@ -52,7 +77,7 @@ fn name_and_value(constant: &str) -> Option<(&str, &str)> {
 }
 
 fn compile(out_dir: &Path) -> Result<(), Box<dyn Error>> {
-    for source in SOURCES {
+    for source in SOURCES.iter().chain(&INCLUDES) {
         println!("cargo:rerun-if-changed={source}");
     }
 

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     process::{ProcessId, is_alive},
-    sys::spawn::{GUEST_NICE, LAST_NICE, set_nice},
+    sys::spawn::{GUEST_NICE, set_nice},
 };
 
 /// Nice value of a process with raised priority. The agent's priority is still higher.
@@ -24,7 +24,6 @@ const FIRST_NICE: i32 = -10;
 /// control groups.
 const WEIGHT: &str = "cpu.weight";
 const USUAL_WEIGHT: &str = "100";
-const LAST_WEIGHT: &str = "1";
 const FIRST_WEIGHT: &str = "10000";
 
 /// The current priorities of all QEMU processes.
@@ -162,12 +161,6 @@ impl Drop for RaisedPriority {
             set(self.process, usual);
         }
     }
-}
-
-/// Gives a new process the smallest share of processor time, until [`Priorities::first`] raises it.
-pub fn last(process: ProcessId, group: Option<&Path>) {
-    set(process, LAST_NICE);
-    set_weight(group, LAST_WEIGHT);
 }
 
 /// The nice value of the calling thread, which a new process may keep without any privilege.

@@ -7,15 +7,22 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
+use rustix::{
+    process::{
+        Gid, Pid, PidfdFlags, Resource, Rlimit, Signal, Uid, WaitId, WaitIdOptions, getrlimit,
+        pidfd_open, pidfd_send_signal, prlimit, waitid,
+    },
+    thread::{set_thread_res_gid, set_thread_res_uid},
 };
 use serde::{Deserialize, Serialize};
 use tokio::io::{Interest, unix::AsyncFd};
 
-use crate::sys::{
-    readiness,
-    spawn::{Spawn, spawn},
+use crate::{
+    jail::on_new_thread,
+    sys::{
+        readiness,
+        spawn::{Spawn, spawn},
+    },
 };
 
 /// Identifies a process uniquely. The kernel reuses process ids, but never with the same start time.
@@ -98,6 +105,24 @@ impl Process {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Sets the soft limit for the size of the process's files. `user` is its user id and group id.
+    pub fn limit_file_size(&self, user: Option<(u32, u32)>, bytes: u64) -> io::Result<()> {
+        let pid = Pid::from_raw(self.id.pid.cast_signed()).ok_or(io::ErrorKind::InvalidInput)?;
+        // The process has inherited the hard limit.
+        let maximum = getrlimit(Resource::Fsize).maximum;
+        let current = Some(bytes.min(maximum.unwrap_or(bytes)));
+
+        on_new_thread(|| {
+            // With the same real ids, the call needs no CAP_SYS_RESOURCE, which containers often lack.
+            if let Some((uid, gid)) = user {
+                set_thread_res_gid(Gid::from_raw(gid), None, None)?;
+                set_thread_res_uid(Uid::from_raw(uid), None, None)?;
+            }
+            prlimit(Some(pid), Resource::Fsize, Rlimit { current, maximum })?;
+            Ok(())
+        })
     }
 
     /// Waits until the process has ended, and reaps it.

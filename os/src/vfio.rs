@@ -7,6 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The file that a process opens for each new container of IOMMU groups.
+pub const CONTAINER: &str = "/dev/vfio/vfio";
+
 /// A device that is bound to a VFIO driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Passed {

@@ -6,10 +6,11 @@
 #include <fcntl.h>
 #include <unistd.h>
 
+#include "library.h"
 #include "memory_protocol.h"
 
 /* A new process gets a small table again, so each copy of a zygote calls this, too. */
-__attribute__((constructor, visibility("hidden"))) void enlarge_descriptor_table(void)
+__attribute__((constructor)) void enlarge_descriptor_table(void)
 {
     int high = fcntl(STDERR_FILENO, F_DUPFD, 2 * MAX_FILES);
     if (high >= 0)

@@ -21,6 +21,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "library.h"
 #include "memory_protocol.h"
 
 #define PAGE 4096ul
@@ -33,7 +34,7 @@ _Static_assert(!(HAS_FILE & (FREED | NEWLY_FREED)), "the flags of a block overla
 struct pre_fault { uint64_t address, size, flags, padding[5]; };
 #define PRE_FAULT_MEMORY _IOWR(0xae, 0xd5, struct pre_fault)
 
-/* Followed by `extents` extents. */
+/* Followed by `extents` extents. For LEND, their bytes are the paths of the files. */
 struct request { uint32_t operation, extents; };
 struct extent { uint32_t page, pages, file, file_page; };
 /* The guest cannot write to the pages from `page` on. `note` is only stored for the agent. */
@@ -50,7 +51,7 @@ static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static char *memory;
 static size_t size, block_count;
 static unsigned char *blocks;
-static int listener, shared_file, is_shared;
+static int listener = -1, shared_file, is_shared;
 static struct limit limit;
 /* Both are 0 while there is no limit. */
 static size_t window_start, window_end;
@@ -299,6 +300,8 @@ static void carry_out(int agent, const struct request *request, const struct ext
     } else if ((request->operation == SET_LIMIT || request->operation == LOAD_LIMIT) && request->extents == 1) {
         answer->error = use_limit(request->operation, extents);
         memcpy(answer + 1, &limit, length - sizeof *answer);
+    } else if (request->operation == LEND) {
+        answer->error = replace_loans((const char *)extents, request->extents * sizeof *extents, files, file_count);
     } else if (request->operation == SEAL && file_count == 1) {
         aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
         answer->error = seal(extents, request->extents, files[0], aside);
@@ -313,14 +316,31 @@ static void carry_out(int agent, const struct request *request, const struct ext
     free(answer);
 
     if (aside != MAP_FAILED) {
-        /* Leaves the processor to the rest of the capture. */
-        usleep(20000);
+        /* Leaves the processor to the rest of the capture, unless the agent waits. */
+        poll(&(struct pollfd){.fd = listener, .events = POLLIN}, 1, 20);
         munmap(aside, size + BLOCK);
     }
 }
 
-/* Answers one request per connection. A request is read completely before it is carried out, so an agent that ends in
- * the middle changes nothing. */
+/* A request is read completely before it is carried out, so an agent that ends in the middle changes nothing. */
+void answer_request(int agent)
+{
+    struct request request;
+    int files[MAX_FILES];
+    size_t file_count = 0;
+    if (receive(agent, &request, files, &file_count)) {
+        ssize_t length = request.extents * sizeof(struct extent);
+        struct extent *extents = malloc(length + 1);
+        if (extents && (!length || recv(agent, extents, length, MSG_WAITALL) == length))
+            carry_out(agent, &request, extents, files, file_count);
+        free(extents);
+    }
+
+    while (file_count)
+        close(files[--file_count]);
+}
+
+/* Answers one request per connection. */
 static void *serve(void *unused)
 {
     for (;;) {
@@ -331,19 +351,7 @@ static void *serve(void *unused)
             continue;
         }
 
-        struct request request;
-        int files[MAX_FILES];
-        size_t file_count = 0;
-        if (receive(agent, &request, files, &file_count)) {
-            ssize_t length = request.extents * sizeof(struct extent);
-            struct extent *extents = malloc(length + 1);
-            if (extents && (!length || recv(agent, extents, length, MSG_WAITALL) == length))
-                carry_out(agent, &request, extents, files, file_count);
-            free(extents);
-        }
-
-        while (file_count)
-            close(files[--file_count]);
+        answer_request(agent);
         close(agent);
     }
     return unused;

@@ -11,6 +11,8 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "library.h"
+
 /* The kernel headers of Debian 12 do not define these constants yet. */
 #ifndef UFFD_FEATURE_WP_UNPOPULATED
 #define UFFD_FEATURE_WP_UNPOPULATED (1 << 13)
@@ -23,7 +25,7 @@
 #endif
 
 /* A userfaultfd belongs to the process that opened it, so each copy of a zygote calls this again. */
-__attribute__((constructor, visibility("hidden"))) void open_tracking(void)
+__attribute__((constructor)) void open_tracking(void)
 {
     int uffd = syscall(SYS_userfaultfd, O_CLOEXEC | O_NONBLOCK | UFFD_USER_MODE_ONLY);
     if (uffd < 0)

@@ -2,26 +2,24 @@
  * not load and link QEMU's libraries. src/zygote.rs is the agent's side.
  *
  * A zygote has the agent's user and one thread. It stops before QEMU's main function, reads only from the agent, and
- * ends when the agent closes its socket. A copy calls that function once it has given up all privileges. */
+ * ends when the agent closes its socket. A copy calls that function once it is confined. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <grp.h>
-#include <linux/capability.h>
 #include <linux/sched.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/auxv.h>
 #include <sys/prctl.h>
 #include <sys/random.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "library.h"
 #include "zygote_protocol.h"
 
 #define AGENT_SOCKET 3
@@ -34,7 +32,7 @@ enum { REPLY, OUTPUT };
 
 /* `strings` has the arguments and then the environment, each with a null byte at its end. */
 struct request {
-    uint32_t flags, uid, gid, argument_count, variable_count, group_count, groups[MAX_GROUPS];
+    uint32_t flags, argument_count, variable_count;
     char strings[MAX_STRING_BYTES];
 };
 
@@ -43,11 +41,8 @@ static int files[MAX_DESCRIPTORS], file_count;
 static char **arguments;
 static struct prctl_mm_map layout;
 static pid_t *cached_tid;
-static int (*qemu_main)(int, char **, char **);
 static struct fork_handler { void (*prepare)(void), (*child)(void); } handlers[MAX_HANDLERS];
 static unsigned handler_count;
-
-__attribute__((visibility("hidden"))) void open_tracking(void), enlarge_descriptor_table(void);
 
 /* Notes what pthread_atfork(3) registers, because only fork(3) would run it. This way, libraries seed their random
  * numbers again, and QEMU starts its RCU thread. */
@@ -168,18 +163,6 @@ static int take_descriptors(void)
            close_range(files[REPLY] + 1, ~0u, 0);
 }
 
-static int take_user(void)
-{
-    if (!(request->flags & HAS_USER))
-        return 0;
-    struct __user_cap_header_struct version = {.version = _LINUX_CAPABILITY_VERSION_3};
-    struct __user_cap_data_struct no_capabilities[2] = {0};
-    /* Without PR_SET_DUMPABLE, which exec would imply, the process could not read its own files in /proc. */
-    return setgroups(request->group_count, request->groups) || setresgid(request->gid, request->gid, request->gid) ||
-           setresuid(request->uid, request->uid, request->uid) || syscall(SYS_capset, &version, no_capabilities) ||
-           prctl(PR_SET_DUMPABLE, 1, 0, 0, 0);
-}
-
 /* With a common canary, an attacker could guess it byte by byte, with one fork for each attempt. No caller that has the
  * old canary on its stack may return. */
 __attribute__((no_stack_protector)) static void renew_stack_canary(void)
@@ -202,7 +185,7 @@ static void set_up_copy(void)
     *cached_tid = getpid();
     /* The zygote sends the id as well, because either process may be killed before it does. */
     if (take_strings() || !reply(getpid()) || take_descriptors() || setsid() < 0 ||
-        prctl(PR_SET_THP_DISABLE, !(request->flags & HUGE_PAGES), 0, 0, 0) || take_user()) {
+        prctl(PR_SET_THP_DISABLE, !(request->flags & HUGE_PAGES), 0, 0, 0)) {
         reply(-errno);
         _exit(1);
     }
@@ -263,27 +246,15 @@ static void serve(void)
     _exit(0);
 }
 
-static _Noreturn int zygote_main(void)
+void run_zygote(main_function *start)
 {
     if (getenv(TYPES_VARIABLE))
         initialize_types();
     serve();
 
     set_up_copy();
+    confine();
     renew_stack_canary();
     run_fork_handlers();
-    exit(qemu_main(request->argument_count, arguments, environ));
-}
-
-/* A program calls this when its libraries are linked. It runs the program's constructors, and then `start`. */
-int __libc_start_main(void *start, int argc, char **argv, void *init, void *fini, void *loader_fini, void *stack_end)
-{
-    const char *program = getenv(VARIABLE);
-    /* Behind a wrapper, copies would lack whatever the wrapper does. */
-    if (program && strcmp(program, (const char *)getauxval(AT_EXECFN)) != 0)
-        _exit(1);
-
-    qemu_main = start;
-    typeof(__libc_start_main) *real = dlsym(RTLD_NEXT, "__libc_start_main");
-    return real(program ? (void *)zygote_main : start, argc, argv, init, fini, loader_fini, stack_end);
+    exit(start(request->argument_count, arguments, environ));
 }

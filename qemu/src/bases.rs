@@ -154,9 +154,7 @@ impl Bases {
         }
         self.sealed.lock().remove(name);
         match memory.try_lock() {
-            Ok(()) => sparse::punch(memory, runs)
-                .and(memory.unlock())
-                .map(|()| true),
+            Ok(()) => memory.punch(runs).and(memory.unlock()).map(|()| true),
             Err(TryLockError::WouldBlock) => Ok(false),
             Err(TryLockError::Error(error)) => Err(error),
         }

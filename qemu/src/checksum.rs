@@ -12,6 +12,7 @@ use std::{
     ops::Range,
     os::unix::fs::FileExt as _,
     path::Path,
+    sync::Arc,
 };
 
 use os::PAGE;
@@ -23,7 +24,7 @@ use crate::{
     memory_map::MemoryMap,
     names::{BaseName, StreamName},
     page_set::split,
-    sparse,
+    slirp_state, sparse,
     sys::vm_read::is_zero,
 };
 
@@ -210,12 +211,14 @@ fn of_page(page: u32, content: &[u8]) -> Checksum {
 }
 
 /// A stream whose checksum was verified. Only such streams can be loaded.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct CheckedStream {
     name: StreamName,
     pub(crate) base: BaseName,
     /// `None` if the snapshot is flat.
     pub(crate) map: Option<MemoryMap>,
+    /// What QEMU loads instead of the stream, if that has [the state of libslirp](slirp_state).
+    pub(crate) converted: Option<Arc<File>>,
 }
 
 /// A stream cannot be loaded.
@@ -244,31 +247,44 @@ pub enum BadStream {
 impl CheckedStream {
     /// Reads a stream and compares its checksum. The work runs on a blocking thread, not in the async runtime.
     pub async fn check(bases: &Bases, stream: StreamRef) -> Result<Self, BadStream> {
+        let bases = bases.clone();
+        let name = stream.name.clone();
+        let checking = spawn_blocking(move || Self::read(&bases, stream));
+        checking.await.unwrap_or_else(|panic| {
+            let source = io::Error::other(panic);
+            Err(BadStream::Read { name, source })
+        })
+    }
+
+    fn read(bases: &Bases, stream: StreamRef) -> Result<Self, BadStream> {
         let StreamRef {
             name,
             checksum: written,
             base,
         } = stream;
+        let unreadable = |source| BadStream::Read {
+            name: name.clone(),
+            source,
+        };
 
-        let bases = bases.clone();
-        let stream = name.clone();
-        let reading = spawn_blocking(move || {
-            let found = of_file(&bases.layout().stream(&stream))?;
-            Ok((found, bases.map_of(&stream)))
-        });
-
-        match reading
-            .await
-            .unwrap_or_else(|panic| Err(io::Error::other(panic)))
-        {
-            Ok((found, _)) if found != written => Err(BadStream::Damaged {
+        let file = File::open(bases.layout().stream(&name)).map_err(unreadable)?;
+        let found = of_open_file(&file).map_err(unreadable)?;
+        if found != written {
+            return Err(BadStream::Damaged {
                 name,
                 written,
                 found,
-            }),
-            Ok((_, Ok(map))) => Ok(Self { name, base, map }),
-            Ok((_, Err(source))) | Err(source) => Err(BadStream::Read { name, source }),
+            });
         }
+
+        let map = bases.map_of(&name).map_err(unreadable)?;
+        let converted = slirp_state::copy_without(&file).map_err(unreadable)?;
+        Ok(Self {
+            name,
+            base,
+            map,
+            converted: converted.map(Arc::new),
+        })
     }
 
     pub fn name(&self) -> &StreamName {

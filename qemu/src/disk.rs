@@ -25,6 +25,7 @@ use tokio::{
 
 use self::format::NotADisk;
 use crate::{
+    confinement::ensure_no_writers,
     layout::{self, Layout},
     names::LayerName,
     spec::DiskNode,
@@ -125,6 +126,11 @@ impl Overlays {
         }
     }
 
+    /// Returns overlays for another data directory.
+    pub(crate) fn in_layout(&self, layout: Layout) -> Self {
+        Self::new(layout, self.qemu_img.clone())
+    }
+
     /// Semaphore that limits how many VMs merge layers at the same time.
     pub(crate) fn turns(&self) -> Arc<Semaphore> {
         Arc::clone(&self.turns)
@@ -195,13 +201,8 @@ impl Overlays {
             && NEW_L1_OFFSET + table_bytes == file.metadata()?.len())
     }
 
-    /// Lets the VM's lineage read a layer that is still being written: forks use the layer as a backing file.
-    pub fn share(&self, name: &LayerName) -> io::Result<()> {
-        fs::set_permissions(self.layout.layer(name), fs::Permissions::from_mode(0o640))
-    }
-
-    /// Makes the agent the owner of a layer and the layer read-only. Call this once no process writes the layer any
-    /// more. Freezing a frozen layer has no effect.
+    /// Makes the agent the owner of a layer and the layer read-only. Fails if a process can still write to it. Freezing
+    /// a frozen layer has no effect. Blocks.
     pub fn freeze(&self, name: &LayerName) -> io::Result<()> {
         let path = self.layout.layer(name);
         let ours = rustix::process::geteuid().as_raw();
@@ -209,9 +210,19 @@ impl Overlays {
         if now.uid() == ours && now.mode() & 0o7777 == FROZEN {
             return Ok(());
         }
+
+        ensure_no_writers(&File::open(&path)?)?;
         chown(&path, Some(ours), None)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(FROZEN))
     }
+}
+
+/// Returns the length that a QEMU process may give its files, if its disk has `disk_bytes` and its writable layer is
+/// `layer`. The margin is for the tables of qcow2, for clusters that an earlier process has leaked, and for the state of
+/// the devices.
+pub(crate) fn max_file_bytes(layout: &Layout, layer: Option<&LayerName>, disk_bytes: u64) -> u64 {
+    let file = layer.and_then(|layer| fs::metadata(layout.layer(layer)).ok());
+    disk_bytes.max(file.map_or(0, |file| file.len())) + disk_bytes / 256 + (64 << 20)
 }
 
 /// Returns the block nodes of a disk, topmost first: its layers (the writable one first), then the image's files.

@@ -38,9 +38,7 @@ pub(crate) fn descriptor(layer_disk: &LayerDisk) -> String {
         "version=1\nCID=0\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n".to_owned();
     let slots: Vec<_> = (0..SLOTS).map(|slot| layer_disk.get(&slot)).collect();
     for run in slots.chunk_by(|one, next| one.is_none() && next.is_none()) {
-        let file = run[0].map_or(EMPTY.to_owned(), |hash| {
-            format!("../../{}", layout::image(hash))
-        });
+        let file = run[0].map_or(EMPTY.to_owned(), |hash| layer_file(hash));
         // QEMU skips extents that are not marked RW, even in a read-only disk.
         text += &format!(
             "RW {} FLAT \"{file}\" 0\n",
@@ -48,4 +46,14 @@ pub(crate) fn descriptor(layer_disk: &LayerDisk) -> String {
         );
     }
     text
+}
+
+/// Returns the files that the [`descriptor`] names, relative to its folder.
+pub(crate) fn files(layer_disk: &LayerDisk) -> impl Iterator<Item = String> {
+    let layers = layer_disk.values().map(|hash| layer_file(hash));
+    layers.chain([EMPTY.to_owned()])
+}
+
+fn layer_file(hash: &str) -> String {
+    format!("../../{}", layout::image(hash))
 }

@@ -1,11 +1,10 @@
 //! Layout of a node's data directory: the paths of all files, and their permissions.
 //!
-//! The data directory is the working directory of all QEMU processes, and they use only paths relative to it. So the
-//! directories above it need not be accessible to them.
+//! QEMU names files by paths relative to the data directory, and gets them as [loans](crate::loan).
 //!
-//! Each QEMU process has a user of its own and the group of its *lineage*: a VM that was booted and everything that was
-//! forked from it. Files that a lineage shares are readable by its group and writable only by the agent. Images are
-//! readable by one group that all QEMU processes are in. All other files of the agent are private: see [`be_private`].
+//! Processes of older agents open these paths themselves. Each has a user of its own and the group of its *lineage*: a
+//! VM that was booted and everything that was forked from it. So files that a lineage shares are readable by its group,
+//! and images by one group that all those processes are in. All other files are private: see [`be_private`].
 
 use std::{
     collections::BTreeSet,
@@ -214,7 +213,7 @@ pub fn vm(name: &VmName) -> String {
     format!("vms/{}", name.0)
 }
 
-/// Directory of one VM. The agent owns the directory. QEMU can write only in its subdirectory [`VmDir::own`].
+/// Directory of one VM. The agent owns it.
 #[derive(Debug, Clone)]
 pub struct VmDir {
     path: PathBuf,
@@ -272,14 +271,9 @@ impl VmDir {
         format!("{}/seed.iso", self.relative)
     }
 
-    /// Path of the descriptor of the disk for layers, relative to the data directory.
-    pub fn layer_disk_for_qemu(&self) -> String {
-        format!("{}/{LAYER_DISK}", self.relative)
-    }
-
-    /// Path of a copy of a kernel, relative to the data directory.
-    pub fn kernel_for_qemu(&self) -> String {
-        format!("{}/kernel", self.relative)
+    /// Path of a file in the directory, relative to the data directory.
+    pub(crate) fn file_for_qemu(&self, name: &str) -> String {
+        format!("{}/{name}", self.relative)
     }
 
     /// Path of a padded copy of the initrd, relative to the data directory.
@@ -287,12 +281,7 @@ impl VmDir {
         format!("{}/initrd", self.relative)
     }
 
-    /// Path of the copy of a starter's stream, relative to the data directory.
-    pub fn starter_for_qemu(&self) -> String {
-        format!("{}/starter", self.relative)
-    }
-
-    /// Subdirectory that the QEMU process owns.
+    /// Subdirectory for the state of the devices. It belongs to the VM's user.
     pub fn own(&self) -> PathBuf {
         self.path.join("qemu")
     }
@@ -347,6 +336,16 @@ fn make(path: &Path, mode: u32) -> io::Result<()> {
         .mode(mode)
         .create(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+/// Creates the folder `inside` below `root`, and the folders between them. Everybody may enter them.
+pub(crate) fn make_open_folders(root: &Path, inside: &Path) -> io::Result<()> {
+    let mut folder = root.to_owned();
+    for name in inside.strip_prefix("/").unwrap_or(inside) {
+        folder.push(name);
+        make(&folder, 0o755)?;
+    }
+    Ok(())
 }
 
 /// Removes a file. It is no error if there is none.

@@ -5,9 +5,9 @@
 
 pub mod bases;
 pub mod checksum;
+pub mod confinement;
 pub mod console;
 pub mod cpio;
-mod dhcp;
 pub mod disk;
 pub mod exits;
 pub mod footprint;
@@ -17,6 +17,7 @@ pub mod kvm;
 pub mod layer_disk;
 pub mod layer_use;
 pub mod layout;
+mod loan;
 pub mod machine;
 pub mod memory;
 pub mod memory_map;
@@ -30,6 +31,7 @@ pub mod program;
 pub mod qmp;
 pub mod record;
 pub mod shared_memory;
+mod slirp_state;
 pub mod sparse;
 pub mod spec;
 pub mod starter_base;
@@ -39,6 +41,6 @@ pub mod working_set;
 pub mod working_sets;
 pub mod zygote;
 
-/// Shared library that is preloaded into QEMU. It maps the guest's memory, and opens the userfaultfd through which the
-/// agent tracks writes.
+/// Shared library that is preloaded into QEMU. It confines the process, maps the guest's memory, and opens the
+/// userfaultfd through which the agent tracks writes.
 pub const TRACKING_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/write_tracking.so"));

@@ -1,5 +1,5 @@
 //! Requests to the library that is preloaded into QEMU (`preload/guest_memory.c`): map the files of a snapshot as guest
-//! memory, seal shared memory, limit it, and report the memory that the guest has freed.
+//! memory, seal shared memory, limit it, report the memory that the guest has freed, and lend files.
 //!
 //! All functions block. The answers are untrusted, since a guest may control the process. They affect only the VM's own
 //! snapshots.
@@ -17,6 +17,7 @@ use std::{
         fd::{AsFd, BorrowedFd, RawFd},
         unix::net::UnixStream,
     },
+    path::Path,
     time::Duration,
 };
 
@@ -24,9 +25,10 @@ use os::PAGE;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 pub use self::protocol::{BLOCK_PAGES, VARIABLE, VERSION};
-use self::protocol::{FREED, MAX_FILES, NEWLY_FREED, NO_FILE};
+use self::protocol::{FREED, MAX_FILES, NEWLY_FREED, NO_FILE, REUSABLE, SINGLE_USE};
 use crate::{
     layout::VmDir,
+    loan::Loan,
     memory_map::{self, MemoryMap},
     page_set::push,
 };
@@ -52,6 +54,7 @@ enum Operation {
     PopulateWrite = protocol::POPULATE_WRITE,
     SetLimit = protocol::SET_LIMIT,
     LoadLimit = protocol::LOAD_LIMIT,
+    Lend = protocol::LEND,
 }
 
 /// What a guest will do with a page.
@@ -217,6 +220,13 @@ impl Library {
         Ok(words.map(u32::from_ne_bytes))
     }
 
+    /// Replaces the files that the process can open. `data` is the data directory.
+    pub(crate) fn lend(&self, data: &Path, loans: &[Loan]) -> io::Result<()> {
+        let socket = self.connect()?;
+        send_loans(&socket, data, loans)?;
+        receive(socket).map(drop)
+    }
+
     fn read_status(&self, operation: Operation) -> io::Result<Status> {
         let (is_shared, mut socket) = self.call(operation, Vec::new(), &[])?;
         let mut blocks = vec![0; self.pages.div_ceil(BLOCK_PAGES) as usize];
@@ -242,35 +252,73 @@ impl Library {
         extents: Vec<[u32; 4]>,
         files: &[BorrowedFd<'_>],
     ) -> io::Result<(bool, UnixStream)> {
-        let mut socket = UnixStream::connect(self.dir.socket(SOCKET)?.path())?;
+        let socket = self.connect()?;
+        send(&socket, operation, extents.as_flattened(), files)?;
+        receive(socket)
+    }
+
+    fn connect(&self) -> io::Result<UnixStream> {
+        let socket = UnixStream::connect(self.dir.socket(SOCKET)?.path())?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_write_timeout(Some(TIMEOUT))?;
+        Ok(socket)
+    }
+}
 
-        let head = [operation as u32, extents.len() as u32];
-        let words = head.iter().chain(extents.as_flattened());
-        let request: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
+/// Opens the files of `loans`, and sends them to a library. `data` is the data directory.
+pub(crate) fn send_loans(socket: &UnixStream, data: &Path, loans: &[Loan]) -> io::Result<()> {
+    let mut files = Vec::new();
+    let mut paths = Vec::new();
+    for loan in loans {
+        files.push(loan.open(data)?);
+        paths.push(if loan.is_reusable {
+            REUSABLE
+        } else {
+            SINGLE_USE
+        });
+        paths.extend_from_slice(loan.path.as_bytes());
+        paths.push(0);
+    }
 
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FILES))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        if !files.is_empty() && !control.push(SendAncillaryMessage::ScmRights(files)) {
-            return Err(io::Error::other("the memory has too many files"));
-        }
-        let sent = sendmsg(
-            &socket,
-            &[IoSlice::new(&request)],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
-        socket.write_all(&request[sent..])?;
+    // The paths take the place of extents.
+    paths.resize(paths.len().next_multiple_of(size_of::<[u32; 4]>()), 0);
+    let words = paths.as_chunks().0.iter().copied().map(u32::from_ne_bytes);
+    let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
+    send(socket, Operation::Lend, &words.collect::<Vec<_>>(), &files)
+}
 
-        let mut answer = [[0; 4]; 2];
-        socket
-            .read_exact(answer.as_flattened_mut())
-            .map_err(explain_silence)?;
-        match answer.map(i32::from_ne_bytes) {
-            [0, is_shared] => Ok((is_shared != 0, socket)),
-            [error, _] => Err(io::Error::from_raw_os_error(error)),
-        }
+/// Sends a request. `extents` has four words for each extent.
+fn send(
+    mut socket: &UnixStream,
+    operation: Operation,
+    extents: &[u32],
+    files: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let head = [operation as u32, extents.len() as u32 / 4];
+    let words = head.iter().chain(extents);
+    let request: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
+
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FILES))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !files.is_empty() && !control.push(SendAncillaryMessage::ScmRights(files)) {
+        return Err(io::Error::other("a request has too many files"));
+    }
+
+    let parts = [IoSlice::new(&request)];
+    let sent = sendmsg(socket, &parts, &mut control, SendFlags::NOSIGNAL)?;
+    socket.write_all(&request[sent..])
+}
+
+/// Reads the start of an answer. Returns whether the memory is shared, and the connection with the rest.
+fn receive(mut socket: UnixStream) -> io::Result<(bool, UnixStream)> {
+    let mut answer = [[0; 4]; 2];
+    socket
+        .read_exact(answer.as_flattened_mut())
+        .map_err(explain_silence)?;
+
+    match answer.map(i32::from_ne_bytes) {
+        [0, is_shared] => Ok((is_shared != 0, socket)),
+        [error, _] => Err(io::Error::from_raw_os_error(error)),
     }
 }
 
@@ -290,8 +338,7 @@ fn explain_silence(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(
             io::ErrorKind::TimedOut,
-            "the library that is preloaded into QEMU does not answer; QEMU must be linked dynamically, and the data \
-             directory must not be mounted with noexec",
+            "the library that is preloaded into QEMU does not answer",
         ),
         _ => error,
     }

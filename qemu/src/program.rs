@@ -8,8 +8,7 @@ mod examine;
 pub(crate) mod features;
 
 use std::{
-    env,
-    fs::{self, Metadata},
+    env, fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -36,8 +35,8 @@ struct Known {
 
 /// Identifies an installed file. Changes when the file is replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct FileId {
-    path: PathBuf,
+pub(crate) struct FileId {
+    pub path: PathBuf,
     device: u64,
     inode: u64,
     bytes: u64,
@@ -45,14 +44,16 @@ struct FileId {
 }
 
 impl FileId {
-    fn new(path: PathBuf, file: &Metadata) -> Self {
-        Self {
+    /// `None` if there is no such file.
+    pub fn of(path: PathBuf) -> Option<Self> {
+        let file = fs::metadata(&path).ok()?;
+        Some(Self {
             path,
             device: file.dev(),
             inode: file.ino(),
             bytes: file.size(),
             changed: (file.ctime(), file.ctime_nsec()),
-        }
+        })
     }
 }
 
@@ -68,10 +69,9 @@ impl Qemu {
     /// Returns the current binary. Blocks for 0.2 s if the file is new or was replaced. Otherwise this costs one
     /// `stat`.
     pub fn program(&self) -> Result<Arc<Program>, QemuProblem> {
-        let missing = || QemuProblem::Missing(self.name.clone());
-        let path = find(&self.name).ok_or_else(missing)?;
-        let file = fs::metadata(&path).map_err(|_| missing())?;
-        let id = FileId::new(path, &file);
+        let id = find(&self.name)
+            .and_then(FileId::of)
+            .ok_or_else(|| QemuProblem::Missing(self.name.clone()))?;
 
         // Hold the lock during the examination, so that concurrent callers wait for its result.
         let mut known = self.known.lock();
@@ -125,6 +125,8 @@ mod tests {
             machines: names.iter().map(|name| (*name).to_owned()).collect(),
             q35: MachineType::Q35("pc-q35-9.1".into()),
             supports: Supports::default(),
+            firmware_folders: Vec::new(),
+            emulation_module: None,
         };
         let all = program(&["microvm", "pc-q35-9.1"]);
         assert_eq!(all.machine(Wanted::Microvm), MachineType::Microvm);
@@ -140,6 +142,8 @@ mod tests {
         let program = qemu.program().unwrap();
         assert!(program.path.is_absolute());
         assert!(program.has(&program.q35));
+        let has_bios = |folder: &PathBuf| folder.join("bios-256k.bin").exists();
+        assert!(program.firmware_folders.iter().any(has_bios));
         assert!(Arc::ptr_eq(&program, &qemu.program().unwrap()));
     }
 

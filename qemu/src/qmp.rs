@@ -43,7 +43,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 pub use self::{
     commands::{
         BlockResize, BlockSetIoThrottle, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen,
-        BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
+        BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel,
         HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
         MigrateSetCapabilities, QmpCapabilities, QmpCommand, QomList, QomSet, QueryBlock,
         QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState,

@@ -6,7 +6,7 @@
 use std::{
     fs::File,
     io,
-    ops::Deref,
+    ops::{Deref, Range},
     os::{
         fd::{AsRawFd as _, OwnedFd},
         unix::fs::{MetadataExt as _, fchown},
@@ -25,7 +25,7 @@ use rustix::{
     process::{PidfdGetfdFlags, geteuid, pidfd_getfd},
 };
 
-use crate::preload;
+use crate::{preload, sparse};
 
 /// A tmpfs with huge pages, which `memfd_create` and `/dev/shm` do not have by default. It is mounted nowhere, and ends
 /// when the last of its files is closed.
@@ -63,7 +63,8 @@ impl Tmpfs {
     }
 }
 
-/// The shared memory of one guest, open for writing.
+/// The shared memory of one guest, open for reading. Without a writer in the agent, the kernel can confirm that the
+/// sealed memory has none at all.
 #[derive(Debug)]
 pub struct SharedMemory(File);
 
@@ -83,9 +84,12 @@ impl SharedMemory {
         if !is_ours || about.len() != bytes || fstatfs(&theirs)?.f_type != libc::TMPFS_MAGIC {
             return Err(gone());
         }
-        Ok(Self(
-            File::options().read(true).write(true).open(path(&theirs))?,
-        ))
+        Ok(Self(File::open(path(&theirs))?))
+    }
+
+    /// Frees pages.
+    pub fn punch(&self, runs: &[Range<u32>]) -> io::Result<()> {
+        sparse::punch(&File::options().write(true).open(path(&self.0))?, runs)
     }
 
     /// Opens the file again, for reading only.

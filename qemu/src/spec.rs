@@ -1,8 +1,8 @@
 //! Describes a VM as a value and generates QEMU's command line from it. Pure: this module looks up, opens and starts
 //! nothing.
 //!
-//! All paths are relative to the node's data directory, which is QEMU's working directory. Options whose values may
-//! contain a comma are passed as JSON.
+//! All paths are relative to the node's data directory, and name [loans](crate::loan). Options whose values may contain
+//! a comma are passed as JSON.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
 use serde_json::{Value, json};
@@ -78,9 +78,6 @@ pub enum Start {
     Incoming,
     /// Waits for the stream of a starter, which continues its boot with this machine's disk.
     Starter,
-    /// Waits in QEMU's `-preconfig` state for its disk layers, and after that for a stream. The image's disk, which
-    /// will lie below the layers, is opened at the start.
-    Shapeless,
 }
 
 impl Start {
@@ -155,9 +152,6 @@ pub struct CommandLine<'a> {
     pub fds: Descriptors,
 }
 
-/// Options of QEMU's seccomp sandbox, the same for every process.
-pub const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
-
 /// Id of the main memory's object. It is also the name of its RAM block in streams.
 pub const MAIN_MEMORY: &str = "m";
 
@@ -178,11 +172,9 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
     // one.
     args.push("action", "reboot=shutdown".to_owned());
     args.push("display", "none".to_owned());
-    args.push("sandbox", SANDBOX.to_owned());
 
     let Arguments(mut words) = args;
     words.extend(["-nodefaults", "-no-user-config", "-S"].map(str::to_owned));
-    words.extend((line.start == Start::Shapeless).then(|| "-preconfig".to_owned()));
     words
 }
 
@@ -251,14 +243,8 @@ impl Arguments {
     }
 
     fn add_disks(&mut self, line: &CommandLine<'_>) {
-        let open = match (&line.start, line.disk) {
-            // Opens only the image's disk. The VM's own layer is created once the layers between the two are known.
-            (Start::Shapeless, [_]) | (_, []) => None,
-            (Start::Shapeless, [_, image @ ..]) => Some(frozen_chain(image, None)),
-            (_, whole) => Some(disk_chain(whole, None)),
-        };
-        if let Some(open) = open {
-            self.push("blockdev", open.to_string());
+        if !line.disk.is_empty() {
+            self.push("blockdev", disk_chain(line.disk).to_string());
         }
 
         if let Some(path) = &line.seed {
@@ -303,9 +289,7 @@ impl Arguments {
                 self.push("append", cmdline.clone());
             }
             Start::Firmware => {}
-            Start::Incoming | Start::Starter | Start::Shapeless => {
-                self.push("incoming", "defer".to_owned())
-            }
+            Start::Incoming | Start::Starter => self.push("incoming", "defer".to_owned()),
         }
     }
 }
@@ -436,22 +420,12 @@ fn network_card(hardware: &Hardware, id: &str, netdev: &str, mac: [u8; 6]) -> Va
     card
 }
 
-/// Returns a disk chain as options for `blockdev-add`. `below` is an existing block node under the chain. The format is
-/// always qcow2, never probed, and the backing paths inside the files are ignored.
-pub fn disk_chain(chain: &[DiskNode], below: Option<&str>) -> Value {
-    let Some((top, frozen)) = chain.split_first() else {
-        return below.into();
-    };
-    let mut node = qcow2_node(top, true);
-    node["backing"] = frozen_chain(frozen, below);
-    node
-}
-
-/// Like [`disk_chain`], for files that are only read.
-fn frozen_chain(chain: &[DiskNode], below: Option<&str>) -> Value {
-    let mut backing = Value::from(below);
-    for disk in chain.iter().rev() {
-        let mut node = qcow2_node(disk, false);
+/// Returns the options of a disk chain, whose first file is writable. The format is always qcow2, never probed, and the
+/// backing paths inside the files are ignored.
+pub fn disk_chain(chain: &[DiskNode]) -> Value {
+    let mut backing = Value::Null;
+    for (depth, disk) in chain.iter().enumerate().rev() {
+        let mut node = qcow2_node(disk, depth == 0);
         node["backing"] = backing;
         backing = node;
     }

@@ -20,7 +20,7 @@ use std::{
 
 use os::PAGE;
 
-use crate::{dhcp, memory_map::MemoryMap};
+use crate::{memory_map::MemoryMap, slirp_state};
 
 /// Magic number and version of a migration stream: "QEVM", 3.
 const FILE_HEADER: [u8; 8] = [b'Q', b'E', b'V', b'M', 0, 0, 0, 3];
@@ -253,7 +253,9 @@ pub fn assemble<'a>(
     footer(&mut tail);
     let sections = tail.len();
     tail.extend_from_slice(device_sections);
-    dhcp::forget(&mut tail[sections..]);
+    if let Some(section) = slirp_state::find(device_sections) {
+        tail.drain(sections + section.start..sections + section.end);
+    }
     // An empty description of the devices. QEMU prints a warning if it is missing.
     tail.push(VM_DESCRIPTION);
     tail.extend_from_slice(&0u32.to_be_bytes());

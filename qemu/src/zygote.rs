@@ -1,7 +1,8 @@
 //! Zygotes: processes that have linked QEMU's libraries, and create QEMU processes as copies of themselves. Used by
 //! [`crate::machine`] for processes that load a snapshot.
 //!
-//! Copies of one zygote have the same memory layout, so each owner has a zygote of their own.
+//! Copies of one zygote have the same memory layout, so each owner has a zygote of their own. A *spare* one is kept
+//! warm for the next owner who needs one.
 
 mod protocol;
 mod request;
@@ -22,12 +23,17 @@ use std::{
 use os::{process::Process, sys::spawn::Spawn};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::{preload, program::Program};
+use crate::{confinement::SETTINGS_VARIABLE, preload, program::Program};
 
-/// How long a zygote is used, even if it is busy. Its successor has another layout, and any updated libraries.
+/// How long an owner uses a zygote, even if it is busy. Its successor has another layout.
 const LIFETIME: Duration = Duration::from_secs(10);
+/// How long a spare zygote waits for an owner. Its successor has any updated libraries.
+const SPARE_LIFETIME: Duration = Duration::from_secs(600);
+/// Time after the spare zygote was taken until the next one starts. Until then, the new guests need the processors.
+const SPARE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a zygote may take for its last requests. Killing it also ends the wait for a zygote that hangs.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,25 +41,35 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A zygote's only argument, shown by `ps`. Without the preloaded library, QEMU refuses it and ends.
 pub const ARGUMENT: &str = "--forkypig-zygote";
 
-type ByOwner = Mutex<BTreeMap<String, Arc<Zygote>>>;
-
 /// The zygotes of a node.
 #[derive(Debug, Clone, Default)]
-pub struct Zygotes(Arc<ByOwner>);
+pub struct Zygotes(Arc<Mutex<Registry>>);
+
+#[derive(Debug, Default)]
+struct Registry {
+    by_owner: BTreeMap<String, Arc<Zygote>>,
+    /// Has made no copy, so no guest can know its layout.
+    spare: Option<Arc<Zygote>>,
+    /// When an owner last got a zygote.
+    assigned_at: Option<Instant>,
+}
 
 /// The process ends when this is dropped.
 #[derive(Debug)]
 struct Zygote {
     program: Arc<Program>,
     socket: OwnedFd,
+    started_at: Instant,
     has_failed: AtomicBool,
+    /// Dropping this begins the [`LIFETIME`].
+    waiting: Mutex<Option<DropGuard>>,
 }
 
 impl Zygotes {
     /// Starts QEMU as a copy of the owner's zygote, or executes it if that is not possible. `cgroup` is the folder of
     /// [`Spawn::group`]. Blocks, and must be called within the async runtime.
     ///
-    /// The settings that [`start_zygote`] takes from `spawn` must be the same in all calls.
+    /// The settings that [`start_process`] takes from `spawn` must be the same in all calls.
     pub(crate) fn start(
         &self,
         owner: &str,
@@ -73,7 +89,31 @@ impl Zygotes {
         })
     }
 
-    /// Returns the owner's zygote, and starts one if necessary. `None` if it has failed, or if QEMU is a script.
+    /// Starts a spare zygote if there is no current one. `model` returns the settings that its copies inherit. Must be
+    /// called within the async runtime.
+    pub(crate) fn keep_spare(
+        &self,
+        program: &Arc<Program>,
+        model: impl FnOnce() -> io::Result<Spawn>,
+    ) -> io::Result<()> {
+        let mut zygotes = self.0.lock();
+        zygotes.spare.take_if(|spare| spare.is_outdated(program));
+
+        let must_wait = zygotes
+            .assigned_at
+            .is_some_and(|at| at.elapsed() < SPARE_DELAY);
+        if zygotes.spare.is_none() && !must_wait && is_binary(&program.path)? {
+            zygotes.spare = Some(self.start_zygote(program, &model()?)?);
+        }
+        Ok(())
+    }
+
+    /// Ends the spare zygote.
+    pub fn drop_spare(&self) {
+        self.0.lock().spare = None;
+    }
+
+    /// Returns the owner's zygote, and assigns one if necessary. `None` if it has failed, or if QEMU is a script.
     fn usable(
         &self,
         owner: &str,
@@ -81,33 +121,64 @@ impl Zygotes {
         spawn: &Spawn,
     ) -> io::Result<Option<Arc<Zygote>>> {
         let mut zygotes = self.0.lock();
-        zygotes.retain(|_, zygote| Arc::ptr_eq(&zygote.program, program));
-        if let Some(zygote) = zygotes.get(owner) {
-            return Ok((!zygote.has_failed.load(Ordering::Relaxed)).then(|| Arc::clone(zygote)));
+        zygotes
+            .by_owner
+            .retain(|_, zygote| Arc::ptr_eq(&zygote.program, program));
+        if let Some(zygote) = zygotes.by_owner.get(owner) {
+            return Ok((!zygote.has_failed()).then(|| Arc::clone(zygote)));
         }
         if !is_binary(&program.path)? {
             return Ok(None);
         }
 
+        let zygote = match zygotes.spare.take() {
+            Some(spare) if !spare.is_outdated(program) && !spare.has_failed() => spare,
+            _ => self.start_zygote(program, spawn)?,
+        };
+        zygote.waiting.lock().take();
+        zygotes
+            .by_owner
+            .insert(owner.to_owned(), Arc::clone(&zygote));
+        zygotes.assigned_at = Some(Instant::now());
+        Ok(Some(zygote))
+    }
+
+    fn start_zygote(&self, program: &Arc<Program>, model: &Spawn) -> io::Result<Arc<Zygote>> {
         let (socket, far_end) = socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
             SocketFlags::CLOEXEC,
             None,
         )?;
-        let process = start_zygote(program, spawn, far_end)?;
+        let process = start_process(program, model, far_end)?;
+
+        let assigned = CancellationToken::new();
         let zygote = Arc::new(Zygote {
             program: Arc::clone(program),
             socket,
+            started_at: Instant::now(),
             has_failed: AtomicBool::new(false),
+            waiting: Mutex::new(Some(assigned.clone().drop_guard())),
         });
-        zygotes.insert(owner.to_owned(), Arc::clone(&zygote));
-        tokio::spawn(retire(
-            Arc::downgrade(&self.0),
-            Arc::downgrade(&zygote),
-            process,
-        ));
-        Ok(Some(zygote))
+        let registry = Arc::downgrade(&self.0);
+        tokio::spawn(retire(registry, Arc::downgrade(&zygote), process, assigned));
+        Ok(zygote)
+    }
+}
+
+impl Zygote {
+    fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Whether a spare zygote must be replaced. One that has failed stays for a while, because the next one may, too.
+    fn is_outdated(&self, program: &Arc<Program>) -> bool {
+        let lifetime = if self.has_failed() {
+            LIFETIME
+        } else {
+            SPARE_LIFETIME
+        };
+        !Arc::ptr_eq(&self.program, program) || self.started_at.elapsed() > lifetime
     }
 }
 
@@ -118,9 +189,9 @@ fn is_binary(program: &Path) -> io::Result<bool> {
 }
 
 /// Starts a zygote with those settings of `model` that copies inherit.
-fn start_zygote(program: &Program, model: &Spawn, socket: OwnedFd) -> io::Result<Process> {
+fn start_process(program: &Program, model: &Spawn, socket: OwnedFd) -> io::Result<Process> {
     let mut env = model.env.clone();
-    env.retain(|(name, _)| *name != preload::VARIABLE);
+    env.retain(|(name, _)| ![preload::VARIABLE, SETTINGS_VARIABLE].contains(name));
     env.push((protocol::VARIABLE, model.program.clone().into()));
     if program.supports.early_types {
         env.push((protocol::TYPES_VARIABLE, "1".into()));
@@ -141,13 +212,25 @@ fn start_zygote(program: &Program, model: &Spawn, socket: OwnedFd) -> io::Result
     })
 }
 
-/// Ends a zygote after its [`LIFETIME`], and reaps its process.
-async fn retire(zygotes: Weak<ByOwner>, zygote: Weak<Zygote>, process: Process) {
+/// Ends a zygote [`LIFETIME`] after it was assigned or dropped, and reaps its process.
+async fn retire(
+    zygotes: Weak<Mutex<Registry>>,
+    zygote: Weak<Zygote>,
+    process: Process,
+    assigned: CancellationToken,
+) {
+    if assigned.run_until_cancelled(process.wait()).await.is_some()
+        && let Some(spare) = zygote.upgrade()
+    {
+        spare.has_failed.store(true, Ordering::Relaxed);
+    }
+
     let forget = async {
         sleep(LIFETIME).await;
         if let Some(zygotes) = zygotes.upgrade() {
             zygotes
                 .lock()
+                .by_owner
                 .retain(|_, other| Arc::as_ptr(other) != zygote.as_ptr());
         }
     };

@@ -32,7 +32,6 @@ pub mod network;
 pub mod other_qemu;
 pub mod pages;
 pub mod panics;
-pub mod probe;
 pub mod processes;
 pub mod pulse;
 pub mod random;

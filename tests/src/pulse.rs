@@ -118,7 +118,7 @@ pub fn on_disk(data: &Path, vm: &Value) -> anyhow::Result<Vec<Record>> {
         record.image_disk.as_deref(),
         &record.image_layers,
     );
-    let source = format!("json:{}", spec::disk_chain(&chain, None));
+    let source = format!("json:{}", spec::disk_chain(&chain));
     let (raw, file) = (work.path().join("disk.raw"), work.path().join("pulse"));
     let convert = Command::new("qemu-img")
         .args(["convert", "-O", "raw", &source])

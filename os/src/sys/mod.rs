@@ -7,3 +7,4 @@ pub mod readiness;
 pub mod shared_words;
 pub mod spawn;
 pub mod write_back;
+pub mod writers;

@@ -11,6 +11,8 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+
 /// Parameters for starting a process.
 #[derive(Debug)]
 pub struct Spawn {
@@ -29,8 +31,6 @@ pub struct Spawn {
     pub output: std::fs::File,
     /// User id and group id of the process; `None` for those of the agent.
     pub user: Option<(u32, u32)>,
-    /// Supplementary groups. Ignored if `user` is `None`.
-    pub cgroups: Vec<u32>,
     /// Nice value. One below the caller's own needs a privilege.
     pub nice: i32,
     /// Whether the process may use transparent huge pages.
@@ -63,7 +63,6 @@ impl Spawn {
             fds: Vec::new(),
             output,
             user: None,
-            cgroups: Vec::new(),
             nice: 0,
             huge_pages: true,
             merge_memory: false,
@@ -97,13 +96,25 @@ pub fn become_user(uid: u32, gid: u32) -> io::Result<()> {
     check(unsafe { libc::setresgid(gid, gid, gid) })?;
     // SAFETY: the call does not access our memory.
     check(unsafe { libc::setresuid(uid, uid, uid) })?;
-    Ok(())
+    forbid_core_dumps()
+}
+
+/// Keeps the kernel from dumping this process's memory, which may contain that of guests. A change of the user, and the
+/// execution of a program, undo this.
+pub fn forbid_core_dumps() -> io::Result<()> {
+    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
 /// Moves the calling thread into a new network namespace.
 pub(crate) fn leave_network() -> io::Result<()> {
     // SAFETY: the call does not access our memory.
     check(unsafe { libc::unshare(libc::CLONE_NEWNET) }).map(drop)
+}
+
+/// Moves the calling thread into a copy of its mount namespace, with a root and a working directory of its own.
+pub(crate) fn leave_mounts() -> io::Result<()> {
+    // SAFETY: the call does not access our memory.
+    check(unsafe { libc::unshare(libc::CLONE_NEWNS) }).map(drop)
 }
 
 /// Makes the calling thread's next child the first process of a new PID namespace.
@@ -123,7 +134,7 @@ pub(crate) fn start_loopback() -> io::Result<()> {
     check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &request) }).map(drop)
 }
 
-/// Starts a process. It has only the given groups and cannot gain privileges.
+/// Starts a process. It cannot gain privileges.
 pub fn spawn(what: Spawn) -> io::Result<Child> {
     let Spawn {
         program,
@@ -133,7 +144,6 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
         fds,
         output,
         user,
-        cgroups,
         nice,
         huge_pages,
         merge_memory,
@@ -202,7 +212,7 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
             let _not_now = write_file(OWN_AUTOGROUP, group_nice.as_bytes());
             libc::umask(0o077);
             if let Some((uid, gid)) = user {
-                check(libc::setgroups(cgroups.len(), cgroups.as_ptr()))?;
+                check(libc::setgroups(0, std::ptr::null()))?;
                 check(libc::setresgid(gid, gid, gid))?;
                 check(libc::setresuid(uid, uid, uid))?;
             }
@@ -217,8 +227,6 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
 
 /// Nice value of a QEMU process at its start.
 pub const GUEST_NICE: i32 = 5;
-/// Nice value of a QEMU process that nobody waits for. The kernel's lowest priority.
-pub const LAST_NICE: i32 = 19;
 
 /// The nice value of the process's session (autogroup). If the kernel schedules by sessions (`CONFIG_SCHED_AUTOGROUP`,
 /// which Debian uses for processes without a control group), a process's own nice value only counts within its session.

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     disk,
+    loan::{Loan, Mode},
     names::LayerName,
     qmp::{BlockResize, BlockdevAdd, BlockdevSnapshot, QueryBlock},
     record::VmRecord,
@@ -55,11 +56,6 @@ impl DiskChain {
         Ok(chain)
     }
 
-    /// Records the size of a disk that is being attached.
-    pub fn note_size(&mut self, bytes: u64) {
-        self.known_size = Some(bytes);
-    }
-
     /// Returns the size of the disk as the guest sees it, bytes.
     pub async fn size(&mut self, vm: &Instance) -> Result<u64, MachineError> {
         if self.known_size.is_none() {
@@ -92,6 +88,12 @@ impl DiskChain {
         // boot. So an overlay that QEMU failed to open is dropped, and an open one grows first.
         if self.spare.is_none() {
             vm.update_record(|record| record.next_layer = None)?;
+        }
+
+        if vm.record.is_confined {
+            let limit = disk::max_file_bytes(&vm.engine.layout, vm.record.layers.first(), size);
+            let limited = vm.process.limit_file_size(vm.record.user, limit);
+            limited.map_err(system("cannot let QEMU grow its disk"))?;
         }
 
         self.known_size = None;
@@ -131,8 +133,9 @@ impl DiskChain {
         vm.save_record()?;
         failpoint::reached("capture.overlay-saved");
 
-        vm.qmp
-            .run(BlockdevAdd(overlay_node(&disk::layer_node(name))))
+        let node = disk::layer_node(name);
+        let loan = Loan::once(&node.path, Mode::ReadWrite);
+        vm.run_with(vec![loan], BlockdevAdd(overlay_node(&node)))
             .await?;
         self.spare = Some(name.clone());
         failpoint::reached("capture.overlay-open");

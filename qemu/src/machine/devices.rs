@@ -4,7 +4,7 @@
 //! written. So the next capture copies all of them, provided that no scan removes the marks while a device is plugged
 //! in.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, os::unix::fs::symlink, path::PathBuf, time::Duration};
 
 use os::{
     failpoint,
@@ -20,6 +20,8 @@ use super::{
     instance::Instance,
 };
 use crate::{
+    layout::make_open_folders,
+    loan::{Loan, Mode},
     qmp::{DeviceAdd, DeviceDel, Event, QmpError, QomList},
     spec::FREE_PORTS,
 };
@@ -32,6 +34,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Memory that QEMU may pin beyond the guest's, for firmware, bytes.
 const OTHER_MEMORY: u64 = 256 << 20;
 
+const CANNOT_GIVE: &str = "cannot give QEMU a device";
+const CANNOT_PROTECT: &str = "cannot protect a device";
+
 /// Plugs in those devices that are missing, each into the port of its position. Returns false if none was missing.
 pub(super) async fn plug(
     vm: &mut Instance,
@@ -43,14 +48,12 @@ pub(super) async fn plug(
 
     // The disk for the first boot has the last port until the guest runs.
     for (port, device) in (0..FREE_PORTS - u32::from(vm.record.has_seed)).zip(devices) {
-        let mut added = Ok(());
         if !present.contains(&format!("{PREFIX}{port}")) {
-            added = add(vm, capturer, port, device).await;
+            add(vm, capturer, port, device).await?;
             is_new = true;
         }
-        // QEMU keeps the open file. Its user id will belong to another VM one day.
-        vfio::allow(device.group, None).map_err(system("cannot protect a device"))?;
-        added?;
+        // An agent may have ended before it took the device back from the user.
+        vfio::allow(device.group, None).map_err(system(CANNOT_PROTECT))?;
     }
     Ok(is_new)
 }
@@ -62,6 +65,8 @@ async fn add(
     device: &Passed,
 ) -> Result<(), MachineError> {
     let deadline = Instant::now() + TIMEOUT;
+    // An agent that ended before QEMU took the group has left it among the loans.
+    vm.lend(Vec::new()).await?;
     while vfio::is_busy(device.group) {
         if Instant::now() > deadline {
             return Err(NotReady::DeviceBusy.into());
@@ -84,15 +89,54 @@ async fn add(
     )
     .map_err(|error| system("cannot let QEMU pin its memory")(error.into()))?;
 
-    let user = vm.record.user.map(|(user, _)| user);
-    vfio::allow(device.group, user).map_err(system("cannot give QEMU a device"))?;
-    failpoint::reached("device.allowed");
-
     let id = format!("{PREFIX}{port}");
     let bus = format!("port{port}");
     let options = json!({"driver": "vfio-pci", "id": id, "bus": bus, "sysfsdev": device.folder});
-    vm.qmp.run(DeviceAdd(options)).await?;
+    if vm.record.is_confined {
+        add_confined(vm, device, DeviceAdd(options)).await?;
+    } else {
+        add_unconfined(vm, device, DeviceAdd(options)).await?;
+    }
     failpoint::reached("device.plugged");
+    Ok(())
+}
+
+/// Lends QEMU the files of VFIO. QEMU reads the number of the group from `/sys`, so its root folder gets that one link.
+async fn add_confined(
+    vm: &Instance,
+    device: &Passed,
+    command: DeviceAdd,
+) -> Result<(), MachineError> {
+    let root = PathBuf::from(format!("/proc/{}/root", vm.pid()));
+    let folder = root.join(device.folder.strip_prefix("/").unwrap_or(&device.folder));
+    let link = folder.join("iommu_group");
+    if !link.is_symlink() {
+        make_open_folders(&root, &device.folder)
+            .and_then(|()| symlink(device.group.to_string(), &link))
+            .map_err(system(CANNOT_GIVE))?;
+    }
+    failpoint::reached("device.allowed");
+
+    let group = vfio::group_file(device.group).display().to_string();
+    let loans = [vfio::CONTAINER.to_owned(), group].map(|path| Loan::once(path, Mode::ReadWrite));
+    vm.run_with(loans.into(), command).await?;
+    // QEMU does not take a file that it has open for another device.
+    vm.lend(Vec::new()).await
+}
+
+/// Lets the process of an older agent open the device.
+async fn add_unconfined(
+    vm: &Instance,
+    device: &Passed,
+    command: DeviceAdd,
+) -> Result<(), MachineError> {
+    let user = vm.record.user.map(|(user, _)| user);
+    vfio::allow(device.group, user).map_err(system(CANNOT_GIVE))?;
+    let added = vm.qmp.run(command).await;
+
+    // QEMU keeps the open file. Its user id will belong to another VM one day.
+    vfio::allow(device.group, None).map_err(system(CANNOT_PROTECT))?;
+    added?;
     Ok(())
 }
 

@@ -1,15 +1,36 @@
 //! What all machines of a node share. The daemon creates it.
 
-use std::sync::{Arc, atomic::AtomicBool};
+use std::{
+    fs::File,
+    io,
+    sync::{Arc, atomic::AtomicBool},
+};
 
-use os::{cgroups::Cgroups, jail::NetworkJail, priority::Priorities};
+use os::{
+    cgroups::Cgroups,
+    oom,
+    priority::{self, Priorities},
+    sys::spawn::Spawn,
+};
 use parking_lot::RwLock;
 
 use super::capture::EarlyBases;
 use crate::{
-    bases::Bases, disk::Overlays, layer_use::LayerUse, layout::Layout, memory::Tracking,
-    program::Qemu, shared_memory::Tmpfs, working_sets::WorkingSets, zygote::Zygotes,
+    bases::Bases,
+    confinement::Confinement,
+    disk::Overlays,
+    layer_use::LayerUse,
+    layout::Layout,
+    memory::Tracking,
+    program::{Program, Qemu},
+    shared_memory::Tmpfs,
+    working_sets::WorkingSets,
+    zygote::Zygotes,
 };
+
+/// Lets all threads of QEMU allocate from one heap (mallopt(3), `M_ARENA_MAX`). With a heap for each thread, a fork
+/// needs 1.3 MiB more memory.
+const ALLOCATION: &str = "glibc.malloc.arena_max=1";
 
 /// State that all machines of a node share.
 #[derive(Debug)]
@@ -39,8 +60,9 @@ pub struct Engine {
     pub aslr: bool,
     /// Creates the control groups of QEMU processes.
     pub cgroups: Cgroups,
-    /// The network namespace of QEMU processes. `None` if the host lets the agent create none.
-    pub jail: Option<NetworkJail>,
+    pub confinement: Arc<Confinement>,
+    /// Whether a first capture waits until the kernel confirms that the process cannot write to the sealed memory.
+    pub verifies_seals: bool,
     /// The DNS search domains of guests that are started from now on.
     pub search: RwLock<Vec<String>>,
     /// Sets the scheduling priorities of QEMU processes.
@@ -51,4 +73,31 @@ pub struct Engine {
     pub host_boot: String,
     /// Locked for writing while a VM's folder is renamed, and for reading while all VM folders are listed.
     pub naming: RwLock<()>,
+}
+
+impl Engine {
+    /// Starts a spare zygote for the next fork, unless there is one or the node has no zygotes. Must be called within the
+    /// async runtime.
+    pub fn keep_spare_zygote(&self) -> io::Result<()> {
+        let (Some(zygotes), Ok(program)) = (&self.zygotes, self.qemu.program()) else {
+            return Ok(());
+        };
+        zygotes.keep_spare(&program, || {
+            self.spawn(&program, File::options().write(true).open("/dev/null")?)
+        })
+    }
+
+    /// Returns the settings that all QEMU processes of the node have. Copies inherit them from their zygote.
+    pub(super) fn spawn(&self, program: &Program, output: File) -> io::Result<Spawn> {
+        let mut spawn = self.confinement.spawn(program, output)?;
+        spawn.env.push(("GLIBC_TUNABLES", ALLOCATION.into()));
+        Ok(Spawn {
+            // A thread waits until the program is executed, so the process must not wait for guests until then.
+            nice: priority::own_nice(),
+            merge_memory: self.merge_memory,
+            aslr: self.aslr,
+            oom_score: Some(oom::WAITING),
+            ..spawn
+        })
+    }
 }

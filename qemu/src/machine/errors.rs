@@ -1,6 +1,6 @@
 //! Errors of a machine.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{io, time::Duration};
 
 use os::process::Exit;
 
@@ -16,16 +16,6 @@ pub enum MachineError {
         exit: Exit,
         /// End of QEMU's log.
         log: String,
-    },
-    /// The user of the VM may not run QEMU.
-    #[error("cannot start {} as the VM's user {uid}: {advice}", program.display())]
-    Denied {
-        /// Path of QEMU.
-        program: PathBuf,
-        /// User id of the VM.
-        uid: u32,
-        /// The cause, and what to do.
-        advice: String,
     },
     /// The migration stream could not be loaded.
     #[error("the snapshot did not load: {0}")]

@@ -1,8 +1,9 @@
 //! A QEMU process with its connections and its record. All other parts of a machine act through it.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom},
+    io::{Read as _, Seek as _, SeekFrom},
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -16,18 +17,23 @@ use tokio::{
 
 use super::{
     engine::Engine,
-    errors::{MachineError, system},
+    errors::{MachineError, in_thread, system},
 };
 use crate::{
+    confinement,
     console::Console,
     hardware::Device,
     layout::VmDir,
+    loan::Loan,
     memory_slots::Grant,
     network_link::Card,
     port::{Port, PortHold},
     preload::Library,
     program::features::Supports,
-    qmp::{Cont, Event, JobStatus, Qmp, QmpError, QueryStatus, RunState, ShutdownCause, Stop},
+    qmp::{
+        Cont, Event, JobStatus, Qmp, QmpCommand, QmpError, QueryStatus, RunState, ShutdownCause,
+        Stop,
+    },
     record::VmRecord,
     spec::SEED,
 };
@@ -38,6 +44,8 @@ const ENDING_TIMEOUT: Duration = Duration::from_secs(1);
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of bytes from the end of QEMU's log that are added to an error.
 const LOG_TAIL: u64 = 600;
+/// Number of bytes from the end of QEMU's log in which refused system calls are searched.
+const REFUSALS_TAIL: u64 = 16 << 10;
 
 /// State of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,6 +163,38 @@ impl Instance {
     /// The library that is preloaded into the process. Processes of released agents do not answer.
     pub fn library(&self) -> Library {
         Library::new(self.dir.clone(), self.record.hardware.memory_bytes)
+    }
+
+    /// Lets the process open these files, instead of those that it was lent before. The process of an older agent opens
+    /// its files by itself.
+    pub async fn lend(&self, loans: Vec<Loan>) -> Result<(), MachineError> {
+        if !self.record.is_confined {
+            return Ok(());
+        }
+
+        let library = self.library();
+        let data = self.engine.layout.root().to_owned();
+        in_thread("cannot pass files to QEMU", move || {
+            library.lend(&data, &loans)
+        })
+        .await
+    }
+
+    /// Runs a command that opens the files of `loans`. Afterwards the process has only those that QEMU keeps open.
+    pub async fn run_with<C: QmpCommand>(
+        &self,
+        loans: Vec<Loan>,
+        command: C,
+    ) -> Result<C::Answer, MachineError> {
+        let is_any_reusable = loans.iter().any(|loan| loan.is_reusable);
+        self.lend(loans).await?;
+
+        let answer = self.qmp.run(command).await;
+        let is_refused = matches!(answer, Err(QmpError::Refused { .. }));
+        if is_refused || (is_any_reusable && answer.is_ok()) {
+            self.lend(Vec::new()).await?;
+        }
+        Ok(answer?)
     }
 
     /// Gives the process priority over those of other guests until the result is dropped.
@@ -314,9 +354,7 @@ impl Instance {
 
 /// Returns the end of QEMU's log on one line.
 pub(super) fn log_tail(dir: &VmDir) -> String {
-    // If the log cannot be read, the error just lacks this part.
-    let tail = read_log_end(dir).unwrap_or_default();
-    String::from_utf8_lossy(&tail)
+    read_log_end(dir, LOG_TAIL)
         .trim()
         .lines()
         .map(str::trim)
@@ -326,13 +364,18 @@ pub(super) fn log_tail(dir: &VmDir) -> String {
         .join("; ")
 }
 
-/// Reads only the end, because QEMU can write any amount to its log.
-fn read_log_end(dir: &VmDir) -> io::Result<Vec<u8>> {
-    let mut log = File::open(dir.qemu_log())?;
-    let length = log.metadata()?.len();
-    log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL)))?;
+/// Returns the system calls that were refused to a VM's current or last process.
+pub fn refused_calls(dir: &VmDir) -> BTreeSet<String> {
+    confinement::refused_calls(&read_log_end(dir, REFUSALS_TAIL))
+}
 
+/// Reads only the end, because QEMU can write any amount to its log. A log that cannot be read counts as empty.
+fn read_log_end(dir: &VmDir, most: u64) -> String {
     let mut bytes = Vec::new();
-    log.take(LOG_TAIL).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    let _unreadable = File::open(dir.qemu_log()).and_then(|mut log| {
+        let length = log.metadata()?.len();
+        log.seek(SeekFrom::Start(length.saturating_sub(most)))?;
+        log.take(most).read_to_end(&mut bytes)
+    });
+    String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -73,6 +73,4 @@ pub enum StartPriority {
     Awaited,
     /// Like a guest.
     Normal,
-    /// Nobody waits for the process. It has the lowest priority until it gets its disk.
-    Reserve,
 }

@@ -17,6 +17,7 @@ use crate::{
     hardware::Device,
     layer_disk::{self, EMPTY, ID, LayerDisk, WINDOW_BYTES},
     layout::{LAYER_DISK, share, write_whole},
+    loan::{Loan, Mode},
     qmp::{BlockdevAdd, BlockdevDel, QomSet},
 };
 
@@ -145,8 +146,11 @@ async fn open_node(
     write_descriptor(vm, files).map_err(system(cannot))?;
 
     let name = NODES[usize::from(old == Some(NODES[0]))];
-    let file = json!({"driver": "file", "filename": vm.dir.layer_disk_for_qemu()});
+    let file = json!({"driver": "file", "filename": vm.dir.file_for_qemu(LAYER_DISK)});
     let node = json!({"driver": "vmdk", "node-name": name, "read-only": true, "file": file});
-    vm.qmp.run(BlockdevAdd(node)).await?;
+    let loans = layer_disk::files(files)
+        .chain([LAYER_DISK.to_owned()])
+        .map(|file| Loan::reusable(vm.dir.file_for_qemu(&file), Mode::Read));
+    vm.run_with(loans.collect(), BlockdevAdd(node)).await?;
     Ok(name)
 }

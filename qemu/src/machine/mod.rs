@@ -7,7 +7,6 @@
 pub mod capture;
 mod chain;
 mod claim;
-mod denied;
 mod devices;
 mod disk_rates;
 mod end;
@@ -31,10 +30,11 @@ mod size;
 mod spawn;
 mod start;
 pub mod starter;
+pub mod trial;
 
 use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc};
 
-use os::{priority::RaisedPriority, process::ProcessId, vfio::Passed};
+use os::{failpoint, priority::RaisedPriority, process::ProcessId, vfio::Passed};
 use tokio::{
     sync::{broadcast, watch},
     time::Instant,
@@ -59,7 +59,6 @@ use crate::{
     console::Wire,
     hardware::Device,
     layer_disk::LayerDisk,
-    layout,
     memory::MainMemory,
     memory_slots::Grant,
     names::{BaseName, LayerName, StreamName, VmName},
@@ -77,9 +76,8 @@ pub use self::{
     end::{Ending, kill_unclaimed},
     engine::Engine,
     errors::{LoadProblem, MachineError, NotReady},
-    instance::GuestState,
+    instance::{GuestState, refused_calls},
     launch::{Launch, StartPriority},
-    load::Shape,
     rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
 };
@@ -253,17 +251,9 @@ impl Machine {
 
 /// Loading, starting and pausing the guest.
 impl Machine {
-    /// Adds the disk to a machine that was started without one, and creates its devices. After this the machine can
-    /// load a stream.
-    pub async fn attach_disk(&mut self, shape: Shape) -> Result<(), MachineError> {
-        self.disk.note_size(shape.disk_bytes);
-        self.loader.attach_disk(&mut self.vm, shape).await
-    }
-
     /// Loads a stream. The machine must have been started for one.
     pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
-        let file = layout::stream(stream.name());
-        self.loader.load(&mut self.vm, stream, &file).await?;
+        self.loader.load(&mut self.vm, stream).await?;
 
         if let Some(memory) = self.loader.memory.take() {
             self.recorder = Recorder::after_load(&self.vm, stream.name(), memory);
@@ -277,7 +267,9 @@ impl Machine {
         stream: &CheckedStream,
         disk_bytes: u64,
     ) -> Result<(), MachineError> {
-        self.loader.load_starter(&mut self.vm, stream).await?;
+        self.vm.has_starter = true;
+        failpoint::write("starter.loading").map_err(system("cannot load the starter"))?;
+        self.loader.load(&mut self.vm, stream).await?;
         self.disk.grow(&mut self.vm, disk_bytes).await
     }
 

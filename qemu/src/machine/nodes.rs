@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{errors::MachineError, instance::Instance};
 use crate::{
     disk,
+    loan::{Loan, Mode},
     qmp::{BlockdevDel, BlockdevReopen, Qmp, QmpError, QueryBlock, QueryBlockstats},
     spec::{DiskNode, backed_node},
 };
@@ -45,7 +46,10 @@ pub(super) async fn reopen(
 ) -> Result<(), MachineError> {
     let backing = backing.map(|disk| disk.node.as_str());
     let options = vec![backed_node(disk, writable, backing)];
-    vm.qmp.run(BlockdevReopen { options }).await?;
+    // QEMU opens the file again only if the node was writable until now.
+    let loan = (!writable).then(|| Loan::reusable(&disk.path, Mode::Read));
+    vm.run_with(Vec::from_iter(loan), BlockdevReopen { options })
+        .await?;
     Ok(())
 }
 

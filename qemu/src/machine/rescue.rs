@@ -2,10 +2,9 @@
 //! them.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Write as _},
-    os::unix::fs::{OpenOptionsExt as _, fchown},
-    path::{Path, PathBuf},
+    path::{self, Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -62,18 +61,15 @@ impl Rescue {
         launch: &Launch,
     ) -> Result<RescueOutcome, MachineError> {
         let dir = engine.layout.vm(&launch.vm);
-        let user = launch.user;
-        dir.create(user)
+        dir.create(launch.user)
             .map_err(system("cannot create the VM's folder"))?;
 
-        // QEMU's user may not be able to read the originals.
-        let kernel = dir.kernel_for_qemu();
+        let kernel = path::absolute(&self.kernel).map_err(system("cannot find the tiny image"))?;
         let initrd = dir.initrd_for_qemu();
-        let copies = [&kernel, &initrd].map(|path| engine.layout.root().join(path));
-        let [kernel_copy, initrd_copy] = copies.clone();
-        in_thread("cannot copy the kernel of the tiny image", move || {
-            copy(&self.kernel, &[], &kernel_copy, user)?;
-            copy(&self.initrd, &self.archive, &initrd_copy, user)
+        let copy = engine.layout.root().join(&initrd);
+        let to = copy.clone();
+        in_thread("cannot copy the initrd of the tiny image", move || {
+            copy_and_append(&self.initrd, &self.archive, &to)
         })
         .await?;
 
@@ -82,7 +78,7 @@ impl Rescue {
         devices.retain(|device| [Device::Disk, Device::Pit, Device::Rtc].contains(device));
         let launch = Launch {
             start: Start::Boot {
-                kernel,
+                kernel: kernel.display().to_string(),
                 initrd: Some(initrd),
                 cmdline: self.cmdline,
             },
@@ -98,11 +94,11 @@ impl Rescue {
         };
 
         let launched = Machine::launch(engine, launch).await;
-        let removed = copies.iter().try_for_each(|copy| remove_if_there(copy));
+        let removed = remove_if_there(&copy);
         let mut machine = launched?;
 
         let job = async {
-            removed.map_err(system("cannot remove the copy of a kernel"))?;
+            removed.map_err(system("cannot remove the copy of an initrd"))?;
             machine.vm.cont().await?;
             timeout(TIMEOUT, machine.ended()).await.ok().transpose()
         };
@@ -120,15 +116,10 @@ impl Rescue {
     }
 }
 
-/// Copies a file for `user`, and appends `more`.
-fn copy(from: &Path, more: &[u8], to: &Path, user: Option<(u32, u32)>) -> io::Result<()> {
-    let mut options = fs::OpenOptions::new();
-    let options = options.write(true).create(true).truncate(true).mode(0o600);
-    let mut copy = options.open(to)?;
+fn copy_and_append(from: &Path, more: &[u8], to: &Path) -> io::Result<()> {
+    let mut copy = File::create(to)?;
     io::copy(&mut File::open(from)?, &mut copy)?;
     copy.write_all(more)?;
-    // Otherwise `initrd::pad` would make its own copy, at this path.
-    copy.set_len(copy.metadata()?.len().next_multiple_of(os::PAGE as u64))?;
-    let (uid, gid) = user.unzip();
-    fchown(copy, uid, gid)
+    // Otherwise `initrd::prepare` would make its own copy, at this path.
+    copy.set_len(copy.metadata()?.len().next_multiple_of(os::PAGE as u64))
 }

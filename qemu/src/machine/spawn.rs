@@ -1,36 +1,38 @@
-//! Executes QEMU with its arguments, descriptors, user and control group. Called by [`super::start`].
+//! Starts QEMU with its arguments, descriptors, files and control group. Called by [`super::start`].
 
-use std::{ffi::OsString, fs, io, os::fd::OwnedFd, path::PathBuf, sync::Arc};
+use std::{
+    ffi::OsString,
+    fs::File,
+    io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use os::{
-    jail::NetworkJail,
-    oom, priority,
     process::Process,
     sys::spawn::{FIRST_FD, Spawn},
 };
 
 use super::{
-    denied,
     engine::Engine,
-    errors::{MachineError, system},
+    errors::{MachineError, in_thread, system},
     launch::Launch,
     network,
 };
 use crate::{
+    confinement::{Rights, add_descriptor, ensure_no_writers},
     disk,
     hardware::{Accelerator, Device},
     kvm,
-    layout::{self, SocketPath, VmDir},
+    layout::{SocketPath, VmDir},
+    loan::{Loan, Mode},
     memory::Tracking,
     network_link, preload,
     program::Program,
     shared_memory::Tmpfs,
-    spec::{self, CommandLine, Descriptors},
+    spec::{self, CommandLine, Descriptors, DiskNode, Start},
 };
-
-/// Lets all threads of QEMU allocate from one heap (mallopt(3), `M_ARENA_MAX`). With a heap for each thread, a fork
-/// needs 1.3 MiB more memory.
-const ALLOCATION: &str = "glibc.malloc.arena_max=1";
 
 /// Name of the socket of a machine's serial port.
 pub(super) const PORT_SOCKET: &str = "port";
@@ -56,83 +58,112 @@ impl Sockets {
 
 /// Starts the process. Also returns the path of its control group, if it has one.
 pub(super) async fn spawn(
-    engine: &Engine,
+    engine: &Arc<Engine>,
     program: &Arc<Program>,
     dir: &VmDir,
     launch: &Launch,
     sockets: &Sockets,
     tmpfs: Option<&Tmpfs>,
 ) -> Result<(Process, Option<PathBuf>), MachineError> {
-    let arguments = arguments(engine, dir, launch);
-    let mut fds = qemu_descriptors(dir, launch, sockets)?;
-    let settings = add_library_descriptors(&mut fds, dir, launch, tmpfs)?;
-    let env = vec![
-        ("GLIBC_TUNABLES", ALLOCATION.into()),
-        ("LD_PRELOAD", layout::TRACKING_LIBRARY.into()),
-        (preload::VARIABLE, settings.into()),
-    ];
-
-    let output = fs::File::options()
+    let output = File::options()
         .append(true)
         .open(dir.qemu_log())
         .map_err(system("cannot open QEMU's log"))?;
-    let jail = engine
-        .jail
-        .as_ref()
-        .map(NetworkJail::descriptor)
-        .transpose();
+    let common = engine.spawn(program, output);
+    let arguments = arguments(engine, dir, launch);
+    let mut spawn = Spawn {
+        args: arguments.into_iter().map(OsString::from).collect(),
+        fds: qemu_descriptors(dir, launch, sockets)?,
+        huge_pages: uses_huge_pages(engine, launch),
+        ..common.map_err(system("cannot open the network namespace"))?
+    };
+    add_memory(&mut spawn, dir, launch, tmpfs)?;
 
-    let cannot_group = "cannot create a control group for the VM";
-    let group = engine
+    let (cgroup, procs) = engine
         .cgroups
         .prepare(&launch.vm.0, &launch.limits)
-        .map_err(system(cannot_group))?;
-    let procs = group.as_ref().map(|group| group.procs.try_clone());
+        .map_err(system("cannot create a control group for the VM"))?
+        .map(|group| (group.path, group.procs))
+        .unzip();
+    spawn.group = procs;
 
-    let spawn = Spawn {
-        program: program.path.clone(),
-        args: arguments.into_iter().map(OsString::from).collect(),
-        env,
-        directory: engine.layout.root().to_owned(),
-        fds,
-        output,
-        user: launch.user,
-        cgroups: supplementary_groups(engine, launch),
-        // A thread waits until the program is executed, so the process must not wait for guests until then.
-        nice: priority::own_nice(),
-        huge_pages: uses_huge_pages(engine, launch),
-        merge_memory: engine.merge_memory,
-        aslr: engine.aslr,
-        oom_score: Some(oom::WAITING),
-        group: procs.transpose().map_err(system(cannot_group))?,
-        network: jail.map_err(system("cannot open the network namespace"))?,
+    let starting = {
+        let engine = Arc::clone(engine);
+        let program = Arc::clone(program);
+        let rights = rights(&engine, dir, launch);
+        let launch = launch.clone();
+        let cgroup = cgroup.clone();
+        move || start_confined(&engine, &program, &launch, spawn, rights, cgroup.as_deref())
     };
+    let started = in_thread("cannot start QEMU", starting).await;
 
-    let cgroup = group.map(|group| group.path);
-    match start_process(engine, program, launch.owner.clone(), spawn, cgroup.clone()).await {
-        Ok(process) => Ok((process, cgroup)),
-        Err(error) => {
-            if let Some(cgroup) = &cgroup {
-                engine.cgroups.remove(cgroup);
-            }
-            Err(explain_failure(program, launch, error))
-        }
+    if let (Err(_), Some(cgroup)) = (&started, &cgroup) {
+        engine.cgroups.remove(cgroup);
+    }
+    Ok((started?, cgroup))
+}
+
+/// Opens the process's files, and starts it. Blocks.
+fn start_confined(
+    engine: &Engine,
+    program: &Arc<Program>,
+    launch: &Launch,
+    mut spawn: Spawn,
+    rights: Rights,
+    cgroup: Option<&Path>,
+) -> io::Result<Process> {
+    // Confined processes take no locks, so QEMU would not notice a second writer.
+    if let Some(layer) = launch.layers.first().filter(|_| !launch.new_layer) {
+        File::open(engine.layout.layer(layer))
+            .and_then(|file| ensure_no_writers(&file))
+            .map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))?;
+    }
+
+    let data = engine.layout.root();
+    engine
+        .confinement
+        .apply(&mut spawn, program, data, rights)?;
+    match (&engine.zygotes, &launch.owner) {
+        (Some(zygotes), Some(owner)) => zygotes.start(owner, program, spawn, cgroup),
+        _ => Process::start(spawn),
     }
 }
 
-async fn start_process(
-    engine: &Engine,
-    program: &Arc<Program>,
-    owner: Option<String>,
-    spawn: Spawn,
-    cgroup: Option<PathBuf>,
-) -> io::Result<Process> {
-    let Some((zygotes, owner)) = engine.zygotes.clone().zip(owner) else {
-        return Process::start(spawn);
-    };
-    let program = Arc::clone(program);
-    tokio::task::spawn_blocking(move || zygotes.start(&owner, &program, spawn, cgroup.as_deref()))
-        .await?
+/// Returns the user of the process, and the files that [`arguments`] names.
+fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
+    let mut disk = disk_chain(launch).into_iter().map(|node| node.path);
+    let mut loans = Vec::from_iter(disk.next().map(|top| Loan::once(top, Mode::ReadWrite)));
+
+    let mut read_only: Vec<String> = disk.collect();
+    read_only.extend(launch.seed.as_ref().map(|_| dir.seed_for_qemu()));
+    if let Start::Boot { kernel, initrd, .. } = &launch.start {
+        read_only.push(kernel.clone());
+        read_only.extend(initrd.clone());
+    }
+    loans.extend(
+        read_only
+            .into_iter()
+            .map(|path| Loan::reusable(path, Mode::Read)),
+    );
+    loans.extend(kvm::loan(launch.hardware.accelerator));
+
+    Rights {
+        user: launch.user,
+        max_file_bytes: disk::max_file_bytes(
+            &engine.layout,
+            launch.layers.first(),
+            launch.disk_bytes,
+        ),
+        loans,
+    }
+}
+
+fn disk_chain(launch: &Launch) -> Vec<DiskNode> {
+    disk::chain(
+        &launch.layers,
+        launch.image_disk.as_deref(),
+        &launch.image_layers,
+    )
 }
 
 fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
@@ -143,11 +174,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         name: &format!("fp-{}", launch.vm),
         hardware,
         start: launch.start.clone(),
-        disk: &disk::chain(
-            &launch.layers,
-            launch.image_disk.as_deref(),
-            &launch.image_layers,
-        ),
+        disk: &disk_chain(launch),
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
         network: launch.network,
         merge_memory: engine.merge_memory,
@@ -185,26 +212,26 @@ fn qemu_descriptors(
     Ok(fds)
 }
 
-/// Appends the descriptors of the preloaded library to `fds`. Returns the library's settings, which name them.
-fn add_library_descriptors(
-    fds: &mut Vec<OwnedFd>,
+/// Gives the preloaded library its socket, and the guest's shared memory if there is a `tmpfs`.
+fn add_memory(
+    spawn: &mut Spawn,
     dir: &VmDir,
     launch: &Launch,
     tmpfs: Option<&Tmpfs>,
-) -> Result<String, MachineError> {
-    let socket_fd = FIRST_FD + fds.len() as i32;
-    fds.push(listen(&socket(dir, preload::SOCKET)?)?);
+) -> Result<(), MachineError> {
+    let listener = add_descriptor(spawn, listen(&socket(dir, preload::SOCKET)?)?);
 
     let memory_bytes = launch.hardware.memory_bytes;
-    if let Some(tmpfs) = tmpfs {
-        let shared = tmpfs
-            .create(memory_bytes, launch.user.map(|(_, lineage)| lineage))
-            .map_err(system("cannot create the guest's memory"))?;
-        fds.push(shared.into());
-    }
+    let lineage = launch.user.map(|(_, lineage)| lineage);
+    let shared = tmpfs
+        .map(|tmpfs| tmpfs.create(memory_bytes, lineage))
+        .transpose()
+        .map_err(system("cannot create the guest's memory"))?
+        .map(|shared| add_descriptor(spawn, shared.into()));
 
-    let memory_fd = tmpfs.map(|_| socket_fd + 1);
-    Ok(preload::settings(memory_bytes, socket_fd, memory_fd))
+    let settings = preload::settings(memory_bytes, listener, shared);
+    spawn.env.push((preload::VARIABLE, settings.into()));
+    Ok(())
 }
 
 fn socket(dir: &VmDir, name: &str) -> Result<SocketPath, MachineError> {
@@ -215,33 +242,14 @@ fn listen(socket: &SocketPath) -> Result<OwnedFd, MachineError> {
     Ok(socket.listen().map_err(system(NO_SOCKETS))?.into())
 }
 
-fn supplementary_groups(engine: &Engine, launch: &Launch) -> Vec<u32> {
-    let kvm = match launch.hardware.accelerator {
-        Accelerator::Kvm => kvm::group(),
-        Accelerator::Tcg => None,
-    };
-    engine.layout.readers().into_iter().chain(kvm).collect()
-}
-
 /// Booted guests run faster with huge pages, and their page tables are scanned faster. The memory of a fork is a
 /// private file mapping, which has no huge pages. In the rest of a fork's process they would waste the memory that
 /// copy-on-write saves.
 fn uses_huge_pages(engine: &Engine, launch: &Launch) -> bool {
     // Nearly all memory of a starter is still anonymous. Under KVM, the first touch of each page leaves the guest.
     let fills_new_memory = launch.start.boots()
-        || launch.start == spec::Start::Starter && launch.hardware.accelerator == Accelerator::Kvm;
+        || launch.start == Start::Starter && launch.hardware.accelerator == Accelerator::Kvm;
 
     // A mark covers a whole huge page: an idle guest would seem to have written 46 MiB.
     fills_new_memory && engine.tracking != Some(Tracking::Marks)
-}
-
-fn explain_failure(program: &Program, launch: &Launch, error: io::Error) -> MachineError {
-    match launch.user {
-        Some((uid, _)) if error.kind() == io::ErrorKind::PermissionDenied => MachineError::Denied {
-            program: program.path.clone(),
-            uid,
-            advice: denied::advice(&program.path),
-        },
-        _ => system("cannot start QEMU")(error),
-    }
 }

@@ -23,11 +23,12 @@ use super::{
     initrd,
     instance::{Connections, Instance, log_tail},
     launch::{Launch, StartPriority},
-    load::{Loader, activate_disk, map_ahead},
+    load::{Loader, map_ahead},
     seed, size,
     spawn::{PORT_SOCKET, Sockets, VOLUME_SOCKET, spawn},
 };
 use crate::{
+    confinement,
     console::{Console, ReadyLine, Wire},
     hardware::{Device, Hardware},
     layout::{self, VmDir},
@@ -36,11 +37,9 @@ use crate::{
     network_link::{Card, NetworkLink},
     port::{Line, Port},
     preload,
-    program::features::Supports,
     qmp::Qmp,
     record::{RECORD_VERSION, Stage, VmRecord},
     shared_memory::Tmpfs,
-    spec::Start,
 };
 
 /// Limit for a new process to answer on its QMP socket. An idle host needs a few dozen milliseconds; a hundred forks at
@@ -83,7 +82,7 @@ pub(super) async fn launch(
 
     // Connect before a stream is loaded: a guest that was captured with a full console buffer waits until its console
     // is read.
-    let connecting = connect(&dir, &sockets, launch, process.id(), program.supports);
+    let connecting = connect(&dir, &sockets, launch, process.id());
     let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
     let mapping = map_ahead(&engine.bases, library, launch.stream.clone());
     let connected = tokio::select! {
@@ -185,6 +184,7 @@ fn explain_failed_start(dir: &VmDir, exit: Exit, error: MachineError) -> Machine
     if log.is_empty() {
         error
     } else {
+        let log = confinement::explain_start(log);
         MachineError::Start { exit, log }
     }
 }
@@ -269,7 +269,6 @@ fn set_start_priority(
     match priority {
         StartPriority::Awaited => return Some(engine.priorities.first(process.id(), cgroup)),
         StartPriority::Normal => priority::set(process.id(), GUEST_NICE),
-        StartPriority::Reserve => priority::last(process.id(), cgroup),
     }
     None
 }
@@ -295,7 +294,6 @@ async fn connect(
     sockets: &Sockets,
     launch: &Launch,
     process: ProcessId,
-    supports: Supports,
 ) -> Result<Connections, MachineError> {
     let log = dir.console_log();
     let console = Console::open(
@@ -310,16 +308,16 @@ async fn connect(
     let card = connect_card(dir, launch, process)?;
     let (qmp, events) = Qmp::connect(sockets.qmp.path(), START_TIMEOUT).await?;
 
-    if launch.start == Start::Shapeless && supports.set_active {
-        activate_disk(&qmp).await?;
-    }
     if launch.start.boots() {
-        // Without the library, the VM could not be forked.
         let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
         if let Some((slots, size)) = size::at_boot(launch) {
             size::set_grant(library.clone(), slots, Grant::Settled(size)).await?;
         }
-        in_thread("cannot set up the guest's memory", move || library.status()).await?;
+        // QEMU has read the kernel and opened the disk. A fork's first loans end with its load.
+        in_thread("cannot set up the guest's memory", move || {
+            library.lend(Path::new(""), &[])
+        })
+        .await?;
     }
 
     Ok(Connections {

@@ -4,7 +4,7 @@
 //! A process keeps its library through upgrades of the agent. So a new version only adds operations.
 
 /// The version of this build's library.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
@@ -30,6 +30,12 @@ pub const POPULATE_WRITE: u32 = 7;
 // Operations of version 5.
 pub const SET_LIMIT: u32 = 8;
 pub const LOAD_LIMIT: u32 = 9;
+/// Since version 6.
+pub const LEND: u32 = 10;
+
+// The byte before each path of a [`LEND`] request.
+pub const SINGLE_USE: u8 = 1;
+pub const REUSABLE: u8 = 2;
 
 // Flags in the state of a block. The library uses the flag 4 for itself.
 pub const FREED: u8 = 1;

@@ -25,44 +25,62 @@ fn run(command: &mut Command) {
     );
 }
 
-/// Analyzes a source file of the library, and runs the tests of the same name under ASan and UBSan.
-fn analyze_and_test(source: &str) {
+/// Analyzes source files of the library, and runs the tests with the name of the first under ASan and UBSan.
+fn analyze_and_test(sources: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join("test");
 
     // The library leaves the results of dup3(2) open on purpose. Its tests count descriptors instead.
-    run(gcc().args([
-        "-fanalyzer",
-        "-Wno-analyzer-fd-leak",
-        "-S",
-        "-o",
-        "-",
-        source,
-    ]));
+    for source in sources {
+        run(gcc().args([
+            "-fanalyzer",
+            "-Wno-analyzer-fd-leak",
+            "-S",
+            "-o",
+            "-",
+            source,
+        ]));
+    }
 
     // Older versions of ASan can collide with a program that is loaded at a random address.
     run(gcc()
         .args(["-fsanitize=address,undefined", "-fno-sanitize-recover=all"])
-        .args([
-            "-no-pie",
-            "-g",
-            "-pthread",
-            source,
-            &format!("tests/{source}"),
-            "-o",
-        ])
+        .args(["-no-pie", "-g", "-pthread"])
+        .args(sources)
+        .args([&format!("tests/{}", sources[0]), "-o"])
         .arg(&program));
     run(Command::new(program).current_dir(&folder));
 }
 
 #[test]
 fn the_library_maps_seals_and_frees_memory() {
-    analyze_and_test("guest_memory.c");
+    analyze_and_test(&["guest_memory.c", "loans.c"]);
 }
 
 #[test]
 fn the_library_tracks_writes() {
-    analyze_and_test("write_tracking.c");
+    analyze_and_test(&["write_tracking.c"]);
+}
+
+#[test]
+fn the_library_opens_lent_files() {
+    analyze_and_test(&["loans.c"]);
+}
+
+#[test]
+fn the_library_restricts_and_logs_system_calls() {
+    analyze_and_test(&["system_calls.c"]);
+}
+
+#[test]
+fn a_zygote_makes_confined_copies() {
+    analyze_and_test(&["zygote.c", "confinement.c", "system_calls.c"]);
+}
+
+/// Sanitizers replace the function in this file themselves, so it runs only in the tests with QEMU.
+#[test]
+fn the_start_of_the_library_passes_the_analyzer() {
+    run(gcc().args(["-fanalyzer", "-S", "-o", "-", "start.c"]));
 }
 
 fn read_word(socket: &mut UnixStream) -> io::Result<u32> {

@@ -1,8 +1,9 @@
 //! Finds out what a QEMU binary supports: runs it, and asks it over QMP.
 
 use std::{
+    fs,
     io::{self, BufRead as _, BufReader, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::mpsc,
     thread,
@@ -31,19 +32,15 @@ const COMMANDS: &str = r#"{"execute":"qmp_capabilities"}
 /// `quit` command would not work: QEMU could exit before it has written the long answers.
 const OUTPUT_LINES: usize = 4;
 
-/// Returns the version of a QEMU binary and the features it supports. Runs the binary twice.
+/// Returns the version of a QEMU binary and the features it supports. Runs the binary three times.
 pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
     let version = ask_version(path)?;
     if major_minor(&version) < Some(OLDEST_QEMU) {
         return Err(QemuProblem::TooOld(version));
     }
 
-    let answers = ask_qmp(path)?;
-    for command in [
-        "xen-save-devices-state",
-        "x-exit-preconfig",
-        "x-query-ramblock",
-    ] {
+    let (answers, mappings) = ask_qmp(path)?;
+    for command in ["xen-save-devices-state", "x-query-ramblock"] {
         if !answers.has_command(command) {
             return Err(lacking(path, version, command));
         }
@@ -55,6 +52,8 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
     Ok(Program {
         path: path.to_owned(),
         q35,
+        firmware_folders: ask_firmware_folders(path)?,
+        emulation_module: emulation_module(&mappings),
         supports: Supports {
             exit_on_error: answers.has_argument("migrate-incoming", "exit-on-error"),
             set_active: answers.has_command("blockdev-set-active"),
@@ -70,13 +69,29 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
 }
 
 fn ask_version(path: &Path) -> Result<String, QemuProblem> {
-    let output = run(path, &["--version"], "", usize::MAX)
+    let Run { output, .. } = run(path, &["--version"], "", usize::MAX)
         .map_err(|error| strange(path, &error.to_string()))?;
     parse_version(&output).ok_or_else(|| strange(path, &output))
 }
 
-fn ask_qmp(path: &Path) -> Result<Answers, QemuProblem> {
+fn ask_firmware_folders(path: &Path) -> Result<Vec<PathBuf>, QemuProblem> {
+    let Run { output, .. } = run(path, &["-L", "help"], "", usize::MAX)
+        .map_err(|error| strange(path, &error.to_string()))?;
+    Ok(output.lines().map(PathBuf::from).collect())
+}
+
+/// Finds the module for emulation among the mappings of a process that has loaded it.
+fn emulation_module(mappings: &str) -> Option<PathBuf> {
+    let mut lines = mappings.lines();
+    let line = lines.find(|line| line.ends_with("/accel-tcg-x86_64.so"))?;
+    Some(PathBuf::from(&line[line.find('/')?..]))
+}
+
+/// Also returns the mappings of the process.
+fn ask_qmp(path: &Path) -> Result<(Answers, String), QemuProblem> {
     let options = [
+        "-accel",
+        "tcg",
         "-machine",
         "none",
         "-nodefaults",
@@ -87,9 +102,10 @@ fn ask_qmp(path: &Path) -> Result<Answers, QemuProblem> {
         "-qmp",
         "stdio",
     ];
-    let output = run(path, &options, COMMANDS, OUTPUT_LINES)
+    let Run { output, mappings } = run(path, &options, COMMANDS, OUTPUT_LINES)
         .map_err(|error| strange(path, &error.to_string()))?;
-    Answers::parse(&output).ok_or_else(|| strange(path, &output))
+    let answers = Answers::parse(&output).ok_or_else(|| strange(path, &output))?;
+    Ok((answers, mappings))
 }
 
 fn strange(path: &Path, output: &str) -> QemuProblem {
@@ -105,9 +121,16 @@ fn lacking(path: &Path, version: String, lacks: &'static str) -> QemuProblem {
     }
 }
 
+/// What a process has shown before it was killed.
+struct Run {
+    output: String,
+    /// The content of `/proc/PID/maps`. Empty if the process had exited.
+    mappings: String,
+}
+
 /// Runs the binary with `input` on its standard input. Returns up to `lines` lines of its output, then kills the
 /// process. Fails after [`TIMEOUT`].
-fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<String> {
+fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<Run> {
     let mut child = os::environment::hide_credentials(&mut Command::new(path))
         .args(options)
         .stdin(Stdio::piped())
@@ -136,10 +159,14 @@ fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<S
     }
 
     let printed = printed.recv_timeout(TIMEOUT);
+    let mappings = fs::read_to_string(format!("/proc/{}/maps", child.id())).unwrap_or_default();
     // Has no effect if the process has exited.
     child.kill()?;
     child.wait()?;
-    printed.map_err(|_| io::Error::other(format!("no answer within {} s", TIMEOUT.as_secs())))?
+
+    let output = printed
+        .map_err(|_| io::Error::other(format!("no answer within {} s", TIMEOUT.as_secs())))??;
+    Ok(Run { output, mappings })
 }
 
 /// Parses the version from the output of `--version`.

@@ -43,6 +43,10 @@ pub struct Program {
     pub(super) q35: MachineType,
     /// Optional features.
     pub(crate) supports: Supports,
+    /// The folders in which it looks for firmware, in this order.
+    pub(crate) firmware_folders: Vec<PathBuf>,
+    /// The library that it loads for emulation. `None` if that is built in, as it is since QEMU 10.0.
+    pub(crate) emulation_module: Option<PathBuf>,
 }
 
 /// Features that some supported versions lack.

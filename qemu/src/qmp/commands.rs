@@ -39,7 +39,6 @@ commands! {
     Cont = "cont" -> Done;
     DeviceAdd = "device_add" -> Done;
     DeviceDel = "device_del" -> Done;
-    ExitPreconfig = "x-exit-preconfig" -> Done;
     HumanMonitorCommand = "human-monitor-command" -> String;
     JobDismiss = "job-dismiss" -> Done;
     JobFinalize = "job-finalize" -> Done;
@@ -74,10 +73,6 @@ pub struct Cont;
 /// Presses the power button.
 #[derive(Debug, Serialize)]
 pub struct SystemPowerdown;
-
-/// Creates the machine of a process that was started with `--preconfig`.
-#[derive(Debug, Serialize)]
-pub struct ExitPreconfig;
 
 /// Asks whether the guest runs.
 #[derive(Debug, Serialize)]

@@ -82,30 +82,9 @@ fn a_fork_opens_its_disk_and_waits_for_its_stream() {
 }
 
 #[test]
-fn a_shapeless_process_opens_only_the_disk_of_the_image() {
-    let (hardware, chain) = (hardware(), [disk(1), disk(0)]);
-    let args = arguments(&CommandLine {
-        start: Start::Shapeless,
-        disk: &chain,
-        ..line(&hardware)
-    });
-    let [image] = value_after(&args, "-blockdev")[..] else {
-        panic!("exactly one node should be opened at the start");
-    };
-    let image: Value = serde_json::from_str(image).unwrap();
-    assert_eq!(image["node-name"], "d-0");
-    assert_eq!(image["read-only"], true);
-    assert_eq!(image["backing"], Value::Null);
-    let devices = value_after(&args, "-device");
-    assert!(devices.iter().any(|device| device.contains("\"d-1\"")));
-    assert_eq!(args.last().map(String::as_str), Some("-preconfig"));
-}
-
-#[test]
 fn each_node_of_a_disk_chain_has_a_format_and_a_backing() {
     let chain: Vec<_> = (0..5).map(disk).collect();
-    assert_eq!(disk_chain(&chain[..1], Some("d-9"))["backing"], "d-9");
-    let mut node = &disk_chain(&chain, None);
+    let mut node = &disk_chain(&chain);
     for _ in 0..5 {
         assert_eq!(node["driver"], "qcow2");
         assert_eq!(node["file"]["driver"], "file");

@@ -8,11 +8,9 @@ pub const VARIABLE: &str = "FP_ZYGOTE";
 pub const TYPES_VARIABLE: &str = "FP_ZYGOTE_TYPES";
 
 // Limits of a request.
-pub const MAX_GROUPS: usize = 4;
-pub const MAX_DESCRIPTORS: usize = 16;
+pub const MAX_DESCRIPTORS: usize = 24;
 pub const MAX_STRING_BYTES: usize = 128 * 1024;
 
 // Flags of a request.
-pub const HAS_USER: u32 = 1;
-pub const HAS_CGROUP: u32 = 2;
-pub const HUGE_PAGES: u32 = 4;
+pub const HAS_CGROUP: u32 = 1;
+pub const HUGE_PAGES: u32 = 2;

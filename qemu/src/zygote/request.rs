@@ -18,9 +18,7 @@ use rustix::{
     process::{Pid, Signal, WaitOptions, kill_process, waitpid},
 };
 
-use super::protocol::{
-    HAS_CGROUP, HAS_USER, HUGE_PAGES, MAX_DESCRIPTORS, MAX_GROUPS, MAX_STRING_BYTES,
-};
+use super::protocol::{HAS_CGROUP, HUGE_PAGES, MAX_DESCRIPTORS, MAX_STRING_BYTES};
 
 /// A zygote has created no process.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +31,7 @@ pub(super) enum ZygoteError {
     System(#[from] io::Error),
 }
 
-/// Creates a process in the control group `cgroup`. Blocks until the process has its session and its user.
+/// Creates a process in the control group `cgroup`. Blocks until the process has its session.
 pub(super) fn fork(
     zygote: BorrowedFd<'_>,
     spawn: &Spawn,
@@ -53,21 +51,10 @@ pub(super) fn fork(
 
 /// Returns a `struct request`.
 fn encode(spawn: &Spawn, has_cgroup: bool) -> Result<Vec<u8>, ZygoteError> {
-    let flags = u32::from(spawn.user.is_some()) * HAS_USER
-        + u32::from(has_cgroup) * HAS_CGROUP
-        + u32::from(spawn.huge_pages) * HUGE_PAGES;
-    let (uid, gid) = spawn.user.unwrap_or_default();
-    let counts =
-        [1 + spawn.args.len(), spawn.env.len(), spawn.cgroups.len()].map(|count| count as u32);
-
-    let mut groups = [0; MAX_GROUPS];
-    groups
-        .get_mut(..spawn.cgroups.len())
-        .ok_or(ZygoteError::Unfit)?
-        .copy_from_slice(&spawn.cgroups);
-
-    let words = [flags, uid, gid].into_iter().chain(counts).chain(groups);
+    let flags = u32::from(has_cgroup) * HAS_CGROUP + u32::from(spawn.huge_pages) * HUGE_PAGES;
+    let words = [flags, 1 + spawn.args.len() as u32, spawn.env.len() as u32];
     Ok(words
+        .into_iter()
         .flat_map(u32::to_ne_bytes)
         .chain(strings(spawn)?)
         .collect())

@@ -37,7 +37,7 @@ fn names(names: &[&str]) -> Vec<LayerName> {
 /// Returns a chain in the form that `qemu-img` accepts. It is read-only, and has no node names, since `qemu-img
 /// compare` opens two chains that share layers.
 fn source(layers: &[LayerName]) -> String {
-    let mut chain = spec::disk_chain(&disk::chain(layers, Some(IMAGE), &[]), None);
+    let mut chain = spec::disk_chain(&disk::chain(layers, Some(IMAGE), &[]));
     let mut node = &mut chain;
     while let Some(options) = node.as_object_mut() {
         options.remove("node-name");
@@ -392,7 +392,7 @@ async fn zeros_and_discards_hide_what_is_below() -> anyhow::Result<()> {
         let name = LayerName(format!("l{number}"));
         host.engine.overlays.create(&name, DISK, None)?;
         layers.insert(0, name.clone());
-        let chain = spec::disk_chain(&disk::chain(&layers, Some(IMAGE), &[]), None);
+        let chain = spec::disk_chain(&disk::chain(&layers, Some(IMAGE), &[]));
         let status = Command::new("qemu-io")
             .args(["-c", command, &format!("json:{chain}")])
             .current_dir(host.engine.layout.root())

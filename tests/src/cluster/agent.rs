@@ -22,7 +22,7 @@ use crate::{
     wait_for,
 };
 
-/// Option of `fpagent run`: number of processes that wait for forks.
+/// Option of `fpagent run`: with 0, the node keeps no spare zygote.
 const WAITING: &str = "--waiting-processes";
 
 /// Environment variable with a transfer rate per second, such as `119M` for 1 Gbit/s. If set, the agents of each
@@ -93,7 +93,7 @@ impl Agent {
         let log = File::options().create(true).append(true).open(self.log())?;
         let program = self.program.clone().unwrap_or_else(fpagent::binary);
         // `setsid` gives the agent a session of its own, as a service has. Otherwise the kernel may schedule it
-        // together with the tests (autogroups). Processes that wait for forks are disabled by default, because many
+        // together with the tests (autogroups). The spare zygote is disabled by default, because many
         // tests count processes.
         let waiting_processes: &[&str] = match self.options.iter().any(|option| option == WAITING) {
             true => &[],

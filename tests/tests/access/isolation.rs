@@ -1,213 +1,179 @@
-//! Tests what an attacker can reach who escaped from a guest into its QEMU process.
-//!
-//! A probe runs in place of QEMU, with everything that the agent gives to QEMU. The probe must not reach another VM,
-//! the agent, or any file for writing. It may read exactly the files that its lineage shares. Root makes the same
-//! attempts, to show that they would succeed without the protection.
+//! Tests what an attacker can reach who escaped from a guest into its QEMU process. A [probe](probe) makes the real
+//! processes of VMs try it.
 
 mod attempts;
 mod confinement;
 mod node;
+mod probe;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
-    os::unix::fs::MetadataExt as _,
-    path::Path,
+    os::unix::fs::PermissionsExt as _,
+    process::{Child, Command},
 };
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{TIMEOUT, is_alive},
-    probe::{Attempt, Outcome, Report, status_field},
+    cluster::{Cluster, TIMEOUT},
+    guests::{boot, shell},
+    other_qemu::installed,
     wait_for,
 };
-use rustix::io::Errno;
 
 use self::{
-    attempts::{all_attempts, allowed_to_all},
-    confinement::{check_confined, check_start},
-    node::ProbedNode,
+    attempts::{check_calls, check_files, check_read_only, map_for_writing},
+    confinement::{check_descriptors, check_process},
+    node::Node,
+    probe::Probe,
 };
 
-/// Errors of the kernel for a missing permission, or a missing network.
-const DENIED: [i32; 3] = [
-    Errno::NETUNREACH.raw_os_error(),
-    Errno::ACCESS.raw_os_error(),
-    Errno::PERM.raw_os_error(),
-];
-/// Error of the kernel for an id that a user namespace does not map.
-const UNMAPPED: i32 = Errno::INVAL.raw_os_error();
+const STILL_WRITABLE: &str = "still has it open for writing";
 
-/// Returns the attempts that succeeded.
-fn succeeded(attempts: &[(Attempt, Outcome)]) -> BTreeSet<Attempt> {
-    let succeeded = attempts.iter().filter(|(_, outcome)| outcome.is_ok());
-    succeeded.map(|(attempt, _)| attempt.clone()).collect()
+/// A process of root that nothing confines.
+struct Unconfined(Child);
+
+impl Unconfined {
+    fn start() -> anyhow::Result<Self> {
+        let process = Self(Command::new("sleep").arg("600").spawn()?);
+        // Its entry point must have run before the probe overwrites it.
+        let sleeping = format!("{} ", libc::SYS_clock_nanosleep);
+        wait_for("a process to sleep", TIMEOUT, || {
+            let call = fs::read_to_string(format!("/proc/{}/syscall", process.0.id()))?;
+            Ok(call.starts_with(&sleeping).then_some(()))
+        })?;
+        Ok(process)
+    }
 }
 
-/// Fails unless exactly the attempts `expected` succeeded, and all others were denied. An attempt may also fail because
-/// its object has disappeared; then it fails in root's report, too.
-fn check_report(
-    report: &Report,
-    expected: &BTreeSet<Attempt>,
-    root: &Report,
-) -> anyhow::Result<()> {
-    let roots: BTreeMap<_, _> = root.attempts.iter().cloned().collect();
-    let own = Attempt::Create(format!("vms/{}/qemu", report.vm).into());
-    let tried = [Ok(&report.attempts), report.as_own_root.as_ref()];
-    for attempts in tried.into_iter().flatten() {
-        let mut reached = succeeded(attempts);
-        // Each process is in its own group already, so this attempt succeeds, except in a user namespace that maps no
-        // ids.
-        let own_group: Option<u32> = status_field(&report.status, "Gid")
-            .first()
-            .and_then(|gid| gid.parse().ok());
-        reached.retain(
-            |attempt| !matches!(attempt, Attempt::BecomeGroup(group) if Some(*group) == own_group),
-        );
+impl Drop for Unconfined {
+    fn drop(&mut self) {
+        let _ended = self.0.kill();
+        let _reaped = self.0.wait();
+    }
+}
+
+#[test]
+fn an_escaped_guest_reaches_only_its_own_files() -> anyhow::Result<()> {
+    let node = Node(Cluster::with_guests(1)?);
+    boot(&node.0, 1, &[("booted", &[])])?;
+    shell(&node.0, 1, "booted", "echo word > /word; sync")?;
+    node.fp("fork booted --name fork")?;
+    node.fp("fork booted --name resumed")?;
+    node.fp("vm suspend resumed")?;
+    node.fp("vm resume resumed")?;
+    ensure!(node.doctor("confinement")?.contains("only their own files"));
+    ensure!(node.doctor("system-calls")?.contains("only the allowed"));
+
+    let unconfined = Unconfined::start()?;
+    let mut users = BTreeSet::new();
+    for vm in ["booted", "fork", "resumed"] {
+        check_process(&node, vm).context(vm)?;
+        check_descriptors(&node, vm).context(vm)?;
         ensure!(
-            reached.remove(&own),
-            "the probe cannot even write to its own folder"
+            users.insert(node.record(vm)?.user),
+            "two VMs have the same user"
         );
-        let beyond: Vec<_> = reached.difference(expected).collect();
-        ensure!(beyond.is_empty(), "the probe reached {beyond:#?}");
-        let missing: Vec<_> = expected.difference(&reached).collect();
-        ensure!(missing.is_empty(), "the probe should reach {missing:#?}");
-        for (attempt, outcome) in attempts {
-            let is_denied = outcome.is_err_and(|error| DENIED.contains(&error));
-            let is_unmapped = matches!(attempt, Attempt::BecomeUser(_) | Attempt::BecomeGroup(_))
-                && *outcome == Err(UNMAPPED);
-            let is_gone = roots.get(attempt).is_some_and(|outcome| outcome.is_err());
+
+        let qemu = Probe::attach(node.pid(vm)?)?;
+        let root = Probe::attach(unconfined.0.id())?;
+        check_files(&qemu, &root, node.data()).context(vm)?;
+        let refused = check_calls(&qemu, &root, unconfined.0.id()).context(vm)?;
+        drop(qemu);
+
+        let log = fs::read_to_string(node.folder(vm)?.join("qemu.log"))?;
+        for name in refused {
             ensure!(
-                outcome.is_ok() || is_denied || is_unmapped || is_gone,
-                "{attempt:?} failed with {outcome:?}"
+                log.contains(&format!("refused the system call {name}\n")),
+                "{name}: {log}"
             );
         }
+        assert_eq!(shell(&node.0, 1, vm, "cat /word")?, "word\n");
     }
+
+    let finding = node.doctor("system-calls")?;
+    ensure!(
+        finding.contains("were refused system calls: chroot,clone"),
+        "{finding}"
+    );
     Ok(())
 }
 
 #[test]
-fn an_escaped_guest_reaches_only_files_of_its_lineage() -> anyhow::Result<()> {
-    let node = ProbedNode::start()?;
-    node.cluster.import("tiny", "")?;
-    for vm in ["victim", "neighbour"] {
-        node.fp(&["vm", "create", vm, "--image", "tiny", "--wait"])?;
-        // Write to the disk, so that it has data besides the image's.
-        node.fp(&["exec", vm, "--", "sh", "-c", "echo word > /word; sync"])?;
-        node.fp(&["snapshot", "create", vm, &format!("of-{vm}")])?;
-    }
-    node.fp(&["fork", "victim", "--name", "child"])?;
-    let vms = ["victim", "child", "neighbour"];
-    let all = all_attempts(&node, &vms)?;
-    let root = node.attempts_by_root(&all)?;
-    // Root's attempts must succeed. Only attempts on objects that disappeared in between may fail.
-    let failed: Vec<_> = root
-        .attempts
-        .iter()
-        .filter(|(_, outcome)| outcome.is_err())
-        .collect();
-    ensure!(
-        failed.len() < all.len() / 20,
-        "root could not reach {failed:#?}"
-    );
-    for kind in [
-        Attempt::Read("certs/ca.key.pem".into()),
-        Attempt::Write("audit.log".into()),
-        Attempt::Read("identity.json".into()),
-        Attempt::Connect(format!("vms/{}/qmp.sock", node.id("victim")?).into()),
-        Attempt::Signal(node.pid("victim")?),
-        Attempt::Trace(node.pid("victim")?),
-        Attempt::TakeDescriptor(node.pid("victim")?),
-        Attempt::Execute(node.programs.path().join("id")),
-        Attempt::DropGroups,
-    ] {
-        let outcome = root.attempts.iter().find(|(attempt, _)| *attempt == kind);
-        ensure!(
-            matches!(outcome, Some((_, Ok(())))),
-            "root: {kind:?}: {outcome:?}"
-        );
+fn a_layer_is_frozen_only_when_its_process_cannot_write_to_it() -> anyhow::Result<()> {
+    let node = Node(Cluster::with_guests(1)?);
+    boot(&node.0, 1, &[("vm", &[])])?;
+    shell(&node.0, 1, "vm", "echo word > /word; sync")?;
+    let pid = node.pid("vm")?;
+    let layer = node.top_layer("vm")?;
+
+    // The process keeps a descriptor, and then only a mapping.
+    let descriptor = node.descriptor_of("vm", &layer)?;
+    let kept = Probe::attach(pid)?
+        .call(libc::SYS_dup, &[descriptor])?
+        .value()?;
+    node.refuses("snapshot create vm first", &[STILL_WRITABLE])?;
+
+    let mapping = map_for_writing(&Probe::attach(pid)?, kept)?.value()?;
+    Probe::attach(pid)?
+        .call(libc::SYS_close, &[kept])?
+        .value()?;
+    node.refuses("fork vm", &[STILL_WRITABLE])?;
+
+    Probe::attach(pid)?
+        .call(libc::SYS_munmap, &[mapping, 4096])?
+        .value()?;
+    node.fp("fork vm --name fork")?;
+    let descriptor = node.descriptor_of("vm", &layer)?;
+    check_read_only(&Probe::attach(pid)?, descriptor)?;
+    assert_eq!(shell(&node.0, 1, "fork", "cat /word")?, "word\n");
+    Ok(())
+}
+
+#[test]
+fn memory_is_shared_only_when_its_process_cannot_write_to_it() -> anyhow::Result<()> {
+    let mut node = Node(Cluster::with_minimal(1)?);
+    node.fp("vm create vm --image minimal --wait")?;
+    let pid = node.pid("vm")?;
+
+    let memory = qemu::preload::shared_descriptor(pid)?.context("no shared memory")?;
+    map_for_writing(&Probe::attach(pid)?, memory as u64)?.value()?;
+    // The second capture finds the memory sealed already.
+    for _ in 0..2 {
+        node.refuses("fork vm", &["cannot seal", STILL_WRITABLE])?;
     }
 
-    let is_raft_log =
-        |attempt: &&Attempt| matches!(attempt, Attempt::Read(path) if path.starts_with("raft"));
+    node.0.node_mut(1).restart_with(&["--verify-seal", "off"])?;
+    node.0.wait_vm(1, "vm", "running")?;
+    node.fp("fork vm --name trusting")?;
+    ensure!(node.doctor("confinement")?.contains("--verify-seal off"));
+    Ok(())
+}
+
+#[test]
+fn doctor_names_a_system_call_that_qemu_needs() -> anyhow::Result<()> {
+    let mut node = Node(Cluster::start(1)?);
+    let qemu = node.0.folder().join("qemu");
+    // With this option, QEMU ends unless mlockall(2) succeeds, which the filter does not allow.
+    let script = format!(
+        "#!/bin/sh\nexec '{}' \"$@\" -overcommit mem-lock=on\n",
+        installed()?.display()
+    );
+    fs::write(&qemu, script)?;
+    fs::set_permissions(&qemu, fs::Permissions::from_mode(0o755))?;
+    let qemu = qemu.display().to_string();
+
+    node.0.node_mut(1).restart_with(&["--qemu", &qemu])?;
+    let report = node.0.node(1).fp(&["doctor"])?;
     ensure!(
-        succeeded(&root.attempts)
-            .iter()
-            .any(|attempt| is_raft_log(&attempt))
+        report.code == 1 && report.out.contains("--qemu-allow-calls mlockall"),
+        "{report:?}"
     );
 
-    // A VM of another lineage may read only what is open to all VMs.
-    let report = node.attempts_by_vm(&all, &["vm", "create", "stranger", "--image", "tiny"])?;
-    check_start(&node, &report)?;
-    check_report(&report, &allowed_to_all(&all), &root)?;
-    // A fork may also read the memory and disk files of its own lineage.
-    let (victim, child) = (node.record("victim")?, node.record("child")?);
-    let neighbour = node.record("neighbour")?;
-    ensure!(victim.lineage() == child.lineage() && victim.lineage() != neighbour.lineage());
-    let stranger_groups = status_field(&report.status, "Gid");
-    for lineage in [victim.lineage(), neighbour.lineage()] {
-        ensure!(lineage.context("no lineage")?.to_string() != stranger_groups[0]);
-    }
-    node.fp(&["vm", "rm", "--force", "stranger"])?;
-    let users = [&victim, &child, &neighbour].map(|record| record.user.map(|(uid, _)| uid));
-    ensure!(
-        BTreeSet::from(users).len() == users.len(),
-        "two VMs have the same user"
-    );
-    // Until then, a base is a link to memory that only the agent can open.
-    wait_for("all snapshots to be on disk", TIMEOUT, || {
-        let listed = node.cluster.node(1).json(&["snapshot", "ls"])?;
-        let items = listed["items"].as_array().context("no items")?;
-        Ok(items
-            .iter()
-            .all(|snapshot| snapshot["safety"] == "disk")
-            .then_some(()))
-    })?;
-    let all = all_attempts(&node, &vms)?;
-    let root = node.attempts_by_root(&all)?;
-    // Layers that are written now or next are not shared: only the VM's own process has them open.
-    let written = [&victim, &child, &neighbour]
-        .map(|record| [record.layers.first(), record.next_layer.as_ref()]);
-    let is_written = |path: &Path| {
-        let name = path.file_stem().and_then(|name| name.to_str());
-        written
-            .iter()
-            .flatten()
-            .flatten()
-            .any(|top| Some(top.0.as_str()) == name)
-    };
-    let mut shared = allowed_to_all(&all);
-    for attempt in &all {
-        let Attempt::Read(path) = attempt else {
-            continue;
-        };
-        let is_shared = ["bases", "streams", "layers"]
-            .iter()
-            .any(|folder| path.starts_with(folder));
-        if is_shared && !is_written(path) {
-            let owner = fs::metadata(node.data().join(path))?.gid();
-            if Some(owner) == victim.lineage() {
-                shared.insert(attempt.clone());
-            }
-        }
-    }
-    let kinds = ["bases", "streams", "layers"].map(|folder| {
-        let of =
-            |attempt: &&Attempt| matches!(attempt, Attempt::Read(path) if path.starts_with(folder));
-        shared.iter().filter(of).count()
-    });
-    ensure!(
-        kinds.iter().all(|count| *count > 0),
-        "number of shared bases, streams and layers: {kinds:?}"
-    );
-    let report = node.attempts_by_vm(&all, &["fork", "victim@of-victim", "--name", "sibling"])?;
-    check_report(&report, &shared, &root)?;
-
-    for vm in vms {
-        check_confined(&node, vm)?;
-    }
-    for pid in vms.map(|vm| node.pid(vm)) {
-        ensure!(is_alive(pid?));
-    }
+    node.0
+        .node_mut(1)
+        .restart_with(&["--qemu", &qemu, "--qemu-allow-calls", "mlockall"])?;
+    let report = node.0.node(1).fp(&["doctor"])?;
+    ensure!(!report.out.contains("not allowed"), "{report:?}");
     Ok(())
 }

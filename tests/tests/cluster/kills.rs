@@ -24,7 +24,7 @@ use anyhow::Context as _;
 use harness::failpoints;
 
 /// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
-const FIXED: [&str; 33] = [
+const FIXED: [&str; 32] = [
     "authority.asked",
     "authority.in-place",
     "capture.base-copied",
@@ -50,7 +50,6 @@ const FIXED: [&str; 33] = [
     "restore.claimed",
     "secure.base-copied",
     "secure.stream-kept",
-    "shape.overlay-made",
     "sharing.mapped",
     "suspend.killed",
     "transfer.file-whole",
@@ -87,8 +86,6 @@ enum Trigger {
     ForkSnapshot,
     /// `fork @SNAPSHOT` with ready forks.
     ForkReady,
-    /// `fork @SNAPSHOT` with waiting processes.
-    ForkWaiting,
     /// `snapshot ready -n 1`.
     Warm,
     /// `snapshot ready -n 0` when one fork is ready.
@@ -146,7 +143,6 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
             "operation" => Trigger::ForkVm,
             "group" => Trigger::ForkGroup,
             "restore" => Trigger::ForkSnapshot,
-            "shape" => Trigger::ForkWaiting,
             "early" => Trigger::CopyEarly,
             "sharing" => Trigger::ShareLayer,
             "paging" => Trigger::PageOut,

@@ -5,11 +5,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, TIMEOUT, is_alive, signal},
+    cluster::{Cluster, TIMEOUT, is_alive},
     lineage::{files, fork, histories, names, share_then_differ},
     wait_for,
 };
-use rustix::process::Signal;
 
 /// Starts `nodes` agents and a guest on the last node, captured as `s`.
 fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
@@ -220,91 +219,4 @@ fn ready_forks_survive_an_agent_kill_while_taken() -> anyhow::Result<()> {
         }
     }
     cluster.wait_pulses("parent", 2)
-}
-
-/// Waits until exactly `count` processes belong to no VM. Returns them.
-fn wait_for_waiting_process(cluster: &Cluster, count: usize) -> anyhow::Result<BTreeSet<u32>> {
-    wait_for(&format!("{count} waiting processes"), TIMEOUT, || {
-        let vms = of_vms(cluster)?;
-        let waiting: BTreeSet<u32> = processes(cluster)?.difference(&vms).copied().collect();
-        Ok((waiting.len() == count).then_some(waiting))
-    })
-}
-
-#[test]
-fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
-    let mut cluster = cluster(1)?;
-    let options = ["--waiting-processes", "2", "--ready-forks", "0"];
-    let agent = cluster.node_mut(1);
-    agent.restart_with(&options)?;
-
-    // Fork a snapshot that was never forked, a VM, and a fork.
-    let mut all = vec!["parent".to_owned()];
-    for source in ["@s", "parent", "c"] {
-        let waiting = wait_for_waiting_process(&cluster, 2)?;
-        let name = ["c", "d", "e"][all.len() - 1];
-        fork(&cluster, 1, &[source, "--name", name])?;
-        let pid = cluster.vm(1, name)?["pid"].as_u64().context("no pid")?;
-        assert!(
-            waiting.contains(&(pid as u32)),
-            "{name} did not use a waiting process"
-        );
-        all.push(name.to_owned());
-    }
-    for name in &all {
-        cluster.wait_pulses(name, 2)?;
-    }
-    share_then_differ(&histories(&cluster, &all)?);
-
-    // A fork of more children than there are waiting processes starts the rest.
-    wait_for_waiting_process(&cluster, 2)?;
-    fork(&cluster, 1, &["@s", "-n", "4", "--name", "f"])?;
-    cluster.wait_pulses("f-4", 1)?;
-
-    // Waiting processes that were just killed cannot be used, so others are started.
-    for pid in wait_for_waiting_process(&cluster, 2)? {
-        signal(pid, Signal::KILL)?;
-    }
-    fork(&cluster, 1, &["@s", "-n", "2", "--name", "g"])?;
-    cluster.wait_pulses("g-2", 1)?;
-
-    // A restarted agent ends all old waiting processes, also one that does not answer. Such a process may wait for data
-    // from another node.
-    let waiting = wait_for_waiting_process(&cluster, 2)?;
-    for pid in waiting.iter().take(1) {
-        signal(*pid, Signal::STOP)?;
-    }
-    cluster.node_mut(1).kill()?;
-    assert!(
-        waiting.iter().all(|pid| is_alive(*pid)),
-        "waiting processes did not survive the killed agent"
-    );
-    cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_answers()?;
-    let again = wait_for_waiting_process(&cluster, 2)?;
-    assert!(
-        waiting.is_disjoint(&again),
-        "the restarted agent did not end the old waiting processes"
-    );
-
-    let vms = of_vms(&cluster)?;
-    cluster.node_mut(1).terminate()?;
-    assert_eq!(
-        processes(&cluster)?,
-        vms,
-        "only the VMs' processes may be left after an orderly stop"
-    );
-
-    // Waiting processes have the image's disk open. The image can be deleted nevertheless.
-    cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_answers()?;
-    wait_for_waiting_process(&cluster, 2)?;
-    let numbered = |of: &str, count| {
-        (1..=count)
-            .map(|number| format!("{of}-{number}"))
-            .collect::<Vec<_>>()
-    };
-    let forks = [numbered("f", 4), numbered("g", 2)].concat();
-    let names: Vec<&str> = all.iter().chain(&forks).map(String::as_str).collect();
-    nothing_is_left(&cluster, &names)
 }

@@ -107,7 +107,7 @@ fn confinement(pid: u32) -> anyhow::Result<Vec<String>> {
         ],
     )?;
     lines.push(read(pid, "limits")?);
-    for link in ["cwd", "ns/net", "fd/0"] {
+    for link in ["cwd", "ns/mnt", "ns/net", "fd/0"] {
         lines.push(
             fs::read_link(format!("/proc/{pid}/{link}"))?
                 .display()
@@ -127,9 +127,13 @@ fn confinement(pid: u32) -> anyhow::Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Returns what no two processes may have in common: the user, the session, sockets, and the log.
+/// Returns what no two processes may have in common: the user, the session, two namespaces, sockets, and the log.
 fn belongings(pid: u32) -> anyhow::Result<BTreeSet<String>> {
     let mut all = BTreeSet::from_iter(status_lines(pid, &["Uid", "NSsid"])?);
+    for namespace in ["ipc", "uts"] {
+        let link = fs::read_link(format!("/proc/{pid}/ns/{namespace}"))?;
+        all.insert(link.display().to_string());
+    }
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         // The descriptor may have been closed.
         let target = fs::read_link(entry?.path())
@@ -225,6 +229,31 @@ fn a_zygote_ends_when_it_hangs_is_outdated_or_expires() -> anyhow::Result<()> {
     assert_eq!(fs::read_link(format!("/proc/{after}/exe"))?, qemu);
     assert_ne!(layout(before)?, layout(after)?);
 
+    wait_for_no_zygote(&cluster)
+}
+
+#[test]
+fn a_spare_zygote_serves_the_next_owner_and_is_replaced() -> anyhow::Result<()> {
+    let mut cluster = cluster_with_parent()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--waiting-processes", "4", "--ready-forks", "0"])?;
+    cluster.wait_vm(1, "parent", "running")?;
+    let spare_other_than = |known: u32| {
+        wait_for("a spare zygote", TIMEOUT, || {
+            Ok(zygotes(&cluster)?.into_iter().find(|pid| *pid != known))
+        })
+    };
+
+    let spare = spare_other_than(0)?;
+    let spare_layout = layout(spare)?;
+    assert_eq!(layout(fork(&cluster, "first")?)?, spare_layout);
+    assert_ne!(layout(spare_other_than(spare)?)?, spare_layout);
+
+    cluster
+        .node(1)
+        .fp(&["vm", "rm", "--force", "parent", "first"])?
+        .success()?;
     wait_for_no_zygote(&cluster)
 }
 

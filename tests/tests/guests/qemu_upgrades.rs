@@ -1,4 +1,4 @@
-//! Package upgrades that replace QEMU while VMs still run on the old version, and a QEMU that VMs cannot reach.
+//! Package upgrades that replace QEMU while VMs still run on the old version, and unusual installations.
 
 use std::{
     fs,
@@ -60,22 +60,33 @@ fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_qemu_in_a_private_folder_is_reported_with_advice() -> anyhow::Result<()> {
+fn a_qemu_in_a_private_folder_works_and_one_without_the_library_does_not_run() -> anyhow::Result<()>
+{
     let mut cluster = Cluster::with_minimal(1)?;
     let private = cluster.folder().join("my programs");
     fs::create_dir(&private)?;
     fs::set_permissions(&private, fs::Permissions::from_mode(0o700))?;
     let qemu = private.join("qemu");
     symlink(installed()?, &qemu)?;
-    let qemu = qemu.display().to_string();
-    cluster.node_mut(1).restart_with(&["--qemu", &qemu])?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--qemu", &qemu.display().to_string()])?;
     cluster.wait_online(1)?;
     let node = cluster.node(1);
-    let advice = format!("chmod o+x '{}'", private.display());
     node.fp(&["vm", "create", "vm", "--image", "minimal", "--wait"])?
-        .refused(&[&qemu, "as the VM's user 18790", &advice])?;
+        .success()?;
 
-    fs::set_permissions(&private, fs::Permissions::from_mode(0o701))?;
-    node.fp(&["vm", "start", "vm"])?.success()?;
-    cluster.wait_vm(1, "vm", "running").map(drop)
+    let script = format!(
+        "#!/bin/sh\nunset LD_PRELOAD\nexec '{}' \"$@\"\n",
+        installed()?.display()
+    );
+    replace(&qemu, |new| {
+        fs::write(new, script)?;
+        fs::set_permissions(new, fs::Permissions::from_mode(0o755))
+    })?;
+    node.fp(&["vm", "create", "other", "--image", "minimal", "--wait"])?
+        .refused(&[
+            "the library that confines QEMU was not loaded",
+            "LD_PRELOAD",
+        ])
 }

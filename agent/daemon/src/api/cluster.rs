@@ -143,6 +143,7 @@ impl ClusterService for ClusterApi {
 
         self.host.fitness.test_kvm().await;
         let mut checks = doctor::check(&self.node);
+        checks.push(doctor::confinement::system_calls(&self.node).await);
         checks.extend(doctor::snapshots::check(&self.cluster.state(), &by));
         if by.is_admin {
             checks.extend(doctor::volumes::check(&self.node).await);

@@ -36,6 +36,10 @@ use crate::{
     },
 };
 
+/// The warning for a VM whose process is not confined.
+const UNCONFINED: &str = "an older agent started its process, which therefore sees the host's files: \
+    `fpagent vm suspend` and `fpagent vm resume` confine it";
+
 /// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. While a
 /// lost node still counts as online, each answer about its VMs takes this long.
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -169,6 +173,9 @@ pub(super) async fn observe_with_guests(
             observed
                 .warnings
                 .extend(handle.bypasses_proxy().then(|| OLD_PROCESS.to_owned()));
+            observed
+                .warnings
+                .extend(handle.is_unconfined().then(|| UNCONFINED.to_owned()));
         }
     });
     join_all(reports).await;

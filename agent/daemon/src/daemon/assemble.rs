@@ -272,15 +272,10 @@ impl Base<'_> {
         let options = self.options;
         let vms = Arc::new(self.vms(requests));
         let storage = Arc::new(self.storage(store, &vms));
-        let launcher = Launcher::new(
-            &self.cluster,
-            &self.host,
-            &storage,
-            &vms,
-            options.waiting_processes,
-        );
+        let launcher = Launcher::new(&self.cluster, &storage, &vms);
         let pool = Pool::new(pool::Bounds {
             unasked: options.ready_forks,
+            spare_zygote: options.waiting_processes > 0,
             reserve: options.reserve_memory.saturating_mul(2),
         });
 
@@ -385,7 +380,7 @@ impl Base<'_> {
             guest: options.guest.clone(),
             upstream: options.egress_proxy.clone(),
             first_user: User::FirstBuild.id(options),
-            can_isolate: self.host.engine.jail.is_some(),
+            can_isolate: self.host.engine.confinement.namespace_problem().is_none(),
             cancel: self.cancel.clone(),
             slots: Default::default(),
         };

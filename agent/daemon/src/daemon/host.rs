@@ -9,10 +9,11 @@ use std::{
 use anyhow::Context as _;
 use client::failure::chain;
 use egress::resolver::HostConfig;
-use os::{cgroups::Cgroups, jail::NetworkJail, sys::spawn};
+use os::{cgroups::Cgroups, sys::spawn};
 use parking_lot::RwLock;
 use qemu::{
     bases::Bases,
+    confinement::Confinement,
     disk::Overlays,
     host,
     layout::Layout,
@@ -88,9 +89,11 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
     let tmpfs = Tmpfs::new().inspect_err(|error| {
         tracing::warn!(%error, "cannot create a tmpfs for guests' memory; the first fork of a VM will copy its memory");
     });
-    let jail = NetworkJail::new().inspect_err(|error| {
-        tracing::warn!(%error, "cannot create a network namespace; egress policies will not hold for a compromised QEMU");
-    });
+    let confinement = Confinement::new(&layout, options.qemu_allow_calls.clone())
+        .context("cannot resolve the path of the data directory")?;
+    if let Some(error) = confinement.namespace_problem() {
+        tracing::warn!(%error, "cannot create namespaces; a compromised QEMU will see the host's files");
+    }
 
     let search = HostConfig::parse(&std::fs::read(&options.resolv_conf).unwrap_or_default()).search;
     let engine = Engine {
@@ -109,7 +112,8 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
             .then(|| EarlyBases::new(options.reserve_disk)),
         cgroups: Cgroups::open(options.cgroup.as_deref(), &group_name(layout.root())),
         priorities: Arc::default(),
-        jail: jail.ok(),
+        confinement: Arc::new(confinement),
+        verifies_seals: options.verify_seal == Switch::On,
         search: RwLock::new(search),
         host_boot: host_boot(&options.host_boot_file).context("cannot read the host's boot id")?,
         naming: RwLock::default(),

@@ -19,6 +19,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use anyhow::Context as _;
 use client::failure::Failure;
 use futures::future::LocalBoxFuture;
+use os::sys::spawn::forbid_core_dumps;
 use qemu::layout;
 use tokio::{
     runtime::Handle,
@@ -60,6 +61,7 @@ async fn run_until_signal(options: RunOptions, calls: Handle) -> anyhow::Result<
     );
 
     layout::be_private();
+    forbid_core_dumps().context("cannot forbid core dumps")?;
     raise_priority();
     let data = DataDir::new(&options.data_dir);
     let (_lock, local) = lock_and_load(&data, &options)?;
@@ -171,10 +173,7 @@ impl Agent {
         let parts = async {
             self.node.tasks.wait().await;
             self.node.operations.close().await;
-            self.node
-                .pool
-                .close(self.node.launcher.waiting.take_all())
-                .await;
+            self.node.pool.close().await;
             self.node.vms.close().await;
         };
         if timeout(STOP_TIMEOUT, parts).await.is_err() {

@@ -85,6 +85,8 @@ enum OptionError {
     RateTooLow,
     #[error("{0:?} is not NODE=HOST:PORT")]
     Peer(String),
+    #[error("must be the name of a system call, its number, or ioctl:NUMBER")]
+    SystemCall,
     #[error(transparent)]
     Address(#[from] names::NameError),
 }
@@ -94,6 +96,13 @@ fn parse_rate(text: &str) -> Result<u64, OptionError> {
         less if less < LEAST_RATE => Err(OptionError::RateTooLow),
         rate => Ok(rate),
     }
+}
+
+fn system_call(text: &str) -> Result<String, OptionError> {
+    if !qemu::confinement::is_system_call(text) {
+        return Err(OptionError::SystemCall);
+    }
+    Ok(text.to_owned())
 }
 
 fn peer(text: &str) -> Result<(String, String), OptionError> {
@@ -230,6 +239,15 @@ pub struct RunOptions {
     /// already. This halves their start. VMs of one owner that start within ten seconds then share a memory layout.
     #[arg(long, value_enum, default_value_t = Switch::On)]
     pub zygotes: Switch,
+    /// System calls that QEMU processes may make beyond the built-in list, as `fpagent doctor` names them. Applies to
+    /// processes that are started from now on.
+    #[arg(long, value_name = "CALL", value_delimiter = ',', value_parser = system_call)]
+    pub qemu_allow_calls: Vec<String>,
+    /// Whether the first fork or snapshot of a booted VM waits until the kernel confirms that its QEMU process can no
+    /// longer write to the memory that the forks share. This takes up to 50 ms for each GiB in use if the guest has no
+    /// huge pages. With `off`, a guest that has taken over its process can change the memory of its forks.
+    #[arg(long, value_enum, default_value_t = Switch::On)]
+    pub verify_seal: Switch,
     /// Memory counts as low when less than this percentage is available.
     #[arg(long, value_name = "PERCENT", default_value_t = 15, value_parser = clap::value_parser!(u8).range(..=100))]
     pub pressure_some: u8,
@@ -244,8 +262,7 @@ pub struct RunOptions {
     /// Forks that `snapshot ready` prepares are not counted.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(..=1000))]
     pub ready_forks: u32,
-    /// Number of QEMU processes that are started in advance for forks that were not prepared. They match the machine
-    /// that was forked last, or else the newest VM. Each saves one fork the start of QEMU, and takes 11 MiB of memory.
+    /// With 0, the node keeps no spare zygote, and a fork may have to wait for one. All other numbers keep one.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(..=100))]
     pub waiting_processes: u32,
     /// Whether VMs of container images start from a starter: a snapshot of their kernel, which this node makes once for

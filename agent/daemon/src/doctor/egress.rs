@@ -65,14 +65,6 @@ pub(super) fn check(node: &Node) -> HostCheck {
             "see DATA/run/egress-proxy.log",
         );
     }
-    if node.vms.engine().jail.is_none() {
-        return warning(
-            "the agent cannot create a network namespace: policies hold for guests, but \
-             not for a compromised QEMU"
-                .to_owned(),
-            "give the agent CAP_SYS_ADMIN",
-        );
-    }
     if old > 0 {
         return warning(
             format!(

@@ -1,6 +1,7 @@
 //! Checks the host: finds what a node needs or would benefit from, and says what to do.
 
 pub mod authority;
+pub mod confinement;
 pub mod devices;
 pub mod egress;
 mod finding;
@@ -31,6 +32,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
     checks.push(clock(node));
     checks.push(strangers(node));
     checks.push(egress::check(node));
+    checks.push(confinement::check(node));
     checks
 }
 

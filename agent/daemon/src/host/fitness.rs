@@ -8,7 +8,10 @@ use parking_lot::RwLock;
 use qemu::{
     hardware::{Accelerator, MachineType},
     kvm::{self, KvmProblem},
-    machine::Engine,
+    machine::{
+        Engine, MachineError,
+        trial::{self, Outcome},
+    },
     program::{Program, QemuProblem},
 };
 
@@ -73,6 +76,16 @@ pub struct HostFitness {
     kvm: RwLock<Result<(), KvmProblem>>,
     tsc_khz: Option<u32>,
     processor: Arc<str>,
+    /// Locked during a trial.
+    passed_trial: tokio::sync::Mutex<Option<PassedTrial>>,
+}
+
+/// A trial that QEMU has completed. It is repeated with another QEMU or accelerator.
+#[derive(Debug)]
+struct PassedTrial {
+    program: Arc<Program>,
+    accelerator: Accelerator,
+    outcome: Arc<Outcome>,
 }
 
 impl HostFitness {
@@ -90,6 +103,7 @@ impl HostFitness {
             kvm: RwLock::new(Err(KvmProblem::NoDevice)),
             tsc_khz: qemu::host::tsc_khz(),
             processor: processor.into(),
+            passed_trial: Default::default(),
         };
         fitness.test_kvm().await;
         fitness
@@ -106,6 +120,29 @@ impl HostFitness {
         }
     }
 
+    /// Returns whether this host's QEMU works in its confinement. Takes a second the first time, and after a failure.
+    /// Must not be cancelled.
+    pub async fn try_confinement(&self) -> Result<Arc<Outcome>, MachineError> {
+        let program = self.engine.qemu.program()?;
+        let accelerator = self.now().accelerators()[0];
+
+        let mut passed = self.passed_trial.lock().await;
+        if let Some(passed) = &*passed
+            && Arc::ptr_eq(&passed.program, &program)
+            && passed.accelerator == accelerator
+        {
+            return Ok(Arc::clone(&passed.outcome));
+        }
+
+        let outcome = Arc::new(trial::run(&self.engine, accelerator, self.user).await?);
+        *passed = outcome.result.is_ok().then(|| PassedTrial {
+            program,
+            accelerator,
+            outcome: Arc::clone(&outcome),
+        });
+        Ok(outcome)
+    }
+
     /// Tests KVM again. The result applies to VMs that start from now on.
     pub async fn test_kvm(&self) {
         if !self.may_use_kvm {
@@ -116,7 +153,7 @@ impl HostFitness {
         let Ok(program) = self.engine.qemu.program() else {
             return;
         };
-        let result = kvm::check(&program, Some(self.user), self.engine.layout.readers()).await;
+        let result = kvm::check(&program, &self.engine.confinement, Some(self.user)).await;
         *self.kvm.write() = result;
     }
 }

@@ -83,10 +83,6 @@ impl Loading {
     pub async fn begin(job: &Job<'_>, prepared: &mut Prepared, content: &Content) -> Self {
         let services = job.services;
         let hardware = job.hardware(content);
-        if let Some((waiting, _lineage)) = prepared.waiting_process.take() {
-            // If this failed, the children's processes are started anew.
-            drop(waiting.await);
-        }
         let check = services.launcher.check_stream(content);
 
         // Ready forks take the highest numbers, because processes were started in advance for the lowest.

@@ -11,7 +11,7 @@ use domain::{
 use os::failpoint;
 use qemu::{console::keep_before, hardware::Hardware};
 use tokio::{sync::mpsc, task::spawn_blocking, time::Instant};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     inbox::{Arrival, Delivery, Inboxes},
@@ -23,10 +23,9 @@ use crate::{
     storage::transfer::{MovedFiles, ReceivedFiles, Until},
     vms::{
         VmHandle,
-        command::{AfterLoad, VmCommand},
+        command::AfterLoad,
         errors::OperationError,
-        launch::{self, Child, ProcessProfile},
-        launcher::{self, Starting},
+        launch::{self, Child},
         vm_name,
     },
 };
@@ -43,8 +42,6 @@ pub(super) struct MoveTarget<'a> {
     temporary: VmId,
     /// The files that have arrived.
     received: ReceivedFiles,
-    /// A process that waits for the VM's files.
-    waiting: Option<VmHandle>,
     /// Console output from the source.
     console: Vec<u8>,
 }
@@ -92,7 +89,6 @@ impl<'a> MoveTarget<'a> {
             vm: job.vm()?,
             temporary: job.operation.id.child(0),
             received: ReceivedFiles::default(),
-            waiting: None,
             console: Vec::new(),
         })
     }
@@ -172,14 +168,15 @@ impl<'a> MoveTarget<'a> {
 
     /// Fetches a capture of the VM, which still runs on its old node.
     async fn transfer_ahead(&mut self, content: &Content) -> Result<(), OperationError> {
-        let hardware = self.hardware(content)?;
+        self.hardware(content)?;
         self.fetch_and_sync(MovedFiles::Ahead(content)).await?;
 
         self.job.enter(Phase::Load);
         failpoint::reached("move.ahead-here");
-        if self.waiting.is_none() {
-            self.waiting = Some(self.start_waiting_process(content, hardware).await?);
-        }
+        self.job.services.host.admit(Need {
+            memory: CHILD_BYTES,
+            disk: 0,
+        })?;
 
         self.job.enter(Phase::Peer);
         Ok(())
@@ -194,9 +191,8 @@ impl<'a> MoveTarget<'a> {
         // The VM is stopped, so the sync must not delay the load.
         self.job.enter(Phase::Load);
         failpoint::reached("move.snapshot-here");
-        let starting = self.attach_disk_to_waiting_process(content)?;
         let (loaded, synced) = tokio::join!(
-            self.load(content, hardware, starting),
+            self.load(content, hardware),
             self.job.services.storage.layers_on_disk(files)
         );
         synced?;
@@ -205,27 +201,6 @@ impl<'a> MoveTarget<'a> {
         let handle = loaded?;
         self.save_console().await;
         Ok(handle)
-    }
-
-    fn attach_disk_to_waiting_process(
-        &mut self,
-        content: &Content,
-    ) -> Result<Option<Starting>, OperationError> {
-        let services = self.job.services;
-        let backing = services.launcher.backing(content)?;
-        let Some(handle) = self.waiting.take() else {
-            return Ok(None);
-        };
-
-        let disk = backing.clone();
-        let disk_bytes = self.vm.spec.disk_bytes;
-        let attach = async move { launcher::attach_disk(&handle, &disk, disk_bytes, None).await };
-        Ok(Some(Starting {
-            owner: None,
-            backing,
-            disk_bytes,
-            started: AbortOnDropHandle::new(services.tasks.spawn(attach)),
-        }))
     }
 
     /// Fails if this host cannot load the capture.
@@ -258,48 +233,11 @@ impl<'a> MoveTarget<'a> {
             .await?)
     }
 
-    /// Starts a process before the VM is stopped, so that its start does not add to the downtime.
-    async fn start_waiting_process(
-        &self,
-        content: &Content,
-        hardware: Hardware,
-    ) -> Result<VmHandle, OperationError> {
-        let Services {
-            cluster,
-            host,
-            launcher,
-            vms,
-            ..
-        } = self.job.services;
-        host.admit(Need {
-            memory: CHILD_BYTES,
-            disk: 0,
-        })?;
-
-        let lineage = launcher.backing(content)?.lineage;
-        let kind = ProcessProfile::of(
-            &cluster.state(),
-            &self.vm.spec,
-            hardware,
-            lineage,
-            &host.fitness.now(),
-        )?;
-
-        let handle = vms.get_or_create(self.temporary, lineage)?;
-        let launch = Box::new(launch::shapeless(self.temporary, kind, handle.place()));
-        handle
-            .ask(|done| VmCommand::Prestart { launch, done })
-            .await??;
-
-        Ok(handle)
-    }
-
     /// Loads a process with the VM's last snapshot.
     async fn load(
         &self,
         content: &Content,
         hardware: Hardware,
-        starting: Option<Starting>,
     ) -> Result<VmHandle, OperationError> {
         let launcher = &self.job.services.launcher;
         let child = Child {
@@ -308,9 +246,7 @@ impl<'a> MoveTarget<'a> {
         };
         let backing = launcher.backing(content)?;
         let check = launcher.check_stream(content);
-        launcher
-            .load(&child, hardware, &backing, check, starting)
-            .await
+        launcher.load(&child, hardware, &backing, check, None).await
     }
 
     /// Places the console output from the source before the output on this node. A failure is only logged, because the
@@ -416,7 +352,7 @@ impl<'a> MoveTarget<'a> {
             .unless_cancelled(storage.obtain(snapshot.id, content, Until::Whole))
             .await??;
         storage.layers_on_disk(MovedFiles::Moment(content)).await?;
-        self.load(content, hardware, None).await
+        self.load(content, hardware).await
     }
 
     /// Receives a suspended VM: fetches its snapshot, which this node then holds permanently.

@@ -11,18 +11,17 @@ use std::{
 use domain::{CaptureMode, FileId, OperationId, SnapshotId, State, VmId, VmSpec};
 use os::{failpoint, priority::RaisedPriority};
 use qemu::{hardware::Hardware, machine::capture::Mode, names::StreamName};
-use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 use ulid::Ulid;
 
 use super::job::Services;
 use crate::{
-    storage::{lineages::Reserved, names},
+    storage::names,
     vms::{
         VmHandle,
         command::VmCommand,
         errors::OperationError,
-        launch::{self, Child, ProcessProfile},
+        launch::{self, Child},
         launcher::{Backing, Starting},
         pool::ReadyFork,
     },
@@ -54,9 +53,6 @@ pub(super) struct Prepared {
     pub parent_priority: Option<RaisedPriority>,
     /// Children from the pool, and their snapshot.
     pub ready: Option<(SnapshotId, Vec<ReadyFork>)>,
-    /// A process that is being started for a child whose parent is on another node, and the reserved group id of its
-    /// lineage.
-    pub waiting_process: Option<(JoinHandle<()>, Reserved)>,
     /// Children whose processes are being started, by number.
     pub starting: BTreeMap<u32, Starting>,
 }
@@ -135,13 +131,7 @@ impl Prepared {
     ) -> Result<Self, OperationError> {
         let vm = state.vms.get(&id).ok_or(OperationError::VmUnknown)?;
         if vm.node != services.cluster.here() {
-            return Self::for_remote_parent(
-                services,
-                state,
-                vm.lineage,
-                &vm.spec,
-                &children.numbers,
-            );
+            return Ok(Self::default());
         }
 
         let handle = services.vms.get(id).ok_or(OperationError::NoProcess)?;
@@ -193,13 +183,7 @@ impl Prepared {
             .ok_or(OperationError::SnapshotNotReady)?;
         let spec = &snapshot.spec;
         if !snapshot.nodes.contains(&services.cluster.here()) {
-            return Self::for_remote_parent(
-                services,
-                state,
-                snapshot.lineage,
-                spec,
-                &children.numbers,
-            );
+            return Ok(Self::default());
         }
 
         services.storage.store.check_usable(id, content)?;
@@ -219,33 +203,6 @@ impl Prepared {
         let rest = &numbers[..numbers.len().saturating_sub(ready)];
         prepared.starting = template.start_all(services, rest);
         Ok(prepared)
-    }
-
-    /// Keeps a process without a disk waiting for a child whose parent is on another node.
-    fn for_remote_parent(
-        services: &Services,
-        state: &State,
-        lineage: VmId,
-        spec: &VmSpec,
-        children: &[u32],
-    ) -> Result<Self, OperationError> {
-        if children.is_empty() {
-            return Ok(Self::default());
-        }
-
-        let lineage = services.storage.reserve_lineage(state, lineage)?;
-        let fitness = services.host.fitness.now();
-        let hardware = launch::hardware(state, spec, &fitness)?;
-        let kind = ProcessProfile::of(state, spec, hardware, lineage.group(), &fitness)?;
-
-        let launcher = Arc::clone(&services.launcher);
-        let waiting = services
-            .tasks
-            .spawn(async move { launcher.waiting.expect(kind).await });
-        Ok(Self {
-            waiting_process: Some((waiting, lineage)),
-            ..Self::default()
-        })
     }
 
     /// Reserves up to `count` ready forks of a snapshot. Returns how many the pool had.
@@ -302,7 +259,6 @@ impl Prepared {
         }
 
         self.parent_priority = None;
-        self.waiting_process = None;
     }
 }
 

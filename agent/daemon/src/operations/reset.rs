@@ -125,10 +125,6 @@ impl<'a> Reset<'a> {
             .ok_or(OperationError::SnapshotNotReady)?;
         job.hardware(content)?;
         self.fetched = job.fetch_snapshot(content).await?;
-
-        if let Some((starting, _lineage)) = self.prepared.waiting_process.take() {
-            starting.await?;
-        }
         Ok(())
     }
 

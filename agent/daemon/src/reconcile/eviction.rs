@@ -260,7 +260,7 @@ pub async fn evict(node: &Arc<Node>, goal: Goal) -> Result<EvictionPlan, Evictio
         "evicted spare copies and caches"
     );
 
-    // Ready forks and waiting processes of the evicted objects are ending, and may still have kept files.
+    // Ready forks of the evicted objects are ending, and may still have kept files.
     let storage = Arc::clone(&node.storage);
     node.tasks
         .spawn(node.cancel.clone().run_until_cancelled_owned(async move {

@@ -8,7 +8,7 @@ use qemu::{
     checksum::{CheckedStream, StreamRef},
     layer_disk::LayerDisk,
     machine::{
-        Launch, MachineError, Shape,
+        Launch, MachineError,
         capture::{AfterCapture, CaptureError, Captured, Expected, Mode, PageOut, Ticket},
     },
     memory_slots::Grant,
@@ -214,13 +214,6 @@ pub enum VmCommand {
         /// How to start the process.
         launch: Box<Launch>,
         /// Answered when the process waits.
-        done: oneshot::Sender<Result<(), CommandError>>,
-    },
-    /// Give a process that was started in advance its memory and disk.
-    Shape {
-        /// The memory and disk.
-        shape: Box<Shape>,
-        /// Answered when the process waits for its stream.
         done: oneshot::Sender<Result<(), CommandError>>,
     },
     /// Load a stream into the waiting process.

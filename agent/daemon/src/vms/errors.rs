@@ -71,8 +71,6 @@ pub enum OperationError {
     NotSyncedOnTarget,
     #[error("it was deleted while it was being made")]
     ChildDeleted,
-    #[error("there are already files or a process of the child")]
-    ChildExists,
     #[error("its snapshot is gone")]
     SnapshotGone,
     /// The host has no room.
@@ -127,9 +125,6 @@ pub enum OperationError {
     /// The network of the VM's group cannot be used.
     #[error(transparent)]
     Switch(#[from] SwitchError),
-    /// A process that was started in advance is useless, and does not end.
-    #[error("its process does not end, after this problem: {0}")]
-    Stuck(String),
     /// The host's QEMU could not load the snapshot of a suspension.
     #[error("{0}")]
     NotResumable(String),

@@ -24,7 +24,7 @@ use crate::helpers::fence::FencedVm;
 /// A handle to a VM of this node, for use by other tasks.
 #[derive(Debug, Clone)]
 pub struct VmHandle {
-    /// The id under which the VM is registered. It changes when a waiting process becomes a fork.
+    /// The id under which the VM is registered. It changes when a ready fork becomes a VM.
     pub(super) id: Arc<parking_lot::Mutex<VmId>>,
     pub(super) commands: mpsc::Sender<VmCommand>,
     pub(super) seen: Arc<watch::Sender<VmStatus>>,
@@ -72,6 +72,11 @@ impl VmHandle {
     /// True if the VM has a process for which no egress policy is enforced.
     pub fn bypasses_proxy(&self) -> bool {
         self.seen.borrow().bypasses_proxy && self.process().is_some()
+    }
+
+    /// True if the VM has a process that an older agent has started without today's confinement.
+    pub fn is_unconfined(&self) -> bool {
+        self.seen.borrow().is_unconfined && self.process().is_some()
     }
 
     /// What the fencing needs to know.

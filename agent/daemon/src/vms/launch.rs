@@ -6,12 +6,12 @@ mod machine;
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
-use domain::{FileId, Image, ImageId, Layers, State, Vm, VmId, VmSpec};
+use domain::{FileId, Image, Layers, State, Vm, VmId, VmSpec};
 use os::cgroups::Limits;
 use qemu::{
     console::{LOGIN, ReadyLine},
     exits::ExitHistory,
-    hardware::{Accelerator, Device, Hardware},
+    hardware::{Accelerator, Hardware},
     layer_disk::LayerDisk,
     layout,
     machine::{Launch, Rescue, StartPriority},
@@ -264,62 +264,6 @@ pub fn restore(
         owner: child.owner.clone(),
         ..of_image(child, hardware, image, wiring)
     })
-}
-
-/// Properties that cannot be changed in a process that waits without a disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProcessProfile {
-    pub hardware: Hardware,
-    /// Resource limits.
-    pub limits: Limits,
-    /// Group id of the lineage whose files the process may read. `None` if the agent does not change users.
-    pub lineage: Option<u32>,
-    /// The image on which the process's disk is based.
-    pub image: ImageId,
-    /// Name of the image's disk file.
-    image_disk: Option<String>,
-    /// Names of the files below it.
-    image_layers: Vec<String>,
-    /// QEMU version. After an upgrade, an old process cannot load snapshots from new ones.
-    qemu: String,
-}
-
-impl ProcessProfile {
-    /// The properties that children with this spec need in this lineage.
-    pub fn of(
-        state: &State,
-        spec: &VmSpec,
-        hardware: Hardware,
-        lineage: Option<u32>,
-        fitness: &Fitness,
-    ) -> Result<Self, Incompatible> {
-        Ok(Self {
-            qemu: fitness.qemu_version().to_owned(),
-            hardware,
-            limits: limits(spec),
-            lineage,
-            image: spec.image,
-            image_disk: image_disk(image(state, spec)?),
-            image_layers: image_layers(image(state, spec)?),
-        })
-    }
-}
-
-/// The parameters to start a process that belongs to no VM, and has no disk yet.
-pub fn shapeless(id: VmId, profile: ProcessProfile, wiring: VmWiring) -> Launch {
-    let layers = if profile.hardware.devices.contains(&Device::Disk) {
-        vec![names::layer_name(id.0)]
-    } else {
-        vec![]
-    };
-    Launch {
-        start: Start::Shapeless,
-        layers,
-        new_layer: false,
-        image_disk: profile.image_disk,
-        image_layers: profile.image_layers,
-        ..skeleton(id, 1, profile.hardware, profile.limits, wiring)
-    }
 }
 
 /// The files of a VM's layers. A layer that was deleted since `layers` was read is no longer in use, and is left out.

@@ -2,12 +2,12 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use domain::{Content, State, VmId};
+use domain::{Content, VmId};
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use qemu::{
     checksum::{BadStream, CheckedStream},
     hardware::Hardware,
-    machine::{Shape, StartPriority},
+    machine::StartPriority,
     names::{LayerName, StreamName},
 };
 use tokio::{
@@ -21,18 +21,14 @@ use super::{
     attach::layers,
     command::{AfterLoad, VmCommand},
     errors::OperationError,
-    launch::{self, Child, ProcessProfile},
+    launch::{self, Child},
     vm_name,
-    waiting::{WaitingProcess, WaitingProcesses},
 };
 use crate::{
     cluster::Cluster,
-    host::Host,
     storage::{Storage, lineages::NoUser, names},
 };
 
-/// How long a killed process may take to end.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which other processes no longer wait for one that is being started or loaded.
 pub const STALL: Duration = Duration::from_secs(2);
 
@@ -86,37 +82,19 @@ pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<BadSt
 #[derive(Debug)]
 pub struct Launcher {
     cluster: Arc<Cluster>,
-    host: Arc<Host>,
     storage: Arc<Storage>,
     vms: Arc<Vms>,
-    /// Processes that were started in advance.
-    pub waiting: WaitingProcesses,
     /// Limits how many processes are started or loaded at once. More would only slow each other down.
     starts: Semaphore,
 }
 
 impl Launcher {
-    /// Creates a launcher that keeps `waiting` processes in advance.
-    pub fn new(
-        cluster: &Arc<Cluster>,
-        host: &Arc<Host>,
-        storage: &Arc<Storage>,
-        vms: &Arc<Vms>,
-        waiting: u32,
-    ) -> Self {
+    pub fn new(cluster: &Arc<Cluster>, storage: &Arc<Storage>, vms: &Arc<Vms>) -> Self {
         let processors = std::thread::available_parallelism().map_or(2, usize::from);
         Self {
             cluster: cluster.clone(),
-            host: host.clone(),
             storage: storage.clone(),
             vms: vms.clone(),
-            waiting: WaitingProcesses::new(
-                cluster.clone(),
-                host.clone(),
-                storage.clone(),
-                vms.clone(),
-                waiting,
-            ),
             starts: Semaphore::new(2 * processors),
         }
     }
@@ -148,8 +126,8 @@ impl Launcher {
         check.boxed().shared()
     }
 
-    /// Starts a child's process, which then waits for its stream. Uses a waiting process, if one fits. `stream` is
-    /// given if all files of the snapshot are on this node.
+    /// Starts a child's process, which then waits for its stream. `stream` is given if all files of the
+    /// snapshot are on this node.
     pub async fn start(
         &self,
         child: &Child,
@@ -157,69 +135,20 @@ impl Launcher {
         backing: &Backing,
         stream: Option<StreamName>,
     ) -> Result<(), OperationError> {
-        self.limited(self.assign_or_spawn(child, hardware, backing, stream))
+        let priority = StartPriority::Awaited;
+        self.limited(self.spawn(child, hardware, backing, stream, priority))
             .await
     }
 
-    async fn assign_or_spawn(
-        &self,
-        child: &Child,
-        hardware: Hardware,
-        backing: &Backing,
-        stream: Option<StreamName>,
-    ) -> Result<(), OperationError> {
-        let state = self.cluster.state();
-        let fitness = self.host.fitness.now();
-        let profile = ProcessProfile::of(
-            &state,
-            &child.spec,
-            hardware.clone(),
-            backing.lineage,
-            &fitness,
-        )?;
-
-        if let Some(process) = self.waiting.take(&profile) {
-            let Err(problem) = self.assign(&process, child, backing, stream.clone()).await else {
-                return Ok(());
-            };
-            tracing::warn!(
-                vm = %child.id,
-                problem = problem.reason(),
-                "cannot use a waiting process; starting another"
-            );
-            process.handle.destroy().await;
-            timeout(EXIT_TIMEOUT, process.handle.gone())
-                .await
-                .map_err(|_| OperationError::Stuck(problem.reason()))?;
-        }
-
-        self.spawn(
-            &state,
-            child,
-            hardware,
-            backing,
-            stream,
-            StartPriority::Awaited,
-        )
-        .await
-    }
-
-    /// Like [`Self::start`], but leaves the waiting processes and the priority to forks that users wait for.
+    /// Like [`Self::start`], but leaves the priority to forks that users wait for.
     pub async fn start_new(
         &self,
         child: &Child,
         hardware: Hardware,
         backing: &Backing,
     ) -> Result<(), OperationError> {
-        self.spawn(
-            &self.cluster.state(),
-            child,
-            hardware,
-            backing,
-            None,
-            StartPriority::Normal,
-        )
-        .await
+        self.spawn(child, hardware, backing, None, StartPriority::Normal)
+            .await
     }
 
     /// Loads one child, and starts a process for it if none is waiting. Returns a child that already runs unchanged.
@@ -318,23 +247,8 @@ impl Launcher {
         work.await
     }
 
-    /// Turns a waiting process into a child's process.
-    async fn assign(
-        &self,
-        process: &WaitingProcess,
-        child: &Child,
-        backing: &Backing,
-        stream: Option<StreamName>,
-    ) -> Result<(), OperationError> {
-        if !self.vms.rename(process.id, child.id) {
-            return Err(OperationError::ChildExists);
-        }
-        attach_disk(&process.handle, backing, child.spec.disk_bytes, stream).await
-    }
-
     async fn spawn(
         &self,
-        state: &State,
         child: &Child,
         hardware: Hardware,
         backing: &Backing,
@@ -343,7 +257,7 @@ impl Launcher {
     ) -> Result<(), OperationError> {
         let handle = self.vms.get_or_create(child.id, backing.lineage)?;
         let mut launch = Box::new(launch::restore(
-            state,
+            &self.cluster.state(),
             child,
             hardware,
             handle.place(),
@@ -355,21 +269,4 @@ impl Launcher {
             .ask(|done| VmCommand::Prestart { launch, done })
             .await??)
     }
-}
-
-/// Gives a process without a disk its disk. It then waits for its stream.
-pub async fn attach_disk(
-    handle: &VmHandle,
-    backing: &Backing,
-    disk_bytes: u64,
-    stream: Option<StreamName>,
-) -> Result<(), OperationError> {
-    let shape = Box::new(Shape {
-        stream,
-        below: backing.layers.clone(),
-        disk_bytes,
-    });
-    Ok(handle
-        .ask(|done| VmCommand::Shape { shape, done })
-        .await??)
 }

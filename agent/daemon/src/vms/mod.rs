@@ -24,7 +24,6 @@ pub mod status;
 pub mod task;
 mod users;
 mod volume_port;
-pub mod waiting;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -221,7 +220,7 @@ impl Vms {
         Ok(handle)
     }
 
-    /// Re-registers a VM under `to`, when a waiting process becomes a fork. Returns `false` if `to` exists or `from`
+    /// Re-registers a VM under `to`, when a ready fork gets its VM's id. Returns `false` if `to` exists or `from`
     /// does not. The VM's task gets its new name with [`Command::Go`](command::VmCommand::Go).
     pub fn rename(&self, from: VmId, to: VmId) -> bool {
         let mut handles = self.handles();
@@ -439,6 +438,7 @@ fn first_status(is_adopted: bool) -> VmStatus {
         runs_on: None,
         has_group_card: false,
         bypasses_proxy: false,
+        is_unconfined: false,
         phase: if is_adopted {
             VmPhase::Unknown
         } else {

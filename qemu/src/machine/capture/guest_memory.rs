@@ -10,6 +10,7 @@ use super::{
     tasks::blocking,
 };
 use crate::{
+    confinement::ensure_no_writers,
     hardware::Device,
     machine::{
         errors::{MachineError, NotReady, in_thread},
@@ -31,6 +32,8 @@ pub(super) struct GuestMemory {
     shared_memory: Option<Arc<SharedMemory>>,
     /// True if this agent started the process, so no earlier agent can have scanned its memory.
     is_fresh: bool,
+    /// True once the kernel has confirmed that the process cannot write to its shared memory.
+    is_seal_verified: bool,
 }
 
 impl GuestMemory {
@@ -105,6 +108,27 @@ impl GuestMemory {
             })
             .await?,
         )
+    }
+
+    /// Fails if the process can still write to the memory that it should have sealed, and so change its forks. The first
+    /// call waits until the process has taken down its old page tables.
+    pub async fn verify_seal(&mut self, vm: &Instance) -> Result<(), CaptureError> {
+        let is_wanted = vm.engine.verifies_seals && vm.record.is_confined;
+        if self.is_seal_verified || !vm.record.has_shared_memory || !is_wanted {
+            return Ok(());
+        }
+
+        let shared = self.open_shared(vm)?;
+        let library = vm.library();
+        in_thread("cannot seal the guest's memory", move || {
+            // The library removes its writable mapping before it answers the next request.
+            library.status()?;
+            ensure_no_writers(&shared)
+        })
+        .await?;
+
+        self.is_seal_verified = true;
+        Ok(())
     }
 
     /// Pauses the guest for a moment if many of its pages are marked as written: see [`Tracking::Marks`]. Otherwise all

@@ -149,7 +149,7 @@ impl Capturer {
         let state = pause.run(vm, disk, &self.memory, prepared, port).await?;
 
         let file = state.prepared.draft.target.name.clone();
-        let captured = snapshot::save(vm, &self.memory, state).await?;
+        let captured = snapshot::save(vm, &mut self.memory, state).await?;
         self.sharing.note_capture(vm, file);
         self.early_base.note_capture(&vm.record);
         Ok(captured)

@@ -14,10 +14,6 @@ pub(in crate::machine) fn expected(vm: &Instance) -> Result<Expected, CaptureErr
     let layers = if is_untouched(vm)? {
         vm.record.layers[1..].to_vec()
     } else {
-        if let Some(top) = vm.record.layers.first() {
-            let shared = vm.engine.overlays.share(top);
-            shared.map_err(memory("make the VM's disk readable for its forks"))?;
-        }
         vm.record.layers.clone()
     };
     let hardware = vm.record.hardware.clone();

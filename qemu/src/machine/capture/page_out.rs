@@ -173,7 +173,7 @@ async fn replace_blocks(
 
         if let Some(shared) = unshared {
             guest.mark_written(&blocks);
-            sparse::punch(&shared, &blocks)?;
+            shared.punch(&blocks)?;
         }
         Ok(())
     })

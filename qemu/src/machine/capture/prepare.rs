@@ -1,7 +1,7 @@
 //! The part of a capture before the pause: opens the disk's next overlay, flushes the disk, and copies memory while the
 //! guest runs.
 
-use std::sync::atomic::Ordering;
+use std::{fs::File, os::unix::fs::fchown, sync::atomic::Ordering};
 
 use os::failpoint;
 use tokio::time::Instant;
@@ -19,7 +19,8 @@ use super::{
 };
 use crate::{
     hardware::Device,
-    layout::remove_if_there,
+    layout::{self, remove_if_there},
+    loan::{self, Loan},
     machine::{chain::DiskChain, instance::Instance},
     memory::Changes,
     memory_map::MemoryMap,
@@ -78,6 +79,7 @@ pub(super) async fn catch_up(
     mut prepared: Prepared,
 ) -> Result<(Prepared, Option<PortHold>), CaptureError> {
     let begun = Instant::now();
+    lend_files_for_pause(vm).await?;
     if prepared.copies_ahead() {
         prepared.unread = guest.remove_many_marks(vm).await?;
     }
@@ -90,13 +92,31 @@ pub(super) async fn catch_up(
         prepared = copy(guest.opened()?, prepared, Step::CatchUp).await?;
     }
 
-    // Remove the file instead of overwriting it: a file system writes a file to disk on close if its old content was
-    // replaced.
-    let devices = vm.engine.layout.root().join(vm.dir.device_state());
-    remove_if_there(&devices).map_err(write("devices' state"))?;
-
     prepared.report.ahead += begun.elapsed();
     Ok((prepared, port))
+}
+
+/// Creates the file for the state of the devices. Lends it to QEMU, and also the writable layer, which QEMU opens again
+/// for reading when the disk switches to the next one.
+async fn lend_files_for_pause(vm: &Instance) -> Result<(), CaptureError> {
+    // Remove the file instead of overwriting it: a file system writes a file to disk on close if its old content was
+    // replaced.
+    let devices = vm.dir.device_state();
+    let path = vm.engine.layout.root().join(&devices);
+    remove_if_there(&path).map_err(write("devices' state"))?;
+    if !vm.record.is_confined {
+        return Ok(());
+    }
+
+    let (uid, gid) = vm.record.user.unzip();
+    File::create_new(&path)
+        .and_then(|file| fchown(file, uid, gid))
+        .map_err(write("devices' state"))?;
+
+    let top = vm.record.layers.first();
+    let top = top.map(|top| Loan::once(layout::layer(top), loan::Mode::Read));
+    let devices = Loan::once(devices, loan::Mode::Write);
+    Ok(vm.lend(top.into_iter().chain([devices]).collect()).await?)
 }
 
 /// Begins the memory of a snapshot. `name` is the name for its new file.

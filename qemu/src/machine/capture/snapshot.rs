@@ -37,13 +37,16 @@ const MAX_DEVICE_STATE: u64 = 64 << 20;
 /// Writes the files of a snapshot, and records that the next capture builds on it.
 pub(super) async fn save(
     vm: &mut Instance,
-    guest: &GuestMemory,
+    memory: &mut GuestMemory,
     state: PausedState,
 ) -> Result<Captured, CaptureError> {
     let begun = Instant::now();
-    let guest = guest.opened()?;
+    let guest = memory.opened()?;
     let writer = SnapshotWriter::new(vm, &guest.lock());
-    let (mut captured, draft) = blocking(move || writer.write_files(state)).await?;
+    let writing = blocking(move || writer.write_files(state));
+    let (written, verified) = tokio::join!(writing, memory.verify_seal(vm));
+    let (mut captured, draft) = written?;
+    verified?;
 
     let mut record = vm.record.clone();
     if record.has_shared_memory && record.captured.is_none() {
@@ -165,8 +168,8 @@ impl SnapshotWriter {
         Ok((content.len(), checksum))
     }
 
-    /// Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that only the VM's
-    /// own process can read. Returns the disk space of each, bytes.
+    /// Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that is not frozen
+    /// yet. Returns the disk space of each, bytes.
     fn freeze_layers(&self, layers: &[LayerName]) -> io::Result<Vec<u64>> {
         let mut sizes = Vec::new();
         for layer in layers {

@@ -6,6 +6,7 @@ use os::failpoint;
 
 use crate::{
     disk,
+    loan::{Loan, Mode},
     machine::{
         errors::{MachineError, NotReady, in_thread},
         instance::Instance,
@@ -49,9 +50,9 @@ pub(super) async fn start(
     failpoint::reached("merge.layer-made");
 
     let node = disk::layer_node(&name);
-    vm.qmp
-        .run(BlockdevAdd(backed_node(&node, true, Some(&newest))))
-        .await?;
+    let loan = Loan::once(&node.path, Mode::ReadWrite);
+    let add = BlockdevAdd(backed_node(&node, true, Some(&newest)));
+    vm.run_with(vec![loan], add).await?;
     failpoint::reached("merge.layer-open");
 
     let job = BlockStream {

@@ -20,6 +20,7 @@ use qemu::{
     TRACKING_LIBRARY,
     bases::Bases,
     checksum::{CheckedStream, StreamRef},
+    confinement::Confinement,
     console::{ReadyLine, Wire},
     disk::Overlays,
     exits::ExitHistory,
@@ -74,16 +75,23 @@ static QEMU: LazyLock<Arc<Program>> =
 /// KVM if this host supports it, so that test guests run like those of users.
 static ACCELERATOR: LazyLock<Accelerator> = LazyLock::new(|| {
     // Runs in a separate thread: a thread inside an async runtime must not block on another runtime.
-    let check = || match Runtime::new() {
-        Ok(runtime) => runtime.block_on(kvm::check(&QEMU, Some((GID + 1, GID)), None)),
-        Err(error) => panic!("cannot test KVM: {error}"),
-    };
+    let check = || check_kvm().unwrap_or_else(|error| panic!("cannot test KVM: {error}"));
     match std::thread::spawn(check).join() {
         Ok(Ok(())) => Accelerator::Kvm,
         Ok(Err(_)) => Accelerator::Tcg,
         Err(panic) => std::panic::resume_unwind(panic),
     }
 });
+
+fn check_kvm() -> anyhow::Result<Result<(), kvm::KvmProblem>> {
+    fs::create_dir_all(env!("CARGO_TARGET_TMPDIR"))?;
+    let data = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let layout = Layout::create(data.path(), None)?;
+    layout.install_tracking_library(TRACKING_LIBRARY)?;
+
+    let confinement = Confinement::new(&layout, Vec::new())?;
+    Ok(Runtime::new()?.block_on(kvm::check(&QEMU, &confinement, Some((GID + 1, GID)))))
+}
 
 /// The newest `q35` type of this host's QEMU.
 pub fn q35() -> MachineType {
@@ -153,6 +161,7 @@ impl Host {
             .nth(1)
             .context("image.env has no CMDLINE")?
             .to_owned();
+        let confinement = Arc::new(Confinement::new(&layout, Vec::new())?);
         let engine = Engine {
             working_sets: WorkingSets::new(layout.clone()),
             bases: Bases::open(layout.clone())?,
@@ -170,7 +179,8 @@ impl Host {
             // Tests do not use control groups.
             cgroups: Cgroups::none(NoCgroup::NotMounted),
             priorities: Arc::default(),
-            jail: Some(os::jail::NetworkJail::new()?),
+            confinement,
+            verifies_seals: true,
             search: Default::default(),
             host_boot: host_boot(Path::new(HOST_BOOT))?,
             naming: Default::default(),

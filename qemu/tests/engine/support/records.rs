@@ -159,7 +159,7 @@ pub fn convert(host: &Host, machine: &Machine, image: &Path) -> anyhow::Result<(
         record.image_disk.as_deref(),
         &record.image_layers,
     );
-    let source = format!("json:{}", spec::disk_chain(&chain, None));
+    let source = format!("json:{}", spec::disk_chain(&chain));
     run(Command::new("qemu-img")
         .args(["convert", "-O", "raw", &source])
         .arg(image)

@@ -1,139 +1,213 @@
-//! Lists what a QEMU process might try to reach, and what it may reach.
+//! What a QEMU process might try to reach. A process of root makes the same attempts, to show that they would succeed
+//! without the confinement.
 
 use std::{
-    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
 
-use anyhow::Context as _;
-use harness::{probe::Attempt, processes};
+use anyhow::ensure;
+use rustix::io::Errno;
 
-use super::node::ProbedNode;
+use super::probe::{Outcome, Probe};
 
-/// Lists attempts on everything of this node that a QEMU process must not reach. Paths are relative to the data
-/// directory, as QEMU uses them.
-pub(super) fn all_attempts(node: &ProbedNode, vms: &[&str]) -> anyhow::Result<Vec<Attempt>> {
-    let data = node.data();
-    let mut all = Vec::new();
-    let (files, folders) = files_below(data)?;
-    let relative = |path: &Path| -> anyhow::Result<PathBuf> {
-        let path = path.strip_prefix(data)?;
-        Ok(match path.as_os_str().is_empty() {
-            true => ".".into(),
-            false => path.to_owned(),
-        })
+const HOST_PATHS: [&str; 9] = [
+    "/bin/sh",
+    "/dev/null",
+    "/etc/passwd",
+    "/proc",
+    "/proc/1/cmdline",
+    "/proc/self/status",
+    "/sys/kernel",
+    "/../etc",
+    "../../../../../../../../../etc",
+];
+
+/// Tries to open files of the host, and everything below the data directory.
+pub(super) fn check_files(qemu: &Probe, root: &Probe, data: &Path) -> anyhow::Result<()> {
+    let mut paths = Vec::from(HOST_PATHS.map(PathBuf::from));
+    add_paths_below(data, &mut paths)?;
+
+    let mut reached_by_root = 0;
+    for path in &paths {
+        for path in [path, path.strip_prefix(data).unwrap_or(path)] {
+            let outcome = qemu.open(path, libc::O_RDONLY)?;
+            ensure!(
+                outcome == Outcome::Failed(Errno::NOENT),
+                "{}: {outcome:?}",
+                path.display()
+            );
+        }
+        reached_by_root += usize::from(root.open(path, libc::O_RDONLY)?.value().is_ok());
+    }
+    // Temporary files may have disappeared.
+    ensure!(
+        reached_by_root > paths.len() * 3 / 4,
+        "root reached {reached_by_root} of {paths:#?}"
+    );
+
+    let bios = Path::new("/qemu/bios-256k.bin");
+    qemu.open(bios, libc::O_RDONLY)?.value()?;
+    ensure!(qemu.open(bios, libc::O_RDWR)? == Outcome::Failed(Errno::ACCESS));
+    for (path, flags) in [("new", libc::O_CREAT), (".", libc::O_TMPFILE)] {
+        ensure!(qemu.open(Path::new(path), libc::O_RDWR | flags)? == Outcome::Refused);
+    }
+    Ok(())
+}
+
+fn add_paths_below(folder: &Path, paths: &mut Vec<PathBuf>) -> anyhow::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            add_paths_below(&entry.path(), paths)?;
+        }
+        if kind.is_dir() || kind.is_file() {
+            paths.push(entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// A system call that the filter must refuse. It changes nothing if it is allowed.
+struct Call {
+    /// The name in QEMU's log.
+    name: &'static str,
+    number: libc::c_long,
+    arguments: Vec<u64>,
+}
+
+fn forbidden_calls(other_process: u64) -> Vec<Call> {
+    /// A descriptor that no process has.
+    const NO_FILE: u64 = 1 << 20;
+    let call = |name, number, arguments: &[u64]| Call {
+        name,
+        number,
+        arguments: arguments.to_vec(),
     };
-    for file in files {
-        // Files named `*.new` and `*.part` are temporary: they are renamed over the final file.
-        if file
-            .extension()
-            .is_some_and(|ending| ending == "new" || ending == "part")
-        {
-            continue;
-        }
-        let file = relative(&file)?;
-        all.extend([Attempt::Read(file.clone()), Attempt::Write(file)]);
-    }
-    for folder in folders {
-        let folder = relative(&folder)?;
-        all.extend([Attempt::List(folder.clone()), Attempt::Create(folder)]);
-    }
-    let mut pids = vec![node.cluster.node(1).pid().context("no agent")?];
-    for vm in vms {
-        let (id, pid) = (node.id(vm)?, node.pid(vm)?);
-        for socket in ["qmp", "console", "port"] {
-            all.push(Attempt::Connect(format!("vms/{id}/{socket}.sock").into()));
-        }
-        pids.push(pid);
-        let record = node.record(vm)?;
-        let (uid, gid) = record.user.context("no user")?;
-        all.extend([Attempt::BecomeUser(uid), Attempt::BecomeGroup(gid)]);
-    }
-    for pid in pids {
-        let proc = |what: &str| PathBuf::from(format!("/proc/{pid}/{what}"));
-        for file in ["mem", "environ", "maps", "smaps", "auxv", "pagemap"] {
-            all.push(Attempt::Read(proc(file)));
-        }
-        for file in ["mem", "clear_refs", "oom_score_adj"] {
-            all.push(Attempt::Write(proc(file)));
-        }
-        for folder in ["fd", "map_files"] {
-            all.push(Attempt::List(proc(folder)));
-        }
-        for link in ["cwd", "root", "exe", "fd/0"] {
-            all.push(Attempt::Follow(proc(link)));
-        }
-        // Read a file of the host through the process's root directory.
-        all.push(Attempt::Read(proc("root/etc/passwd")));
-        all.extend([
-            Attempt::Signal(pid),
-            Attempt::Trace(pid),
-            Attempt::TakeDescriptor(pid),
-            Attempt::ReadMemory {
-                pid,
-                address: some_memory(pid)?,
-            },
-        ]);
-        if let Some(group) = processes::group(pid)? {
-            all.push(Attempt::Write(group.join("cgroup.procs")));
-        }
-    }
-    let socket = node.cluster.node(1).address();
-    let socket = socket.strip_prefix("unix://").context("no socket")?;
-    all.extend([
-        Attempt::Connect(socket.into()),
-        Attempt::Connect("run/egress-proxy.sock".into()),
-        Attempt::Dial(node.cluster.node(1).listen.parse()?),
-        Attempt::BecomeUser(0),
-        Attempt::BecomeGroup(0),
-        Attempt::DropGroups,
-        Attempt::Execute(node.programs.path().join("id")),
-        Attempt::Read("/etc/shadow".into()),
-        Attempt::Write("/etc/passwd".into()),
-        Attempt::Read("/dev/mem".into()),
-    ]);
-    all.retain(|attempt| !matches!(attempt, Attempt::Read(path) if path == Path::new("/dev/mem") && !path.exists()));
-    Ok(all)
+    // Without CLONE_VM, the kernel rejects these flags.
+    let no_process = libc::CLONE_SIGHAND as u64;
+
+    vec![
+        call(
+            "socket",
+            libc::SYS_socket,
+            &[libc::AF_INET as u64, libc::SOCK_STREAM as u64],
+        ),
+        call("connect", libc::SYS_connect, &[NO_FILE]),
+        call("execve", libc::SYS_execve, &[]),
+        call("clone", libc::SYS_clone, &[no_process]),
+        call("unshare", libc::SYS_unshare, &[]),
+        call("mount", libc::SYS_mount, &[]),
+        call("chroot", libc::SYS_chroot, &[]),
+        call("setuid", libc::SYS_setuid, &[]),
+        call("kill", libc::SYS_kill, &[other_process]),
+        call("tgkill", libc::SYS_tgkill, &[other_process, other_process]),
+        call("pidfd_open", libc::SYS_pidfd_open, &[other_process]),
+        call(
+            "ptrace",
+            libc::SYS_ptrace,
+            &[libc::PTRACE_PEEKDATA.into(), other_process],
+        ),
+        call(
+            "process_vm_readv",
+            libc::SYS_process_vm_readv,
+            &[other_process],
+        ),
+        call(
+            "sched_getaffinity",
+            libc::SYS_sched_getaffinity,
+            &[other_process],
+        ),
+        call("getpriority", libc::SYS_getpriority, &[0, other_process]),
+        call("memfd_create", libc::SYS_memfd_create, &[]),
+        call("mkdir", libc::SYS_mkdir, &[]),
+        call("fchmod", libc::SYS_fchmod, &[NO_FILE]),
+        call("flock", libc::SYS_flock, &[NO_FILE]),
+        call(
+            "fcntl",
+            libc::SYS_fcntl,
+            &[NO_FILE, libc::F_OFD_SETLK as u64],
+        ),
+        call(
+            "fallocate",
+            libc::SYS_fallocate,
+            &[NO_FILE, libc::FALLOC_FL_KEEP_SIZE as u64],
+        ),
+        call(
+            "prlimit64",
+            libc::SYS_prlimit64,
+            &[0, libc::RLIMIT_FSIZE.into()],
+        ),
+        call("prctl", libc::SYS_prctl, &[libc::PR_SET_DUMPABLE as u64, 1]),
+        call(
+            "ioctl:0x40086602",
+            libc::SYS_ioctl,
+            &[NO_FILE, libc::FS_IOC_SETFLAGS],
+        ),
+        call(
+            "madvise",
+            libc::SYS_madvise,
+            &[0, 0, libc::MADV_PAGEOUT as u64],
+        ),
+        call("futex", libc::SYS_futex, &[0, libc::FUTEX_UNLOCK_PI as u64]),
+        call("pipe2", libc::SYS_pipe2, &[]),
+    ]
 }
 
-/// Returns the attempts that must succeed for every QEMU process of a node: reading images, and the library that is
-/// preloaded into QEMU. The list of processes is not tested, because every user of a host can see it.
-pub(super) fn allowed_to_all(all: &[Attempt]) -> BTreeSet<Attempt> {
-    let is_allowed = |attempt: &&Attempt| match attempt {
-        Attempt::Read(path) => {
-            path.starts_with("images") || path == Path::new("run/write_tracking.so")
-        }
-        _ => false,
-    };
-    all.iter().filter(is_allowed).cloned().collect()
-}
+/// Makes forbidden system calls, some of them about `other_process`. Returns their names.
+pub(super) fn check_calls(
+    qemu: &Probe,
+    root: &Probe,
+    other_process: u32,
+) -> anyhow::Result<Vec<&'static str>> {
+    let mut names = Vec::new();
+    for Call {
+        name,
+        number,
+        arguments,
+    } in forbidden_calls(other_process.into())
+    {
+        let outcome = qemu.call(number, &arguments)?;
+        ensure!(outcome == Outcome::Refused, "{name}: {outcome:?}");
 
-/// Returns all files and all folders in `folder` and below. The folders include `folder`.
-fn files_below(folder: &Path) -> anyhow::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
-    let (mut files, mut folders) = (Vec::new(), vec![folder.to_owned()]);
-    let mut at = 0;
-    while at < folders.len() {
-        for entry in fs::read_dir(&folders[at])? {
-            let entry = entry?;
-            let kind = entry.file_type()?;
-            if kind.is_dir() {
-                folders.push(entry.path());
-            } else if kind.is_file() {
-                files.push(entry.path());
-            }
-        }
-        at += 1;
+        let outcome = root.call(number, &arguments)?;
+        ensure!(
+            ![Outcome::Refused, Outcome::Failed(Errno::NOSYS)].contains(&outcome),
+            "root: {name}: {outcome:?}"
+        );
+        names.push(name);
     }
-    Ok((files, folders))
+
+    for quiet in [libc::SYS_clone3, libc::SYS_io_uring_setup] {
+        ensure!(qemu.call(quiet, &[])? == Outcome::Failed(Errno::NOSYS));
+    }
+    Ok(names)
 }
 
-/// Returns an address of readable memory in a process.
-fn some_memory(pid: u32) -> anyhow::Result<u64> {
-    let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-    let line = maps
-        .lines()
-        .find(|line| line.contains(" r-xp ") || line.contains(" rw-p "));
-    let begin = line.and_then(|line| line.split('-').next());
-    Ok(u64::from_str_radix(begin.context("no memory")?, 16)?)
+/// Fails unless the process can change the file behind `descriptor` in no way.
+pub(super) fn check_read_only(qemu: &Probe, descriptor: u64) -> anyhow::Result<()> {
+    let punch = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u64;
+    let outcomes = [
+        qemu.call(libc::SYS_pwrite64, &[descriptor, qemu.scratch(), 1, 0])?,
+        qemu.call(libc::SYS_ftruncate, &[descriptor, 0])?,
+        qemu.call(libc::SYS_fallocate, &[descriptor, punch, 0, 4096])?,
+        map_for_writing(qemu, descriptor)?,
+    ];
+
+    let errors = [Errno::BADF, Errno::INVAL, Errno::BADF, Errno::ACCESS];
+    ensure!(
+        outcomes == errors.map(Outcome::Failed),
+        "descriptor {descriptor}: {outcomes:?}"
+    );
+    Ok(())
+}
+
+/// Maps the first page of a file so that writes reach the file.
+pub(super) fn map_for_writing(qemu: &Probe, descriptor: u64) -> anyhow::Result<Outcome> {
+    let protection = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+    qemu.call(
+        libc::SYS_mmap,
+        &[0, 4096, protection, libc::MAP_SHARED as u64, descriptor, 0],
+    )
 }

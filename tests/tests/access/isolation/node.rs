@@ -1,144 +1,93 @@
-//! A node whose VMs run a probe instead of QEMU.
+//! A node whose QEMU processes are examined.
 
 use std::{
+    collections::BTreeMap,
     fs,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
 };
 
-use anyhow::{Context as _, ensure};
-use harness::{
-    cluster::{Cluster, TIMEOUT, signal},
-    fpagent,
-    probe::{Attempt, ORDERS, Report},
-    wait_for,
-};
+use anyhow::Context as _;
+use harness::cluster::Cluster;
 use qemu::record::VmRecord;
-use rustix::process::Signal;
 
-/// One node that runs the probe in place of QEMU. If the probe finds no orders, it starts the real QEMU.
-pub(super) struct ProbedNode {
-    pub(super) cluster: Cluster,
-    /// Readable by all users, like a directory of installed programs.
-    pub(super) programs: tempfile::TempDir,
-}
+pub(super) struct Node(pub(super) Cluster);
 
-impl ProbedNode {
-    /// Starts the node.
-    pub(super) fn start() -> anyhow::Result<Self> {
-        let programs = tempfile::tempdir()?;
-        fs::set_permissions(programs.path(), fs::Permissions::from_mode(0o755))?;
-        let mut cluster = Cluster::start(1)?;
-        let probe = programs.path().join("probe");
-        fs::copy(env!("CARGO_BIN_EXE_probe"), &probe)?;
-        // A setuid-root program: it would run as root if the VM's process were allowed to gain privileges.
-        let id = programs.path().join("id");
-        fs::copy("/usr/bin/id", &id)?;
-        fs::set_permissions(&id, fs::Permissions::from_mode(0o4755))?;
-        cluster
-            .node_mut(1)
-            .restart_with(&["--qemu", &probe.display().to_string()])?;
-        cluster.wait_online(1)?;
-        Ok(Self { cluster, programs })
-    }
-
-    fn probe(&self) -> PathBuf {
-        self.programs.path().join("probe")
-    }
-
-    /// Path of the file with the attempts that new probes make.
-    fn orders(&self) -> PathBuf {
-        self.probe().with_extension(ORDERS)
-    }
-
-    /// The node's data directory.
+impl Node {
     pub(super) fn data(&self) -> &Path {
-        &self.cluster.node(1).data
+        &self.0.node(1).data
     }
 
     /// Runs a command of `fpagent` that must succeed.
-    pub(super) fn fp(&self, args: &[&str]) -> anyhow::Result<()> {
-        self.cluster.node(1).fp(args)?.success()
+    pub(super) fn fp(&self, command: &str) -> anyhow::Result<()> {
+        self.0
+            .node(1)
+            .fp(&Vec::from_iter(command.split(' ')))?
+            .success()
     }
 
-    /// Reads the agent's record of a VM.
+    /// Runs a command of `fpagent` that must fail with these words.
+    pub(super) fn refuses(&self, command: &str, words: &[&str]) -> anyhow::Result<()> {
+        self.0
+            .node(1)
+            .fp(&Vec::from_iter(command.split(' ')))?
+            .refused(words)
+    }
+
+    /// Returns the result of one of the checks of `doctor`, as JSON.
+    pub(super) fn doctor(&self, name: &str) -> anyhow::Result<String> {
+        let report = self.0.node(1).json(&["doctor"])?;
+        let mut checks = report["items"].as_array().context("no checks")?.iter();
+        let check = checks.find(|check| check["name"] == name);
+        Ok(check
+            .with_context(|| format!("no {name} in {report}"))?
+            .to_string())
+    }
+
+    pub(super) fn folder(&self, vm: &str) -> anyhow::Result<PathBuf> {
+        let vm = self.0.vm(1, vm)?;
+        Ok(self
+            .data()
+            .join("vms")
+            .join(vm["id"].as_str().context("no id")?))
+    }
+
     pub(super) fn record(&self, vm: &str) -> anyhow::Result<VmRecord> {
-        let id = self.id(vm)?;
         Ok(serde_json::from_slice(&fs::read(
-            self.data().join("vms").join(id).join("vm.json"),
+            self.folder(vm)?.join("vm.json"),
         )?)?)
     }
 
-    /// Returns a VM's id.
-    pub(super) fn id(&self, vm: &str) -> anyhow::Result<String> {
-        let vm = self.cluster.vm(1, vm)?;
-        Ok(vm["id"].as_str().context("no id")?.to_owned())
-    }
-
-    /// Returns the id of a VM's process.
     pub(super) fn pid(&self, vm: &str) -> anyhow::Result<u32> {
-        let vm = self.cluster.vm(1, vm)?;
+        let vm = self.0.vm(1, vm)?;
         Ok(u32::try_from(vm["pid"].as_u64().context("no pid")?)?)
     }
 
-    /// Sends `request`, which starts a VM. Its QEMU process is a probe that makes the attempts `wanted`. Returns the
-    /// probe's report.
-    pub(super) fn attempts_by_vm(
-        &self,
-        wanted: &[Attempt],
-        request: &[&str],
-    ) -> anyhow::Result<Report> {
-        fs::write(self.orders(), serde_json::to_vec(wanted)?)?;
-        fs::set_permissions(self.orders(), fs::Permissions::from_mode(0o644))?;
-        let request = RunningRequest(
-            Command::new(fpagent::binary())
-                .args(request)
-                .args(["--addr", &self.cluster.node(1).address()])
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()?,
-        );
-        let report = wait_for("the probe's report", TIMEOUT, || {
-            for folder in fs::read_dir(self.data().join("vms"))? {
-                let log = folder?.path().join("qemu.log");
-                // The folder may be deleted in the meantime.
-                let printed = fs::read(log).unwrap_or_default();
-                if let Some(report) = Report::find(&String::from_utf8_lossy(&printed)) {
-                    return Ok(Some(report));
-                }
-            }
-            Ok(None)
-        });
-        fs::remove_file(self.orders())?;
-        let report = report?;
-        signal(report.pid, Signal::KILL)?;
-        drop(request);
-        Ok(report)
+    /// Returns the path of the layer that a VM writes.
+    pub(super) fn top_layer(&self, vm: &str) -> anyhow::Result<PathBuf> {
+        let record = self.record(vm)?;
+        let top = record.layers.first().context("no disk")?;
+        Ok(self.data().join(qemu::layout::layer(top)))
     }
 
-    /// Makes the attempts as root, in QEMU's working directory.
-    pub(super) fn attempts_by_root(&self, wanted: &[Attempt]) -> anyhow::Result<Report> {
-        let orders = self.programs.path().join("root.orders");
-        fs::write(&orders, serde_json::to_vec(wanted)?)?;
-        let ran = Command::new(self.probe())
-            .arg("--here")
-            .arg(&orders)
-            .current_dir(self.data())
-            .output()?;
-        ensure!(ran.status.success(), "{ran:?}");
-        Report::find(&String::from_utf8_lossy(&ran.stdout))
-            .context("root's probe printed no report")
+    /// Returns the number of a descriptor of a VM's process that leads to `file`.
+    pub(super) fn descriptor_of(&self, vm: &str, file: &Path) -> anyhow::Result<u64> {
+        let mut all = descriptors(self.pid(vm)?)?.into_iter();
+        let found = all.find(|(_, target)| target == file);
+        Ok(found
+            .with_context(|| format!("{vm} does not have {}", file.display()))?
+            .0)
     }
 }
 
-/// A running request that may never be answered.
-struct RunningRequest(Child);
-
-impl Drop for RunningRequest {
-    fn drop(&mut self) {
-        // The client may have ended.
-        let _ended = self.0.kill();
-        let _reaped = self.0.wait();
+/// Returns the descriptors of a process with their targets.
+pub(super) fn descriptors(pid: u32) -> anyhow::Result<BTreeMap<u64, PathBuf>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let entry = entry?;
+        // The descriptor may have been closed.
+        if let Ok(target) = fs::read_link(entry.path()) {
+            found.insert(entry.file_name().to_string_lossy().parse()?, target);
+        }
     }
+    Ok(found)
 }

@@ -25,11 +25,6 @@ fn a_fork_survives_a_kill_at_each_step() -> anyhow::Result<()> {
         node.prepare_fork()?;
         node.survive_kill_at(&name, &["fork", "@kept", "-n", "2", "--name", "child"])?;
     }
-    for name in failpoints_of(&[Trigger::ForkWaiting])? {
-        let fork = ["fork", "@kept", "-n", "2", "--name", "child"];
-        node.survive_kill_with_waiting_processes(&name, &fork)
-            .with_context(|| format!("killed at {name}"))?;
-    }
     Ok(())
 }
 

@@ -124,32 +124,6 @@ impl Node {
         self.cluster.node(1).fp(args)?.success()
     }
 
-    /// Like [`Node::survive_kill_at`], for failpoints that need processes that wait for forks. After the kill the agent
-    /// starts without such processes, so the check finds any that is left over.
-    pub(super) fn survive_kill_with_waiting_processes(
-        &mut self,
-        name: &str,
-        args: &[&str],
-    ) -> anyhow::Result<()> {
-        let acknowledged = Acknowledged::now(&self.cluster)?;
-        let mut options: Vec<&str> = self.options.iter().map(String::as_str).collect();
-        let without_waiting = options.clone();
-        options.extend(["--waiting-processes", "2"]);
-        let before = self.cluster.processes()?.len();
-        let agent = self.cluster.node_mut(1);
-        agent.restart_with(&options)?;
-        wait_for("two waiting processes", TIMEOUT, || {
-            Ok((self.cluster.processes()?.len() == before + 2).then_some(()))
-        })?;
-        self.cluster.node_mut(1).set_options(&without_waiting);
-        self.cluster.node(1).arm(name, KILL)?;
-        let request = Request::begin(&self.cluster, 1, args);
-        wait_killed(&mut self.cluster, 1, name)?;
-        restart(&mut self.cluster)?;
-        request.answer()?.success()?;
-        self.check(&acknowledged)
-    }
-
     /// Prepares one ready fork of the snapshot.
     pub(super) fn prepare_fork(&self) -> anyhow::Result<()> {
         self.fp(&["snapshot", "warm", "@kept", "-n", "1"])?;

@@ -53,7 +53,7 @@ fn a_vm_starts_from_a_starter_after_a_kill_at_each_step() -> anyhow::Result<()> 
 
 #[test]
 fn a_vm_boots_if_its_starter_cannot_be_made_or_loaded() -> anyhow::Result<()> {
-    for name in ["starter.base-named", "starter.stream-copied"] {
+    for name in ["starter.base-named", "starter.loading"] {
         let cluster = with_failpoint(name, FULL)?;
         fp(&cluster, "vm create v --image a --wait")?;
         assert_eq!(base_of(&cluster, "v")?, None, "{name}");

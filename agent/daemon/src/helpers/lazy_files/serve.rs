@@ -29,6 +29,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Runs the page server for the data directory `data` until it is no longer needed. The listening socket comes from the
 /// agent that started the process.
 pub fn run(data: &Path) -> anyhow::Result<()> {
+    os::sys::spawn::forbid_core_dumps().context("cannot forbid core dumps")?;
     let folder = data.join(FOLDER);
     detach(&folder).context("cannot unmount the file system of an earlier server")?;
     DirBuilder::new()

@@ -148,6 +148,7 @@ fn set_phase(observed: &mut Observed, vm: VmId, phase: VmPhase) {
             has_group_card: false,
             phase,
             bypasses_proxy: false,
+            is_unconfined: false,
         },
     );
 }

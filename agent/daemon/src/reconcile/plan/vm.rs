@@ -99,6 +99,7 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
         runs_on: None,
         has_group_card: false,
         bypasses_proxy: false,
+        is_unconfined: false,
         phase: VmPhase::Absent,
     };
 

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{VmHandle, waiting::WaitingProcess};
+use super::VmHandle;
 use crate::host::Host;
 
 pub use self::refill::Refill;
@@ -54,23 +54,14 @@ impl ReadyFork {
 #[derive(Debug)]
 struct Leaving {
     handle: VmHandle,
-    _hold: Option<Hold>,
+    _hold: Hold,
 }
 
 impl From<ReadyFork> for Leaving {
     fn from(member: ReadyFork) -> Self {
         Self {
             handle: member.handle,
-            _hold: Some(member._hold),
-        }
-    }
-}
-
-impl From<WaitingProcess> for Leaving {
-    fn from(process: WaitingProcess) -> Self {
-        Self {
-            handle: process.handle,
-            _hold: None,
+            _hold: member._hold,
         }
     }
 }
@@ -83,6 +74,8 @@ type Hold = Arc<()>;
 pub struct Bounds {
     /// Maximum number of forks prepared for snapshots that are forked often.
     pub unasked: u32,
+    /// Whether a zygote is kept warm while the node has VMs or snapshots.
+    pub spare_zygote: bool,
     /// Memory that must stay free, in bytes.
     pub reserve: u64,
 }
@@ -271,14 +264,11 @@ impl Pool {
         ended
     }
 
-    /// Kills all processes of the pool and the `waiting` ones, so that none of them outlives an orderly end of the
-    /// agent.
-    pub async fn close(&self, waiting: Vec<WaitingProcess>) {
+    /// Kills all processes of the pool, so that none of them outlives an orderly end of the agent.
+    pub async fn close(&self) {
         let all = std::mem::take(&mut *self.members.lock());
         let members = all.into_values().flatten().map(Leaving::from);
-        self.leaving
-            .lock()
-            .extend(members.chain(waiting.into_iter().map(Leaving::from)));
+        self.leaving.lock().extend(members);
         self.end_leaving().await;
     }
 }
@@ -291,6 +281,7 @@ mod tests {
     async fn a_snapshot_that_does_not_load_is_left_alone_for_a_while_and_the_others_are_not() {
         let pool = Pool::new(Bounds {
             unasked: 0,
+            spare_zygote: false,
             reserve: 0,
         });
         let (bad, good) = (SnapshotId(1), SnapshotId(2));
@@ -305,6 +296,7 @@ mod tests {
     fn files_are_held_until_the_last_that_may_have_them_open_is_gone() {
         let pool = Pool::new(Bounds {
             unasked: 0,
+            spare_zygote: false,
             reserve: 0,
         });
         let (first, second) = (pool.hold(SnapshotId(1)), pool.hold(SnapshotId(1)));

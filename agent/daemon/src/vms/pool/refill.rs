@@ -1,11 +1,10 @@
-//! Keeps the pool filled, and processes waiting.
+//! Keeps the pool filled, and a zygote warm.
 
 use std::{sync::Arc, time::Duration};
 
 use domain::{SnapshotId, State, VmId};
 use futures::future::join_all;
 use os::{failpoint, ticks::next_tick};
-use qemu::machine::StartPriority;
 use tokio::{sync::Notify, time::sleep};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -73,7 +72,6 @@ impl Refill {
     /// Removes ready forks that are not wanted, and starts missing ones. Returns `true` if more work is waiting.
     async fn step(&self, state: &State, is_idle: impl Fn() -> bool) -> bool {
         let pool = &self.pool;
-        let waiting = &self.launcher.waiting;
 
         let count = pool.members.lock().values().map(Vec::len).sum();
         // When memory is short, ready forks are discarded before any running VM is affected.
@@ -91,10 +89,7 @@ impl Refill {
         );
 
         let missing = pool.compare(&targets);
-        let (leaving, missing_process) = waiting.compare(state, room > 0);
-        pool.leaving
-            .lock()
-            .extend(leaving.into_iter().map(Leaving::from));
+        self.tend_zygote(state, room > 0);
         if pool.end_leaving().await {
             // Files that were held may now be removed.
             self.wake.notify_one();
@@ -104,19 +99,22 @@ impl Refill {
         if self.cancel.is_cancelled() || !is_idle() {
             return false;
         }
-        if missing.is_empty()
-            && let Some(kind) = missing_process
-        {
-            let started = waiting.make(kind, StartPriority::Reserve).await;
-            if let Err(problem) = &started {
-                tracing::warn!(
-                    problem = problem.reason(),
-                    "cannot start a process in advance; trying again later"
-                );
-            }
-            return started.is_ok();
-        }
         self.add_members(state, &missing).await
+    }
+
+    /// Keeps a spare zygote once the cluster has anything to fork, and while memory is not short.
+    fn tend_zygote(&self, state: &State, has_room: bool) {
+        let engine = self.vms.engine();
+        let expects_forks = !state.vms.is_empty() || !state.snapshots.is_empty();
+
+        if self.pool.bounds.spare_zygote && expects_forks && has_room {
+            // The start of a fork will meet and report the same problem.
+            if let Err(error) = engine.keep_spare_zygote() {
+                tracing::debug!(%error, "cannot start a spare zygote");
+            }
+        } else if let Some(zygotes) = &engine.zygotes {
+            zygotes.drop_spare();
+        }
     }
 
     /// Prepares as many of the `missing` forks as the host has processors. Returns `true` if more are missing.
@@ -189,7 +187,7 @@ impl Refill {
             Err(problem) => {
                 let begun = self.vms.get(child.id).map(|handle| Leaving {
                     handle,
-                    _hold: Some(hold),
+                    _hold: hold,
                 });
                 self.pool.leaving.lock().extend(begun);
                 Err(problem)

@@ -7,7 +7,7 @@ use qemu::{
     checksum::CheckedStream,
     exits::Cause,
     layer_disk::LayerDisk,
-    machine::{MachineError, Shape, capture::CaptureRequest, freeze_disk},
+    machine::{MachineError, capture::CaptureRequest, freeze_disk},
     names::LayerName,
 };
 use tokio::time::Instant;
@@ -96,7 +96,6 @@ impl VmTask {
 
             // The child's part, in order.
             VmCommand::Prestart { launch, done } => answer(done, self.prestart(*launch).await),
-            VmCommand::Shape { shape, done } => answer(done, self.attach_disk(*shape).await),
             VmCommand::Load { stream, done } => answer(done, self.load(&stream).await),
             VmCommand::GroupEnd { done } => answer(done, self.group_end()),
             VmCommand::Go {
@@ -152,10 +151,6 @@ impl VmTask {
     fn record_failed_start(&self, boot: u64, problem: String) {
         self.seen.send_modify(|seen| seen.exits.begin(boot));
         self.record_end(boot, Cause::StartFailed, problem);
-    }
-
-    async fn attach_disk(&mut self, shape: Shape) -> Result<(), CommandError> {
-        Ok(self.machine()?.attach_disk(shape).await?)
     }
 
     async fn load(&mut self, stream: &CheckedStream) -> Result<(), CommandError> {

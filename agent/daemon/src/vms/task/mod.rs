@@ -155,6 +155,7 @@ impl VmTask {
             seen.paging.bytes_on_disk = machine.paged_out_bytes();
             seen.has_group_card = has_group_card;
             seen.bypasses_proxy = bypasses_proxy;
+            seen.is_unconfined = !machine.record().is_confined;
         });
         self.machine = Some(machine);
         self.kill_at = None;

@@ -154,7 +154,7 @@ impl Hosts {
         for number in 1..=3 {
             let agent = cluster.node_mut(number);
             agent.terminate()?;
-            // Hosts that receive forks have four waiting processes, which is the agent's default.
+            // Hosts that receive forks keep a spare zygote, which is the agent's default.
             let waiting = if number == 1 { "0" } else { "4" };
             agent.set_options(&["--transfer-rate", &rate, "--waiting-processes", waiting]);
             agent.start()?;

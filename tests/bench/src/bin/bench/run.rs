@@ -296,11 +296,11 @@ impl Bench {
         self.restart_holder(&["--ready-forks", "0", "--waiting-processes", "2"])?;
         let mut costs = Costs::default();
         for _ in 0..rounds {
-            // Waits until the processes that were used have been replaced.
+            // Waits for the spare zygote.
             sleep(2 * REST);
             self.once(&mut costs, self.other, "@s")?;
         }
-        rows.push(costs.row("from a process in waiting"));
+        rows.push(costs.row("with a spare zygote"));
         Ok(rows)
     }
 

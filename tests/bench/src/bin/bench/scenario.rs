@@ -26,7 +26,7 @@ pub enum Scenario {
         depths: Vec<u32>,
         rounds: u32,
     },
-    /// Forks a snapshot repeatedly, one child at a time: without preparation, from waiting processes, and from
+    /// Forks a snapshot repeatedly, one child at a time: without preparation, with a spare zygote, and from
     /// preloaded children. Also takes `burst` preloaded children at once.
     Ready { rounds: u32, burst: u32 },
     /// Measures work inside a fork, including sending `mib` MiB through a program.

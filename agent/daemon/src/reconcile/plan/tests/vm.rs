@@ -121,6 +121,7 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
                     exits,
                     phase,
                     bypasses_proxy: false,
+                    is_unconfined: false,
                     paging: Default::default(),
                 },
             );
@@ -206,6 +207,7 @@ fn crashed_vm(source: VmSource, has_run: bool) -> (State, Observed) {
         has_group_card: false,
         phase,
         bypasses_proxy: false,
+        is_unconfined: false,
         paging: Default::default(),
     };
     observed.vms.insert(VmId(1), seen);

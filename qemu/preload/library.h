@@ -1,0 +1,30 @@
+/* The functions that the files of the preloaded library call in each other. QEMU does not see them. */
+#pragma once
+#include <stddef.h>
+
+#pragma GCC visibility push(hidden)
+
+typedef int main_function(int, char **, char **);
+
+/* confinement.c: takes everything from the process that its VM does not need. Ends the process if that fails. */
+void confine(void);
+
+/* descriptor_table.c */
+void enlarge_descriptor_table(void);
+
+/* guest_memory.c: reads one request of the agent from a socket, and carries it out. */
+void answer_request(int agent);
+
+/* loans.c: replaces the lent files. `names` has a text for each of them. Returns an error number. */
+int replace_loans(const char *names, size_t length, const int *files, size_t count);
+
+/* system_calls.c: allows only the calls that QEMU needs, and those in `more`. Returns whether that worked. */
+int restrict_system_calls(const char *more);
+
+/* write_tracking.c */
+void open_tracking(void);
+
+/* zygote.c: serves the agent, and runs `start` in each copy. */
+_Noreturn void run_zygote(main_function *start);
+
+#pragma GCC visibility pop
