@@ -1,5 +1,6 @@
 //! Upgrades a cluster from the program of a released version. `FP_RELEASED` names the directory with these programs.
 
+mod confinement;
 mod containers;
 mod rates;
 
