@@ -172,4 +172,5 @@ commands! {
     118: ReportVolumeFolder in "volumes",
     119: MoveVolume in "volumes",
     120: ReportDrainVolumes in "volumes",
+    121: SetIsolationLimit in "isolation",
 }

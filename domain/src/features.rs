@@ -58,6 +58,9 @@ pub const VOLUMES: &str = "volumes";
 /// VMs have maxima for processors and memory. Forks and resizes choose a size within them.
 pub const SIZES: &str = "sizes";
 
+/// New VMs can be without nested virtualization and a PMU. Owners have limits on these and on emulation.
+pub const ISOLATION: &str = "isolation";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

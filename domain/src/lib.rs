@@ -11,6 +11,7 @@ pub mod codec;
 mod collector;
 mod command;
 pub mod compatible;
+pub mod cpu_model;
 mod devices;
 pub mod egress;
 mod estimates;
@@ -21,6 +22,7 @@ pub mod history;
 mod holders;
 mod ids;
 mod invariants;
+mod isolation;
 mod kind;
 mod layout;
 mod limits;
@@ -132,6 +134,7 @@ impl Default for State {
             bucket: None,
             second_copies: Default::default(),
             volumes: Default::default(),
+            isolation_limits: Default::default(),
         }
     }
 }

@@ -398,6 +398,25 @@ problems! {
     215: NoSessionParent => "needs a valid certificate or API key: a session cannot start another one";
     216: TooManySessions { max: usize } => "a certificate or key may start {max} in 12 hours";
     217: OtherBucket => "is in use; to change to another store or key, run `fpagent store unset` first";
+
+    // Nested virtualization and emulation
+    254: NestedForbidden { owner: String } =>
+        "is forbidden for owner {owner}: an administrator can allow it with `fpagent limit isolation`";
+    255: NestedNotPortable => "cannot be combined with the portable CPU model, which has no nested virtualization";
+    256: InheritsNested { owner: String } =>
+        "may have nested virtualization or a PMU, which owner {owner} must not have: `fpagent fork @SNAPSHOT \
+         --boot-disk` boots its disk without them";
+    257: DefaultIsolationStays => "the limit of everyone cannot be removed: set it to other values";
+    258: NodeWithoutNested { node: String } => "{node} has nested virtualization turned off in its kernel";
+    259: NodeEmulates { node: String } =>
+        "{node} has no KVM, and emulation is no security boundary (choose it with --node or --accel tcg, or allow it \
+         with `fpagent limit isolation`)";
+    260: NodeWouldEmulateMemory { node: String } =>
+        "{node} has KVM, but this guest's memory needs emulation (boot it again, or use --boot-disk)";
+    261: NodeEmulationForbidden { node: String } =>
+        "{node} would emulate it, which its owner's limit forbids (`fpagent limit isolation`)";
+    262: ResetWouldEmulate =>
+        "needs emulation, which is no security boundary: fork it instead, or allow it with `fpagent limit isolation`";
 }
 
 impl Problem {

@@ -84,6 +84,7 @@ impl Command {
             | Self::EndMap(_)
             | Self::Expire(_)
             | Self::SetImageCopies(_)
+            | Self::SetIsolationLimit(_)
             | Self::VolumeCreated(_)
             | Self::ReportVolumeUsage(_)
             | Self::ReportVolumeFolder(_)

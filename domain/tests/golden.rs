@@ -291,6 +291,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::templates::everywhere());
     all.extend(samples::durability::proposals());
     all.extend(samples::resources::proposals());
+    all.extend(samples::isolation::proposals());
     all
 }
 
@@ -299,7 +300,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 10] {
+fn third_states() -> [(String, State); 11] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -338,6 +339,10 @@ fn third_states() -> [(String, State); 10] {
         (
             features::VOLUMES.to_owned(),
             samples::resources::added_to(full.clone()),
+        ),
+        (
+            features::ISOLATION.to_owned(),
+            samples::isolation::added_to(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

@@ -158,6 +158,16 @@ impl<'a> Cluster<'a> {
         self.lock("").await
     }
 
+    /// Returns when the new VMs of the build's owner get nested virtualization.
+    pub async fn nested_allowance(self) -> Result<v1::Allowance, Failure> {
+        let request = v1::ListIsolationLimitsRequest {};
+        match ask!(self.reach, owners.list_isolation_limits, request) {
+            // Older agents give it to every VM.
+            Err(failure) if failure.reason == Reason::NotSupported => Ok(v1::Allowance::Always),
+            listed => Ok(listed?.own.unwrap_or_default().nested()),
+        }
+    }
+
     /// Returns whether one of these nodes is online.
     pub async fn is_reachable(self, holders: &[String]) -> Result<bool, Failure> {
         let nodes = ask!(

@@ -7,7 +7,8 @@ use guest::container::BUSYBOX;
 use prost::Message as _;
 use proto::v1::exec_end::How;
 use proto::v1::{
-    Accelerator, CreateVmRequest, EgressPolicy, ExecStart, Network, Reason, SnapshotState,
+    Accelerator, Allowance, CreateVmRequest, EgressPolicy, ExecStart, Network, Reason,
+    SnapshotState,
 };
 use serde_json::{Value, json};
 
@@ -32,6 +33,8 @@ pub struct VmOptions {
     pub accelerator: Accelerator,
     /// Empty for the accelerator's best one.
     pub cpu_model: String,
+    /// Whether the build asks for nested virtualization and a PMU.
+    pub is_nested: bool,
     pub publish: Vec<u32>,
     pub egress: Option<EgressPolicy>,
 }
@@ -48,6 +51,7 @@ impl VmOptions {
             default_maxima: true,
             accelerator: self.accelerator.into(),
             cpu_model: self.cpu_model.clone(),
+            nested: self.is_nested,
             publish: self.publish.clone(),
             network: Some(Network {
                 egress: self.egress.clone(),
@@ -118,6 +122,10 @@ impl<'a> Steps<'a> {
         // All later steps, and the result, inherit the policy.
         inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
         inputs.extend((!vm.cpu_model.is_empty()).then(|| json!(vm.cpu_model)));
+        inputs.extend(vm.is_nested.then(|| json!("nested")));
+        // Steps from before a stricter limit have a processor that new VMs no longer get.
+        let allowance = cluster.nested_allowance().await?;
+        inputs.extend((allowance != Allowance::Always).then(|| json!(allowance.as_str_name())));
         inputs.extend(setup.iter().map(|setup| json!(setup.encode_to_vec())));
         let name = cache_name(&inputs.into());
 

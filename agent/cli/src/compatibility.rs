@@ -1,25 +1,32 @@
 //! Detects agents that are too old for an option. Such an agent would ignore the option's field in the request.
 
 use client::{ask, failure::Failure};
-use domain::features::VOLUMES;
+use domain::features::{ISOLATION, VOLUMES};
 use proto::v1::{ListNodesRequest, Node};
 
 use crate::context::Context;
 
 /// Fails unless all agents know volumes, the sizes of forks, and rate limits. These came with one release.
 pub(crate) async fn require_volumes_and_sizes(context: &Context) -> Result<(), Failure> {
+    require(context, VOLUMES, "volumes, sizes and rate limits need").await
+}
+
+/// Fails unless all agents know `--nested`.
+pub(crate) async fn require_isolation(context: &Context) -> Result<(), Failure> {
+    require(context, ISOLATION, "--nested needs").await
+}
+
+/// `subject` begins the sentence of the failure.
+async fn require(context: &Context, feature: &str, subject: &str) -> Result<(), Failure> {
     let reach = context.reach()?;
     let listed = ask!(reach, nodes.list_nodes, ListNodesRequest {})?;
 
-    let outdated = nodes_without(VOLUMES, &listed.nodes);
+    let outdated = nodes_without(feature, &listed.nodes);
     if outdated.is_empty() {
         return Ok(());
     }
     Err(Failure::refused(
-        format!(
-            "volumes, sizes and rate limits need a newer agent on {}",
-            outdated.join(", ")
-        ),
+        format!("{subject} a newer agent on {}", outdated.join(", ")),
         "upgrade and start the agents of all nodes, or leave out the option",
     ))
 }

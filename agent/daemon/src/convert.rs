@@ -15,6 +15,7 @@ use crate::storage::blobs::hex;
 pub mod attach;
 mod build;
 pub mod egress;
+pub mod isolation;
 mod map;
 mod node;
 pub mod rates;

@@ -96,6 +96,10 @@ pub struct Settings {
     pub lost_after: Duration,
     /// Whether the builds that are requested through this node put their templates on all nodes.
     pub templates_on_all_nodes: bool,
+    /// Whether new VMs get nested virtualization and a PMU without asking.
+    pub offers_nested: bool,
+    /// Whether QEMU processes can be copies of a zygote.
+    pub has_zygotes: bool,
     /// Start time of the agent.
     pub started_at: SystemTime,
 }

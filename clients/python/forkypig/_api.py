@@ -59,17 +59,21 @@ class Api:
         self.nodes = node_grpc.NodeServiceStub(self.channel)
         self.volumes = volume_grpc.VolumeServiceStub(self.channel)
         self.volume_content = volume_content_grpc.VolumeContentServiceStub(self.channel)
-        self._knows_volumes = False
+        self._features: set[str] = set()
 
     async def require_volumes_and_sizes(self) -> None:
         """Fails if an agent is older than volumes, sizes and rate limits. It would ignore them in a request."""
-        if self._knows_volumes:
+        await self.require("volumes", "volumes, sizes and rate limits need")
+
+    async def require(self, feature: str, subject: str) -> None:
+        """Fails if an agent lacks a feature. `subject` begins the error's sentence."""
+        if feature in self._features:
             return
 
         for node in (await call(self.nodes.ListNodes, node_pb2.ListNodesRequest())).nodes:
-            if node.HasField("capacity") and "volumes" not in node.capacity.features:
-                raise Error(f"volumes, sizes and rate limits need a newer agent on {node.name}", "NOT_SUPPORTED")
-        self._knows_volumes = True
+            if node.HasField("capacity") and feature not in node.capacity.features:
+                raise Error(f"{subject} a newer agent on {node.name}", "NOT_SUPPORTED")
+        self._features.add(feature)
 
 
 @contextmanager

@@ -67,14 +67,18 @@ class Cluster:
         self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
         ttl: float | None = None, sleep_after: float | None = None, egress: Egress | None = None,
         volumes: Mounts | None = None, max_cpus: int = 0, max_memory_mib: int = 0, rates: Rates | None = None,
+        nested: bool = False,
     ) -> Vm:
         """Boots a VM, and waits until it runs. It is deleted after `ttl`.
 
         `image` is a name, or docker://NAME:TAG, which is imported if it is missing: see `pull_image`.
         Within `max_cpus` and `max_memory_mib`, the VM and its forks can change their size without a boot.
+        With `nested`, the guest gets nested virtualization and performance counters, which weaken its isolation.
         """
         if volumes or max_cpus or max_memory_mib or rates:
             await self.api.require_volumes_and_sizes()
+        if nested:
+            await self.api.require("isolation", "nested needs")
         if ":" in image:
             image = await self.pull_image(image)
 
@@ -82,7 +86,7 @@ class Cluster:
             name=name, image=image, cpus=cpus, memory_bytes=memory_mib << 20, group=group, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), network=vm_pb2.Network(egress=_egress.message(egress)),
             volumes=_mounts(volumes), max_cpus=max_cpus, max_memory_bytes=max_memory_mib << 20,
-            rates=_rates.message(rates),
+            rates=_rates.message(rates), nested=nested,
         )
         vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
         await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{
     boot_disk, capture, devices, egress, expiry,
     fields::{check_labels, invalid},
-    layers,
+    isolation, layers,
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
     placement::{self, PlacementRequest},
@@ -34,6 +34,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     let source = origin.moment(state);
     let demand = PlacementRequest {
         by,
+        owner: &owner,
         labels: &command.labels,
         constraints: &command.constraints,
         candidates: &command.candidates,
@@ -157,6 +158,11 @@ fn resolve_origin(
     if *by_guest && (attach.volumes != Default::default() || command.rates != Default::default()) {
         return Err(invalid("source", Problem::GuestSetsRights));
     }
+
+    if command.boots_disk {
+        isolation::restrict_for_boot(state, &owner, &mut origin.spec);
+    }
+    isolation::check_inherited(state, &owner, &origin.spec)?;
 
     origin.spec = origin.spec.for_owner(&owner);
     origin.spec.rates = rates::changed(state, &owner, origin.spec.rates, command.rates)?;

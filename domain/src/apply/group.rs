@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     expiry,
     fields::invalid,
-    fork,
+    fork, isolation,
     new_operation::{self, NewOperation},
     operation::{self, others},
     origin::Origin,
@@ -83,7 +83,10 @@ pub(super) fn beside(
         let problem = Problem::GroupOnOtherNode { node: name };
         return Err(invalid("node", problem));
     }
-    placement::of_vm(state, demand, Some(&name), spec, image)
+    match requested_node {
+        Some(_) => placement::of_vm(state, demand, Some(&name), spec, image),
+        None => placement::of_bound_vm(state, demand, &name, spec, image),
+    }
 }
 
 /// Refuses a member of a group, for actions that would separate it from the others.
@@ -148,12 +151,14 @@ fn fork_member(
     } = command;
     new_operation::check_id(state, id, *count)?;
     preconditions::check_capturable(state, member)?;
+    isolation::check_inherited(state, &by.owner, &member.spec)?;
 
     let mut origin = Origin::of_vm(Arc::clone(member), id);
     volume_mounts::inherit(state, &by.owner, &mut origin.spec.attachments.volumes);
     let source = origin.moment(state);
     let demand = PlacementRequest {
         by,
+        owner: &by.owner,
         labels: &Labels::new(),
         constraints: &Constraints::default(),
         candidates,

@@ -168,6 +168,7 @@ fn place(
 
     let demand = PlacementRequest {
         by: &Actor::cluster(),
+        owner: &vm.ownership.owner,
         labels: &Labels::new(),
         constraints: &Constraints::default(),
         candidates: &holders,

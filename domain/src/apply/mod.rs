@@ -22,6 +22,7 @@ mod guest_paths;
 mod ha;
 mod image;
 mod import;
+mod isolation;
 mod keys;
 mod layers;
 mod leaving;
@@ -269,6 +270,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ImportSnapshot(c) => import::import(state, by, now, c),
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),
+        Command::SetIsolationLimit(c) => isolation::set_limit(state, &c.owner, c.limit),
 
         Command::SetImageCopies(c) => eviction::set_image_copies(state, by, c),
         Command::Evict(c) => eviction::evict(state, now, c),

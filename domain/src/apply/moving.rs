@@ -112,6 +112,7 @@ fn place(
         .collect();
     let demand = PlacementRequest {
         by: &Actor::cluster(),
+        owner: &vm.ownership.owner,
         labels: &Labels::new(),
         constraints: &Constraints::default(),
         candidates: &others,

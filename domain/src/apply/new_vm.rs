@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{
     devices, egress, expiry,
     fields::{SECTOR, check_labels, check_line, invalid},
-    group, ha as on_loss, layers, placement, published, rates, removal, schedule as schedules,
-    serving,
+    group, ha as on_loss, isolation, layers, placement, published, rates, removal,
+    schedule as schedules, serving,
     size::{self, MAX_CPUS},
     volume_mounts,
 };
@@ -45,6 +45,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     check_unique(state, by, command)?;
 
     let (node, group) = place(state, by, command, image, &mut spec)?;
+    spec.nested = isolation::nested_of_new(state, &by.owner, &spec, node);
     let ports = published::chosen(state, node, &spec.publish, &command.node_ports)?;
     if let Some(schedule) = &command.schedule {
         schedules::check(state, schedule, node, &command.candidates)?;
@@ -111,6 +112,7 @@ fn check_fields(
     if let Some(model) = &spec.cpu_model {
         check_cpu_model(model)?;
     }
+    isolation::check_request(state, &by.owner, spec)?;
     check_limits(&spec.limits)?;
     check_labels(labels)?;
     expiry::check(state, by, &by.owner, now, command.life)?;
@@ -217,6 +219,7 @@ fn place(
     } = command;
     let demand = placement::PlacementRequest {
         by,
+        owner: &by.owner,
         labels,
         constraints,
         candidates,

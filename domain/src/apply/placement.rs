@@ -7,7 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use super::fields::{check_labels_in, invalid};
+use super::{
+    fields::{check_labels_in, invalid},
+    isolation::IsolationDemand,
+};
 use crate::{
     command::{Candidate, Constraints, Placing, Room},
     compatible,
@@ -40,6 +43,8 @@ const MAX_VM: usize = 2 * names::MAX_NAME + 1;
 pub struct PlacementRequest<'a> {
     /// The requesting user. `apart_from` can refer only to VMs that this user may see.
     pub by: &'a Actor,
+    /// The owner of the VMs, whose limits apply.
+    pub owner: &'a str,
     /// Labels of the new VMs.
     pub labels: &'a Labels,
     /// Which nodes may take the VMs.
@@ -108,6 +113,31 @@ pub(super) fn of_vm(
     image: &Image,
 ) -> Result<NodeId, Rejection> {
     let nodes = Nodes::of(state, demand, requested_node)?;
+    let isolation = IsolationDemand::of_boot(state, demand.owner, spec, requested_node.is_some());
+    choose_for_vm(&nodes, demand, &isolation, spec, image)
+}
+
+/// Like [`of_vm`], for a VM that must be on `node`, although its request does not name that.
+pub(super) fn of_bound_vm(
+    state: &State,
+    demand: &PlacementRequest<'_>,
+    node: &str,
+    spec: &VmSpec,
+    image: &Image,
+) -> Result<NodeId, Rejection> {
+    let nodes = Nodes::of(state, demand, Some(node))?;
+    let isolation = IsolationDemand::of_boot(state, demand.owner, spec, false);
+    choose_for_vm(&nodes, demand, &isolation, spec, image)
+}
+
+fn choose_for_vm(
+    nodes: &Nodes<'_>,
+    demand: &PlacementRequest<'_>,
+    isolation: &IsolationDemand,
+    spec: &VmSpec,
+    image: &Image,
+) -> Result<NodeId, Rejection> {
+    let state = nodes.state;
     let request = Request {
         count: demand.count,
         order: Order::Lightest,
@@ -119,7 +149,7 @@ pub(super) fn of_vm(
     };
 
     let footprint = footprint(state, spec, None);
-    let hosts = nodes.hosts(|node, host| {
+    let hosts = nodes.hosts(isolation, |node, host| {
         host.ineligible = host.ineligible.or_else(|| unable(node, spec.accelerator));
         host.moves_bytes = match &footprint {
             Some(footprint) => footprint.missing_on(node.id),
@@ -153,11 +183,13 @@ pub(super) fn allowed(
     spec: &VmSpec,
 ) -> Result<BTreeSet<NodeId>, Rejection> {
     let nodes = Nodes::of(state, demand, requested_node)?;
+    let isolation = IsolationDemand::of_boot(state, demand.owner, spec, requested_node.is_some());
     let all = nodes.looked_at.iter();
     let fit = all.filter(|node| {
         nodes
             .ineligible(node)
             .or(unable(node, spec.accelerator))
+            .or(isolation.ineligible(node))
             .is_none()
     });
     Ok(fit.map(|node| node.id).collect())
@@ -355,7 +387,10 @@ pub(super) fn of_forks(
         footprint(state, moment.spec, moment.content)
     };
     let memory_bytes = moment.spec.memory_bytes;
-    let hosts = nodes.hosts(|node, host| {
+    let names_node = matches!(placing, Placing::On(_));
+    let isolation = IsolationDemand::of_boot(state, demand.owner, moment.spec, names_node)
+        .loading(moment.accelerator);
+    let hosts = nodes.hosts(&isolation, |node, host| {
         if !stays {
             host.ineligible = host.ineligible.or_else(|| moment.ineligible(node));
         }
@@ -392,7 +427,8 @@ pub(super) fn of_boots(
     };
 
     let footprint = Footprint::of_disk(state, spec, snapshot.content.as_ref());
-    let hosts = nodes.hosts(|node, host| {
+    let isolation = IsolationDemand::of_boot(state, demand.owner, spec, requested_node.is_some());
+    let hosts = nodes.hosts(&isolation, |node, host| {
         host.ineligible = host.ineligible.or_else(|| unable(node, spec.accelerator));
         host.moves_bytes = footprint.missing_on(node.id);
         host.disk_bytes = host.moves_bytes;
@@ -487,7 +523,11 @@ impl<'a> Nodes<'a> {
     }
 
     /// Describes each node to the planner. `adjust` adds what depends on the kind of request.
-    fn hosts<'n>(&'n self, adjust: impl Fn(&'n Node, &mut Host<'n>)) -> Vec<Host<'n>> {
+    fn hosts<'n>(
+        &'n self,
+        isolation: &IsolationDemand,
+        adjust: impl Fn(&'n Node, &mut Host<'n>),
+    ) -> Vec<Host<'n>> {
         let mut hosts = Vec::with_capacity(self.looked_at.len());
         for &node in &self.looked_at {
             let capacity = node.capacity.as_ref();
@@ -509,6 +549,7 @@ impl<'a> Nodes<'a> {
                 devices_for: None,
             };
             adjust(node, &mut host);
+            host.ineligible = host.ineligible.or_else(|| isolation.ineligible(node));
             hosts.push(host);
         }
         hosts

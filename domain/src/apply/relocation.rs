@@ -3,14 +3,15 @@
 use std::{slice, sync::Arc};
 
 use super::{
+    isolation::IsolationDemand,
     moving,
     origin::Origin,
     placement::{self, PlacementRequest, SourceSnapshot},
     preconditions::{self, wrong_state},
 };
 use crate::{
-    Actor, Candidate, Constraints, Labels, Millis, NodeId, ObjectId, Placing, Power, Problem,
-    Rejection, Snapshot, State, Vm, VmId, VmSource,
+    Accelerator, Actor, Candidate, Constraints, Labels, Millis, NodeId, ObjectId, Placing, Power,
+    Problem, Rejection, Snapshot, State, Vm, VmId, VmSource,
 };
 
 /// Chooses the node on which a suspended VM continues from `snapshot`: its own node if that has the files and room,
@@ -35,9 +36,24 @@ pub(super) fn choose_node(
 
     match place_anywhere(state, vm, snapshot, boots_disk, candidates) {
         // The planner only estimates, and a cordon must not lock a VM in. The host has the last word.
-        Err(_) if own.is_some() => Ok(vm.node),
+        Err(_) if own.is_some() && !begins_emulation(state, vm, snapshot, boots_disk) => {
+            Ok(vm.node)
+        }
         placed => placed,
     }
+}
+
+/// True if a guest that ran under KVM would be emulated on its own node, and its owner's limit does not allow that.
+fn begins_emulation(state: &State, vm: &Vm, snapshot: &Snapshot, boots_disk: bool) -> bool {
+    let content = snapshot.content.as_ref();
+    let capacity = state
+        .nodes
+        .get(&vm.node)
+        .and_then(|node| node.capacity.as_ref());
+    boots_disk
+        && content.is_some_and(|content| content.accelerator == Accelerator::Kvm)
+        && capacity.is_some_and(|capacity| capacity.emulates(vm.spec.accelerator))
+        && !state.allows_emulation(&vm.ownership.owner, vm.spec.accelerator)
 }
 
 fn place_anywhere(
@@ -89,6 +105,7 @@ fn place(
     };
     let demand = PlacementRequest {
         by: &Actor::cluster(),
+        owner: &vm.ownership.owner,
         labels: &Labels::new(),
         constraints: &constraints,
         candidates,
@@ -113,6 +130,8 @@ fn place(
 pub(super) fn successor(state: &State, vm: &Arc<Vm>) -> Option<NodeId> {
     let members = with_group(state, vm);
     let holders = &state.own_source(vm)?.nodes;
+    // A VM that is stopped and started boots on the node that lists it.
+    let isolation = IsolationDemand::of_boot(state, &vm.ownership.owner, &vm.spec, false);
 
     let others = state
         .nodes
@@ -122,6 +141,7 @@ pub(super) fn successor(state: &State, vm: &Arc<Vm>) -> Option<NodeId> {
         .filter(|node| is_clean(state, &members, node.id))
         .min_by_key(|node| {
             (
+                isolation.ineligible(node).is_some(),
                 !node.schedulable,
                 !has_ports_free(state, &members, node.id),
                 !holders.contains(&node.id),

@@ -9,7 +9,7 @@ use super::{
     completion::{is_resume, spec_after},
     devices,
     fields::invalid,
-    layers,
+    isolation, layers,
     new_operation::{self, NewOperation, Target},
     preconditions::{self, check_free, check_not_captured, open_of, wrong_state},
     relocation,
@@ -58,6 +58,9 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     }
     let boots_disk = command.boots_disk || (command.to.is_none() && vm.serving.boots_on_resume());
     boot_disk::check(state, &snapshot, boots_disk, *paused, candidates)?;
+    if command.to.is_some() {
+        isolation::check_reset(state, &vm, &snapshot, boots_disk)?;
+    }
 
     let is_tentative = vm.power == Power::Suspended && !candidates.is_empty();
     let node = if is_tentative {

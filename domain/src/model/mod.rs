@@ -7,6 +7,7 @@ mod backups;
 mod bucket;
 mod device;
 mod image;
+mod isolation;
 mod layers;
 mod life;
 mod map;
@@ -28,6 +29,7 @@ pub use backups::*;
 pub use bucket::*;
 pub use device::*;
 pub use image::*;
+pub use isolation::*;
 pub use layers::*;
 pub use life::*;
 pub use map::*;
@@ -54,6 +56,7 @@ layouts! {
         operations, maps, tombstones, requests, events, forgotten, replacement;
         1: features in base, 2: egress_limits in "egress", 3: vault in "egress", 4: secrets in "egress",
         5: builds in "templates", 6: bucket in "bucket", 7: second_copies in "second-copies", 8: volumes in "volumes",
+        9: isolation_limits in "isolation",
     }
     struct Forgotten { from, to }
     enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id), 4: Volume(id) in "volumes" }

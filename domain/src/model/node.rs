@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Accelerator, HostDevice, Labels, Millis, Released};
+use super::{Accelerator, HostDevice, Labels, Millis, NestedOffer, Released};
 use crate::{
     authority::{Fingerprint, NodeTrust},
     ids::{CertificateId, ImageId, NodeId, SnapshotId, VmId},
@@ -161,6 +161,8 @@ pub struct Capacity {
     pub problems: Vec<String>,
     /// The features that the agent supports. Empty until the node has reported in version 3; every such agent has some.
     pub features: BTreeSet<String>,
+    /// Which new VMs get nested virtualization here.
+    pub nested: NestedOffer,
 }
 
 /// A join token.
@@ -246,7 +248,7 @@ layouts! {
     struct LostVm { name, owner }
     struct Capacity {
         cpus, memory_bytes, qemu_version, accelerators, processor, agent_version, newest_version, problems;
-        1: features in base,
+        1: features in base, 2: nested in "isolation",
     }
     struct Token { key_hash, created_at, expires_at, node, authority }
     enum Role { 0: Viewer, 1: Operator, 2: Admin }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{DeviceRequest, Layers, Rates, Size, VolumeMounts};
+use super::{DeviceRequest, Layers, Nested, Rates, Size, VolumeMounts};
 use crate::{
     egress::{Policy, Scope},
     estimates::{memory_of_boot, memory_of_fork},
@@ -48,6 +48,8 @@ pub struct VmSpec {
     pub accelerator: Accelerator,
     /// QEMU's CPU model. `None` selects the accelerator's best model.
     pub cpu_model: Option<String>,
+    /// Whether the processor has nested virtualization and a PMU.
+    pub nested: Nested,
     /// Appended to the image's kernel command line.
     pub cmdline: String,
     /// Resource limits of the QEMU process.
@@ -81,6 +83,7 @@ impl Default for VmSpec {
             machine: MachineModel::Microvm,
             accelerator: Accelerator::Auto,
             cpu_model: None,
+            nested: Nested::Unstated,
             cmdline: String::new(),
             limits: Limits::default(),
             rates: Rates::default(),
@@ -279,6 +282,7 @@ layouts! {
         image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
         publish, self_fork, unready;
         1: attachments in base, 2: egress in "egress", 3: maxima in "sizes", 4: rates in "rates",
+        5: nested in "isolation",
     }
     struct Attachments { layers, devices; 1: volumes in "volumes" }
     struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }

@@ -6,7 +6,8 @@ use std::{
 };
 
 use super::{
-    Build, Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Token, Vault,
+    Build, Certificate, Image, IsolationLimit, Lease, Map, Node, Operation, RemovedNode, Secret,
+    Token, Vault,
     bucket::{Bucket, SecondCopies},
     values::Millis,
     volume::Volume,
@@ -82,6 +83,8 @@ pub struct State {
     pub bucket: Option<Bucket>,
     pub second_copies: SecondCopies,
     pub volumes: OwnedMap<VolumeId, Volume>,
+    /// Limits on nested virtualization and emulation, by owner: see [`State::nested_allowance`].
+    pub isolation_limits: BTreeMap<String, IsolationLimit>,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.

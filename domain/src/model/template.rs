@@ -68,6 +68,8 @@ pub struct BuildSpec {
     pub min_free_bytes: u64,
     /// Whether the result is copied to all nodes, whatever the template's previous version had.
     pub is_everywhere: bool,
+    /// Whether the build asks for nested virtualization and a PMU.
+    pub is_nested: bool,
     /// The user in whose name the build calls the API. `None` for the Unix socket.
     pub requester: Option<Requester>,
 }
@@ -111,6 +113,7 @@ layouts! {
     struct BuildSpec {
         template, tags, cpus, memory_bytes, free_bytes, requester;
         1: min_free_bytes in "free-disk", 2: is_everywhere in "disk-layers", 3: maxima in "sizes",
+        4: is_nested in "isolation",
     }
     enum BuildState {
         0: Waiting, 1: Running, 2: Ready(snapshot), 3: Failed { step, message }, 4: Cancelled,

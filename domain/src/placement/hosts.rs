@@ -191,6 +191,14 @@ pub enum Ineligible<'a> {
     NoDevices,
     /// The node lacks this accelerator.
     Lacks(Accelerator),
+    /// The node's kernel offers no nested virtualization.
+    NoNested,
+    /// The node has no KVM, and the request does not ask for emulation.
+    Emulates,
+    /// The node has KVM, but the snapshot needs emulation, which the request does not ask for.
+    EmulatedMemory,
+    /// The node would emulate a VM whose owner must not use emulation.
+    EmulationForbidden,
     /// The node's QEMU version cannot load the snapshot.
     OtherQemu {
         /// The node's version.
@@ -227,6 +235,10 @@ impl Ineligible<'_> {
             Self::Lacks(Accelerator::Auto) => Problem::NodeWithoutAccelerator { node },
             Self::Lacks(Accelerator::Kvm) => Problem::NodeWithoutKvm { node },
             Self::Lacks(Accelerator::Tcg) => Problem::NodeWithoutTcg { node },
+            Self::NoNested => Problem::NodeWithoutNested { node },
+            Self::Emulates => Problem::NodeEmulates { node },
+            Self::EmulatedMemory => Problem::NodeWouldEmulateMemory { node },
+            Self::EmulationForbidden => Problem::NodeEmulationForbidden { node },
             Self::OtherQemu { has, wanted } => Problem::NodeHasOtherQemu {
                 node,
                 has: has.to_owned(),

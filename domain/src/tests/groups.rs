@@ -21,7 +21,7 @@ impl World {
         id
     }
 
-    fn group_fork(&mut self, group: &str, count: u32, name: Option<&str>) -> ForkGroup {
+    pub(super) fn group_fork(&mut self, group: &str, count: u32, name: Option<&str>) -> ForkGroup {
         ForkGroup {
             operation: OperationId(self.id()),
             group: group.into(),

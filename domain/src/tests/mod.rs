@@ -11,6 +11,7 @@ mod family;
 mod forks;
 mod groups;
 mod ha;
+mod isolation;
 mod layers;
 mod leaving;
 mod life;

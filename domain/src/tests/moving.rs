@@ -3,7 +3,7 @@
 use super::*;
 
 impl World {
-    fn move_command(&mut self, vm: &str, node: Option<&str>) -> MoveVm {
+    pub(super) fn move_command(&mut self, vm: &str, node: Option<&str>) -> MoveVm {
         MoveVm {
             operation: OperationId(self.id()),
             vm: vm.into(),

@@ -41,6 +41,7 @@ pub(super) fn capacity() -> Capacity {
         processor: "a processor".into(),
         agent_version: "0.1.0".into(),
         newest_version: 1,
+        nested: Default::default(),
         problems: Vec::new(),
         features: Default::default(),
     }

@@ -66,6 +66,7 @@ fn build(world: &mut World, template: &str) -> SnapshotId {
         free_bytes: 0,
         min_free_bytes: 0,
         is_everywhere: false,
+        is_nested: false,
         requester: None,
         maxima: Default::default(),
     };

@@ -31,6 +31,7 @@ fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
         free_bytes: 0,
         min_free_bytes: 0,
         is_everywhere: false,
+        is_nested: false,
         requester: None,
         maxima: Default::default(),
     };

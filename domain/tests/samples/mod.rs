@@ -8,6 +8,7 @@ pub mod egress;
 pub mod eviction;
 pub mod gateway;
 pub mod history;
+pub mod isolation;
 pub mod memory_layers;
 pub mod resources;
 mod states;
@@ -48,6 +49,7 @@ fn capacity() -> Capacity {
         processor: "a processor, stepping 4, features 01234567".into(),
         agent_version: "0.1.0".into(),
         newest_version: 1,
+        nested: Default::default(),
         problems: vec!["no write tracking".into()],
         features: Default::default(),
     }

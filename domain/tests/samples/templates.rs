@@ -20,6 +20,7 @@ fn spec() -> BuildSpec {
         min_free_bytes: 0,
         maxima: Default::default(),
         is_everywhere: false,
+        is_nested: false,
         requester: Some(requester),
     }
 }

@@ -141,6 +141,8 @@ const NAMELESS: &[&str] = &[
     "SnapshotService/ListSnapshots",
     "OperationService/ListOperations",
     "OwnerService/ListQuotas",
+    "OwnerService/SetIsolationLimit",
+    "OwnerService/ListIsolationLimits",
     "LeaseService/CreateLease",
     "LeaseService/ListLeases",
     "MapService/ListMaps",

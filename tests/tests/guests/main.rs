@@ -31,6 +31,7 @@ mod layers;
 mod lifecycle;
 mod network;
 mod pages;
+mod processors;
 mod pulls;
 mod qemu_agent;
 mod qemu_upgrades;

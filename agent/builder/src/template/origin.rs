@@ -199,6 +199,7 @@ fn is_same_machine(fork: &v1::Vm, vm: &VmOptions) -> bool {
         && [0, fork.max_cpus].contains(&vm.max_cpus)
         && [0, fork.max_memory_bytes].contains(&vm.max_memory_bytes)
         && (vm.cpu_model.is_empty() || fork.cpu_model == vm.cpu_model)
+        && (!vm.is_nested || fork.nested())
 }
 
 async fn read_json<T: DeserializeOwned>(machine: &RunningVm<'_>, file: &str) -> Result<T, Failure> {

@@ -65,6 +65,7 @@ impl<'a> Recipe<'a> {
             free_bytes: job.free_bytes,
             accelerator: v1::Accelerator::Unspecified,
             cpu_model: job.cpu_model.clone(),
+            is_nested: job.nested,
             publish: Vec::new(),
             egress: job.public_only.then(|| v1::EgressPolicy {
                 scope: v1::EgressScope::Public.into(),

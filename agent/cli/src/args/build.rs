@@ -89,12 +89,16 @@ pub struct BuildArgs {
     /// Free space on the VM's disk after FROM.
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size, default_value = "10G")]
     pub disk: u64,
-    /// Accelerator that runs the guest's code.
+    /// Accelerator that runs the guest's code. Software emulation is no security boundary.
     #[arg(long, value_enum, default_value_t)]
     pub accel: Accel,
     /// QEMU's CPU model. With `portable`, the result also runs on other processors of the same vendor.
     #[arg(long, value_name = "MODEL")]
     pub cpu_model: Option<String>,
+    /// Keep nested virtualization and performance counters in the CPU model. Both let the guest reach more of the host's
+    /// kernel. Forks inherit them.
+    #[arg(long)]
+    pub nested: bool,
     /// TCP port that the VM and each of its forks publish on a free port of their node; repeatable.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65535))]
     pub publish: Vec<u32>,

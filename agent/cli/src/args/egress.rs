@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use domain::egress::Rule;
 use proto::v1::{self, EgressScope};
 
-use super::{common::Change, error::ValueError, owner::OwnerArg};
+use super::{common::Change, error::ValueError, isolation, owner::OwnerArg};
 
 pub const EGRESS_EXAMPLES: &str = "\
 Examples:
@@ -29,6 +29,7 @@ Examples:
   fpagent limit set everyone --egress public
   fpagent limit set ci --allow pypi.org --allow '*.pythonhosted.org'
   fpagent limit ls
+  fpagent limit isolation everyone --nested never --emulation never
 
 A VM reaches only what both its own policy and its owner's limit allow. `everyone` is the
 default for all owners without a limit, except `admin`.";
@@ -149,10 +150,10 @@ pub enum LimitCommand {
         #[command(flatten)]
         change: Change,
     },
-    /// List the limits of owners.
+    /// List the egress limits of owners.
     #[command(after_help = "Examples:\n  fpagent limit ls -o json")]
     Ls,
-    /// Remove the limit of an owner. The default applies again.
+    /// Remove the egress limit of an owner. The default applies again.
     #[command(after_help = "Examples:\n  fpagent limit rm ann")]
     Rm {
         /// Name of the owner, or `everyone`.
@@ -160,6 +161,9 @@ pub enum LimitCommand {
         #[command(flatten)]
         change: Change,
     },
+    /// Show or set which owners get nested virtualization and software emulation.
+    #[command(after_help = isolation::ISOLATION_EXAMPLES)]
+    Isolation(isolation::IsolationArgs),
 }
 
 /// Subcommands of `secret`.

@@ -17,6 +17,7 @@ pub mod group;
 pub mod guest;
 pub mod history;
 pub mod image;
+pub mod isolation;
 pub mod keep;
 pub mod layer;
 pub mod map;
@@ -148,6 +149,10 @@ pub struct DoctorArgs {
     /// 11.0, or a program on this computer, which also tells its machine types.
     #[arg(long, value_name = "PROGRAM|VERSION", conflicts_with = "boot")]
     pub qemu: Option<String>,
+    /// Check instead what is open to guests that nobody trusts, on this host and in the cluster. Each open point is a
+    /// failed check. Only for administrators; run it on each host.
+    #[arg(long, conflicts_with_all = ["boot", "qemu"])]
+    pub untrusted: bool,
     /// Also boot, fork and delete a small guest, and print how long each step took.
     #[arg(long)]
     pub boot: bool,
@@ -299,6 +304,7 @@ Examples:
 Examples:
   fpagent doctor
   fpagent doctor --boot        # recommended on every new host
+  fpagent doctor --untrusted   # before the host runs guests that nobody trusts
   fpagent doctor --qemu 11.0   # before an upgrade of QEMU
   fpagent doctor --qemu /opt/qemu/bin/qemu-system-x86_64
   fpagent doctor -o json
@@ -410,7 +416,7 @@ The link works once, within 15 minutes. The session has your role, and lasts 12 
     /// Manage how many VMs and resources each owner may use. For what they connect to, see `limit`.
     #[command(subcommand, after_help = owner::QUOTA_EXAMPLES)]
     Quota(QuotaCommand),
-    /// Manage what the VMs of each owner may connect to. For resources, see `quota`.
+    /// Manage what the VMs of each owner may connect to, and how they are isolated. For resources, see `quota`.
     #[command(subcommand, visible_alias = "egress-limit", after_help = egress::LIMIT_EXAMPLES)]
     Limit(egress::LimitCommand),
     /// Manage secrets, which are added to guests' HTTPS requests outside the guests.

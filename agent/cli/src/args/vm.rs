@@ -46,6 +46,7 @@ Examples:
   fpagent vm create try --image tiny --ttl 2h
   fpagent vm create dev --image tiny --volume /work=work --volume /data=samples:ro
   fpagent vm create job --image tiny --max-cpus 4 --max-memory 4G    # forks can be larger
+  fpagent vm create ci --image debian --nested    # the guest can run VMs itself
   fpagent vm create pg --image postgres --env POSTGRES_PASSWORD=test -- postgres -c fsync=off
   fpagent vm create db --image tiny --group app    # shares a network with group app
   fpagent vm create job --image tiny --allow-self-fork 39    # the guest may fork its own VM
@@ -332,7 +333,7 @@ pub struct CreateArgs {
     /// Machine type [default: microvm; q35 for an image that boots from its disk].
     #[arg(long, value_enum)]
     pub machine: Option<MachineArg>,
-    /// Accelerator that runs the guest's code.
+    /// Accelerator that runs the guest's code. Software emulation is no security boundary.
     #[arg(long, value_enum, default_value_t)]
     pub accel: Accel,
     /// CPU model, as QEMU names it [default: the best of the accelerator].
@@ -344,6 +345,10 @@ pub struct CreateArgs {
         hide_default_value = true
     )]
     pub cpu_model: String,
+    /// Keep nested virtualization and performance counters in the CPU model. Both let the guest reach more of the host's
+    /// kernel. Forks inherit them.
+    #[arg(long)]
+    pub nested: bool,
     /// Text to append to the image's kernel command line.
     #[arg(
         long,
@@ -439,6 +444,7 @@ impl CreateArgs {
                 .into(),
             accelerator: accelerator(self.accel).into(),
             cpu_model: self.cpu_model,
+            nested: self.nested,
             cmdline: self.cmdline,
             limits: Some(v1::Limits {
                 cpu_percent: self.cpu_limit.unwrap_or(0),

@@ -14,7 +14,7 @@ use container::dockerfile::{Dockerfile, Scope, Variables};
 
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
-    compatibility::require_volumes_and_sizes,
+    compatibility::{require_isolation, require_volumes_and_sizes},
     context::Context,
     signals::interruptible,
     text,
@@ -29,6 +29,9 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     let inputs = read_inputs(args)?;
     if has_maxima {
         require_volumes_and_sizes(context).await?;
+    }
+    if inputs.vm.is_nested {
+        require_isolation(context).await?;
     }
 
     let lease_reach = context.reach()?;
@@ -103,6 +106,7 @@ fn read_inputs(args: BuildArgs) -> Result<DockerfileBuild, Failure> {
             free_bytes: args.disk,
             accelerator: accelerator(args.accel),
             cpu_model: args.cpu_model.unwrap_or_default(),
+            is_nested: args.nested,
             publish: args.publish,
             egress: args.policy.policy(),
         },

@@ -1,5 +1,5 @@
 //! `fpagent doctor`: checks the host. With `--boot`, also boots, forks and deletes a small guest.
-//! With `--qemu`, asks what another QEMU could not load.
+//! With `--qemu`, asks what another QEMU could not load. With `--untrusted`, asks what is open to hostile guests.
 //!
 //! Each step of `--boot` runs a command of this program, as a user would. If no agent answers, the
 //! test starts one with a data directory of its own.
@@ -39,6 +39,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     let checks = if let Some(qemu) = &args.qemu {
         other_qemu(&context.reach()?, qemu).await?
+    } else if args.untrusted {
+        untrusted(&context.reach()?).await?
     } else if args.boot {
         with_boot(context, &args.guest).await?
     } else {
@@ -70,13 +72,30 @@ async fn host(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
 
 /// Asks what another QEMU could not load.
 async fn other_qemu(reach: &Reach, qemu: &str) -> Result<Vec<CheckView>, Failure> {
-    let request = describe_qemu(qemu)?;
+    special_checks(reach, describe_qemu(qemu)?, "another QEMU").await
+}
+
+/// Asks what is open to guests that nobody trusts.
+async fn untrusted(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
+    let request = CheckHostRequest {
+        untrusted: true,
+        ..CheckHostRequest::default()
+    };
+    special_checks(reach, request, "what is open to untrusted guests").await
+}
+
+/// Asks for other checks than those of the host. `subject` says what they are about.
+async fn special_checks(
+    reach: &Reach,
+    request: CheckHostRequest,
+    subject: &str,
+) -> Result<Vec<CheckView>, Failure> {
     let answer = ask!(reach, cluster.check_host, request.clone())?;
 
     // An older agent ignores the question, and checks its host.
     if answer.checks.iter().any(|check| check.name == "kvm") {
         return Err(Failure::refused(
-            "this agent cannot check another QEMU",
+            format!("this agent cannot check {subject}"),
             "upgrade the agent",
         ));
     }
@@ -92,7 +111,7 @@ fn describe_qemu(qemu: &str) -> Result<CheckHostRequest, Failure> {
     {
         return Ok(CheckHostRequest {
             qemu_version: qemu.to_owned(),
-            qemu_machines: Vec::new(),
+            ..CheckHostRequest::default()
         });
     }
 
@@ -103,6 +122,7 @@ fn describe_qemu(qemu: &str) -> Result<CheckHostRequest, Failure> {
     Ok(CheckHostRequest {
         qemu_version: program.version.clone(),
         qemu_machines: program.machines.iter().cloned().collect(),
+        untrusted: false,
     })
 }
 

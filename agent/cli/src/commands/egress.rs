@@ -67,6 +67,7 @@ pub(super) async fn limit(context: &Context, command: LimitCommand) -> Result<()
             change,
         } => (owner, Some(reach.policy()), change),
         LimitCommand::Rm { owner, change } => (owner, None, change),
+        LimitCommand::Isolation(args) => return super::isolation::limit(context, args).await,
         LimitCommand::Ls => {
             let limits = ask!(reach, egress.list_egress_limits, ListEgressLimitsRequest {})?
                 .limits

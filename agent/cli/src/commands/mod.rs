@@ -24,6 +24,7 @@ pub mod group;
 mod history;
 pub mod image;
 pub mod init;
+mod isolation;
 pub mod join;
 pub mod keep;
 mod layer;

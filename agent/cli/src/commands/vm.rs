@@ -16,7 +16,7 @@ use crate::{
         resources::ResizeArgs,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
-    compatibility::require_volumes_and_sizes,
+    compatibility::{require_isolation, require_volumes_and_sizes},
     context::Context,
     first_boot,
     signals::interruptible,
@@ -179,6 +179,9 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     let first_boot = first_boot::read(&args.first_boot)?;
     if !args.volumes.is_empty() || args.maxima.is_stated() || args.rates.is_stated() {
         require_volumes_and_sizes(context).await?;
+    }
+    if args.nested {
+        require_isolation(context).await?;
     }
     args.image = image::for_vm(context, &args).await?;
 

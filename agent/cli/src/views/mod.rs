@@ -16,6 +16,7 @@ pub mod group;
 pub mod guest;
 pub mod history;
 pub mod image;
+pub mod isolation;
 pub mod layer;
 pub mod lease;
 pub mod map;

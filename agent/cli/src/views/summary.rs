@@ -87,6 +87,14 @@ impl Summary for VmView {
             "Machine",
             [
                 ("processors", format!("{cpus} ({accelerator}, {machine})")),
+                ("isolation", self.isolation.unwrap_or_default().to_owned()),
+                (
+                    "nested",
+                    only_if(
+                        self.nested == Some(true),
+                        "virtualization and performance counters, if the host has them".to_owned(),
+                    ),
+                ),
                 ("memory", size(self.memory_bytes)),
                 (
                     "on the host",

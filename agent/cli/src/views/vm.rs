@@ -46,6 +46,14 @@ pub struct VmView {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<v1::VolumeMount>,
     pub accelerator: &'static str,
+    /// Absent if the agent is too old to tell, like `isolation` and `nested`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub emulated: Option<bool>,
+    /// What keeps the guest from its host, for people.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nested: Option<bool>,
     pub cpu_model: String,
     pub machine: String,
     pub labels: BTreeMap<String, String>,
@@ -202,6 +210,9 @@ impl From<v1::Vm> for VmView {
             rates: vm.rates,
             volumes: vm.volumes,
             accelerator,
+            emulated: vm.emulated,
+            isolation: vm.emulated.map(isolation_text),
+            nested: vm.nested,
             cpu_model: vm.cpu_model,
             machine: vm.machine,
             labels: vm.labels,
@@ -400,6 +411,14 @@ fn cause_word(cause: v1::EndCause) -> &'static str {
         v1::EndCause::HostLost => "host-lost",
         v1::EndCause::Unseen => "unseen",
         v1::EndCause::Exited => "exited",
+    }
+}
+
+fn isolation_text(is_emulated: bool) -> &'static str {
+    if is_emulated {
+        "none: software emulation is no security boundary"
+    } else {
+        "kvm"
     }
 }
 

@@ -12,11 +12,11 @@ use proto::v1::{
     Authority, Certificate, CheckHostRequest, CheckHostResponse, CreateBackupRequest,
     CreateBackupResponse, CreateCertificateRequest, CreateCertificateResponse, CreateTokenRequest,
     CreateTokenResponse, FinishAuthorityRequest, GetAuthorityRequest, GetStatusRequest,
-    GetStatusResponse, ListCertificatesRequest, ListCertificatesResponse, ListTokensRequest,
-    ListTokensResponse, ReplaceAuthorityRequest, RevokeCertificateRequest, RevokeTokenRequest,
-    RevokeTokenResponse, Token, cluster_service_server::ClusterService,
+    GetStatusResponse, HostCheck, ListCertificatesRequest, ListCertificatesResponse,
+    ListTokensRequest, ListTokensResponse, ReplaceAuthorityRequest, RevokeCertificateRequest,
+    RevokeTokenRequest, RevokeTokenResponse, Token, cluster_service_server::ClusterService,
 };
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::Instant};
 use tonic::{Request, Response, Status};
 use trust::{audit, replacement::Known, token::JoinToken};
 use ulid::Ulid;
@@ -135,6 +135,10 @@ impl ClusterService for ClusterApi {
         request: Request<CheckHostRequest>,
     ) -> Result<Response<CheckHostResponse>, Status> {
         let (by, deadline) = asked(&request)?;
+        if request.get_ref().untrusted {
+            let checks = self.check_untrusted(&by, deadline).await?;
+            return Ok(Response::new(CheckHostResponse { checks }));
+        }
         if *request.get_ref() != CheckHostRequest::default() {
             let state = self.cluster.read(deadline).await?;
             let checks = doctor::snapshots::check_upgrade(&state, &by, request.get_ref())?;
@@ -314,6 +318,24 @@ impl ClusterService for ClusterApi {
 }
 
 impl ClusterApi {
+    /// Answers `doctor --untrusted`, which names the owners and VMs of the whole cluster.
+    async fn check_untrusted(
+        &self,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Vec<HostCheck>, ApiError> {
+        if !by.is_admin {
+            let problem = "only administrators can check what is open to untrusted guests";
+            return Err(ApiError::NotAllowed(problem.to_owned()));
+        }
+        self.cluster.read(deadline).await?;
+        self.host.fitness.test_kvm().await;
+
+        let node = Arc::clone(&self.node);
+        let checks = spawn_blocking(move || doctor::untrusted::check(&node)).await;
+        checks.map_err(|panic| ApiError::Internal(panic.to_string()))
+    }
+
     /// The addresses for a join token. This node comes first, because it knows the token before the others do.
     fn join_addresses(&self, state: &State) -> Vec<String> {
         let mut addresses = vec![self.cluster.identity.advertise.clone()];

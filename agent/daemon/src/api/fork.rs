@@ -138,6 +138,7 @@ fn places(
 
     let demand = PlacementRequest {
         by,
+        owner: &by.owner,
         labels: &command.labels,
         constraints: &command.constraints,
         candidates,

@@ -14,6 +14,7 @@ use proto::{
     peer::{ObserveRequest, ObserveResponse, ObservedPool, ObservedTransfer, ObservedVm},
     v1::{OperationPhase, Transfer, Vm, VmState},
 };
+use qemu::hardware::Accelerator;
 use tokio::time::timeout;
 
 use super::cluster_access::ClusterAccess;
@@ -245,7 +246,7 @@ fn observe_here(observer: &Observer, request: &ObserveRequest) -> ObserveRespons
 }
 
 /// Returns what this node knows of one of its VMs.
-/// Contains its use of memory and processor only if `with_usage` is true.
+/// Contains its accelerator and its use of memory and processor only if `with_usage` is true.
 fn observed_vm(
     observer: &Observer,
     state: &State,
@@ -267,6 +268,10 @@ fn observed_vm(
             .flatten()
             .unwrap_or_default()
             .as_secs_f64(),
+        emulated: with_usage
+            .then(|| observer.vms.accelerator_of(id))
+            .flatten()
+            .map(|accelerator| accelerator == Accelerator::Tcg),
         guest: None,
         ports: observer.ports.of(id),
         memory_use: (with_usage && pid != 0)

@@ -1,14 +1,16 @@
-//! Shares objects with other owners, and manages owners' quotas.
+//! Shares objects with other owners, and manages owners' quotas and their limits on weak isolation.
 
 use std::collections::BTreeSet;
 
 use domain::{
-    self, DeleteQuota, ObjectKind, ObjectName, Rejection, Response as Outcome, SetQuota, Share,
-    State, names,
+    self, DeleteQuota, EVERYONE, ObjectKind, ObjectName, Rejection, Response as Outcome,
+    SetIsolationLimit, SetQuota, Share, State, names,
 };
 use proto::v1::{
-    DeleteQuotaRequest, DeleteQuotaResponse, GetQuotaRequest, ListQuotasRequest,
-    ListQuotasResponse, OwnerQuota, Quota, SetQuotaRequest, ShareRequest, ShareResponse, Usage,
+    DeleteQuotaRequest, DeleteQuotaResponse, GetQuotaRequest, IsolationLimit,
+    ListIsolationLimitsRequest, ListIsolationLimitsResponse, ListQuotasRequest, ListQuotasResponse,
+    OwnerQuota, Quota, SetIsolationLimitRequest, SetQuotaRequest, ShareRequest, ShareResponse,
+    Usage,
     owner_service_server::OwnerService,
     share_request::{Object, With},
 };
@@ -170,6 +172,46 @@ impl OwnerService for OwnerApi {
         .into();
         self.cluster.change(&by, key, command, deadline).await?;
         Ok(Response::new(DeleteQuotaResponse {}))
+    }
+
+    async fn set_isolation_limit(
+        &self,
+        request: Request<SetIsolationLimitRequest>,
+    ) -> Result<Response<IsolationLimit>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let command = SetIsolationLimit {
+            owner: request.owner.clone(),
+            limit: convert::isolation::limit(&request),
+        };
+        self.cluster
+            .change(&by, key, command.into(), deadline)
+            .await?;
+
+        let limit = convert::isolation::message(&self.cluster.state(), &request.owner);
+        Ok(Response::new(limit))
+    }
+
+    async fn list_isolation_limits(
+        &self,
+        request: Request<ListIsolationLimitsRequest>,
+    ) -> Result<Response<ListIsolationLimitsResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let state = self.cluster.read(deadline).await?;
+
+        let mut owners = BTreeSet::new();
+        if by.is_admin {
+            owners.insert(EVERYONE);
+            owners.extend(state.isolation_limits.keys().map(String::as_str));
+        }
+        Ok(Response::new(ListIsolationLimitsResponse {
+            own: Some(convert::isolation::message(&state, &by.owner)),
+            limits: owners
+                .into_iter()
+                .map(|owner| convert::isolation::message(&state, owner))
+                .collect(),
+        }))
     }
 }
 

@@ -44,6 +44,9 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
             Some(limit) => format!("owner {owner}, {limit}"),
             None => format!("owner {owner}, no limit"),
         },
+        Command::SetIsolationLimit(command) => {
+            format!("owner {}, {:?}", command.owner, command.limit)
+        }
         Command::PutSecret(PutSecret { name, .. })
         | Command::DeleteSecret(DeleteSecret { name }) => made(by, format!("secret {name}")),
         Command::SetServing(SetServing { vm, change }) => format!("VM {vm}, {change:?}"),

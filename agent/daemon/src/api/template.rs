@@ -219,6 +219,7 @@ fn build_spec(
         free_bytes: request.free_bytes.max(MIN_FREE_BYTES),
         min_free_bytes: request.free_bytes,
         is_everywhere,
+        is_nested: request.nested,
         requester,
     }
 }

@@ -112,6 +112,7 @@ impl Builds {
             free_bytes: build.spec.free_bytes,
             min_free_bytes: build.spec.min_free_bytes,
             cpu_model: self.cpu_model.clone(),
+            nested: build.spec.is_nested,
             // With a limit, an administrator has said what the owner's guests may reach.
             public_only: state.egress_limit(&build.owner).is_none(),
             mirrors: self.mirrors.clone(),

@@ -144,7 +144,11 @@ pub fn snapshot(
         unsuitable_nodes: unsuitable_nodes(state, snapshot),
         in_store,
         single_copy: state.has_single_copy(Holding::Snapshot(snapshot.id)),
-        loadable_from_store: in_store && state.nodes.values().any(|node| suits(node, snapshot)),
+        loadable_from_store: in_store
+            && state
+                .nodes
+                .values()
+                .any(|node| suits(state, node, snapshot)),
         copies: snapshot
             .copies
             .iter()
@@ -227,15 +231,18 @@ fn unsuitable_nodes(state: &State, snapshot: &Snapshot) -> Vec<String> {
         .nodes
         .iter()
         .filter_map(|id| state.nodes.get(id))
-        .filter(|node| !suits(node, snapshot))
+        .filter(|node| !suits(state, node, snapshot))
         .map(|node| node.name.clone())
         .collect()
 }
 
 /// Also true while the node's capacity or the snapshot's content is unknown.
-fn suits(node: &Node, snapshot: &Snapshot) -> bool {
+fn suits(state: &State, node: &Node, snapshot: &Snapshot) -> bool {
+    let requested = snapshot.spec.accelerator;
     let known = node.capacity.as_ref().zip(snapshot.content.as_ref());
     known.is_none_or(|(host, content)| {
-        domain::compatible::suits(host, content, snapshot.spec.accelerator)
+        let is_allowed = !host.emulates(content.accelerator)
+            || state.allows_emulation(&snapshot.ownership.owner, requested);
+        is_allowed && domain::compatible::suits(host, content, requested)
     })
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use domain::{
     Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits,
-    MAX_RESIZABLE_MEMORY, MachineModel, Network, RestartPolicy, Schedule, ScheduleChange, Size,
-    Unready, Vm, VmSpec,
+    MAX_RESIZABLE_MEMORY, MachineModel, Nested, Network, RestartPolicy, Schedule, ScheduleChange,
+    Size, Unready, Vm, VmSpec,
 };
 use proto::v1;
 
@@ -54,6 +54,11 @@ pub fn of_request(
             "" => None,
             "portable" => Some(domain::compatible::PORTABLE_CPU.to_owned()),
             model => Some(model.to_owned()),
+        },
+        nested: if request.nested {
+            Nested::On
+        } else {
+            Nested::Unstated
         },
         cmdline: request.cmdline.clone(),
         limits: limits(request.limits.unwrap_or_default()),
@@ -108,6 +113,7 @@ pub(super) fn message(spec: &VmSpec) -> v1::Vm {
         machine: machine.to_owned(),
         accelerator: accelerator_message(spec.accelerator).into(),
         cpu_model: spec.cpu_model.clone().unwrap_or_default(),
+        nested: Some(spec.may_nest()),
         limits: Some(limits_message(&spec.limits)),
         restart: restart_policy_message(spec.restart).into(),
         network: Some(v1::Network {

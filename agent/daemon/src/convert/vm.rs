@@ -61,6 +61,9 @@ pub fn vm(
             VmSource::Snapshot(snapshot) => snapshot_id(state, by, snapshot),
         },
         pid: observed.map_or(0, |observed| observed.pid),
+        emulated: observed
+            .and_then(|observed| observed.emulated)
+            .or_else(|| Some(state.is_emulated(vm))),
 
         labels: vm.labels.clone(),
         created_at: Some(timestamp(vm.created_at)),

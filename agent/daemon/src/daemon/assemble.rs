@@ -486,6 +486,8 @@ fn node_settings(options: &RunOptions) -> Settings {
         first_start_timeout: options.first_start_timeout,
         lost_after: options.lost_after,
         templates_on_all_nodes: options.templates_on_all_nodes,
+        offers_nested: options.nested == options::Switch::On,
+        has_zygotes: options.zygotes == options::Switch::On,
         started_at: SystemTime::now(),
     }
 }
@@ -543,6 +545,10 @@ async fn open_state(
     let marker = data.started(identity);
     let log = data.raft(identity);
     let create = !marker.exists() && !log.exists();
+    if create {
+        super::founding::mark(data.root(), identity)
+            .context("cannot write to the data directory")?;
+    }
 
     let cluster = ClusterId(identity.incarnation.0);
     let config = raft::node::Config {

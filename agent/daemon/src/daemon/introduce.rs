@@ -1,19 +1,19 @@
 //! Registers this node with its cluster when the agent starts.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use domain::{
-    Accelerator, Capacity, Found, IssueCertificate, ReportNode, State, features,
+    Accelerator, Capacity, IssueCertificate, NestedOffer, ReportNode, State, features,
     version::{NEWEST, THIRD},
 };
 use qemu::host;
 use tokio::time::Instant;
-use trust::authority::{self, load_certificate};
+use trust::{
+    authority::{self, load_certificate},
+    identity::DataDir,
+};
 
+use super::founding;
 use crate::node::Node;
 
 /// Interval between two checks whether the host's capabilities have changed.
@@ -63,29 +63,37 @@ async fn note_first_admin(node: &Node, certs: &Path) {
 
 /// Founds the cluster if this is its first node. Then reports this host's capabilities, now and after each change. Runs
 /// until the agent ends.
-pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
-    if node.cluster.identity.is_founder() && node.cluster.state().cluster.is_none() {
-        if let Err(error) = node.cluster.raft.initialize().await {
-            tracing::error!(%error, "cannot found the cluster");
-        }
-        let command = Found {
-            cluster: node.cluster.id(),
-            name: node.cluster.identity.name.clone(),
-            address: node.cluster.identity.advertise.clone(),
-        }
-        .into();
-        node.cluster.report(command).await;
-    }
+pub(super) async fn introduce(node: Arc<Node>, data: DataDir) {
     if node.cluster.identity.is_founder() {
-        note_first_admin(&node, &admin_certs).await;
+        founding::found(&node).await;
+        note_first_admin(&node, &data.admin_certs()).await;
     }
 
-    report_capacity(&node).await;
+    tokio::join!(
+        report_capacity(&node),
+        founding::set_defaults(&node, data.root())
+    );
 }
 
-/// True unless QEMU was upgraded or KVM came or went. Other changes do not justify an entry in the replicated log.
+/// True unless QEMU was upgraded, or KVM or its nested virtualization came or went. Other changes do not justify an entry
+/// in the replicated log.
 fn runs_the_same(one: &Capacity, other: &Capacity) -> bool {
-    one.qemu_version == other.qemu_version && one.accelerators == other.accelerators
+    one.qemu_version == other.qemu_version
+        && one.accelerators == other.accelerators
+        && one.nested == other.nested
+}
+
+/// Has its default value while older agents could not read another one.
+fn nested_offer(node: &Node) -> NestedOffer {
+    if !node.cluster.state().has_feature(features::ISOLATION) {
+        NestedOffer::OnRequest
+    } else if !node.host.fitness.now().can_nest {
+        NestedOffer::Unavailable
+    } else if node.settings.offers_nested {
+        NestedOffer::Always
+    } else {
+        NestedOffer::OnRequest
+    }
 }
 
 /// True if this node last reported in stored format 1 or 2, which cannot carry features.
@@ -100,6 +108,7 @@ fn lacks_features(node: &Node, state: &State) -> bool {
 async fn report_capacity(node: &Node) {
     let mut reported: Option<Capacity> = None;
     loop {
+        let had_isolation = node.cluster.state().has_feature(features::ISOLATION);
         let capacity = capacity(node);
         if lacks_features(node, &node.cluster.state())
             || reported
@@ -119,7 +128,8 @@ async fn report_capacity(node: &Node) {
         let outdated = node
             .cluster
             .wait_for(Instant::now() + POLL_INTERVAL, |state| {
-                lacks_features(node, state).then_some(())
+                let can_say_more = !had_isolation && state.has_feature(features::ISOLATION);
+                (can_say_more || lacks_features(node, state)).then_some(())
             });
         tokio::select! {
             () = node.cancel.cancelled() => return,
@@ -149,6 +159,7 @@ fn capacity(node: &Node) -> Capacity {
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         newest_version: NEWEST,
         features: features::supported().clone(),
+        nested: nested_offer(node),
         problems: crate::doctor::problems(&checks),
     }
 }

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod assemble;
+mod founding;
 mod host;
 mod http;
 mod introduce;

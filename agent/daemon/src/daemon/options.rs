@@ -181,6 +181,10 @@ pub struct RunOptions {
     /// How this node runs the VMs that ask for no accelerator.
     #[arg(long, value_enum, env = "FPAGENT_ACCEL", default_value_t)]
     pub accel: Accel,
+    /// Whether the VMs that are created on this node get nested virtualization and performance counters without asking,
+    /// unless their owners must not have them. Both let a guest reach more of the host's kernel.
+    #[arg(long, value_enum, default_value_t = Switch::Off)]
+    pub nested: Switch,
     /// The QEMU program.
     #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64")]
     pub qemu: PathBuf,

@@ -51,7 +51,7 @@ pub(super) fn work(
             node.cancel.clone(),
         )
         .boxed(),
-        introduce(Arc::clone(node), data.admin_certs()).boxed(),
+        introduce(Arc::clone(node), data.clone()).boxed(),
         spare::keep(Arc::clone(node)).boxed(),
         upgrade::run(Arc::clone(node)).boxed(),
         upkeep::run(Arc::clone(node)).boxed(),

@@ -5,9 +5,11 @@ pub mod confinement;
 pub mod devices;
 pub mod egress;
 mod finding;
+mod isolation;
 mod memory;
 mod nfs;
 pub mod snapshots;
+pub mod untrusted;
 pub mod volumes;
 
 use client::failure::chain;
@@ -23,6 +25,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
     let mut checks = vec![
         qemu(node),
         kvm(node),
+        isolation::check(&node.cluster.state()),
         write_tracking(node),
         early(),
         disk(node),
@@ -130,7 +133,7 @@ fn kvm(node: &Node) -> HostCheck {
         Err(problem) => result(
             "kvm",
             HostCheckResult::Warning,
-            format!("guests run in software emulation: {problem}"),
+            format!("guests run in software emulation, which is no security boundary: {problem}"),
             problem.advice(),
         ),
     }

@@ -1,7 +1,10 @@
 //! The host's current ability to run VMs. This can change while the agent runs: a package upgrade can replace QEMU, and
 //! an administrator can grant access to KVM. Both are therefore checked repeatedly.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use domain::compatible;
 use parking_lot::RwLock;
@@ -14,6 +17,8 @@ use qemu::{
     },
     program::{Program, QemuProblem},
 };
+
+use super::kvm_modules;
 
 /// Properties of a process that decide which QEMU can load its state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +36,8 @@ pub struct Fitness {
     pub qemu: Result<Arc<Program>, QemuProblem>,
     /// `Ok` if KVM can be used, else the reason.
     pub kvm: Result<(), KvmProblem>,
+    /// False if the kernel has turned nested virtualization off.
+    pub can_nest: bool,
     /// The frequency of the processor's time stamp counter, kHz, if it could be measured.
     pub tsc_khz: Option<u32>,
     /// The processor: see [`domain::Capacity::processor`].
@@ -74,6 +81,7 @@ pub struct HostFitness {
     user: (u32, u32),
     may_use_kvm: bool,
     kvm: RwLock<Result<(), KvmProblem>>,
+    can_nest: AtomicBool,
     tsc_khz: Option<u32>,
     processor: Arc<str>,
     /// Locked during a trial.
@@ -101,6 +109,7 @@ impl HostFitness {
             user,
             may_use_kvm,
             kvm: RwLock::new(Err(KvmProblem::NoDevice)),
+            can_nest: AtomicBool::new(true),
             tsc_khz: qemu::host::tsc_khz(),
             processor: processor.into(),
             passed_trial: Default::default(),
@@ -115,6 +124,7 @@ impl HostFitness {
         Fitness {
             qemu: self.engine.qemu.program(),
             kvm: kvm.clone(),
+            can_nest: self.can_nest.load(Ordering::Relaxed),
             tsc_khz: self.tsc_khz,
             processor: Arc::clone(&self.processor),
         }
@@ -155,5 +165,8 @@ impl HostFitness {
         };
         let result = kvm::check(&program, &self.engine.confinement, Some(self.user)).await;
         *self.kvm.write() = result;
+
+        let can_nest = kvm_modules::has_nested() != Some(false);
+        self.can_nest.store(can_nest, Ordering::Relaxed);
     }
 }

@@ -4,6 +4,7 @@ pub mod admission;
 pub mod density;
 pub mod devices;
 pub mod fitness;
+pub mod kvm_modules;
 
 use std::{io, sync::Arc};
 

@@ -96,6 +96,7 @@ mod tests {
                 agent_version: format!("0.{newest_version}.0"),
                 newest_version,
                 problems: vec![],
+                nested: Default::default(),
                 features: features.iter().map(|one| (*one).to_owned()).collect(),
             });
             let node = domain::Node {

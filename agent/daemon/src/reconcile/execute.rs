@@ -276,6 +276,11 @@ fn restore_command(
         });
     }
 
+    // A fork that was to boot its disk without the snapshot's processor, and failed before it ran.
+    if !spec.spec.may_nest() && record.spec.may_nest() {
+        return Err(launch::Incompatible::NestedMemory.into());
+    }
+
     let below: Vec<_> = content
         .layers
         .iter()

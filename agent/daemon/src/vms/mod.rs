@@ -175,6 +175,15 @@ impl Vms {
         self.get(vm).map_or(0, |handle| handle.pid())
     }
 
+    /// The accelerator of a VM's process, from its record on disk. `None` without a process.
+    pub fn accelerator_of(&self, vm: VmId) -> Option<qemu::hardware::Accelerator> {
+        if self.pid_of(vm) == 0 {
+            return None;
+        }
+        let record = VmRecord::load(&self.engine().layout.vm(&vm_name(vm)));
+        Some(record.ok()??.hardware.accelerator)
+    }
+
     /// The phase of a VM that has files or a process on this node.
     pub fn phase_of(&self, vm: VmId) -> Option<VmPhase> {
         self.get(vm).map(|handle| handle.seen().phase)

@@ -87,12 +87,37 @@ fn check_held_back(cluster: &Cluster) -> anyhow::Result<()> {
         "fork parent --cpus 2",
         "vm create large --image minimal --max-cpus 2",
         "vm resize parent --disk-iops 100",
+        "vm create lab --image minimal --nested",
+        "limit isolation everyone --nested never",
     ] {
         cluster
             .node(1)
             .fp(&Vec::from_iter(request.split(' ')))?
             .refused(&["node3"])?;
     }
+    Ok(())
+}
+
+/// Checks that an upgraded cluster gives new VMs the old processor until its administrator decides.
+fn check_old_defaults(cluster: &Cluster) -> anyhow::Result<()> {
+    let json = |request: &str| cluster.node(1).json(&Vec::from_iter(request.split(' ')));
+    let is_asked = || {
+        anyhow::Ok(
+            cluster
+                .node(1)
+                .fp(&["doctor"])?
+                .out
+                .contains("limit isolation everyone"),
+        )
+    };
+
+    assert!(is_asked()?);
+    assert_eq!(json("vm create before --image minimal")?["nested"], true);
+
+    json("limit isolation everyone --nested on-request --emulation on-request")?;
+    assert!(!is_asked()?);
+    assert_eq!(json("vm create after --image minimal")?["nested"], false);
+    assert_eq!(cluster.vm(1, "parent")?["nested"], true);
     Ok(())
 }
 
@@ -225,6 +250,7 @@ fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
             "{list}"
         );
     }
+    check_old_defaults(&cluster)?;
     let fork = cluster
         .node(1)
         .json(&["fork", "parent", "-n", "3", "--spread"])?;

@@ -138,6 +138,8 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("GetQuota", VIEWER),
             ("ListQuotas", VIEWER),
             ("DeleteQuota", ADMIN),
+            ("SetIsolationLimit", ADMIN),
+            ("ListIsolationLimits", VIEWER),
         ],
     ),
     (

@@ -15,6 +15,18 @@ pub enum Incompatible {
     /// The VM requires KVM, which this host does not have.
     #[error("{mark} and cannot be used on this host: {0}", mark = Cause::NoKvm)]
     Kvm(KvmProblem),
+    #[error(
+        "it would run in software emulation, which its owner's limit forbids (`fpagent limit isolation`)"
+    )]
+    EmulationForbidden,
+    #[error(
+        "it was created with --nested, and this host's kernel has nested virtualization turned off"
+    )]
+    NoNested,
+    #[error(
+        "it must not have the processor of its snapshot: delete it, and fork with --boot-disk again"
+    )]
+    NestedMemory,
     /// The snapshot was made by an incompatible version of QEMU.
     #[error(
         "the snapshot was made by QEMU {made_by} and this node has {here}, which cannot load it: install a QEMU \

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use domain::{
-    Accelerator, Content, Firmware, GuestAgent, MachineModel, Network, State, Vm, VmSpec,
-    compatible,
+    Accelerator, Allowance, Content, Firmware, GuestAgent, MachineModel, Nested, Network, State,
+    Vm, VmSpec, compatible, cpu_model,
     features::{DISPLAY_CARD, MEMORY_LAYERS, VOLUMES},
 };
 use qemu::{
@@ -52,6 +52,14 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
 /// The machine for the next boot of a VM on this host.
 pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Incompatible> {
     let mut hardware = hardware(state, &vm.spec, fitness)?;
+
+    // A host can lose KVM after the VM was placed there.
+    if hardware.accelerator == hardware::Accelerator::Tcg
+        && state.emulation_allowance(&vm.ownership.owner) == Allowance::Never
+    {
+        return Err(Incompatible::EmulationForbidden);
+    }
+
     if vm.group.is_some() {
         let before_layer_disk = hardware.devices.partition_point(|device| {
             ![Device::LayerDisk, Device::Balloon, Device::Display].contains(device)
@@ -94,13 +102,15 @@ fn hardware_with(
         MachineModel::Microvm => Wanted::Microvm,
         MachineModel::Q35 => Wanted::Q35,
     });
-    let cpu_model = spec
-        .cpu_model
-        .clone()
-        .unwrap_or_else(|| accelerator.best_cpu().to_owned());
+    check_nested(spec, accelerator, fitness)?;
+    let model = spec.cpu_model.as_deref().unwrap_or(accelerator.best_cpu());
+    let restricted = cpu_model::restricted(model);
 
-    // Other CPU models may lack features that a kernel needs to run without an interval timer.
-    let knows_its_rates = [accelerator.best_cpu(), "max"].contains(&cpu_model.as_str())
+    // Other CPU models may lack features that a kernel needs to run without an interval timer. The model of an imported
+    // snapshot can be restricted already.
+    let knows_its_rates = [accelerator.best_cpu(), "max"]
+        .map(cpu_model::restricted)
+        .contains(&restricted)
         && (accelerator == hardware::Accelerator::Kvm || fitness.tsc_khz.is_some());
     if machine == MachineType::Microvm && !knows_its_rates {
         devices.push(Device::Pit);
@@ -116,11 +126,26 @@ fn hardware_with(
     Ok(Hardware {
         machine,
         accelerator,
-        cpu_model,
+        cpu_model: match spec.nested {
+            Nested::Off => restricted,
+            Nested::On | Nested::Unstated => model.to_owned(),
+        },
         cpus: spec.max_cpus(),
         memory_bytes: ram_bytes(spec),
         devices,
     })
+}
+
+/// Refuses a VM that has asked for nested virtualization and would not get it.
+fn check_nested(
+    spec: &VmSpec,
+    accelerator: hardware::Accelerator,
+    fitness: &Fitness,
+) -> Result<(), Incompatible> {
+    if spec.nested == Nested::On && accelerator == hardware::Accelerator::Kvm && !fitness.can_nest {
+        return Err(Incompatible::NoNested);
+    }
+    Ok(())
 }
 
 fn ram_bytes(spec: &VmSpec) -> u64 {
@@ -166,6 +191,7 @@ pub fn snapshot_hardware(
         Accelerator::Auto => return Err(Incompatible::Unknown("auto".to_owned())),
     };
 
+    check_nested(spec, accelerator, fitness)?;
     let machine = machine_type(&content.machine, program)?;
 
     let devices = content
@@ -220,6 +246,38 @@ mod tests {
     }
 
     #[test]
+    fn only_a_restricted_vm_loses_features_of_its_model() {
+        let under_kvm = |nested, can_nest| {
+            let spec = VmSpec {
+                nested,
+                ..VmSpec::default()
+            };
+            let fitness = Fitness {
+                qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),
+                kvm: Ok(()),
+                can_nest,
+                tsc_khz: None,
+                processor: "".into(),
+            };
+            hardware_with(&spec, GuestAgent::ForkyPig, &fitness)
+        };
+
+        let restricted = under_kvm(Nested::Off, true).unwrap();
+        assert_eq!(
+            restricted.cpu_model,
+            "host,vmx=off,svm=off,pmu=off,perfctr-core=off"
+        );
+        assert!(!restricted.devices.contains(&Device::Pit));
+
+        assert_eq!(
+            under_kvm(Nested::Unstated, false).unwrap().cpu_model,
+            "host"
+        );
+        assert_eq!(under_kvm(Nested::On, true).unwrap().cpu_model, "host");
+        assert_eq!(under_kvm(Nested::On, false), Err(Incompatible::NoNested));
+    }
+
+    #[test]
     fn a_microvm_gets_an_interval_timer_only_if_needed() {
         let has_pit = |machine, cpu_model: Option<&str>, accelerator, tsc_khz| {
             let spec = VmSpec {
@@ -234,6 +292,7 @@ mod tests {
             let fitness = Fitness {
                 qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),
                 kvm: Ok(()),
+                can_nest: true,
                 tsc_khz,
                 processor: "".into(),
             };

@@ -66,6 +66,7 @@ pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
         free_bytes: u64::from(new.min_free_disk_mb) << 20,
         request_id: team.request_id(),
         all_nodes: false,
+        nested: false,
         max_cpus: new.max_cpu_count.unwrap_or(0),
         max_memory_bytes: u64::from(new.max_memory.unwrap_or(0)) << 20,
     };

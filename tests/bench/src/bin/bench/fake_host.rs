@@ -105,6 +105,7 @@ impl FakeHost {
                     processor: String::new(),
                     agent_version: env!("CARGO_PKG_VERSION").to_owned(),
                     newest_version: domain::version::NEWEST,
+                    nested: Default::default(),
                     problems: Vec::new(),
                     features: domain::features::supported().clone(),
                 },

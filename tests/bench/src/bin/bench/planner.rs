@@ -142,6 +142,7 @@ impl World {
                     processor: "a processor, stepping 4, features 01234567".to_owned(),
                     agent_version: "0.1.0".to_owned(),
                     newest_version: version::NEWEST,
+                    nested: Default::default(),
                     problems: Vec::new(),
                     features: features::supported().clone(),
                 },
@@ -307,6 +308,7 @@ impl World {
             let vm = format!("vm-of-{}", round * NODES / rounds);
             let wanted = PlacementRequest {
                 by: &by,
+                owner: &by.owner,
                 labels: &labels,
                 constraints,
                 candidates: &self.candidates,

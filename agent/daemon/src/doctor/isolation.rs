@@ -1,0 +1,65 @@
+//! Asks the administrator of an upgraded cluster to decide about nested virtualization and emulation.
+
+use domain::{EVERYONE, State, features::ISOLATION};
+use proto::v1::{HostCheck, HostCheckResult};
+
+use super::finding::result;
+
+const NAME: &str = "isolation";
+const DECIDE: &str = "run `fpagent limit isolation everyone --nested on-request --emulation on-request`, or keep \
+                      either with `always`";
+
+/// Warns until the limit of `everyone` states both parts, with whatever values.
+pub(super) fn check(state: &State) -> HostCheck {
+    let limit = state
+        .isolation_limits
+        .get(EVERYONE)
+        .copied()
+        .unwrap_or_default();
+    let found = match (limit.nested, limit.emulation) {
+        (Some(_), Some(_)) => {
+            let found =
+                "`fpagent limit isolation` says who gets nested virtualization and emulation";
+            return result(NAME, HostCheckResult::Ok, found, "");
+        }
+        (None, Some(_)) => "new VMs get nested virtualization and a PMU",
+        (Some(_), None) => "any VM may be placed on a node without KVM",
+        (None, None) => {
+            "new VMs get nested virtualization and a PMU, and may be placed on nodes without KVM"
+        }
+    };
+
+    let hint = if state.has_feature(ISOLATION) {
+        DECIDE.to_owned()
+    } else {
+        format!("upgrade all nodes, then {DECIDE}")
+    };
+    let found = format!("as in earlier releases, {found}");
+    result(NAME, HostCheckResult::Warning, found, &hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::{Allowance, IsolationLimit};
+
+    use super::*;
+
+    #[test]
+    fn an_upgraded_cluster_is_asked_until_both_parts_are_stated() {
+        let mut state = State::new();
+        assert!(check(&state).hint.starts_with("upgrade all nodes"));
+
+        state.features.insert(ISOLATION.to_owned());
+        let mut limit = IsolationLimit {
+            nested: Some(Allowance::Always),
+            emulation: None,
+        };
+        state.isolation_limits.insert(EVERYONE.to_owned(), limit);
+        assert_eq!(check(&state).result(), HostCheckResult::Warning);
+        assert_eq!(check(&state).hint, DECIDE);
+
+        limit.emulation = Some(Allowance::Always);
+        state.isolation_limits.insert(EVERYONE.to_owned(), limit);
+        assert_eq!(check(&state).result(), HostCheckResult::Ok);
+    }
+}
