@@ -25,7 +25,7 @@ pub(super) fn check(node: &Node) -> HostCheck {
 }
 
 /// Returns the widest gap in the confinement of this node's processes, and how to close it.
-fn gap(node: &Node) -> Option<(String, &'static str)> {
+pub(super) fn gap(node: &Node) -> Option<(String, &'static str)> {
     let engine = node.vms.engine();
     if let Some(error) = engine.confinement.namespace_problem() {
         let found = format!(
@@ -88,11 +88,8 @@ pub async fn system_calls(node: &Arc<Node>) -> HostCheck {
             &allow,
         ),
         (Err(error), true) => not_tried(error),
-        (Err(error), false) => {
-            let found = format!(
-                "QEMU needs system calls that are not allowed: {refused}: {}",
-                chain(error)
-            );
+        (Err(_), false) => {
+            let found = format!("QEMU fails without system calls that are not allowed: {refused}");
             result("system-calls", HostCheckResult::Failed, found, &allow)
         }
     }

@@ -120,7 +120,6 @@ fn forbidden_calls(other_process: u64) -> Vec<Call> {
             &[other_process],
         ),
         call("getpriority", libc::SYS_getpriority, &[0, other_process]),
-        call("memfd_create", libc::SYS_memfd_create, &[]),
         call("mkdir", libc::SYS_mkdir, &[]),
         call("fchmod", libc::SYS_fchmod, &[NO_FILE]),
         call("flock", libc::SYS_flock, &[NO_FILE]),

@@ -29,6 +29,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
         ("roles", cluster::roles(&state, now)),
         ("devices", cluster::devices(&state)),
         ("host-kvm", processes::accelerator(node)),
+        ("confinement", processes::confinement(node)),
         ("host-limits", processes::limits(node)),
         (
             "qemu-aslr",

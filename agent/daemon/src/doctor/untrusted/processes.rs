@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use domain::{Actor, Owned as _, State};
+use domain::{Actor, Owned as _, State, VmId};
 use qemu::hardware::Accelerator;
 
 use super::verdict::Verdict;
-use crate::node::Node;
+use crate::{doctor::confinement, node::Node};
 
 pub(super) const ASLR: &str = "/proc/sys/kernel/randomize_va_space";
 
@@ -19,18 +19,28 @@ pub(super) fn accelerator(node: &Node) -> Verdict {
         );
     }
 
-    let state = node.cluster.state();
-    let emulated = state
-        .vms
-        .of(node.cluster.here())
-        .filter(|vm| node.vms.accelerator_of(vm.id) == Some(Accelerator::Tcg))
-        .map(|vm| vm.name_for(&Actor::cluster()));
+    let emulated = vms_here(node, &node.cluster.state(), |vm| {
+        node.vms.accelerator_of(vm) == Some(Accelerator::Tcg)
+    });
     let open = Verdict::open_for_vms(
         "VMs whose processes emulate them",
-        emulated.collect(),
+        emulated,
         "restart them, or delete those with --accel tcg",
     );
     Verdict::of_parts([open], "all guests of this host run under KVM")
+}
+
+pub(super) fn confinement(node: &Node) -> Verdict {
+    let unconfined = vms_here(node, &node.cluster.state(), |vm| {
+        node.vms.get(vm).is_some_and(|vm| vm.is_unconfined())
+    });
+    match confinement::gap(node) {
+        Some((found, hint)) => Verdict {
+            vms: unconfined,
+            ..Verdict::open(found, hint)
+        },
+        None => Verdict::closed("all QEMU processes of this host are confined"),
+    }
 }
 
 pub(super) fn limits(node: &Node) -> Verdict {
@@ -68,17 +78,23 @@ pub(super) fn aslr(is_enabled: bool, randomizes: Option<&str>) -> Verdict {
 
 /// A distribution's security update keeps QEMU's version, but replaces the file of the program.
 pub(super) fn updates(node: &Node, state: &State) -> Verdict {
-    let outdated = state
-        .vms
-        .of(node.cluster.here())
-        .filter(|vm| is_replaced(node.vms.pid_of(vm.id)))
-        .map(|vm| vm.name_for(&Actor::cluster()));
+    let outdated = vms_here(node, state, |vm| is_replaced(node.vms.pid_of(vm)));
     let open = Verdict::open_for_vms(
         "VMs that still run a QEMU that was replaced",
-        outdated.collect(),
+        outdated,
         "suspend and resume them, or restart them",
     );
     Verdict::of_parts([open], "all VMs of this host run the installed QEMU")
+}
+
+/// The names of this node's VMs for which `is_open` holds.
+fn vms_here(node: &Node, state: &State, is_open: impl Fn(VmId) -> bool) -> Vec<String> {
+    state
+        .vms
+        .of(node.cluster.here())
+        .filter(|vm| is_open(vm.id))
+        .map(|vm| vm.name_for(&Actor::cluster()))
+        .collect()
 }
 
 fn is_replaced(pid: u32) -> bool {

@@ -41,7 +41,7 @@ fn vms_of_a_release_keep_their_network_and_are_confined_when_they_resume() -> an
     let server = HostServer::start()?;
     server.exchange(&cluster, "old", 4096, 4096)?;
     ensure!(!is_confined(&cluster, "old")?);
-    let report = cluster.node(1).fp(&["doctor"])?;
+    let report = cluster.node(1).fp(&["doctor", "--untrusted"])?;
     ensure!(report.out.contains("the processes of 1 VMs"), "{report:?}");
 
     fp(&cluster, "fork saved --name of-snapshot")?;
