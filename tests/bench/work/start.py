@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
-from .node import Node, running, timed
+from .node import Node, kibibytes, running, timed
 
 MEMORY = {"tiny": "256M", "debian": "512M"}
 ROUNDS = 15
 BURST_ROUNDS = 3
 BURST = 100
+LEAN_FORKS = 20
 REST = 1
 """Seconds before each measurement, in which both agents finish their background work."""
 SETTLED = 35
@@ -44,6 +45,16 @@ def burst(node: Node) -> Samples:
     seconds = timed(node.call, "fork", "@warm", "--paused", "--name", "burst", "-n", str(BURST))
     node.call("vm", "rm", "--force", *(f"burst-{number + 1}" for number in range(BURST)))
     return {f"{BURST} paused forks": seconds}
+
+
+def private_memory(node: Node) -> float:
+    """Returns the MiB that only one paused fork has, as the median of a few."""
+    names = [f"lean-{number + 1}" for number in range(LEAN_FORKS)]
+    node.call("fork", "@warm", "--paused", "--name", "lean", "-n", str(LEAN_FORKS))
+    pids = [node.json("vm", "show", name)["pid"] for name in names]
+    sizes = [kibibytes(Path(f"/proc/{pid}/smaps_rollup"), "Private_Clean|Private_Dirty") for pid in pids]
+    node.call("vm", "rm", "--force", *names)
+    return median(sizes) / 1024
 
 
 def empty_qemu(_number: int) -> None:
@@ -101,6 +112,8 @@ def compare(guest: str, images: dict[Node, Path]) -> None:
         reference.append(1000 * timed(empty_qemus))
 
     comparison.show(guest)
+    own, other = (private_memory(node) for node in images)
+    print(f"| private memory of a paused fork | {own:.2f} MiB | {other:.2f} MiB | {own / other:.2f} |")
     print(f"\n{BURST} runs of an empty QEMU, two at a time: {median(reference):,.0f} ms")
 
 
