@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::ensure;
 use harness::{
-    cluster::Cluster,
+    cluster::{Cluster, TIMEOUT},
     guests::{boot, shell},
     other_qemu::{install_newer, installed, replace},
     wait_for,
@@ -54,6 +54,11 @@ fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
             Ok((suspended.code == 0).then_some(()))
         },
     )?;
+    // A resume is placed by what the node has reported, which can be ten seconds behind.
+    wait_for("the node to report the old version", TIMEOUT, || {
+        let nodes = node.json(&["node", "ls"])?;
+        Ok((!nodes.to_string().contains("99.1.0")).then_some(()))
+    })?;
     node.fp(&["vm", "resume", "vm"])?.success()?;
     ensure!(shell(&cluster, 1, "vm", "cat /run/note")? == "kept\n");
     Ok(())
