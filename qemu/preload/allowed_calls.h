@@ -78,6 +78,8 @@ static const struct rule RULES[] = {
     ALLOW(brk), ALLOW(mmap), ALLOW(mprotect), ALLOW(mremap), ALLOW(munmap),
     /* The picture of a display. Like a shared mapping, it is in no file system and ends with the process. */
     ALLOW_IF(memfd_create, 1, MFD_CLOEXEC),
+    /* QEMU asks which other kinds of memory it could offer. */
+    DECLINE(memfd_create),
     ALLOW_IF(madvise, 2, MADV_DONTDUMP, MADV_DONTFORK, MADV_DONTNEED, MADV_GUARD_INSTALL, MADV_HUGEPAGE,
              MADV_NOHUGEPAGE, MADV_MERGEABLE, MADV_UNMERGEABLE, MADV_POPULATE_READ, MADV_POPULATE_WRITE, MADV_REMOVE),
 

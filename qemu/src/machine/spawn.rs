@@ -140,6 +140,10 @@ fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
         read_only.push(kernel.clone());
         read_only.extend(initrd.clone());
     }
+    if launch.hardware.devices.contains(&Device::MemorySlots) {
+        // QEMU reads this before it maps memory without reserving it.
+        read_only.push("/proc/sys/vm/overcommit_memory".to_owned());
+    }
     loans.extend(
         read_only
             .into_iter()

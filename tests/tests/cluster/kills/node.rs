@@ -16,8 +16,6 @@ use os::failpoint::KILL;
 pub(super) struct Node {
     pub(super) cluster: Cluster,
     pub(super) ground: Ground,
-    /// Options of the agent.
-    options: Vec<String>,
 }
 
 impl Node {
@@ -71,12 +69,7 @@ impl Node {
         request.answer()?.success()?;
         wait_on_disk(&cluster)?;
         let ground = Ground::of(&cluster, "parent", "@kept")?;
-        let options = options.map(str::to_owned).to_vec();
-        let node = Self {
-            cluster,
-            ground,
-            options,
-        };
+        let node = Self { cluster, ground };
         node.check(&Acknowledged::default())?;
         Ok(node)
     }
