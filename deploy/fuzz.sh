@@ -17,6 +17,7 @@ Targets:
   token                                        join tokens
   archive                                      exported snapshots
   egress                                       TLS, HTTP and DNS of guests in the egress proxy
+  network                                      Ethernet frames of guests
   gateway                                      requests to the HTTP gateway
   volume                                       requests of guests to the server of a volume
   settings                                     the agent's settings file

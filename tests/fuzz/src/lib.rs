@@ -1,7 +1,7 @@
 //! Fuzz targets for all code that reads untrusted bytes: the channel between a guest's agent and its host, join tokens,
 //! settings files, disks of images, data on a node's disk, messages between nodes, snapshot streams, exported snapshots,
-//! the egress proxy, the HTTP gateway and the servers of volumes. Each target accepts any bytes and panics if a property
-//! does not hold.
+//! the frames of guests, the egress proxy, the HTTP gateway and the servers of volumes. Each target accepts any bytes and
+//! panics if a property does not hold.
 //!
 //! `deploy/fuzz.sh` runs the targets with an engine that chooses the bytes by the code that they reach. The tests of
 //! this crate run the targets with the inputs in `corpus`.
@@ -15,6 +15,7 @@ mod gateway;
 mod input;
 mod memory;
 mod messages;
+mod network;
 mod pair;
 mod pattern;
 mod records;
@@ -27,7 +28,7 @@ mod volume;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 16] = [
     ("frame", frame::run),
     ("host_end", end::host),
     ("guest_end", end::guest),
@@ -41,6 +42,7 @@ pub const TARGETS: [Target; 15] = [
     ("stream", stream::run),
     ("archive", archive::run),
     ("egress", egress::run),
+    ("network", network::run),
     ("gateway", gateway::run),
     ("volume", volume::run),
 ];
