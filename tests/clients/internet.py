@@ -66,6 +66,12 @@ class Dns(socketserver.BaseRequestHandler):
         server.sendto(resolve(query), self.client_address)
 
 
+class StreamDns(socketserver.StreamRequestHandler):
+    def handle(self):
+        answer = resolve(self.rfile.read(int.from_bytes(self.rfile.read(2), "big")))
+        self.wfile.write(len(answer).to_bytes(2, "big") + answer)
+
+
 class UdpEcho(socketserver.BaseRequestHandler):
     def handle(self):
         packet, server = self.request
@@ -152,6 +158,7 @@ class Tunnel(socketserver.StreamRequestHandler):
 socketserver.ThreadingMixIn.daemon_threads = True
 socketserver.BaseServer.handle_error = lambda *_: None
 servers = [socketserver.UDPServer((NAME_SERVER, 53), Dns), socketserver.UDPServer(("192.0.2.7", 7), UdpEcho)]
+servers.append(socketserver.ThreadingTCPServer((NAME_SERVER, 53), StreamDns))
 for number, handler in (7, Echo), (80, Web), (443, SecureWeb), (3128, Tunnel):
     servers.append(socketserver.ThreadingTCPServer(("", number), handler))
 for one in servers:

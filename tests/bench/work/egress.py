@@ -4,8 +4,8 @@ Arguments: the program, the program to compare with, the folder of the tiny imag
 network namespace of its own.
 """
 
+import itertools
 import json
-import os
 import resource
 import socket
 import statistics
@@ -21,9 +21,10 @@ from .node import MIB, kibibytes, running, timed
 
 ROUNDS, FORKS, TRANSFERS, TRANSFER_MIB = 3, 10, 2, 100
 VMS, DESCRIPTORS = 1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-CONNECTIONS = min(10, (DESCRIPTORS // VMS - 2) // 2)
-"""For each VM. The proxy needs two descriptors for a connection, and one for a VM."""
+CONNECTIONS = min(10, DESCRIPTORS // VMS // 2)
+"""For each VM. The proxy gives half of its descriptors to the first connections."""
 SOURCE, SINK, IDLE = 7001, 7002, 7003
+SYN, ACK = 0x02, 0x10
 
 
 def serve(port: int) -> None:
@@ -60,56 +61,71 @@ def compare(programs: list[Path], image: Path, logs: Path) -> None:
         print(f"{name}: {own:.1f} beside {other:.1f}, ratio {own / other:.2f}")
 
 
-def stand_in(folder: Path, ready: int) -> None:
-    """Opens connections as the library in a QEMU process does, and keeps them."""
-    request = struct.pack("!BxH4s", 1, IDLE, socket.inet_aton("127.0.0.1")) + bytes(32 << 10) + b"\0hello\n"
-    sockets = [socket.socket(socket.AF_UNIX) for _ in range(CONNECTIONS)]
-    os.read(ready, 1)
-    for one in sockets:
-        one.connect(str(folder / "run/egress-stream.sock"))
-        one.sendall(request)
-    sockets[0].recv(1)
+def segment(port: int, flags: int, sequence: int, acknowledgment: int, data: bytes = b"") -> bytes:
+    """Returns a frame of a guest to the port `IDLE` of its host, with its length. The proxy verifies no checksums."""
+    tcp = struct.pack("!HHIIBBHI", port, IDLE, sequence, acknowledgment, 0x50, flags, 65535, 0) + data
+    ip = struct.pack("!HHIBBH", 0x4500, 20 + len(tcp), 0, 64, 6, 0) + bytes([10, 0, 2, 15, 10, 0, 2, 2])
+    frame = bytes.fromhex("52550a000202 525400123456 0800") + ip + tcp
+    return struct.pack("!I", len(frame)) + frame
+
+
+def connect(link: socket.socket, port: int) -> None:
+    """Opens a connection as a guest does, and sends a line."""
+    link.sendall(segment(port, SYN, 0, 0))
+    while True:
+        frame = link.recv(int.from_bytes(link.recv(4, socket.MSG_WAITALL), "big"), socket.MSG_WAITALL)
+        to, sequence = struct.unpack_from("!HI", frame, 36)
+        if to == port:
+            return link.sendall(segment(port, ACK, 1, (sequence + 1) % 2**32, b"hello\n"))
 
 
 def memory(program: Path, folder: Path) -> None:
+    """Takes the places of the agent and of QEMU."""
     (folder / "run").mkdir()
     control = socket.create_server(str(folder / "control"), family=socket.AF_UNIX)
     command = ["sh", "-c", 'exec "$0" egress-proxy --user=65534 --qemu-group=0 3<&0', str(program)]
     proxy = subprocess.Popen(command, stdin=control.fileno(), cwd=folder)
-    (wait, begin), pids = os.pipe(), []
-    for _ in range(VMS):
-        if (pid := os.fork()) == 0:
-            try:
-                stand_in(folder, wait)
-            finally:
-                os._exit(0)
-        pids.append(pid)
+    processes = [subprocess.Popen(["sleep", "600"]) for _ in range(VMS)]
+    agent = socket.socket(socket.AF_UNIX)
+
+    def tell(message: object, *files: int) -> None:
+        socket.send_fds(agent, [json.dumps(message).encode() + b"\n"], files)
+        if (answer := agent.recv(4096)) != b'"Done"\n':
+            raise RuntimeError(f"the proxy answers {answer!r}")
+
+    def report(when: str) -> None:
+        time.sleep(1)
+        print(f"the proxy {when}: {kibibytes(Path(f'/proc/{proxy.pid}/status'), 'RssAnon') / 1024:.1f} MiB")
+
     try:
-        agent = socket.socket(socket.AF_UNIX)
         agent.connect(str(folder / "control"))
+        tell({"Configure": {"name_servers": [], "search": [], "authorities": "", "max_connections": 2048}})
+        report("alone")
 
-        def tell(message: object, then: str) -> None:
-            agent.sendall(json.dumps(message).encode() + b"\n")
-            agent.recv(4096)
-            time.sleep(1)
-            print(f"the proxy {then}: {kibibytes(Path(f'/proc/{proxy.pid}/status'), 'RssAnon') / 1024:.1f} MiB")
-
-        tell({"Configure": {"name_servers": [], "authorities": "", "max_connections": 2048}}, "alone")
         policy = {"scope": "None", "allow": ["10.0.2.2", "pypi.org"], "deny": [], "headers": [], "secrets_of": ""}
-        grant = {"rights": {"policy": policy}, "secrets": {}}
-        tell({"Grant": [[{"pid": pid, "uid": 0}, grant] for pid in pids]}, f"with {VMS} VMs")
-        listener = socket.create_server(("127.0.0.1", IDLE), backlog=4096)
+        terms = {"grant": {"rights": {"policy": policy}, "secrets": {}}, "attached": {"rate": False, "link": True}}
+        links = []
+        for process in processes:
+            link, card = socket.socketpair()
+            with card:
+                tell({"Grant": {"process": {"pid": process.pid, "uid": 0}, **terms}}, card.fileno())
+            # The proxy answers a segment of an unknown connection with a reset.
+            link.sendall(segment(CONNECTIONS + 1, ACK, 0, 0))
+            links.append(link)
+        report(f"with {VMS} VMs")
+
+        listener = socket.create_server(("127.0.0.1", IDLE))
         listener.settimeout(30)
         accepted = []
-        for _ in range(VMS):
-            os.write(begin, b"x")
-            accepted += [listener.accept()[0] for _ in range(CONNECTIONS)]
-        tell("Count", f"with {len(accepted)} idle connections")
+        for link, port in itertools.product(links, range(1, CONNECTIONS + 1)):
+            connect(link, port)
+            accepted.append(listener.accept()[0])
+            accepted[-1].recv(100)
+        report(f"with {len(accepted)} idle connections")
     finally:
-        proxy.kill()
-        for pid in pids:
-            os.kill(pid, 9)
-            os.waitpid(pid, 0)
+        for process in proxy, *processes:
+            process.kill()
+            process.wait()
 
 
 def main() -> None:

@@ -208,6 +208,49 @@ fn a_guest_reaches_only_what_its_policy_allows() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Asks the guest's name server for `a.example` over TCP, and prints the last four bytes of the answer.
+const ASK_OVER_TCP: &str = r"printf '\0\33\0\1\1\0\0\1\0\0\0\0\0\0\1a\7example\0\0\1\0\1' | busybox nc 10.0.2.3 53 | tail -c 4 | od -An -tu1";
+
+/// Asks for a lease, and prints it.
+const ASK_FOR_LEASE: &str = r#"printf '#!/bin/sh\necho $ip $subnet $router $dns $search\n' >/print; chmod +x /print
+    busybox udhcpc -i eth0 -n -q -O search -s /print 2>/dev/null"#;
+
+#[test]
+fn the_gateway_speaks_dhcp_dns_and_icmp_also_to_a_fork() -> anyhow::Result<()> {
+    let internet = with_vm(1, &["--deny", "192.0.2.9"])?;
+    let cluster = &internet.cluster;
+    run(cluster, "fork v --name child")?;
+
+    for vm in ["v", "child"] {
+        let check = |script: &str, words: &str| {
+            let said = shell(cluster, 1, vm, &format!("({script}) 2>&1; :"))?;
+            let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
+            ensure!(said.contains(words), "{vm}: {script}: {said}");
+            Ok(())
+        };
+
+        check(
+            ASK_FOR_LEASE,
+            "10.0.2.15 255.255.255.0 10.0.2.2 10.0.2.3 corp.example",
+        )?;
+        check(ASK_OVER_TCP, "192 0 2 7")?;
+        check("busybox nc 10.0.2.3 7", "Connection refused")?;
+        for to in ["10.0.2.2", "10.0.2.3", "192.0.2.7"] {
+            let ping = format!("busybox ping -c 1 -s 20000 {to}");
+            check(&ping, &format!("20008 bytes from {to}"))?;
+        }
+
+        // The last hop is the answer to a refused datagram.
+        check(
+            "busybox traceroute -n -q 1 -m 5 192.0.2.9 | tail -n 1",
+            "2 10.0.2.2",
+        )?;
+        let other = "ip addr add 10.0.2.77/24 dev eth0; busybox ping -c 1 -I 10.0.2.77 192.0.2.7";
+        check(other, "64 bytes from 192.0.2.7")?;
+    }
+    Ok(())
+}
+
 #[test]
 fn a_policy_holds_without_the_agent_and_closes_without_the_proxy() -> anyhow::Result<()> {
     let mut internet = with_vm(1, &["--allow", "a.example"])?;

@@ -44,5 +44,6 @@ mod sizes;
 mod starters;
 mod templates;
 mod terminal;
+mod transfers;
 mod volumes;
 mod web_console;

@@ -118,14 +118,14 @@ fn download(address: SocketAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn upload(address: SocketAddr) -> anyhow::Result<()> {
+fn upload(address: SocketAddr, bytes: usize) -> anyhow::Result<()> {
     let mut connection = connect(address)?;
-    connection.write_all(&vec![0; AMOUNT])?;
+    connection.write_all(&vec![0; bytes])?;
     connection.shutdown(Shutdown::Write)?;
 
     let mut count = String::new();
     connection.read_to_string(&mut count)?;
-    ensure!(count.trim() == AMOUNT.to_string(), "{count}");
+    ensure!(count.trim() == bytes.to_string(), "{count}");
     Ok(())
 }
 
@@ -178,15 +178,47 @@ fn the_network_rate_covers_connections_and_ports() -> anyhow::Result<()> {
     let source = published(&cluster, 1, "v", SOURCE)?;
     let sink = published(&cluster, 1, "v", SINK)?;
     check_limited("from a published port", || download(source))?;
-    check_limited("to a published port", || upload(sink))?;
+    check_limited("to a published port", || upload(sink, AMOUNT))?;
 
     let source = Forward::start(&cluster, 1, "v", SOURCE)?;
     let sink = Forward::start(&cluster, 1, "v", SINK)?;
     check_limited("from a forwarded port", || download(source.address))?;
-    check_limited("to a forwarded port", || upload(sink.address))?;
+    check_limited("to a forwarded port", || upload(sink.address, AMOUNT))?;
 
     run(&cluster, "vm resize v --network-rate none")?;
     server.exchange(&cluster, "v", 0, PLENTY)
+}
+
+/// Each path carries a third of [`AMOUNT`]. With a rate for each path, all would end after a second.
+#[test]
+fn all_paths_of_a_vm_share_its_network_rate() -> anyhow::Result<()> {
+    const THIRD: usize = AMOUNT / 3;
+
+    let mut cluster = Cluster::with_guests(1)?;
+    let server = HostServer::start()?;
+    let publish = format!("--publish={SINK}");
+    let limited = ["--group", "app", &publish, "--network-rate", LOW_RATE];
+    boot(&cluster, 1, &[("v", &limited), ("peer", &limited[..2])])?;
+    serve_in_guest(&cluster, "v")?;
+
+    let send = format!("head -c {THIRD} /dev/zero | busybox nc 10.87.0.1 {SINK}");
+    let use_all_paths = |cluster: &Cluster| {
+        let sink = published(cluster, 1, "v", SINK)?;
+        std::thread::scope(|scope| {
+            let others = [
+                scope.spawn(|| server.exchange(cluster, "v", 0, THIRD)),
+                scope.spawn(|| transfer(cluster, "peer", &send, THIRD)),
+            ];
+            upload(sink, THIRD)?;
+            others.into_iter().try_for_each(|path| path.join().unwrap())
+        })
+    };
+    check_limited("three paths", || use_all_paths(&cluster))?;
+
+    restart_agent(&mut cluster, 1)?;
+    ready(&cluster, 1, "v")?;
+    ready(&cluster, 1, "peer")?;
+    wait_limited("three paths after a restart", || use_all_paths(&cluster))
 }
 
 #[test]

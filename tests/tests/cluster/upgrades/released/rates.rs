@@ -1,4 +1,5 @@
-//! Helper processes of a release, which know no rates, are replaced when a VM needs that.
+//! Helper processes of a release, which know or share no rates, are replaced. The release's running VMs keep their
+//! network, although their QEMU processes have no link.
 
 use harness::{
     cluster::{Cluster, TIMEOUT},
@@ -11,12 +12,16 @@ use harness::{
 
 use super::unpack;
 
-const RELEASE: &str = "a1c107c";
-
 #[test]
 fn running_vms_of_a_release_get_network_rates() -> anyhow::Result<()> {
+    ["a1c107c", "2ffa38c"]
+        .into_iter()
+        .try_for_each(check_release)
+}
+
+fn check_release(release: &str) -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
-    let mut cluster = Cluster::start_running(1, &unpack(RELEASE, folder.path())?)?;
+    let mut cluster = Cluster::start_running(1, &unpack(release, folder.path())?)?;
     cluster.import_image("guest", Image::of_guests()?, "")?;
     let group = ["--group", "app"];
     boot(&cluster, 1, &[("db", &group), ("web", &group)])?;
