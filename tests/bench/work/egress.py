@@ -103,12 +103,14 @@ def memory(program: Path, folder: Path) -> None:
         report("alone")
 
         policy = {"scope": "None", "allow": ["10.0.2.2", "pypi.org"], "deny": [], "headers": [], "secrets_of": ""}
-        terms = {"grant": {"rights": {"policy": policy}, "secrets": {}}, "attached": {"rate": False, "link": True}}
+        grant = {"rights": {"policy": policy}, "secrets": {}}
+        attached = {"rate": False, "link": True}
         links = []
         for process in processes:
             link, card = socket.socketpair()
+            qemu = {"pid": process.pid, "uid": 0}
             with card:
-                tell({"Grant": {"process": {"pid": process.pid, "uid": 0}, **terms}}, card.fileno())
+                tell({"Grant": {"process": qemu, "grant": grant, "attached": attached}}, card.fileno())
             # The proxy answers a segment of an unknown connection with a reset.
             link.sendall(segment(CONNECTIONS + 1, ACK, 0, 0))
             links.append(link)
