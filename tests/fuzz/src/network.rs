@@ -249,7 +249,7 @@ mod tests {
                 }
             }
             world.accept();
-            assert_eq!(world.established.len(), CONNECTIONS.into());
+            assert_eq!(world.established.len(), usize::from(CONNECTIONS));
 
             // From here on, the guest reads nothing.
             let context = &mut Context::from_waker(Waker::noop());
