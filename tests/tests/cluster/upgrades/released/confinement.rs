@@ -44,7 +44,7 @@ fn vms_of_a_release_keep_their_network_and_are_confined_when_they_resume() -> an
     let report = cluster.node(1).fp(&["doctor", "--untrusted"])?;
     ensure!(report.out.contains("the processes of 1 VMs"), "{report:?}");
 
-    fp(&cluster, "fork saved --name of-snapshot")?;
+    fp(&cluster, "fork @saved --name of-snapshot")?;
     fp(&cluster, "fork old --name of-vm")?;
     fp(&cluster, "vm suspend old")?;
     fp(&cluster, "vm resume old")?;
