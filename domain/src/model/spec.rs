@@ -228,7 +228,7 @@ pub struct ContainerSettings {
 pub enum Network {
     /// No network.
     None,
-    /// QEMU's user-mode network: one per VM, inside its process on the host.
+    /// A user-mode network: one per VM, which ends in the node's egress proxy.
     User {
         /// False if the guest may open no connection at all.
         egress: bool,
