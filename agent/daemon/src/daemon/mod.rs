@@ -180,6 +180,9 @@ impl Agent {
         if timeout(STOP_TIMEOUT, parts).await.is_err() {
             tracing::warn!("work in progress did not end in time; the next agent continues it");
         }
+        if let Err(error) = self.node.storage.transfers.arriving.release().await {
+            tracing::warn!(%error, "cannot wait for the page server");
+        }
         removal::remove_cgroup(&self.node).await;
 
         // The servers end last: until here, other parts may still answer calls.

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use qemu::machine::Engine;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{
         UnixStream,
         unix::{OwnedReadHalf, OwnedWriteHalf},
@@ -201,6 +201,20 @@ impl Arriving {
             }
             sleep(FIND_PAUSE).await;
         }
+    }
+
+    /// Waits until the server has unmounted its file system, unless a process still uses a file. The data directory can
+    /// then be moved or deleted. For an agent whose tasks have ended.
+    pub async fn release(&self) -> io::Result<()> {
+        let mut stream = match UnixStream::connect(self.server.socket()?.path()).await {
+            Err(error) if is_absence(&error) => return Ok(()),
+            stream => stream?,
+        };
+        stream.shutdown().await?;
+
+        // A server that ends before it accepts the connection resets it.
+        let _closed = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await?;
+        Ok(())
     }
 
     /// Starts the server, unless it runs. [`Self::show`] tries again after a failure, and reports it.

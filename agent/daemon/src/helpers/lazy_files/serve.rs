@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
     sync::mpsc::channel,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
@@ -25,6 +25,8 @@ use crate::helpers::{log::say, supervisor::line};
 
 /// Interval between two checks whether the server is still needed.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How long the server waits for the agent that has started it.
+const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the page server for the data directory `data` until it is no longer needed. The listening socket comes from the
 /// agent that started the process.
@@ -58,38 +60,43 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
     let listener = given_listener().context("no listening socket was given")?;
     let agents = shared.clone();
     let data = data.to_owned();
+    let (departures, departed) = channel();
     thread::spawn(move || {
         // One agent at a time. A new agent connects only after the old one has ended.
         for agent in listener.incoming() {
             match agent {
-                Ok(agent) => talk(&agents, &data, agent),
+                Ok(agent) => {
+                    talk(&agents, &data, &agent);
+                    let _may_be_ending = departures.send(agent);
+                }
                 Err(error) => say(format_args!("cannot accept an agent's connection: {error}")),
             }
         }
     });
 
-    // Do not end before the agent that started this process has connected.
-    let mut was_used = false;
+    let started = Instant::now();
+    let mut has_had_agent = false;
     loop {
-        thread::sleep(PAUSE);
+        // An agent's connection closes only after this check, so that the agent can wait for the unmount.
+        let connection = departed.recv_timeout(PAUSE).ok();
+        has_had_agent |= connection.is_some();
         if kernel.guard.is_finished() {
             anyhow::bail!("the file system was unmounted");
         }
+
         let mut files = shared.files();
-        let idle = files.tidy();
-        if idle && was_used {
+        if files.tidy() && (has_had_agent || started.elapsed() > FIRST_AGENT_TIMEOUT) {
             // The files stay locked between the check and this call, so that no agent can connect in between. A new
             // agent starts another server.
             files.close();
             drop(files);
             return Ok(detach(&folder)?);
         }
-        was_used |= !idle;
     }
 }
 
 /// Serves one agent until it disconnects.
-fn talk(shared: &Shared, data: &Path, agent: UnixStream) {
+fn talk(shared: &Shared, data: &Path, agent: &UnixStream) {
     // The channel's length is limited by the kernel's concurrent requests: each waiting range is requested once.
     let (sender, receiver) = channel::<ToAgent>();
     let Ok(mut writer) = agent.try_clone() else {
@@ -103,11 +110,11 @@ fn talk(shared: &Shared, data: &Path, agent: UnixStream) {
         while let Ok(message) = receiver.recv() {
             let written = line(&message).and_then(|line| writer.write_all(&line));
             if written.is_err() {
+                // Also ends the loop that reads.
+                let _gone = writer.shutdown(std::net::Shutdown::Both);
                 break;
             }
         }
-        // Tells the agent that no more messages follow.
-        let _gone = writer.shutdown(std::net::Shutdown::Both);
     });
 
     for text in BufReader::new(agent).lines() {
