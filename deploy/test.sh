@@ -249,7 +249,8 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
         cargo nextest run "${packages[@]}" --profile "$size" --test-threads $threads "${@:2}"
 }
 
-failed=0
+failed=0 failed_steps=()
+step_failed() { failed=1 failed_steps+=("$1"); }
 # Development checkouts have the released programs and their data next to them.
 released=${FP_RELEASED:-$repo/../shared/released}
 if [ -d "$released" ]; then
@@ -289,30 +290,30 @@ has_linter() { # PROGRAM
 }
 if [ $# = 0 ] && is_complete && has_part units; then
     PATH+=:$repo/.local/linters/bin
-    if has_linter cargo-deny; then check_dependencies || failed=1; fi
-    if has_linter actionlint; then actionlint .github/workflows/*.yml || failed=1; fi
+    if has_linter cargo-deny; then check_dependencies || step_failed cargo-deny; fi
+    if has_linter actionlint; then actionlint .github/workflows/*.yml || step_failed actionlint; fi
 fi
 # nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
 if has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
     say "testing the examples in doc comments"
-    cargo test --quiet "${packages[@]}" --doc || failed=1
+    cargo test --quiet "${packages[@]}" --doc || step_failed "the examples in doc comments"
 fi
 # The build's files are still being written to disk, which would delay the tests' own writes for seconds.
 sync
 if [ $# = 0 ] && [ -d "$released" ] && has_part released; then
     say "checking the compatibility with released versions"
-    check_releases || failed=1
+    check_releases || step_failed "the checks of released versions"
 fi
 if [ $# = 0 ] && is_complete && ! has_kvm && has_part kvm; then
     if ! FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick; then
-        say "the test in an emulated host with KVM failed: see above"
-        failed=1
+        step_failed "the test in an emulated host with KVM"
     fi
 fi
 if [ "$size" = full ]; then
     FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" \
-        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)' || failed=1
-    FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" devices || failed=1
+        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)' ||
+        step_failed "the tests with the Debian image"
+    FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" devices || step_failed "the tests of PCI devices"
 fi
 
 # A second filter would add to the user's selection instead of narrowing it.
@@ -321,4 +322,6 @@ fi
 is_complete || say_skipped
 [ -z "$selected" ] || run "running the tests" "$@" || failed=1
 if is_complete; then say_skipped; fi
+# The runner's count does not include these steps, and their output is far above.
+for step in "${failed_steps[@]}"; do say "failed: $step"; done
 exit $failed
