@@ -3,6 +3,7 @@
 mod caches;
 mod drains;
 mod folders;
+mod like_a_disk;
 mod mounts;
 mod open_files;
 mod permissions;

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use fp_guest::volume::{FileId, frame::MAX_DATA};
 use fuse_backend_rs::abi::fuse_abi::{
-    InHeader, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyOpcode, OutHeader,
+    InHeader, Notify_Retrieve_Out, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyOpcode, OutHeader,
 };
 use rustix::io::{Errno, read, writev};
 use vm_memory::ByteValued;
@@ -75,17 +75,32 @@ impl Device {
         );
     }
 
+    /// Makes the kernel send the request `NotifyReply` for `file`, behind all that it has queued. Returns `false` if it
+    /// will not.
+    pub fn request_echo(&self, file: FileId) -> bool {
+        let message = Notify_Retrieve_Out {
+            nodeid: file,
+            ..Default::default()
+        };
+        self.try_write(0, NotifyOpcode::Retrieve as i32, message.as_slice())
+            .is_ok()
+    }
+
     fn write(&self, unique: u64, error: i32, body: &[u8]) {
-        let len = (size_of::<OutHeader>() + body.len()) as u32;
-        let header = OutHeader { len, error, unique };
-        match writev(
-            &self.0,
-            &[IoSlice::new(header.as_slice()), IoSlice::new(body)],
-        ) {
+        match self.try_write(unique, error, body) {
             // The request, the cached object or the mount is gone.
             Ok(_) | Err(Errno::NOENT | Errno::NODEV) => {}
             Err(error) => eprintln!("fpguest volumes: the kernel refuses a message: {error}"),
         }
+    }
+
+    fn try_write(&self, unique: u64, error: i32, body: &[u8]) -> Result<usize, Errno> {
+        let len = (size_of::<OutHeader>() + body.len()) as u32;
+        let header = OutHeader { len, error, unique };
+        writev(
+            &self.0,
+            &[IoSlice::new(header.as_slice()), IoSlice::new(body)],
+        )
     }
 }
 

@@ -5,8 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use fp_guest::volume::{Attributes, FileId, LEASE, ROOT, Time};
-use fuse_backend_rs::abi::fuse_abi::{Attr, AttrOut, EntryOut};
+use fuse_backend_rs::abi::fuse_abi::{Attr, AttrOut, EntryOut, WriteIn};
+
+use super::device::Caller;
 
 /// For how long names and attributes are used without asking the server. Opening or locking a file always asks.
 pub const CACHE_TIME: Duration = Duration::from_millis(250);
@@ -46,6 +49,32 @@ pub enum DirtyPages {
     Discard,
 }
 
+/// A write that bypasses the kernel's cache, until the kernel has dropped the pages that lack its data.
+#[derive(Debug)]
+pub struct DirectWrite {
+    pub caller: Caller,
+    pub args: WriteIn,
+    /// The bytes at `args.offset`. Empty until the server has confirmed the place of an append.
+    pub data: Bytes,
+}
+
+impl DirectWrite {
+    /// Returns the content of cached pages that begin at `offset`, with this write's data in it.
+    pub fn applied_to(&self, offset: u64, pages: Bytes) -> Bytes {
+        let start = offset.max(self.args.offset);
+        let end = (offset + pages.len() as u64).min(self.args.offset + self.data.len() as u64);
+        if start >= end {
+            return pages;
+        }
+
+        let length = (end - start) as usize;
+        let mut patched = pages.to_vec();
+        patched[(start - offset) as usize..][..length]
+            .copy_from_slice(&self.data[(start - self.args.offset) as usize..][..length]);
+        patched.into()
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Node {
     /// Includes the effects of buffered requests, but not their times.
@@ -57,6 +86,8 @@ pub struct Node {
     /// The server's latest answer.
     pub reported: Stamp,
     pub dirty_pages: DirtyPages,
+    /// The kernel locks a file during a write, so there is at most one.
+    pub direct_write: Option<DirectWrite>,
     /// True if the server has confirmed a write since the last sync.
     pub is_unsynced: bool,
     /// True if the next sync must fail.

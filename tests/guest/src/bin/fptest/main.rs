@@ -2,6 +2,7 @@
 
 mod beat;
 mod churn;
+mod compare;
 mod echo;
 mod fill;
 mod hostile;
@@ -22,6 +23,7 @@ usage: fptest pulse --disk FILE [--raw DEVICE [--raw-offset 0]] [--interval-ms 1
        fptest fill [--mib 64] [--rate MIB]
        fptest echo --port NAME
        fptest flock
+       fptest compare --reference FILE --tested FILE [--seed 1]
        fptest hostile --kind KIND
 
 pulse  writes numbered records with checksums to memory, to FILE (synced) and to standard output;
@@ -32,6 +34,9 @@ churn  rewrites and zeroes memory as fast as possible on each processor, and che
 fill   fills memory once; with --rate also rewrites this many MiB of it per second
 echo   sends back all data that arrives at a virtio-serial port
 flock  locks the file that is its standard input, or fails at once
+compare
+       makes the same random changes to both files, and fails when they differ; each line of
+       input is a number of steps
 hostile
        replaces the agent with one that violates the protocol, to test the host. Kinds: silent deaf
        rubbish zeros version another length endless tiny overrun opens credits foreign; honest runs
@@ -129,6 +134,14 @@ fn run(command: &str, words: &[String]) -> io::Result<()> {
         "flock" => {
             let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
             Ok(options.finish(input)?.try_lock()?)
+        }
+        "compare" => {
+            let compare = compare::Compare {
+                reference: options.required("--reference")?.into(),
+                tested: options.required("--tested")?.into(),
+                seed: options.number("--seed", 1)? as u64,
+            };
+            compare::run(&options.finish(compare)?)
         }
         "hostile" => {
             let kind = options.required("--kind")?;

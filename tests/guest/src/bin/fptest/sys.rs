@@ -1,10 +1,12 @@
 //! System calls and processor instructions of the test programs that have no safe wrapper.
 
 use std::arch::x86_64::_rdtsc;
+use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::ptr::{self, NonNull};
 
-use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mlock, mmap_anonymous};
+use rustix::mm::{Advice, MapFlags, MsyncFlags, ProtFlags, madvise, mlock, mmap, mmap_anonymous, msync};
 use rustix::time::{ClockId, clock_gettime};
 use test_guest::pages::PAGE_SIZE;
 
@@ -56,6 +58,42 @@ impl LockedPages {
 
 // SAFETY: the mapping belongs to this value alone and is not bound to a thread.
 unsafe impl Send for LockedPages {}
+
+/// A shared mapping of a file, which stays until the process ends. An access behind the file's last page ends the
+/// process.
+pub struct SharedMapping {
+    start: *mut u8,
+    len: usize,
+}
+
+impl SharedMapping {
+    pub fn new(file: &File, len: usize) -> io::Result<Self> {
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: a new mapping at an address that the kernel chooses affects no other memory.
+        let start = unsafe { mmap(ptr::null_mut(), len, protection, MapFlags::SHARED, file, 0) }?;
+        Ok(Self {
+            start: start.cast(),
+            len,
+        })
+    }
+
+    pub fn fill(&mut self, range: Range<usize>, byte: u8) {
+        assert!(range.start <= range.end && range.end <= self.len);
+        // SAFETY: the range is within the mapping, to which no reference exists.
+        unsafe { self.start.add(range.start).write_bytes(byte, range.len()) };
+    }
+
+    pub fn copy(&self, range: Range<usize>) -> Vec<u8> {
+        assert!(range.start <= range.end && range.end <= self.len);
+        // SAFETY: the range is within the mapping, and this program does not change the file during the copy.
+        unsafe { std::slice::from_raw_parts(self.start.add(range.start), range.len()) }.to_vec()
+    }
+
+    pub fn sync(&self) -> io::Result<()> {
+        // SAFETY: `start` and `len` describe the mapping.
+        Ok(unsafe { msync(self.start.cast(), self.len, MsyncFlags::SYNC) }?)
+    }
+}
 
 /// Writes `value` in little-endian order to the start of `bytes`, with a single store that becomes
 /// visible after all earlier stores. `bytes` must be aligned to eight bytes.

@@ -37,7 +37,8 @@ pub fn initialize(device: &Device, caller: Caller, offer: InitIn) {
         minor: KERNEL_MINOR_VERSION,
         max_readahead: offer.max_readahead,
         flags: offer.flags & wanted.bits() as u32,
-        max_background: 64,
+        // Without a limit, the kernel holds back no request, so none can arrive behind a later echo.
+        max_background: u16::MAX,
         congestion_threshold: 48,
         max_write: MAX_DATA as u32,
         max_pages: (MAX_DATA / 4096) as u16,
@@ -86,6 +87,7 @@ pub fn handle(volume: &mut Volume, caller: Caller, mut args: Arguments<'_>) {
         Opcode::Flush => files::flush(volume, caller, args.take()),
         Opcode::Release => files::release(volume, caller, args.take()),
         Opcode::Write => writes::write(volume, caller, args.take(), args.data()),
+        Opcode::NotifyReply => writes::finish_direct_write(volume, caller.nodeid),
         Opcode::Fallocate => writes::allocate(volume, caller, args.take()),
         Opcode::Fsync | Opcode::Fsyncdir => writes::sync(volume, caller, args.take()),
 

@@ -1,7 +1,11 @@
 //! Writes and syncs files. Most writes return before the server has them, so that they share round trips.
+//!
+//! A write through a write-only descriptor bypasses the kernel's cache. If a mapping has changed the same page, the
+//! kernel later writes that page without the new data. So the client keeps the data of such a [`DirectWrite`] until the
+//! page is dropped, and puts it into every page that arrives meanwhile.
 
 use bytes::Bytes;
-use fp_guest::volume::{Allocate, Operation, SetAttributes, Write};
+use fp_guest::volume::{Allocate, FileId, Operation, SetAttributes, Write};
 use fuse_backend_rs::abi::fuse_abi::{
     FallocateIn, FsyncIn, WRITE_CACHE, WRITE_KILL_PRIV, WriteIn, WriteOut,
 };
@@ -10,7 +14,7 @@ use super::attributes::without_set_id;
 use crate::volumes::{
     connection::Origin,
     device::Caller,
-    nodes::DirtyPages,
+    nodes::{DirectWrite, DirtyPages},
     volume::{Stale, Volume, origin, request},
 };
 
@@ -32,6 +36,11 @@ pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
     let offset = Some(args.offset).filter(|_| args.flags as i32 & libc::O_APPEND == 0);
     let write = request(file, Operation::Write(Write { offset }));
     let end = args.offset + u64::from(args.size);
+    if volume.files.get(&args.fh).is_some_and(|open| open.is_direct) {
+        let data = offset.map_or_else(Bytes::new, |_| data.clone());
+        volume.nodes.get(file).direct_write = Some(DirectWrite { caller, args, data });
+    }
+
     if offset.is_some() && volume.can_buffer(origin, &write) {
         volume.buffer(origin, write, data);
         let known = &mut volume.nodes.get(file).attributes;
@@ -39,15 +48,20 @@ pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
         return finish_write(volume, caller, args);
     }
 
-    volume.call(origin, write, data, move |volume, reply, _| {
+    volume.call(origin, write, data.clone(), move |volume, reply, _| {
+        let node = volume.nodes.get(file);
         let Some(attributes) = reply.attributes else {
+            node.direct_write = None;
             return volume.device.finish(caller, reply.errno);
         };
-        volume.nodes.get(file).is_unsynced = true;
+        node.is_unsynced = true;
 
-        // Another guest has appended, so the kernel has this data at the wrong place.
-        if offset.is_none() && attributes.size != end && volume.nodes.get(file).cached_opens > 0 {
+        // If another guest has appended, the kernel has this data at the wrong place.
+        let is_misplaced = offset.is_none() && attributes.size != end;
+        if is_misplaced && node.cached_opens > 0 {
             volume.purge(Stale::content(file), |_| ());
+        } else if let Some(direct) = &mut node.direct_write {
+            direct.data = data;
         }
         finish_write(volume, caller, args);
     });
@@ -70,28 +84,36 @@ fn clear_set_id(volume: &mut Volume, caller: Caller, origin: Origin) {
     }
 }
 
-/// For a write that bypasses its cache, the kernel neither drops the pages of readers nor follows `O_SYNC`.
+/// For a write that bypasses its cache, the kernel does not drop the pages of other descriptors.
 fn finish_write(volume: &mut Volume, caller: Caller, args: WriteIn) {
     let file = caller.nodeid;
-    if volume
-        .files
-        .get(&args.fh)
-        .is_none_or(|open| !open.is_direct)
-    {
-        answer(volume, caller, args);
-    } else if volume.nodes.get(file).cached_opens == 0 {
-        sync_if_asked(volume, caller, args);
-    } else {
-        let stale = Stale::Pages {
-            file,
-            offset: args.offset,
-            length: args.size,
-        };
-        volume.purge(stale, move |volume| sync_if_asked(volume, caller, args));
+    let node = volume.nodes.get(file);
+    if node.direct_write.is_none() {
+        return answer(volume, caller, args);
     }
+    if node.cached_opens == 0 {
+        return finish_direct_write(volume, file);
+    }
+
+    let stale = Stale::Pages {
+        file,
+        offset: args.offset,
+        length: args.size,
+    };
+    // The purge does not wait for pages that the kernel had already begun to write. The echo arrives behind them.
+    volume.purge(stale, move |volume| {
+        if !volume.device.request_echo(file) {
+            finish_direct_write(volume, file);
+        }
+    });
 }
 
-fn sync_if_asked(volume: &mut Volume, caller: Caller, args: WriteIn) {
+/// Answers a direct write that no page can overwrite any more. The kernel leaves its `O_SYNC` to the client.
+pub fn finish_direct_write(volume: &mut Volume, file: FileId) {
+    let Some(DirectWrite { caller, args, .. }) = volume.nodes.get(file).direct_write.take() else {
+        return;
+    };
+
     if args.flags as i32 & libc::O_DSYNC == 0 {
         return answer(volume, caller, args);
     }
@@ -131,6 +153,10 @@ fn write_pages(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) 
                     offset: Some(args.offset),
                 }),
             );
+            let data = match &volume.nodes.get(caller.nodeid).direct_write {
+                Some(direct) => direct.applied_to(args.offset, data),
+                None => data,
+            };
             volume.call(origin, write, data, move |volume, reply, _| {
                 match reply.errno {
                     0 => {
