@@ -78,8 +78,8 @@ impl Link {
         let request = Request {
             id: self.next_id,
             file,
-            path: Vec::new(),
             operation: Some(operation),
+            ..Request::default()
         };
         self.next_id += 1;
         let mut head = BytesMut::new();

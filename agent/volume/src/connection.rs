@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Instant};
 
-use guest::volume::{Create, FileId, Hello, Lock, LockKind, Operation, Rename, Reply, Request};
+use guest::volume::{Create, FileId, Hello, Lock, LockKind, Operation, Rename, Reply, Request, Time};
 use rustix::io::Errno;
 
 use crate::{
@@ -163,6 +163,7 @@ impl<'a> Connection<'a> {
         response.reply.is_moved = is_moved;
         let open = |access| find(tree, request.file, access);
         let describe = |inode: &Inode| Some(tree.inodes.attributes(inode));
+        let time = request.time;
 
         let reply = &mut response.reply;
         match operation {
@@ -180,10 +181,10 @@ impl<'a> Connection<'a> {
                 } else {
                     Access::Inspect
                 })?;
-                content::set_attributes(tree, &mut inode, change)?;
+                content::set_attributes(tree, &mut inode, change, time)?;
                 reply.attributes = describe(&inode);
             }
-            Operation::Create(create) => self.create(open(Access::Inspect)?, create, response)?,
+            Operation::Create(create) => self.create(open(Access::Inspect)?, create, time, response)?,
             Operation::Link(link) => {
                 let mut folder = open(Access::Inspect)?;
                 reply.attributes = describe(&names::link(
@@ -192,6 +193,7 @@ impl<'a> Connection<'a> {
                     Name::new(&link.name)?,
                     link.source,
                 )?);
+                folder.date(None, time);
                 reply.folder = describe(&folder);
                 response.not_before = self.revoke_lease(folder.id);
             }
@@ -199,10 +201,11 @@ impl<'a> Connection<'a> {
                 let mut folder = open(Access::Inspect)?;
                 let is_folder = matches!(operation, Operation::RemoveFolder(_));
                 names::remove(tree, &mut folder, Name::new(name)?, is_folder)?;
+                folder.date(None, time);
                 reply.folder = describe(&folder);
             }
             Operation::Rename(rename) => {
-                self.rename(open(Access::Inspect)?, rename)?;
+                self.rename(open(Access::Inspect)?, rename, time)?;
                 response.not_before = self.revoke_lease(rename.new_folder);
             }
             Operation::ReadLink(()) => response.data = content::read_link(&open(Access::Inspect)?)?,
@@ -221,11 +224,13 @@ impl<'a> Connection<'a> {
             Operation::Write(write) => {
                 let mut inode = open(Access::Write)?;
                 content::write(tree, &mut inode, write.offset, data)?;
+                inode.date(None, time);
                 reply.attributes = describe(&inode);
             }
             Operation::Allocate(allocate) => {
                 let mut inode = open(Access::Write)?;
                 content::allocate(tree, &mut inode, *allocate)?;
+                inode.date(None, time);
                 reply.attributes = describe(&inode);
             }
             Operation::Sync(()) => content::sync(tree, &open(Access::Read)?)?,
@@ -266,6 +271,7 @@ impl<'a> Connection<'a> {
         &self,
         mut folder: Inode,
         create: &Create,
+        time: Option<Time>,
         response: &mut Response,
     ) -> io::Result<()> {
         let tree = &self.volume.tree;
@@ -275,7 +281,7 @@ impl<'a> Connection<'a> {
 
         // Locked first, so that the lease of a new folder exists before another client can revoke it.
         let mut leases = self.volume.leases.lock();
-        let inode = names::create(tree, &mut folder, create)?;
+        let mut inode = names::create(tree, &mut folder, create)?;
         if inode.is_folder() && tree.is_exclusive() && self.replies.is_some() {
             leases.add(inode.id, self.epoch());
         }
@@ -283,6 +289,8 @@ impl<'a> Connection<'a> {
         response.reply.is_leased = leases.renew(folder.id, self.epoch());
         drop(leases);
 
+        inode.date(time, time);
+        folder.date(None, time);
         response.reply.attributes = Some(tree.inodes.attributes(&inode));
         response.reply.folder = Some(tree.inodes.attributes(&folder));
         if create.opens {
@@ -295,8 +303,11 @@ impl<'a> Connection<'a> {
         self.volume.leases.lock().revoke(folder, self.epoch())
     }
 
-    fn rename(&self, folder: Inode, rename: &Rename) -> io::Result<()> {
+    fn rename(&self, folder: Inode, rename: &Rename, time: Option<Time>) -> io::Result<()> {
         let tree = &self.volume.tree;
+        let mut folders = vec![folder.id, rename.new_folder];
+        folders.dedup();
+
         let old = Position {
             folder,
             name: Name::new(&rename.name)?,
@@ -305,7 +316,14 @@ impl<'a> Connection<'a> {
             folder: find(tree, rename.new_folder, Access::Inspect)?,
             name: Name::new(&rename.new_name)?,
         };
-        names::rename(tree, old, new, rename.flags)
+        names::rename(tree, old, new, rename.flags)?;
+
+        for id in folders {
+            if let Ok(Some(mut folder)) = tree.open_known(id, Access::Inspect) {
+                folder.date(None, time);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the file, if it still exists: the lock of a deleted folder must be released too.

@@ -25,6 +25,10 @@ pub struct Request {
     /// Where the client believes the file to be, such as `a/b`. Only for `is_moved` in the reply, and may be empty.
     #[prost(bytes = "vec", tag = "3")]
     pub path: Vec<u8>,
+    /// When the client made a change, by its own clock. Files get this time in place of the server's, so that a guest
+    /// can compare them with its clock and with its other files.
+    #[prost(message, optional, tag = "4")]
+    pub time: Option<Time>,
     /// `ENOSYS` if the server does not know it.
     #[prost(
         oneof = "Operation",
@@ -136,7 +140,7 @@ pub struct Time {
 }
 
 impl Time {
-    /// In [`SetAttributes`], the server's time.
+    /// In [`SetAttributes`], the time of the request.
     pub const NOW: Self = Self {
         seconds: 0,
         nanoseconds: libc::UTIME_NOW as u32,

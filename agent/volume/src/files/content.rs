@@ -6,7 +6,7 @@ use std::{
     os::unix::fs::FileExt as _,
 };
 
-use guest::volume::{Allocate, END_OF_FILE, Read, SetAttributes, frame::MAX_DATA};
+use guest::volume::{Allocate, END_OF_FILE, Read, SetAttributes, Time, frame::MAX_DATA};
 use rustix::{
     buffer::spare_capacity,
     fs::{FallocateFlags, FileType, fallocate, readlinkat},
@@ -153,7 +153,8 @@ fn resize(
     result
 }
 
-pub fn set_attributes(tree: &Tree, inode: &mut Inode, request: &SetAttributes) -> io::Result<()> {
+/// `now` is the client's time.
+pub fn set_attributes(tree: &Tree, inode: &mut Inode, request: &SetAttributes, now: Option<Time>) -> io::Result<()> {
     if let Some(size) = request.size {
         inode.require_regular()?;
         let _content = tree.lock_content(inode)?;
@@ -180,7 +181,15 @@ pub fn set_attributes(tree: &Tree, inode: &mut Inode, request: &SetAttributes) -
     } else {
         inode.touch()?;
     }
-    inode.refresh()
+    inode.refresh()?;
+
+    let is_read_now = request.atime == Some(Time::NOW);
+    let is_modified_now = match request.mtime {
+        Some(mtime) => mtime == Time::NOW,
+        None => request.size.is_some(),
+    };
+    inode.date(now.filter(|_| is_read_now), now.filter(|_| is_modified_now));
+    Ok(())
 }
 
 pub fn sync(tree: &Tree, inode: &Inode) -> io::Result<()> {

@@ -138,6 +138,14 @@ impl Inode {
         Ok(utimensat(&self.file, "", &times, ITSELF)?)
     }
 
+    /// Replaces the times that a change has just set by those of the client. The file keeps the server's times if that
+    /// fails, as it does for another user's file in a host folder.
+    pub fn date(&mut self, atime: Option<Time>, mtime: Option<Time>) {
+        if atime.or(mtime).is_some() {
+            let _has_changed_anyway = self.set_times(atime, mtime).and_then(|()| self.refresh());
+        }
+    }
+
     /// Sets the time of the last change to now.
     pub fn touch(&self) -> io::Result<()> {
         Ok(chownat(&self.file, "", None, None, ITSELF)?)

@@ -127,6 +127,7 @@ pub fn request(file: FileId, operation: Operation) -> Request {
         id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
         file,
         path: Vec::new(),
+        time: None,
         operation: Some(operation),
     }
 }

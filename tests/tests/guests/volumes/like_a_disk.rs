@@ -40,3 +40,17 @@ fn random_changes_through_descriptors_and_a_mapping_give_the_same_file_as_on_the
     hold(&cluster, "b", "exec 6>&-; cat <&7")?;
     sh(&cluster, "b", "echo 3 >/proc/sys/vm/drop_caches; cmp /root/file /work/file").map(drop)
 }
+
+#[test]
+fn changes_get_the_time_of_the_guest() -> anyhow::Result<()> {
+    let cluster = with_guest()?;
+    upload(&cluster, "written", "")?.success()?;
+    upload(&cluster, "touched", "")?.success()?;
+    upload(&cluster, "cut", "content")?.success()?;
+
+    let changes = "date -s 2001-02-03 >/dev/null; cd /work
+        echo more >>written; touch touched; truncate -s 1 cut; mkdir folder; echo new >new; mv new folder/
+        stat -c %y . * folder/* | cut -c 1-4 | uniq";
+    assert_eq!(sh(&cluster, "a", changes)?, "2001");
+    Ok(())
+}

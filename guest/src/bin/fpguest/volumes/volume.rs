@@ -7,7 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use fp_guest::volume::{Entry, FileId, Lock, Operation, Reply, Request};
+use fp_guest::volume::{Entry, FileId, Lock, Operation, Reply, Request, Time};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::{
     connection::{Call, Connection, Origin},
@@ -110,7 +111,17 @@ pub fn request(file: FileId, operation: Operation) -> Request {
         id: 0,
         file,
         path: Vec::new(),
+        time: operation.is_change().then(now),
         operation: Some(operation),
+    }
+}
+
+/// The time that the kernel would give to a file on the disk.
+fn now() -> Time {
+    let now = clock_gettime(ClockId::RealtimeCoarse);
+    Time {
+        seconds: now.tv_sec,
+        nanoseconds: now.tv_nsec as u32,
     }
 }
 
