@@ -61,6 +61,10 @@ pub const SIZES: &str = "sizes";
 /// New VMs can be without nested virtualization and a PMU. Owners have limits on these and on emulation.
 pub const ISOLATION: &str = "isolation";
 
+/// A copy into a volume can name the owner of its files. Older agents would ignore that.
+pub const COPY_OWNERS: &str = "copy-owners";
+inventory::submit!(Feature(COPY_OWNERS));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

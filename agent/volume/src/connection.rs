@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Instant};
 
-use guest::volume::{Create, FileId, Hello, Lock, LockKind, Operation, Rename, Reply, Request, Time};
+use guest::volume::{Create, FileId, Hello, Lock, LockKind, Operation, ROOT, Rename, Reply, Request, Time};
 use rustix::io::Errno;
 
 use crate::{
@@ -183,6 +183,11 @@ impl<'a> Connection<'a> {
                 })?;
                 content::set_attributes(tree, &mut inode, change, time)?;
                 reply.attributes = describe(&inode);
+            }
+            Operation::Adopt(owner) => {
+                let mut top = find(tree, ROOT, Access::Inspect)?;
+                content::adopt(tree, &mut top, *owner)?;
+                reply.attributes = describe(&top);
             }
             Operation::Create(create) => self.create(open(Access::Inspect)?, create, time, response)?,
             Operation::Link(link) => {
@@ -387,7 +392,7 @@ pub(crate) fn failure(request: &Request, errno: Errno) -> Reply {
 fn is_idempotent(operation: &Operation) -> bool {
     match operation {
         Operation::Write(write) => write.offset.is_some(),
-        Operation::SetAttributes(_) | Operation::Allocate(_) => true,
+        Operation::SetAttributes(_) | Operation::Allocate(_) | Operation::Adopt(_) => true,
         _ => false,
     }
 }

@@ -7,9 +7,17 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ._api import Api, translated
-from .v1.volume_content_pb2 import ReadFileRequest, WriteFileRequest
+from .v1.volume_content_pb2 import FilePermissions, ReadFileRequest, WriteFileRequest
 
 CHUNK = 1 << 20
+
+Owner = int | tuple[int, int]
+"""The numbers of a user and a group in guests. One number is both."""
+
+
+def permissions(owner: Owner | None, mode: int | None = None) -> FilePermissions:
+    uid, gid = owner if isinstance(owner, tuple) else (owner, owner)
+    return FilePermissions(uid=uid, gid=gid, mode=mode)
 
 
 async def read(api: Api, request: ReadFileRequest, file: BinaryIO) -> None:
@@ -29,11 +37,12 @@ async def download(api: Api, request: ReadFileRequest, path: Path) -> None:
         os.replace(partial, path)
 
 
-async def write(api: Api, volume: str, path: str, file: BinaryIO) -> None:
+async def write(api: Api, volume: str, path: str, file: BinaryIO, permissions: FilePermissions) -> None:
+    first = WriteFileRequest(volume=volume, path=path, permissions=permissions, replace=True, parents=True)
     with translated():
         async with api.volume_content.WriteFile.open() as stream:
             # After a refusal, leaving the block raises its reason.
-            await stream.send_message(WriteFileRequest(volume=volume, path=path, replace=True, parents=True))
+            await stream.send_message(first)
             while chunk := await asyncio.to_thread(file.read, CHUNK):
                 await stream.send_message(WriteFileRequest(chunk=chunk))
 

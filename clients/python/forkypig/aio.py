@@ -140,10 +140,21 @@ class Cluster:
         found = await call(self.api.vms.GetGroup, vm_pb2.GetGroupRequest(group=name))
         return Group(self.api, found.id, found.name)
 
-    async def create_volume(self, name: str, *, size_mib: int = 0, node: str = "") -> Volume:
-        """Creates an empty volume, which holds 10 GiB by default, or less if the owner's quota leaves less."""
+    async def create_volume(
+        self, name: str, *, size_mib: int = 0, node: str = "", owner: _volumes.Owner | None = None,
+    ) -> Volume:
+        """Creates an empty volume, which holds 10 GiB by default, or less if the owner's quota leaves less.
+
+        `owner` is a uid, or (uid, gid). By default, it is the owner of the folder that the volume covers.
+        """
         request = volume_pb2.CreateVolumeRequest(name=name, limit_bytes=size_mib << 20, node=node)
-        return Volume(self.api, (await call(self.api.volumes.CreateVolume, request)).id, name)
+        created = await call(self.api.volumes.CreateVolume, request)
+        if owner is not None:
+            top = volume_content_pb2.UpdatePathRequest(
+                volume=created.id, path="/", permissions=_volumes.permissions(owner),
+            )
+            await call(self.api.volume_content.UpdatePath, top)
+        return Volume(self.api, created.id, name)
 
     async def volume(self, name: str) -> Volume:
         """Finds a volume by its name or id."""
@@ -450,18 +461,25 @@ class Volume(Object):
         await _volumes.read(self._api, volume_content_pb2.ReadFileRequest(volume=self.id, path=path), content)
         return Output(content.getvalue())
 
-    async def write(self, path: str, content: str | bytes) -> None:
-        """Creates or replaces a file, and creates missing folders. Guests never see a part of the content."""
-        await _volumes.write(self._api, self.id, path, io.BytesIO(_bytes(content)))
+    async def write(
+        self, path: str, content: str | bytes, *, owner: _volumes.Owner | None = None, mode: int | None = None,
+    ) -> None:
+        """Creates or replaces a file, and creates missing folders. Guests never see a part of the content.
+
+        `owner` is a uid, or (uid, gid). By default, a replaced file keeps its owner and mode, and a new one is root's.
+        """
+        await _volumes.write(self._api, self.id, path, io.BytesIO(_bytes(content)), _volumes.permissions(owner, mode))
 
     async def download(self, path: str, file: str | Path) -> None:
         """Like `read`, into a local file of any size."""
         await _volumes.download(self._api, volume_content_pb2.ReadFileRequest(volume=self.id, path=path), Path(file))
 
-    async def upload(self, file: str | Path, path: str) -> None:
+    async def upload(
+        self, file: str | Path, path: str, *, owner: _volumes.Owner | None = None, mode: int | None = None,
+    ) -> None:
         """Like `write`, from a local file of any size."""
         with open(file, "rb") as content:
-            await _volumes.write(self._api, self.id, path, content)
+            await _volumes.write(self._api, self.id, path, content, _volumes.permissions(owner, mode))
 
     async def entries(self, path: str = "/", *, depth: int = 1) -> list[volume_content_pb2.VolumeEntry]:
         """Lists `depth` levels of a folder, sorted by path."""

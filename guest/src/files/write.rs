@@ -15,7 +15,7 @@ use std::{
     collections::VecDeque, io::Write, path::PathBuf, rc::Rc, sync::atomic::Ordering::Relaxed,
 };
 
-use rustix::fs::FileType;
+use rustix::fs::{FileType, Gid, Uid};
 
 use self::{
     destination::{Root, resolve},
@@ -259,7 +259,8 @@ impl Receiver<'_> {
     fn request_content(&mut self, place: Place, piece: &Piece) -> Result<Wanted, CopyError> {
         let mode = piece.mode & self.limits.modes;
         Meter::add(&self.meter.total, piece.bytes.unwrap_or_default());
-        if let Some(there) = place.existing_entry()? {
+        let replaced = place.existing_entry()?;
+        if let Some(there) = replaced {
             let is_same = FileType::from_raw_mode(there.st_mode) == FileType::RegularFile
                 && piece.bytes == u64::try_from(there.st_size).ok()
                 && piece.modified_ns == modified_ns(&there);
@@ -272,6 +273,15 @@ impl Receiver<'_> {
                 });
             }
         }
+
+        // A stream has neither a size nor a mode of its own.
+        let replaced = replaced.filter(|old| FileType::from_raw_mode(old.st_mode).is_file());
+        let mode = match replaced {
+            Some(old) if piece.bytes.is_none() => old.st_mode & self.limits.modes,
+            _ => mode,
+        };
+        let owner = replaced.map(|old| (Uid::from_raw(old.st_uid), Gid::from_raw(old.st_gid)));
+
         let part = part::part_name(&place.name);
         let have = piece
             .bytes
@@ -284,6 +294,7 @@ impl Receiver<'_> {
             path: place.path,
             bytes: piece.bytes,
             mode,
+            owner,
             modified_ns: piece.modified_ns,
             have,
             open: None,

@@ -32,7 +32,7 @@ pub struct Request {
     /// `ENOSYS` if the server does not know it.
     #[prost(
         oneof = "Operation",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub operation: Option<Operation>,
 }
@@ -99,6 +99,9 @@ pub enum Operation {
     /// Returns the `conflict` that this lock would have.
     #[prost(message, tag = "35")]
     TestLock(Lock),
+    /// Gives the top folder an owner, if it is empty, belongs to root, and is no folder of a host. Returns `attributes`.
+    #[prost(message, tag = "36")]
+    Adopt(Owner),
 }
 
 impl Operation {
@@ -114,6 +117,7 @@ impl Operation {
                 | Self::Rename(_)
                 | Self::Write(_)
                 | Self::Allocate(_)
+                | Self::Adopt(_)
         )
     }
 }
@@ -163,6 +167,14 @@ pub struct SetAttributes {
     pub atime: Option<Time>,
     #[prost(message, optional, tag = "6")]
     pub mtime: Option<Time>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Owner {
+    #[prost(uint32, tag = "1")]
+    pub uid: u32,
+    #[prost(uint32, tag = "2")]
+    pub gid: u32,
 }
 
 /// Creates a file of any type. The client has applied the umask. The server applies the folder's set-group-id bit.

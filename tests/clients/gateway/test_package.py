@@ -126,6 +126,10 @@ def test_files_of_a_volume(cluster, tmp_path):
         volume.download("/a/grüß", tmp_path / "received")
         assert [entry.path for entry in volume.entries(depth=2)] == ["/a", "/a/grüß", "/empty"]
         assert volume.read("/empty") == b""
+        volume.write("/empty", "first", owner=(1000, 7), mode=0o750)
+        volume.write("/empty", "second")
+        [replaced] = [entry for entry in volume.entries() if entry.path == "/empty"]
+        assert (replaced.uid, replaced.gid, replaced.mode & 0o777) == (1000, 7, 0o750)
 
         volume.remove("/a", recursive=True)
         with pytest.raises(forkypig.Error) as failed:

@@ -1,7 +1,7 @@
 //! Arguments of `volume`, and the option `--volume`.
 
 use clap::{Args, Subcommand};
-use proto::v1::{CreateVolumeRequest, VolumeMount};
+use proto::v1::{CreateVolumeRequest, FilePermissions, VolumeMount};
 
 use super::{Change, choices::nonzero_size, common::label, error::ValueError, owner::OwnerArg};
 
@@ -25,6 +25,7 @@ pub enum VolumeCommand {
 Examples:
   fpagent volume create work
   fpagent volume create cache --size 200G --node host-b
+  fpagent volume create home --chown 1000:1000
   fpagent volume create models --node host-b --host-path /srv/models --read-only
 
 A volume on a node has no second copy. It survives the loss of a host only in the shared
@@ -87,6 +88,10 @@ pub struct CreateVolumeArgs {
     /// Let nobody change the host's folder through the volume.
     #[arg(long, requires = "host_path")]
     read_only: bool,
+    /// Give the top folder to this user and group of the guests, as numbers [default: the owner of the folder that the
+    /// empty volume first covers].
+    #[arg(long, value_name = FILE_OWNER, value_parser = file_owner, conflicts_with = "host_path")]
+    pub chown: Option<FilePermissions>,
     /// Label of the volume; repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
@@ -109,6 +114,23 @@ impl From<CreateVolumeArgs> for CreateVolumeRequest {
             request_id: args.change.id(),
         }
     }
+}
+
+pub const FILE_OWNER: &str = "UID[:GID]";
+
+/// Reads [`FILE_OWNER`]. As with `COPY --chown`, the group is by default the user's number.
+pub fn file_owner(text: &str) -> Result<FilePermissions, &'static str> {
+    let (user, group) = text.split_once(':').unwrap_or((text, text));
+    // The largest number means "no change" to chown(2).
+    let id = |text: &str| text.parse::<u32>().ok().filter(|id| *id != u32::MAX);
+    let (Some(uid), Some(gid)) = (id(user), id(group)) else {
+        return Err("must be numbers, such as 1000:1000; `id USER` in a guest prints them");
+    };
+    Ok(FilePermissions {
+        mode: None,
+        uid: Some(uid),
+        gid: Some(gid),
+    })
 }
 
 /// The volumes of forks.

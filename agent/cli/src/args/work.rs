@@ -9,6 +9,9 @@ use std::{
 use clap::Args;
 use domain::names::is_valid as is_name;
 
+use proto::v1::FilePermissions;
+
+use super::volume::{FILE_OWNER, file_owner};
 use super::{common::label, error::ValueError};
 
 /// Help of `exec`.
@@ -97,6 +100,10 @@ pub struct CpArgs {
     /// must be in a VM or a volume.
     #[arg(value_name = "DST")]
     pub destination: OsString,
+    /// Give the copies in a volume to this user and group of the guests, as numbers [default: root; a replaced file
+    /// keeps its owner].
+    #[arg(long, value_name = FILE_OWNER, value_parser = file_owner)]
+    pub chown: Option<FilePermissions>,
 }
 
 /// The name or id of what holds the files in the cluster.

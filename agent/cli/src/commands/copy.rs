@@ -18,7 +18,7 @@ use guest::{
 };
 use proto::v1::{
     CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, CopyOutStart,
-    Reason, copy_in_request::Part as In, copy_out_request::Part as Out,
+    FilePermissions, Reason, copy_in_request::Part as In, copy_out_request::Part as Out,
 };
 use tokio::{
     signal::ctrl_c,
@@ -30,6 +30,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::{
     args::work::{CopySide, CpArgs, Remote, name_at},
+    compatibility::require_copy_owners,
     context::Context,
     terminal,
     views::copy::{CopyView, show_files},
@@ -52,6 +53,9 @@ const RESUME: &str = "run the command again, and it goes on where it was";
 pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> {
     let source = CopySide::of(&args.source);
     let destination = CopySide::of(&args.destination);
+    if args.chown.is_some() {
+        check_can_chown(context, &destination).await?;
+    }
     let progress = Progress::flow(format!(
         "{} to {}",
         args.source.to_string_lossy(),
@@ -64,15 +68,8 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
         (CopySide::Here(path), CopySide::In { remote, path: to }) => {
             let name = name_at(path.as_os_str().as_bytes());
             check_here(&path)?;
-            copy_in(
-                context,
-                Source::Path(path),
-                name,
-                (remote, to),
-                limit,
-                &progress,
-            )
-            .await?
+            let start = start_in(&remote, to, name, args.chown);
+            copy_in(context, Source::Path(path), remote, start, limit, &progress).await?
         }
         (CopySide::Standard, CopySide::In { remote, path: to }) => {
             let input = Input {
@@ -80,7 +77,8 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
                 rest: Vec::new(),
             };
             let source = Source::Reader(Box::new(input));
-            copy_in(context, source, Vec::new(), (remote, to), limit, &progress).await?
+            let start = start_in(&remote, to, Vec::new(), args.chown);
+            copy_in(context, source, remote, start, limit, &progress).await?
         }
         (CopySide::In { remote, path }, CopySide::Here(to)) => {
             let name = name_at(&path);
@@ -108,6 +106,20 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
         (false, true) => context.say(view.line()),
         (false, false) => context.data(&view),
     }
+}
+
+async fn check_can_chown(context: &Context, destination: &CopySide) -> Result<(), Failure> {
+    let CopySide::In {
+        remote: Remote::Volume(_),
+        ..
+    } = destination
+    else {
+        return Err(Failure::usage(
+            "--chown applies only to copies into a volume",
+            "leave it out, and run `chown` after the copy",
+        ));
+    };
+    require_copy_owners(context).await
 }
 
 /// Checks the local file first, before an agent is called.
@@ -142,19 +154,25 @@ impl Read for Input {
     }
 }
 
-async fn copy_in(
-    context: &Context,
-    source: Source,
-    name: Vec<u8>,
-    (remote, path): (Remote, Vec<u8>),
-    limit: Option<Duration>,
-    progress: &Progress,
-) -> Result<CopyView, Failure> {
-    let start = CopyInStart {
+fn start_in(remote: &Remote, path: Vec<u8>, name: Vec<u8>, owner: Option<FilePermissions>) -> CopyInStart {
+    let FilePermissions { uid, gid, .. } = owner.unwrap_or_default();
+    CopyInStart {
         vm: remote.name().to_owned(),
         path: path.into(),
         name: name.into(),
-    };
+        uid,
+        gid,
+    }
+}
+
+async fn copy_in(
+    context: &Context,
+    source: Source,
+    remote: Remote,
+    start: CopyInStart,
+    limit: Option<Duration>,
+    progress: &Progress,
+) -> Result<CopyView, Failure> {
     let reach = context.reach()?;
     let opened = reach.call(async |attempt| {
         let (sender, inputs) = mpsc::channel(AHEAD);

@@ -1,7 +1,7 @@
 //! `fpagent volume`: creates, shows, resizes and deletes volumes.
 
 use client::{ask, change, failure::Failure};
-use proto::v1::{CreateVolumeRequest, DeleteVolumeRequest, GetVolumeRequest, ResizeVolumeRequest};
+use proto::v1::{CreateVolumeRequest, DeleteVolumeRequest, GetVolumeRequest, ResizeVolumeRequest, UpdatePathRequest};
 
 use super::removal::remove_all;
 use crate::{args::volume::VolumeCommand, context::Context, views::volume::VolumeView};
@@ -10,8 +10,20 @@ pub(super) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
     let reach = context.reach()?;
     match command {
         VolumeCommand::Create(args) => {
+            let permissions = args.chown;
             let request = CreateVolumeRequest::from(args);
             let created = change!(reach, volumes.create_volume, request)?;
+
+            if permissions.is_some() {
+                let request = UpdatePathRequest {
+                    volume: created.id.clone(),
+                    path: "/".to_owned(),
+                    permissions,
+                };
+                ask!(reach, volume_content.update_path, request.clone()).inspect_err(|_| {
+                    eprintln!("fpagent: volume {} exists, but belongs to root", created.name);
+                })?;
+            }
             context.one(VolumeView::from(created))
         }
         VolumeCommand::Ls => {

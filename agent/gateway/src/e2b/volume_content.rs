@@ -156,7 +156,7 @@ impl Target {
         let request = CreateFolderRequest {
             volume: self.volume,
             path: self.path,
-            permissions: Some(permissions(query, FOLDER_MODE)?),
+            permissions: Some(permissions(query, Some(FOLDER_MODE))?),
             parents: query.parse("force")?.unwrap_or(false),
         };
         let entry = self.client.create_folder(request).await?;
@@ -189,7 +189,8 @@ impl Target {
         let first = WriteFileRequest {
             volume,
             path,
-            permissions: Some(permissions(query, FILE_MODE)?),
+            permissions: Some(permissions(query, None)?),
+            default_mode: Some(FILE_MODE),
             replace: is_forced,
             parents: is_forced,
             parents_mode: Some(FOLDER_MODE),
@@ -214,9 +215,9 @@ impl Target {
     }
 }
 
-fn permissions(query: &Query, default_mode: u32) -> Result<FilePermissions, Status> {
+fn permissions(query: &Query, default_mode: Option<u32>) -> Result<FilePermissions, Status> {
     Ok(FilePermissions {
-        mode: query.parse("mode")?.or(Some(default_mode)),
+        mode: query.parse("mode")?.or(default_mode),
         uid: query.parse("uid")?,
         gid: query.parse("gid")?,
     })

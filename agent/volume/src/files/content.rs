@@ -6,7 +6,7 @@ use std::{
     os::unix::fs::FileExt as _,
 };
 
-use guest::volume::{Allocate, END_OF_FILE, Read, SetAttributes, Time, frame::MAX_DATA};
+use guest::volume::{Allocate, END_OF_FILE, Owner, Read, SetAttributes, Time, frame::MAX_DATA};
 use rustix::{
     buffer::spare_capacity,
     fs::{FallocateFlags, FileType, fallocate, readlinkat},
@@ -19,6 +19,7 @@ use super::{
     records::Record,
     tree::Tree,
 };
+use crate::disk::beneath;
 
 pub fn read(inode: &Inode, request: Read) -> io::Result<Vec<u8>> {
     inode.require_regular()?;
@@ -189,6 +190,25 @@ pub fn set_attributes(tree: &Tree, inode: &mut Inode, request: &SetAttributes, n
         None => request.size.is_some(),
     };
     inode.date(now.filter(|_| is_read_now), now.filter(|_| is_modified_now));
+    Ok(())
+}
+
+/// Carries out [`guest::volume::Operation::Adopt`].
+pub fn adopt(tree: &Tree, top: &mut Inode, Owner { uid, gid }: Owner) -> io::Result<()> {
+    let _names = tree.lock_names()?;
+    tree.inodes.load(top)?;
+
+    let is_new = !tree.is_host_folder()
+        && (top.record.uid, top.record.gid) == (0, 0)
+        && beneath::entries(&tree.top)?.next().is_none();
+    if is_new {
+        let record = Record {
+            uid,
+            gid,
+            ..top.record
+        };
+        tree.inodes.store(top, record)?;
+    }
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, Mode, RawMode, fchmod, futimens, renameat, unlinkat},
+    fs::{AtFlags, Gid, Mode, RawMode, Uid, fchmod, fchown, futimens, renameat, unlinkat},
     io::Errno,
 };
 
@@ -25,6 +25,8 @@ pub(super) struct Incoming {
     pub(super) path: Vec<u8>,
     pub(super) bytes: Option<u64>,
     pub(super) mode: u32,
+    /// The owner of the file that this one replaces.
+    pub(super) owner: Option<(Uid, Gid)>,
     pub(super) modified_ns: i64,
     pub(super) have: Option<Have>,
     /// The open partial file and the current offset in it. `None` until the first content arrives.
@@ -72,6 +74,9 @@ impl Incoming {
         if content.last {
             if self.bytes.is_some_and(|bytes| end != bytes) {
                 return Err(CopyError::unsound("a file is shorter than announced"));
+            }
+            if let Some((uid, gid)) = self.owner {
+                let _needs_root = fchown(&*file, Some(uid), Some(gid));
             }
             fchmod(&*file, Mode::from_raw_mode(self.mode as RawMode))
                 .and_then(|()| futimens(&*file, &times(self.modified_ns)))

@@ -1,5 +1,7 @@
 //! Within one guest, a volume behaves as the guest's disk does.
 
+use std::{fs, os::unix::fs::symlink};
+
 use harness::{cluster::Cluster, guests::amount};
 
 use super::support::*;
@@ -52,5 +54,43 @@ fn changes_get_the_time_of_the_guest() -> anyhow::Result<()> {
         echo more >>written; touch touched; truncate -s 1 cut; mkdir folder; echo new >new; mv new folder/
         stat -c %y . * folder/* | cut -c 1-4 | uniq";
     assert_eq!(sh(&cluster, "a", changes)?, "2001");
+    Ok(())
+}
+
+#[test]
+fn files_belong_to_the_named_owner_or_keep_theirs() -> anyhow::Result<()> {
+    let cluster = with_guest()?;
+    sh(&cluster, "a", "mkdir /new /named /used; chown 7:8 /new /named /used")?;
+    run(&cluster, "volume create new")?;
+    run(&cluster, "volume create named --chown 5")?;
+    upload(&cluster, "file", "content")?.success()?;
+
+    let mounts = "--volume /new=new --volume /named=named --volume /used=work";
+    run(&cluster, &format!("fork a --name b --no-volumes {mounts}"))?;
+    assert_eq!(sh(&cluster, "b", "stat -c %u:%g /new /named /used")?, "7:8\n5:5\n0:0");
+
+    let project = cluster.folder().join("project");
+    fs::create_dir(&project)?;
+    fs::write(project.join("file"), "first")?;
+    symlink("file", project.join("link"))?;
+    run(&cluster, &format!("cp --chown 3:4 {} volume@work:/", project.display()))?;
+    assert_eq!(sh(&cluster, "a", "cd /work; stat -c %u:%g project project/* | uniq")?, "3:4");
+
+    sh(&cluster, "a", "chmod 750 /work/project/file; cp -p /work/project/file /root/")?;
+    run(&cluster, "cp - volume@work:/project/file")?;
+    run(&cluster, "cp - a:/root/file")?;
+    let replaced = "cat /work/project/file; stat -c %u:%g:%a:%s /work/project/file /root/file | uniq";
+    assert_eq!(sh(&cluster, "a", replaced)?, "3:4:750:0");
+
+    for (words, problem) in [
+        ("cp --chown ann - volume@work:/file", "numbers"),
+        ("cp --chown 3 - a:/file", "only to copies into a volume"),
+    ] {
+        let answer = fp(&cluster, words)?;
+        assert!(
+            answer.code == 2 && answer.err.contains(problem),
+            "{answer:?}"
+        );
+    }
     Ok(())
 }

@@ -81,6 +81,13 @@ pub(super) async fn open_in(
     inputs: Streaming<CopyInRequest>,
     deadline: Instant,
 ) -> Result<Answers<CopyInResponse>, ApiError> {
+    if start.uid.or(start.gid).is_some() {
+        return Err(ApiError::InvalidField {
+            field: "uid",
+            problem: "applies only to volumes: in a VM, run `chown` after the copy".to_owned(),
+        });
+    }
+
     let guest = super::access::guest(guests, found, deadline).await?;
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_in(guests, found, qemu, start, inputs));
@@ -293,6 +300,7 @@ mod tests {
                     vm: "v".to_owned(),
                     path: path.into(),
                     name: name.into(),
+                    ..CopyInStart::default()
                 })),
             })
         };

@@ -6,7 +6,7 @@ use guest::{
     files::{AHEAD, Content, Done, Piece, PieceKind, Reply, Wanted, api, check},
     volume::SetAttributes,
 };
-use proto::v1::{CopyInRequest, CopyInResponse, CopyInStart, copy_in_request::Part as Message};
+use proto::v1::{CopyInRequest, CopyInResponse, CopyInStart, FilePermissions, copy_in_request::Part as Message};
 use rustix::{
     fs::{FileType, RenameFlags},
     io::Errno,
@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use super::{
     answers::AnswerSender,
-    entry::{Entry, Place, modified_at},
+    entry::{Entry, Place, modified_at, permissions},
     incoming::Incoming,
     part::Part,
     path::{self, LastLink, Resolved},
@@ -29,9 +29,15 @@ pub async fn receive(
     inputs: Streaming<CopyInRequest>,
     answers: AnswerSender<CopyInResponse>,
 ) -> Result<(), ApiError> {
+    let owner = permissions(Some(FilePermissions {
+        mode: None,
+        uid: start.uid,
+        gid: start.gid,
+    }))?;
     let mut receiver = Receiver {
         session,
         answers,
+        owner,
         start: Some(start),
         root: None,
         folders: Vec::new(),
@@ -67,6 +73,8 @@ enum Waiting {
 struct Receiver {
     session: Session,
     answers: AnswerSender<CopyInResponse>,
+    /// The user and the group that the call has named, if any.
+    owner: SetAttributes,
     /// Present until the tree's root is announced.
     start: Option<CopyInStart>,
     /// The place of the tree's root. Absent for a destination that only gets the source's content.
@@ -162,7 +170,8 @@ impl Receiver {
             PieceKind::File => self.request_content(place, piece).await,
             PieceKind::Link => self.create_link(&place, piece).await,
             PieceKind::Folder => {
-                let entry = self.session.ensure_folder(&place, mode_of(&piece)).await?;
+                let permissions = self.permissions_for(&piece, None);
+                let entry = self.session.ensure_folder(&place, permissions).await?;
                 self.folders.push(Folder {
                     entry,
                     modified_ns: Some(piece.modified_ns),
@@ -181,22 +190,41 @@ impl Receiver {
         Ok(existing)
     }
 
+    /// The owner and mode of an entry. What the call does not state is taken from the file that it replaces.
+    fn permissions_for(&self, piece: &Piece, replaced: Option<&Entry>) -> SetAttributes {
+        // A stream has neither a size nor a mode of its own.
+        let keeps_mode = |old: &&Entry| piece.bytes.is_none() && old.kind().is_file();
+        SetAttributes {
+            mode: Some(replaced.filter(keeps_mode).map_or(piece.mode, Entry::mode)),
+            uid: self.owner.uid.or(replaced.map(|old| old.attributes.uid)),
+            gid: self.owner.gid.or(replaced.map(|old| old.attributes.gid)),
+            ..SetAttributes::default()
+        }
+    }
+
     async fn create_link(&self, place: &Place, piece: Piece) -> Result<(), ApiError> {
-        self.replaced(place).await?;
+        let replaced = self.replaced(place).await?;
+        let change = SetAttributes {
+            mode: None,
+            mtime: modified_at(piece.modified_ns).mtime,
+            ..self.permissions_for(&piece, replaced.as_ref())
+        };
+
         let mut link = Part::private(&self.session, place, FileType::Symlink, piece.target).await?;
-        link.complete(&self.session, modified_at(piece.modified_ns))
-            .await?;
+        link.complete(&self.session, change).await?;
         link.install(&self.session, RenameFlags::empty()).await
     }
 
     async fn request_content(&mut self, place: Place, piece: Piece) -> Result<(), ApiError> {
-        if let Some(old) = self.replaced(&place).await?
+        let replaced = self.replaced(&place).await?;
+        let permissions = self.permissions_for(&piece, replaced.as_ref());
+        if let Some(old) = replaced
             && old.kind().is_file()
             && piece.bytes == Some(old.attributes.size)
             && piece.modified_ns == old.modified_ns()
         {
-            if old.mode() != piece.mode {
-                self.session.change(&old, mode_of(&piece)).await?;
+            if old.permissions() != permissions {
+                self.session.change(&old, permissions).await?;
                 self.session.sync(&old).await?;
             }
             return self
@@ -209,7 +237,7 @@ impl Receiver {
 
         let incoming = self
             .answers
-            .while_open(Incoming::new(&self.session, place, piece))
+            .while_open(Incoming::new(&self.session, place, piece, permissions))
             .await?;
         let wanted = incoming.wanted;
         self.waiting.push_back(Waiting::File(Box::new(incoming)));
@@ -249,13 +277,15 @@ impl Receiver {
         self.close_folders().await
     }
 
-    /// Sets the times of the folders whose content is complete, and syncs them.
+    /// Sets the times and owners of the folders whose content is complete, and syncs them.
     async fn close_folders(&mut self) -> Result<(), ApiError> {
         while let Some(Waiting::Folder(folder)) = self.waiting.front() {
             if let Some(time) = folder.modified_ns {
-                self.session
-                    .change(&folder.entry, modified_at(time))
-                    .await?;
+                let change = SetAttributes {
+                    mtime: modified_at(time).mtime,
+                    ..self.owner
+                };
+                self.session.change(&folder.entry, change).await?;
             }
             self.session.sync(&folder.entry).await?;
             self.waiting.pop_front();
@@ -269,12 +299,5 @@ impl Receiver {
                 part: Some(api::copy_in_reply(reply)),
             })
             .await
-    }
-}
-
-fn mode_of(piece: &Piece) -> SetAttributes {
-    SetAttributes {
-        mode: Some(piece.mode),
-        ..SetAttributes::default()
     }
 }

@@ -47,6 +47,16 @@ impl Entry {
         self.attributes.mode & PERMISSION_BITS
     }
 
+    /// The change that gives another file this one's owner and mode.
+    pub fn permissions(&self) -> SetAttributes {
+        SetAttributes {
+            mode: Some(self.mode()),
+            uid: Some(self.attributes.uid),
+            gid: Some(self.attributes.gid),
+            ..SetAttributes::default()
+        }
+    }
+
     pub fn modified_ns(&self) -> i64 {
         let Time {
             seconds,

@@ -99,7 +99,11 @@ async fn destination(
 
     match path::resolve(session, request.path.as_bytes(), LastLink::Target, parents).await? {
         Resolved::Free(place) => {
-            change.mode.get_or_insert(FILE_MODE);
+            let default = permissions(Some(FilePermissions {
+                mode: request.default_mode,
+                ..FilePermissions::default()
+            }))?;
+            change.mode = change.mode.or(default.mode).or(Some(FILE_MODE));
             Ok((place, change))
         }
         Resolved::Existing(old) if request.replace => {

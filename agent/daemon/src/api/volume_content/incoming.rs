@@ -21,6 +21,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Incoming {
     place: Place,
     piece: Piece,
+    permissions: SetAttributes,
     pub wanted: Wanted,
     /// What an earlier copy has left.
     adopted: Option<Part>,
@@ -29,7 +30,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    pub async fn new(session: &Session, place: Place, piece: Piece) -> Result<Self, ApiError> {
+    pub async fn new(session: &Session, place: Place, piece: Piece, permissions: SetAttributes) -> Result<Self, ApiError> {
         let size = piece.bytes.unwrap_or(0);
         let adopted = if size > CHUNK as u64 {
             Part::adopt(session, &place, LOCK_TIMEOUT).await?
@@ -51,6 +52,7 @@ impl Incoming {
         Ok(Self {
             place,
             piece,
+            permissions,
             wanted,
             adopted,
             part: None,
@@ -75,10 +77,10 @@ impl Incoming {
 
         if content.last {
             let change = SetAttributes {
-                mode: Some(self.piece.mode),
+                mtime: modified_at(self.piece.modified_ns).mtime,
                 // No write follows a hole at the end.
                 size: content.bytes.is_empty().then_some(content.offset),
-                ..modified_at(self.piece.modified_ns)
+                ..self.permissions
             };
             part.complete(session, change).await?;
             part.install(session, RenameFlags::empty()).await?;

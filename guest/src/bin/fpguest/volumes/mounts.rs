@@ -4,11 +4,14 @@ use std::{
     ffi::CString,
     fs::{self, File},
     io,
-    os::fd::AsRawFd as _,
+    os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
     sync::{Arc, mpsc},
 };
 
-use fp_guest::channel::message::VolumeMount;
+use fp_guest::{
+    channel::message::VolumeMount,
+    volume::{Operation, Owner, ROOT},
+};
 use rustix::{
     fs::{AtFlags, CWD, StatxFlags, statfs, statx},
     io::Errno,
@@ -71,6 +74,7 @@ fn add(shared: &Arc<Shared>, spec: &VolumeMount) -> io::Result<Mounted> {
     getrandom(&mut instance, GetRandomFlags::empty())?;
     let instance = u64::from_le_bytes(instance);
 
+    let covered = prepare_folder(&spec.path)?;
     let device = Arc::new(mount_fuse(spec)?);
     let mut reader = Reader::default();
     let (caller, mut arguments) = reader.next(&device)?.ok_or(Errno::NODEV)?;
@@ -79,14 +83,22 @@ fn add(shared: &Arc<Shared>, spec: &VolumeMount) -> io::Result<Mounted> {
 
     let page_purges = start_purger(shared, instance, Arc::clone(&device))?;
     let name_purges = start_purger(shared, instance, Arc::clone(&device))?;
-    let volume = Volume::new(
+    let mut volume = Volume::new(
         spec.key,
         instance,
         Arc::clone(&device),
         page_purges,
         name_purges,
     );
-    shared.lock().volumes.insert(instance, volume);
+    let owner = Owner {
+        uid: covered.uid(),
+        gid: covered.gid(),
+    };
+    if owner != Owner::default() && !spec.is_read_only {
+        // All requests of programs come after this one.
+        volume.tell(ROOT, Operation::Adopt(owner));
+    }
+    shared.update(|client| client.volumes.insert(instance, volume));
 
     shared
         .spawn(move |shared| serve(shared, instance, &device, reader))
@@ -97,13 +109,17 @@ fn add(shared: &Arc<Shared>, spec: &VolumeMount) -> io::Result<Mounted> {
     })
 }
 
-fn mount_fuse(spec: &VolumeMount) -> io::Result<Device> {
+/// Describes the folder that a mount will cover, and creates it if necessary.
+fn prepare_folder(path: &str) -> io::Result<fs::Metadata> {
     // A client that was killed has left its mount.
-    if matches!(statfs(&spec.path), Err(Errno::NOTCONN)) {
-        unmount(&spec.path)?;
+    if matches!(statfs(path), Err(Errno::NOTCONN)) {
+        unmount(path)?;
     }
-    fs::create_dir_all(&spec.path)?;
+    fs::create_dir_all(path)?;
+    fs::metadata(path)
+}
 
+fn mount_fuse(spec: &VolumeMount) -> io::Result<Device> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
     let options = CString::new(format!(
         "fd={},rootmode=40000,user_id=0,group_id=0,allow_other,default_permissions",

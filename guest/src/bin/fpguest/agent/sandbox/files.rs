@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{self, SeekFrom},
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{MetadataExt as _, fchown},
     path::{Path, PathBuf},
 };
 
@@ -155,7 +155,7 @@ pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::
     getrandom(&mut random, GetRandomFlags::INSECURE)?;
     let partial = path.with_file_name(format!(".compose-{:x}", u64::from_ne_bytes(random)));
     let file = fs::File::create_new(&partial).map_err(at(&path))?;
-    if let Err(error) = join(account, &sources, file).and_then(|()| fs::rename(&partial, &path)) {
+    if let Err(error) = join(account, &sources, file, &path).and_then(|()| fs::rename(&partial, &path)) {
         fs::remove_file(&partial).map_err(at(&partial))?;
         return Err(at(&path)(error));
     }
@@ -166,12 +166,18 @@ pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::
     Ok(written(&path, &Pairs::new()))
 }
 
-fn join(account: &Account, sources: &[PathBuf], mut file: fs::File) -> io::Result<()> {
+/// Fills the file that will replace `destination`, and gives it the same owner and mode.
+fn join(account: &Account, sources: &[PathBuf], mut file: fs::File, destination: &Path) -> io::Result<()> {
     for source in sources {
         io::copy(&mut fs::File::open(source).map_err(at(source))?, &mut file)?;
     }
     confirm_writes(&file)?;
-    account.user.own(&file)
+
+    let Ok(replaced) = fs::metadata(destination) else {
+        return account.user.own(&file);
+    };
+    fchown(&file, Some(replaced.uid()), Some(replaced.gid()))?;
+    file.set_permissions(replaced.permissions())
 }
 
 fn replace_metadata(path: &Path, metadata: &Pairs) -> io::Result<()> {
