@@ -130,6 +130,11 @@ def test_volume_mounts(Sandbox, volume):
     with Sandbox.create(volume_mounts={"/mnt/data": volume.name}) as sandbox:
         assert sandbox.get_info().volume_mounts == [{"name": volume.name, "path": "/mnt/data"}]
         sandbox.commands.run("cd /mnt/data && echo $USER >>in/log && ln -s in/log link && mkfifo in/pipe")
+        sandbox.files.write("/home/user/project/file", "moved")
+        sandbox.files.rename("/home/user/project", "/mnt/data/project")
+        assert volume.read_file("/project/file") == "moved" and not sandbox.files.exists("/home/user/project")
+        sandbox.files.rename("/mnt/data/project/file", "/home/user/back")
+        assert sandbox.files.read("/home/user/back") == "moved" and not volume.exists("/project/file")
         sandbox.pause()
         with sandbox.connect().fork()[0] as fork:
             fork.commands.run("echo fork >>/mnt/data/link")

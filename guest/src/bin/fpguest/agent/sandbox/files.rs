@@ -1,4 +1,4 @@
-//! Reads, writes, joins, moves and deletes files.
+//! Reads, writes, joins and deletes files.
 
 use std::{
     fs,
@@ -125,8 +125,7 @@ fn finish(file: &fs::File, path: &Path, metadata: &Pairs) -> io::Result<Value> {
     confirm_writes(file)
         .map_err(io::Error::from)
         .map_err(at(path))?;
-    replace_metadata(path, metadata)
-        .map_err(|error| invalid(format!("cannot store the file's metadata: {error}")))?;
+    replace_metadata(path, metadata)?;
     Ok(written(path, metadata))
 }
 
@@ -151,9 +150,7 @@ pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::
             return Err(at(source)(invalid("is also the destination")));
         }
     }
-    let mut random = [0_u8; 8];
-    getrandom(&mut random, GetRandomFlags::INSECURE)?;
-    let partial = path.with_file_name(format!(".compose-{:x}", u64::from_ne_bytes(random)));
+    let partial = partial_beside(&path)?;
     let file = fs::File::create_new(&partial).map_err(at(&path))?;
     if let Err(error) = join(account, &sources, file, &path).and_then(|()| fs::rename(&partial, &path)) {
         fs::remove_file(&partial).map_err(at(&partial))?;
@@ -164,6 +161,13 @@ pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::
         fs::remove_file(source).map_err(at(source))?;
     }
     Ok(written(&path, &Pairs::new()))
+}
+
+/// A free name for a file that will be renamed to `path`.
+pub fn partial_beside(path: &Path) -> io::Result<PathBuf> {
+    let mut random = [0_u8; 8];
+    getrandom(&mut random, GetRandomFlags::INSECURE)?;
+    Ok(path.with_file_name(format!(".partial-{:x}", u64::from_ne_bytes(random))))
 }
 
 /// Fills the file that will replace `destination`, and gives it the same owner and mode.
@@ -180,17 +184,14 @@ fn join(account: &Account, sources: &[PathBuf], mut file: fs::File, destination:
     file.set_permissions(replaced.permissions())
 }
 
-fn replace_metadata(path: &Path, metadata: &Pairs) -> io::Result<()> {
+pub fn replace_metadata(path: &Path, metadata: &Pairs) -> io::Result<()> {
+    let refused = |error| invalid(format!("cannot store the file's metadata: {error}"));
     for key in entries::metadata(path).keys() {
-        removexattr(path, format!("{METADATA}{key}"))?;
+        removexattr(path, format!("{METADATA}{key}")).map_err(refused)?;
     }
     for (key, value) in metadata {
-        setxattr(
-            path,
-            format!("{METADATA}{key}"),
-            value.as_bytes(),
-            XattrFlags::empty(),
-        )?;
+        let name = format!("{METADATA}{key}");
+        setxattr(path, name, value.as_bytes(), XattrFlags::empty()).map_err(refused)?;
     }
     Ok(())
 }
@@ -211,25 +212,19 @@ pub fn make_folder(account: &Account, path: &Path) -> io::Result<Value> {
     entries::stat(path)
 }
 
-pub fn rename(account: &Account, from: &str, to: &str) -> io::Result<Value> {
-    let from = account.path(from);
-    let to = account.path(to);
-    fs::symlink_metadata(&from).map_err(at(&from))?;
-    account.make_parents(&to)?;
-    fs::rename(&from, &to).map_err(at(&to))?;
-    entries::stat(&to)
-}
-
 /// Deletes a file or a tree. It need not exist.
 pub fn remove(account: &Account, path: &str) -> io::Result<()> {
     if path.is_empty() {
         return Err(invalid("the path is empty"));
     }
-    let path = account.path(path);
-    let removed = match fs::symlink_metadata(&path) {
+    remove_tree(&account.path(path))
+}
+
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    let removed = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Ok(found) if found.is_dir() => fs::remove_dir_all(&path),
-        _ => fs::remove_file(&path),
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        _ => fs::remove_file(path),
     };
-    removed.map_err(at(&path))
+    removed.map_err(at(path))
 }

@@ -10,6 +10,7 @@ mod errors;
 mod files;
 mod history;
 mod metrics;
+mod moves;
 mod output;
 mod talk;
 mod watch;
@@ -91,7 +92,7 @@ impl Service {
                 destination,
             } => {
                 offload
-                    .run(move || files::rename(&account, &source, &destination))
+                    .run(move || moves::rename(&account, &source, &destination))
                     .await?
             }
             What::Read { path, range } => {
