@@ -21,6 +21,7 @@ mod node;
 pub mod rates;
 mod snapshot;
 pub mod spec;
+pub mod steps;
 mod time;
 mod vm;
 pub mod volume;

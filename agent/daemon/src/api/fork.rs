@@ -29,7 +29,7 @@ use super::{
     wake::Waker,
 };
 use crate::{
-    convert,
+    convert::{self, steps::Steps},
     errors::ApiError,
     host::Host,
     node::from_node,
@@ -463,10 +463,13 @@ impl Forker {
             .and_then(|snapshot| Some(&snapshot.content.as_ref()?.report))
             .filter(|_| operation.vm.is_some());
 
-        // All forks of one request have the same volumes.
+        // All forks of one request have the same volumes and programs.
         let any_fork =
             (0..operation.count).find_map(|number| state.vms.get(&operation.id.child(number)));
-        let warnings = any_fork.map(|vm| convert::volume::warnings(&state, vm).collect());
+        let of_volumes = any_fork.into_iter().flat_map(|vm| convert::volume::warnings(&state, vm));
+        let mut results = operation.results.values();
+        let any_result = results.find(|result| result.error.is_empty());
+        let of_guest = any_result.into_iter().flat_map(|result| Steps::of(&result.failed_steps).warnings);
 
         ForkResponse {
             operation: operation.id.to_string(),
@@ -474,7 +477,7 @@ impl Forker {
             pause_ms: report.map_or(0.0, |report| convert::ms(report.pause_us)),
             children: children.collect(),
             capture: report.map(convert::report_message),
-            warnings: warnings.unwrap_or_default(),
+            warnings: of_volumes.chain(of_guest).collect(),
         }
     }
 }
@@ -549,7 +552,7 @@ pub(super) fn child_message(
         running_ms,
         ready_ms,
         error,
-        failed_steps: result.map_or_else(Vec::new, |result| result.failed_steps.clone()),
+        failed_steps: result.map_or_else(Vec::new, |result| Steps::of(&result.failed_steps).failed),
     }
 }
 

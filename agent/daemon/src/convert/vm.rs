@@ -3,7 +3,7 @@
 use domain::{Actor, Ha, Holding, OperationId, Phase, Power, State, Vm, VmSource};
 use proto::{peer::ObservedVm, v1};
 
-use super::{
+use super::{steps::Steps, 
     attach, ending_message, image_name, lifetime, rates, sharing, snapshot::snapshot_id, spec,
     timestamp, volume,
 };
@@ -34,6 +34,8 @@ pub fn vm(
     };
     let mut warnings = observed.map_or_else(Vec::new, |observed| observed.warnings.clone());
     warnings.extend(volume::warnings(state, vm));
+    let steps = Steps::of(&vm.failed_steps);
+    warnings.extend(steps.warnings);
 
     v1::Vm {
         id: vm.id.to_string(),
@@ -105,7 +107,7 @@ pub fn vm(
         settings: vm.settings.clone(),
         index: vm.place.map_or(0, |place| place.index),
         count: vm.place.map_or(0, |place| place.count),
-        failed_steps: vm.failed_steps.clone(),
+        failed_steps: steps.failed,
         guest: observed.and_then(|observed| observed.guest.clone()),
         ports: observed.map_or_else(Vec::new, |observed| observed.ports.clone()),
         family: family(state, by, vm),

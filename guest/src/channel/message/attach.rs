@@ -57,6 +57,8 @@ pub struct VolumeMount {
 
 /// The step of an identity that mounts the volumes.
 pub const VOLUMES_STEP: &str = "volumes";
+/// Takes the place of a step's name if nothing has failed, but the user should know something.
+pub const WARNING_STEP: &str = "warning";
 
 /// Tells the guest that its devices were plugged in, or will be unplugged.
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -94,3 +94,24 @@ fn files_belong_to_the_named_owner_or_keep_theirs() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_fork_names_the_programs_that_keep_an_earlier_folder() -> anyhow::Result<()> {
+    let cluster = with_guest()?;
+    run(&cluster, "volume create other")?;
+    sh(&cluster, "a", "mkdir /app /apple; mkfifo /tmp/never")?;
+    start_script(&cluster, "a", "worker", "cd /app; read line <>/tmp/never")?;
+    hold(&cluster, "a", "exec 3>>/work/log")?;
+
+    let forked = fp(&cluster, "fork a --name b --no-volumes --volume /app=other")?;
+    forked.success()?;
+    let shown = cluster.vm(1, "b")?;
+    for text in [&forked.err, &shown["warnings"].to_string()] {
+        assert!(text.contains("in /app before") && text.contains("worker (pid"), "{text}");
+        assert!(text.contains("volume at /work,") && text.contains("holder (pid"), "{text}");
+    }
+    assert_eq!(shown["failedSteps"], serde_json::json!([]));
+
+    assert_eq!(fp(&cluster, "fork a --name c --volume /apple=other")?.err, "");
+    Ok(())
+}

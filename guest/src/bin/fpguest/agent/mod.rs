@@ -40,7 +40,7 @@ use fp_guest::channel::{
     link::{Link, Stream, Wire},
     message::{
         Answer, Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
-        Settled, VOLUMES_STEP, Welcome, note, request,
+        Settled, Welcome, note, request,
     },
     mux::{Broken, FrameOutcome, HOST_STREAMS, Side},
 };
@@ -306,7 +306,7 @@ fn apply_identity(agent: &Agent, hello: &Hello, identity: &Arc<Identity>, is_fir
     failed.extend(Failed::of("layers", me.layers.apply(&identity.mounts)));
     let trusted = trust::install(&agent.root, &identity.egress_authority);
     failed.extend(Failed::of("egress-authority", trusted));
-    failed.extend(Failed::of(VOLUMES_STEP, agent.volumes.apply(identity)));
+    failed.extend(agent.volumes.apply(identity));
     failed.extend(me.failed_growth.take().filter(|_| is_first));
     failed.extend(me.failed_size.take().filter(|_| is_first));
     me.identity_applied = Some((identity.incarnation.clone(), failed));
@@ -328,8 +328,8 @@ fn recall_identity(agent: &Agent, identity: &Identity) {
     let mut me = agent.me();
     if me.identity_applied.is_none() {
         // The client for volumes may have ended with that process.
-        let failed = Failed::of(VOLUMES_STEP, agent.volumes.apply(identity));
-        me.identity_applied = Some((identity.incarnation.clone(), Vec::from_iter(failed)));
+        let failed = agent.volumes.apply(identity);
+        me.identity_applied = Some((identity.incarnation.clone(), failed));
         me.settled = identity::was_settled(&agent.root, &identity.incarnation);
     }
 }

@@ -17,14 +17,14 @@ use std::{
 };
 
 use fp_guest::{
-    channel::message::{Answer, Identity},
+    channel::message::{Failed, Identity, VOLUMES_STEP, WARNING_STEP},
     ports,
     volume::port,
 };
 use tokio::time::sleep;
 
 use super::layers::load_module;
-use crate::volumes::control::{self, Desired, SOCKET};
+use crate::volumes::control::{self, Applied, Desired, SOCKET};
 
 /// Time limit for the client's answer. Mounting does not need the volume's server.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,34 +67,46 @@ impl Volumes {
         )
     }
 
-    /// Mounts and unmounts volumes. Makes no system call if nothing has changed.
-    pub fn apply(&self, identity: &Identity) -> Result<(), VolumeError> {
-        self.change_to(Desired {
+    /// Mounts and unmounts volumes, and returns the failure or the warnings. Makes no system call if nothing has changed.
+    pub fn apply(&self, identity: &Identity) -> Vec<Failed> {
+        let changed = self.change_to(Desired {
             all: identity.volumes.clone(),
             incarnation: identity.volume_incarnation,
-        })
+        });
+
+        let (step, reasons) = match changed {
+            Ok(warnings) => (WARNING_STEP, warnings),
+            Err(error) => (VOLUMES_STEP, vec![error.to_string()]),
+        };
+        reasons
+            .into_iter()
+            .filter_map(|reason| Failed::of(step, Err(reason)))
+            .collect()
     }
 
-    fn change_to(&self, desired: Desired) -> Result<(), VolumeError> {
-        if self.replace(None).as_ref() != Some(&desired) {
-            self.tell_client(&desired)?;
-        }
+    /// Returns the client's warnings.
+    fn change_to(&self, desired: Desired) -> Result<Vec<String>, VolumeError> {
+        let warnings = if self.replace(None).as_ref() == Some(&desired) {
+            Vec::new()
+        } else {
+            self.tell_client(&desired)?
+        };
         self.replace(Some(desired));
-        Ok(())
+        Ok(warnings)
     }
 
-    fn tell_client(&self, desired: &Desired) -> Result<(), VolumeError> {
+    fn tell_client(&self, desired: &Desired) -> Result<Vec<String>, VolumeError> {
         let mut client = match UnixStream::connect(SOCKET) {
             Ok(client) => client,
-            Err(_) if desired.all.is_empty() => return Ok(()),
+            Err(_) if desired.all.is_empty() => return Ok(Vec::new()),
             Err(_) => self.start_client()?,
         };
         client.set_read_timeout(Some(TIMEOUT))?;
         control::send(&mut client, desired)?;
 
-        let Answer { error } = control::receive(&mut client)?;
+        let Applied { error, warnings } = control::receive(&mut client)?;
         if error.is_empty() {
-            Ok(())
+            Ok(warnings)
         } else {
             Err(VolumeError::Mount(error))
         }

@@ -10,7 +10,7 @@ use prost::Message;
 
 pub const SOCKET: &str = "/run/forkypig/volumes.sock";
 
-/// All volumes of the guest. The client sends one `Answer`.
+/// All volumes of the guest. The client sends one [`Applied`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Desired {
     #[prost(message, repeated, tag = "1")]
@@ -18,6 +18,16 @@ pub struct Desired {
     /// As in the greeting on the port, which may arrive only after a fork's first command.
     #[prost(fixed64, tag = "2")]
     pub incarnation: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Applied {
+    /// The first error; empty on success.
+    #[prost(string, tag = "1")]
+    pub error: String,
+    /// A sentence for each path at which running programs have kept the earlier folder.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: Vec<String>,
 }
 
 pub fn send(socket: &mut UnixStream, message: &impl Message) -> io::Result<()> {

@@ -11,6 +11,7 @@ mod fork;
 mod holders;
 mod mounts;
 mod nodes;
+mod occupants;
 mod outbox;
 mod port;
 mod process;
@@ -25,8 +26,6 @@ use std::{
     os::{fd::AsFd as _, unix::net::UnixListener},
     sync::Arc,
 };
-
-use fp_guest::channel::message::Answer;
 
 use self::{client::Shared, control::Desired, mounts::Mounts};
 
@@ -55,13 +54,7 @@ pub fn run() -> io::Result<()> {
                 }
             });
 
-            let error = mounts.apply(&all).err().map(|error| error.to_string());
-            let _may_be_gone = control::send(
-                &mut agent,
-                &Answer {
-                    error: error.unwrap_or_default(),
-                },
-            );
+            let _may_be_gone = control::send(&mut agent, &mounts.apply(&all));
         }
     }
 }

@@ -21,7 +21,9 @@ use rustix::{
 
 use super::{
     client::Shared,
+    control::Applied,
     device::{Device, Reader},
+    occupants::Folder,
     requests,
     volume::{Purge, Stale, Volume},
 };
@@ -32,6 +34,7 @@ const READ_AHEAD_KIB: &str = "4096";
 struct Mounted {
     spec: VolumeMount,
     instance: u64,
+    folder: Folder,
 }
 
 /// The mounted volumes.
@@ -49,19 +52,31 @@ impl Mounts {
     }
 
     /// A failure at one path does not affect others.
-    pub fn apply(&mut self, desired: &[VolumeMount]) -> io::Result<()> {
+    pub fn apply(&mut self, desired: &[VolumeMount]) -> Applied {
+        let mut warnings = Vec::new();
         let mut result = Ok(());
         for old in self.all.extract_if(.., |old| !desired.contains(&old.spec)) {
+            warnings.extend(old.folder.occupants().map(|programs| {
+                format!(
+                    "these programs worked in the source's volume at {}, and get errors until they are restarted: {programs}",
+                    old.spec.path
+                )
+            }));
             result = result.and(remove(&self.shared, &old).map_err(at(&old.spec)));
         }
 
         for spec in desired {
             if self.all.iter().all(|old| old.spec != *spec) {
-                let added = add(&self.shared, spec).map_err(at(spec));
+                let added = add(&self.shared, spec, &mut warnings).map_err(at(spec));
                 result = result.and(added.map(|mounted| self.all.push(mounted)));
             }
         }
-        result
+
+        let error = result.err().map(|error| error.to_string());
+        Applied {
+            error: error.unwrap_or_default(),
+            warnings,
+        }
     }
 }
 
@@ -69,17 +84,28 @@ fn at(spec: &VolumeMount) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("{}: {error}", spec.path))
 }
 
-fn add(shared: &Arc<Shared>, spec: &VolumeMount) -> io::Result<Mounted> {
+fn add(shared: &Arc<Shared>, spec: &VolumeMount, warnings: &mut Vec<String>) -> io::Result<Mounted> {
     let mut instance = [0; 8];
     getrandom(&mut instance, GetRandomFlags::empty())?;
     let instance = u64::from_le_bytes(instance);
 
-    let covered = prepare_folder(&spec.path)?;
+    let has_existed = prepare_folder(&spec.path)?;
+    let path = fs::canonicalize(&spec.path)?;
+    let covered = fs::metadata(&path)?;
+    if has_existed && let Some(programs) = Folder::at(&path)?.occupants() {
+        warnings.push(format!(
+            "these programs worked in {} before the volume covered it, and write to the hidden folder until they are \
+             restarted: {programs}",
+            spec.path
+        ));
+    }
+
     let device = Arc::new(mount_fuse(spec)?);
     let mut reader = Reader::default();
     let (caller, mut arguments) = reader.next(&device)?.ok_or(Errno::NODEV)?;
     requests::initialize(&device, caller, arguments.take());
     set_read_ahead(&spec.path)?;
+    let folder = Folder::at(&path)?;
 
     let page_purges = start_purger(shared, instance, Arc::clone(&device))?;
     let name_purges = start_purger(shared, instance, Arc::clone(&device))?;
@@ -106,17 +132,20 @@ fn add(shared: &Arc<Shared>, spec: &VolumeMount) -> io::Result<Mounted> {
     Ok(Mounted {
         spec: spec.clone(),
         instance,
+        folder,
     })
 }
 
-/// Describes the folder that a mount will cover, and creates it if necessary.
-fn prepare_folder(path: &str) -> io::Result<fs::Metadata> {
+/// Creates the folder that a mount will cover. Returns `true` if it exists already.
+fn prepare_folder(path: &str) -> io::Result<bool> {
     // A client that was killed has left its mount.
     if matches!(statfs(path), Err(Errno::NOTCONN)) {
         unmount(path)?;
     }
+
+    let has_existed = fs::exists(path)?;
     fs::create_dir_all(path)?;
-    fs::metadata(path)
+    Ok(has_existed)
 }
 
 fn mount_fuse(spec: &VolumeMount) -> io::Result<Device> {

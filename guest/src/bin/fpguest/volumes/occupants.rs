@@ -1,0 +1,74 @@
+//! Finds the programs that work in a folder. They keep that folder when a mount covers it, or is taken away.
+
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+/// Most programs that a warning names.
+const MAX_NAMED: usize = 4;
+
+/// A folder, and the file system that it shows at one time.
+pub struct Folder {
+    path: PathBuf,
+    device: (u32, u32),
+}
+
+impl Folder {
+    /// `path` must contain no link.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        Ok(Self {
+            path: path.to_owned(),
+            device: device_of(path)?,
+        })
+    }
+
+    /// Names the programs whose working folder is in this one, or that have one of its files open for writing. Asks no
+    /// volume.
+    pub fn occupants(&self) -> Option<String> {
+        let processes = fs::read_dir("/proc").ok()?.flatten();
+        let mut names: Vec<_> = processes
+            .filter_map(|process| {
+                let pid: u32 = process.file_name().to_str()?.parse().ok()?;
+                let process = Some(process.path()).filter(|process| self.is_used_by(process))?;
+                let name = fs::read(process.join("comm")).ok()?;
+                Some(format!("{} (pid {pid})", String::from_utf8_lossy(&name).trim()))
+            })
+            .take(MAX_NAMED + 1)
+            .collect();
+
+        if let Some(last) = names.get_mut(MAX_NAMED) {
+            "others".clone_into(last);
+        }
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    fn is_used_by(&self, process: &Path) -> bool {
+        // The link of a descriptor has the mode with which its file is open.
+        let is_writable = |link: &fs::DirEntry| {
+            link.metadata()
+                .is_ok_and(|link| link.permissions().mode() & libc::S_IWUSR != 0)
+        };
+
+        self.contains(&process.join("cwd"))
+            || fs::read_dir(process.join("fd")).is_ok_and(|links| {
+                links
+                    .flatten()
+                    .any(|link| self.contains(&link.path()) && is_writable(&link))
+            })
+    }
+
+    /// A program in a container may have the same path on another file system.
+    fn contains(&self, link: &Path) -> bool {
+        fs::read_link(link).is_ok_and(|target| target.starts_with(&self.path))
+            && device_of(link).is_ok_and(|device| device == self.device)
+    }
+}
+
+fn device_of(path: &Path) -> io::Result<(u32, u32)> {
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    Ok((found.stx_dev_major, found.stx_dev_minor))
+}
