@@ -129,6 +129,9 @@ pub enum ApiError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Path(#[from] PathError),
+    /// A volume has no room because its host's disk is full.
+    #[error("{0}")]
+    VolumeDiskFull(String),
     /// An internal error, which should not happen.
     #[error("{0}")]
     Internal(String),

@@ -17,6 +17,8 @@ const READ_BYTES: usize = 4096;
 pub enum CallError {
     #[error(transparent)]
     Refused(Errno),
+    #[error("the disk of the volume's host is full")]
+    DiskFull,
     /// The request may or may not have been carried out. All later calls fail too.
     #[error("the connection to the volume has ended")]
     Broken(#[from] io::Error),
@@ -62,6 +64,7 @@ impl Client {
 
         match reply.errno {
             0 => Ok((reply, data)),
+            _ if reply.is_disk_full => Err(CallError::DiskFull),
             errno @ 1..4096 => Err(CallError::Refused(Errno::from_raw_os_error(errno))),
             _ => Err(CallError::Refused(Errno::IO)),
         }

@@ -13,7 +13,7 @@ use crate::{
         inode::{Access, Inode},
         listing::Lister,
         names::{self, Position},
-        orphans,
+        orphans::Urgency,
         search::find,
     },
     sessions::{locks::LockRequest, registry::Session, replies::Replies},
@@ -108,11 +108,14 @@ impl<'a> Connection<'a> {
             }
         }
 
-        let Volume { tree, sessions, .. } = self.volume;
+        let tree = &self.volume.tree;
         let mut response = self.attempt(request, operation, data);
         if response.reply.errno == libc::ENOSPC && !tree.is_host_folder() {
-            orphans::reclaim(tree, &|| sessions.open_files())?;
+            self.volume.reclaim(Urgency::Now)?;
             response = self.attempt(request, operation, data);
+        }
+        if response.reply.errno == libc::ENOSPC {
+            response.reply.is_disk_full = !tree.ledger.has_disk_for(data.len() as u64)?;
         }
 
         if let Some(replies) = &mut self.replies {

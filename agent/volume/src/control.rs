@@ -68,6 +68,8 @@ pub enum Command {
     },
     Status,
     SetLimits(Limits),
+    /// Frees [`Status::deleted`]. Older servers do not know this command, and report no such bytes.
+    Reclaim,
     /// Ends the connections, the locks and the unlinked files of VMs, whichever server they used.
     EndSessions(Vec<Incarnation>),
     /// Finishes the requests that have begun, ends all connections, answers, and exits. Sessions remain.
@@ -90,6 +92,8 @@ pub type Answer = Result<Status, Refusal>;
 pub struct Status {
     /// Bytes that count towards the size limit.
     pub used: u64,
+    /// Bytes on the host's disk of deleted files that no client has open.
+    pub deleted: u64,
     /// Clients of this server.
     pub connections: usize,
     /// The VMs that have a session, at any server of the volume.

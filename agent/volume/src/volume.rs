@@ -8,7 +8,7 @@ use rustix::fs::{Mode, readlinkat, symlinkat};
 use crate::{
     control::{Incarnation, Limits, Settings},
     disk::{beneath, roots::Roots, walk},
-    files::{count, ledger, orphans, tree::Tree},
+    files::{count, ledger, orphans::{self, Urgency}, tree::Tree},
     sessions::{
         leases::Leases,
         locks::{self, Locks},
@@ -20,6 +20,13 @@ use crate::{
 /// The folders that hold the sessions.
 pub(crate) const SESSION_FOLDERS: [&str; 3] =
     [registry::SESSIONS, registry::REPLIES, locks::FOLDER];
+
+/// See the fields of [`crate::control::Status`].
+#[derive(Clone, Copy)]
+pub(crate) struct Usage {
+    pub used: u64,
+    pub deleted: u64,
+}
 
 pub struct Volume {
     pub(crate) tree: Tree,
@@ -61,10 +68,21 @@ impl Volume {
 
     /// The bytes that count towards the limit, without deleted files that no client has open.
     pub fn used(&self) -> io::Result<u64> {
-        let used = self.tree.ledger.balance()?.used;
-        Ok(used.saturating_sub(orphans::reclaimable(&self.tree, &|| {
-            self.sessions.open_files()
-        })?))
+        Ok(self.usage()?.used)
+    }
+
+    pub(crate) fn usage(&self) -> io::Result<Usage> {
+        let all = self.tree.ledger.balance()?.used;
+        let reclaimable = orphans::reclaimable(&self.tree, &|| self.sessions.open_files())?;
+        Ok(Usage {
+            used: all.saturating_sub(reclaimable.cost),
+            deleted: reclaimable.disk_bytes,
+        })
+    }
+
+    /// Frees the deleted files that no client has open.
+    pub(crate) fn reclaim(&self, urgency: Urgency) -> io::Result<()> {
+        orphans::reclaim(&self.tree, &|| self.sessions.open_files(), urgency)
     }
 
     /// Corrects the usage by a walk over all files.

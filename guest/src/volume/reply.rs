@@ -42,6 +42,9 @@ pub struct Reply {
     /// Stays the same for as long as the server keeps this client's locks.
     #[prost(uint64, tag = "11")]
     pub epoch: u64,
+    /// With `ENOSPC`: the disk of the volume's host is full, whatever the size limit.
+    #[prost(bool, tag = "12")]
+    pub is_disk_full: bool,
 }
 
 /// As stat(2).

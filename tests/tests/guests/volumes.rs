@@ -8,4 +8,5 @@ mod mounts;
 mod open_files;
 mod permissions;
 mod programs;
+mod space;
 mod support;

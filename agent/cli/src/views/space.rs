@@ -216,6 +216,7 @@ fn word(kind: SpaceKind) -> &'static str {
         SpaceKind::BuildCache => "build-cache",
         SpaceKind::Vm => "vm",
         SpaceKind::Volume => "volume",
+        SpaceKind::DeletedFiles => "deleted-files",
         SpaceKind::Other | SpaceKind::Unspecified => "other",
     }
 }

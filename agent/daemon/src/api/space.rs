@@ -162,6 +162,7 @@ impl SpaceApi {
         // Any user can ask, so the measurements must not take more than one thread.
         let turn = Arc::clone(&self.node.space.measuring).lock_owned().await;
         let state = self.cluster.read(Instant::now() + MEASURE_TIMEOUT).await?;
+        self.node.volumes.servers.refresh().await;
         let node = Arc::clone(&self.node);
         blocking(move || {
             let _turn = turn;
@@ -176,6 +177,7 @@ impl SpaceApi {
         &self,
         request: PruneNodeRequest,
     ) -> Result<PruneNodeResponse, ApiError> {
+        self.node.volumes.servers.refresh().await;
         let mut goal = Goal::EVERYTHING;
         if request.unused_for_ms > 0 {
             goal.unused_since = self.cluster.now().saturating_sub(request.unused_for_ms);

@@ -155,6 +155,11 @@ impl ApiError {
                 ..Answer::new(OutOfRange, Reason::BadPosition, FROM_THE_OLDEST)
             },
             Self::Store(error) => Answer::new(FailedPrecondition, Reason::WrongState, error.hint()),
+            Self::VolumeDiskFull(_) => Answer::new(
+                OutOfRange,
+                Reason::DiskFull,
+                "free room on that disk; `fpagent df` shows what takes it. A higher limit of the volume does not help",
+            ),
             Self::Path(error) => {
                 let (code, reason) = error.class();
                 Answer::new(code, reason, error.hint())

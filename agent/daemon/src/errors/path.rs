@@ -47,7 +47,7 @@ impl PathError {
     pub(super) fn hint(&self) -> &'static str {
         match self.class().1 {
             Reason::DiskFull => {
-                "delete files, or raise the limit with `fpagent volume resize`; `fpagent df` shows whether its node is full"
+                "delete files, or raise the limit with `fpagent volume resize`"
             }
             Reason::NameTaken => "replace it, or choose another name",
             Reason::NotAllowed if self.errno == Errno::ROFS => {

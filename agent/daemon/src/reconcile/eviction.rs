@@ -166,7 +166,7 @@ impl EvictionPlan {
                     object: *object,
                     ground: evictable.ground,
                 }),
-                Ok(Removal::Starter(_) | Removal::Upload(_)) | Err(_) => None,
+                Ok(Removal::Starter(_) | Removal::Upload(_) | Removal::DeletedFiles(_)) | Err(_) => None,
             })
     }
 
@@ -174,6 +174,21 @@ impl EvictionPlan {
     pub fn command(&self, node: NodeId) -> Option<Evict> {
         let evictions: Vec<_> = self.evictions().collect();
         (!evictions.is_empty()).then_some(Evict { node, evictions })
+    }
+
+    /// Frees the deleted files of volumes, and takes those items out of the plan whose server fails.
+    async fn reclaim_in_volumes(&mut self, node: &Node) {
+        let reclaimed = self.chosen.iter().map(async |item| {
+            let Ok(Removal::DeletedFiles(volume)) = self.inventory.items[*item].removal else {
+                return Some(*item);
+            };
+            if let Err(error) = node.volumes.servers.reclaim(volume).await {
+                tracing::warn!(%volume, %error, "cannot free the deleted files of a volume");
+                return None;
+            }
+            Some(*item)
+        });
+        self.chosen = join_all(reclaimed).await.into_iter().flatten().collect();
     }
 
     /// Removes the local caches, and takes those items out of the plan that were used meanwhile. Blocks.
@@ -186,6 +201,7 @@ impl EvictionPlan {
                 }
                 Ok(Removal::Starter(key)) => node.starters.remove(key).map(|()| true)?,
                 Ok(Removal::Upload(path)) => BuildStore::remove_unused_since(path, planned_at)?,
+                Ok(Removal::DeletedFiles(_)) => true,
                 Err(_) => false,
             };
             if is_evicted {
@@ -228,7 +244,7 @@ pub async fn evict(node: &Arc<Node>, goal: Goal) -> Result<EvictionPlan, Evictio
         .raft
         .read_barrier(Instant::now() + TIMEOUT)
         .await?;
-    let plan = EvictionPlan::make(node, &node.cluster.state(), goal).await?;
+    let mut plan = EvictionPlan::make(node, &node.cluster.state(), goal).await?;
     if plan.chosen.is_empty() {
         return Ok(plan);
     }
@@ -245,6 +261,7 @@ pub async fn evict(node: &Arc<Node>, goal: Goal) -> Result<EvictionPlan, Evictio
     }
     failpoint::reached("evict.recorded");
 
+    plan.reclaim_in_volumes(node).await;
     let context = Arc::clone(node);
     let done = blocking(move || plan.complete(&context, planned_at)).await?;
     sweep_in_turn(node).await?;

@@ -87,6 +87,9 @@ pub fn survey(node: &Node, state: &State, others: &OtherCopies) -> io::Result<In
     };
     for volume in state.volumes_to_move(node.cluster.here()) {
         add_volume(&mut inventory, volume);
+        if let Some(deleted) = node.volumes.servers.slots.deleted_files(volume.id) {
+            add_deleted_files(&mut inventory, volume, deleted);
+        }
     }
     Ok(inventory)
 }
@@ -102,6 +105,18 @@ fn add_volume(inventory: &mut Inventory, volume: &Volume) {
         removal: Err(Retained::LastCopy),
     });
     inventory.sizes.push(volume.used_bytes);
+}
+
+fn add_deleted_files(inventory: &mut Inventory, volume: &Volume, deleted: volumes::DeletedFiles) {
+    inventory.items.push(Item {
+        kind: SpaceKind::DeletedFiles,
+        name: volume.name.clone(),
+        owner: volume.ownership.owner.clone(),
+        files: BTreeSet::from([inventory.sizes.len()]),
+        used_at: deleted.since,
+        removal: Ok(Removal::DeletedFiles(volume.id)),
+    });
+    inventory.sizes.push(deleted.bytes);
 }
 
 struct Survey<'a> {

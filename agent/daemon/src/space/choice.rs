@@ -90,7 +90,7 @@ fn prerequisites(inventory: &Inventory, unused_since: Millis) -> Prerequisites {
                 let sharers = item.files.iter().flat_map(|file| &users[*file]);
                 Some(sharers.copied().filter(|other| *other != index).collect())
             }
-            Ok(Removal::Upload(_)) => Some(BTreeSet::new()),
+            Ok(Removal::Upload(_) | Removal::DeletedFiles(_)) => Some(BTreeSet::new()),
         };
         prerequisites.extend(earlier.map(|earlier| (index, earlier)));
     }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use domain::{Evictable, Holding, Millis, Retained};
+use domain::{Evictable, Holding, Millis, Retained, VolumeId};
 use proto::v1::SpaceKind;
 
 /// An index of [`Inventory::sizes`].
@@ -38,6 +38,8 @@ pub enum Removal {
     Starter(String),
     /// By deleting a file of the builds.
     Upload(PathBuf),
+    /// By a command to the volume's server.
+    DeletedFiles(VolumeId),
 }
 
 impl Inventory {

@@ -3,7 +3,9 @@
 
 use std::{io, path::Path, sync::Arc, time::Duration};
 
-use domain::{ObjectId, ReportVolumeFolder, ReportVolumeUsage, State, Volume, features::VOLUMES};
+use domain::{
+    ObjectId, ReportVolumeFolder, ReportVolumeUsage, State, Volume, VolumeId, features::VOLUMES,
+};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -24,7 +26,7 @@ use crate::{blocking::blocking, tasks::TaskTracker};
 
 /// Shortest time between two looks at the state.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A server without clients ends after this time.
+/// A server without clients and deleted files ends after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shortest time between two reports of sizes.
 const USAGE_INTERVAL: Duration = Duration::from_secs(3);
@@ -154,6 +156,12 @@ impl Keeper {
             servers.cancel_moves(slot).await?;
         }
 
+        // Only a guest can have a deleted file open without the server's knowledge.
+        let has_deleted = status.as_ref().is_some_and(|status| status.deleted > 0);
+        if has_deleted && servers.cluster.state().vms.mounting(slot.id).next().is_none() {
+            servers.reclaim(slot.id).await?;
+        }
+
         let mut arrival = Visit::Settled;
         if let Some(volume) = servers.cluster.state().volumes.get(&slot.id).cloned() {
             arrival = leftovers::settle_arriving(servers, slot, &volume).await?;
@@ -280,6 +288,12 @@ impl Keeper {
 
         let state = cluster.state();
         let mut unsettled = Folders::volumes_in(&folders.local).await?;
+        for id in &unsettled {
+            if let Err(error) = self.serve_if_orphaned(*id).await {
+                tracing::debug!(volume = %id, %error, "cannot free the deleted files of a volume");
+            }
+        }
+
         unsettled.retain(|id| {
             state
                 .volumes
@@ -297,6 +311,18 @@ impl Keeper {
             _ => Ok(()),
         }
     }
+
+    /// Starts the server of a volume that has deleted files, because only a server frees them.
+    async fn serve_if_orphaned(&self, id: VolumeId) -> Result<(), VolumeError> {
+        let folder = self.servers.folders.of(id);
+        if !blocking(move || io::Result::Ok(volume::has_orphans(&folder))).await? {
+            return Ok(());
+        }
+
+        let slot = self.servers.slots.get(id);
+        let _turn = slot.turn.lock().await;
+        self.servers.ensure_running(&slot).await
+    }
 }
 
 async fn empty_trash(root: &Path) -> io::Result<()> {
@@ -310,7 +336,7 @@ fn is_idle(slot: &Slot, volume: &Volume, status: &Status) -> bool {
     let may_hold_locks = volume.is_host_folder() && !status.sessions.is_empty();
 
     let mut seen = slot.seen.lock();
-    if status.connections > 0 || status.is_frozen || may_hold_locks {
+    if status.connections > 0 || status.deleted > 0 || status.is_frozen || may_hold_locks {
         seen.idle_since = None;
         return false;
     }

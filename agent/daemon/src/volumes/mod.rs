@@ -23,7 +23,7 @@ pub use self::{
     import::Import,
     keeper::Keeper,
     routes::{Connection, Volumes},
-    servers::Servers,
+    servers::{HEADROOM, Servers},
     shared::SharedFolder,
-    slots::Slots,
+    slots::{DeletedFiles, Slots},
 };

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use domain::{Command, MoveVolume, NodeId, State, Volume, VolumeCreated, VolumeId, VolumeLocation};
+use futures::future::join_all;
 use os::failpoint;
 use parking_lot::Mutex;
-use tokio::{fs::try_exists, net::UnixStream, time::Instant};
+use tokio::{fs::try_exists, net::UnixStream, time::{Instant, timeout}};
 use volume::control::{self, Backing, Identity, Limits, Settings, Status};
 
 use super::{
@@ -18,10 +19,12 @@ use crate::{cluster::Cluster, metrics};
 
 /// Time limit for a read barrier or a proposal.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a user waits for the servers' current figures.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// For this long after a failed start, clients get its error instead of starting more processes.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Volumes leave this much free beyond the host's reserve, so that they are full before the disks of VMs are.
-const HEADROOM: u64 = 128 << 20;
+pub const HEADROOM: u64 = 128 << 20;
 
 #[derive(Debug)]
 pub struct Servers {
@@ -123,7 +126,7 @@ impl Servers {
     /// Asks the server for its status. `None` if it does not run.
     pub(super) async fn observe(&self, slot: &Slot) -> io::Result<Option<Status>> {
         let status = slot.server.status().await?;
-        let before = std::mem::replace(&mut slot.seen.lock().status, status.clone());
+        let before = slot.seen.lock().note(status.clone(), self.cluster.now());
 
         match &status {
             Some(status)
@@ -140,6 +143,25 @@ impl Servers {
             _ => {}
         }
         Ok(status)
+    }
+
+    /// Asks the running servers for their status, so that [`Slots::deleted_files`] is current.
+    pub async fn refresh(&self) {
+        let slots = self.slots.running();
+        let observed = slots.iter().map(|slot| async {
+            let _turn = slot.turn.lock().await;
+            self.observe(slot).await
+        });
+        let _else_last_seen = timeout(REFRESH_TIMEOUT, join_all(observed)).await;
+    }
+
+    /// Frees the deleted files of a volume that no guest has open.
+    pub async fn reclaim(&self, id: VolumeId) -> io::Result<()> {
+        let slot = self.slots.get(id);
+        slot.server.call(&control::Command::Reclaim).await?;
+
+        let _turn = slot.turn.lock().await;
+        self.observe(&slot).await.map(drop)
     }
 
     async fn start(&self, slot: &Slot, settings: &Settings) -> io::Result<()> {

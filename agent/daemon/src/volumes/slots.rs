@@ -35,6 +35,24 @@ pub(super) struct Seen {
     pub(super) idle_since: Option<Instant>,
     /// When and why the last start failed.
     pub(super) failure: Option<(Instant, String)>,
+    /// Since when the server has reported deleted files.
+    pub(super) deleted_since: Option<Millis>,
+}
+
+impl Seen {
+    /// Records the server's answer, and returns the previous one.
+    pub(super) fn note(&mut self, status: Option<Status>, now: Millis) -> Option<Status> {
+        let has_deleted = status.as_ref().is_some_and(|status| status.deleted > 0);
+        self.deleted_since = has_deleted.then(|| self.deleted_since.unwrap_or(now));
+        std::mem::replace(&mut self.status, status)
+    }
+}
+
+/// The deleted files that a volume keeps, in case a new fork has one of them open.
+#[derive(Debug, Clone, Copy)]
+pub struct DeletedFiles {
+    pub bytes: u64,
+    pub since: Millis,
 }
 
 impl Slot {
@@ -185,6 +203,21 @@ impl Slots {
             .values()
             .filter_map(|entry| Some(entry.slot.seen.lock().status.as_ref()?.connections))
             .collect()
+    }
+
+    pub(super) fn running(&self) -> Vec<Arc<Slot>> {
+        let entries = self.entries.lock();
+        let slots = entries.values().map(|entry| &entry.slot);
+        slots.filter(|slot| slot.seen.lock().status.is_some()).cloned().collect()
+    }
+
+    pub fn deleted_files(&self, id: VolumeId) -> Option<DeletedFiles> {
+        let entries = self.entries.lock();
+        let seen = entries.get(&id)?.slot.seen.lock();
+        Some(DeletedFiles {
+            bytes: seen.status.as_ref()?.deleted,
+            since: seen.deleted_since?,
+        })
     }
 
     /// The volumes whose last visit has failed, with the reasons.

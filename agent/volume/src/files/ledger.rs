@@ -144,16 +144,21 @@ impl Ledger {
     pub fn claim_disk(&self, bytes: u64) -> io::Result<()> {
         let mut account = self.account.lock();
         if account.headroom < bytes {
-            let host = self.host_space(account.limits)?;
-            let free = if host.free_files == 0 {
-                0
-            } else {
-                host.free_bytes
-            };
+            let free = self.free_disk(account.limits)?;
             account.headroom = free.min(bytes.saturating_add(BATCH));
         }
         account.headroom = account.headroom.checked_sub(bytes).ok_or(Errno::NOSPC)?;
         Ok(())
+    }
+
+    /// False if the host's disk is the reason, or one of the reasons, why a change with `bytes` of data has no room.
+    pub fn has_disk_for(&self, bytes: u64) -> io::Result<bool> {
+        Ok(self.free_disk(self.limits())? >= bytes.max(BLOCK))
+    }
+
+    fn free_disk(&self, limits: Limits) -> io::Result<u64> {
+        let host = self.host_space(limits)?;
+        Ok(if host.free_files == 0 { 0 } else { host.free_bytes })
     }
 
     /// Exchanges changes with the other servers.

@@ -3,7 +3,7 @@
 //! An orphan stays while a client has it open. The others stay for a while too: a new fork, or a client of another
 //! server, may have one open without this server's knowledge.
 
-use std::{collections::HashSet, io, thread, time::Duration};
+use std::{collections::HashSet, fs, io, path::Path, thread, time::Duration};
 
 use guest::volume::FileId;
 use rustix::fs::Statx;
@@ -11,7 +11,7 @@ use rustix::fs::Statx;
 use super::{
     inode::{Access, age_of, stat},
     ledger::{BLOCK, content_cost},
-    tree::Tree,
+    tree::{ORPHANS, Tree},
 };
 use crate::disk::beneath::{self, if_present, numbered};
 
@@ -28,13 +28,30 @@ struct Orphan {
     id: FileId,
     age: Duration,
     cost: u64,
+    disk_bytes: u64,
 }
 
-/// The bytes that [`reclaim`] would free.
-pub fn reclaimable(tree: &Tree, in_use: InUse<'_>) -> io::Result<u64> {
-    Ok(unused(tree, in_use)?
-        .iter()
-        .fold(0, |sum, orphan| sum.saturating_add(orphan.cost)))
+/// What [`reclaim`] would free.
+#[derive(Default)]
+pub struct Reclaimable {
+    /// Bytes of the size limit.
+    pub cost: u64,
+    /// Bytes of the host's disk.
+    pub disk_bytes: u64,
+}
+
+pub fn reclaimable(tree: &Tree, in_use: InUse<'_>) -> io::Result<Reclaimable> {
+    let mut sum = Reclaimable::default();
+    for orphan in unused(tree, in_use)? {
+        sum.cost = sum.cost.saturating_add(orphan.cost);
+        sum.disk_bytes = sum.disk_bytes.saturating_add(orphan.disk_bytes);
+    }
+    Ok(sum)
+}
+
+/// Whether the volume with this folder has any orphan. Needs no server.
+pub fn has_orphans(folder: &Path) -> bool {
+    fs::read_dir(folder.join(ORPHANS)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Deletes the unused orphans that are old or too many.
@@ -53,10 +70,19 @@ pub fn expire(tree: &Tree, in_use: InUse<'_>) -> io::Result<()> {
     Ok(())
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    /// A client waits for the space.
+    Now,
+    /// New forks first get the time to tell which files they have open.
+    Soon,
+}
+
 /// Deletes all unused orphans, for lack of space.
-pub fn reclaim(tree: &Tree, in_use: InUse<'_>) -> io::Result<()> {
+pub fn reclaim(tree: &Tree, in_use: InUse<'_>, urgency: Urgency) -> io::Result<()> {
     let mut orphans = unused(tree, in_use)?;
-    if let Some(newest) = orphans.first().filter(|_| tree.roots.is_shared) {
+    let waits = tree.roots.is_shared || urgency == Urgency::Soon;
+    if let Some(newest) = orphans.first().filter(|_| waits) {
         thread::sleep(PUBLISHED_AFTER.saturating_sub(newest.age));
         let in_use = in_use()?;
         orphans.retain(|orphan| !in_use.contains(&orphan.id));
@@ -76,6 +102,7 @@ fn unused(tree: &Tree, in_use: InUse<'_>) -> io::Result<Vec<Orphan>> {
                 id,
                 age: age_of(&stat),
                 cost: cost(&stat),
+                disk_bytes: if has_name(&stat) { 0 } else { stat.stx_blocks * 512 },
             });
         }
     }

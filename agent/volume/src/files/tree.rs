@@ -26,6 +26,8 @@ use crate::{
     },
 };
 
+/// The folder of [`Tree::orphans`].
+pub const ORPHANS: &str = "orphans";
 /// Number of the mutexes that all files share.
 const STRIPES: usize = 64;
 /// How long the id of a deleted file is known as such.
@@ -79,7 +81,7 @@ impl Tree {
             None => beneath::ensure_folder(&roots.own, "files", Mode::from_raw_mode(0o777))?,
         };
         Ok(Self {
-            orphans: beneath::ensure_folder(&roots.own, "orphans", Mode::RWXU)?,
+            orphans: beneath::ensure_folder(&roots.own, ORPHANS, Mode::RWXU)?,
             inodes: Inodes::new(&roots, &top)?,
             ledger: Ledger::open(&roots.own, &top, limits)?,
             roots,

@@ -17,8 +17,9 @@ use crate::{
     connection::{Connection, failure},
     control::{self, Answer, Command, MAX_MESSAGE, Refusal, Status},
     disk::beneath::{self, errno, if_present},
+    files::orphans::Urgency,
     transfer::{export::Export, import::import},
-    volume::Volume,
+    volume::{Usage, Volume},
     wire::{FrameReader, FrameWriter},
 };
 
@@ -46,7 +47,7 @@ pub struct Server {
     /// Held during an export or import.
     transferring: Mutex<()>,
     /// The last measured usage, and until when it is reported.
-    usage: Mutex<Option<(u64, Instant)>>,
+    usage: Mutex<Option<(Usage, Instant)>>,
 }
 
 impl Server {
@@ -81,6 +82,11 @@ impl Server {
                 self.volume.tree.ledger.set_limits(limits);
                 self.answer(stream, Ok(()))?;
             }
+            Command::Reclaim => {
+                let reclaimed = self.reclaim();
+                *self.usage.lock() = None;
+                self.answer(stream, reclaimed)?;
+            }
             Command::EndSessions(vms) => {
                 self.gate.disconnect_vms(&vms);
                 self.answer(stream, self.volume.end_sessions(&vms))?;
@@ -106,25 +112,35 @@ impl Server {
         }
     }
 
+    /// Leaves a frozen volume as it is: its export may still send the orphans.
+    fn reclaim(&self) -> io::Result<()> {
+        if self.gate.is_closed() {
+            return Ok(());
+        }
+        self.volume.reclaim(Urgency::Soon)
+    }
+
     fn status(&self) -> io::Result<Status> {
+        let Usage { used, deleted } = self.recent_usage()?;
         Ok(Status {
-            used: self.recent_usage()?,
+            used,
+            deleted,
             connections: self.gate.connections(),
             sessions: self.volume.sessions.vms()?,
             is_frozen: is_frozen(&self.volume)?,
         })
     }
 
-    fn recent_usage(&self) -> io::Result<u64> {
-        let mut usage = self.usage.lock();
+    fn recent_usage(&self) -> io::Result<Usage> {
+        let mut cached = self.usage.lock();
         let now = Instant::now();
-        if let Some((used, _)) = usage.filter(|(_, until)| now < *until) {
-            return Ok(used);
+        if let Some((usage, _)) = cached.filter(|(_, until)| now < *until) {
+            return Ok(usage);
         }
 
-        let used = self.volume.used()?;
-        *usage = Some((used, now + MAX_USAGE_AGE.min(now.elapsed() * MEASURE_SHARE)));
-        Ok(used)
+        let usage = self.volume.usage()?;
+        *cached = Some((usage, now + MAX_USAGE_AGE.min(now.elapsed() * MEASURE_SHARE)));
+        Ok(usage)
     }
 
     fn serve_client(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use domain::{Actor, NodeId, Owned as _, Phase, State};
+use domain::{Actor, Candidate, NodeId, Owned as _, Phase, State};
 use raft::node::Status;
 
 use crate::{
@@ -12,6 +12,7 @@ use crate::{
     host::Host,
     leader::upgrade,
     storage::Storage,
+    volumes,
 };
 
 /// Lists the cluster's problems as this node sees them.
@@ -69,6 +70,30 @@ pub(super) fn problems(
     if let Err(ApiError::DiskFull(problem)) = has_room(host) {
         problems.push(format!(
             "{problem}: new work is refused; free room on the disk"
+        ));
+    }
+    problems.extend(full_disks(cluster, host, &state));
+    problems
+}
+
+/// Uses the free space from the heartbeats.
+fn full_disks(cluster: &ClusterAccess, host: &Host, state: &State) -> Vec<String> {
+    let mut problems = Vec::new();
+    for Candidate { node, room } in cluster.candidates(host.room()) {
+        let Some(free) = room.map(|room| u64::from(room.disk_mib) << 20) else {
+            continue;
+        };
+        let effect = if free <= volumes::HEADROOM && state.volumes_to_move(node).next().is_some() {
+            "writes to its volumes fail"
+        } else if free == 0 && node != cluster.here() {
+            "it takes no new work"
+        } else {
+            continue;
+        };
+
+        problems.push(format!(
+            "the disk of node {} is full: {effect}; free room on it, see `fpagent df`",
+            state.node_name(node)
         ));
     }
     problems

@@ -50,6 +50,16 @@ impl Grant {
             })),
         }
     }
+
+    fn disk_full(&self, place: &Place) -> ApiError {
+        let state = self.cluster.state();
+        let disk = match state.volumes.get(&self.volume).and_then(|volume| volume.node()) {
+            Some(node) => format!("the disk of node {}", state.node_name(node)),
+            None => "the file system of the shared folder".to_owned(),
+        };
+        let path = String::from_utf8_lossy(&place.path);
+        ApiError::VolumeDiskFull(format!("{path}: {disk} is full"))
+    }
 }
 
 pub struct Session {
@@ -94,6 +104,7 @@ impl Session {
         reply.map_err(|error| match error {
             CallError::Refused(Errno::STALE) => place.error(Errno::NOENT),
             CallError::Refused(errno) => place.error(errno),
+            CallError::DiskFull => self.grant.disk_full(place),
             CallError::Broken(error) => broken(error),
         })
     }
