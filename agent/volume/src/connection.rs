@@ -2,7 +2,9 @@
 
 use std::{io, sync::Arc, time::Instant};
 
-use guest::volume::{Create, FileId, Hello, Lock, LockKind, Operation, ROOT, Rename, Reply, Request, Time};
+use guest::volume::{
+    Create, FileId, Hello, Lock, LockKind, Operation, ROOT, Rename, Reply, Request, Time,
+};
 use rustix::io::Errno;
 
 use crate::{
@@ -192,7 +194,9 @@ impl<'a> Connection<'a> {
                 content::adopt(tree, &mut top, *owner)?;
                 reply.attributes = describe(&top);
             }
-            Operation::Create(create) => self.create(open(Access::Inspect)?, create, time, response)?,
+            Operation::Create(create) => {
+                self.create(open(Access::Inspect)?, create, time, response)?
+            }
             Operation::Link(link) => {
                 let mut folder = open(Access::Inspect)?;
                 reply.attributes = describe(&names::link(

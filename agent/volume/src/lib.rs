@@ -17,4 +17,7 @@ mod transfer;
 mod volume;
 mod wire;
 
-pub use self::{connection::Connection, disk::walk::remove, files::orphans::has_orphans, server::run, volume::Volume};
+pub use self::{
+    connection::Connection, disk::walk::remove, files::orphans::has_orphans, server::run,
+    volume::Volume,
+};

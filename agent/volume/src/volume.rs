@@ -8,7 +8,11 @@ use rustix::fs::{Mode, readlinkat, symlinkat};
 use crate::{
     control::{Incarnation, Limits, Settings},
     disk::{beneath, roots::Roots, walk},
-    files::{count, ledger, orphans::{self, Urgency}, tree::Tree},
+    files::{
+        count, ledger,
+        orphans::{self, Urgency},
+        tree::Tree,
+    },
     sessions::{
         leases::Leases,
         locks::{self, Locks},

@@ -163,6 +163,21 @@ fn a_running_guest_grows_and_gives_memory_back() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_guest_that_is_nearly_out_of_memory_can_use_its_growth() -> anyhow::Result<()> {
+    let cluster = start(1, "")?;
+    let hold = "size=$(awk '/^MemAvailable/ { print int($2 / 1024) - 16 }' /proc/meminfo)
+        (dd if=/dev/zero bs=${size}M count=1 | { head -c 1 >/tmp/held; sleep 9999; }) >/dev/null 2>&1 &
+        until [ -s /tmp/held ]; do sleep 1; done";
+    shell(&cluster, 1, "v", hold)?;
+    fp(&cluster, "vm resize v --memory 2G")?;
+
+    // Only the kernel's own memory can hold files' names and inodes. These take about 60 MiB.
+    let work =
+        "mkdir /m; mount -t tmpfs -o nr_inodes=0 m /m; cd /m; seq 60000 | xargs mkdir; pidof dd";
+    shell(&cluster, 1, "v", &format!("set -e; {work}")).map(drop)
+}
+
+#[test]
 fn a_size_lasts_through_the_life_of_a_vm() -> anyhow::Result<()> {
     let mut cluster = start(2, "--machine q35")?;
     fp(&cluster, "vm resize v --memory 1G")?;

@@ -154,7 +154,12 @@ impl Read for Input {
     }
 }
 
-fn start_in(remote: &Remote, path: Vec<u8>, name: Vec<u8>, owner: Option<FilePermissions>) -> CopyInStart {
+fn start_in(
+    remote: &Remote,
+    path: Vec<u8>,
+    name: Vec<u8>,
+    owner: Option<FilePermissions>,
+) -> CopyInStart {
     let FilePermissions { uid, gid, .. } = owner.unwrap_or_default();
     CopyInStart {
         vm: remote.name().to_owned(),

@@ -1,7 +1,10 @@
 //! `fpagent volume`: creates, shows, resizes and deletes volumes.
 
 use client::{ask, change, failure::Failure};
-use proto::v1::{CreateVolumeRequest, DeleteVolumeRequest, GetVolumeRequest, ResizeVolumeRequest, UpdatePathRequest};
+use proto::v1::{
+    CreateVolumeRequest, DeleteVolumeRequest, GetVolumeRequest, ResizeVolumeRequest,
+    UpdatePathRequest,
+};
 
 use super::removal::remove_all;
 use crate::{args::volume::VolumeCommand, context::Context, views::volume::VolumeView};
@@ -21,7 +24,10 @@ pub(super) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
                     permissions,
                 };
                 ask!(reach, volume_content.update_path, request.clone()).inspect_err(|_| {
-                    eprintln!("fpagent: volume {} exists, but belongs to root", created.name);
+                    eprintln!(
+                        "fpagent: volume {} exists, but belongs to root",
+                        created.name
+                    );
                 })?;
             }
             context.one(VolumeView::from(created))

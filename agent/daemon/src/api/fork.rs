@@ -466,10 +466,14 @@ impl Forker {
         // All forks of one request have the same volumes and programs.
         let any_fork =
             (0..operation.count).find_map(|number| state.vms.get(&operation.id.child(number)));
-        let of_volumes = any_fork.into_iter().flat_map(|vm| convert::volume::warnings(&state, vm));
+        let of_volumes = any_fork
+            .into_iter()
+            .flat_map(|vm| convert::volume::warnings(&state, vm));
         let mut results = operation.results.values();
         let any_result = results.find(|result| result.error.is_empty());
-        let of_guest = any_result.into_iter().flat_map(|result| Steps::of(&result.failed_steps).warnings);
+        let of_guest = any_result
+            .into_iter()
+            .flat_map(|result| Steps::of(&result.failed_steps).warnings);
 
         ForkResponse {
             operation: operation.id.to_string(),

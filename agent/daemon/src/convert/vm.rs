@@ -3,9 +3,9 @@
 use domain::{Actor, Ha, Holding, OperationId, Phase, Power, State, Vm, VmSource};
 use proto::{peer::ObservedVm, v1};
 
-use super::{steps::Steps, 
+use super::{
     attach, ending_message, image_name, lifetime, rates, sharing, snapshot::snapshot_id, spec,
-    timestamp, volume,
+    steps::Steps, timestamp, volume,
 };
 use crate::vms::{guest::identity, status::VmPhase};
 

@@ -46,9 +46,7 @@ impl PathError {
 
     pub(super) fn hint(&self) -> &'static str {
         match self.class().1 {
-            Reason::DiskFull => {
-                "delete files, or raise the limit with `fpagent volume resize`"
-            }
+            Reason::DiskFull => "delete files, or raise the limit with `fpagent volume resize`",
             Reason::NameTaken => "replace it, or choose another name",
             Reason::NotAllowed if self.errno == Errno::ROFS => {
                 "its owner allows writing with `fpagent share volume --writable`, unless it is a read-only folder of a host"

@@ -166,7 +166,8 @@ impl EvictionPlan {
                     object: *object,
                     ground: evictable.ground,
                 }),
-                Ok(Removal::Starter(_) | Removal::Upload(_) | Removal::DeletedFiles(_)) | Err(_) => None,
+                Ok(Removal::Starter(_) | Removal::Upload(_) | Removal::DeletedFiles(_))
+                | Err(_) => None,
             })
     }
 

@@ -158,7 +158,15 @@ impl Keeper {
 
         // Only a guest can have a deleted file open without the server's knowledge.
         let has_deleted = status.as_ref().is_some_and(|status| status.deleted > 0);
-        if has_deleted && servers.cluster.state().vms.mounting(slot.id).next().is_none() {
+        if has_deleted
+            && servers
+                .cluster
+                .state()
+                .vms
+                .mounting(slot.id)
+                .next()
+                .is_none()
+        {
             servers.reclaim(slot.id).await?;
         }
 

@@ -6,7 +6,11 @@ use domain::{Command, MoveVolume, NodeId, State, Volume, VolumeCreated, VolumeId
 use futures::future::join_all;
 use os::failpoint;
 use parking_lot::Mutex;
-use tokio::{fs::try_exists, net::UnixStream, time::{Instant, timeout}};
+use tokio::{
+    fs::try_exists,
+    net::UnixStream,
+    time::{Instant, timeout},
+};
 use volume::control::{self, Backing, Identity, Limits, Settings, Status};
 
 use super::{

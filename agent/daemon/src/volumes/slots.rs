@@ -208,7 +208,10 @@ impl Slots {
     pub(super) fn running(&self) -> Vec<Arc<Slot>> {
         let entries = self.entries.lock();
         let slots = entries.values().map(|entry| &entry.slot);
-        slots.filter(|slot| slot.seen.lock().status.is_some()).cloned().collect()
+        slots
+            .filter(|slot| slot.seen.lock().status.is_some())
+            .cloned()
+            .collect()
     }
 
     pub fn deleted_files(&self, id: VolumeId) -> Option<DeletedFiles> {

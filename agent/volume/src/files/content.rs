@@ -155,7 +155,12 @@ fn resize(
 }
 
 /// `now` is the client's time.
-pub fn set_attributes(tree: &Tree, inode: &mut Inode, request: &SetAttributes, now: Option<Time>) -> io::Result<()> {
+pub fn set_attributes(
+    tree: &Tree,
+    inode: &mut Inode,
+    request: &SetAttributes,
+    now: Option<Time>,
+) -> io::Result<()> {
     if let Some(size) = request.size {
         inode.require_regular()?;
         let _content = tree.lock_content(inode)?;

@@ -158,7 +158,11 @@ impl Ledger {
 
     fn free_disk(&self, limits: Limits) -> io::Result<u64> {
         let host = self.host_space(limits)?;
-        Ok(if host.free_files == 0 { 0 } else { host.free_bytes })
+        Ok(if host.free_files == 0 {
+            0
+        } else {
+            host.free_bytes
+        })
     }
 
     /// Exchanges changes with the other servers.

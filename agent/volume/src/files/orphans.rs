@@ -102,7 +102,11 @@ fn unused(tree: &Tree, in_use: InUse<'_>) -> io::Result<Vec<Orphan>> {
                 id,
                 age: age_of(&stat),
                 cost: cost(&stat),
-                disk_bytes: if has_name(&stat) { 0 } else { stat.stx_blocks * 512 },
+                disk_bytes: if has_name(&stat) {
+                    0
+                } else {
+                    stat.stx_blocks * 512
+                },
             });
         }
     }

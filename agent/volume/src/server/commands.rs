@@ -139,7 +139,10 @@ impl Server {
         }
 
         let usage = self.volume.usage()?;
-        *cached = Some((usage, now + MAX_USAGE_AGE.min(now.elapsed() * MEASURE_SHARE)));
+        *cached = Some((
+            usage,
+            now + MAX_USAGE_AGE.min(now.elapsed() * MEASURE_SHARE),
+        ));
         Ok(usage)
     }
 

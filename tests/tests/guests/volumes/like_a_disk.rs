@@ -26,7 +26,8 @@ fn random_changes_through_descriptors_and_a_mapping_give_the_same_file_as_on_the
 -> anyhow::Result<()> {
     let cluster = with_guest()?;
     let seed = amount("FP_SEED", 1).max(1);
-    let compare = format!("fptest compare --reference /root/file --tested /work/file --seed {seed}");
+    let compare =
+        format!("fptest compare --reference /root/file --tested /work/file --seed {seed}");
     let start = format!(
         "mkfifo /tmp/in /tmp/out; {compare} </tmp/in >/tmp/out 2>&1 & exec 6>/tmp/in 7</tmp/out"
     );
@@ -40,7 +41,12 @@ fn random_changes_through_descriptors_and_a_mapping_give_the_same_file_as_on_the
     assert_eq!(take_steps(&cluster, "b")?, (2 * STEPS).to_string());
 
     hold(&cluster, "b", "exec 6>&-; cat <&7")?;
-    sh(&cluster, "b", "echo 3 >/proc/sys/vm/drop_caches; cmp /root/file /work/file").map(drop)
+    sh(
+        &cluster,
+        "b",
+        "echo 3 >/proc/sys/vm/drop_caches; cmp /root/file /work/file",
+    )
+    .map(drop)
 }
 
 #[test]
@@ -60,26 +66,48 @@ fn changes_get_the_time_of_the_guest() -> anyhow::Result<()> {
 #[test]
 fn files_belong_to_the_named_owner_or_keep_theirs() -> anyhow::Result<()> {
     let cluster = with_guest()?;
-    sh(&cluster, "a", "mkdir /new /named /used; chown 7:8 /new /named /used")?;
+    sh(
+        &cluster,
+        "a",
+        "mkdir /new /named /used; chown 7:8 /new /named /used",
+    )?;
     run(&cluster, "volume create new")?;
     run(&cluster, "volume create named --chown 5")?;
     upload(&cluster, "file", "content")?.success()?;
 
     let mounts = "--volume /new=new --volume /named=named --volume /used=work";
     run(&cluster, &format!("fork a --name b --no-volumes {mounts}"))?;
-    assert_eq!(sh(&cluster, "b", "stat -c %u:%g /new /named /used")?, "7:8\n5:5\n0:0");
+    assert_eq!(
+        sh(&cluster, "b", "stat -c %u:%g /new /named /used")?,
+        "7:8\n5:5\n0:0"
+    );
 
     let project = cluster.folder().join("project");
     fs::create_dir(&project)?;
     fs::write(project.join("file"), "first")?;
     symlink("file", project.join("link"))?;
-    run(&cluster, &format!("cp --chown 3:4 {} volume@work:/", project.display()))?;
-    assert_eq!(sh(&cluster, "a", "cd /work; stat -c %u:%g project project/* | uniq")?, "3:4");
+    run(
+        &cluster,
+        &format!("cp --chown 3:4 {} volume@work:/", project.display()),
+    )?;
+    assert_eq!(
+        sh(
+            &cluster,
+            "a",
+            "cd /work; stat -c %u:%g project project/* | uniq"
+        )?,
+        "3:4"
+    );
 
-    sh(&cluster, "a", "chmod 750 /work/project/file; cp -p /work/project/file /root/")?;
+    sh(
+        &cluster,
+        "a",
+        "chmod 750 /work/project/file; cp -p /work/project/file /root/",
+    )?;
     run(&cluster, "cp - volume@work:/project/file")?;
     run(&cluster, "cp - a:/root/file")?;
-    let replaced = "cat /work/project/file; stat -c %u:%g:%a:%s /work/project/file /root/file | uniq";
+    let replaced =
+        "cat /work/project/file; stat -c %u:%g:%a:%s /work/project/file /root/file | uniq";
     assert_eq!(sh(&cluster, "a", replaced)?, "3:4:750:0");
 
     for (words, problem) in [
@@ -107,11 +135,20 @@ fn a_fork_names_the_programs_that_keep_an_earlier_folder() -> anyhow::Result<()>
     forked.success()?;
     let shown = cluster.vm(1, "b")?;
     for text in [&forked.err, &shown["warnings"].to_string()] {
-        assert!(text.contains("in /app before") && text.contains("worker (pid"), "{text}");
-        assert!(text.contains("volume at /work,") && text.contains("holder (pid"), "{text}");
+        assert!(
+            text.contains("in /app before") && text.contains("worker (pid"),
+            "{text}"
+        );
+        assert!(
+            text.contains("volume at /work,") && text.contains("holder (pid"),
+            "{text}"
+        );
     }
     assert_eq!(shown["failedSteps"], serde_json::json!([]));
 
-    assert_eq!(fp(&cluster, "fork a --name c --volume /apple=other")?.err, "");
+    assert_eq!(
+        fp(&cluster, "fork a --name c --volume /apple=other")?.err,
+        ""
+    );
     Ok(())
 }

@@ -25,7 +25,11 @@ fn deleted_files_are_shown_and_freed() -> anyhow::Result<()> {
     let cluster = Cluster::with_image(1)?;
     run(&cluster, "volume create work")?;
     boot(&cluster, "a", "--egress none")?;
-    hold(&cluster, "a", "echo kept >/work/open; exec 3</work/open; rm /work/open")?;
+    hold(
+        &cluster,
+        "a",
+        "echo kept >/work/open; exec 3</work/open; rm /work/open",
+    )?;
 
     replace_large_file(&cluster)?;
     let shown = fp(&cluster, "df")?.out;
@@ -49,7 +53,9 @@ fn a_full_node_is_told_apart_from_a_full_volume() -> anyhow::Result<()> {
     run(&cluster, "volume create work --node node2 --size 1M")?;
     upload(&cluster, "file", &"x".repeat(LARGE))?.refused(&["the volume is full"])?;
 
-    cluster.node_mut(2).restart_with(&["--reserve-disk", "1000000G"])?;
+    cluster
+        .node_mut(2)
+        .restart_with(&["--reserve-disk", "1000000G"])?;
     cluster.wait_online(2)?;
     let problem = "the disk of node node2 is full";
     upload(&cluster, "file", "small")?.refused(&[problem])?;

@@ -6,7 +6,9 @@ use guest::{
     files::{AHEAD, Content, Done, Piece, PieceKind, Reply, Wanted, api, check},
     volume::SetAttributes,
 };
-use proto::v1::{CopyInRequest, CopyInResponse, CopyInStart, FilePermissions, copy_in_request::Part as Message};
+use proto::v1::{
+    CopyInRequest, CopyInResponse, CopyInStart, FilePermissions, copy_in_request::Part as Message,
+};
 use rustix::{
     fs::{FileType, RenameFlags},
     io::Errno,

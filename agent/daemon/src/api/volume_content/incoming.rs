@@ -30,7 +30,12 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    pub async fn new(session: &Session, place: Place, piece: Piece, permissions: SetAttributes) -> Result<Self, ApiError> {
+    pub async fn new(
+        session: &Session,
+        place: Place,
+        piece: Piece,
+        permissions: SetAttributes,
+    ) -> Result<Self, ApiError> {
         let size = piece.bytes.unwrap_or(0);
         let adopted = if size > CHUNK as u64 {
             Part::adopt(session, &place, LOCK_TIMEOUT).await?

@@ -53,7 +53,11 @@ impl Grant {
 
     fn disk_full(&self, place: &Place) -> ApiError {
         let state = self.cluster.state();
-        let disk = match state.volumes.get(&self.volume).and_then(|volume| volume.node()) {
+        let disk = match state
+            .volumes
+            .get(&self.volume)
+            .and_then(|volume| volume.node())
+        {
             Some(node) => format!("the disk of node {}", state.node_name(node)),
             None => "the file system of the shared folder".to_owned(),
         };

@@ -9,7 +9,8 @@ use std::{
 use bytes::Bytes;
 use fp_guest::volume::{FileId, frame::MAX_DATA};
 use fuse_backend_rs::abi::fuse_abi::{
-    InHeader, Notify_Retrieve_Out, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyOpcode, OutHeader,
+    InHeader, Notify_Retrieve_Out, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyOpcode,
+    OutHeader,
 };
 use rustix::io::{Errno, read, writev};
 use vm_memory::ByteValued;

@@ -84,7 +84,11 @@ fn at(spec: &VolumeMount) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("{}: {error}", spec.path))
 }
 
-fn add(shared: &Arc<Shared>, spec: &VolumeMount, warnings: &mut Vec<String>) -> io::Result<Mounted> {
+fn add(
+    shared: &Arc<Shared>,
+    spec: &VolumeMount,
+    warnings: &mut Vec<String>,
+) -> io::Result<Mounted> {
     let mut instance = [0; 8];
     getrandom(&mut instance, GetRandomFlags::empty())?;
     let instance = u64::from_le_bytes(instance);

@@ -35,7 +35,10 @@ impl Folder {
                 let pid: u32 = process.file_name().to_str()?.parse().ok()?;
                 let process = Some(process.path()).filter(|process| self.is_used_by(process))?;
                 let name = fs::read(process.join("comm")).ok()?;
-                Some(format!("{} (pid {pid})", String::from_utf8_lossy(&name).trim()))
+                Some(format!(
+                    "{} (pid {pid})",
+                    String::from_utf8_lossy(&name).trim()
+                ))
             })
             .take(MAX_NAMED + 1)
             .collect();

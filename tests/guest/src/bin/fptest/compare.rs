@@ -138,7 +138,9 @@ impl Steps {
             10..14 if size > 0 => Step::Read(self.range(size)),
             14..18 if size > 0 => Step::Load(self.range(size)),
             18 if size > 0 => Step::PunchHole(self.range(size)),
-            19..24 if size < MAX_BYTES => Step::Append(descriptor, self.range(MAX_BYTES - size).len()),
+            19..24 if size < MAX_BYTES => {
+                Step::Append(descriptor, self.range(MAX_BYTES - size).len())
+            }
             24..27 => Step::Truncate(descriptor, self.below(MAX_BYTES)),
             27 => Step::Sync(descriptor),
             28 => Step::SyncMapping,

@@ -152,7 +152,9 @@ pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::
     }
     let partial = partial_beside(&path)?;
     let file = fs::File::create_new(&partial).map_err(at(&path))?;
-    if let Err(error) = join(account, &sources, file, &path).and_then(|()| fs::rename(&partial, &path)) {
+    if let Err(error) =
+        join(account, &sources, file, &path).and_then(|()| fs::rename(&partial, &path))
+    {
         fs::remove_file(&partial).map_err(at(&partial))?;
         return Err(at(&path)(error));
     }
@@ -171,7 +173,12 @@ pub fn partial_beside(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Fills the file that will replace `destination`, and gives it the same owner and mode.
-fn join(account: &Account, sources: &[PathBuf], mut file: fs::File, destination: &Path) -> io::Result<()> {
+fn join(
+    account: &Account,
+    sources: &[PathBuf],
+    mut file: fs::File,
+    destination: &Path,
+) -> io::Result<()> {
     for source in sources {
         io::copy(&mut fs::File::open(source).map_err(at(source))?, &mut file)?;
     }

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::meminfo::MemInfo;
+use super::meminfo::{MemInfo, kernel_room};
 use crate::agent::kernel::write_until;
 
 const SLOT_BYTES: u64 = 128 << 20;
@@ -18,6 +18,9 @@ const USABLE_BYTES: u64 = SLOT_BYTES / 64 * 63;
 const RESERVE_BYTES: u64 = 32 << 20;
 /// One of this many slots is open to the kernel's own data. The others are *movable*, so that they can be emptied.
 const KERNEL_RATIO: u32 = 4;
+/// After a growth, the kernel can get at least one of this many new bytes, however full programs have made its slots.
+const KERNEL_ROOM_RATIO: u64 = 8;
+const MIN_KERNEL_ROOM: u64 = 64 << 20;
 
 /// Time limit for the kernel to add, empty or remove one slot.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -110,12 +113,16 @@ impl Slots {
             (count / KERNEL_RATIO).saturating_sub(fixed + of_kernel.len() as u32) as usize;
 
         let low = missing.partition_point(|slot| fixed + slot.0 < count / 2);
-        let (for_kernel, rest) = missing.split_at(low.min(lacking));
+        let urgent = slots_for_kernel_room(missing.len(), kernel_room()?);
+        let (for_kernel, rest) = missing.split_at(low.min(lacking).max(urgent));
         plug(for_kernel, KERNEL_ZONE)?;
         plug(rest, MOVABLE_ZONE)?;
 
         // This moves pages, which a fork then no longer shares. If one is pinned, the kernel does with less.
-        for slot in movable.iter().take(lacking - for_kernel.len()) {
+        for slot in movable
+            .iter()
+            .take(lacking.saturating_sub(for_kernel.len()))
+        {
             if slot.take_offline().is_err() {
                 break;
             }
@@ -153,6 +160,12 @@ impl Slots {
         }
         Ok(())
     }
+}
+
+/// How many of `added` slots the kernel needs if it has `room` bytes. Linux does not move programs out of its slots.
+fn slots_for_kernel_room(added: usize, room: u64) -> usize {
+    let wanted = MIN_KERNEL_ROOM.max(added as u64 * SLOT_BYTES / KERNEL_ROOM_RATIO);
+    wanted.saturating_sub(room).div_ceil(SLOT_BYTES) as usize
 }
 
 /// Makes sure that the guest can do without `bytes` of its memory.

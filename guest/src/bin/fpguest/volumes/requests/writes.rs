@@ -36,7 +36,11 @@ pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
     let offset = Some(args.offset).filter(|_| args.flags as i32 & libc::O_APPEND == 0);
     let write = request(file, Operation::Write(Write { offset }));
     let end = args.offset + u64::from(args.size);
-    if volume.files.get(&args.fh).is_some_and(|open| open.is_direct) {
+    if volume
+        .files
+        .get(&args.fh)
+        .is_some_and(|open| open.is_direct)
+    {
         let data = offset.map_or_else(Bytes::new, |_| data.clone());
         volume.nodes.get(file).direct_write = Some(DirectWrite { caller, args, data });
     }
