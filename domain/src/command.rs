@@ -173,4 +173,5 @@ commands! {
     119: MoveVolume in "volumes",
     120: ReportDrainVolumes in "volumes",
     121: SetIsolationLimit in "isolation",
+    122: ReportSize in "kept-sizes",
 }

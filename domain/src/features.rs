@@ -61,6 +61,9 @@ pub const SIZES: &str = "sizes";
 /// New VMs can be without nested virtualization and a PMU. Owners have limits on these and on emulation.
 pub const ISOLATION: &str = "isolation";
 
+/// After a shrink, a VM counts with its larger size until its node confirms the smaller one.
+pub const KEPT_SIZES: &str = "kept-sizes";
+
 /// A copy into a volume can name the owner of its files. Older agents would ignore that.
 pub const COPY_OWNERS: &str = "copy-owners";
 inventory::submit!(Feature(COPY_OWNERS));

@@ -42,6 +42,7 @@ impl Command {
             | Self::ForgetNewcomers(_)
             | Self::ReportImage(_)
             | Self::ReportPorts(_)
+            | Self::ReportSize(_)
             | Self::ReportLayers(_)
             | Self::ReportDevices(_)
             | Self::ReclaimDevice(_)

@@ -40,9 +40,10 @@ impl Usage {
 
     /// Additional resources that a VM uses while it runs.
     pub fn of_running(vm: &Vm) -> Self {
+        let size = vm.counted_size();
         Self {
-            cpus: u64::from(vm.spec.cpus),
-            memory_bytes: vm.spec.memory_bytes,
+            cpus: u64::from(size.cpus),
+            memory_bytes: size.memory_bytes,
             ..Self::default()
         }
     }

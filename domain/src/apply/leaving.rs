@@ -240,6 +240,7 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
         if let Some(saved) = source.as_ref().map(|source| &source.spec) {
             vm.spec.set_size(saved.size());
             vm.spec.maxima = saved.maxima;
+            vm.may_keep(saved.size());
         }
         vm.rollbacks += u64::from(vm.spec.has_volumes());
 

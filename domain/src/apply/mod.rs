@@ -179,6 +179,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetPower(c) => vm::set_power(state, by, now, &c.vm, c.action),
         Command::DeleteVm(c) => vm::delete(state, by, now, &c.vm, c.force),
         Command::ResizeVm(c) => resize::resize(state, by, c),
+        Command::ReportSize(c) => resize::report(state, c),
         Command::SetLayers(c) => layers::set(state, by, &c.vm, &c.to),
         Command::ReportLayers(c) => layers::report(state, c),
         Command::ReportDevices(c) => devices::report(state, c.node, &c.all),

@@ -7,9 +7,10 @@ use super::{
     rates, size,
 };
 use crate::{
-    command::ResizeVm,
+    command::{ReportSize, ResizeVm},
     estimates::memory_of_boot,
-    model::{Phase, Power, RateSettings, State, Vm, VmSpec},
+    features::KEPT_SIZES,
+    model::{Phase, Power, RateSettings, Size, State, Vm, VmSpec},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -53,13 +54,43 @@ pub(super) fn resize(state: &mut State, by: &Actor, command: &ResizeVm) -> Outco
         return Ok(Response::Vm(vm.id));
     }
 
+    // A running guest may refuse to shrink, so nothing is freed until its node reports.
+    let kept = if state.has_feature(KEPT_SIZES) && vm.may_run() {
+        vm.counted_size()
+    } else {
+        vm.kept_size
+    };
     let mut vms = state.vms.clone();
-    vms.change(&vm.id, |vm| adopt(vm, spec));
+    vms.change(&vm.id, |vm| {
+        adopt(vm, spec);
+        vm.may_keep(kept);
+    });
     state.check_quota(owner, Usage::of_vm(&vms[&vm.id]).minus(Usage::of_vm(&vm)))?;
     check_room(state, &vms, &vm)?;
 
     state.vms = vms;
     Ok(Response::Vm(vm.id))
+}
+
+/// Never refused: the node reports again if the VM has changed meanwhile.
+pub(super) fn report(state: &mut State, report: &ReportSize) -> Outcome {
+    let Some(vm) = state
+        .vms
+        .get(&report.vm)
+        .filter(|vm| vm.generation == report.generation)
+    else {
+        return Ok(Response::Done);
+    };
+
+    let kept = match report.kept_bytes {
+        0 => Size::default(),
+        bytes => Size {
+            memory_bytes: bytes.min(vm.spec.max_memory_bytes()),
+            ..vm.kept_size
+        },
+    };
+    state.vms.change(&report.vm, |vm| vm.may_keep(kept));
+    Ok(Response::Done)
 }
 
 fn grow_disk(vm: &Vm, spec: &mut VmSpec, disk_bytes: u64) -> Result<(), Rejection> {

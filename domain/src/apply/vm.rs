@@ -11,7 +11,7 @@ use crate::{
     features::RESUME_ANYWHERE,
     ids::{NodeId, VmId},
     kind::ObjectKind,
-    model::{Millis, ObjectId, Phase, Power, State, Unready, Vm, VmSource},
+    model::{Millis, ObjectId, Phase, Power, Size, State, Unready, Vm, VmSource},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -55,6 +55,7 @@ pub(super) fn set_power(
             }
             if boots || is_stopped(power) {
                 vm.next_start = None;
+                vm.kept_size = Size::default();
             }
         });
     }

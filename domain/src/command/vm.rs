@@ -68,6 +68,15 @@ pub struct ResizeVm {
     pub rates: RateSettings,
 }
 
+/// Reports whether a guest has taken the size of its specification. Ignored unless the VM still has this `generation`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReportSize {
+    pub vm: VmId,
+    pub generation: u64,
+    /// The memory that the guest has kept instead; 0 if it has the size.
+    pub kept_bytes: u64,
+}
+
 /// Changes the layers of a running or stopped VM. Answered with `Response::Vm`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetLayers {
@@ -168,6 +177,7 @@ layouts! {
     struct SetPower { vm, action }
     struct DeleteVm { vm, force }
     struct ResizeVm { vm, disk_bytes; 1: size in "sizes", 2: maxima in "sizes", 3: rates in "rates" }
+    struct ReportSize { vm, generation, kept_bytes }
     struct SetLayers { vm, to }
     struct ReportLayers { vm, boot, mounts, used, problem }
     struct ReportDevices { node, all }

@@ -48,6 +48,18 @@ impl Size {
         }
     }
 
+    /// Leaves out the fields that are not larger than those of `other`.
+    pub fn beyond(self, other: Self) -> Self {
+        Self {
+            cpus: if self.cpus > other.cpus { self.cpus } else { 0 },
+            memory_bytes: if self.memory_bytes > other.memory_bytes {
+                self.memory_bytes
+            } else {
+                0
+            },
+        }
+    }
+
     /// The maxima that a template of this size gets by default.
     pub fn default_maxima(self) -> Self {
         self.at_least(DEFAULT_MAXIMA)

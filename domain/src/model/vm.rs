@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Content, FileId, FirstBoot, Labels, Life, Millis, Serving, SnapshotFiles, VmSpec};
+use super::{
+    Content, FileId, FirstBoot, Labels, Life, Millis, Serving, Size, SnapshotFiles, VmSpec,
+};
 use crate::{
     estimates::memory_of_boot,
     ids::{NodeId, OperationId, SnapshotId, VmId},
@@ -186,6 +188,8 @@ pub struct Vm {
     pub resumes: u64,
     /// How often the VM was set back to a saved state because a node was removed. Counted like `resumes`.
     pub rollbacks: u64,
+    /// What the guest may still have beyond the size of `spec`. A field that is not larger is 0.
+    pub kept_size: Size,
 }
 
 /// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
@@ -343,6 +347,7 @@ impl Vm {
             node_labels: Labels::new(),
             resumes: 0,
             rollbacks: 0,
+            kept_size: Size::default(),
             serving: Arc::default(),
         }
     }
@@ -357,6 +362,17 @@ impl Vm {
     /// Records that the VM boots from its disk. Its guest will eventually touch all of its memory.
     pub fn boots(&mut self) {
         self.own_bytes = memory_of_boot(self.spec.memory_bytes);
+        self.kept_size = Size::default();
+    }
+
+    /// The size that counts towards the owner's quota.
+    pub fn counted_size(&self) -> Size {
+        self.spec.size().at_least(self.kept_size)
+    }
+
+    /// Records that the guest may have `size`, whatever its specification says.
+    pub(crate) fn may_keep(&mut self, size: Size) {
+        self.kept_size = size.beyond(self.spec.size());
     }
 
     /// Records that the VM continues from a snapshot whose stream has `stream_bytes` bytes. The rest of its memory is
@@ -431,6 +447,7 @@ layouts! {
         group;
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
+        8: kept_size in "kept-sizes",
     }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }

@@ -183,3 +183,62 @@ fn maxima_need_a_suitable_image_and_exclude_devices() {
     create.attach.devices = Some(vec!["gpu".into()]);
     world.refused_with(create, "pins all memory");
 }
+
+/// Lets `a` shrink from 1 GiB to 512 MiB. Ann's quota is 1 GiB.
+fn shrinking() -> World {
+    let mut world = world();
+    world.state.features.insert(features::KEPT_SIZES.to_owned());
+    world.ok(resize("a", size(2, 1024)));
+    world.ok(SetQuota {
+        owner: "ann".into(),
+        quota: Quota {
+            memory_bytes: Some(1024 * MIB),
+            ..Quota::default()
+        },
+    });
+    world.ok(resize("a", size(1, 512)));
+    world
+}
+
+fn report(world: &World, kept_mib: u64) -> ReportSize {
+    let vm = world.find("a");
+    ReportSize {
+        vm: vm.id,
+        generation: vm.generation,
+        kept_bytes: kept_mib * MIB,
+    }
+}
+
+#[test]
+fn a_shrink_frees_the_quota_only_when_the_node_confirms_it() {
+    let mut world = shrinking();
+    let fork = sized_fork(&mut world, size(1, 256));
+    world.refused_with(fork.clone(), "quota");
+
+    // The guest refuses, and the API takes the size back. A report about the shrink must not confirm a later one.
+    let late = report(&world, 0);
+    world.ok(resize("a", size(2, 1024)));
+    world.ok(resize("a", size(1, 512)));
+    world.ok(late);
+    assert_eq!(world.find("a").counted_size(), size(2, 1024));
+
+    world.ok(report(&world, 0));
+    assert_eq!(world.find("a").counted_size(), size(1, 512));
+    world.carry_out(fork);
+}
+
+#[test]
+fn memory_that_a_guest_keeps_counts_until_the_vm_stops() {
+    let mut world = shrinking();
+    world.ok(report(&world, 0));
+    world.ok(report(&world, 2048));
+    assert_eq!(world.state.used_by("ann").memory_bytes, 2048 * MIB);
+
+    for action in [PowerAction::ForceStop, PowerAction::Start] {
+        world.ok(SetPower {
+            vm: "a".into(),
+            action,
+        });
+    }
+    assert_eq!(world.state.used_by("ann").memory_bytes, 512 * MIB);
+}

@@ -60,7 +60,8 @@ impl Resizes {
         let applied = if command.is_only_rates() {
             GrowDiskResponse::default()
         } else {
-            let after = command.size.or(before);
+            let recorded = self.cluster.state().vms.get(&vm).map(|vm| vm.spec.size());
+            let after = command.size.or(recorded.unwrap_or(before));
             self.complete_detached(Recorded { vm, before, after }, deadline)
                 .await?
         };
@@ -89,7 +90,8 @@ impl Resizes {
         })
     }
 
-    /// Fails before anything changes if the VM's node is needed and offline. Returns the present size.
+    /// Fails before anything changes if the VM's node is needed and offline. Returns the size that the guest may have now,
+    /// which the repetition of a shrink finds unchanged.
     async fn validate(
         &self,
         by: &Actor,
@@ -106,7 +108,7 @@ impl Resizes {
         if !command.is_only_rates() && is_running(vm) && vm.node != self.cluster.here() {
             self.cluster.client(&state, vm.node).await?;
         }
-        Ok(vm.spec.size())
+        Ok(vm.counted_size())
     }
 
     /// Runs [`Self::complete`] to its end even if the caller leaves, who would otherwise keep memory that no quota counts.
@@ -138,7 +140,10 @@ impl Resizes {
         };
 
         let result = match self.take_back(resize, kept).await {
-            Ok(()) => format!(
+            Ok(false) => {
+                "the recorded size is unchanged, and the VM's node asks the guest again".to_owned()
+            }
+            Ok(true) => format!(
                 "the VM is set back to {} vCPU and {}",
                 kept.cpus,
                 units::show_size(kept.memory_bytes)
@@ -167,17 +172,15 @@ impl Resizes {
             .into_inner())
     }
 
-    /// Records `size` in place of the requested one, unless another request has changed the VM since.
-    async fn take_back(&self, resize: Recorded, size: Size) -> Result<(), ApiError> {
+    /// Records `size` in place of the requested one, unless another request has changed the VM since. Returns whether
+    /// that has changed anything.
+    async fn take_back(&self, resize: Recorded, size: Size) -> Result<bool, ApiError> {
         // The guest may have used up the caller's time.
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
         let state = self.cluster.read(deadline).await?;
-        if state
-            .vms
-            .get(&resize.vm)
-            .is_none_or(|vm| vm.spec.size() != resize.after)
-        {
-            return Ok(());
+        let recorded = state.vms.get(&resize.vm).map(|vm| vm.spec.size());
+        if recorded != Some(resize.after) || size == resize.after {
+            return Ok(false);
         }
 
         let command = ResizeVm {
@@ -193,7 +196,7 @@ impl Resizes {
                 deadline,
             )
             .await??;
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -162,6 +162,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::EnableFeatures(_)
         | Command::ReportImage(_)
         | Command::ReportPorts(_)
+        | Command::ReportSize(_)
         | Command::ReportLayers(_)
         | Command::ReportDevices(_)
         | Command::ReportVms(_)

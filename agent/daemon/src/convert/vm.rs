@@ -34,6 +34,14 @@ pub fn vm(
     };
     let mut warnings = observed.map_or_else(Vec::new, |observed| observed.warnings.clone());
     warnings.extend(volume::warnings(state, vm));
+    if vm.kept_size.is_stated() {
+        let counted = vm.counted_size();
+        warnings.push(format!(
+            "quotas count it with {} vCPU and {} until its guest has shrunk",
+            counted.cpus,
+            units::show_size(counted.memory_bytes)
+        ));
+    }
     let steps = Steps::of(&vm.failed_steps);
     warnings.extend(steps.warnings);
 

@@ -25,6 +25,8 @@ pub(super) struct Attempt {
     pub size: GuestSize,
     pub are_cpus_enforced: bool,
     pub result: Result<(), SizeError>,
+    /// The memory slots that the guest can use after the attempt.
+    pub granted_slots: u32,
     pub ended_at: Instant,
 }
 

@@ -1,19 +1,20 @@
 //! Gives the guest of a VM with maxima the processors and the memory that the state names.
 //!
 //! The host grants memory before the guest plugs it, and takes it back after the guest has ejected it. In between, the
-//! grant says that it is changing, so that a later agent, or the node of a fork, repeats the request.
+//! grant says that it is changing, so that a later agent, or the node of a fork, repeats the request. The state
+//! learns the result, because quotas count what a guest has not given up.
 
 use std::time::Duration;
 
 use client::failure::chain;
-use domain::{VmId, VmSpec};
+use domain::{ReportSize, State, Vm, VmId, VmSpec, features::KEPT_SIZES};
 use guest::channel::{
     check::shown,
     message::{Resize, Resized, request::What},
     mux::Broken,
 };
 use os::process::ProcessId;
-use qemu::memory_slots::{Grant, GuestSize};
+use qemu::memory_slots::{Grant, GuestSize, SLOT_BYTES};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -31,6 +32,7 @@ use crate::{
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time limit for the guest's answer. A hundred emulated forks may be growing at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The end of the answer of every `fpguest` to a request that it does not know.
 const UNKNOWN_REQUEST: &str = "does not support this request";
 
@@ -64,40 +66,63 @@ pub async fn apply(cluster: &Cluster, id: VmId, handle: &VmHandle) -> Result<(),
     let Some((process, size)) = handle.process().zip(guest_size(&vm.spec)) else {
         return Ok(());
     };
-    if let Some(attempt) = last_attempt(handle, &vm.spec).filter(Attempt::is_current) {
-        return attempt.result;
-    }
 
-    // If this attempt is cancelled and the earlier size is recorded again, the guest may no longer have that size.
-    status.last.lock().take_if(|last| last.size != size);
-
-    let mut change = Change {
-        handle,
-        process,
-        size,
-        has_grown: false,
+    let attempt = match last_attempt(handle, &vm.spec).filter(Attempt::is_current) {
+        Some(attempt) => attempt,
+        None => {
+            // If this attempt is cancelled and the earlier size is recorded again, the guest may no longer have that size.
+            status.last.lock().take_if(|last| last.size != size);
+            let change = Change {
+                handle,
+                process,
+                size,
+                has_grown: false,
+                granted_slots: 0,
+            };
+            let attempt = change.attempt(&vm.spec).await;
+            *status.last.lock() = Some(attempt.clone());
+            attempt
+        }
     };
-    let are_cpus_enforced = change.limit_cpus(vm.spec.limits.cpu_percent).await;
-    let result = change.run().await.map_err(|problem| SizeError {
-        reason: chain(&problem),
-        has_grown: change.has_grown,
-    });
 
-    *status.last.lock() = Some(Attempt {
-        process,
-        size,
-        are_cpus_enforced,
-        result: result.clone(),
-        ended_at: Instant::now(),
-    });
-    result
+    // The turn is still held, so the guest cannot grow before the report.
+    if let Some(report) = due_report(&cluster.state(), &vm, &attempt)
+        && let Err(error) = cluster
+            .propose(None, report.into(), Instant::now() + REPORT_TIMEOUT)
+            .await
+    {
+        tracing::debug!(vm = %id, %error, "cannot report the size of a guest yet");
+    }
+    attempt.result
 }
 
 /// True if [`apply`] has work to do, and is not running.
-pub(super) fn is_due(handle: &VmHandle, spec: &VmSpec) -> bool {
-    spec.maxima.is_some()
-        && last_attempt(handle, spec).is_none_or(|attempt| !attempt.is_current())
+pub(super) fn is_due(state: &State, vm: &Vm, handle: &VmHandle) -> bool {
+    let is_open =
+        |attempt: Attempt| !attempt.is_current() || due_report(state, vm, &attempt).is_some();
+    vm.spec.maxima.is_some()
+        && last_attempt(handle, &vm.spec).is_none_or(is_open)
         && handle.attached.size.turn.try_lock().is_ok()
+}
+
+/// The report to send if the VM counts with less than its guest has, or with more than the guest has confirmed.
+fn due_report(state: &State, vm: &Vm, attempt: &Attempt) -> Option<ReportSize> {
+    let counted = vm.counted_size();
+    let kept_bytes = match attempt.result {
+        Ok(()) if vm.kept_size.is_stated() => 0,
+        Err(_)
+            if attempt.granted_slots > GuestSize::new(counted.cpus, counted.memory_bytes).slots =>
+        {
+            u64::from(attempt.granted_slots) * SLOT_BYTES
+        }
+        Ok(()) | Err(_) => return None,
+    };
+
+    state.has_feature(KEPT_SIZES).then_some(ReportSize {
+        vm: vm.id,
+        generation: vm.generation,
+        kept_bytes,
+    })
 }
 
 /// Says where a guest may have more or less than its size.
@@ -132,9 +157,28 @@ struct Change<'a> {
     size: GuestSize,
     /// See [`SizeError::has_grown`].
     has_grown: bool,
+    /// See [`Attempt::granted_slots`].
+    granted_slots: u32,
 }
 
 impl Change<'_> {
+    async fn attempt(mut self, spec: &VmSpec) -> Attempt {
+        let are_cpus_enforced = self.limit_cpus(spec.limits.cpu_percent).await;
+        let result = self.run().await.map_err(|problem| SizeError {
+            reason: chain(&problem),
+            has_grown: self.has_grown,
+        });
+
+        Attempt {
+            process: self.process,
+            size: self.size,
+            are_cpus_enforced,
+            result,
+            granted_slots: self.granted_slots,
+            ended_at: Instant::now(),
+        }
+    }
+
     /// Returns whether the limit is enforced.
     async fn limit_cpus(&self, own_percent: Option<u32>) -> bool {
         let cpus = self.size.cpus;
@@ -184,12 +228,14 @@ impl Change<'_> {
         result
     }
 
-    async fn grant(&self, new: Option<Grant>) -> Result<Grant, Problem> {
+    async fn grant(&mut self, new: Option<Grant>) -> Result<Grant, Problem> {
         let process = self.process;
-        Ok(self
+        let asked = self
             .handle
-            .ask(|done| VmCommand::Grant { process, new, done })
-            .await??)
+            .ask(|done| VmCommand::Grant { process, new, done });
+        let grant = asked.await??;
+        self.granted_slots = grant.slots();
+        Ok(grant)
     }
 
     async fn wait_for_contact(&self) -> Result<(), GuestUnreachable> {
