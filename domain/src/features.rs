@@ -64,6 +64,9 @@ pub const ISOLATION: &str = "isolation";
 /// After a shrink, a VM counts with its larger size until its node confirms the smaller one.
 pub const KEPT_SIZES: &str = "kept-sizes";
 
+/// A field marks the forks that resize a template. Before, a label did, which users could set.
+pub const RESIZING_FORKS: &str = "resizing-forks";
+
 /// A copy into a volume can name the owner of its files. Older agents would ignore that.
 pub const COPY_OWNERS: &str = "copy-owners";
 inventory::submit!(Feature(COPY_OWNERS));

@@ -78,7 +78,7 @@ pub use proposal::*;
 pub use published::Published;
 pub use quotas::*;
 pub use requests::{RequestRecord, Requests};
-pub use resized::{RESIZED_TTL, RESIZING_LABEL};
+pub use resized::RESIZED_TTL;
 pub use response::*;
 pub use restore_backup::Users;
 pub use retention::{BUILD_MARK, BUILD_PREFIX, Evictable, Retained, Retention};

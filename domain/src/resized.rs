@@ -1,19 +1,20 @@
 //! Resized snapshots: copies of a template whose guest already has another size, so that forks of that size need not
 //! change it. Each is an unnamed child of its template, and serves only its own owner.
 //!
-//! The API makes one with an ordinary fork and capture. The fork has the label [`RESIZING_LABEL`].
+//! The API makes one with an ordinary fork and capture. See [`State::resizes_template`].
 
 use std::sync::Arc;
 
 use crate::{
     command::Candidate,
+    features::RESIZING_FORKS,
     ids::SnapshotId,
     model::{Millis, Size, Snapshot, State, Vm},
     quotas::Usage,
 };
 
-/// Marks a fork that exists only to be captured. It gets neither an identity nor connections.
-pub const RESIZING_LABEL: &str = "forkypig/resizes-template";
+/// Marks a fork that resizes its template, in a cluster without [`RESIZING_FORKS`].
+const LEGACY_LABEL: &str = "forkypig/resizes-template";
 /// Milliseconds for which a resized snapshot stays without being forked.
 pub const RESIZED_TTL: Millis = 24 * 3_600_000;
 
@@ -21,13 +22,6 @@ pub const RESIZED_TTL: Millis = 24 * 3_600_000;
 const MAX_RESIZED: usize = 8;
 /// The owner's quota must have room for this many further forks and snapshots, so that no request fails for a cache.
 const QUOTA_HEADROOM: u32 = 8;
-
-impl Vm {
-    /// See [`RESIZING_LABEL`].
-    pub fn resizes_template(&self) -> bool {
-        self.spec.maxima.is_some() && self.labels.contains_key(RESIZING_LABEL)
-    }
-}
 
 impl Snapshot {
     /// True for a template whose guest may run for a moment without any effect outside. Users expect all other
@@ -43,6 +37,14 @@ impl Snapshot {
 }
 
 impl State {
+    /// True for a fork that exists only to be captured. It gets neither an identity nor connections.
+    pub fn resizes_template(&self, vm: &Vm) -> bool {
+        if self.has_feature(RESIZING_FORKS) {
+            return vm.is_resizing_fork;
+        }
+        vm.spec.maxima.is_some() && vm.labels.contains_key(LEGACY_LABEL)
+    }
+
     /// The resized snapshots of a template, of all owners.
     pub(crate) fn resized_of(&self, template: SnapshotId) -> impl Iterator<Item = &Arc<Snapshot>> {
         self.snapshots

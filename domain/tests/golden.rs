@@ -292,6 +292,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::durability::proposals());
     all.extend(samples::resources::proposals());
     all.extend(samples::isolation::proposals());
+    all.extend(samples::resizing::proposals());
     all
 }
 
@@ -300,7 +301,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 11] {
+fn third_states() -> [(String, State); 12] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -343,6 +344,10 @@ fn third_states() -> [(String, State); 11] {
         (
             features::ISOLATION.to_owned(),
             samples::isolation::added_to(full.clone()),
+        ),
+        (
+            features::KEPT_SIZES.to_owned(),
+            samples::resizing::added_to(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

@@ -67,13 +67,14 @@ pub(super) fn create_snapshot(
         group: None,
     };
     let outcome = begin(state, now, *operation, &vm, name.clone(), new);
+    let is_resized = state.resizes_template(&vm) && name.is_none();
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
         snapshot.life = *lifetime;
         snapshot.note = note.clone();
         snapshot.replicas = *replicas;
         snapshot.copies = copies;
-        snapshot.template.is_resized = vm.resizes_template() && name.is_none();
+        snapshot.template.is_resized = is_resized;
     }
     outcome
 }

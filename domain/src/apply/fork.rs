@@ -59,7 +59,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         node_labels: placement::lasting_labels(state, &command.constraints),
         ..origin.first_child(operation, &owner, now)
     };
-    let template = with_options(template, now, command)?;
+    let template = with_options(state, template, now, command)?;
     state.check_quota(&owner, origin.usage(count))?;
 
     let children = names.into_iter().zip(places);
@@ -172,7 +172,7 @@ fn resolve_origin(
 }
 
 /// Applies and validates the options that all children of a fork have in common.
-fn with_options(child: Vm, now: Millis, command: &Fork) -> Result<Vm, Rejection> {
+fn with_options(state: &State, child: Vm, now: Millis, command: &Fork) -> Result<Vm, Rejection> {
     let mut child = Vm {
         serving: Arc::clone(&command.serving),
         labels: command.labels.clone(),
@@ -185,11 +185,12 @@ fn with_options(child: Vm, now: Millis, command: &Fork) -> Result<Vm, Rejection>
         by_guest: command.by_guest,
         has_secrets: command.has_secrets,
         life: command.life,
+        is_resizing_fork: command.resizes_template,
         ..child
     };
     serving::check(&command.serving, &child)?;
     serving::begin(&mut child, now);
-    resized::isolate(&mut child);
+    resized::isolate(state, &mut child);
     Ok(child)
 }
 

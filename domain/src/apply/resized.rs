@@ -13,8 +13,8 @@ use crate::{
 };
 
 /// Takes all connections from a fork that resizes its template.
-pub(super) fn isolate(vm: &mut Vm) {
-    if vm.resizes_template() {
+pub(super) fn isolate(state: &State, vm: &mut Vm) {
+    if state.resizes_template(vm) {
         vm.spec.set_egress_policy(Arc::new(Policy::of(Scope::None)));
         vm.spec.publish.clear();
     }
@@ -33,7 +33,7 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
             && vm.spec.attachments == template.spec.attachments
     });
 
-    if vm.resizes_template() && !fits {
+    if state.resizes_template(vm) && !fits {
         return Err(wrong_state(vm, Problem::DiffersFromTemplate));
     }
     Ok(())

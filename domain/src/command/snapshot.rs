@@ -123,6 +123,8 @@ pub struct Fork {
     pub disk_bytes: u64,
     /// Changes the rate limits that the children inherit.
     pub rates: RateSettings,
+    /// See [`crate::State::resizes_template`].
+    pub resizes_template: bool,
     pub placing: Placing,
     /// How long the children are kept.
     pub life: Life,
@@ -326,6 +328,7 @@ layouts! {
         constraints, candidates, expires_at;
         1: attach in base, 2: serving in base, 3: egress in "egress",
         4: boots_disk in "boot-disk", 5: size in "sizes", 6: disk_bytes in "sizes", 7: rates in "rates",
+        8: resizes_template in "resizing-forks",
     }
     struct ForkGroup { operation, group, count, name, mode, life, candidates, expires_at }
     struct GroupCaptured { captured }

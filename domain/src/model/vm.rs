@@ -190,6 +190,8 @@ pub struct Vm {
     pub rollbacks: u64,
     /// What the guest may still have beyond the size of `spec`. A field that is not larger is 0.
     pub kept_size: Size,
+    /// Read it with [`crate::State::resizes_template`].
+    pub is_resizing_fork: bool,
 }
 
 /// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
@@ -348,6 +350,7 @@ impl Vm {
             resumes: 0,
             rollbacks: 0,
             kept_size: Size::default(),
+            is_resizing_fork: false,
             serving: Arc::default(),
         }
     }
@@ -447,7 +450,7 @@ layouts! {
         group;
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
-        8: kept_size in "kept-sizes",
+        8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
     }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }

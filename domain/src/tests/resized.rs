@@ -11,10 +11,14 @@ const LARGE: Size = Size {
 fn world() -> (World, SnapshotId) {
     let mut world = World::new();
     world.state.version = version::THIRD;
-    world
-        .state
-        .features
-        .extend([features::TEMPLATES, features::SIZES].map(str::to_owned));
+    world.state.features.extend(
+        [
+            features::TEMPLATES,
+            features::SIZES,
+            features::RESIZING_FORKS,
+        ]
+        .map(str::to_owned),
+    );
 
     let vm = world.running("vm");
     world.state.vms.change(&vm, |vm| {
@@ -37,14 +41,16 @@ fn tag(world: &mut World) {
     });
 }
 
-fn fork(world: &mut World, name: &str, size: Size, labels: Labels) -> Arc<Vm> {
+fn fork(world: &mut World, name: &str, size: Size, resizes_template: bool) -> Arc<Vm> {
     let source = ForkSource::Snapshot {
         snapshot: "job".into(),
         vm: None,
     };
     let command = Fork {
         size,
-        labels,
+        resizes_template,
+        // Only the field counts.
+        labels: [("forkypig/resizes-template".to_owned(), String::new())].into(),
         ..world.fork_command(source, 1, Some(name))
     };
     let operation = world.begun(command);
@@ -54,12 +60,7 @@ fn fork(world: &mut World, name: &str, size: Size, labels: Labels) -> Arc<Vm> {
 
 /// Does what the API does up to the capture, and returns that command.
 fn begin_resizing(world: &mut World) -> CreateSnapshot {
-    let vm = fork(
-        world,
-        "resizing",
-        LARGE,
-        [(RESIZING_LABEL.to_owned(), String::new())].into(),
-    );
+    let vm = fork(world, "resizing", LARGE, true);
     assert_eq!(vm.spec.network, Network::User { egress: false });
     CreateSnapshot {
         life: Life::Until(world.now + RESIZED_TTL),
@@ -94,7 +95,7 @@ fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
     assert_eq!(world.state.resized_for(&template, owner, LARGE, &[]), None);
 
     world.now += RESIZED_TTL * 3 / 4;
-    let large = fork(&mut world, "large", LARGE, Labels::new());
+    let large = fork(&mut world, "large", LARGE, false);
     assert_eq!(large.source, VmSource::Snapshot(resized));
     assert_eq!(large.spec.network, template.spec.network);
     assert_eq!(large.parent.as_ref(), Some(&template.vm));
@@ -103,12 +104,7 @@ fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
         []
     );
 
-    let other = fork(
-        &mut world,
-        "other",
-        Size { cpus: 3, ..LARGE },
-        Labels::new(),
-    );
+    let other = fork(&mut world, "other", Size { cpus: 3, ..LARGE }, false);
     assert_eq!(other.source, VmSource::Snapshot(id));
 }
 
@@ -131,7 +127,7 @@ fn a_resized_snapshot_ends_with_its_template_and_its_last_fork() {
     let (mut world, _) = world();
     tag(&mut world);
     make_resized(&mut world);
-    fork(&mut world, "large", LARGE, Labels::new());
+    fork(&mut world, "large", LARGE, false);
 
     let refusal = world.refused(DeleteSnapshot {
         snapshot: "job".into(),
@@ -145,4 +141,15 @@ fn a_resized_snapshot_ends_with_its_template_and_its_last_fork() {
     assert_eq!(world.state.snapshots.len(), 2);
     world.delete("large");
     assert_eq!(world.state.snapshots.len(), 0);
+}
+
+#[test]
+fn a_label_is_a_switch_only_until_all_agents_know_the_field() {
+    let (mut world, _) = world();
+    let vm = fork(&mut world, "labelled", LARGE, false);
+    assert_eq!(vm.spec.network, Network::User { egress: true });
+    world.capture("labelled", Some("named"));
+
+    world.state.features.remove(features::RESIZING_FORKS);
+    assert!(world.state.resizes_template(&vm));
 }

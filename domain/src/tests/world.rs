@@ -236,6 +236,7 @@ impl World {
             size: Default::default(),
             disk_bytes: 0,
             rates: Default::default(),
+            resizes_template: false,
         }
     }
 

@@ -10,6 +10,7 @@ pub mod gateway;
 pub mod history;
 pub mod isolation;
 pub mod memory_layers;
+pub mod resizing;
 pub mod resources;
 mod states;
 pub mod templates;

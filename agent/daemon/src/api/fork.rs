@@ -189,6 +189,16 @@ fn expected_nodes(state: &State, by: &Actor, command: &Fork) -> Result<Vec<NodeI
 /// For each node to which a fork was announced, the time at which it received the announcement.
 type Announcements = BTreeMap<NodeId, oneshot::Receiver<Instant>>;
 
+/// Who asks for a fork.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Requester {
+    User,
+    /// The guest of the source VM.
+    Guest,
+    /// The agent itself, to make a resized snapshot of a template.
+    Resizer,
+}
+
 from_node! {
     /// Handles requests for forks.
     Forker {
@@ -201,17 +211,16 @@ from_node! {
 }
 
 impl Forker {
-    /// Forks a VM or snapshot, and waits until all children have started or failed. `by_guest` is true if a guest forks
-    /// its own VM.
+    /// Forks a VM or snapshot, and waits until all children have started or failed.
     pub(super) async fn fork(
         &self,
         by: &Actor,
         mut request: ForkRequest,
-        by_guest: bool,
+        requester: Requester,
         arrived: Instant,
         deadline: Instant,
     ) -> Result<ForkResponse, ApiError> {
-        let mut command = self.validate(by, &request, by_guest, deadline).await?;
+        let mut command = self.validate(by, &request, requester, deadline).await?;
         if let ForkSource::Vm(vm) = &command.source {
             self.waker.wake_named(by, vm, deadline).await?;
         }
@@ -256,7 +265,7 @@ impl Forker {
         &self,
         by: &Actor,
         request: &ForkRequest,
-        by_guest: bool,
+        requester: Requester,
         deadline: Instant,
     ) -> Result<Fork, ApiError> {
         has_room(&self.host)?;
@@ -300,7 +309,8 @@ impl Forker {
             paused: request.paused,
             labels: request.labels.clone(),
             settings: request.settings.clone(),
-            by_guest,
+            by_guest: requester == Requester::Guest,
+            resizes_template: requester == Requester::Resizer,
             has_secrets: false,
             boots_disk: request.boot_disk,
             size: Size {

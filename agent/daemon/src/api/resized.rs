@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use domain::{
-    Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, Note, OperationId, RESIZED_TTL,
-    RESIZING_LABEL, Size, SnapshotId, State, VmId,
+    Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, Note, OperationId, RESIZED_TTL, Size,
+    SnapshotId, State, VmId, features::RESIZING_FORKS,
 };
 use proto::v1::{ForkRequest, ForkResponse, Keep, keep::HowLong};
 use tokio::time::{Instant, sleep};
@@ -16,7 +16,7 @@ use super::{
     call::new_request_key,
     cluster_access::ClusterAccess,
     coordinator::{Coordinator, OPERATION_TIMEOUT, failure},
-    fork::Forker,
+    fork::{Forker, Requester},
 };
 use crate::{errors::ApiError, node::from_node, tasks::TaskTracker};
 
@@ -66,7 +66,8 @@ impl Order {
     fn is_open(&self, state: &State) -> bool {
         let owner = &self.by.owner;
         let template = state.snapshots.get(&self.template);
-        template.is_some_and(|template| state.wants_resized(template, owner, self.size))
+        state.has_feature(RESIZING_FORKS)
+            && template.is_some_and(|template| state.wants_resized(template, owner, self.size))
             && state.vms.named(owner, &self.vm_name()).is_none()
     }
 }
@@ -98,7 +99,7 @@ impl ResizedSnapshots {
         let forked = self.forker.fork(
             &order.by,
             fork_request(order),
-            false,
+            Requester::Resizer,
             Instant::now(),
             deadline,
         );
@@ -155,7 +156,6 @@ fn fork_request(order: &Order) -> ForkRequest {
         source: format!("@{}", order.template),
         count: 1,
         name: order.vm_name(),
-        labels: [(RESIZING_LABEL.to_owned(), order.template.to_string())].into(),
         cpus: order.size.cpus,
         memory_bytes: order.size.memory_bytes,
         keep: Some(Keep {

@@ -35,7 +35,7 @@ use super::{
     console, console_log,
     disk_space::has_room,
     first_boot::check_container_settings,
-    fork::Forker,
+    fork::{Forker, Requester},
     gateway::serving,
     group::{self, Groups},
     guest::access::Guests,
@@ -298,7 +298,7 @@ impl VmService for VmApi {
         let by = for_owner(by, &request.owner)?;
         let forked = self
             .forker
-            .fork(&by, request, false, arrived, deadline)
+            .fork(&by, request, Requester::User, arrived, deadline)
             .await?;
         self.resized.note_fork(&by, &forked);
         Ok(Response::new(forked))

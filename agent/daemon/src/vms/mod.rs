@@ -285,7 +285,7 @@ impl Vms {
                 &self.engine.search.read(),
             ),
             is_qemu: agent == Some(GuestAgent::Qemu),
-            is_withheld: vm.resizes_template(),
+            is_withheld: state.resizes_template(vm),
             first_boot: identity::first_boot(vm),
             volumes: identity::VolumeRoutes::of(state, vm, boot),
         });

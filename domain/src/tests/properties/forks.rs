@@ -48,6 +48,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     size: Default::default(),
                     disk_bytes: 0,
                     rates: Default::default(),
+                    resizes_template: false,
                 }
                 .into()
             },

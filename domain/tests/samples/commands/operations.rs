@@ -47,6 +47,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
             size: Default::default(),
             disk_bytes: 0,
             rates: Default::default(),
+            resizes_template: false,
         }
         .into()
     };

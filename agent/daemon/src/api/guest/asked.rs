@@ -14,7 +14,10 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    api::{cluster_access::ClusterAccess, fork::Forker},
+    api::{
+        cluster_access::ClusterAccess,
+        fork::{Forker, Requester},
+    },
     errors::ApiError,
     node::from_node,
     tasks::TaskTracker,
@@ -162,7 +165,7 @@ impl GuestRequests {
             None => return Err(ForkError::Deleted),
         };
         self.forker
-            .fork(&by, request, true, now, deadline)
+            .fork(&by, request, Requester::Guest, now, deadline)
             .await
             .map_err(ForkError::Api)
     }

@@ -277,6 +277,7 @@ impl World {
             labels: Labels::new(),
             settings: Labels::new(),
             by_guest: false,
+            resizes_template: false,
             boots_disk: false,
             has_secrets: false,
             placing: placing.clone(),

@@ -122,6 +122,7 @@ impl FakeHost {
                 labels: Labels::new(),
                 settings: Labels::new(),
                 by_guest: false,
+                resizes_template: false,
                 boots_disk: false,
                 has_secrets: false,
                 placing: Placing::WithSource,
