@@ -1,4 +1,4 @@
-//! Requests to the S3 service or the folder at a location. Each has a time limit, and a few quick retries.
+//! Requests to the S3 service or the folder at a location.
 
 use std::{fs, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
@@ -14,28 +14,24 @@ use object_store::{
 use reqwest::Url;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 
-use crate::{
-    errors::{BucketError, is_broken_connection},
-    secrets::Credentials,
-};
+use crate::{errors::BucketError, secrets::Credentials, transport::Connector};
 
-/// Time limit for a request about one object, with its retries.
+/// Time limit for a request about one object in a folder.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit for listing or deleting many objects.
+/// Time limit for listing or deleting many objects in a folder.
 const BULK_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Maximum number of threads that a folder whose server hangs can block.
 const FOLDER_THREADS: usize = 64;
 
-/// How often a request is repeated as a whole.
-const REPEATS: usize = 3;
+/// For a service that refuses requests or connections. Callers that can wait longer repeat their request.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(20),
         max_backoff: Duration::from_millis(500),
         base: 3.0,
     },
-    max_retries: 6,
-    retry_timeout: Duration::from_secs(3),
+    max_retries: 100,
+    retry_timeout: Duration::from_secs(5),
 };
 
 /// An object in a listing.
@@ -219,34 +215,17 @@ impl Backend {
         let send = || send(Arc::clone(&self.store), join(&self.prefix, name));
 
         let answer = match &self.kind {
-            Kind::S3 => timeout(limit, repeating_broken(send)).await,
-            Kind::Folder { threads } => {
-                timeout(limit, holding_thread(Arc::clone(threads), send())).await
-            }
+            Kind::S3 => send().await,
+            Kind::Folder { threads } => timeout(limit, holding_thread(Arc::clone(threads), send()))
+                .await
+                .map_err(|_| BucketError::Silent)?,
         };
-
-        answer
-            .map_err(|_| BucketError::Silent)?
-            .map_err(|error| BucketError::of(name, &error))
+        answer.map_err(|error| BucketError::of(name, &error))
     }
 }
 
 fn join(prefix: &Path, name: &str) -> Path {
     prefix.parts().chain(Path::from(name).parts()).collect()
-}
-
-/// `object_store` repeats neither a listing nor a deletion whose connection breaks.
-async fn repeating_broken<T, Answer: Future<Output = object_store::Result<T>>>(
-    send: impl Fn() -> Answer,
-) -> object_store::Result<T> {
-    for _ in 0..REPEATS {
-        match send().await {
-            Err(error) if is_broken_connection(&error) => {}
-            answer => return answer,
-        }
-    }
-
-    send().await
 }
 
 /// A call of the file system cannot be cancelled, so it keeps its permit after the caller has given up.
@@ -304,7 +283,7 @@ fn s3_client(
             AmazonS3ConfigKey::Client(ClientConfigKey::ConnectTimeout),
             "3s",
         )
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "90s")
+        .with_http_connector(Connector)
         // Objects are authenticated by their encryption, so hashing them for the signature would add nothing.
         .with_unsigned_payload(true);
 

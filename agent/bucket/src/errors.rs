@@ -44,6 +44,8 @@ pub enum BucketError {
     Denied(String),
     #[error("the store does not answer")]
     Silent,
+    #[error("the store asks for fewer requests, or is briefly unavailable: {0}")]
+    Busy(String),
     #[error("the store cannot be used: {0}")]
     Failed(String),
 }
@@ -59,6 +61,8 @@ impl BucketError {
                 Self::Failed("the bucket does not exist (NoSuchBucket)".to_owned())
             }
             _ if is_beyond_end(&cause) => Self::Damaged(name.to_owned()),
+            _ if is_silence(error) => Self::Silent,
+            _ if cause.starts_with("503 ") || cause.starts_with("429 ") => Self::Busy(cause),
             NotFound { .. } => Self::Missing(name.to_owned()),
             PermissionDenied { .. } | Unauthenticated { .. } => Self::Denied(cause),
             _ => Self::Failed(cause),
@@ -66,10 +70,10 @@ impl BucketError {
     }
 }
 
-pub(crate) fn is_broken_connection(error: &object_store::Error) -> bool {
+fn is_silence(error: &object_store::Error) -> bool {
     causes(error)
         .find_map(|cause| cause.downcast_ref::<HttpError>())
-        .is_some_and(|http| !matches!(http.kind(), HttpErrorKind::Connect | HttpErrorKind::Timeout))
+        .is_some_and(|http| http.kind() == HttpErrorKind::Timeout)
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {

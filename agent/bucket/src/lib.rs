@@ -9,6 +9,7 @@ mod owner;
 mod secrets;
 #[cfg(test)]
 mod tests;
+mod transport;
 
 pub use self::{
     backend::{Listed, check_location, clusters},

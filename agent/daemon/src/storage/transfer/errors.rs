@@ -44,6 +44,14 @@ impl FetchError {
     pub(super) fn is_damage(&self) -> bool {
         matches!(self, Self::Bucket(error) if error.is_damage())
     }
+
+    /// True if the bucket has asked to try again later.
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(
+            self,
+            Self::Bucket(StoredError::Bucket(BucketError::Busy(_)))
+        )
+    }
 }
 
 impl From<StoredError> for FetchError {

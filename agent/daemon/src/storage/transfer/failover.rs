@@ -16,6 +16,10 @@ use crate::helpers::lazy_files::Served;
 
 /// How long to retry a file while no data arrives.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Replaces [`TIMEOUT`] while the bucket asks to try again. This is the time that an operation has.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Replaces [`TIMEOUT`] for a bucket that has sent nothing yet. Its client has repeated each request.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// Replaces [`TIMEOUT`] while no source is expected to work soon.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -99,7 +103,7 @@ impl Fetch<'_> {
             return Err(FetchFailure::Lost { file });
         }
 
-        if silence < self.timeout(is_damaged, served) && !has_failed_here {
+        if silence < self.timeout(problems, served) && !has_failed_here {
             tracing::debug!(file, problem, "trying again to fetch a file");
         } else if served.is_some() {
             tracing::warn!(
@@ -135,21 +139,30 @@ impl Fetch<'_> {
                 .is_some_and(|working| problems.iter().all(|(source, _)| !working.contains(source)))
     }
 
-    fn timeout(&self, is_damaged: bool, served: Option<&Served>) -> Duration {
+    fn timeout(&self, problems: &[(Source, FetchError)], served: Option<&Served>) -> Duration {
         if matches!(self.wanted.file, FileName::WorkingSet(_)) {
             return Duration::ZERO;
         }
+        if served.is_none() && problems.iter().any(|(_, error)| error.is_busy()) {
+            return BUSY_TIMEOUT;
+        }
 
+        let is_damaged = problems.iter().any(|(_, error)| error.is_damage());
         let is_move = matches!(self.wanted.sources, Sources::Node(_));
         let is_under_way = served.is_some() || self.heard.lock().is_some() && !is_damaged;
         let heartbeats = &self.storage.cluster.heartbeats;
-        let may_return = self
-            .candidates()
-            .all()
+        let sources = self.candidates().all();
+        let may_return = sources
             .iter()
             .any(|source| matches!(source, Source::Node(node) if !heartbeats.is_away(*node)));
+        let has_bucket = sources
+            .iter()
+            .any(|source| matches!(source, Source::Bucket(_)));
+
         if is_move || is_under_way || may_return {
             TIMEOUT
+        } else if has_bucket && !is_damaged {
+            BUCKET_TIMEOUT
         } else {
             SHORT_TIMEOUT
         }
@@ -165,6 +178,23 @@ impl Fetch<'_> {
             Source::Node(node) => format!("node {}: {}", state.node_name(*node), chain(error)),
             Source::Bucket(_) => chain(error),
         });
-        Vec::from_iter(BTreeSet::from_iter(answers)).join("; ")
+
+        // A silent store can use up the time, so that nodes which have failed before are not asked again.
+        let is_about_store = problems
+            .iter()
+            .all(|(source, _)| matches!(source, Source::Bucket(_)));
+        let others = self
+            .candidates()
+            .all()
+            .into_iter()
+            .filter(|_| is_about_store);
+        let others = others.filter_map(|source| match source {
+            Source::Node(node) => Some(format!(
+                "node {} has it, but does not answer",
+                state.node_name(node)
+            )),
+            Source::Bucket(_) => None,
+        });
+        Vec::from_iter(BTreeSet::from_iter(answers.chain(others))).join("; ")
     }
 }

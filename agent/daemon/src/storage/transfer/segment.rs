@@ -4,15 +4,13 @@ use std::{
     fs::File,
     ops::Range,
     sync::{Arc, atomic::Ordering},
-    time::Duration,
 };
 
-use bucket::{BucketError, Objects};
 use domain::{NodeId, UploadId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use os::failpoint;
 use proto::peer::{ByteRange, DescribeFileRequest, ReadFileRequest, ReadFileResponse};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::Streaming;
 
 use super::{
@@ -28,9 +26,6 @@ use crate::{blocking::blocking, metrics};
 
 /// Maximum number of concurrent requests to the bucket for one segment.
 const RUNS: usize = 16;
-/// If an index takes longer than this, a small request shows whether the bucket answers at all.
-const PROBE_AFTER: Duration = Duration::from_secs(1);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Fetch<'_> {
     pub(super) async fn size_at(&self, source: Source) -> Result<u64, FetchError> {
@@ -157,9 +152,7 @@ impl Fetch<'_> {
         segment: Segment,
     ) -> Result<u64, FetchError> {
         let objects = self.storage.cluster.bucket()?;
-        let sealed = timeout(SILENCE, stored.get(&objects, &run))
-            .await
-            .map_err(|_| BucketError::Silent)??;
+        let sealed = stored.get(&objects, &run).await?;
         metrics::downloaded(sealed.len());
         self.note_moved(sealed.len());
 
@@ -172,25 +165,13 @@ impl Fetch<'_> {
 
     async fn stored_file(&self, upload: UploadId) -> Result<Arc<StoredFile>, FetchError> {
         let objects = self.storage.cluster.bucket()?;
-        tokio::select! {
-            biased;
-            stored = self.read_index_once(&objects, upload) => stored,
-            () = until_silent(&objects) => Err(BucketError::Silent.into()),
-        }
-    }
-
-    async fn read_index_once(
-        &self,
-        objects: &Objects,
-        upload: UploadId,
-    ) -> Result<Arc<StoredFile>, FetchError> {
         let _only_reader = self.reading_index.lock().await;
         let known = self.stored.lock().clone();
         if let Some(stored) = known.filter(|stored| stored.upload == upload) {
             return Ok(stored);
         }
 
-        let stored = Arc::new(StoredFile::open(objects, upload).await?);
+        let stored = Arc::new(StoredFile::open(&objects, upload).await?);
         *self.stored.lock() = Some(Arc::clone(&stored));
         Ok(stored)
     }
@@ -216,14 +197,6 @@ impl Fetch<'_> {
         self.progress
             .moved
             .fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-}
-
-/// Ends when an index has taken too long. It can have several MiB, so a slow bucket gets more time than a silent one.
-async fn until_silent(objects: &Objects) {
-    sleep(PROBE_AFTER).await;
-    if timeout(PROBE_TIMEOUT, objects.owner()).await.is_ok() {
-        sleep(SILENCE).await;
     }
 }
 

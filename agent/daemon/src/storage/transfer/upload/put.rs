@@ -154,7 +154,10 @@ pub(super) async fn retry<T, E: Into<StoredError>, Answer: Future<Output = Resul
     for pause in RETRY_PAUSES {
         match request().await.map_err(Into::into) {
             Err(StoredError::Bucket(
-                error @ (BucketError::Failed(_) | BucketError::Silent | BucketError::Denied(_)),
+                error @ (BucketError::Failed(_)
+                | BucketError::Silent
+                | BucketError::Busy(_)
+                | BucketError::Denied(_)),
             )) => {
                 storage.transfers.uploads.note_failure(error.to_string());
             }
