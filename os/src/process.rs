@@ -222,6 +222,34 @@ pub fn cpu_time(pid: u32) -> io::Result<Duration> {
     ))
 }
 
+/// Tells whether a process is slow because it waits for pages of files, such as those that are still being downloaded.
+#[derive(Debug)]
+pub struct Paging {
+    pid: u32,
+    faults: Option<String>,
+}
+
+impl Paging {
+    pub fn of(pid: u32) -> Self {
+        Self { pid, faults: None }
+    }
+
+    /// True if a page has arrived for the process since the last call. The first call only finds that any has.
+    pub fn has_advanced(&mut self) -> bool {
+        let faults = stat_field(self.pid, 12).ok().filter(|count| count != "0");
+        faults.is_some() && std::mem::replace(&mut self.faults, faults) != self.faults
+    }
+
+    /// True if a thread of the process waits for a file now.
+    pub fn is_waiting(&self) -> bool {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid));
+        threads.into_iter().flatten().flatten().any(|thread| {
+            let id = thread.file_name().to_str().and_then(|id| id.parse().ok());
+            id.is_some_and(|id| stat_field(id, 3).is_ok_and(|state| state == "D"))
+        })
+    }
+}
+
 fn stat_field(pid: u32, field: usize) -> io::Result<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     stat.rsplit_once(')')

@@ -18,6 +18,7 @@ use std::{
     collections::VecDeque,
     io,
     path::Path,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -26,6 +27,7 @@ use std::{
 };
 
 use futures::StreamExt as _;
+use os::process::Paging;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -37,6 +39,7 @@ use tokio::{
     },
     sync::{mpsc, oneshot},
     task::JoinHandle,
+    time::Instant,
 };
 use tokio_util::codec::{FramedRead, LinesCodec};
 
@@ -54,6 +57,9 @@ pub use self::{
 
 /// Timeout of a command. Longer operations are started by a command and report their end as an event.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A process that waits for pages of its guest gets a time limit this many times at most.
+pub(crate) const MAX_PERIODS: u32 = 6;
 
 /// Capacity of the event channel. QEMU sends a handful of events for each command.
 const EVENTS: usize = 256;
@@ -96,6 +102,8 @@ pub struct Qmp {
     write: tokio::sync::Mutex<OwnedWriteHalf>,
     waiting: Arc<Waiting>,
     version: String,
+    /// QEMU's process.
+    pid: u32,
     reader: JoinHandle<()>,
     /// Id of the next command. Each session starts with a number that earlier sessions have most likely not used.
     next: AtomicU64,
@@ -258,6 +266,7 @@ impl Qmp {
     /// runs; `timeout` is the time limit for that.
     pub async fn connect(
         socket: &Path,
+        pid: u32,
         timeout: Duration,
     ) -> Result<(Self, mpsc::Receiver<Event>), QmpError> {
         let greet = async {
@@ -288,6 +297,7 @@ impl Qmp {
             write: tokio::sync::Mutex::new(write),
             waiting,
             version: format!("{}.{}.{}", version.major, version.minor, version.micro),
+            pid,
             reader,
             next: AtomicU64::new(first_id()),
             is_broken: AtomicBool::new(false),
@@ -321,21 +331,40 @@ impl Qmp {
             ));
         }
 
-        match tokio::time::timeout(COMMAND_TIMEOUT, self.exchange(command, arguments)).await {
-            Ok(Ok(Ok(value))) => Ok(value),
-            Ok(Ok(Err(refusal))) => Err(QmpError::Refused {
+        match self.exchange_in_time(command, arguments).await? {
+            Ok(value) => Ok(value),
+            Err(refusal) => Err(QmpError::Refused {
                 command,
                 reason: refusal.desc.trim_end().to_owned(),
             }),
-            Ok(Err(error)) => Err(failed(command, error)),
-            Err(_) => {
-                self.is_broken.store(true, Ordering::Relaxed);
-                Err(QmpError::TimedOut {
-                    command,
-                    timeout: COMMAND_TIMEOUT,
-                })
+        }
+    }
+
+    /// QEMU answers nothing while a device waits for guest memory, which may come over a slow link. So the time limit
+    /// begins again while pages arrive. A guest that continues may have to wait long for its first page.
+    async fn exchange_in_time(
+        &self,
+        command: &'static str,
+        arguments: Value,
+    ) -> Result<Answer, QmpError> {
+        let mut answer = pin!(self.exchange(command, arguments));
+        let mut paging = Paging::of(self.pid);
+        let begun = Instant::now();
+        for _ in 0..MAX_PERIODS {
+            if let Ok(answer) = tokio::time::timeout(COMMAND_TIMEOUT, &mut answer).await {
+                return answer.map_err(|error| failed(command, error));
+            }
+            let is_starting = command == Cont::NAME && paging.is_waiting();
+            if !paging.has_advanced() && !is_starting {
+                break;
             }
         }
+
+        self.is_broken.store(true, Ordering::Relaxed);
+        Err(QmpError::TimedOut {
+            command,
+            timeout: begun.elapsed(),
+        })
     }
 
     /// Sends a command and waits for its answer.
@@ -419,7 +448,7 @@ mod tests {
             peer.done(id).await;
             peer
         };
-        let connected = Qmp::connect(&path, COMMAND_TIMEOUT);
+        let connected = Qmp::connect(&path, 0, COMMAND_TIMEOUT);
         let (connected, peer) = tokio::join!(connected, peer);
         let (qmp, events) = connected.unwrap();
         assert_eq!(qmp.version(), "10.0.2");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use os::failpoint;
+use os::{failpoint, process::Paging};
 use tokio::time::Instant;
 
 use super::{
@@ -21,7 +21,7 @@ use crate::{
     names::StreamName,
     preload::Library,
     qmp::{
-        BlockdevSetActive, Capability, Event, MigrateIncoming, MigrateSetCapabilities,
+        BlockdevSetActive, Capability, Event, MAX_PERIODS, MigrateIncoming, MigrateSetCapabilities,
         MigrationStatus, Qmp, QmpError, QueryMigrate, QueryRamblock,
     },
     shared_memory,
@@ -170,7 +170,19 @@ async fn start_migration(vm: &Instance, stream: &CheckedStream) -> Result<(), Ma
     loading.map(drop)
 }
 
+/// Devices read guest memory while they are loaded, which may come over a slow link.
 async fn wait_for_migration(vm: &mut Instance) -> Result<(), MachineError> {
+    let mut paging = Paging::of(vm.process.id().pid);
+    for _ in 1..MAX_PERIODS {
+        match wait_one_period(vm).await {
+            Err(MachineError::TimedOut(_)) if paging.has_advanced() || paging.is_waiting() => {}
+            outcome => return outcome,
+        }
+    }
+    wait_one_period(vm).await
+}
+
+async fn wait_one_period(vm: &mut Instance) -> Result<(), MachineError> {
     let deadline = Instant::now() + LOAD_TIMEOUT;
     loop {
         match vm.event(deadline, "the load of a snapshot").await? {

@@ -129,7 +129,7 @@ pub(super) async fn adopt(
         .map_err(system("cannot open the console"))?;
     let port = connect_port(&dir, &record.hardware, port).await?;
     let socket = dir.socket("qmp").map_err(system(NO_SOCKETS))?;
-    let (qmp, events) = Qmp::connect(socket.path(), ADOPT_TIMEOUT).await?;
+    let (qmp, events) = Qmp::connect(socket.path(), process.id().pid, ADOPT_TIMEOUT).await?;
 
     let card = (record.is_confined && record.hardware.devices.contains(&Device::Network))
         .then(|| network_link.attach(&dir, process.id()))
@@ -306,7 +306,7 @@ async fn connect(
     .map_err(system("cannot open the console"))?;
     let port = connect_port(dir, &launch.hardware, launch.port.as_ref()).await?;
     let card = connect_card(dir, launch, process)?;
-    let (qmp, events) = Qmp::connect(sockets.qmp.path(), START_TIMEOUT).await?;
+    let (qmp, events) = Qmp::connect(sockets.qmp.path(), process.pid, START_TIMEOUT).await?;
 
     if launch.start.boots() {
         let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);

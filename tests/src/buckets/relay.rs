@@ -1,4 +1,4 @@
-//! An HTTP relay that delays, refuses and breaks requests, and counts their bytes.
+//! An HTTP relay that delays, throttles, holds, refuses and breaks requests, and counts their bytes.
 
 use std::{
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
@@ -8,9 +8,13 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use crate::random::Random;
+
+/// Bytes that a connection sends in its turn on a limited link.
+const PIECE: usize = 16 << 10;
 const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 36\r\n\r\n<Error><Code>SlowDown</Code></Error>";
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,8 +25,26 @@ pub struct Faults {
     pub refuse_every: u64,
     /// One in this many requests loses its connection within its body or its answer. Zero means none.
     pub break_every: u64,
+    /// One in this many requests gets no answer, and its connection stays open. Zero means none.
+    pub hold_every: u64,
     /// Requests wait until this is false again.
     pub is_silent: bool,
+    /// Bytes per second that all connections share. Zero means no limit.
+    pub rate: u64,
+    /// With a seed, the faulty requests and each delay are chosen at random.
+    pub seed: Option<u64>,
+}
+
+impl Faults {
+    /// Returns the number by which a request meets the faults, and its delay.
+    fn draw(&self, request: u64) -> (u64, Duration) {
+        let Some(seed) = self.seed else {
+            return (request, self.delay);
+        };
+        let mut random = Random::new((seed << 32) + request);
+        let share = random.below(200) as f64 / 100.0;
+        (1 + random.below(u32::MAX.into()), self.delay.mul_f64(share))
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -38,6 +60,8 @@ pub struct Traffic {
 struct Control {
     faults: Faults,
     traffic: Traffic,
+    /// When the link has sent all pieces that have their turn.
+    free_at: Option<Instant>,
     has_ended: bool,
 }
 
@@ -55,6 +79,27 @@ impl SharedControl {
         traffic.requests += 1;
         traffic.uploaded += body_bytes as u64;
         traffic.requests
+    }
+
+    /// Writes at the link's rate.
+    fn send(&self, mut stream: &TcpStream, bytes: &[u8]) -> io::Result<()> {
+        if self.lock().faults.rate == 0 {
+            return stream.write_all(bytes);
+        }
+
+        for piece in bytes.chunks(PIECE) {
+            let now = Instant::now();
+            let mut control = self.lock();
+            let duration =
+                (Duration::from_secs(piece.len() as u64)).checked_div(control.faults.rate as u32);
+            let sent_at = control.free_at.unwrap_or(now).max(now) + duration.unwrap_or_default();
+            control.free_at = Some(sent_at);
+            drop(control);
+
+            thread::sleep(sent_at - now);
+            stream.write_all(piece)?;
+        }
+        Ok(())
     }
 }
 
@@ -153,8 +198,12 @@ impl Connection {
                 thread::sleep(Duration::from_millis(50));
             }
             let faults = self.control.lock().faults;
-            thread::sleep(faults.delay);
+            let (number, delay) = faults.draw(number);
+            thread::sleep(delay);
 
+            if number.is_multiple_of(faults.hold_every) {
+                return io::copy(&mut requests, &mut io::sink()).map(drop);
+            }
             if number.is_multiple_of(faults.refuse_every) {
                 (&self.client).write_all(REFUSAL)?;
                 continue;
@@ -168,7 +217,7 @@ impl Connection {
             if breaks && !body.is_empty() && number.is_multiple_of(2 * faults.break_every) {
                 return (&self.server).write_all(&body[..body.len() / 2]);
             }
-            (&self.server).write_all(&body)?;
+            self.control.send(&self.server, &body)?;
         }
     }
 
@@ -182,7 +231,7 @@ impl Connection {
             }
 
             self.control.lock().traffic.downloaded += count as u64;
-            (&self.client).write_all(&buffer[..count])?;
+            self.control.send(&self.client, &buffer[..count])?;
         }
     }
 }

@@ -14,14 +14,7 @@ use harness::{
     wait_for,
 };
 
-/// Prunes until the first node has no file of an image, a snapshot or a VM.
-fn evict_all(cluster: &Cluster) -> anyhow::Result<()> {
-    sync(cluster)?;
-    wait_for("the eviction of all files", TIMEOUT, || {
-        json(cluster, "prune")?;
-        Ok(files(cluster, 1)?.is_empty().then_some(()))
-    })
-}
+use crate::store_folder::evict_all;
 
 #[test]
 fn a_node_above_its_limit_leaves_a_suspended_vm_to_the_store() -> anyhow::Result<()> {

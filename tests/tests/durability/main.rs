@@ -8,6 +8,7 @@ mod rebuild;
 mod resume;
 mod settings;
 mod store_folder;
+mod troubled_links;
 mod uploads;
 mod wandering;
 mod working_sets;

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use harness::{
     buckets::{TestBucket, sync},
     cluster::{Cluster, TIMEOUT},
-    space::{MIB, json},
+    space::{MIB, files, json},
     wait_for,
 };
 
@@ -117,4 +117,13 @@ pub fn flip_bit(object: &Path) -> anyhow::Result<()> {
 /// The id in the name of a backup's folder.
 pub fn id_of(folder: &Path) -> String {
     folder.file_name().unwrap_or_default().display().to_string()
+}
+
+/// Prunes until the first node has no file of an image, a snapshot or a VM.
+pub fn evict_all(cluster: &Cluster) -> anyhow::Result<()> {
+    sync(cluster)?;
+    wait_for("the eviction of all files", TIMEOUT, || {
+        json(cluster, "prune")?;
+        Ok(files(cluster, 1)?.is_empty().then_some(()))
+    })
 }

@@ -362,7 +362,7 @@ fn a_faulty_or_silent_s3_delays_only_what_must_be_read_from_it() -> anyhow::Resu
         delay: Duration::from_millis(30),
         refuse_every: 5,
         break_every: 7,
-        is_silent: false,
+        ..Faults::default()
     };
     let bucket = TestBucket::seaweed()?;
     let (mut cluster, expected) = with_uploaded_snapshot(&bucket)?;

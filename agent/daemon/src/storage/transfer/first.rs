@@ -13,9 +13,10 @@ use tokio::time::sleep;
 use super::{
     pack,
     part::Part,
-    queue::{Queue, Segment},
+    queue::{Queue, Segment, bytes_of},
     receive::{Fetch, PAUSE},
     source::Source,
+    window::{Need, Turn, Window},
 };
 use crate::{helpers::lazy_files::Served, metrics};
 
@@ -23,8 +24,6 @@ use crate::{helpers::lazy_files::Served, metrics};
 const MAX_AWAITED: usize = 16;
 /// Size in bytes of the blocks in which awaited pages come from a node, which is the capacity of one message.
 const NODE_BLOCK: u64 = pack::PART as u64;
-/// The same for the bucket, where a round trip costs more than these bytes.
-const BUCKET_BLOCK: u64 = 1 << 20;
 
 /// Hands out each missing page of a file once.
 struct Unrequested<'a> {
@@ -83,15 +82,15 @@ impl Fetch<'_> {
         let mut fetching = FuturesUnordered::new();
         loop {
             tokio::select! {
-                            range = unrequested.served.wanted(), if fetching.len() < MAX_AWAITED => {
-                                for segment in self.take_blocks(unrequested, range) {
-                                    metrics::fetched_early("awaited");
-            tracing::trace!(file = self.wanted.file.relative(), ?segment, "a process waits for pages");
-                                    fetching.push(self.first_part(part, segment));
-                                }
-                            }
-                            Some(()) = fetching.next() => {}
-                        }
+                range = unrequested.served.wanted(), if fetching.len() < MAX_AWAITED => {
+                    for segment in self.take_blocks(unrequested, range) {
+                        metrics::fetched_early("awaited");
+                        tracing::trace!(file = self.wanted.file.relative(), ?segment, "a process waits for pages");
+                        fetching.push(self.first_part(part, segment));
+                    }
+                }
+                Some(()) = fetching.next() => {}
+            }
         }
     }
 
@@ -99,7 +98,7 @@ impl Fetch<'_> {
     fn take_blocks(&self, unrequested: &Unrequested<'_>, awaited: Range<u64>) -> Vec<Segment> {
         self.note_wait();
         let size = if self.is_from_bucket() {
-            BUCKET_BLOCK
+            self.storage.transfers.bucket_reads.awaited_block()
         } else {
             NODE_BLOCK
         };
@@ -129,33 +128,48 @@ impl Fetch<'_> {
         }
 
         // Take the pages only now: until their turn, a guest that waits for them gets a request of its own.
-        let turn = self.storage.transfers.bucket_reads.ahead.acquire().await;
+        let turn = self
+            .window()
+            .turn(Need::Soon, range.end - range.start)
+            .await;
         let Some(mut segment) = unrequested.take(range) else {
             return;
         };
         metrics::fetched_early("predicted");
         self.note_wait();
 
-        if !self.try_sources(part, &mut segment).await {
-            // An unreadable file must not use up the turns of other files.
-            drop(turn);
+        // An unreadable file must not keep a turn from other files.
+        if !self.try_sources(part, &mut segment, Some(turn)).await {
             self.first_part(part, segment).await;
         }
     }
 
     /// Fetches a segment. Retries until it succeeds.
     async fn first_part(&self, part: &Part, mut segment: Segment) {
-        while !self.try_sources(part, &mut segment).await {
+        loop {
+            let turn = if self.is_from_bucket() {
+                Some(self.window().turn(Need::Now, bytes_of(&segment)).await)
+            } else {
+                None
+            };
+            if self.try_sources(part, &mut segment, turn).await {
+                return;
+            }
             sleep(PAUSE).await;
         }
     }
 
     /// Asks one source after another for a segment. Returns whether it has arrived; if not, `segment` is the rest.
-    async fn try_sources(&self, part: &Part, segment: &mut Segment) -> bool {
+    async fn try_sources(
+        &self,
+        part: &Part,
+        segment: &mut Segment,
+        mut turn: Option<Turn<'_>>,
+    ) -> bool {
         for source in self.sources() {
             let mut received_to = 0;
             let fetched = self
-                .segment(source, part, segment, true, &mut received_to)
+                .segment(source, part, segment, true, turn.take(), &mut received_to)
                 .await;
             segment.retain_mut(|range| {
                 range.start = range.start.max(received_to);
@@ -171,6 +185,10 @@ impl Fetch<'_> {
             }
         }
         false
+    }
+
+    fn window(&self) -> &Window {
+        &self.storage.transfers.bucket_reads.window
     }
 
     fn is_from_bucket(&self) -> bool {

@@ -5,23 +5,22 @@ use std::{iter, sync::atomic::Ordering};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::SemaphorePermit;
 
 use super::{
+    bucket_reads,
     errors::{FetchError, FetchFailure},
     file::FileName,
     pack::find_data,
     part::Part,
-    queue::{Queue, Segment},
+    queue::{Queue, Segment, bytes_of},
     quiet::Quiet,
     receive::Fetch,
     source::Source,
+    window::{Need, Turn},
 };
 
 /// Number of concurrent requests to one node: the next request starts while the last answer ends.
 const NODE_LANES: usize = 2;
-/// Number of concurrent segments from the bucket, whose single connections are slow.
-const BUCKET_LANES: usize = 8;
 /// After this many segments without data, a lane asks for as many at once. The base of a VM with maxima has gigabytes
 /// of holes.
 const LARGE_HOLE: usize = 24;
@@ -33,8 +32,9 @@ impl Fetch<'_> {
     pub(super) async fn fill(&self, part: &Part) -> Result<(), FetchFailure> {
         let size = part.file.metadata().map_err(self.here())?.len();
         let Some(served) = &part.served else {
-            let whole = 0..size;
-            return self.all_parts(part, &Mutex::new(Queue::of(&[whole]))).await;
+            return self
+                .all_parts(part, &Mutex::new(self.queue_of_data(size)))
+                .await;
         };
 
         if matches!(self.wanted.file, FileName::Image(_) | FileName::Layer(_)) {
@@ -46,7 +46,7 @@ impl Fetch<'_> {
         self.skip_holes(part, size).await;
 
         let mut missing = served.lacking();
-        let missing_bytes: u64 = missing.iter().map(|range| range.end - range.start).sum();
+        let missing_bytes = bytes_of(&missing);
         self.progress
             .done
             .fetch_add(size - missing_bytes, Ordering::Relaxed);
@@ -61,6 +61,24 @@ impl Fetch<'_> {
             missing = served.lacking();
         }
         Ok(())
+    }
+
+    /// The queue of a whole file, without the holes that the bucket's index shows.
+    fn queue_of_data(&self, size: u64) -> Queue {
+        let whole = 0..size;
+        let mut data = self.bucket_parts().unwrap_or_else(|| vec![whole]);
+        data.dedup_by(|next, last| {
+            let is_adjacent = last.end == next.start;
+            if is_adjacent {
+                last.end = next.end;
+            }
+            is_adjacent
+        });
+
+        self.progress
+            .done
+            .fetch_add(size - bytes_of(&data), Ordering::Relaxed);
+        Queue::of(&data)
     }
 
     /// Reports the holes that the bucket's index shows as arrived, so that no guest waits for zeros.
@@ -108,21 +126,33 @@ impl Fetch<'_> {
         let is_memory = matches!(self.wanted.file, FileName::Base(_));
         let mut holes = 0;
         while !queue.lock().is_empty() {
-            let _turn = self.lane_turn(source, part).await;
-            let count = if holes < LARGE_HOLE { 1 } else { LARGE_HOLE };
-            let Some(segment) = queue.lock().take_joined(count) else {
+            let turn = self.lane_turn(source, part).await;
+            let taken = match &turn {
+                _ if holes >= LARGE_HOLE => queue.lock().take_joined(LARGE_HOLE),
+                Some(turn) => queue.lock().take_up_to(turn.bytes),
+                None => queue.lock().take(),
+            };
+            let Some(segment) = taken else {
                 break;
             };
 
             let mut received_to = 0;
             let fetched = self
-                .segment(source, part, &segment, self.wanted.urgent, &mut received_to)
+                .segment(
+                    source,
+                    part,
+                    &segment,
+                    self.wanted.urgent,
+                    turn,
+                    &mut received_to,
+                )
                 .await;
             if let Err(error) = fetched {
                 queue.lock().give_back(&segment, received_to);
                 return Err(error);
             }
-            holes = if is_memory && is_hole(part, &segment) {
+            // The bucket's index shows the holes, so they cost no request.
+            holes = if is_memory && matches!(source, Source::Node(_)) && is_hole(part, &segment) {
                 holes + 1
             } else {
                 0
@@ -132,24 +162,19 @@ impl Fetch<'_> {
     }
 
     /// Waits until a lane may fetch its next segment.
-    async fn lane_turn(&self, source: Source, part: &Part) -> Option<SemaphorePermit<'_>> {
+    async fn lane_turn(&self, source: Source, part: &Part) -> Option<Turn<'_>> {
         if part.served.is_some() {
             self.quiet_of(source).begun(self.begun).await;
         }
 
-        let is_awaited =
-            self.wanted.urgent || (self.wanted.early.is_some() && part.served.is_none());
-        if is_awaited || matches!(source, Source::Node(_)) {
+        if matches!(source, Source::Node(_)) {
             return None;
         }
-        // The semaphore is never closed.
-        self.storage
-            .transfers
-            .bucket_reads
-            .background
-            .acquire()
-            .await
-            .ok()
+
+        let is_awaited =
+            self.wanted.urgent || (self.wanted.early.is_some() && part.served.is_none());
+        let need = if is_awaited { Need::Soon } else { Need::Later };
+        Some(self.storage.transfers.bucket_reads.lane_turn(need).await)
     }
 
     /// Delays background downloads from this file's sources, because a guest needs the file now.
@@ -177,6 +202,6 @@ fn is_hole(part: &Part, segment: &Segment) -> bool {
 fn lanes_of(source: Source) -> iter::RepeatN<Source> {
     match source {
         Source::Node(_) => iter::repeat_n(source, NODE_LANES),
-        Source::Bucket(_) => iter::repeat_n(source, BUCKET_LANES),
+        Source::Bucket(_) => iter::repeat_n(source, bucket_reads::LANES),
     }
 }

@@ -31,6 +31,7 @@ mod source;
 mod stored;
 mod upload;
 mod wanted;
+mod window;
 
 pub use self::{
     errors::FetchFailure,

@@ -12,6 +12,10 @@ const MAX_RANGES: usize = 1024;
 /// Ranges that are requested together, ascending.
 pub type Segment = Vec<Range<u64>>;
 
+pub fn bytes_of(segment: &Segment) -> u64 {
+    segment.iter().map(|range| range.end - range.start).sum()
+}
+
 /// Segments that no lane has taken.
 #[derive(Debug, Default)]
 pub struct Queue {
@@ -46,6 +50,21 @@ impl Queue {
     /// Takes the next segment.
     pub fn take(&mut self) -> Option<Segment> {
         self.waiting.pop_front()
+    }
+
+    /// Takes at most `bytes` of the next segment.
+    pub fn take_up_to(&mut self, bytes: u64) -> Option<Segment> {
+        let whole = self.take()?;
+        let mut left = bytes;
+        let mut taken = Segment::new();
+        for range in &whole {
+            let length = left.min(range.end - range.start);
+            taken.extend((length > 0).then(|| range.start..range.start + length));
+            left -= length;
+        }
+
+        self.give_back(&whole, taken.last()?.end);
+        Some(taken)
     }
 
     /// Takes up to `count` segments as one, as far as they continue each other without a gap.

@@ -21,6 +21,7 @@ use super::{
     receive::Fetch,
     source::Source,
     stored::{Run, StoredFile},
+    window::Turn,
 };
 use crate::{blocking::blocking, metrics};
 
@@ -36,12 +37,14 @@ impl Fetch<'_> {
     }
 
     /// Fetches one segment. Sets `received_to` to the offset up to which the segment has arrived, also on failure.
+    /// A request to the bucket has a `turn`.
     pub(super) async fn segment(
         &self,
         source: Source,
         part: &Part,
         segment: &Segment,
         urgent: bool,
+        turn: Option<Turn<'_>>,
         received_to: &mut u64,
     ) -> Result<(), FetchError> {
         match source {
@@ -53,8 +56,12 @@ impl Fetch<'_> {
                 .await
             }
             Source::Bucket(upload) => {
-                self.ask(source, self.read_bucket(upload, part, segment, received_to))
-                    .await
+                let reading = self.read_bucket(upload, part, segment, received_to);
+                let moved = self.ask(source, reading).await?;
+                if let Some(turn) = turn {
+                    turn.finish(moved);
+                }
+                Ok(())
             }
         }
     }
@@ -117,15 +124,19 @@ impl Fetch<'_> {
         Ok(())
     }
 
+    /// Returns the bytes that the requests have moved.
     async fn read_bucket(
         &self,
         upload: UploadId,
         part: &Part,
         segment: &Segment,
         received_to: &mut u64,
-    ) -> Result<(), FetchError> {
+    ) -> Result<u64, FetchError> {
         let stored = self.stored_file(upload).await?;
-        let mut ends = stream::iter(stored.runs(segment))
+        let runs = stored.runs(segment);
+        let moved = runs.iter().map(Run::stored_bytes).sum();
+
+        let mut ends = stream::iter(runs)
             .map(|run| {
                 self.read_run(
                     Arc::clone(&stored),
@@ -140,7 +151,7 @@ impl Fetch<'_> {
         }
         self.advance(part, segment, received_to, pack::ALL_SENT)
             .await;
-        Ok(())
+        Ok(moved)
     }
 
     /// Writes what a run has of `segment` to `file`. Returns the offset at which the run ends.

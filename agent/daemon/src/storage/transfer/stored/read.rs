@@ -43,6 +43,12 @@ pub struct Run {
     pub end: u64,
 }
 
+impl Run {
+    pub fn stored_bytes(&self) -> u64 {
+        self.bytes.end - self.bytes.start
+    }
+}
+
 impl StoredFile {
     /// Reads the index, with one request.
     pub async fn open(objects: &Objects, upload: UploadId) -> Result<Self, StoredError> {

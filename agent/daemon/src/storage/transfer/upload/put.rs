@@ -23,12 +23,15 @@ use crate::{
             file::{Expected, FileName},
             receive::EARLY,
             stored::{Depth, Limits, Object, StoredError, Writer, check_upload},
+            window::Need,
         },
     },
 };
 
 /// Number of chunks of a file that are sent at once.
 const PUTS: usize = 3;
+/// Smaller objects, such as most indexes, do not wait behind chunks.
+const SMALL_OBJECT: u64 = 256 << 10;
 /// Seconds between the attempts of a request. A short outage must not restart the upload of a large file.
 const RETRY_PAUSES: [u64; 6] = [1, 2, 4, 8, 15, 30];
 /// The longest wait for operations to end. The work then continues for as long, so that a busy node uploads, too.
@@ -122,16 +125,31 @@ impl<'a> FileUploader<'a> {
     async fn put(&self, object: Object) -> Result<u64, StoredError> {
         self.yield_to_operations().await;
 
-        let cluster = &self.storage.cluster;
+        let bytes = object.sealed.len() as u64;
+        let need = if bytes < SMALL_OBJECT {
+            Need::Soon
+        } else {
+            Need::Later
+        };
         retry(self.storage, || async {
-            cluster
-                .bucket()?
+            let turn = self
+                .storage
+                .transfers
+                .uploads
+                .window
+                .0
+                .turn(need, bytes)
+                .await;
+            let objects = self.storage.cluster.bucket()?;
+            objects
                 .put_sealed(&object.name, object.sealed.clone())
-                .await
+                .await?;
+            turn.finish(bytes);
+            Ok::<_, BucketError>(())
         })
         .await?;
         metrics::uploaded(object.sealed.len());
-        Ok(object.sealed.len() as u64)
+        Ok(bytes)
     }
 
     async fn yield_to_operations(&self) {

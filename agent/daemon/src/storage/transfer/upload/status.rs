@@ -1,6 +1,6 @@
 //! What the rest of the agent tells the uploader, and learns from it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use domain::UploadId;
 use parking_lot::Mutex;
@@ -11,6 +11,7 @@ use crate::{
     storage::transfer::{
         file::FileName,
         wanted::{Sources, Wanted},
+        window::Window,
     },
 };
 
@@ -30,6 +31,17 @@ pub struct Uploads {
     /// Uploads in which a download has found a missing or damaged object.
     pub(super) damaged: Mutex<BTreeMap<UploadId, (FileName, Sources)>>,
     pub(super) wake: Notify,
+    pub(super) window: UploadWindow,
+}
+
+#[derive(Debug)]
+pub(super) struct UploadWindow(pub Window);
+
+impl Default for UploadWindow {
+    /// The size of a chunk is fixed, and a distant service takes seconds for it on any link.
+    fn default() -> Self {
+        Self(Window::new(Duration::from_secs(16)))
+    }
 }
 
 impl Uploads {
