@@ -6,15 +6,16 @@ use bytes::Bytes;
 use domain::{BucketLocation, ClusterId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{
-    BackoffConfig, ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt as _, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
-    local::LocalFileSystem,
-    path::Path,
+    GetOptions, ListResult, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path,
 };
 use reqwest::Url;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 
-use crate::{errors::BucketError, secrets::Credentials, transport::Connector};
+use crate::{
+    credentials::Credentials,
+    errors::{BucketError, Demand},
+    s3::Service,
+};
 
 /// Time limit for a request about one object in a folder.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -22,17 +23,6 @@ const OBJECT_TIMEOUT: Duration = Duration::from_secs(120);
 const BULK_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Maximum number of threads that a folder whose server hangs can block.
 const FOLDER_THREADS: usize = 64;
-
-/// For a service that refuses requests or connections. Callers that can wait longer repeat their request.
-const RETRIES: RetryConfig = RetryConfig {
-    backoff: BackoffConfig {
-        init_backoff: Duration::from_millis(20),
-        max_backoff: Duration::from_millis(500),
-        base: 3.0,
-    },
-    max_retries: 100,
-    retry_timeout: Duration::from_secs(5),
-};
 
 /// An object in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,14 +97,16 @@ pub async fn clusters(
 
 /// The objects below one prefix. Names are relative to it.
 pub(crate) struct Backend {
-    store: Arc<dyn ObjectStore>,
     prefix: Path,
     kind: Kind,
 }
 
 enum Kind {
-    S3,
-    Folder { threads: Arc<Semaphore> },
+    S3(Service),
+    Folder {
+        store: Arc<dyn ObjectStore>,
+        threads: Arc<Semaphore>,
+    },
 }
 
 impl Backend {
@@ -126,16 +118,15 @@ impl Backend {
     ) -> Result<Self, BucketError> {
         Ok(match parse(location)? {
             Address::Folder(path) => Self {
-                store: Arc::new(LocalFileSystem::new().with_fsync(true)),
                 prefix: join(&path, folder),
                 kind: Kind::Folder {
+                    store: Arc::new(LocalFileSystem::new().with_fsync(true)),
                     threads: Arc::new(Semaphore::new(FOLDER_THREADS)),
                 },
             },
             Address::S3 { bucket, prefix } => Self {
-                store: s3_client(bucket, location, credentials)?,
                 prefix: join(&prefix, folder),
-                kind: Kind::S3,
+                kind: Kind::S3(Service::open(bucket, location, credentials)?),
             },
         })
     }
@@ -153,11 +144,37 @@ impl Backend {
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Bytes, BucketError> {
-        self.request(name, OBJECT_TIMEOUT, |store, path| {
+        let content = self.request(name, OBJECT_TIMEOUT, |store, path| {
             let options = GetOptions::new().with_range(range.clone());
             async move { store.get_opts(&path, options).await?.bytes().await }
-        })
-        .await
+        });
+
+        match content.await {
+            // Some services, such as Ceph with a policy for one prefix, deny access to an object that does not exist.
+            Err(BucketError::Denied(_)) if self.is_unlisted(name).await => {
+                Err(BucketError::Missing(name.to_owned()))
+            }
+            content => content,
+        }
+    }
+
+    /// True if the folder of an object can be listed, and lacks the object.
+    async fn is_unlisted(&self, name: &str) -> bool {
+        let folder = name.rsplit_once('/').map_or("", |(folder, _)| folder);
+        let path = join(&self.prefix, name);
+        let listing = self.list_one_level(folder).await;
+        listing.is_ok_and(|listing| listing.objects.iter().all(|object| object.location != path))
+    }
+
+    /// Whether the service has given an object a version, which stays when the object is deleted.
+    pub(crate) async fn has_version(&self, name: &str) -> Result<bool, BucketError> {
+        let object = self.request(name, OBJECT_TIMEOUT, |store, path| async move {
+            store.head(&path).await
+        });
+        Ok(object
+            .await?
+            .version
+            .is_some_and(|version| version != "null"))
     }
 
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Listed>, BucketError> {
@@ -178,13 +195,15 @@ impl Backend {
         .await
     }
 
-    pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
-        let listing = self
-            .request(folder, BULK_TIMEOUT, |store, path| async move {
-                store.list_with_delimiter(Some(&path)).await
-            })
-            .await?;
+    async fn list_one_level(&self, folder: &str) -> Result<ListResult, BucketError> {
+        self.request(folder, BULK_TIMEOUT, |store, path| async move {
+            store.list_with_delimiter(Some(&path)).await
+        })
+        .await
+    }
 
+    pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
+        let listing = self.list_one_level(folder).await?;
         Ok(listing
             .common_prefixes
             .iter()
@@ -195,7 +214,7 @@ impl Backend {
 
     pub(crate) async fn delete_folder(&self, folder: &str) -> Result<(), BucketError> {
         match self.kind {
-            Kind::S3 => self.request(folder, BULK_TIMEOUT, delete_objects).await,
+            Kind::S3(_) => self.request(folder, BULK_TIMEOUT, delete_objects).await,
             Kind::Folder { .. } => {
                 self.request(folder, BULK_TIMEOUT, |_, path| remove_directory(path))
                     .await
@@ -203,6 +222,7 @@ impl Backend {
         }
     }
 
+    /// `limit` applies to a folder.
     async fn request<
         T: Send + 'static,
         Answer: Future<Output = object_store::Result<T>> + Send + 'static,
@@ -212,15 +232,27 @@ impl Backend {
         limit: Duration,
         send: impl Fn(Arc<dyn ObjectStore>, Path) -> Answer,
     ) -> Result<T, BucketError> {
-        let send = || send(Arc::clone(&self.store), join(&self.prefix, name));
-
-        let answer = match &self.kind {
-            Kind::S3 => send().await,
-            Kind::Folder { threads } => timeout(limit, holding_thread(Arc::clone(threads), send()))
-                .await
-                .map_err(|_| BucketError::Silent)?,
-        };
-        answer.map_err(|error| BucketError::of(name, &error))
+        let path = join(&self.prefix, name);
+        match &self.kind {
+            Kind::S3(service) => loop {
+                let client = service.client();
+                let error = match send(Arc::clone(&client.store), path.clone()).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(error) => error,
+                };
+                match Demand::of(&error) {
+                    Some(demand) if service.adapt(&client, demand)? => {}
+                    _ => return Err(BucketError::of(name, &error, &service.credentials)),
+                }
+            },
+            Kind::Folder { store, threads } => {
+                let call = holding_thread(Arc::clone(threads), send(Arc::clone(store), path));
+                let answer = timeout(limit, call)
+                    .await
+                    .map_err(|_| BucketError::Silent)?;
+                answer.map_err(|error| BucketError::of(name, &error, &Credentials::None))
+            }
+        }
     }
 }
 
@@ -265,72 +297,5 @@ async fn remove_directory(folder: Path) -> object_store::Result<()> {
             })
         }
         _ => Ok(()),
-    }
-}
-
-fn s3_client(
-    bucket: &str,
-    location: &BucketLocation,
-    credentials: &Credentials,
-) -> Result<Arc<dyn ObjectStore>, BucketError> {
-    // Fails only if the process has a provider already.
-    let _installed = rustls::crypto::ring::default_provider().install_default();
-
-    let mut builder = with_credentials(credentials)?
-        .with_bucket_name(bucket)
-        .with_retry(RETRIES)
-        .with_config(
-            AmazonS3ConfigKey::Client(ClientConfigKey::ConnectTimeout),
-            "3s",
-        )
-        .with_http_connector(Connector)
-        // Objects are authenticated by their encryption, so hashing them for the signature would add nothing.
-        .with_unsigned_payload(true);
-
-    if let Some(region) = &location.region {
-        builder = builder.with_region(region);
-    }
-    if let Some(endpoint) = &location.endpoint {
-        builder = builder
-            .with_config(
-                AmazonS3ConfigKey::S3Endpoint,
-                endpoint.trim_end_matches('/'),
-            )
-            .with_allow_http(endpoint.starts_with("http://"));
-    }
-
-    Ok(Arc::new(
-        builder
-            .build()
-            .map_err(|error| BucketError::of(bucket, &error))?,
-    ))
-}
-
-fn with_credentials(credentials: &Credentials) -> Result<AmazonS3Builder, BucketError> {
-    match credentials {
-        Credentials::None => Err(BucketError::NoCredentials),
-        Credentials::OfHost => Ok(AmazonS3Builder::from_env()),
-        Credentials::Static {
-            access_key_id,
-            secret_access_key,
-            session_token,
-        } => {
-            let mut values = [access_key_id, secret_access_key]
-                .into_iter()
-                .chain(session_token);
-            if values
-                .any(|value| value.is_empty() || !value.bytes().all(|byte| byte.is_ascii_graphic()))
-            {
-                return Err(BucketError::BadCredentials);
-            }
-
-            let mut builder = AmazonS3Builder::new()
-                .with_access_key_id(access_key_id)
-                .with_secret_access_key(secret_access_key);
-            if let Some(token) = session_token {
-                builder = builder.with_token(token);
-            }
-            Ok(builder)
-        }
     }
 }

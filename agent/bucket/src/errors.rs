@@ -4,6 +4,13 @@ use std::{error::Error, iter};
 
 use object_store::client::{HttpError, HttpErrorKind};
 
+use crate::credentials::Credentials;
+
+/// Most characters of a service's message that an error quotes.
+const MAX_QUOTE: usize = 300;
+/// A word of this length with a digit may be a key or a token.
+const SECRET_LENGTH: usize = 16;
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
     #[error("a store is s3://BUCKET/PREFIX, or the absolute path of a folder")]
@@ -52,10 +59,10 @@ pub enum BucketError {
 
 impl BucketError {
     /// Describes a failed request for the object `name`.
-    pub(crate) fn of(name: &str, error: &object_store::Error) -> Self {
+    pub(crate) fn of(name: &str, error: &object_store::Error, credentials: &Credentials) -> Self {
         use object_store::Error::{NotFound, PermissionDenied, Unauthenticated};
 
-        let cause = cause(error);
+        let cause = cause(error, credentials);
         match error {
             _ if cause.contains("NoSuchBucket") => {
                 Self::Failed("the bucket does not exist (NoSuchBucket)".to_owned())
@@ -63,10 +70,57 @@ impl BucketError {
             _ if is_beyond_end(&cause) => Self::Damaged(name.to_owned()),
             _ if is_silence(error) => Self::Silent,
             _ if cause.starts_with("503 ") || cause.starts_with("429 ") => Self::Busy(cause),
+            _ if Demand::of(error) == Some(Demand::BucketInHostName) => Self::Failed(format!(
+                "it wants the bucket in the host name, so the endpoint must be its domain: {cause}"
+            )),
             NotFound { .. } => Self::Missing(name.to_owned()),
             PermissionDenied { .. } | Unauthenticated { .. } => Self::Denied(cause),
             _ => Self::Failed(cause),
         }
+    }
+}
+
+/// A form of requests on which a service insists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Demand {
+    /// Alibaba, Tencent and Huawei refuse the bucket in the path.
+    BucketInHostName,
+    /// Amazon needs them for writes to a bucket with Object Lock.
+    Checksums,
+}
+
+impl Demand {
+    pub(crate) fn of(error: &object_store::Error) -> Option<Self> {
+        let text = innermost(error);
+        let answer = Answer::of(&text)?;
+        let words = format!("{} {}", answer.code, answer.message).to_lowercase();
+        let mentions = |any: &[&str]| any.iter().any(|word| words.contains(word));
+
+        if mentions(&["domainforbidden", "invalidpathaccess", "virtual"]) {
+            Some(Self::BucketInHostName)
+        } else if answer.status.starts_with("400 ") && mentions(&["content-md5", "checksum"]) {
+            Some(Self::Checksums)
+        } else {
+            None
+        }
+    }
+}
+
+/// A service's refusal. `object_store` has it only as text.
+struct Answer<'a> {
+    status: &'a str,
+    code: &'a str,
+    message: &'a str,
+}
+
+impl<'a> Answer<'a> {
+    fn of(text: &'a str) -> Option<Self> {
+        let (_, answer) = text.split_once("Server returned ")?;
+        Some(Self {
+            status: between(answer, "status code: ", ":").unwrap_or("an error"),
+            code: between(answer, "<Code>", "</Code>").unwrap_or_default(),
+            message: between(answer, "<Message>", "</Message>").unwrap_or_default(),
+        })
     }
 }
 
@@ -85,19 +139,43 @@ fn is_beyond_end(cause: &str) -> bool {
     cause.starts_with("416 ") || cause.starts_with("Wanted range starting at")
 }
 
-/// The innermost cause. Of an answer, only the status and S3's error code remain: the rest may repeat credentials.
-fn cause(error: &(dyn Error + 'static)) -> String {
-    let text = causes(error).last().unwrap_or(error).to_string();
+fn innermost(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().unwrap_or(error).to_string()
+}
 
-    let Some((_, answer)) = text.split_once("Server returned ") else {
+/// The innermost cause. Of an answer, only the status, the code and the message remain: the rest may repeat credentials.
+fn cause(error: &(dyn Error + 'static), credentials: &Credentials) -> String {
+    let text = innermost(error);
+    let Some(Answer {
+        status,
+        code,
+        message,
+    }) = Answer::of(&text)
+    else {
         return text;
     };
-    let status = between(answer, "status code: ", ":").unwrap_or("an error");
 
-    match between(answer, "<Code>", "</Code>") {
-        Some(code) => format!("{status} ({code:.64})"),
-        None => status.to_owned(),
+    match (code, quoted(message, credentials)) {
+        ("", _) => status.to_owned(),
+        (code, message) if message.is_empty() => format!("{status} ({code:.64})"),
+        (code, message) => format!("{status} ({code:.64}): \"{message:.MAX_QUOTE$}\""),
     }
+}
+
+/// Returns a service's message in one line, without the words that may be credentials.
+fn quoted(message: &str, credentials: &Credentials) -> String {
+    let is_secret = |word: &str| {
+        let looks_random =
+            word.len() >= SECRET_LENGTH && word.contains(|c: char| c.is_ascii_digit());
+        looks_random
+            || matches!(credentials, Credentials::Static { access_key_id, .. } if word.contains(access_key_id))
+    };
+
+    let words = message.split(|c: char| c.is_whitespace() || c.is_control());
+    let shown = words
+        .filter(|word| !word.is_empty())
+        .map(|word| if is_secret(word) { "…" } else { word });
+    Vec::from_iter(shown).join(" ")
 }
 
 fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {

@@ -2,10 +2,12 @@
 //! `fpagent store restore` use this crate. It does not know what the objects contain.
 
 mod backend;
+mod credentials;
 mod errors;
 mod key;
 mod objects;
 mod owner;
+mod s3;
 mod secrets;
 #[cfg(test)]
 mod tests;
@@ -13,8 +15,9 @@ mod transport;
 
 pub use self::{
     backend::{Listed, check_location, clusters},
+    credentials::Credentials,
     errors::BucketError,
     key::{Key, SEAL_OVERHEAD},
     objects::Objects,
-    secrets::{Credentials, Secrets},
+    secrets::Secrets,
 };

@@ -94,6 +94,11 @@ impl Objects {
         self.backend.folders(folder).await
     }
 
+    /// Whether the service has given an object a version, whose data stays when the object is deleted.
+    pub async fn has_version(&self, name: &str) -> Result<bool, BucketError> {
+        self.backend.has_version(name).await
+    }
+
     /// Deletes all below `folder`, which need not exist.
     pub async fn delete_folder(&self, folder: &str) -> Result<(), BucketError> {
         self.check_writable()?;

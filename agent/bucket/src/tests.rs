@@ -1,4 +1,6 @@
-//! Tests with a folder. Those with an S3 service are in `tests/tests/durability`.
+//! Tests with a folder. Those with a real S3 service are in `tests/tests/durability`.
+
+mod services;
 
 use std::{fs, path::Path};
 
