@@ -28,6 +28,9 @@ const LISTED_USERS: usize = 3;
 /// Number of files whose content is read at a time.
 const READS: usize = 4;
 
+const VERSIONS_NOTE: &str = "the bucket keeps versions, so deleted data stays unless a lifecycle rule removes it: the rule \
+    needs NoncurrentVersionExpiration and ExpiredObjectDeleteMarker; see docs/guides/store.md";
+
 /// Updates `report` as the check proceeds. Damage is a finding; a bucket that does not answer is an error.
 pub async fn check(
     cluster: &Cluster,
@@ -63,6 +66,7 @@ pub async fn check(
         .retain(|id, _| bucket.backups.kept.contains_key(id));
     check.report_problems(&bucket);
     check.report_incomplete_backups(&bucket);
+    check.report_versions(&bucket).await?;
 
     if request.repair {
         check.repair(&bucket, garbage).await?;
@@ -203,6 +207,26 @@ impl Check<'_> {
                 self.report.send_modify(|report| report.notes.push(note));
             }
         }
+    }
+
+    /// Looks at the newest backup, because older objects may be from before the bucket kept versions.
+    async fn report_versions(&self, bucket: &Bucket) -> Result<(), BucketError> {
+        let Some((newest, _)) = bucket.backups.newest() else {
+            return Ok(());
+        };
+        match self
+            .session
+            .objects
+            .has_version(&contents::backup_object(newest))
+            .await
+        {
+            Ok(true) => self
+                .report
+                .send_modify(|report| report.notes.push(VERSIONS_NOTE.to_owned())),
+            Ok(false) | Err(BucketError::Missing(_) | BucketError::Denied(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Forgets bad files, so that nodes upload them again. Replaces bad backups, and deletes garbage.

@@ -26,7 +26,7 @@ pub(super) fn upload_folder(id: UploadId) -> String {
     format!("{FILES}/{id}")
 }
 
-fn backup_object(id: BackupId) -> String {
+pub(super) fn backup_object(id: BackupId) -> String {
     format!("{}/state", backup_folder(id))
 }
 

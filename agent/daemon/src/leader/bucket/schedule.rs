@@ -1,10 +1,12 @@
 //! The leader's rounds: release files, write a backup if something changed, expire backups, and delete garbage.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
-use domain::{Bucket, BucketSettings, Collector, ReleaseFiles, ReportBackups};
+use bucket::BucketError;
+use domain::{Bucket, BucketIds, BucketSettings, Collector, ReleaseFiles, ReportBackups};
 use os::ticks::next_tick;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     contents,
@@ -54,6 +56,8 @@ struct Keeper {
     newest: Option<SavedState>,
     last_round: Option<Instant>,
     last_listing: Option<Instant>,
+    /// A listing that has not ended yet. It can take longer than many rounds.
+    listing: Option<AbortOnDropHandle<Result<BucketIds, BucketError>>>,
     /// The log index at the start of the last round, if that round left nothing to do.
     settled_at: Option<u64>,
 }
@@ -66,6 +70,7 @@ impl Keeper {
             newest: None,
             last_round: None,
             last_listing: None,
+            listing: None,
             settled_at: None,
         }
     }
@@ -166,7 +171,7 @@ impl Keeper {
     /// Reads the newest backup if somebody else wrote it, and with each listing. A damaged one counts as none.
     async fn read_newest(&mut self, session: &Session<'_>) -> Result<(), UpkeepError> {
         let id = session.latest().await?.backups.newest().map(|(id, _)| id);
-        let is_due = self.is_listing_due();
+        let is_due = self.is_listing_due() && self.listing.is_none();
         self.newest
             .take_if(|newest| is_due || Some(newest.id) != id);
 
@@ -196,12 +201,9 @@ impl Keeper {
             .expire(backups.expired(session.cluster.now(), self.settings.keep_backups))
             .await?;
 
-        if self.is_listing_due() {
-            let listed = contents::list_ids(&session.objects).await?;
-            self.collector.seen.backups.extend(listed.backups);
-            self.collector.seen.uploads.extend(listed.uploads);
-            self.last_listing = Some(Instant::now());
-        }
+        // Listing and deleting each get a part of the time until the next backup.
+        let limit = self.interval() / 3;
+        let is_listed = !self.is_listing_due() || self.list(session, limit).await?;
 
         // The state must be newer than the listing, or a new upload would look like garbage.
         let bucket = session.latest().await?;
@@ -218,10 +220,30 @@ impl Keeper {
         let Some(garbage) = self.collector.garbage(&bucket) else {
             return Ok(false);
         };
-        let until_next_backup = self.interval();
-        session
-            .delete(garbage, &mut self.collector.seen, until_next_backup)
-            .await
+        let is_deleted = session
+            .delete(garbage, &mut self.collector.seen, limit)
+            .await?;
+        Ok(is_listed && is_deleted)
+    }
+
+    /// Starts a listing, or waits for the one that runs. Returns false if it has not ended within `limit`.
+    async fn list(&mut self, session: &Session<'_>, limit: Duration) -> Result<bool, UpkeepError> {
+        let listing = self.listing.get_or_insert_with(|| {
+            let objects = Arc::clone(&session.objects);
+            AbortOnDropHandle::new(tokio::spawn(
+                async move { contents::list_ids(&objects).await },
+            ))
+        });
+        let Ok(ended) = timeout(limit, listing).await else {
+            return Ok(false);
+        };
+
+        self.listing = None;
+        let listed = ended.map_err(io::Error::from)??;
+        self.collector.seen.backups.extend(listed.backups);
+        self.collector.seen.uploads.extend(listed.uploads);
+        self.last_listing = Some(Instant::now());
+        Ok(true)
     }
 }
 

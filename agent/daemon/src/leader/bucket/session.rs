@@ -19,7 +19,7 @@ use crate::{backup::Backup, cluster::Cluster};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts to open a backup while other nodes do the same.
 const ATTEMPTS: usize = 10;
-/// Number of uploads that are deleted after one look at the bucket's owner.
+/// Number of folders that are deleted after one look at the bucket's owner.
 const DELETE_BATCH: usize = 128;
 /// Number of uploads in one command.
 const LOSE_BATCH: usize = 4096;
@@ -227,11 +227,17 @@ impl<'a> Session<'a> {
     ) -> Result<bool, UpkeepError> {
         let begun = Instant::now();
 
-        for id in garbage.backups {
-            self.delete_folders(vec![contents::backup_folder(id)])
-                .await?;
-            seen.backups.remove(&id);
+        for batch in Vec::from_iter(garbage.backups).chunks(DELETE_BATCH) {
+            let folders = batch.iter().copied().map(contents::backup_folder).collect();
+            self.delete_folders(folders).await?;
+            for id in batch {
+                seen.backups.remove(id);
+            }
             failpoint::reached("upkeep.backup-deleted");
+
+            if begun.elapsed() > limit {
+                return Ok(false);
+            }
         }
 
         for batch in Vec::from_iter(garbage.uploads).chunks(DELETE_BATCH) {
