@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
+use anyhow::ensure;
 use harness::{
     buckets::{TestBucket, sync},
     cluster::{Cluster, TIMEOUT},
@@ -9,7 +10,7 @@ use harness::{
     gateway::Gateways,
     guests::{boot, ready, shell},
     soundness::continues,
-    space::{MIB, files, import_filler, json, wait_files, wait_holders, with_snapshot},
+    space::{MIB, import_filler, json, wait_files, wait_holders, with_snapshot},
     task_images::{self, build_template, from_image, sandbox},
     wait_for,
 };
@@ -110,6 +111,25 @@ fn templates_are_started_and_built_from_what_only_the_store_has() -> anyhow::Res
     for (template, task) in [("two", "two"), ("derived", "one")] {
         task_images::check(cluster, &sandbox(&gateways, template)?, task)?;
     }
+    Ok(())
+}
+
+#[test]
+fn an_import_builds_on_a_base_that_only_the_store_has() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let cluster = Cluster::start(1)?;
+    bucket.set(&cluster, &[])?;
+
+    let import = |task: &str| {
+        task_images::save(cluster.folder(), "base", task)?;
+        let source = format!("docker-archive:{}/{task}.tar", cluster.folder().display());
+        let answer = cluster.node(1).fp(&["image", "import", task, &source])?;
+        answer.success().map(|()| answer.err)
+    };
+    ensure!(!import("one")?.contains("reusing"));
+    evict_all(&cluster)?;
+    let progress = import("two")?;
+    ensure!(progress.contains("reusing"), "{progress}");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{Blob, DiskLayer, Image, ObjectKind, Rejection, State};
+use domain::{Blob, BucketFile, DiskLayer, Image, ObjectKind, Rejection, State};
 use proto::v1::{FindImageFilesRequest, FindImageFilesResponse, ImportImageHeader};
 
 use super::upload::{UploadedFiles, Uploads, parse_hash};
@@ -83,16 +83,21 @@ impl KnownFiles {
         None
     }
 
-    /// True if only this node should have a file, and has no intact copy. The import then replaces it.
+    /// True if neither another node nor the bucket should have a file, and this node has no intact copy.
+    /// The import then replaces it.
     async fn is_lost(&self, state: &State, sha256: [u8; 32]) -> bool {
         let is_here = self.storage.open_file(FileName::Image(sha256)).is_ok();
         if is_here && !self.storage.is_damaged(sha256).await {
             return false;
         }
-        state
-            .holders_of_blob(&sha256)
-            .iter()
-            .all(|node| *node == self.cluster.here())
+
+        let file = BucketFile::Image(sha256);
+        let is_in_bucket = state
+            .bucket
+            .as_ref()
+            .is_some_and(|bucket| bucket.files.contains_key(&file));
+        let holders = state.holders_of_blob(&sha256);
+        !is_in_bucket && holders.iter().all(|node| *node == self.cluster.here())
     }
 
     pub async fn open_outline(
