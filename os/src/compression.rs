@@ -29,6 +29,11 @@ impl fmt::Display for Compression {
 impl Compression {
     /// Recognizes a compressed file by its first bytes.
     pub fn of_beginning(head: &[u8]) -> Option<Self> {
+        // A frame that decoders skip, with which pzstd begins.
+        if let [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] = head {
+            return Some(Self::Zstd);
+        }
+
         let magics: [(&[u8], Self); 4] = [
             (b"\x1f\x8b\x08", Self::Gzip),
             (b"\xfd7zXZ\0", Self::Xz),

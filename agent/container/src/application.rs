@@ -4,9 +4,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, Permissions},
     io::{self, BufReader, BufWriter, Seek as _, Write as _},
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::{Command, ExitStatus},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use serde::{Deserialize, Serialize};
@@ -141,29 +142,59 @@ pub fn unpack(scratch: &Scratch, mut archive: File) -> io::Result<PathBuf> {
 
     archive.rewind()?;
     archive::for_each(&mut BufReader::new(archive), |path, entry| {
-        let kind = entry.header().entry_type();
-        if !matches!(
-            kind,
-            EntryType::Regular | EntryType::Directory | EntryType::Symlink | EntryType::Link
-        ) {
-            return Err(archive::invalid(
-                "only files, folders and links can be copied from a VM",
-            ));
+        scratch.check_room(entry.header.size)?;
+        scratch.advance(entry.header.size)?;
+        if path.file_name().is_none() {
+            return Ok(());
         }
-        scratch.check_room(entry.size())?;
-        scratch.advance(entry.size())?;
-
-        if kind.is_dir() && folder.join(path).is_symlink() {
-            return Err(archive::invalid("is both a link and a folder"));
-        }
-        if entry.unpack_in(&folder)? && kind.is_dir() {
-            // Its files must still be written, and deleted at the end.
-            let mode = entry.header().mode()? & 0o1777 | 0o700;
-            fs::set_permissions(folder.join(path), Permissions::from_mode(mode))?;
-        }
-        Ok(())
+        unpack_entry(&folder, path, entry)
     })?;
     Ok(folder)
+}
+
+fn unpack_entry(root: &Path, path: &Path, entry: &mut archive::Entry<'_, '_>) -> io::Result<()> {
+    let archive::Header { kind, mode, .. } = entry.header;
+    let place = below(root, path)?;
+    fs::create_dir_all(place.parent().unwrap_or(root))?;
+    match place.symlink_metadata() {
+        Ok(old) if old.is_symlink() && kind.is_dir() => {
+            return Err(archive::invalid("is both a link and a folder"));
+        }
+        Ok(_) if !kind.is_dir() => fs::remove_file(&place)?,
+        _ => {}
+    }
+
+    match kind {
+        EntryType::Directory => {
+            fs::create_dir_all(&place)?;
+            // Its files must still be written, and deleted at the end.
+            fs::set_permissions(&place, Permissions::from_mode(mode & 0o1777 | 0o700))
+        }
+        EntryType::Regular => {
+            let mut file = File::create_new(&place)?;
+            io::copy(entry, &mut file)?;
+            file.set_permissions(Permissions::from_mode(mode & 0o777))?;
+            let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.header.modified));
+            file.set_modified(modified.unwrap_or(UNIX_EPOCH))
+        }
+        EntryType::Symlink => symlink(&entry.header.target, &place),
+        EntryType::Link => fs::hard_link(
+            below(root, &archive::inside(&entry.header.target)?)?,
+            &place,
+        ),
+        _ => Err(archive::invalid(
+            "only files, folders and links can be copied from a VM",
+        )),
+    }
+}
+
+/// Joins a clean `path` to `root`. Fails if the way there leads through a link.
+fn below(root: &Path, path: &Path) -> io::Result<PathBuf> {
+    let mut folders = path.ancestors().skip(1);
+    if folders.any(|folder| root.join(folder).is_symlink()) {
+        return Err(archive::invalid("the path leads through a link"));
+    }
+    Ok(root.join(path))
 }
 
 /// How a path differs between two layers.

@@ -137,28 +137,27 @@ impl Bundle {
         archive::for_each(
             &mut archive::decompress(File::open(file)?)?,
             |path, entry| {
-                let header = entry.header().clone();
-                let target = entry.link_name()?.unwrap_or_default().into_owned();
-                let (kind, source) = match header.entry_type() {
+                let kind = entry.header.kind;
+                let source = match kind {
                     _ if path.file_name().is_none() => return Ok(()),
                     // The guest's kernel provides /dev.
                     EntryType::Char | EntryType::Block => return Ok(()),
-                    kind @ (EntryType::Directory | EntryType::Fifo | EntryType::Symlink) => {
-                        (kind, target)
+                    EntryType::Link => inside(&entry.header.target)?,
+                    EntryType::Regular => {
+                        scratch.check_room(entry.header.size)?;
+                        scratch.store(entry)?.0
                     }
-                    EntryType::Link => (EntryType::Link, inside(&target)?),
-                    _ => {
-                        scratch.check_room(entry.size())?;
-                        (EntryType::Regular, scratch.store(entry)?.0)
-                    }
+                    _ => entry.header.target.clone(),
                 };
+
+                let header = &entry.header;
                 self.items.push(Item {
                     path: path.to_owned(),
                     kind,
                     source,
-                    mode: header.mode()? & 0o7777,
-                    owner: (header.uid()?, header.gid()?),
-                    modified: header.mtime()?,
+                    mode: header.mode,
+                    owner: (header.uid, header.gid),
+                    modified: header.modified,
                 });
                 Ok(())
             },
@@ -337,14 +336,11 @@ fn header_of(item: &Item, owner: Option<(u64, u64)>, mode: Option<&str>) -> io::
     Ok(header)
 }
 
-/// Recognizes a tar archive by its first header, as Docker does.
 fn is_archive(path: &Path) -> bool {
-    path.is_file() && has_tar_header(path).unwrap_or(false)
-}
-
-fn has_tar_header(path: &Path) -> io::Result<bool> {
-    let mut archive = tar::Archive::new(archive::decompress(File::open(path)?)?);
-    Ok(matches!(archive.entries()?.raw(true).next(), Some(Ok(_))))
+    path.is_file()
+        && File::open(path)
+            .and_then(archive::decompress)
+            .is_ok_and(|mut content| archive::begins_with_header(&mut content))
 }
 
 #[cfg(test)]

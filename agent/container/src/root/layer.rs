@@ -16,7 +16,7 @@ use super::{
     tree::{Attributes, Node, NodeKind, Tree},
 };
 use crate::{
-    archive::{self, Entry, inside, invalid},
+    archive::{self, Entry, Header, inside, invalid},
     digest::Hashing,
     image::Blob,
     scratch::Scratch,
@@ -53,10 +53,10 @@ pub fn touched(blob: &Blob, scratch: &Scratch) -> io::Result<Vec<Touched>> {
         }
         all.push(Touched {
             path: path.to_owned(),
-            is_folder: entry.header().entry_type().is_dir(),
+            is_folder: entry.header.kind.is_dir(),
         });
 
-        scratch.check_room(entry.size())?;
+        scratch.check_room(entry.header.size)?;
         scratch.advance(io::copy(entry, &mut io::sink())?)
     })?;
     Ok(all)
@@ -75,8 +75,7 @@ pub(super) fn unpack(tree: &mut Tree, blob: &Blob, spool: &mut Spool<'_>) -> io:
     let mut changes_system = false;
     archive::for_each(&mut content, |path, entry| {
         add(tree, path, entry, spool)?;
-        changes_system =
-            changes_system || system::is_changed_by(path, entry.header().entry_type().is_dir());
+        changes_system = changes_system || system::is_changed_by(path, entry.header.kind.is_dir());
         Ok(())
     })?;
     Ok(Unpacked {
@@ -107,37 +106,37 @@ fn add(
         );
     }
 
-    let header = entry.header().clone();
-    let kind = match header.entry_type() {
-        EntryType::Link => return tree.hard_link(path, &inside(&target(entry)?)?),
-        EntryType::Symlink => NodeKind::Link(target(entry)?),
+    let header = &entry.header;
+    let kind = match header.kind {
+        EntryType::Link => return tree.hard_link(path, &inside(&target(header)?)?),
+        EntryType::Symlink => NodeKind::Link(target(header)?),
         EntryType::Directory => NodeKind::folder(),
         EntryType::Fifo => NodeKind::Pipe,
         device @ (EntryType::Char | EntryType::Block) => NodeKind::Device {
             is_block: device == EntryType::Block,
-            major: device_number(header.device_major()?, MAX_MAJOR)?,
-            minor: device_number(header.device_minor()?, MAX_MINOR)?,
+            major: device_number(header.device.0, MAX_MAJOR)?,
+            minor: device_number(header.device.1, MAX_MINOR)?,
         },
-        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-            spool.scratch.check_room(entry.size())?;
+        _ => {
+            spool.scratch.check_room(header.size)?;
             NodeKind::File(spool.store(entry)?)
         }
-        _ => return Err(invalid("this type of file is unknown")),
     };
 
+    let header = &entry.header;
     let node = Node {
         kind,
-        mode: header.mode()? & 0o7777,
-        uid: owner_id(header.uid()?)?,
-        gid: owner_id(header.gid()?)?,
-        modified: header.mtime()?,
-        attributes: attributes(entry)?,
+        mode: header.mode,
+        uid: owner_id(header.uid)?,
+        gid: owner_id(header.gid)?,
+        modified: header.modified,
+        attributes: attributes(header)?,
     };
     tree.put(path, node)
 }
 
-fn device_number(number: Option<u32>, limit: u32) -> io::Result<u32> {
-    Some(number.unwrap_or_default())
+fn device_number(number: u32, limit: u32) -> io::Result<u32> {
+    Some(number)
         .filter(|number| *number <= limit)
         .ok_or_else(|| invalid("the device's number is too large"))
 }
@@ -146,31 +145,25 @@ fn owner_id(id: u64) -> io::Result<u32> {
     u32::try_from(id).map_err(|_| invalid("the owner's number is too large"))
 }
 
-fn target(entry: &Entry<'_, '_>) -> io::Result<PathBuf> {
-    let target = entry
-        .link_name()?
-        .filter(|target| (1..=MAX_PATH).contains(&target.as_os_str().len()))
-        .filter(|target| !target.as_os_str().as_bytes().contains(&0));
-    Ok(target
-        .ok_or_else(|| invalid("the link's target is empty, too long or contains NUL"))?
-        .into())
+fn target(header: &Header) -> io::Result<PathBuf> {
+    let bytes = header.target.as_os_str().as_bytes();
+    if !(1..=MAX_PATH).contains(&bytes.len()) || bytes.contains(&0) {
+        return Err(invalid(
+            "the link's target is empty, too long or contains NUL",
+        ));
+    }
+    Ok(header.target.clone())
 }
 
 /// Returns a file's capabilities and the attributes of users. Others, such as SELinux labels, describe the machine that
 /// built the image.
-fn attributes(entry: &mut Entry<'_, '_>) -> io::Result<Attributes> {
-    let mut all = Attributes::new();
-    for extension in entry.pax_extensions()?.into_iter().flatten() {
-        let extension = extension?;
-        if extension.key_bytes().starts_with(b"GNU.sparse.") {
-            return Err(invalid("sparse files in the PAX format are not supported"));
-        }
-        if let Some(name) = extension.key_bytes().strip_prefix(b"SCHILY.xattr.")
-            && (name == b"security.capability" || name.starts_with(b"user."))
-        {
-            all.insert(name.to_vec(), extension.value_bytes().to_vec());
-        }
-    }
+fn attributes(header: &Header) -> io::Result<Attributes> {
+    let all: Attributes = header
+        .attributes
+        .iter()
+        .filter(|(name, _)| name == b"security.capability" || name.starts_with(b"user."))
+        .cloned()
+        .collect();
 
     // Checked here, where the error can name the file.
     if !all.is_empty() {
