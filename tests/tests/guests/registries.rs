@@ -22,11 +22,14 @@ struct Unreliable {
 
 impl Unreliable {
     fn start(cluster: &Cluster, options: &[&str]) -> anyhow::Result<Self> {
-        save(cluster.folder(), "a.tar", "amd64", &json!({"Cmd": ["sh"]}))?;
-        script(
-            cluster.folder(),
-            "skopeo copy -q docker-archive:a.tar oci:layout",
-        )?;
+        if !cluster.folder().join("layout").exists() {
+            save(cluster.folder(), "a.tar", "amd64", &json!({"Cmd": ["sh"]}))?;
+            script(
+                cluster.folder(),
+                "skopeo copy -q docker-archive:a.tar oci:layout",
+            )?;
+        }
+
         let mut process = Command::new("python3")
             .arg(repository().join("tests/tests/guests/unreliable_registry.py"))
             .args(options)
@@ -130,6 +133,54 @@ fn a_push_outlasts_denials_rate_limits_and_an_expired_token() -> anyhow::Result<
         "201 manifests",
     ] {
         assert!(seen.contains(answer), "{answer}: {seen}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_mirror_that_lacks_a_layer_is_followed_by_the_next() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let partial = Unreliable::start(&cluster, &["--no-blobs"])?;
+    let whole = Unreliable::start(&cluster, &[])?;
+
+    let words = format!("import a docker://127.0.0.1:{}/small", partial.port);
+    let pulled = image(&cluster, &words)?;
+    assert!(
+        pulled.code == 1 && pulled.err.contains("lacks a part of the image"),
+        "{pulled:?}"
+    );
+
+    let mirrors = [&partial, &whole]
+        .map(|mirror| format!("--registry-mirror http://127.0.0.1:{}", mirror.port));
+    let words = format!("import a docker://small {}", mirrors.join(" "));
+    let pulled = image_with(&cluster, &words, &[("HTTPS_PROXY", "http://127.0.0.1:1")])?;
+    assert!(
+        pulled.code == 0 && pulled.err.contains("is skipped"),
+        "{pulled:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn an_identity_token_is_exchanged_behind_a_gateway() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let registry = Unreliable::start(&cluster, &["--identity-token"])?;
+    let gateway = Unreliable::start(&cluster, &["--gateway", &registry.port])?;
+    let [registry_at, gateway_at] =
+        [&registry, &gateway].map(|one| format!("127.0.0.1:{}", one.port));
+
+    let import = |name: &str| {
+        image(
+            &cluster,
+            &format!("import {name} docker://{gateway_at}/outer"),
+        )
+    };
+    import("a")?.refused(&[&format!("redirects to {registry_at}, which denies")])?;
+
+    for (name, server) in [("a", &registry_at), ("b", &gateway_at)] {
+        let logins = json!({"auths": {server: {"identitytoken": "secret"}}});
+        fs::write(cluster.folder().join("config.json"), logins.to_string())?;
+        import(name)?.success()?;
     }
     Ok(())
 }

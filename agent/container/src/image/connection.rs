@@ -5,6 +5,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
+use docker_credential::DockerCredential;
 use oci_spec::distribution::Reference;
 use parking_lot::Mutex;
 use reqwest::{
@@ -59,6 +60,8 @@ enum Challenge {
     Bearer {
         realm: String,
         service: Option<String>,
+        /// The name of the repository in tokens. Behind a gateway it can differ from the image's.
+        repository: Option<String>,
     },
 }
 
@@ -78,9 +81,16 @@ impl Challenge {
         else {
             return headers.iter().next().map(|_| Self::Basic);
         };
+        // The challenge at the root of GitHub's registry names an example.
+        let scope = parameter(bearer, "scope").filter(|_| !answer.url().path().ends_with("/v2/"));
+        let repository = scope.as_deref().and_then(|scope| {
+            let first = scope.split(' ').next()?.strip_prefix("repository:")?;
+            Some(first.rsplit_once(':')?.0.to_owned())
+        });
         Some(Self::Bearer {
             realm: parameter(bearer, "realm")?,
             service: parameter(bearer, "service"),
+            repository,
         })
     }
 }
@@ -93,6 +103,7 @@ fn parameter(challenge: &http_auth::ChallengeRef<'_>, name: &str) -> Option<Stri
     Some(value.to_unescaped())
 }
 
+#[derive(Clone)]
 enum Credentials {
     Anonymous,
     Password(String, String),
@@ -100,6 +111,16 @@ enum Credentials {
 }
 
 impl Credentials {
+    /// An identity token is only good for [`Connection::token`].
+    fn of_login(login: Option<&DockerCredential>) -> Self {
+        match login {
+            Some(DockerCredential::UsernamePassword(user, password)) => {
+                Self::Password(user.clone(), password.clone())
+            }
+            Some(DockerCredential::IdentityToken(_)) | None => Self::Anonymous,
+        }
+    }
+
     fn add_to(&self, request: RequestBuilder) -> RequestBuilder {
         match self {
             Self::Anonymous => request,
@@ -127,6 +148,10 @@ pub(super) struct Connection {
     /// The registry's last challenge.
     challenge: Mutex<Option<Challenge>>,
     credentials: Mutex<Credentials>,
+    /// Where the root of the API is after redirects. A gateway that redirects all requests stands for that server.
+    real_root: Url,
+    /// The last other server that wanted credentials, by its address, and those for it.
+    elsewhere: Mutex<Option<(String, Credentials)>>,
 }
 
 impl Connection {
@@ -142,13 +167,15 @@ impl Connection {
         let client = http::client(host)?;
 
         let scheme = if is_plain { "http" } else { "https" };
-        let (root, challenge) = match greet(&client, scheme, host).await {
+        let (root, greeting) = match greet(&client, scheme, host).await {
             Err(ImageError::Unreachable(_)) if is_loopback(host) => {
                 greet(&client, "http", host).await?
             }
             greeted => greeted?,
         };
 
+        let real_root = greeting.url().clone();
+        let challenge = Challenge::of(&greeting).filter(|_| real_root.origin() == root.origin());
         let connection = Self {
             image: image.clone(),
             client,
@@ -158,6 +185,8 @@ impl Connection {
             warn,
             challenge: Mutex::new(challenge),
             credentials: Mutex::new(Credentials::Anonymous),
+            real_root,
+            elsewhere: Mutex::new(None),
         };
         connection.authorize().await?;
         Ok(connection)
@@ -211,11 +240,12 @@ impl Connection {
             return Ok(answer);
         }
 
+        let server = answer.url().clone();
         let refusal = Refusal::read(answer).await;
         Err(match refusal.status {
             StatusCode::NOT_FOUND if request.method.is_safe() => ImageError::Unknown,
             StatusCode::TOO_MANY_REQUESTS => ImageError::RateLimit(refusal),
-            status if is_denial(status) => self.denial(refusal),
+            status if is_denial(status) => self.denial(&server, refusal),
             _ => ImageError::Registry(refusal),
         })
     }
@@ -240,79 +270,152 @@ impl Connection {
 
     /// Tries again with new credentials after a denial. Some registries answer an expired token with 403.
     async fn send_authorized(&self, request: &Request) -> Result<Response, ImageError> {
-        let answer = self.send_once(request).await?;
-        if !is_denial(answer.status()) || !self.is_own(answer.url()) {
-            return Ok(answer);
+        let mut answer = self.send_once(request).await?;
+        if is_denial(answer.status()) && self.is_own(answer.url()) {
+            if let Some(challenge) = Challenge::of(&answer) {
+                *self.challenge.lock() = Some(challenge);
+            }
+            self.authorize().await?;
+            answer = self.send_once(request).await?;
         }
 
-        if let Some(challenge) = Challenge::of(&answer) {
-            *self.challenge.lock() = Some(challenge);
+        if is_denial(answer.status()) && !self.is_own(answer.url()) {
+            return self.send_elsewhere(request, answer).await;
         }
-        self.authorize().await?;
-        self.send_once(request).await
+        Ok(answer)
+    }
+
+    /// Repeats a request at the server to which it was redirected, with credentials for that server.
+    async fn send_elsewhere(
+        &self,
+        request: &Request,
+        denial: Response,
+    ) -> Result<Response, ImageError> {
+        let url = denial.url();
+        let server = address(url);
+        let is_downgrade = self.root.scheme() == "https" && url.scheme() != "https";
+        let Some(challenge) = Challenge::of(&denial).filter(|_| !is_downgrade) else {
+            return Ok(denial);
+        };
+
+        let known = self.elsewhere.lock().clone();
+        if let Some((_, credentials)) = known.filter(|(address, _)| *address == server) {
+            let answer = self.send_to(url, request, &credentials).await?;
+            if !is_denial(answer.status()) {
+                return Ok(answer);
+            }
+        }
+
+        let credentials = self.answer(url, challenge).await?;
+        *self.elsewhere.lock() = Some((server, credentials.clone()));
+        self.send_to(url, request, &credentials).await
     }
 
     async fn send_once(&self, request: &Request) -> Result<Response, ImageError> {
-        let mut builder = self
-            .client
-            .request(request.method.clone(), request.url.clone());
+        let credentials = if self.is_own(&request.url) {
+            self.credentials.lock().clone()
+        } else {
+            Credentials::Anonymous
+        };
+        self.send_to(&request.url, request, &credentials).await
+    }
+
+    async fn send_to(
+        &self,
+        url: &Url,
+        request: &Request,
+        credentials: &Credentials,
+    ) -> Result<Response, ImageError> {
+        let mut builder = self.client.request(request.method.clone(), url.clone());
         if let Some((name, value)) = &request.header {
             builder = builder.header(name, value);
         }
-        if self.is_own(&request.url) {
-            builder = self.credentials.lock().add_to(builder);
-        }
-        Ok(http::send(builder, request.body.as_ref()).await?)
+        Ok(http::send(credentials.add_to(builder), request.body.as_ref()).await?)
     }
 
-    /// False for other servers to which the registry refers. They get no credentials.
+    /// False for other servers to which the registry refers.
     fn is_own(&self, url: &Url) -> bool {
         url.origin() == self.root.origin()
     }
 
-    /// Answers the last challenge. Looks the password up each time, because those of credential helpers expire, too.
+    /// Answers the registry's last challenge.
     async fn authorize(&self) -> Result<(), ImageError> {
         let Some(challenge) = self.challenge.lock().clone() else {
             return Ok(());
         };
-        let login = match self.login.find(self.image.resolve_registry()) {
-            Some((user, password)) => Credentials::Password(user, password),
-            None => Credentials::Anonymous,
-        };
-
-        let credentials = match challenge {
-            Challenge::Basic => login,
-            Challenge::Bearer { realm, service } => {
-                Credentials::Token(self.token(&realm, service, &login).await?)
-            }
-        };
+        let credentials = self.answer(&self.root, challenge).await?;
         *self.credentials.lock() = credentials;
         Ok(())
     }
 
-    async fn token(
-        &self,
-        realm: &str,
-        service: Option<String>,
-        login: &Credentials,
-    ) -> Result<String, ImageError> {
+    /// Looks a server's login up each time, because those of credential helpers expire. A server that only stores
+    /// blobs never gets the registry's login.
+    fn login_for(&self, server: &Url) -> Option<DockerCredential> {
+        let of_registry = || self.login.find(self.image.resolve_registry());
+        if self.is_own(server) {
+            return of_registry();
+        }
+
+        let own = self.login.for_other_host().find(&address(server));
+        if server.origin() == self.real_root.origin() {
+            return own.or_else(of_registry);
+        }
+        own
+    }
+
+    /// Returns the credentials that the challenge of `server` asks for.
+    async fn answer(&self, server: &Url, challenge: Challenge) -> Result<Credentials, ImageError> {
+        let Challenge::Bearer {
+            realm,
+            service,
+            repository,
+        } = challenge
+        else {
+            return Ok(Credentials::of_login(self.login_for(server).as_ref()));
+        };
+
         let actions = match self.access {
             Access::Pull => "pull",
             Access::Push => "pull,push",
         };
-        let scope = format!("repository:{}:{actions}", self.image.repository());
-        let mut query = vec![("scope", scope)];
-        query.extend(service.map(|service| ("service", service)));
+        let repository = repository.as_deref().unwrap_or(self.image.repository());
+        let mut fields = vec![("scope", format!("repository:{repository}:{actions}"))];
+        fields.extend(service.map(|service| ("service", service)));
+        self.token(server, &realm, &fields)
+            .await
+            .map(Credentials::Token)
+    }
+
+    async fn token(
+        &self,
+        server: &Url,
+        realm: &str,
+        fields: &[(&str, String)],
+    ) -> Result<String, ImageError> {
+        let login = self.login_for(server);
+        let request = || match &login {
+            // `az acr login` stores such a token, which OAuth 2 exchanges for an access token.
+            Some(DockerCredential::IdentityToken(token)) => {
+                let grant = [
+                    ("grant_type", "refresh_token".to_owned()),
+                    ("refresh_token", token.clone()),
+                    ("client_id", "fpagent".to_owned()),
+                ];
+                self.client.post(realm).form(&[fields, &grant].concat())
+            }
+            login => {
+                Credentials::of_login(login.as_ref()).add_to(self.client.get(realm).query(fields))
+            }
+        };
 
         let answer = self
-            .until_served(async || {
-                let request = login.add_to(self.client.get(realm).query(&query));
-                http::send(request, None).await.map_err(token_failure)
-            })
+            .until_served(async || http::send(request(), None).await.map_err(token_failure))
             .await?;
         match answer.status() {
             status if status.is_success() => {}
-            status if is_denial(status) => return Err(self.denial(Refusal::read(answer).await)),
+            status if is_denial(status) => {
+                return Err(self.denial(server, Refusal::read(answer).await));
+            }
             _ => return Err(token_failure(Refusal::read(answer).await)),
         }
 
@@ -324,20 +427,27 @@ impl Connection {
             .ok_or(ImageError::Protocol("the token is missing"))
     }
 
-    fn denial(&self, refusal: Refusal) -> ImageError {
-        self.login.denial(self.image.resolve_registry(), refusal)
+    fn denial(&self, server: &Url, refusal: Refusal) -> ImageError {
+        if self.is_own(server) {
+            self.login.denial(self.image.resolve_registry(), refusal)
+        } else {
+            ImageError::DeniedElsewhere(address(server), refusal)
+        }
     }
 }
 
-/// Returns the root of a registry's API, and its challenge.
-async fn greet(
-    client: &Client,
-    scheme: &str,
-    host: &str,
-) -> Result<(Url, Option<Challenge>), ImageError> {
+/// Returns the root of a registry's API, and the answer from there.
+async fn greet(client: &Client, scheme: &str, host: &str) -> Result<(Url, Response), ImageError> {
     let root = Url::parse(&format!("{scheme}://{host}/v2/")).map_err(std::io::Error::other)?;
     let answer = http::send(client.get(root.clone()), None).await?;
-    Ok((root, Challenge::of(&answer)))
+    Ok((root, answer))
+}
+
+/// `HOST[:PORT]`, as `docker login` takes it.
+fn address(url: &Url) -> String {
+    let host = url.host_str().unwrap_or_default();
+    url.port()
+        .map_or(host.to_owned(), |port| format!("{host}:{port}"))
 }
 
 pub(super) async fn read_document(answer: Response) -> Result<Vec<u8>, ImageError> {

@@ -28,6 +28,12 @@ pub enum ImageError {
     /// The registry wants other credentials than the request of a build has.
     #[error("the registry denies access ({0})")]
     WrongLogin(Refusal),
+    /// The server to which the registry redirects wants other credentials.
+    #[error("the registry redirects to {0}, which denies access ({1})")]
+    DeniedElsewhere(String, Refusal),
+    /// The registry has the image's manifest, but not this part.
+    #[error("the registry lacks a part of the image: {0}")]
+    Incomplete(String),
     /// The server that the registry names for access tokens has failed.
     #[error("the registry's token server failed")]
     TokenServer(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -69,16 +75,8 @@ pub enum ImageError {
 
 /// Why a registry was asked without credentials.
 #[derive(Debug, thiserror::Error)]
-pub enum LoginError {
-    /// None were found.
-    #[error("no credentials of `docker login` were found")]
-    Lookup(#[source] docker_credential::CredentialRetrievalError),
-    /// They are of a kind that the registry's client cannot use.
-    #[error(
-        "`docker login` stored an identity token, and only passwords and access tokens are supported"
-    )]
-    IdentityToken,
-}
+#[error("no credentials of `docker login` were found")]
+pub struct LoginError(#[source] pub(super) docker_credential::CredentialRetrievalError);
 
 impl ImageError {
     /// Whether another attempt may succeed.
@@ -103,6 +101,10 @@ impl ImageError {
             Self::Unknown => "check the name and the tag",
             Self::Denied(..) => "check the image's name, and log in with `docker login REGISTRY`",
             Self::WrongLogin(_) => "check the image's name, and the user name and the password",
+            Self::DeniedElsewhere(..) => {
+                "log in there with `docker login HOST`, and check that your proxy permits that host"
+            }
+            Self::Incomplete(_) => "use --pull if the tag has moved, or else push the image again",
             Self::LostBlob(_) => "push the snapshot again",
             Self::AlteredBlob(_) => "delete this blob in the registry, and push the snapshot again",
             Self::Platform(_) => "build or pull it with `--platform linux/amd64`",

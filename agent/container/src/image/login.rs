@@ -14,11 +14,13 @@ pub enum Login {
 }
 
 impl Login {
-    /// Returns the user and the password. Public images need none, so only [`Login::denial`] says why they are missing.
-    pub(super) fn find(&self, registry: &str) -> Option<(String, String)> {
+    /// Public images need no credentials, so only [`Login::denial`] says why they are missing.
+    pub(super) fn find(&self, registry: &str) -> Option<DockerCredential> {
         match self {
             Self::Stored => stored_login(registry).ok(),
-            Self::Given(login) => login.clone(),
+            Self::Given(login) => login
+                .clone()
+                .map(|(user, password)| DockerCredential::UsernamePassword(user, password)),
         }
     }
 
@@ -31,7 +33,7 @@ impl Login {
     }
 
     /// Given credentials are meant for the image's own registry only.
-    pub(super) fn for_mirror(&self) -> Self {
+    pub(super) fn for_other_host(&self) -> Self {
         match self {
             Self::Stored => Self::Stored,
             Self::Given(_) => Self::Given(None),
@@ -40,16 +42,13 @@ impl Login {
 }
 
 /// Finds the credentials of `docker login`, or else of `podman login`.
-fn stored_login(registry: &str) -> Result<(String, String), LoginError> {
+fn stored_login(registry: &str) -> Result<DockerCredential, LoginError> {
     let key = match registry {
         // Credential helpers know Docker Hub only under this name.
-        "index.docker.io" => "https://index.docker.io/v1/",
+        "index.docker.io" | "registry-1.docker.io" => "https://index.docker.io/v1/",
         other => other,
     };
-    let found = docker_credential::get_credential(key)
-        .or_else(|error| docker_credential::get_podman_credential(registry).map_err(|_| error));
-    match found.map_err(LoginError::Lookup)? {
-        DockerCredential::UsernamePassword(user, password) => Ok((user, password)),
-        DockerCredential::IdentityToken(_) => Err(LoginError::IdentityToken),
-    }
+    docker_credential::get_credential(key)
+        .or_else(|error| docker_credential::get_podman_credential(registry).map_err(|_| error))
+        .map_err(LoginError)
 }

@@ -1,6 +1,10 @@
 //! Downloads the parts of an image from a registry or a mirror, unless the cache has them.
 
-use std::{fs::File, path::Path};
+use std::{
+    fs::File,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use oci_spec::distribution::Reference;
 use reqwest::{Method, StatusCode, header};
@@ -27,20 +31,21 @@ pub struct Pull {
     pub warn: Warn,
 }
 
-/// A registry or a mirror that has the image.
-struct Source {
-    connection: Connection,
-    /// The image's manifest or index.
-    top: Vec<u8>,
+/// A mirror of Docker Hub.
+struct Mirror {
+    url: String,
+    connection: OnceCell<Connection>,
+    /// After a failure, the rest of the image comes from the next source.
+    is_skipped: AtomicBool,
 }
 
-/// One image's repository in a registry.
+/// One image's repository in a registry. Connections are opened when the cache lacks something.
 pub(super) struct Registry {
     image: Reference,
     pull: Pull,
     cache: Cache,
-    /// Opened when the cache lacks something.
-    source: OnceCell<Source>,
+    mirrors: Vec<Mirror>,
+    connection: OnceCell<Connection>,
 }
 
 impl Registry {
@@ -54,56 +59,87 @@ impl Registry {
             (pull.warn)("downloads are not kept", &error);
             Cache::open(&scratch.folder().join("cache"))
         });
+
+        let image: Reference = reference.parse()?;
+        let is_on_hub = image.registry() == "docker.io";
+        let mirrors = pull.mirrors.iter().filter(|_| is_on_hub).map(|url| Mirror {
+            url: url.clone(),
+            connection: OnceCell::new(),
+            is_skipped: AtomicBool::new(false),
+        });
         let registry = Self {
-            image: reference.parse()?,
+            image,
             pull: pull.clone(),
             cache: cache?,
-            source: OnceCell::new(),
+            mirrors: mirrors.collect(),
+            connection: OnceCell::new(),
         };
+
         let key = registry.image.whole();
         if let Some(top) = registry.cache.document(&key).filter(|_| !pull.refreshes) {
             return Ok((registry, top));
         }
-        let top = registry.source().await?.top.clone();
+        let top = registry
+            .fetch(async |connection| document(connection, connection.version()).await)
+            .await?;
         registry.cache.store(&key, &top)?;
         Ok((registry, top))
     }
 
-    async fn source(&self) -> Result<&Source, ImageError> {
-        self.source.get_or_try_init(|| self.find_source()).await
-    }
-
-    async fn find_source(&self) -> Result<Source, ImageError> {
-        let is_on_hub = self.image.registry() == "docker.io";
-        for mirror in self.pull.mirrors.iter().filter(|_| is_on_hub) {
-            let (scheme, host) = mirror.split_once("://").unwrap_or(("https", mirror));
-            let mut image = self.image.clone();
-            image.set_mirror_registry(host.trim_end_matches('/').to_owned());
-            match self
-                .ask(&image, scheme == "http", &self.pull.login.for_mirror())
-                .await
-            {
-                Ok(source) => return Ok(source),
-                Err(error) => (self.pull.warn)(&format!("{mirror} is skipped"), &error),
+    /// Calls `get` with each mirror and then with the registry itself, until it succeeds.
+    async fn fetch<T>(
+        &self,
+        get: impl AsyncFn(&Connection) -> Result<T, ImageError>,
+    ) -> Result<T, ImageError> {
+        for mirror in &self.mirrors {
+            if mirror.is_skipped.load(Relaxed) {
+                continue;
+            }
+            let fetched = match self.connect_mirror(mirror).await {
+                Ok(connection) => get(connection).await,
+                Err(error) => Err(error),
+            };
+            match fetched {
+                // A file of this machine has failed.
+                Err(ImageError::Io(_)) if mirror.connection.initialized() => return fetched,
+                Ok(_) => return fetched,
+                Err(error) if !mirror.is_skipped.swap(true, Relaxed) => {
+                    (self.pull.warn)(&format!("{} is skipped", mirror.url), &error);
+                }
+                Err(_) => {}
             }
         }
 
-        http::repeat(ImageError::may_pass, async || {
-            self.ask(&self.image, false, &self.pull.login).await
-        })
-        .await
+        get(self.connect().await?).await
     }
 
-    async fn ask(
-        &self,
-        image: &Reference,
-        is_plain: bool,
-        login: &Login,
-    ) -> Result<Source, ImageError> {
-        let connection =
-            Connection::open(image, is_plain, login, Access::Pull, self.pull.warn).await?;
-        let top = connection.document(connection.version()).await?;
-        Ok(Source { connection, top })
+    async fn connect_mirror<'a>(&self, mirror: &'a Mirror) -> Result<&'a Connection, ImageError> {
+        let (scheme, host) = mirror
+            .url
+            .split_once("://")
+            .unwrap_or(("https", &mirror.url));
+        let mut image = self.image.clone();
+        image.set_mirror_registry(host.trim_end_matches('/').to_owned());
+
+        let login = self.pull.login.for_other_host();
+        let open = || {
+            Connection::open(
+                &image,
+                scheme == "http",
+                &login,
+                Access::Pull,
+                self.pull.warn,
+            )
+        };
+        mirror.connection.get_or_try_init(open).await
+    }
+
+    async fn connect(&self) -> Result<&Connection, ImageError> {
+        let Pull { login, warn, .. } = &self.pull;
+        let open = async || Connection::open(&self.image, false, login, Access::Pull, *warn).await;
+        self.connection
+            .get_or_try_init(|| http::repeat(ImageError::may_pass, open))
+            .await
     }
 
     pub async fn manifest(&self, descriptor: &Descriptor) -> Result<Vec<u8>, ImageError> {
@@ -111,11 +147,12 @@ impl Registry {
         if let Some(document) = kept.filter(|kept| digest::of(kept) == descriptor.digest) {
             return Ok(document);
         }
-        let connection = &self.source().await?.connection;
-        let document = http::repeat(ImageError::may_pass, async || {
-            connection.document(&descriptor.digest).await
-        })
-        .await?;
+        let document = self
+            .fetch(async |connection| {
+                let fetched = document(connection, &descriptor.digest).await;
+                fetched.map_err(|error| about_part(descriptor, error))
+            })
+            .await?;
         self.cache.store(&descriptor.digest, &document)?;
         Ok(document)
     }
@@ -132,24 +169,57 @@ impl Registry {
         }
         scratch.advance(file.metadata()?.len())?;
 
-        while file.metadata()?.len() < descriptor.size {
-            let connection = &self.source().await?.connection;
-            let before = file.metadata()?.len();
-            let appended = http::repeat(ImageError::may_pass, async || {
-                append(connection, descriptor, &file, scratch).await
-            });
-            match appended.await {
-                // A slow link may break more often, as long as the file grows.
-                Err(error) if error.may_pass() && file.metadata()?.len() > before => {}
-                Err(error) => return Err(error),
-                Ok(()) if is_whole(&path, descriptor)? => {}
-                Ok(()) => {
-                    file.set_len(0)?;
-                    return Err(ImageError::Damaged("a layer does not match its digest"));
-                }
-            }
+        if file.metadata()?.len() < descriptor.size {
+            self.fetch(async |connection| {
+                complete(connection, descriptor, &file, &path, scratch).await
+            })
+            .await?;
         }
         Ok(Blob::whole(path)?)
+    }
+}
+
+async fn document(connection: &Connection, version: &str) -> Result<Vec<u8>, ImageError> {
+    http::repeat(ImageError::may_pass, async || {
+        connection.document(version).await
+    })
+    .await
+}
+
+/// Downloads the rest of a blob into `file`, which is at `path`.
+async fn complete(
+    connection: &Connection,
+    descriptor: &Descriptor,
+    file: &File,
+    path: &Path,
+    scratch: &Scratch,
+) -> Result<(), ImageError> {
+    loop {
+        let before = file.metadata()?.len();
+        let appended = http::repeat(ImageError::may_pass, async || {
+            append(connection, descriptor, file, scratch).await
+        });
+        match appended.await {
+            // A slow link may break more often, as long as the file grows.
+            Err(error) if error.may_pass() && file.metadata()?.len() > before => {}
+            Err(error @ ImageError::Damaged(_)) => {
+                file.set_len(0)?;
+                return Err(error);
+            }
+            Err(error) => return Err(about_part(descriptor, error)),
+            Ok(()) if is_whole(path, descriptor)? => return Ok(()),
+            Ok(()) => {
+                file.set_len(0)?;
+                return Err(ImageError::Damaged("a layer does not match its digest"));
+            }
+        }
+    }
+}
+
+fn about_part(descriptor: &Descriptor, error: ImageError) -> ImageError {
+    match error {
+        ImageError::Unknown => ImageError::Incomplete(descriptor.digest.clone()),
+        other => other,
     }
 }
 

@@ -62,9 +62,12 @@ impl Repository {
         match repeat(async || self.0.send(&request).await).await {
             Ok(_) => Ok(true),
             // Some registries deny what does not exist yet. If the denial is real, the upload gets it with its reason.
-            Err(ImageError::Unknown | ImageError::Denied(..) | ImageError::WrongLogin(_)) => {
-                Ok(false)
-            }
+            Err(
+                ImageError::Unknown
+                | ImageError::Denied(..)
+                | ImageError::DeniedElsewhere(..)
+                | ImageError::WrongLogin(_),
+            ) => Ok(false),
             Err(error) => Err(error),
         }
     }
