@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io};
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
 use crate::channel::message::ContainerSettings;
 
@@ -32,10 +32,10 @@ pub fn takes_settings(cmdline: &str) -> bool {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Config {
     /// The program and its first arguments.
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "words")]
     pub entrypoint: Vec<String>,
     /// The remaining arguments.
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "words")]
     pub cmd: Vec<String>,
     /// `NAME=VALUE`
     #[serde(deserialize_with = "or_default")]
@@ -49,6 +49,12 @@ pub struct Config {
     /// The keys are `PORT/PROTOCOL`.
     #[serde(deserialize_with = "or_default")]
     pub exposed_ports: BTreeMap<String, serde_json::Value>,
+    /// The keys are the folders of `VOLUME`, which the layers need not have.
+    #[serde(
+        deserialize_with = "or_default",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    pub volumes: BTreeMap<String, serde_json::Value>,
     /// The name or number of the signal that asks the program to end; empty for SIGTERM.
     #[serde(deserialize_with = "or_default")]
     pub stop_signal: String,
@@ -65,6 +71,14 @@ fn or_default<'a, D: Deserializer<'a>, T: Deserialize<'a> + Default>(
     from: D,
 ) -> Result<T, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
+/// Docker also takes one word instead of a list.
+fn words<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<String>, D::Error> {
+    match or_default(from)? {
+        serde_json::Value::String(word) => Ok(vec![word]),
+        list => or_default(list).map_err(D::Error::custom),
+    }
 }
 
 impl Config {
@@ -155,6 +169,21 @@ mod tests {
         let known = ["", "SIGQUIT", "winch", "9", "SIGRTMIN+3", "RTMAX-1", "SYS"];
         assert_eq!(known.map(number), [15, 3, 28, 9, 37, 63, 31].map(Some));
         assert_eq!(["SIGNONE", "0", "RTMAX+1"].map(number), [None; 3]);
+    }
+
+    #[test]
+    fn a_command_is_a_list_a_word_or_null() {
+        let program = |text: &str| {
+            serde_json::from_str::<Config>(text)
+                .unwrap()
+                .program()
+                .join("|")
+        };
+        assert_eq!(
+            program(r#"{"Entrypoint": "a b", "Cmd": ["c", "d"]}"#),
+            "a b|c|d"
+        );
+        assert_eq!(program(r#"{"Entrypoint": null, "Cmd": "c"}"#), "c");
     }
 
     #[test]

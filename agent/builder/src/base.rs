@@ -47,9 +47,10 @@ pub async fn import_stack(
     if stack.layers == digests.len() {
         idle.working_dir
             .clone_from(&container.image.config.working_dir);
+        idle.volumes.clone_from(&container.image.config.volumes);
     }
 
-    let inputs = json!([
+    let mut inputs = json!([
         digests[..stack.layers],
         stack.extra.as_ref().map(|extra| (&extra.id, extra.after)),
         stack.open_folders,
@@ -59,6 +60,10 @@ pub async fn import_stack(
         tiny.cmdline,
         free_bytes
     ]);
+    // Images without volumes keep the names that earlier releases gave them.
+    if !idle.volumes.is_empty() {
+        inputs = json!([inputs, idle.volumes]);
+    }
 
     cached(cluster, &inputs, async |name| {
         let header = ImportImageHeader {

@@ -12,7 +12,10 @@ mod spool;
 pub mod system;
 mod tree;
 
-use std::{io, path::PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use guest::container::{CONFIG, Config, PROGRAM};
 
@@ -205,6 +208,13 @@ impl Root {
         for folder in ["/dev", "/proc", "/sys", "/run/forkypig", config.folder()] {
             tree.folder(folder.as_ref())
                 .map_err(|error| about(folder.as_ref(), &error))?;
+        }
+        for volume in config.volumes.keys().map(Path::new) {
+            match tree.folder(volume) {
+                // The image has a file there, which is of more use than an error.
+                Err(error) if error.kind() == io::ErrorKind::NotADirectory => {}
+                created => drop(created.map_err(|error| about(volume, &error))?),
+            }
         }
         if tree.find("tmp".as_ref())?.is_none() {
             tree.put("tmp".as_ref(), Node::new(NodeKind::folder(), 0o1777))?;

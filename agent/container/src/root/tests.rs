@@ -266,6 +266,21 @@ fn the_disk_is_sound_and_has_names_owners_and_links() {
 }
 
 #[test]
+fn the_folders_of_the_configuration_exist() {
+    let scratch = Scratch::new().unwrap();
+    let config = r#"{"WorkingDir": "/app", "Volumes": {"/var/data": {}, "/file": {}}}"#;
+    let settings = TopSettings {
+        config: serde_json::from_str(config).unwrap(),
+        ..settings(64 << 20)
+    };
+    let disk = Disk::convert(&inputs(&[&["file=1"]], &scratch), 1, &settings, &scratch);
+
+    disk.shows("stat /app", &["directory", "0755"]);
+    disk.shows("stat /var/data", &["directory", "0755"]);
+    disk.shows("stat /file", &["regular"]);
+}
+
+#[test]
 fn a_flat_disk_has_devices_huge_files_late_times_and_attributes() {
     let scratch = Scratch::new().unwrap();
     let mut root = Root::default();

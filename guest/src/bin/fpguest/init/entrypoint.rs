@@ -67,6 +67,10 @@ fn start() -> io::Result<()> {
     // Many programs open /dev/stdout.
     user.own(&console)?;
     let mut command = user.command(program.as_ref(), Some(&config));
+    // As Docker does for a container with a terminal.
+    if config.variables().all(|(name, _)| name != "TERM") {
+        command.env("TERM", "xterm");
+    }
     if SYSTEMD.contains(program) {
         mount_run()?;
         // systemd then leaves the devices and the root file system alone.
