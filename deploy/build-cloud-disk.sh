@@ -49,8 +49,8 @@ printf 'debian\n' >"$root/etc/hostname"
 # The disk has no locales.
 echo 'locale: false' >"$root/etc/cloud/cloud.cfg.d/90-locale.cfg"
 rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/* "$root"/usr/share/{doc,man,locale}/* "$root"/etc/ssh/ssh_host_*
-mkdir -p "$root/boot/grub"
-cp "$root/usr/share/grub/unicode.pf2" "$root/boot/grub/"
+mkdir -p "$root/boot/grub/fonts"
+cp "$root/usr/share/grub/unicode.pf2" "$root/boot/grub/fonts/"
 # The settings of Debian's cloud images. The last two parameters only shorten the boot.
 cat >"$root/etc/default/grub" <<GRUB
 GRUB_TIMEOUT=0
@@ -77,11 +77,11 @@ mv "$work/grub-probe" "$root/usr/sbin/"
 rm -r "$root/dev/disk"
 cp -r /usr/lib/grub/{i386-pc,x86_64-efi} "$root/boot/grub/"
 
-# Writes the boot loader for one kind of firmware.
+# Writes the boot loader for one kind of firmware. As after grub-install, it only finds its folder; the module `normal`
+# then reads the settings and starts their terminals.
 loader() { # FORMAT FILE [MODULE...]
-    printf 'search --no-floppy --fs-uuid --set=root %s\nconfigfile ($root)/boot/grub/grub.cfg\n' $uuid >"$work/loader.cfg"
-    grub-mkimage -O "$1" -o "$2" -c "$work/loader.cfg" -p /boot/grub \
-        part_gpt ext2 fat linux normal configfile search search_fs_uuid "${@:3}"
+    printf 'search.fs_uuid %s root\nset prefix=($root)/boot/grub\n' $uuid >"$work/loader.cfg"
+    grub-mkimage -O "$1" -o "$2" -c "$work/loader.cfg" -p /boot/grub part_gpt ext2 search_fs_uuid "${@:3}"
 }
 
 # The partitions have the same numbers and places as in Debian's images. The root partition is the last one, so that it

@@ -20,6 +20,10 @@ pub const MEMORY_LAYERS: &str = "memory-layers";
 pub const DISPLAY_CARD: &str = "display-card";
 inventory::submit!(Feature(DISPLAY_CARD));
 
+/// That card has 16 MiB instead of 1 MiB.
+pub const DISPLAY_MEMORY: &str = "display-memory";
+inventory::submit!(Feature(DISPLAY_MEMORY));
+
 /// Egress policies and secrets. A sandbox reaches only public addresses, and a VM keeps its policy when it is reset or
 /// restored.
 pub const EGRESS: &str = "egress";

@@ -177,7 +177,11 @@ pub enum Device {
     MemorySlots,
     /// A VGA card that nobody looks at, for a disk that boots with a BIOS. Without one, GRUB cannot start Linux if it
     /// has the setting `terminal_output gfxterm`.
+    #[serde(rename = "full-display")]
     Display,
+    /// The same with only 1 MiB, in VMs that earlier agents have booted. GRUB hangs when it starts `gfxterm` on it.
+    #[serde(rename = "display")]
+    SmallDisplay,
 }
 
 /// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU
@@ -204,6 +208,7 @@ impl Device {
             Self::Balloon,
             Self::MemorySlots,
             Self::Display,
+            Self::SmallDisplay,
         ];
         all.into_iter().find(|device| device.name() == name)
     }
@@ -226,7 +231,8 @@ impl Device {
             Self::LayerDisk => "virtio-blk-shelf",
             Self::Balloon => "virtio-balloon",
             Self::MemorySlots => "memory-slots",
-            Self::Display => "vga",
+            Self::Display => "vga-16m",
+            Self::SmallDisplay => "vga",
         }
     }
 }

@@ -324,10 +324,9 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
             Device::Disk => devices.extend(line.disk.first().map(|top| root_disk(line, top))),
             Device::LayerDisk => devices.push(disk_for_layers(hardware)),
             Device::Balloon => devices.push(balloon(hardware)),
-            // With the least memory, because streams contain it.
-            Device::Display => {
-                devices.push(json!({"driver": "VGA", "id": "display", "vgamem_mb": 1}));
-            }
+            // QEMU's default, with which distributions test. Streams contain only the pages that the guest has drawn on.
+            Device::Display => devices.push(display(16)),
+            Device::SmallDisplay => devices.push(display(1)),
             Device::Rng => devices.push(virtio(hardware, "rng", "rng")),
             Device::Port => devices.extend(serial_port(hardware, PORT)),
             Device::VolumePort => {
@@ -386,6 +385,10 @@ fn disk_for_layers(hardware: &Hardware) -> Value {
     disk["num-queues"] = json!(1);
     disk["queue-size"] = json!(64);
     disk
+}
+
+fn display(memory_mib: u32) -> Value {
+    json!({"driver": "VGA", "id": "display", "vgamem_mb": memory_mib})
 }
 
 fn balloon(hardware: &Hardware) -> Value {

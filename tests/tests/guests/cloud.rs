@@ -57,6 +57,13 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
         .split("fpagent fork")?;
     boot.run(&cluster)?;
 
+    // GRUB prints this only if it has started the terminals of its settings, as on a distribution's disk.
+    let console = node.fp(&["logs", "web"])?.out;
+    anyhow::ensure!(
+        console.contains("Loading Linux"),
+        "GRUB was silent: {console}"
+    );
+
     let found = shell(
         &cluster,
         1,

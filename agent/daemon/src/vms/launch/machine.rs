@@ -5,7 +5,7 @@ use std::path::Path;
 use domain::{
     Accelerator, Allowance, Content, Firmware, GuestAgent, MachineModel, Nested, Network, State,
     Vm, VmSpec, compatible, cpu_model,
-    features::{DISPLAY_CARD, MEMORY_LAYERS, VOLUMES},
+    features::{DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, VOLUMES},
 };
 use qemu::{
     hardware::{self, Device, Hardware, MachineType, UEFI_FIRMWARE},
@@ -44,7 +44,11 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         hardware.devices.push(Device::Balloon);
     }
     if image.firmware == Some(Firmware::Bios) && state.has_feature(DISPLAY_CARD) {
-        hardware.devices.push(Device::Display);
+        hardware.devices.push(if state.has_feature(DISPLAY_MEMORY) {
+            Device::Display
+        } else {
+            Device::SmallDisplay
+        });
     }
     Ok(hardware)
 }
@@ -62,7 +66,13 @@ pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware
 
     if vm.group.is_some() {
         let before_layer_disk = hardware.devices.partition_point(|device| {
-            ![Device::LayerDisk, Device::Balloon, Device::Display].contains(device)
+            ![
+                Device::LayerDisk,
+                Device::Balloon,
+                Device::Display,
+                Device::SmallDisplay,
+            ]
+            .contains(device)
         });
         hardware
             .devices
