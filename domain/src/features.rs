@@ -71,6 +71,9 @@ pub const KEPT_SIZES: &str = "kept-sizes";
 /// A field marks the forks that resize a template. Before, a label did, which users could set.
 pub const RESIZING_FORKS: &str = "resizing-forks";
 
+/// An egress policy can keep the headers of a wildcard from hosts below it.
+pub const SEPARATE_HOSTS: &str = "separate-hosts";
+
 /// A copy into a volume can name the owner of its files. Older agents would ignore that.
 pub const COPY_OWNERS: &str = "copy-owners";
 inventory::submit!(Feature(COPY_OWNERS));

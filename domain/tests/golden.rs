@@ -301,7 +301,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 12] {
+fn third_states() -> [(String, State); 13] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -348,6 +348,10 @@ fn third_states() -> [(String, State); 12] {
         (
             features::KEPT_SIZES.to_owned(),
             samples::resizing::added_to(full.clone()),
+        ),
+        (
+            features::SEPARATE_HOSTS.to_owned(),
+            samples::egress::with_separate_hosts(samples::egress::added_to(full.clone())),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

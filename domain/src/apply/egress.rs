@@ -158,7 +158,8 @@ fn check_size(policy: &Policy) -> Result<(), Rejection> {
         .headers
         .iter()
         .map(|rule| rule.name.len() + rule.value.len());
-    let rules = policy.allow.len() + policy.deny.len() + policy.headers.len();
+    let rules =
+        policy.allow.len() + policy.deny.len() + policy.headers.len() + policy.separate_hosts.len();
     if rules > MAX_RULES || header_bytes.sum::<usize>() > MAX_HEADER_BYTES {
         let problem = Problem::PolicyTooLarge {
             rules: MAX_RULES,

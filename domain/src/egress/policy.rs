@@ -51,6 +51,9 @@ pub struct Policy {
     pub headers: Vec<HeaderRule>,
     /// The owner whose secrets `headers` name. Empty without headers.
     pub secrets_of: String,
+    /// Hosts that get no headers from rules with a wider wildcard than their own.
+    #[serde(default)]
+    pub separate_hosts: Vec<Rule>,
 }
 
 /// What a request says about a policy.
@@ -60,6 +63,7 @@ pub struct PolicyChange {
     pub allow: Vec<Rule>,
     pub deny: Vec<Rule>,
     pub headers: Vec<HeaderRule>,
+    pub separate_hosts: Vec<Rule>,
 }
 
 impl PolicyChange {
@@ -75,6 +79,12 @@ impl PolicyChange {
         };
         policy.deny.retain(|rule| !self.deny.contains(rule));
         policy.deny.extend_from_slice(&self.deny);
+        policy
+            .separate_hosts
+            .retain(|rule| !self.separate_hosts.contains(rule));
+        policy
+            .separate_hosts
+            .extend_from_slice(&self.separate_hosts);
         for new in &self.headers {
             policy
                 .headers
@@ -264,14 +274,19 @@ impl Rights {
     /// The header rules for a host. Rules with wildcards come first, shorter ones before longer ones, so that the most
     /// exact rule sets a header last.
     pub fn headers(&self, name: &str, port: u16) -> Vec<&HeaderRule> {
+        let exactness = |rule: &Rule| match &rule.hosts {
+            hosts if !rule.has_port(port) || !hosts.has_name(name) => None,
+            Hosts::Below(parent) => Some(parent.len()),
+            _ => Some(usize::MAX),
+        };
+        let separate = self.policy.separate_hosts.iter().filter_map(exactness);
+        let least = separate.max().unwrap_or_default();
+
         let all = self.policy.headers.iter();
         let mut all: Vec<_> = all
-            .filter(|rule| rule.hosts.has_port(port) && rule.hosts.hosts.has_name(name))
+            .filter(|rule| exactness(&rule.hosts) >= Some(least))
             .collect();
-        all.sort_by_key(|rule| match &rule.hosts.hosts {
-            Hosts::Below(name) => name.len(),
-            _ => usize::MAX,
-        });
+        all.sort_by_key(|rule| exactness(&rule.hosts));
         all
     }
 
@@ -289,6 +304,6 @@ fn named<'a>(rules: impl Iterator<Item = &'a Rule>, port: u16) -> impl Iterator<
 
 layouts! {
     enum Scope { 0: None, 1: Public, 2: All }
-    struct Policy { scope, allow, deny, headers, secrets_of }
-    struct PolicyChange { scope, allow, deny, headers }
+    struct Policy { scope, allow, deny, headers, secrets_of; 1: separate_hosts in "separate-hosts" }
+    struct PolicyChange { scope, allow, deny, headers; 1: separate_hosts in "separate-hosts" }
 }

@@ -91,7 +91,8 @@ impl Hosts {
         }
     }
 
-    fn contain(&self, other: &Self) -> bool {
+    /// True if these hosts include all of `other`.
+    pub fn contain(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Range(own), Self::Range(other)) => own.contains(other),
             (Self::Below(own), Self::Below(other)) => own == other || self.has_name(other),

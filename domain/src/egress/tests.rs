@@ -189,6 +189,40 @@ fn a_change_without_scope_and_allow_rules_opens_nothing() {
 }
 
 #[test]
+fn a_separate_host_gets_no_headers_of_wider_wildcards() {
+    let header = |hosts: &str| HeaderRule {
+        hosts: hosts.parse().unwrap(),
+        name: format!("X-{hosts}"),
+        value: String::new(),
+    };
+    let change = PolicyChange {
+        headers: ["own.a.org", "*.b.a.org", "*.a.org", "merged.a.org"]
+            .map(header)
+            .into(),
+        separate_hosts: ["own.a.org", "*.b.a.org", "bare.a.org"]
+            .map(|hosts| hosts.parse().unwrap())
+            .into(),
+        ..PolicyChange::default()
+    };
+    let rights = Rights {
+        policy: Arc::new(change.apply_to(&policy("all"), "ann")),
+        limit: None,
+    };
+
+    for (host, expected) in [
+        ("other.a.org", "*.a.org"),
+        ("merged.a.org", "*.a.org merged.a.org"),
+        ("own.a.org", "own.a.org"),
+        ("x.b.a.org", "*.b.a.org"),
+        ("bare.a.org", ""),
+    ] {
+        let rules = rights.headers(host, 443).into_iter();
+        let hosts: Vec<_> = rules.map(|rule| rule.hosts.to_string()).collect();
+        assert_eq!(hosts.join(" "), expected, "{host}");
+    }
+}
+
+#[test]
 fn a_header_value_names_its_secrets() {
     let value = r#"{"a":{"b":1}} {{user}}:{{pass.word}} {{no name}}"#.to_owned();
     let rule = HeaderRule {

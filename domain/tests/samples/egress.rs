@@ -20,7 +20,26 @@ fn change() -> PolicyChange {
             name: "Authorization".into(),
             value: "Bearer {{token}}".into(),
         }],
+        separate_hosts: Vec::new(),
     }
+}
+
+/// Enables the feature `separate-hosts` in `state`, and gives its field a value.
+pub fn with_separate_hosts(mut state: State) -> State {
+    state
+        .features
+        .insert(domain::features::SEPARATE_HOSTS.to_owned());
+
+    let change = PolicyChange {
+        separate_hosts: vec!["uploads.example.org".parse().unwrap()],
+        ..change()
+    };
+    let policy = change.apply_to(&Policy::default(), "ann");
+    let vm = state.vms.values().next().unwrap().id;
+    state
+        .vms
+        .change(&vm, |vm| vm.spec.egress = Some(policy.into()));
+    state
 }
 
 fn vault() -> Vault {

@@ -88,7 +88,7 @@ impl ReachArgs {
             scope: scope.into(),
             allow: self.allow.iter().map(Rule::to_string).collect(),
             deny: self.deny.iter().map(Rule::to_string).collect(),
-            headers: Vec::new(),
+            ..v1::EgressPolicy::default()
         }
     }
 }

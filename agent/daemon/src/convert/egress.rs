@@ -40,6 +40,7 @@ pub fn change(policy: Option<&v1::EgressPolicy>) -> Result<Option<PolicyChange>,
             .iter()
             .map(header_rule)
             .collect::<Result<_, _>>()?,
+        separate_hosts: rules("separateHosts", &policy.separate_hosts)?,
     }))
 }
 
@@ -68,6 +69,7 @@ pub fn policy_message(policy: &Policy) -> v1::EgressPolicy {
         allow,
         deny,
         headers,
+        separate_hosts,
         ..
     } = policy.clone();
     change_message(&PolicyChange {
@@ -75,6 +77,7 @@ pub fn policy_message(policy: &Policy) -> v1::EgressPolicy {
         allow,
         deny,
         headers,
+        separate_hosts,
     })
 }
 
@@ -95,6 +98,7 @@ pub fn change_message(change: &PolicyChange) -> v1::EgressPolicy {
         allow: change.allow.iter().map(Rule::to_string).collect(),
         deny: change.deny.iter().map(Rule::to_string).collect(),
         headers: headers.collect(),
+        separate_hosts: change.separate_hosts.iter().map(Rule::to_string).collect(),
     }
 }
 

@@ -88,11 +88,13 @@ impl Outgoing {
             (_, true) => EgressScope::Public,
             _ => EgressScope::Unspecified,
         };
+        let by_hosts = self.rules.unwrap_or_default();
         Ok(v1::EgressPolicy {
             scope: scope.into(),
             allow: allow.iter().map(Rule::to_string).collect(),
             deny: deny.iter().map(Ipv4Net::to_string).collect(),
-            headers: header_rules(self.rules.unwrap_or_default())?,
+            separate_hosts: below_wildcards(by_hosts.keys())?,
+            headers: header_rules(by_hosts)?,
         })
     }
 }
@@ -121,6 +123,20 @@ fn denied_ranges(texts: Option<Vec<String>>) -> Result<Vec<Ipv4Net>, Status> {
             ))),
         })
         .collect()
+}
+
+/// Returns the hosts that lie below a wildcard of the same list. At E2B, only the best match applies to a host.
+fn below_wildcards<'a>(hosts: impl Iterator<Item = &'a String>) -> Result<Vec<String>, Status> {
+    let all = rules(Some(hosts.cloned().collect()))?;
+    let is_below_another = |rule: &&Rule| {
+        all.iter()
+            .any(|other| other.hosts != rule.hosts && other.hosts.contain(&rule.hosts))
+    };
+    Ok(all
+        .iter()
+        .filter(is_below_another)
+        .map(Rule::to_string)
+        .collect())
 }
 
 fn header_rules(
@@ -175,6 +191,9 @@ pub fn describe(policy: &Policy) -> PolicyView {
     if policy.scope == Scope::None {
         view.deny_out.push(ALL_TRAFFIC.to_owned());
     }
+    for hosts in &policy.separate_hosts {
+        view.rules.entry(hosts.to_string()).or_default();
+    }
     for rule in &policy.headers {
         let [Transformation { transform, .. }] =
             view.rules.entry(rule.hosts.to_string()).or_default();
@@ -224,6 +243,16 @@ mod tests {
             .unwrap()
             .policy()
             .unwrap()
+    }
+
+    #[test]
+    fn hosts_with_rules_of_their_own_are_separate_from_a_wildcard() {
+        let set = json!([{"transform": {"headers": {"A": "b"}}}]);
+        let rules = json!({"*.a.org": set, "own.a.org": set, "*.b.a.org": [], "a.org": set});
+        assert_eq!(
+            policy(json!({"rules": rules})).separate_hosts,
+            ["*.b.a.org", "own.a.org"]
+        );
     }
 
     #[test]
