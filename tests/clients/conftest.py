@@ -21,3 +21,11 @@ def template():
     fp("vm", "wait", "base", "--for", "port:8000")
     fp("snapshot", "create", "base", "base")
     fp("vm", "rm", "--force", "base")
+
+
+@pytest.fixture
+def empty_home(tmp_path, monkeypatch):
+    """For E2B's command line: no settings of the user, no colours, and no search for updates."""
+    monkeypatch.chdir(tmp_path)
+    for name, value in {"HOME": str(tmp_path), "NO_COLOR": "1", "NO_UPDATE_NOTIFIER": "1"}.items():
+        monkeypatch.setenv(name, value)

@@ -62,6 +62,17 @@ fn the_client_of_e2b_builds_tags_and_deletes_templates() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_command_line_of_e2b_builds_a_template() -> anyhow::Result<()> {
+    let (gateways, registry) = start(1)?;
+    assert!(
+        pytest(&gateways, &registry, "test_command_line.py")
+            .status()?
+            .success()
+    );
+    wait_until_nothing_is_left(&gateways)
+}
+
+#[test]
 fn templates_share_the_installation_of_their_tools() -> anyhow::Result<()> {
     let (gateways, registry) = start(2)?;
     assert!(

@@ -21,7 +21,7 @@ use crate::{
 /// Default and maximum number of entries in a page.
 const PAGE: usize = 100;
 
-pub async fn sandboxes(team: &Team, query: &Query) -> Result<Answer, Status> {
+pub async fn sandboxes(team: &Team, query: &Query, is_versioned: bool) -> Result<Answer, Status> {
     let filter = SandboxFilter::of(query)?;
     let state = team.caller.agent.latest().await?;
     let sandboxes = state
@@ -30,7 +30,7 @@ pub async fn sandboxes(team: &Team, query: &Query) -> Result<Answer, Status> {
         .filter(|sandbox| team.owns(sandbox) && filter.matches(sandbox))
         .map(|sandbox| (sandbox.vm.id.0, sandbox));
 
-    let page = Page::of(query, sandboxes.collect())?;
+    let page = Page::of_version(query, is_versioned, sandboxes.collect())?;
     let views: Vec<_> = page
         .entries
         .iter()
@@ -125,10 +125,21 @@ pub struct Page<T> {
 
 impl<T> Page<T> {
     /// Selects the page that `query` asks for. `all` must be sorted by id.
-    pub fn of(query: &Query, mut all: Vec<(u128, T)>) -> Result<Self, Status> {
-        let limit = query
-            .parse::<NonZeroUsize>("limit")?
-            .map_or(PAGE, |limit| limit.get().min(PAGE));
+    pub fn of(query: &Query, all: Vec<(u128, T)>) -> Result<Self, Status> {
+        Self::of_version(query, true, all)
+    }
+
+    /// Like [`Self::of`], for a list that also has a path without a version. Its clients know no pages.
+    pub fn of_version(
+        query: &Query,
+        is_versioned: bool,
+        mut all: Vec<(u128, T)>,
+    ) -> Result<Self, Status> {
+        let limit = match query.parse::<NonZeroUsize>("limit")? {
+            Some(limit) => limit.get().min(PAGE),
+            None if is_versioned => PAGE,
+            None => all.len(),
+        };
         let ascends = query.get("order") == Some("asc");
         if let Some(first) = query.parse::<u128>("nextToken")? {
             all.retain(|(id, _)| if ascends { *id >= first } else { *id <= first });

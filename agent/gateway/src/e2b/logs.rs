@@ -5,6 +5,7 @@ use guest::sandbox::Pairs;
 use hyper::StatusCode;
 use proto::v1::{ReadLogsRequest, vm_service_client::VmServiceClient};
 use serde::Serialize;
+use serde_json::json;
 use tonic::Status;
 
 use super::team::{Team, time};
@@ -42,11 +43,13 @@ struct Line<'a> {
     timestamp: String,
     level: &'static str,
     message: &'a str,
-    line: &'a str,
+    /// The entry as JSON. E2B's command line parses this.
+    line: String,
     fields: Pairs,
 }
 
-/// Answers with the last lines of the console. The console stores no times, so all have that of the sandbox's creation.
+/// Answers with the last lines of the console. The console stores no times. Clients follow a log by them, so
+/// each line counts as a millisecond after the sandbox's creation.
 pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
     let vm = team.find(id).await?.vm;
     let request = ReadLogsRequest {
@@ -63,28 +66,43 @@ pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status
         .await?;
     let console = String::from_utf8_lossy(&console);
 
-    let is_read = query
-        .parse::<u64>("cursor")?
-        .or(query.parse("start")?)
-        .is_some_and(|from| from > vm.created_at);
-    let has_lines = !is_read && levels(query)?.contains(&"info");
-    let mut lines: Vec<_> = console
-        .lines()
-        .rev()
-        .filter(|line| has_lines && line.contains(query.get("search").unwrap_or_default()))
-        .take(query.parse("limit")?.unwrap_or(LINES).min(LINES))
-        .map(|line| Line {
-            timestamp: time(vm.created_at),
+    let cursor = query.parse::<u64>("cursor")?.or(query.parse("start")?);
+    let is_backward = query.get("direction") == Some("backward");
+    let is_reached = |at: u64| {
+        cursor.is_none_or(|cursor| {
+            if is_backward {
+                at <= cursor
+            } else {
+                at >= cursor
+            }
+        })
+    };
+    let has_lines = levels(query)?.contains(&"info");
+    let search = query.get("search").unwrap_or_default();
+    let mut found: Vec<_> = (vm.created_at..)
+        .zip(console.lines())
+        .filter(|(at, line)| has_lines && is_reached(*at) && line.contains(search))
+        .collect();
+
+    let limit = query.parse("limit")?.unwrap_or(LINES).min(LINES);
+    if cursor.is_none() || is_backward {
+        found.drain(..found.len().saturating_sub(limit));
+    }
+    found.truncate(limit);
+    if is_backward {
+        found.reverse();
+    }
+
+    let lines: Vec<_> = found
+        .into_iter()
+        .map(|(at, message)| Line {
+            timestamp: time(at),
             level: "info",
-            message: line,
-            line,
+            message,
+            line: json!({"level": "info", "logger": "console", "message": message}).to_string(),
             fields: Pairs::new(),
         })
         .collect();
-    if query.get("direction") != Some("backward") {
-        lines.reverse();
-    }
-
     let log = Log {
         logs: &lines,
         log_entries: &lines,

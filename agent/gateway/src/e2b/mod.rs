@@ -61,7 +61,7 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
 
     match (method.as_str(), &parts[..]) {
         ("POST", ["sandboxes"]) => capacity::explained(create::create(team, request)).await,
-        ("GET", ["sandboxes"]) => lists::sandboxes(team, &query).await,
+        ("GET", ["sandboxes"]) => lists::sandboxes(team, &query, path.starts_with("/v")).await,
         ("GET", ["sandboxes", "metrics"]) => metrics::of_many(team, &query).await,
         ("GET", ["sandboxes", id]) => Ok(answer::json(
             StatusCode::OK,

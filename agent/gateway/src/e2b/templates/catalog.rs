@@ -254,14 +254,14 @@ impl BuildTimes {
     }
 }
 
-pub async fn list(team: &Team, query: &Query) -> Result<Answer, Status> {
+pub async fn list(team: &Team, query: &Query, is_versioned: bool) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
     let templates = entries(&state, &team.caller.user.owner).into_values();
     let templates: BTreeMap<_, _> = templates
         .map(|entry| (position(0, &entry.name), entry))
         .collect();
 
-    let page = Page::of(query, templates.into_iter().collect())?;
+    let page = Page::of_version(query, is_versioned, templates.into_iter().collect())?;
     let views: Vec<_> = page
         .entries
         .iter()

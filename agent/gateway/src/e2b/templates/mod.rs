@@ -26,7 +26,7 @@ pub async fn route(
     let is_versioned = request.uri().path().starts_with("/v");
 
     match (method.as_str(), path) {
-        ("GET", []) => catalog::list(team, query).await,
+        ("GET", []) => catalog::list(team, query, is_versioned).await,
         ("POST", []) if is_versioned => builds::create(team, body::json(request).await?).await,
         ("GET", ["aliases", name @ ..]) => catalog::alias(team, &name.join("/")).await,
         ("POST", ["tags"]) => tags::assign(team, body::json(request).await?).await,
