@@ -10,8 +10,11 @@ pub const MESSAGE: usize = 4 << 20;
 pub const UNREAD: usize = 1 << 20;
 /// Time for a TLS handshake, and for a body that is one message.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time after which a connection without a complete request is closed. Clients reuse connections for up to 90 s.
-pub const IDLE: Duration = Duration::from_secs(120);
+/// Time after which a connection without a complete request is closed. Clients must give up theirs first: E2B's reuse
+/// one for 5 min, and Google's load balancers for 10 min.
+pub const IDLE: Duration = Duration::from_secs(620);
+/// Time after which the kernel checks that the client of a silent connection still exists.
+pub const KEEPALIVE: Duration = Duration::from_secs(120);
 /// Time after which a connection is closed whose client accepts no data.
 pub const STALL: Duration = Duration::from_secs(300);
 /// Number of connections, if the limit of open files permits it.

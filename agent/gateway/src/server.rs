@@ -1,6 +1,6 @@
 //! Accepts connections. The gateway has threads of its own, so that its load delays neither Raft nor captures.
 
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use http_body_util::BodyExt as _;
 use hyper::{Request, body::Incoming, service::service_fn};
@@ -94,7 +94,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Connections inherit these options.
     socket.set_nodelay(true)?;
     socket.set_keepalive(true)?;
-    sockopt::set_tcp_keepidle(&socket, limits::IDLE)?;
+    sockopt::set_tcp_keepidle(&socket, limits::KEEPALIVE)?;
     sockopt::set_tcp_user_timeout(&socket, limits::STALL.as_millis() as u32)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -182,13 +182,21 @@ impl Client {
             .initial_stream_window_size(512 << 10)
             .initial_connection_window_size(16 << 20);
 
-        tokio::select! {
-            served = server.serve_connection_with_upgrades(TokioIo::new(stream), service) => {
-                if let Err(error) = served {
-                    tracing::debug!(%from, %error, "an HTTP connection ended");
+        let mut connection =
+            pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let served = tokio::select! {
+            served = &mut connection => served,
+            () = idle(count.clone(), limits::IDLE) => {
+                // In HTTP/2 this tells the client, and a request that is on its way still gets its answer.
+                connection.as_mut().graceful_shutdown();
+                tokio::select! {
+                    served = connection => served,
+                    () = idle(count, limits::READ_TIMEOUT) => Ok(()),
                 }
             }
-            () = idle(count) => {}
+        };
+        if let Err(error) = served {
+            tracing::debug!(%from, %error, "an HTTP connection ended");
         }
     }
 }
@@ -209,10 +217,10 @@ impl Drop for Open {
     }
 }
 
-/// Returns when no request has been open for [`limits::IDLE`].
-async fn idle(mut count: watch::Receiver<u32>) {
+/// Returns when no request has been open for `time`.
+async fn idle(mut count: watch::Receiver<u32>, time: Duration) {
     while count.wait_for(|count| *count == 0).await.is_ok() {
-        if !matches!(timeout(limits::IDLE, count.changed()).await, Ok(Ok(()))) {
+        if !matches!(timeout(time, count.changed()).await, Ok(Ok(()))) {
             return;
         }
     }
@@ -226,7 +234,7 @@ mod tests {
     async fn only_a_connection_without_requests_is_idle() {
         let count = watch::Sender::new(0);
         let open = Open::new(&count);
-        let mut idle = Box::pin(idle(count.subscribe()));
+        let mut idle = Box::pin(idle(count.subscribe(), limits::IDLE));
         assert!(timeout(limits::IDLE * 10, &mut idle).await.is_err());
         drop(open);
         assert!(timeout(limits::IDLE / 2, &mut idle).await.is_err());
