@@ -43,7 +43,8 @@ Streams use Connect's envelopes with `application/connect+json`. With `applicati
 line instead. If such a stream fails after it has begun, its last line is `{"error": …}`.
 
 Each call also works over a WebSocket at its path, with one JSON message in each frame. Offer two subprotocols:
-`forkypig.v1`, and the key. Closing the socket cancels the call.
+`forkypig.v1`, and the key. Closing the socket cancels the call, but not earlier than 5 s after the last message, so
+that this message arrives.
 "#;
 
 /// Numbers of fields in the descriptors' own descriptor, of which paths to comments consist.

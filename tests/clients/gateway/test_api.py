@@ -13,6 +13,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from websockets.sync.client import connect
 
 from forkypig.v1 import vm_pb2
 from support import ADDRESSES, URL, data, fp, new_key, shell, unique, until
@@ -127,3 +128,17 @@ def test_ten_thousand_idle_connections_do_not_stop_requests(api, web):
         assert api.get("/v2/sandboxes").is_success and web.get("/").is_success
         idle[-2].sendall(b"Host: localhost\r\n\r\n")
         assert idle[-2].recv(12) == b"HTTP/1.1 401"
+
+
+def test_a_message_before_the_close_of_a_websocket_arrives(vm, key):
+    address = URL.replace("http", "ws") + EXEC
+    for number in range(20):
+        # With a key, a program outlives its call.
+        argv = ["sh", "-c", f"trap 'touch /tmp/hangup-{number}; exit' HUP; echo; sleep 900 & wait"]
+        start = {"vm": vm, "argv": list(map(encoded, argv)), "input": True, "key": encoded(unique() * 2)}
+        with connect(address, subprotocols=["forkypig.v1", key], close_timeout=0) as call:
+            call.send(json.dumps({"start": start}))
+            next(answer for answer in call if "output" in answer)
+            call.send(json.dumps({"signal": 1}))
+
+    until(lambda: shell(vm, "ls /tmp | grep -c hangup || true") == "20\n")

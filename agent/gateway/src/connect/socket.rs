@@ -13,7 +13,7 @@ use prost_reflect::MethodDescriptor;
 use ring::digest;
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc},
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::{
@@ -39,6 +39,10 @@ use crate::{
 const HANDSHAKE_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Time for the last message and the client's confirmation of the end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a call continues after its last message, although the socket is closed. Cancelling a call discards the
+/// messages that are still on their way to its node.
+const DELIVERY: Duration = Duration::from_secs(5);
 
 /// A page cannot set headers for a WebSocket, so the key comes as a subprotocol.
 pub async fn accept(
@@ -88,7 +92,7 @@ fn handshake(nonce: &str) -> Result<Answer, Status> {
     Ok(answer)
 }
 
-/// Closing the socket cancels the call.
+/// Closing the socket cancels the call, after its messages have had time to arrive.
 async fn carry(caller: Caller, method: MethodDescriptor, upgraded: Upgraded) {
     let config = WebSocketConfig::default()
         .max_message_size(Some(limits::MESSAGE))
@@ -106,21 +110,28 @@ async fn carry(caller: Caller, method: MethodDescriptor, upgraded: Upgraded) {
     });
 
     let reading = async {
-        while let Some(frame) = frames.try_next().await.map_err(invalid)? {
-            if frame.is_text() || frame.is_binary() {
-                let _answers_say_why = requests.send(Ok(frame.into_data())).await;
+        let mut delivered = Instant::now();
+        let ended = loop {
+            match frames.try_next().await {
+                Ok(Some(frame)) if frame.is_text() || frame.is_binary() => {
+                    let _answers_say_why = requests.send(Ok(frame.into_data())).await;
+                    delivered = Instant::now() + DELIVERY;
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(invalid(error)),
             }
-        }
-        Ok::<_, Status>(())
+        };
+        sleep_until(delivered).await;
+        ended
     };
     let writing = async {
         let mut answers = call(caller, &method, Encoding::Json, messages.boxed(), None).await?;
         while let Some(json) = answers.try_next().await? {
-            sink.send(Message::Text(json.try_into().map_err(invalid)?))
-                .await
-                .map_err(invalid)?;
+            let message = Message::Text(json.try_into().map_err(invalid)?);
+            let _reading_sees_the_end = sink.send(message).await;
         }
-        Ok(())
+        Ok::<_, Status>(())
     };
     let outcome = tokio::select! {
         outcome = reading => outcome,
