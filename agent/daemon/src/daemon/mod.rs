@@ -39,7 +39,7 @@ use self::{
     logging::start_logging,
     options::RunOptions,
     servers::Servers,
-    tasks::work,
+    tasks::{Background, work},
 };
 use crate::{map_driver, node::Node, reconcile::removal};
 
@@ -76,7 +76,7 @@ async fn run_until_signal(options: RunOptions, calls: Handle) -> anyhow::Result<
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
-    let agent = Agent::start(&options, &data, local, &calls).await?;
+    let mut agent = Agent::start(&options, &data, local, &calls).await?;
     systemd::serving(&agent.node, &calls);
     let fatal = agent.node.cluster.raft.failed();
     let outcome = tokio::select! {
@@ -87,6 +87,7 @@ async fn run_until_signal(options: RunOptions, calls: Handle) -> anyhow::Result<
         }
         reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
         ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),
+        panic = agent.background.failed() => Err(anyhow::anyhow!("the agent ends because of a bug; VMs keep running: {panic}")),
     };
 
     systemd::ending();
@@ -129,6 +130,7 @@ fn explained(error: TrustError) -> anyhow::Error {
 struct Agent {
     node: Arc<Node>,
     servers: Servers,
+    background: Background,
     /// The path of the local Unix socket.
     socket: PathBuf,
 }
@@ -153,15 +155,27 @@ impl Agent {
         take_over(&node).await?;
 
         let servers = Servers::start(&node, tls, own_connections, options, calls).await?;
-        node.tasks
-            .spawn(map_driver::run(Arc::clone(&node), own_calls));
+        let background = Background::default();
+        background.watch(
+            node.tasks
+                .spawn(map_driver::run(Arc::clone(&node), own_calls)),
+        );
         save_addresses(&node, data).await?;
-        work(&node, calls, data, credentials, requests, egress);
+        work(
+            &node,
+            calls,
+            data,
+            credentials,
+            requests,
+            egress,
+            &background,
+        );
 
         tracing::info!(listen = node.cluster.identity.listen, socket = %options.socket.display(), "serving");
         Ok(Self {
             node,
             servers,
+            background,
             socket: options.socket.clone(),
         })
     }

@@ -2,8 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::{FutureExt as _, future::BoxFuture};
-use tokio::{runtime::Handle, sync::mpsc};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tokio::{
+    runtime::Handle,
+    sync::mpsc,
+    task::{JoinError, JoinHandle},
+};
 use trust::{authority::Credentials, identity::DataDir};
 
 use super::{introduce::introduce, spare};
@@ -21,6 +25,26 @@ use crate::{
     volumes::{Drain, Keeper},
 };
 
+/// The background tasks of a node. Some return when their work is done.
+#[derive(Default)]
+pub(super) struct Background(FuturesUnordered<JoinHandle<()>>);
+
+impl Background {
+    pub fn watch(&self, task: JoinHandle<()>) {
+        self.0.push(task);
+    }
+
+    /// Returns when a task has panicked. Without it, the node would stay online and neglect a part of its work.
+    pub async fn failed(&mut self) -> JoinError {
+        while let Some(ended) = self.0.next().await {
+            if let Err(error) = ended {
+                return error;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
 /// Starts all background tasks of the node.
 pub(super) fn work(
     node: &Arc<Node>,
@@ -29,6 +53,7 @@ pub(super) fn work(
     own: Credentials,
     requests: mpsc::Receiver<guest::GuestRequest>,
     egress: EgressDriver,
+    background: &Background,
 ) {
     // Work on VMs must not delay these tasks.
     for task in [
@@ -37,7 +62,7 @@ pub(super) fn work(
         guard(Arc::clone(node)).boxed(),
         Arc::clone(&node.operations).start_prepared().boxed(),
     ] {
-        node.tasks.spawn_on(task, calls);
+        background.watch(node.tasks.spawn_on(task, calls));
     }
 
     // These tasks watch for the shutdown themselves, and end in order.
@@ -73,7 +98,7 @@ pub(super) fn work(
         .boxed(),
         api::GuestRequests::from_node(node).run(requests).boxed(),
     ] {
-        node.tasks.spawn(task);
+        background.watch(node.tasks.spawn(task));
     }
 
     // These tasks can be dropped at any point.
@@ -94,8 +119,8 @@ pub(super) fn work(
             .boxed(),
         devices::report(Arc::clone(&node.cluster), root).boxed(),
     ] {
-        node.tasks
-            .spawn(node.cancel.clone().run_until_cancelled_owned(task));
+        let task = node.cancel.clone().run_until_cancelled_owned(task);
+        background.watch(node.tasks.spawn(task.map(drop)));
     }
 }
 
@@ -164,4 +189,21 @@ pub(super) async fn guard(node: Arc<Node>) {
         node.cancel.clone(),
     )
     .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_panic_counts_as_a_failure() {
+        let mut background = Background::default();
+        background.watch(tokio::spawn(async {}));
+        let waited = tokio::time::timeout(Duration::from_secs(60), background.failed()).await;
+        assert!(waited.is_err());
+
+        background.watch(tokio::spawn(std::future::pending()));
+        background.watch(tokio::spawn(async { panic!("a bug") }));
+        assert!(background.failed().await.to_string().contains("a bug"));
+    }
 }
