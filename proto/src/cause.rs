@@ -18,15 +18,18 @@ pub enum Cause {
     NoSpaceLeft,
     /// The host has too little free disk space. The mark starts the reason.
     NoDisk,
+    /// A fork cannot mount the volumes or layers that were asked for. The mark is anywhere in the reason.
+    NotMounted,
 }
 
 impl Cause {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::BootTimeout,
         Self::NoKvm,
         Self::NoMemory,
         Self::NoSpaceLeft,
         Self::NoDisk,
+        Self::NotMounted,
     ];
 
     /// Returns the cause that is marked in `reason`. With several marks, the first variant counts.
@@ -57,6 +60,7 @@ impl Cause {
             Self::NoMemory => "no-capacity: ",
             Self::NoSpaceLeft => "No space left on device",
             Self::NoDisk => "disk-full: ",
+            Self::NotMounted => "cannot mount its",
         }
     }
 }

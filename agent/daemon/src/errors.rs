@@ -60,6 +60,13 @@ pub enum ApiError {
     /// The work was started and failed.
     #[error("{0}")]
     WorkFailed(String),
+    /// A VM has ended while a request waited for it.
+    #[error("{problem}")]
+    VmFailed {
+        /// The VM's name.
+        vm: String,
+        problem: String,
+    },
     /// The guest did not become ready in time.
     #[error("{0}")]
     BootTimeout(String),

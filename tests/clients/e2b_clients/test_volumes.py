@@ -152,3 +152,5 @@ def test_volume_mounts(Sandbox, volume):
     assert volume.read_file("/last") == "word"
     with pytest.raises(e2b.SandboxException, match="missing"):
         Sandbox.create(volume_mounts={"/data": "missing"})
+    with pytest.raises(e2b.SandboxException, match="400.*cannot mount"):
+        Sandbox.create(volume_mounts={"/etc/passwd": volume.name})

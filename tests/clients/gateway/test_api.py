@@ -8,6 +8,7 @@ import os
 import resource
 import socket
 import struct
+import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -142,3 +143,12 @@ def test_a_message_before_the_close_of_a_websocket_arrives(vm, key):
             call.send(json.dumps({"signal": 1}))
 
     until(lambda: shell(vm, "ls /tmp | grep -c hangup || true") == "20\n")
+
+
+def test_advice_fits_a_vm_that_has_ended(vm):
+    command = [os.environ["FPAGENT"], "exec", vm, "--", "sh", "-c", "echo; sleep 900"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as program:
+        program.stdout.readline()
+        fp("vm", "stop", "--force", vm)
+        said = program.stderr.read()
+    assert "has ended" in said and "again" not in said and "repeat" not in said

@@ -94,6 +94,9 @@ pub(super) fn failure_of(vm: &model::Vm) -> ApiError {
         },
         Some(Cause::NoMemory) => ApiError::NoMemory(text),
         Some(Cause::NoDisk | Cause::NoSpaceLeft) => ApiError::DiskFull(text),
-        None => ApiError::WorkFailed(text),
+        Some(Cause::NotMounted) | None => ApiError::VmFailed {
+            vm: vm.name.clone(),
+            problem: text,
+        },
     }
 }

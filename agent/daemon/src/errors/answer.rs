@@ -85,7 +85,14 @@ impl ApiError {
             Self::WorkFailed(_) => Answer::new(
                 Aborted,
                 Reason::WorkFailed,
-                "see `fpagent vm show` and the agent's log for the cause, then try again",
+                "the agent's log has the details",
+            ),
+            Self::VmFailed { vm, .. } => Answer::new(
+                Aborted,
+                Reason::WorkFailed,
+                format!(
+                    "`fpagent logs {vm}` shows its console, and `fpagent vm start {vm}` boots it again"
+                ),
             ),
             Self::BootTimeout(_) => Answer::new(
                 DeadlineExceeded,
@@ -209,10 +216,15 @@ fn for_guest(vm: &str, problem: &GuestUnreachable) -> Answer {
         GuestUnreachable::Broken(Broken::Failed(_)) => {
             Answer::new(FailedPrecondition, Reason::GuestUnheard, "")
         }
+        GuestUnreachable::Ended => Answer::new(
+            Aborted,
+            Reason::GuestUnheard,
+            format!("`fpagent vm show {vm}` shows its state, unless it was deleted"),
+        ),
         GuestUnreachable::Broken(_) => Answer::new(
             Aborted,
             Reason::GuestUnheard,
-            "the request has ended; try again",
+            "the request has ended; repeat it if the VM still runs",
         ),
     }
 }

@@ -1,6 +1,7 @@
 //! The errors of volumes as answers of the API.
 
 use domain::{ObjectKind, Rejection};
+use raft::node::ProposeError;
 use tonic::Status;
 
 use super::ApiError;
@@ -15,6 +16,8 @@ impl From<VolumeError> for Status {
                 kind: ObjectKind::Volume,
                 name: id.to_string(),
             }),
+            VolumeError::Rejected(rejection) => ApiError::Rejected(*rejection),
+            VolumeError::Propose(error @ ProposeError::Feature { .. }) => error.into(),
             VolumeError::Denied => ApiError::NotAllowed(problem),
             VolumeError::HostFolder { .. } => ApiError::InvalidField {
                 field: "hostPath",

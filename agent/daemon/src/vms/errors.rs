@@ -102,10 +102,10 @@ pub enum OperationError {
     #[error("the guest does not release its devices")]
     Devices(#[from] DeviceError),
     /// A fork does not have the requested layers.
-    #[error("cannot mount its layers")]
+    #[error("{mark} layers", mark = Cause::NotMounted)]
     Layers(#[from] LayerError),
     /// A fork does not have the requested volumes. Contains the guest's reason.
-    #[error("cannot mount its volumes: {0}")]
+    #[error("{mark} volumes: {0}", mark = Cause::NotMounted)]
     Volumes(String),
     /// The capture failed.
     #[error(transparent)]

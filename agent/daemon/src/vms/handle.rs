@@ -64,6 +64,12 @@ impl VmHandle {
         self.process().map_or(0, |process| process.pid)
     }
 
+    /// Returns when the VM has no process.
+    pub async fn without_process(&self) {
+        let mut process = self.process.subscribe();
+        let _sender_is_here = process.wait_for(Option::is_none).await.is_ok();
+    }
+
     /// The VM's QEMU process; `None` without a process.
     pub fn process(&self) -> Option<ProcessId> {
         *self.process.borrow()

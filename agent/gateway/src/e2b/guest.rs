@@ -12,6 +12,7 @@ use tokio_util::codec::{Decoder, Encoder, Framed};
 use tonic::{Code, Status};
 
 use crate::{
+    answer,
     caller::Caller,
     limits::READ_TIMEOUT,
     tunnel::{End, Tunnel},
@@ -31,6 +32,8 @@ impl Call {
             .await
             .map_err(|status| match status.code() {
                 Code::PermissionDenied | Code::ResourceExhausted => status,
+                // The image has no agent for sandboxes, which no later attempt changes.
+                Code::Unimplemented => Status::failed_precondition(answer::explain(&status).1),
                 // Other codes would be taken for errors of the file or the command.
                 _ => Status::unavailable(status.message()),
             })?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use domain::{Phase, Power, VmId};
 use futures::StreamExt as _;
+use guest::channel::mux::Broken;
 use tokio::{
     sync::mpsc,
     time::{Duration, Instant},
@@ -112,6 +113,8 @@ fn at_rest(guests: &Guests, id: VmId, handle: Option<&VmHandle>) -> Option<AtRes
     })
 }
 
+/// Time in which the end of a VM's process is noticed.
+const END_NOTICED: Duration = Duration::from_millis(250);
 /// Number of answers that are buffered for a slow caller.
 const ANSWERS: usize = 4;
 
@@ -134,6 +137,7 @@ where
     let found = found.clone();
     let attending = attend(answers.clone());
     let usage = guests.activity.of(found.vm);
+    let handle = guests.vms.get(found.vm);
     guests.tasks.spawn(async move {
         let _awake = usage;
         let attended = tokio::select! {
@@ -142,12 +146,26 @@ where
             attended = attending => attended,
         };
         if let Err(problem) = attended {
+            let problem = match (&problem, handle) {
+                (GuestUnreachable::Broken(Broken::Lost(_)), Some(handle))
+                    if is_ending(&handle).await =>
+                {
+                    GuestUnreachable::Ended
+                }
+                _ => problem,
+            };
             let status = Status::from(found.unheard(problem));
             // The caller may have disconnected.
             let _gone = answers.send(Err(status)).await;
         }
     });
     ReceiverStream::new(receiver).boxed()
+}
+
+/// True if the VM's process has ended. Its connection breaks a moment before that is known.
+async fn is_ending(handle: &VmHandle) -> bool {
+    let has_no_process = tokio::time::timeout(END_NOTICED, handle.without_process()).await;
+    has_no_process.is_ok() && !is_being_adopted(handle)
 }
 
 from_node! {

@@ -162,6 +162,9 @@ pub enum GuestUnreachable {
     /// The time limit of a program has passed, but the guest's agent has not ended it.
     #[error("the guest's agent did not end the program in time")]
     Late,
+    /// The VM's process has ended during a request.
+    #[error("its process has ended during the request")]
+    Ended,
     /// The request could not be sent, or was interrupted.
     #[error(transparent)]
     Broken(#[from] Broken),

@@ -62,6 +62,7 @@ pub async fn listens(guest: &Guest, port: u32, deadline: Instant) -> Waited {
                 GuestUnreachable::Silent
                 | GuestUnreachable::Absent
                 | GuestUnreachable::NotYet
+                | GuestUnreachable::Ended
                 | GuestUnreachable::AtRest(_)
                 | GuestUnreachable::Late
                 | GuestUnreachable::Broken(Broken::Failed(_) | Broken::Lost(_)),
