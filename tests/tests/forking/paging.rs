@@ -1,5 +1,7 @@
 //! Guests on a host that is short of memory. A reserve above the host's size makes the agent page out all that it can.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
@@ -67,6 +69,34 @@ fn paged_out_guests_keep_their_data_and_can_be_forked() -> anyhow::Result<()> {
     memory::snapshot(&cluster, "child", "third")?;
     memory::check(&cluster, 1, "second", &second)?;
     memory::check(&cluster, 1, "third", &third)
+}
+
+#[test]
+fn a_held_guest_continues_when_its_agent_ends() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(1)?;
+    cluster.import("tiny", "")?;
+    let create = [
+        "vm", "create", "writer", "--image", "tiny", "--memory", "512M", "--wait",
+    ];
+    cluster.node(1).fp(&create)?.success()?;
+    let pid = cluster.vm(1, "writer")?["pid"].as_u64().context("no pid")? as u32;
+
+    restart(
+        &mut cluster,
+        &[&NO_FREE_MEMORY[..], &["--reserve-disk", "1000000G"]].concat(),
+    )?;
+    let script = "setsid sh -c 'dd if=/dev/zero of=/dev/shm/big bs=1M count=200; while :; do :; done' >/dev/null 2>&1 &";
+    guests::shell(&cluster, 1, "writer", script)?;
+    wait_reason(&cluster, "writer", "memory and disk are full")?;
+
+    cluster.node_mut(1).terminate()?;
+    let before = os::process::cpu_time(pid)?;
+    wait_for("the guest to use its processor", TIMEOUT, || {
+        Ok((os::process::cpu_time(pid)? > before + Duration::from_secs(2)).then_some(()))
+    })?;
+
+    restart(&mut cluster, &[])?;
+    guests::shell(&cluster, 1, "writer", "test -s /dev/shm/big").map(drop)
 }
 
 #[test]

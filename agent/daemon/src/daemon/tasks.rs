@@ -96,6 +96,9 @@ pub(super) fn work(
             node.cancel.clone(),
         )
         .boxed(),
+        Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
+            .run(Arc::clone(&node.cluster), node.cancel.clone())
+            .boxed(),
         api::GuestRequests::from_node(node).run(requests).boxed(),
     ] {
         background.watch(node.tasks.spawn(task));
@@ -114,9 +117,6 @@ pub(super) fn work(
         Keeper::new(&node.volumes).run().boxed(),
         drain_volumes(node),
         crate::leader::bucket::run(Arc::clone(node)).boxed(),
-        Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
-            .run()
-            .boxed(),
         devices::report(Arc::clone(&node.cluster), root).boxed(),
     ] {
         let task = node.cancel.clone().run_until_cancelled_owned(task);

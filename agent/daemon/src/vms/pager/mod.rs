@@ -6,11 +6,12 @@ mod policy;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use client::failure::chain;
-use domain::VmId;
+use domain::{State, VmId};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use os::process::cpu_time;
 use qemu::machine::capture::PageOut;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use self::policy::{GuestUse, Outlook, Watermarks};
 use super::{
@@ -18,7 +19,7 @@ use super::{
     command::VmCommand,
     status::{Throttle, VmPhase},
 };
-use crate::{host::Host, metrics};
+use crate::{cluster::Cluster, host::Host, metrics};
 
 /// Bounds of the time between two checks.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(25);
@@ -52,6 +53,8 @@ struct Watched {
     /// The process's processor time, and when it was read.
     cpu: (Duration, Instant),
     step: Step,
+    /// True if the guest was held at the last check, or was told to be.
+    was_held: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -71,8 +74,51 @@ impl Pager {
         }
     }
 
-    /// Watches the host's memory until the future is dropped.
-    pub async fn run(mut self) {
+    /// Watches the host's memory until `cancel`.
+    pub async fn run(mut self, cluster: Arc<Cluster>, cancel: CancellationToken) {
+        cancel.run_until_cancelled(self.watch()).await;
+        if let Err(error) = self.release_held(&cluster.state()).await {
+            tracing::warn!(%error, "cannot read the free memory; held guests wait for the next agent");
+        }
+    }
+
+    /// Lets held guests continue if the host has memory for all that they can still write. Without an agent, nobody
+    /// would hold them again, and the kernel would kill a process.
+    async fn release_held(self, state: &State) -> io::Result<()> {
+        drop(self.steps);
+
+        let growth = |guest: &Watched| {
+            let size = state
+                .vms
+                .get(&guest.vm)
+                .map_or(0, |vm| vm.spec.memory_bytes);
+            size.saturating_sub(guest.usage.private)
+        };
+        let mut held: Vec<_> = self
+            .guests
+            .values()
+            .filter(|guest| guest.was_held)
+            .collect();
+        held.sort_by_key(|guest| growth(guest));
+
+        let mut available = self.host.memory_budget()?.available;
+        for guest in held {
+            if let Some(left) = available.checked_sub(growth(guest)) {
+                available = left;
+                let _deleted = guest.handle.tell(VmCommand::Throttle(Throttle::Off)).await;
+            } else {
+                tracing::warn!(
+                    vm = %guest.vm,
+                    may_write_mib = growth(guest) >> 20,
+                    available_mib = available >> 20,
+                    "a held guest stands still until the next agent starts: the host has too little memory for it"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn watch(&mut self) {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         loop {
             let pause = match self.check() {
@@ -135,7 +181,7 @@ impl Pager {
         }
     }
 
-    fn throttle(&self, marks: &Watermarks, available: u64) {
+    fn throttle(&mut self, marks: &Watermarks, available: u64) {
         let outlook = if !self.guests.values().any(|guest| guest.usage.can_shrink()) {
             Outlook::Exhausted
         } else if self.is_disk_full {
@@ -144,8 +190,10 @@ impl Pager {
             Outlook::Paging
         };
 
-        for guest in self.guests.values() {
-            let throttle = marks.throttle(available, outlook, &guest.usage, self.guests.len());
+        let count = self.guests.len();
+        for guest in self.guests.values_mut() {
+            let throttle = marks.throttle(available, outlook, &guest.usage, count);
+            guest.was_held = throttle != Throttle::Off || guest.usage.throttle != Throttle::Off;
             if throttle != guest.usage.throttle
                 && matches!(guest.handle.seen().phase, VmPhase::Running { .. })
             {
@@ -216,6 +264,7 @@ impl Watched {
             },
             cpu: (cpu, now),
             step: Step::NotBefore(now),
+            was_held: false,
         }
     }
 
