@@ -39,6 +39,8 @@ pub(crate) struct Api {
     http: reqwest::Client,
     url: String,
     key: String,
+    /// The deadline of each call. By default, the agent chooses one.
+    seconds: Option<u32>,
 }
 
 impl Api {
@@ -50,7 +52,16 @@ impl Api {
                 .build()?,
             url: url.trim().trim_end_matches('/').to_owned(),
             key: key.trim().to_owned(),
+            seconds: None,
         })
+    }
+
+    /// The same gateway, for calls that may take this long.
+    pub fn within(&self, seconds: u32) -> Self {
+        Self {
+            seconds: Some(seconds),
+            ..self.clone()
+        }
     }
 
     /// Makes a call with one answer. `method` is `SERVICE/METHOD`.
@@ -69,10 +80,13 @@ impl Api {
         take: &mut (dyn FnMut(Value) + Send),
     ) -> Result<(), Error> {
         let lines: Vec<String> = requests.iter().map(Value::to_string).collect();
-        let request = self
+        let mut request = self
             .http
             .post(format!("{}/forkypig.v1.{method}", self.url))
             .bearer_auth(&self.key);
+        if let Some(seconds) = self.seconds {
+            request = request.header("connect-timeout-ms", u64::from(seconds) * 1000);
+        }
         let mut response = request
             .header("content-type", "application/json")
             .body(lines.join("\n"))

@@ -2,10 +2,13 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rmcp::{
-    ServerHandler,
-    handler::server::wrapper::Parameters,
-    model::{Implementation, ServerCapabilities, ServerConfig},
+    ErrorData, RoleServer, ServerHandler,
+    handler::server::{tool::ToolCallContext, wrapper::Parameters},
+    model::{
+        CallToolRequestParams, CallToolResponse, Implementation, ServerCapabilities, ServerConfig,
+    },
     schemars::{self, JsonSchema},
+    service::RequestContext,
     tool, tool_handler, tool_router,
 };
 use serde::{Deserialize, Serialize};
@@ -18,6 +21,10 @@ use crate::{
 
 /// Default time limit of a program, in seconds.
 const TIMEOUT: u32 = 60;
+/// Time limit of a pull or a boot, in seconds. An assistant with less patience cancels the call.
+const CREATE_TIMEOUT: u32 = 3600;
+/// Begins a script whose `$0` is a path: sets `$path`, with a leading `~` expanded as a shell does.
+const EXPAND_PATH: &str = r#"case $0 in "~" | "~/"*) path=$HOME${0#"~"} ;; *) path=$0 ;; esac"#;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
 /// Bytes of differences that an assistant is shown.
@@ -29,7 +36,7 @@ const MINUTES: u32 = 60;
 struct Create {
     /// Name of the new VM: lower-case letters, digits and hyphens.
     name: String,
-    /// Name of an image, from `list`.
+    /// Name of an image, from `list`, or `docker://NAME:TAG` for a public container image.
     image: String,
     /// Memory in MiB.
     memory_mib: Option<u32>,
@@ -43,6 +50,16 @@ struct Create {
     minutes: Option<u32>,
     /// What the VM may connect to.
     network: Option<Network>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Wait {
+    /// Name of the VM.
+    vm: String,
+    /// Also wait until a program accepts connections at this TCP port.
+    port: Option<u16>,
+    /// Seconds after which the call fails. Default: 60.
+    seconds: Option<u32>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -271,12 +288,24 @@ impl Tools {
         Ok(lists.to_string())
     }
 
-    /// Boots a Linux VM from an image. `fork` is much faster if a fitting VM or snapshot exists.
+    /// Boots a Linux VM from an image. `fork` is much faster if a fitting VM or snapshot exists. If the call times out
+    /// during the boot, use `wait`.
     #[tool(annotations(destructive_hint = false))]
     async fn create(&self, Parameters(new): Parameters<Create>) -> Result<String, Error> {
+        let api = self.0.within(CREATE_TIMEOUT);
+        let image = match new.image.strip_prefix("docker://") {
+            Some(reference) => {
+                let pulled = api
+                    .call("ArchiveService/PullImage", json!({"reference": reference}))
+                    .await?;
+                pulled["image"]["name"].clone()
+            }
+            None => new.image.into(),
+        };
+
         let request = json!({
             "name": new.name,
-            "image": new.image,
+            "image": image,
             "memoryBytes": new.memory_mib.map(bytes),
             "maxCpus": new.max_cpus,
             "maxMemoryBytes": new.max_memory_mib.map(bytes),
@@ -286,12 +315,21 @@ impl Tools {
             "network": {"egress": new.network.map(Network::policy)},
         });
         Ok(brief(
-            &self
-                .0
-                .call("VmService/CreateVm", without_nulls(request))
+            &api.call("VmService/CreateVm", without_nulls(request))
                 .await?,
         )
         .to_string())
+    }
+
+    /// Waits until a VM has booted, or until its server listens.
+    #[tool(annotations(read_only_hint = true))]
+    async fn wait(&self, Parameters(args): Parameters<Wait>) -> Result<String, Error> {
+        let request = match args.port {
+            Some(port) => json!({"vm": args.vm, "until": "WAIT_FOR_PORT", "port": port}),
+            None => json!({"vm": args.vm, "until": "WAIT_FOR_RUNNING"}),
+        };
+        let api = self.0.within(args.seconds.unwrap_or(TIMEOUT));
+        Ok(brief(&api.call("VmService/WaitVm", request).await?).to_string())
     }
 
     /// Creates a folder that outlives VMs, for `volumes` of `create` and `fork`. All VMs that mount it, and their forks,
@@ -363,12 +401,9 @@ impl Tools {
     /// Creates or replaces a text file in a VM. Creates missing folders.
     #[tool]
     async fn write_file(&self, Parameters(args): Parameters<Write>) -> Result<String, Error> {
-        let argv = [
-            "sh",
-            "-c",
-            r#"mkdir -p -- "$(dirname -- "$0")" && cat >"$0""#,
-            &args.path,
-        ];
+        let script =
+            format!(r#"{EXPAND_PATH}; mkdir -p -- "$(dirname -- "$path")" && cat >"$path""#);
+        let argv = ["sh", "-c", &script, &args.path];
         run(&self.0, &args.vm, &argv, args.text.as_bytes(), TIMEOUT)
             .await?
             .successful()?;
@@ -458,6 +493,21 @@ impl Tools {
 
 #[tool_handler]
 impl ServerHandler for Tools {
+    /// A cancelled call closes its request to the gateway, which ends its program.
+    async fn call_tool(
+        &self,
+        request: CallToolRequestParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<CallToolResponse, ErrorData> {
+        let cancel = context.ct.clone();
+        let router = Self::tool_router();
+        let call = router.call(ToolCallContext::new(self, request, context));
+        cancel
+            .run_until_cancelled(call)
+            .await
+            .unwrap_or_else(|| Err(ErrorData::internal_error("the call was cancelled", None)))
+    }
+
     fn get_info(&self) -> ServerConfig {
         ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
             .with_server_info(Implementation::new("forkypig", env!("CARGO_PKG_VERSION")))
@@ -469,7 +519,7 @@ impl ServerHandler for Tools {
 
 /// Reads a part of a guest's file. `range` has the operands for `dd`.
 async fn read_range(api: &Api, file: &Read, range: &str) -> Result<Vec<u8>, Error> {
-    let script = format!(r#"dd if="$0" {range}"#);
+    let script = format!(r#"{EXPAND_PATH}; dd if="$path" {range}"#);
     let argv = ["sh", "-c", &script, &file.path];
     let outcome = run(api, &file.vm, &argv, b"", TIMEOUT).await?;
     Ok(outcome.successful()?.output)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from mcp import ClientSession, StdioServerParameters, stdio_client
 
-from support import URL, new_key, unique
+from support import URL, new_key, shell, unique, until
 
 
 @asynccontextmanager
@@ -81,6 +81,39 @@ def test_an_assistant_keeps_files_in_a_volume_and_gets_a_larger_fork(key):
             assert await call("delete_volume", name=name) == {"completed": True}
 
     asyncio.run(main())
+
+
+def test_cancelled_calls_waits_and_the_home_folder(key, vm):
+    async def main():
+        async with assistant(key) as call:
+            await call("write_file", vm=vm, path="~/notes/a", text="at home")
+            assert shell(vm, "cat /root/notes/a") == (await call("read_file", vm=vm, path="~/notes/a"))["text"]
+
+            assert (await call("wait", vm=vm, port=8000))["name"] == vm
+            assert isinstance(await call("wait", vm=vm, port=9, seconds=1), str)
+
+            # The request names the registry, which wants a password.
+            assert "denies access" in await call("create", name="x", image=f"docker://{os.environ['FP_REGISTRY']}/a")
+
+    asyncio.run(main())
+
+    messages = [
+        {"id": 1, "method": "initialize",
+         "params": {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "t", "version": "1"}}},
+        {"method": "notifications/initialized"},
+        {"id": 2, "method": "tools/call", "params": {
+            "name": "run", "arguments": {"vm": vm, "command": "echo $$ >/pid; exec sleep 900", "seconds": 900}}},
+    ]
+    with subprocess.Popen([os.environ["FPAGENT"], "mcp"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        def send(message):
+            server.stdin.write(json.dumps({"jsonrpc": "2.0", **message}).encode() + b"\n")
+            server.stdin.flush()
+
+        for message in messages:
+            send(message)
+        pid = until(lambda: shell(vm, "cat /pid 2>/dev/null || true").strip())
+        send({"method": "notifications/cancelled", "params": {"requestId": 2}})
+        until(lambda: shell(vm, f"test -e /proc/{pid} || echo ended"))
 
 
 def test_a_wrong_key_is_reported_at_the_start():
