@@ -1,12 +1,14 @@
 """The connection to a gateway."""
 
 import asyncio
+import os
 import ssl
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
+from functools import cache, partial
+from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
 from google.rpc.error_details_pb2 import ErrorInfo
@@ -23,43 +25,79 @@ from .v1 import (
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
+Stub = TypeVar("Stub")
 
 RETRY_SECONDS = 10
 """How long a call is repeated while the cluster elects a leader, or the gateway restarts."""
 
 
+class _Channel(Channel):
+    """Only the process that has opened it may close it. A child of os.fork() shares its socket and its poll set."""
+
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+        self._pid = os.getpid()
+        # With a smaller window, one stream that is not read would stop all others.
+        super().__init__(host, port, ssl=tls, config=Configuration(http2_connection_window_size=1 << 30))
+
+    def __del__(self) -> None:
+        if self._pid == os.getpid():
+            super().__del__()
+
+
+class _Service(Generic[Stub]):
+    """An attribute of `Api`: a generated client on the current connection."""
+
+    def __init__(self, stub: Callable[[Channel], Stub]) -> None:
+        self._stub = stub
+
+    def __get__(self, api: "Api", _: object) -> Stub:
+        return self._stub(api.channel)
+
+
 class Api:
-    """The generated clients of the services, on one connection."""
+    """The generated clients of the services. Each event loop, and so each process, has a connection of its own."""
+
+    vms = _Service(vm_grpc.VmServiceStub)
+    guests = _Service(guest_grpc.GuestServiceStub)
+    snapshots = _Service(snapshot_grpc.SnapshotServiceStub)
+    archives = _Service(archive_grpc.ArchiveServiceStub)
+    history = _Service(history_grpc.HistoryServiceStub)
+    maps = _Service(map_grpc.MapServiceStub)
+    egress = _Service(egress_grpc.EgressServiceStub)
+    gateway = _Service(gateway_grpc.GatewayServiceStub)
+    nodes = _Service(node_grpc.NodeServiceStub)
+    volumes = _Service(volume_grpc.VolumeServiceStub)
+    volume_content = _Service(volume_content_grpc.VolumeContentServiceStub)
 
     def __init__(self, url: str, key: str) -> None:
-        parts, tls = urlsplit(url), None
+        parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise ValueError(f"{url!r} is not a gateway's address, such as http://127.0.0.1:7480: set FORKYPIG_URL")
         if not key:
             raise ValueError("there is no API key: set FORKYPIG_KEY to the output of `fpagent key create`")
+
+        self._tls = None
         if parts.scheme == "https":
-            tls = ssl.create_default_context()
-            tls.set_alpn_protocols(["h2"])
-        # With a smaller window, one stream that is not read would stop all others.
-        config = Configuration(http2_connection_window_size=1 << 30)
-        self.channel = Channel(parts.hostname, parts.port or (443 if tls else 80), ssl=tls, config=config)
-
-        async def authorize(event: SendRequest) -> None:
-            event.metadata["authorization"] = f"Bearer {key}"
-
-        listen(self.channel, SendRequest, authorize)
-        self.vms = vm_grpc.VmServiceStub(self.channel)
-        self.guests = guest_grpc.GuestServiceStub(self.channel)
-        self.snapshots = snapshot_grpc.SnapshotServiceStub(self.channel)
-        self.archives = archive_grpc.ArchiveServiceStub(self.channel)
-        self.history = history_grpc.HistoryServiceStub(self.channel)
-        self.maps = map_grpc.MapServiceStub(self.channel)
-        self.egress = egress_grpc.EgressServiceStub(self.channel)
-        self.gateway = gateway_grpc.GatewayServiceStub(self.channel)
-        self.nodes = node_grpc.NodeServiceStub(self.channel)
-        self.volumes = volume_grpc.VolumeServiceStub(self.channel)
-        self.volume_content = volume_content_grpc.VolumeContentServiceStub(self.channel)
+            self._tls = ssl.create_default_context()
+            self._tls.set_alpn_protocols(["h2"])
+        self._url, self._key = url, key
+        self._host, self._port = parts.hostname, parts.port or (443 if self._tls else 80)
+        self._channels: dict[asyncio.AbstractEventLoop, Channel] = {}
         self._features: set[str] = set()
+
+    def __reduce__(self) -> tuple[Callable[[str, str], "Api"], tuple[str, str]]:
+        return _unpickled, (self._url, self._key)
+
+    @property
+    def channel(self) -> Channel:
+        """The connection of the current event loop."""
+        loop = asyncio.get_event_loop()
+        if loop not in self._channels:
+            for closed in [other for other in list(self._channels) if other.is_closed()]:
+                self._channels.pop(closed, None)
+            self._channels[loop] = _Channel(self._host, self._port, self._tls)
+            listen(self._channels[loop], SendRequest, partial(_authorize, self._key))
+        return self._channels[loop]
 
     async def require_volumes_and_sizes(self) -> None:
         """Fails if an agent is older than volumes, sizes and rate limits. It would ignore them in a request."""
@@ -74,6 +112,16 @@ class Api:
             if node.HasField("capacity") and feature not in node.capacity.features:
                 raise Error(f"{subject} a newer agent on {node.name}", "NOT_SUPPORTED")
         self._features.add(feature)
+
+
+@cache
+def _unpickled(url: str, key: str) -> Api:
+    """All objects that a worker process receives share their connections."""
+    return Api(url, key)
+
+
+async def _authorize(key: str, event: SendRequest) -> None:
+    event.metadata["authorization"] = f"Bearer {key}"
 
 
 @contextmanager

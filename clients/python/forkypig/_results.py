@@ -39,3 +39,7 @@ class CommandError(Error):
     def __init__(self, result: Result) -> None:
         super().__init__(f"{result.error or f'exit code {result.exit_code}'}: {result.stderr.text[-2000:]}")
         self.result = result
+
+    def __reduce__(self) -> tuple[type["CommandError"], tuple[Result]]:
+        # A pool of `multiprocessing` hangs if it cannot rebuild the exception of a worker.
+        return CommandError, (self.result,)

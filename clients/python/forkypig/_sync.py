@@ -21,6 +21,9 @@ _loops: dict[int, asyncio.AbstractEventLoop] = {}
 """By process id: a child of os.fork() has no threads."""
 _starting = threading.Lock()
 
+# A child must not inherit the lock from a thread that it lacks.
+os.register_at_fork(before=_starting.acquire, after_in_parent=_starting.release, after_in_child=_starting.release)
+
 
 def _wait(work: Coroutine[Any, Any, T]) -> T:
     with _starting:

@@ -49,7 +49,7 @@ class Cluster:
 
     @cached_property
     def api(self) -> Api:
-        """The generated clients, for calls that have no method here. Belongs to the event loop that uses it first."""
+        """The generated clients, for calls that have no method here."""
         return Api(self._url, self._key)
 
     async def __aenter__(self) -> Self:

@@ -1,6 +1,7 @@
 """The package in clients/python."""
 
 import asyncio
+import multiprocessing
 import os
 import random
 import re
@@ -59,6 +60,27 @@ def test_commands_and_errors(cluster, vm):
     assert failed.value.reason == "NOT_FOUND"
     with forkypig.Cluster(key="fp_wrong") as wrong, pytest.raises(forkypig.Error, match="unknown API key"):
         wrong.vms()
+
+
+def double(vm, number):
+    return int(vm.run(f"echo $((2 * {number}))").stdout)
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_workers_of_multiprocessing_share_objects(cluster, vm, method):
+    vm = cluster.vm(vm)
+    context = multiprocessing.get_context(method)
+    inheriting = context.Process(target=double, args=(vm, 1))
+    inheriting.start()
+    inheriting.join(60)
+    assert inheriting.exitcode == 0
+
+    with context.Pool(2) as pool:
+        assert pool.starmap_async(double, [(vm, number) for number in range(4)]).get(60) == [0, 2, 4, 6]
+        with pytest.raises(forkypig.CommandError) as failed:
+            pool.apply_async(double, (vm, "(")).get(60)
+    assert failed.value.result.exit_code == 2
+    assert double(vm, 21) == 42
 
 
 def test_groups_with_asyncio():
