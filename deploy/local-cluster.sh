@@ -31,7 +31,7 @@ Options:
                      --http and --tls, run `down` first
   --shared-volumes   with `up`: agents that start from now on keep new volumes in DIR/volumes, as hosts do
                      with a shared file system
-  --vms              with `down`: first delete all VMs
+  --vms              with `down`: first delete all VMs, and leave no process behind
 
 Environment:
   FPAGENT   the agent's program. By default, `up` brings a quick build up to date and uses it
@@ -242,6 +242,19 @@ remove_vms() {
     fi
 }
 
+# A volume's server outlives its agent, for the guests. It can be killed at any time.
+end_volume_servers() {
+    local file pid
+    for file in "$dir"/node*/run/volume-server-*.pid; do
+        pid=$(sed -n 's/.*"pid":\([0-9]*\).*/\1/p' "$file" 2>/dev/null) || continue
+        serves_volume "$pid" || continue
+        kill -KILL "$pid"
+        wait_until 30 has_ended_serving "$pid" || die "the server of a volume (pid $pid) did not exit within 30 s"
+    done
+}
+serves_volume() { tr '\0' ' ' 2>/dev/null <"/proc/$1/cmdline" | grep -F " volume-server " | grep -F "$dir/" >/dev/null; }
+has_ended_serving() { ! serves_volume "$1"; }
+
 down() {
     local n pid left
     [ "$with_vms" = 0 ] || remove_vms
@@ -258,6 +271,7 @@ down() {
     # Wait for QEMU only after the agents have exited: the processes of ready forks end with their agent.
     if [ "$with_vms" = 1 ]; then
         wait_until 60 no_guests || die "QEMU processes still run after 60 s: $(guests | tr '\n' ' ')"
+        end_volume_servers
     fi
     left=$(guests)
     if [ -n "$left" ]; then
