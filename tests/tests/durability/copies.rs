@@ -87,11 +87,12 @@ fn the_next_suspension_sends_only_new_layers_and_a_lost_copy_is_replaced() -> an
     cluster.wait_settled()?;
     json(&cluster, "image replicate guest --replicas 3")?;
     boot(&cluster, 1, &[("web", &["--node", "node1"])])?;
+    // Without the sync, the guest may write the file to its disk between two suspensions.
     shell(
         &cluster,
         1,
         "web",
-        "head -c 16777216 /dev/urandom > /tmp/data",
+        "head -c 16777216 /dev/urandom > /tmp/data; sync",
     )?;
     json(&cluster, "vm suspend web")?;
 
