@@ -58,6 +58,13 @@ impl TestBucket {
         })
     }
 
+    /// Like [`Self::seaweed`], with a bucket that keeps versions.
+    pub fn seaweed_with_versions() -> anyhow::Result<Self> {
+        let bucket = Self::seaweed()?;
+        seaweed::keep_versions()?;
+        Ok(bucket)
+    }
+
     /// The folder of a store from [`Self::folder`].
     pub fn path(&self) -> PathBuf {
         self.folder.path().join("store")

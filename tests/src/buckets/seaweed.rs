@@ -90,6 +90,12 @@ impl Seaweed {
     }
 }
 
+/// Makes the bucket keep the versions of objects.
+pub(super) fn keep_versions() -> anyhow::Result<()> {
+    let setting = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    put("?versioning=", setting)?.context("SeaweedFS refuses to keep versions")
+}
+
 /// Detects a race in the start of SeaweedFS 4.18: if a component reconnects before the master has dropped its first
 /// connection, the master drops the new one's channel and keeps a processor busy from then on.
 fn is_spinning(log: &str) -> bool {

@@ -251,3 +251,19 @@ fn deleting_everything_empties_s3_after_a_rebuild() -> anyhow::Result<()> {
         .then_some(()))
     })
 }
+
+#[test]
+fn a_bucket_with_versions_is_emptied_and_the_check_names_its_rule() -> anyhow::Result<()> {
+    let bucket = TestBucket::seaweed_with_versions()?;
+    let cluster = Cluster::with_minimal(1)?;
+    bucket.set(&cluster, &HASTY)?;
+    sync(&cluster)?;
+
+    let checked = json(&cluster, "store check")?.to_string();
+    assert!(checked.contains("NoncurrentVersionExpiration"), "{checked}");
+
+    json(&cluster, "image rm minimal")?;
+    wait_for("only the owner and one backup to be left", TIMEOUT, || {
+        Ok((bucket.objects()?.len() == 2).then_some(()))
+    })
+}
