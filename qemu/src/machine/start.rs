@@ -15,7 +15,7 @@ use os::{
     process::{Exit, Process, ProcessId},
     sys::spawn::GUEST_NICE,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     engine::Engine,
@@ -37,7 +37,7 @@ use crate::{
     network_link::{Card, NetworkLink},
     port::{Line, Port},
     preload,
-    qmp::Qmp,
+    qmp::{HumanMonitorCommand, Qmp, QmpError},
     record::{RECORD_VERSION, Stage, VmRecord},
     shared_memory::Tmpfs,
 };
@@ -307,6 +307,9 @@ async fn connect(
     let port = connect_port(dir, &launch.hardware, launch.port.as_ref()).await?;
     let card = connect_card(dir, launch, process)?;
     let (qmp, events) = Qmp::connect(sockets.qmp.path(), process.pid, START_TIMEOUT).await?;
+    if card.is_some() {
+        wait_until_card_listens(&qmp).await?;
+    }
 
     if launch.start.boots() {
         let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
@@ -344,6 +347,27 @@ fn connect_card(
     let card = card.map_err(system(CANNOT))?;
     card.connect_ahead().map_err(system(CANNOT))?;
     Ok(Some(card))
+}
+
+/// QEMU prepares the card's socket in another thread. If the card sends a frame before that has ended, QEMU crashes.
+async fn wait_until_card_listens(qmp: &Qmp) -> Result<(), QmpError> {
+    const COMMAND: &str = "info network";
+
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let command_line = COMMAND.to_owned();
+        let networks = qmp.run(HumanMonitorCommand { command_line }).await?;
+        if !networks.contains("initializing") {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            return Err(QmpError::Refused {
+                command: COMMAND,
+                reason: "the socket of the network card is still not ready".to_owned(),
+            });
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
 }
 
 /// Connects to the serial ports, if the machine has any and `line` is given.
