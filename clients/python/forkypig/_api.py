@@ -32,7 +32,7 @@ RETRY_SECONDS = 10
 
 
 class _Channel(Channel):
-    """Only the process that has opened it may close it. A child of os.fork() shares its socket and its poll set."""
+    """Stays open when a child of os.fork() discards its copy, which shares the parent's socket and poll set."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
         self._pid = os.getpid()
