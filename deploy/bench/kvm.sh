@@ -12,11 +12,12 @@
 out=$1 passes=$2 mode=$3 products=("${@:4}")
 results=$out/kvm
 # Raise this number when a change of the scenario makes earlier passes incomparable.
-scenario=2
+scenario=3
 # Real seconds that a pass may take in an emulated host.
 pass_timeout=3600
 peer_packages=(microsandbox==0.7.11 smolmachines==1.37.3)
 peers=$repo/.local/peers
+numpy_package=numpy==2.2.6
 image=${FP_TEST_IMAGE:-$repo/.local/image/tiny}
 
 # Installs both peers in .local/peers, unless these versions are there.
@@ -35,11 +36,20 @@ install_peers() {
     printf '%s\n' "${peer_packages[*]}" >"$peers/.stamp"
 }
 
-# Writes the peers' container image, as `docker save` would. It has one layer, with busybox and `work`.
+# Writes the folder with Python and NumPy that all guests get.
+write_python() {
+    local packages=$repo/.local/$numpy_package
+    [ -d "$packages" ] || PATH=$repo/.local/python/bin:$PATH pip install --quiet --disable-pip-version-check \
+        --no-compile --target "$packages" "$numpy_package"
+    PYTHONPATH=$repo/tests/bench:$packages python3 -B -S -m kvm.python_tree "$work/python"
+}
+
+# Writes the peers' container image, as `docker save` would. It has one layer, with busybox, `work` and Python.
 write_peer_image() {
     local dir=$work/image root=$work/image/root name
     mkdir -p "$root"/{bin,dev,etc,proc,root,run,sys,tmp,w}
     cp "$work/work" "$(command -v busybox)" "$root/bin"
+    mv "$work/python" "$root"
     for name in $(busybox --list); do [ "$name" = busybox ] || ln -s busybox "$root/bin/$name"; done
     echo 'root:x:0:0:root:/root:/bin/sh' >"$root/etc/passwd"
     echo 'root:x:0:' >"$root/etc/group"
@@ -77,6 +87,7 @@ gather() { # PRODUCT
     rm -rf "${work:?}"/*
     cp -r "$repo/tests/bench/kvm" "$work"
     cc -O2 -Wall -Wextra -static -s -o "$work/work" "$work/kvm/work.c"
+    write_python
     if [ "$1" = fp ]; then
         cp -r "$image" "$work/tiny"
         strip -o "$work/fpagent" "$fpagent"

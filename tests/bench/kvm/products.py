@@ -26,7 +26,7 @@ class Product(ABC):
 
     @abstractmethod
     def boot(self) -> None:
-        """Starts the VM `PARENT` with one vCPU, busybox and the program `work`."""
+        """Starts the VM `PARENT` with one vCPU, busybox, the program `work`, and the folder /python."""
 
     @abstractmethod
     def execute(self, vm: str, *command: object) -> str:
@@ -76,7 +76,9 @@ class ForkyPig(Product):
                  "--ready-line", settings["READY_LINE"], "--boot-timeout", f"{TIMEOUT}s")
         self.cli("vm", "create", PARENT, "--image", "tiny", "--memory", f"{GUEST_MIB}M", "--wait")
         self.cli("cp", self.inputs / "work", f"{PARENT}:/bin/work")
-        self.execute(PARENT, "sh", "-c", "chmod +x /bin/work && sync")
+        self.cli("cp", self.inputs / "python", f"{PARENT}:/python")
+        # The peers have these files in their image, and not in the guest's page cache.
+        self.execute(PARENT, "sh", "-c", "chmod +x /bin/work && sync && echo 3 >/proc/sys/vm/drop_caches")
 
     def execute(self, vm: str, *command: object) -> str:
         return self.cli("exec", vm, "--", *command)

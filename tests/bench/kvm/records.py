@@ -7,6 +7,8 @@ PREFIX = "bench-record: "
 TITLES = {"fp": "Forky Pig", "msb": "microsandbox", "smol": "smolvm"}
 # MiB of the guest's memory, of its first write, and of each later write.
 GUEST_MIB, FIRST_WRITE_MIB, NEXT_WRITE_MIB = 768, 192, 48
+# MiB of new memory that a fork fills.
+FILL_MIB = 256
 
 Record = dict[str, Any]
 # The measured values of each figure, by the figure's name.

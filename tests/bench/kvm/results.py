@@ -4,7 +4,7 @@ import statistics
 from dataclasses import dataclass
 from pathlib import Path
 
-from .records import NEXT_WRITE_MIB, TITLES, Record
+from .records import FILL_MIB, NEXT_WRITE_MIB, TITLES, Record
 
 
 @dataclass(frozen=True)
@@ -24,6 +24,8 @@ ROWS = (
     Row("next_fork", "Next fork answers"),
     Row("busy_fork", "Fork of a busy parent answers"),
     Row("copy_read", f"Fork reads its newest {NEXT_WRITE_MIB} MiB"),
+    Row("copy_fill", f"Fork fills {FILL_MIB} MiB"),
+    Row("python_fork", "Warm NumPy answers in a fork"),
     Row("longest_stop", "Busy parent's longest stop"),
     Row("longest_stop_unqueued", "That stop without queueing"),
     Row("forks_memory", "Host memory of three forks", "MiB"),

@@ -1,13 +1,16 @@
-"""One pass with one product: a guest writes to its memory before each of six forks and two snapshots."""
+"""One pass with one product: a guest writes to its memory before each of six forks and two snapshots.
+
+Two more forks then answer with a Python that their parent has started.
+"""
 import os
 import time
 
 from . import host
 from .kernel import KvmGuest, trace_entries
 from .products import PARENT, Product
-from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, Figures
+from .records import FILL_MIB, FIRST_WRITE_MIB, NEXT_WRITE_MIB, Figures
 
-NEXT_FORKS, BUSY_FORKS, NEXT_SNAPSHOTS = 3, 2, 2
+NEXT_FORKS, BUSY_FORKS, NEXT_SNAPSHOTS, PYTHON_FORKS = 3, 2, 2, 2
 # A copy has answered when it has checked one in this many pages of its newest file.
 SAMPLE_STEP = 1024
 # A product may go on working after a fork has answered. Its stops count for this many more seconds.
@@ -41,11 +44,13 @@ class Pass:
         time.sleep(REST_SECONDS)
         self.add("resting_memory", host.used_memory() - before)
 
+        self.measure_fill()
         self.measure_stops()
         if self.product.measures_snapshots:
             self.product.snapshot("first")
             for _ in range(NEXT_SNAPSHOTS):
                 self.measure_snapshot("next_snapshot")
+        self.measure_python()
         self.product.remove([*reversed(self.copies), PARENT])
 
     def measure_next_forks(self) -> None:
@@ -79,6 +84,31 @@ class Pass:
         start = time.monotonic()
         self.check(self.copies[-1], len(self.file_sizes) - 1, 1)
         self.add("copy_read", time.monotonic() - start)
+
+    def measure_fill(self) -> None:
+        """Writes a new file in the first copy, which has the most memory left."""
+        start = time.monotonic()
+        self.product.execute(self.copies[0], "work", "fill", len(self.file_sizes), FILL_MIB)
+        self.add("copy_fill", time.monotonic() - start)
+
+    def measure_python(self) -> None:
+        """Records the time from the request for a fork until the Python in that fork has answered."""
+        self.product.execute(PARENT, "sh", "-c", "rm /w/0 && mkfifo /w/questions /w/answers")
+        self.product.spawn("sh", "-c", "exec sh /python/serve <>/w/questions 1<>/w/answers 2>&1")
+        self.ask_python(PARENT)
+
+        for _ in range(PYTHON_FORKS):
+            time.sleep(LATE_STOP_SECONDS)
+            self.copies.append(f"copy{len(self.copies)}")
+            start = time.monotonic()
+            self.product.fork(self.copies[-1])
+            self.ask_python(self.copies[-1])
+            self.add("python_fork", time.monotonic() - start)
+
+    def ask_python(self, vm: str) -> None:
+        answer = self.product.execute(vm, "sh", "-c", 'echo >/w/questions; read -r line </w/answers; echo "$line"')
+        if answer.strip() != "ok":
+            raise RuntimeError(f"the Python in {vm} answered {answer!r}")
 
     def measure_snapshot(self, figure: str) -> None:
         before = host.used_disk(self.product.home)
