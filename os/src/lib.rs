@@ -15,6 +15,7 @@ pub mod priority;
 pub mod process;
 pub mod processor;
 pub mod rate;
+pub mod sizing;
 pub mod sys;
 pub mod ticks;
 pub mod untrusted;

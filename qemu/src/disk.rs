@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
 };
 
-use os::PAGE;
+use os::{PAGE, sizing::Sizing};
 use tokio::{
     process::Command,
     sync::{Mutex, Semaphore},
@@ -121,7 +121,7 @@ impl Overlays {
         Self {
             layout,
             qemu_img,
-            turns: Arc::new(Semaphore::new(1)),
+            turns: Arc::new(Semaphore::new(Sizing::here().merges)),
             making: Arc::default(),
         }
     }

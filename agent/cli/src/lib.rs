@@ -28,6 +28,7 @@ use agent::{
     helpers::{fence, lazy_files, log::say, switch},
 };
 use client::failure::chain;
+use os::sizing::Sizing;
 use tokio::runtime::{Builder, Runtime};
 
 use self::args::{Cli, CliCommand, Global};
@@ -84,10 +85,10 @@ fn beside_agent(ended: anyhow::Result<()>) -> ExitCode {
 }
 
 fn serve(options: RunOptions) -> ExitCode {
-    let served = threads("machines", None)
-        // API calls and the consensus pass each call between several tasks: on a single thread, this wakes no other
-        // threads. Work on VMs sometimes blocks, so it has separate threads.
-        .and_then(|machines| Ok((machines, threads("calls", Some(1))?)))
+    // Work on VMs sometimes blocks, so it has other threads than API calls and the consensus.
+    let sizing = Sizing::here();
+    let served = threads("machines", sizing.processors)
+        .and_then(|machines| Ok((machines, threads("calls", sizing.call_threads)?)))
         .map_err(anyhow::Error::from)
         .and_then(|(machines, calls)| {
             let served = machines.block_on(daemon::run(options, calls.handle().clone()));
@@ -104,13 +105,14 @@ fn serve(options: RunOptions) -> ExitCode {
     }
 }
 
-/// Creates a runtime with `count` worker threads, or one for each processor.
-fn threads(name: &str, count: Option<usize>) -> io::Result<Runtime> {
-    let mut builder = Builder::new_multi_thread();
-    if let Some(count) = count {
-        builder.worker_threads(count);
-    }
-    builder.thread_name(name).enable_all().build()
+/// Creates a runtime with `count` worker threads.
+fn threads(name: &str, count: usize) -> io::Result<Runtime> {
+    Builder::new_multi_thread()
+        .worker_threads(count)
+        .max_blocking_threads(Sizing::here().blocking_threads)
+        .thread_name(name)
+        .enable_all()
+        .build()
 }
 
 fn ask(global: Global, command: CliCommand) -> ExitCode {

@@ -1,11 +1,12 @@
 //! Blocking file operations.
 
-use std::{any::Any, io, sync::Arc, thread};
+use std::{any::Any, io, sync::Arc};
 
 use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
+use os::sizing::Sizing;
 use tokio::task::spawn_blocking;
 
 /// Runs blocking `work` on a thread outside the async runtime. Returns a panic of `work` as an error.
@@ -28,13 +29,6 @@ async fn run(work: Box<dyn FnOnce() -> AnyResult + Send>) -> AnyResult {
         .unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }
 
-/// The number of threads that one call may keep busy.
-pub(crate) fn threads() -> usize {
-    thread::available_parallelism()
-        .map_or(1, usize::from)
-        .clamp(2, 8)
-}
-
 /// Runs `work` for each item, on several threads. The results keep their order.
 pub(crate) fn in_parallel<I: Send + 'static, T: Send + 'static>(
     items: Vec<I>,
@@ -45,5 +39,5 @@ pub(crate) fn in_parallel<I: Send + 'static, T: Send + 'static>(
         let work = Arc::clone(&work);
         blocking(move || work(item))
     });
-    started.buffered(threads()).boxed()
+    started.buffered(Sizing::here().archive_threads).boxed()
 }

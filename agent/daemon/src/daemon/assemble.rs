@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
 use domain::{ClusterId, Published};
-use os::memory_limit::MemoryLimits;
+use os::{memory_limit::MemoryLimits, sizing::Sizing};
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, watch},
@@ -280,8 +280,8 @@ impl Base<'_> {
         });
 
         Services {
-            turns: Turns::for_this_host(),
-            starting_guests: Turns::for_this_host(),
+            turns: Turns::new(Sizing::here().turns),
+            starting_guests: Turns::new(Sizing::here().head_starts),
             cluster: self.cluster.clone(),
             host: self.host.clone(),
             networks: Arc::new(self.networks(&vms)),

@@ -6,6 +6,7 @@ use domain::{
     Accelerator, Capacity, IssueCertificate, NestedOffer, ReportNode, State, features,
     version::{NEWEST, THIRD},
 };
+use os::sizing::Sizing;
 use qemu::host;
 use tokio::time::Instant;
 use trust::{
@@ -148,7 +149,7 @@ fn capacity(node: &Node) -> Capacity {
         qemu::hardware::Accelerator::Tcg => Accelerator::Tcg,
     });
     Capacity {
-        cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u32),
+        cpus: Sizing::here().processors as u32,
         memory_bytes: node
             .host
             .memory_budget()

@@ -8,6 +8,7 @@ mod finding;
 mod isolation;
 mod memory;
 mod nfs;
+mod size;
 pub mod snapshots;
 pub mod untrusted;
 pub mod volumes;
@@ -31,6 +32,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
         disk(node),
     ];
     checks.extend(memory::check(node));
+    checks.extend(size::check(node));
     checks.push(authority(node));
     checks.push(clock(node));
     checks.push(strangers(node));

@@ -25,12 +25,7 @@ pub(super) struct Turn {
 }
 
 impl Turns {
-    /// Two turns for each processor, because an operation also waits for the disk and the log.
-    pub fn for_this_host() -> Self {
-        Self::new(2 * std::thread::available_parallelism().map_or(2, usize::from))
-    }
-
-    fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         Self {
             count,
             free: Arc::new(Semaphore::new(count)),

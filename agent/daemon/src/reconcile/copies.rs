@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, mem::discriminant, sync::Arc, time::Duration};
 use client::failure::chain;
 use domain::{Holding, NodeId, ReportDrainCopies, State, features::SECOND_COPIES};
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use os::ticks::next_tick;
+use os::{sizing::Sizing, ticks::next_tick};
 use proto::peer::Copies;
 use tokio::time::Instant;
 
@@ -23,11 +23,9 @@ use crate::{cluster::peers::PeerError, node::Node};
 
 /// Interval between two looks at the state.
 const TICK: Duration = Duration::from_secs(1);
-/// Number of copies that are under way at once.
-const AT_ONCE: usize = 4;
-/// A copy that takes longer lets another one begin, up to [`AT_ONCE_WITH_SLOW`].
+/// A copy that takes longer lets another one begin, up to [`MORE_WITH_SLOW`] times the usual number.
 const SLOW: Duration = Duration::from_secs(5);
-const AT_ONCE_WITH_SLOW: usize = 16;
+const MORE_WITH_SLOW: usize = 4;
 /// Maximum number of objects for which a round searches a node.
 const SEARCHES_PER_ROUND: usize = 256;
 /// Disk space that a second copy leaves free, so that its node can still suspend its own VMs.
@@ -167,7 +165,8 @@ impl Copier<'_> {
 
     fn is_busy(&self) -> bool {
         let recent = self.running.values().filter(|begun| begun.elapsed() < SLOW);
-        recent.count() >= AT_ONCE || self.running.len() >= AT_ONCE_WITH_SLOW
+        let at_once = Sizing::here().copies;
+        recent.count() >= at_once || self.running.len() >= MORE_WITH_SLOW * at_once
     }
 
     fn finish(&mut self, Attempt { object, target }: Attempt, result: Result<(), CopyError>) {

@@ -9,15 +9,17 @@ use domain::{
     OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode, SuspendVm, Vm,
     VmId, VmSource, WakeNode,
 };
+use os::sizing::Sizing;
 use qemu::layout::write_whole;
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
 use crate::{node::Node, vms::status::VmPhase};
 
-/// Maximum number of VMs that are moved, suspended or resumed at once. Copying a VM's memory takes disk and network
-/// bandwidth from the running VMs.
-const AT_ONCE: usize = 2;
+/// Number of VMs with which a drain begins.
+const FIRST_AT_ONCE: usize = 2;
+/// A step that takes longer shows that the network or the disk has no room for more at once. In milliseconds.
+const SLOW_STEP: Millis = 15_000;
 /// Number of attempts for each VM.
 const TRIES: usize = 2;
 /// How long to retry a VM that is busy with another operation.
@@ -76,6 +78,7 @@ pub async fn run(node: Arc<Node>) {
             let steps = next(
                 &state,
                 here,
+                at_once(&state, here, node.cluster.now(), Sizing::here().drain_steps),
                 |vm| is_held(&node, vm),
                 &refused,
                 Instant::now(),
@@ -178,16 +181,49 @@ fn open_and_failed(
     (under_way, failures)
 }
 
+/// Returns how many VMs may be moved, suspended or resumed at once. Each such operation that was quick in the last
+/// minute allows one more, up to `most`. While any of them is slow or has failed, the drain keeps its first pace.
+fn at_once(state: &State, node: NodeId, now: Millis, most: usize) -> usize {
+    let kinds = [
+        OperationKind::Move,
+        OperationKind::Suspend,
+        OperationKind::Reset,
+    ];
+    let recent = state.operations.values().filter(|operation| {
+        let is_recent = operation
+            .ended_at
+            .is_none_or(|end| now.saturating_sub(end) < 4 * SLOW_STEP);
+        // A VM that has moved belongs to its new node, and so does its operation.
+        let counts = operation.node == node || operation.kind == OperationKind::Move;
+        is_recent && counts && kinds.contains(&operation.kind)
+    });
+
+    let mut allowed = FIRST_AT_ONCE;
+    for operation in recent {
+        let took = operation
+            .ended_at
+            .unwrap_or(now)
+            .saturating_sub(operation.created_at);
+        match operation.state {
+            OperationState::Open if took <= SLOW_STEP => {}
+            OperationState::Complete if took <= SLOW_STEP => allowed += 1,
+            _ => return FIRST_AT_ONCE,
+        }
+    }
+    allowed.min(most)
+}
+
 /// Returns the next steps of the drain. A VM for which `is_held` is true waits.
 fn next(
     state: &State,
     node: NodeId,
+    at_once: usize,
     is_held: impl Fn(&Vm) -> bool,
     refused: &BTreeMap<VmId, Refused>,
     now: Instant,
 ) -> Vec<Step> {
     let Some(drain) = member(state, node).and_then(|own| own.drain.as_ref()) else {
-        return resumes(state, node);
+        return resumes(state, node, at_once);
     };
     let kind = match drain.how {
         DrainHow::Move => OperationKind::Move,
@@ -197,7 +233,7 @@ fn next(
         operation.created_at >= drain.since
     });
 
-    let mut room = AT_ONCE.saturating_sub(under_way.len());
+    let mut room = at_once.saturating_sub(under_way.len());
     let mut steps = Vec::new();
     let here = state.vms.of(node);
     let here = here.filter(|vm| drain.how == DrainHow::Move || vm.may_run());
@@ -230,7 +266,7 @@ fn next(
 
 /// Returns the next VMs to resume. A VM whose resume failed twice stays suspended, until its owner resumes or starts
 /// it.
-fn resumes(state: &State, node: NodeId) -> Vec<Step> {
+fn resumes(state: &State, node: NodeId, at_once: usize) -> Vec<Step> {
     let (under_way, failures) = open_and_failed(state, node, OperationKind::Reset, |operation| {
         let since = operation.vm.and_then(|vm| suspended_at(state, vm));
         since.is_some_and(|since| operation.created_at >= since)
@@ -240,7 +276,7 @@ fn resumes(state: &State, node: NodeId) -> Vec<Step> {
         .filter(|(vm, _)| !under_way.contains(&vm.id))
         .filter(|(vm, _)| failures.get(&vm.id).map_or(0, Vec::len) < TRIES)
         .map(|(vm, power)| Step::Resume(vm.id, power))
-        .take(AT_ONCE.saturating_sub(under_way.len()))
+        .take(at_once.saturating_sub(under_way.len()))
         .collect()
 }
 

@@ -12,6 +12,7 @@ use std::{
 use domain::{
     Holding, ImageId, ObjectId, OperationState, Safety, Snapshot, SnapshotId, State, VmId, VmSource,
 };
+use os::sizing::Sizing;
 
 use super::plan::{FilesStatus, Observed, Scope};
 use crate::{
@@ -56,7 +57,8 @@ impl Observer {
             operations: node.operations.running(),
             held: node.pool.held(),
             fetching: node.storage.fetching(),
-            storing: node.storage.store.is_busy(),
+            storing: node.storage.store.storing(),
+            sizing: *Sizing::here(),
             coming: node.storage.transfers.coming(),
             plugged: node.networks.plugged(&node.cluster.state()),
             caught_up: node.cluster.has_caught_up(),

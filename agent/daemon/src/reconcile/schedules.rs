@@ -7,7 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{Actor, Millis, OperationId, TakeScheduled, VmId};
-use os::ticks::{IDLE_TICK, next_tick};
+use os::{
+    sizing::Sizing,
+    ticks::{IDLE_TICK, next_tick},
+};
 use tokio::time::Instant;
 use ulid::Ulid;
 
@@ -15,8 +18,6 @@ use crate::node::Node;
 
 /// Interval between two checks. Each check covers only this node's VMs.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Maximum number of scheduled snapshots at once. Copying written memory takes disk bandwidth from the running VMs.
-const AT_ONCE: usize = 2;
 /// Pause after a refused snapshot before the next attempt.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 /// Time limit for a proposal.
@@ -46,7 +47,8 @@ pub async fn run(node: Arc<Node>) {
         refused.retain(|_, at| at.elapsed() < REFUSED_PAUSE);
         let state = node.cluster.state();
         let but = refused.keys().copied().collect();
-        for vm in state.snapshots_due(here, node.cluster.now(), AT_ONCE, &but) {
+        let at_once = Sizing::here().scheduled_snapshots;
+        for vm in state.snapshots_due(here, node.cluster.now(), at_once, &but) {
             if !begin(&node, vm).await {
                 refused.insert(vm, Instant::now());
             }

@@ -8,7 +8,7 @@ use domain::{
     Actor, CaptureMode, Command, Millis, OperationId, Phase, Power, PowerAction, SetPower, State,
     SuspendVm, Vm, VmId,
 };
-use os::{process::cpu_time, ticks::next_tick};
+use os::{process::cpu_time, sizing::Sizing, ticks::next_tick};
 use tokio::time::{Instant, timeout};
 use ulid::Ulid;
 
@@ -18,8 +18,6 @@ use crate::{node::Node, vms::guest::flush};
 const PAUSE: Duration = Duration::from_secs(1);
 /// A VM is busy if its process uses more than this part of a processor between two checks.
 const BUSY: f64 = 0.1;
-/// Maximum number of VMs that begin to be suspended in one check.
-const AT_ONCE: usize = 4;
 /// Pause after a suspension that was refused or has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Time limit for a proposal.
@@ -96,7 +94,9 @@ async fn check(
         let is_used = used.binary_search(&vm.id).is_ok() || state.has_operation(vm.id);
         let idle = units::millis(watched.check(now, cpu, is_used));
 
-        let may_begin = begun < AT_ONCE && now >= watched.not_before && !state.has_operation(vm.id);
+        let may_begin = begun < Sizing::here().suspensions
+            && now >= watched.not_before
+            && !state.has_operation(vm.id);
         if may_begin && sleep_if_due(node, vm, idle).await {
             watched.not_before = now + RETRY_PAUSE;
             begun += 1;

@@ -17,7 +17,7 @@ mod sums;
 pub mod transfer;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -26,7 +26,7 @@ use std::{
 
 use domain::{Blob, ImageId, State};
 use parking_lot::Mutex;
-use qemu::layout::Layout;
+use qemu::{layout::Layout, names::BaseName};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -53,8 +53,8 @@ pub struct Storage {
     /// File transfers from and to other nodes.
     pub transfers: Transfers,
     known_sums: KnownSums,
-    /// Locked while a base is copied from shared memory to disk.
-    saving_base: tokio::sync::Mutex<()>,
+    /// A lock for each base that is being copied from shared memory to disk.
+    saving_bases: Mutex<BTreeMap<BaseName, Arc<tokio::sync::Mutex<()>>>>,
     /// Images that are being fetched.
     fetching: Mutex<BTreeSet<ImageId>>,
     /// Files of images that imports, exports and downloads need.
@@ -88,7 +88,7 @@ impl Storage {
             store,
             transfers,
             known_sums: KnownSums::default(),
-            saving_base: tokio::sync::Mutex::default(),
+            saving_bases: Mutex::default(),
             fetching: Mutex::default(),
             pins: Pins::default(),
             damaged: DamagedFiles::default(),

@@ -39,7 +39,7 @@ impl Storage {
         }
 
         // Many suspensions can need the same base at once. One of them copies it.
-        let _only_copier = self.saving_base.lock().await;
+        let _only_copier = self.lock_of_base(&name).lock_owned().await;
         if !bases.is_in_memory(&name) {
             return Ok(());
         }
@@ -48,6 +48,12 @@ impl Storage {
             |base| Ok(base.step()?.then_some(())),
         )
         .await
+    }
+
+    fn lock_of_base(&self, name: &BaseName) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.saving_bases.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(name.clone()).or_default())
     }
 
     /// Returns the checksum of a disk layer or a flat base.

@@ -4,6 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use domain::{Content, VmId};
 use futures::future::{BoxFuture, FutureExt as _, Shared};
+use os::sizing::Sizing;
 use qemu::{
     checksum::{BadStream, CheckedStream},
     hardware::Hardware,
@@ -90,12 +91,11 @@ pub struct Launcher {
 
 impl Launcher {
     pub fn new(cluster: &Arc<Cluster>, storage: &Arc<Storage>, vms: &Arc<Vms>) -> Self {
-        let processors = std::thread::available_parallelism().map_or(2, usize::from);
         Self {
             cluster: cluster.clone(),
             storage: storage.clone(),
             vms: vms.clone(),
-            starts: Semaphore::new(2 * processors),
+            starts: Semaphore::new(Sizing::here().starts),
         }
     }
 

@@ -19,7 +19,7 @@ use domain::{
     features::{DISK_LAYERS, HISTORY},
     names,
 };
-use os::failpoint;
+use os::{failpoint, sizing::Sizing};
 use proto::v1::{ImportSnapshotRequest, ImportSnapshotResponse};
 use tokio::{
     sync::mpsc,
@@ -37,7 +37,7 @@ use crate::{
         image::upload::{Uploads, write_failed},
         snapshot::SnapshotApi,
     },
-    blocking::{blocking, threads},
+    blocking::blocking,
     convert,
     errors::{ApiError, invalid},
     host::Host,
@@ -351,7 +351,7 @@ impl SnapshotImporter {
 
     async fn receive(&self, records: &mut Records, staging: &Arc<Staging>) -> Result<(), ApiError> {
         let mut writes = JoinSet::new();
-        let max_writes = threads();
+        let max_writes = Sizing::here().archive_threads;
         loop {
             let has_ended = match records.next().await? {
                 Record::Part { file, index, frame } => {

@@ -5,12 +5,11 @@
 //! The kernel's scheduler shares the processor in proportion to weights (`sched(7)`; each nice level is a factor of
 //! 1.25). A process that had more than its share waits until all others had theirs.
 
-use os::sys::spawn::GUEST_NICE;
+use os::{sizing::Sizing, sys::spawn::GUEST_NICE};
 
 /// Returns the nice value for each of `guests` guests on this host.
 pub fn nice_here(guests: usize) -> i32 {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    nice(guests, processors)
+    nice(guests, Sizing::here().processors)
 }
 
 /// Returns the nice value for each of `guests` guests on a host with this number of processors.

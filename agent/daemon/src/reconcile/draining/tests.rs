@@ -83,7 +83,7 @@ fn members_of_a_group_stay_at_once_and_hold_up_nobody() {
             });
         });
     }
-    let steps = next(&state, NODE, |_| false, &BTreeMap::new(), Instant::now());
+    let steps = next(&state, NODE, 2, |_| false, &BTreeMap::new(), Instant::now());
     assert_eq!(steps[2..], moves(&[3, 4]));
     let [Step::Stay(VmId(1), reason), Step::Stay(VmId(2), _)] = &steps[..2] else {
         panic!("{steps:?}")
@@ -93,7 +93,7 @@ fn members_of_a_group_stay_at_once_and_hold_up_nobody() {
 
 #[test]
 fn a_few_are_moved_at_once_and_those_that_failed_twice_stay() {
-    let steps = |state: &State| next(state, NODE, |_| false, &BTreeMap::new(), Instant::now());
+    let steps = |state: &State| next(state, NODE, 2, |_| false, &BTreeMap::new(), Instant::now());
     let mut state = state(4);
     assert_eq!(steps(&state), moves(&[1, 2]));
     add_move(&mut state, 1, 1, 11, false);
@@ -121,6 +121,7 @@ fn a_failed_move_is_repeated_only_after_its_vm_runs_again() {
         next(
             &state,
             NODE,
+            2,
             |vm| vm.id == held,
             &BTreeMap::new(),
             Instant::now(),
@@ -132,7 +133,7 @@ fn a_failed_move_is_repeated_only_after_its_vm_runs_again() {
 
 #[test]
 fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
-    let steps = |state: &State| next(state, NODE, |_| false, &BTreeMap::new(), Instant::now());
+    let steps = |state: &State| next(state, NODE, 2, |_| false, &BTreeMap::new(), Instant::now());
     let mut state = state(4);
     let own = |state: &mut State, how: Option<DrainHow>| {
         let node = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
@@ -177,6 +178,7 @@ fn what_is_refused_is_waited_for_a_while() {
         next(
             &state,
             NODE,
+            2,
             |_| false,
             &[(VmId(1), refused)].into(),
             now + waited,
@@ -198,4 +200,27 @@ fn what_is_refused_is_waited_for_a_while() {
         let stays = Step::Stay(VmId(1), reason.to_string());
         assert_eq!(steps(reason, timeout), [stays]);
     }
+}
+
+#[test]
+fn a_drain_speeds_up_while_its_moves_are_quick() {
+    let mut state = state(0);
+    assert_eq!(at_once(&state, NODE, 20, 8), 2);
+
+    for number in 1..=4 {
+        add_move(&mut state, number, number, 11, false);
+        let id = OperationId(number << 16);
+        let done = Operation {
+            state: OperationState::Complete,
+            ended_at: Some(20),
+            ..Operation::clone(&state.operations[&id])
+        };
+        state.operations.insert(id, Arc::new(done));
+    }
+    assert_eq!(at_once(&state, NODE, 20, 8), 6);
+    assert_eq!(at_once(&state, NODE, 20, 4), 4);
+
+    add_move(&mut state, 5, 5, 20, false);
+    assert_eq!(at_once(&state, NODE, 20 + SLOW_STEP, 8), 6);
+    assert_eq!(at_once(&state, NODE, 21 + SLOW_STEP, 8), 2);
 }

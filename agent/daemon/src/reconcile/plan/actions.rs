@@ -6,6 +6,7 @@ use std::{
 };
 
 use domain::{ImageId, NodeId, ObjectId, OperationId, SnapshotId, State, Vm, VmId, VmReport};
+use os::sizing::Sizing;
 
 use crate::vms::status::VmStatus;
 
@@ -29,8 +30,10 @@ pub struct Observed {
     pub held: BTreeSet<SnapshotId>,
     /// Condition of snapshots' files. Missing for snapshots that were not checked.
     pub snapshots: BTreeMap<SnapshotId, FilesStatus>,
-    /// True while a snapshot is being synced to disk or verified.
-    pub storing: bool,
+    /// The VMs of which a snapshot is being synced to disk or verified.
+    pub storing: BTreeSet<VmId>,
+    /// How much the node does at once.
+    pub sizing: Sizing,
     /// Snapshots whose files are being fetched, or have arrived but were not reported yet.
     pub coming: BTreeSet<SnapshotId>,
     /// VMs whose processes are connected to their groups' networks, or are just being connected.

@@ -6,10 +6,6 @@ use domain::{ImageId, NodeId, OperationKind, OperationState, Safety, Snapshot, S
 
 use super::{Action, FilesStatus, Observed};
 
-/// Maximum number of snapshots that a node fetches at once to hold copies. Snapshots that VMs wait for are fetched in
-/// addition.
-const COPIES_AT_ONCE: usize = 4;
-
 /// True if a snapshot exists only on other nodes, or in the bucket.
 pub(super) fn is_elsewhere(state: &State, node: NodeId, snapshot: SnapshotId) -> bool {
     let found = state.snapshots.get(&snapshot);
@@ -35,7 +31,7 @@ pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -
     let copies: Vec<_> = copies.collect();
 
     let mut missing = Vec::new();
-    for snapshot in copies.into_iter().rev().take(COPIES_AT_ONCE) {
+    for snapshot in copies.into_iter().rev().take(observed.sizing.copies) {
         // VMs can use an image that is still arriving, but a copy with it would not survive the loss of its source.
         let image = snapshot
             .spec
@@ -45,7 +41,7 @@ pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -
     }
     missing.extend(
         images_of_held_copies(state, node)
-            .take(COPIES_AT_ONCE)
+            .take(observed.sizing.copies)
             .map(Missing::Image),
     );
     missing
@@ -63,7 +59,7 @@ fn images_of_held_copies(state: &State, node: NodeId) -> impl Iterator<Item = Im
         .map(|image| image.id)
 }
 
-/// Plans the actions for snapshots. Lost snapshots are reported. Then one snapshot is verified or synced to disk:
+/// Plans the actions for snapshots. Lost snapshots are reported. Then a few snapshots are verified or synced to disk:
 /// verification comes first, and snapshots that are needed now come before others.
 pub(super) fn plan_snapshots(
     state: &State,
@@ -92,17 +88,28 @@ pub(super) fn plan_snapshots(
                 let reason = "its node's host was restarted before its files were on disk";
                 actions.push(lost(id, reason));
             }
-            (Some(FilesStatus::Unverified), Safety::Disk(_)) => verify.push(id),
+            (Some(FilesStatus::Unverified), Safety::Disk(_)) => verify.push(snapshot),
             // A suspension syncs its snapshot itself.
             (Some(FilesStatus::Good), Safety::Memory) if is_being_suspended(state, snapshot) => {}
-            (Some(FilesStatus::Good), Safety::Memory) => secure.push(id),
+            (Some(FilesStatus::Good), Safety::Memory) => secure.push(snapshot),
         }
     }
 
-    if !observed.storing {
-        let verify = most_urgent(&verify, awaited).map(Action::Verify);
-        let secure = most_urgent(&secure, awaited).map(Action::Secure);
-        actions.extend(verify.or(secure));
+    verify.sort_by_key(|snapshot| !awaited.contains(&snapshot.id));
+    secure.sort_by_key(|snapshot| !awaited.contains(&snapshot.id));
+    let verify = verify
+        .into_iter()
+        .map(|one| (one.vm.vm, Action::Verify(one.id)));
+    let secure = secure
+        .into_iter()
+        .map(|one| (one.vm.vm, Action::Secure(one.id)));
+
+    // The snapshots of one VM have most files in common, so they take turns.
+    let mut storing = observed.storing.clone();
+    for (vm, action) in verify.chain(secure) {
+        if storing.len() < observed.sizing.syncs && storing.insert(vm) {
+            actions.push(action);
+        }
     }
     actions
 }
@@ -112,12 +119,6 @@ fn lost(snapshot: SnapshotId, reason: &str) -> Action {
         snapshot,
         reason: reason.to_owned(),
     }
-}
-
-/// The first of `snapshots` that is awaited, or else the first.
-fn most_urgent(snapshots: &[SnapshotId], awaited: &BTreeSet<SnapshotId>) -> Option<SnapshotId> {
-    let urgent = snapshots.iter().find(|id| awaited.contains(id));
-    urgent.or(snapshots.first()).copied()
 }
 
 fn is_being_suspended(state: &State, snapshot: &Snapshot) -> bool {

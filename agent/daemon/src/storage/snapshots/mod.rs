@@ -10,11 +10,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::PathBuf,
-    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use domain::{Content, SnapshotId};
+use domain::{Content, SnapshotId, VmId};
 use parking_lot::Mutex;
 use qemu::{
     checksum::BadStream,
@@ -63,8 +62,8 @@ pub struct Store {
     path: PathBuf,
     list: Mutex<StoredList>,
     damaged: Mutex<BTreeMap<String, String>>,
-    /// True while a snapshot is being synced to disk or verified. Only one is processed at a time.
-    busy: AtomicBool,
+    /// The VMs of which a snapshot is being synced to disk or verified.
+    storing: Mutex<BTreeSet<VmId>>,
     /// Number of running operations. Work on files pauses while there are any.
     operations: watch::Sender<usize>,
     /// Number of callers that wait for work on files. The work never pauses while there are any.
@@ -112,7 +111,7 @@ impl Store {
             path,
             list: Mutex::new(list),
             damaged: Mutex::default(),
-            busy: AtomicBool::new(false),
+            storing: Mutex::default(),
             operations: watch::Sender::new(0),
             waiters: watch::Sender::new(0),
             forked_at: Mutex::default(),
@@ -198,9 +197,9 @@ impl Store {
         }
     }
 
-    /// True while a snapshot is being synced to disk or verified.
-    pub fn is_busy(&self) -> bool {
-        self.busy.load(Ordering::Acquire)
+    /// The VMs of which a snapshot is being synced to disk or verified.
+    pub fn storing(&self) -> BTreeSet<VmId> {
+        self.storing.lock().clone()
     }
 
     /// Pauses work on files, after the current piece, until the result is dropped.

@@ -1,12 +1,12 @@
-//! Syncs snapshots to disk, so that they survive a reboot of the host, and verifies them after one. Works on one
-//! snapshot at a time, [in small pieces](crate::storage::pieces).
+//! Syncs snapshots to disk, so that they survive a reboot of the host, and verifies them after one. Works
+//! [in small pieces](crate::storage::pieces).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, iter,
     ops::Range,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -57,13 +57,16 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> WorkError {
     move |source| WorkError { path, source }
 }
 
-/// Starts work on a snapshot, unless work on another one is running.
+/// Starts work on a snapshot, unless work on another one of the same VM is running.
 pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: SnapshotId) {
-    let content = state.snapshots.get(&snapshot);
-    let Some(content) = content.and_then(|found| found.content.clone()) else {
+    let Some(found) = state.snapshots.get(&snapshot) else {
         return;
     };
-    if storage.store.busy.swap(true, Ordering::AcqRel) {
+    let Some(content) = found.content.clone() else {
+        return;
+    };
+    let vm = found.vm.vm;
+    if !storage.store.storing.lock().insert(vm) {
         return;
     }
 
@@ -75,7 +78,7 @@ pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: S
             () = context.cancel.cancelled() => {}
             () = attempt(&context, &state, work, snapshot, &content) => {}
         }
-        context.store.busy.store(false, Ordering::Release);
+        context.store.storing.lock().remove(&vm);
         context.wake.notify_one();
     });
 }

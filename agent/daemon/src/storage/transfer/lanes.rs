@@ -4,6 +4,7 @@
 use std::{iter, sync::atomic::Ordering};
 
 use futures::future::join_all;
+use os::sizing::Sizing;
 use parking_lot::Mutex;
 
 use super::{
@@ -19,8 +20,6 @@ use super::{
     window::{Need, Turn},
 };
 
-/// Number of concurrent requests to one node: the next request starts while the last answer ends.
-const NODE_LANES: usize = 2;
 /// After this many segments without data, a lane asks for as many at once. The base of a VM with maxima has gigabytes
 /// of holes.
 const LARGE_HOLE: usize = 24;
@@ -201,7 +200,7 @@ fn is_hole(part: &Part, segment: &Segment) -> bool {
 
 fn lanes_of(source: Source) -> iter::RepeatN<Source> {
     match source {
-        Source::Node(_) => iter::repeat_n(source, NODE_LANES),
+        Source::Node(_) => iter::repeat_n(source, Sizing::here().lanes),
         Source::Bucket(_) => iter::repeat_n(source, bucket_reads::LANES),
     }
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use domain::SnapshotId;
+use os::sizing::Sizing;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
@@ -14,9 +15,6 @@ use super::{
     wanted::Progress,
 };
 use crate::{helpers::lazy_files::Arriving, storage::files::FileSet};
-
-/// Maximum number of parts that are read for other nodes at once.
-const SENDING: usize = 8;
 
 /// File transfers of this node.
 #[derive(Debug)]
@@ -51,7 +49,7 @@ impl Transfers {
     /// `rate` limits the sent data, in bytes a second.
     pub fn new(rate: Option<u64>, arriving: Arriving) -> Self {
         Self {
-            sending: Arc::new(Semaphore::new(SENDING)),
+            sending: Arc::new(Semaphore::new(Sizing::here().reads)),
             pace: Pace::new(rate),
             quiet: Quiet::default(),
             bucket_reads: BucketReads::default(),

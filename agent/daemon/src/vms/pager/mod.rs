@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use client::failure::chain;
 use domain::{State, VmId};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use os::process::cpu_time;
+use os::{
+    process::cpu_time,
+    sizing::{FASTEST_GROWTH, Sizing},
+};
 use qemu::machine::capture::PageOut;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -24,11 +27,7 @@ use crate::{cluster::Cluster, host::Host, metrics};
 /// Bounds of the time between two checks.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(25);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// The most memory that a guest can take in a second on one processor, bytes.
-const FASTEST_GROWTH: f64 = 2e9;
-/// Number of guests that are paged out at once, so that one is copied while the other is written to disk.
-const AT_ONCE: usize = 2;
-/// Time after which a step no longer counts for [`AT_ONCE`]. Its VM may be busy with a capture, or hang.
+/// Time after which a step no longer counts for [`Sizing::page_outs`]. Its VM may be busy with a capture, or hang.
 const SLOW_STEP: Duration = Duration::from_secs(5);
 /// Pause before a guest is tried again that was busy or found the disk full.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -119,12 +118,10 @@ impl Pager {
     }
 
     async fn watch(&mut self) {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let growth = Sizing::here().processors as u64 * FASTEST_GROWTH;
         loop {
             let pause = match self.check() {
-                Ok(headroom) => {
-                    Duration::from_secs_f64(headroom as f64 / FASTEST_GROWTH / processors as f64)
-                }
+                Ok(headroom) => Duration::from_secs_f64(headroom as f64 / growth as f64),
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the free memory; no guest is paged out");
                     LONGEST_PAUSE
@@ -141,7 +138,7 @@ impl Pager {
     /// Acts on the available memory. Returns how many bytes the guests can take before any of them must be held.
     fn check(&mut self) -> io::Result<u64> {
         let budget = self.host.memory_budget()?;
-        let marks = Watermarks::new(budget, self.host.reserves.memory);
+        let marks = Watermarks::new(Sizing::here(), budget, self.host.reserves.memory);
         let headroom = budget.available.saturating_sub(marks.hold);
 
         // Guests are watched a little early, to know which of them are idle.
@@ -220,7 +217,8 @@ impl Pager {
             .collect();
         candidates.sort_by_key(|(_, guest)| guest.usage.rank());
 
-        for (&pid, guest) in candidates.into_iter().take(AT_ONCE.saturating_sub(running)) {
+        let room = Sizing::here().page_outs.saturating_sub(running);
+        for (&pid, guest) in candidates.into_iter().take(room) {
             guest.step = Step::RunsSince(now);
             let step = page_out(guest.vm, guest.handle.clone(), self.host.reserves.disk);
             self.steps.push(Box::pin(async move { (pid, step.await) }));

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use os::memory_limit::MemoryBudget;
+use os::{memory_limit::MemoryBudget, sizing::Sizing};
 
 use crate::vms::status::Throttle;
 
@@ -45,9 +45,9 @@ pub(super) struct GuestUse {
 }
 
 impl Watermarks {
-    /// Places the marks within a sixteenth of the usable memory above the host's `reserve`.
-    pub fn new(budget: MemoryBudget, reserve: u64) -> Self {
-        let margin = (budget.total.saturating_sub(reserve) / 16).clamp(128 * MIB, 2048 * MIB);
+    /// Places the marks within the margin above the host's `reserve`.
+    pub fn new(sizing: &Sizing, budget: MemoryBudget, reserve: u64) -> Self {
+        let margin = sizing.paging_margin(budget.total.saturating_sub(reserve));
         Self {
             page_out: reserve.saturating_add(margin),
             release: reserve.saturating_add(margin * 3 / 4),
@@ -109,6 +109,7 @@ mod tests {
     fn only_growing_guests_are_held_and_only_while_that_helps() {
         use {Outlook::*, Throttle::*};
         let marks = Watermarks::new(
+            &Sizing::default(),
             MemoryBudget {
                 total: 2048 * MIB,
                 available: 0,

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use domain::{SnapshotId, State, VmId};
 use futures::future::join_all;
-use os::{failpoint, ticks::next_tick};
+use os::{failpoint, sizing::Sizing, ticks::next_tick};
 use tokio::{sync::Notify, time::sleep};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -117,10 +117,10 @@ impl Refill {
         }
     }
 
-    /// Prepares as many of the `missing` forks as the host has processors. Returns `true` if more are missing.
+    /// Prepares the first few of the `missing` forks. Returns `true` if more are missing.
     async fn add_members(&self, state: &State, missing: &[SnapshotId]) -> bool {
         let pool = &self.pool;
-        let at_once = std::thread::available_parallelism().map_or(2, usize::from);
+        let at_once = Sizing::here().refills;
         let making = missing.iter().take(at_once).map(|snapshot| async {
             match self.make(state, *snapshot).await {
                 Ok(member) => pool

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use os::sizing::Sizing;
 use tokio::sync::Semaphore;
 
 /// Time until the first look at a machine, and the time over which its guest must be quiet.
@@ -27,7 +28,7 @@ impl EarlyBases {
     /// Allows bases that leave `reserve` bytes of disk space free.
     pub fn new(reserve: u64) -> Self {
         Self {
-            turns: Arc::new(Semaphore::new(1)),
+            turns: Arc::new(Semaphore::new(Sizing::here().merges)),
             reserve,
             poll_interval: POLL_INTERVAL,
             quiet: QUIET,

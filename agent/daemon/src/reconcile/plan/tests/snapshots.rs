@@ -157,6 +157,22 @@ proptest! {
 }
 
 #[test]
+fn a_large_host_syncs_one_snapshot_of_each_of_several_vms() {
+    let (mut state, mut observed) = (State::new(), idle_node());
+    for (id, vm) in [(5, 1), (6, 1), (7, 2), (8, 3), (9, 4)] {
+        let mut unsynced = snapshot(id, Safety::Memory);
+        unsynced.vm.vm = VmId(vm);
+        observed.snapshots.insert(unsynced.id, FilesStatus::Good);
+        state.snapshots.insert(unsynced.id, Arc::new(unsynced));
+    }
+    observed.sizing.syncs = 3;
+    observed.storing.insert(VmId(2));
+
+    let secure = |id| Action::Secure(SnapshotId(id));
+    assert_eq!(plan(&state, NODE, 0, &observed), [secure(5), secure(8)]);
+}
+
+#[test]
 fn nothing_starts_from_a_snapshot_before_it_is_verified() {
     let (mut state, mut observed) = (State::new(), idle_node());
     for id in [5, 6] {
@@ -179,7 +195,7 @@ fn nothing_starts_from_a_snapshot_before_it_is_verified() {
     // The snapshot that an operation needs comes first.
     let verify = Action::Verify(SnapshotId(6));
     assert_eq!(plan(&state, NODE, 0, &observed), [verify]);
-    observed.storing = true;
+    observed.storing.insert(VmId(99));
     assert_eq!(plan(&state, NODE, 0, &observed), []);
     observed.snapshots.insert(SnapshotId(6), FilesStatus::Good);
     let actions = plan(&state, NODE, 0, &observed);

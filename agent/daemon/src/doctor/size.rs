@@ -1,0 +1,69 @@
+//! The `doctor` checks that matter on large hosts.
+
+use os::{mounts, sizing::Sizing};
+use proto::v1::{HostCheck, HostCheckResult};
+
+use super::finding::result;
+use crate::node::Node;
+
+pub(super) fn check(node: &Node) -> Vec<HostCheck> {
+    vec![sizing(node), start_waits(node)]
+}
+
+fn sizing(node: &Node) -> HostCheck {
+    let sizing = Sizing::here();
+    let amounts = sizing
+        .amounts()
+        .map(|(count, what)| format!("{what} {count}"));
+    let total = node
+        .host
+        .memory_budget()
+        .map_or_else(|_| qemu::host::memory_bytes(), |budget| budget.total);
+    let margin = sizing.paging_margin(total.saturating_sub(node.host.reserves.memory));
+
+    let found = format!(
+        "for {} processors: {}, paging margin {} MiB",
+        sizing.processors,
+        amounts.join(", "),
+        margin >> 20
+    );
+    result("sizing", HostCheckResult::Ok, found, "")
+}
+
+/// Without `favordynmods`, a process that enters a control group waits for a grace period of RCU. In older kernels, so
+/// does each new virtual machine of KVM, for a thread of its own.
+fn start_waits(node: &Node) -> HostCheck {
+    const NAME: &str = "start-waits";
+    let mounts = mounts::read().unwrap_or_default();
+    let slow = mounts.iter().find(|mount| {
+        mount.file_system == "cgroup2"
+            && !mount
+                .options
+                .split(',')
+                .any(|option| option == "favordynmods")
+    });
+
+    match slow {
+        _ if node.host.fitness.now().kvm.is_err() => result(
+            NAME,
+            HostCheckResult::Ok,
+            "they do not matter in software emulation",
+            "",
+        ),
+        None => result(
+            NAME,
+            HostCheckResult::Ok,
+            "no start of a VM waits for control groups",
+            "",
+        ),
+        Some(mount) => result(
+            NAME,
+            HostCheckResult::Warning,
+            "boots, ready forks and, before Linux 6.13, all forks can wait 10 to 30 ms for control groups",
+            &format!(
+                "run `mount -o remount,favordynmods {}`, or boot with cgroup_favordynmods=true",
+                mount.point.display()
+            ),
+        ),
+    }
+}
