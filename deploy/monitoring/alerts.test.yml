@@ -9,6 +9,8 @@ tests:
         values: 1x20 0x30
       - series: 'fpagent_disk_free_bytes{instance="a"}'
         values: 9000000000x20 1000000000x30
+      - series: 'fpagent_backlog_age_seconds{work="sync",instance="a"}'
+        values: 2x20 60+60x30
       - series: 'fpagent_missing_second_copies{instance="a"}'
         values: 0x20 2x30
       - series: 'fpagent_store_failing{work="backups",instance="a"}'
@@ -54,6 +56,7 @@ tests:
           - { labels: '{alertname="FpagentOperationsFail"}', value: 1 }
           - { labels: '{alertname="FpagentOperationsSlow"}', value: 1 }
           - { labels: '{alertname="FpagentLogSlow"}', value: 1 }
+          - { labels: '{alertname="FpagentSyncsBehind"}', value: 1 }
           - { labels: '{alertname="FpagentSecondCopiesMissing"}', value: 1 }
           - { labels: '{alertname="FpagentStoreFails"}', value: 1 }
           - { labels: '{alertname="FpagentUploadsBehind"}', value: 1 }

@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: Changes often take more than 1 s to commit. Give the folder raft a disk of its own.
 
+      - alert: FpagentSyncsBehind
+        expr: fpagent_backlog_age_seconds{work="sync"} > 300
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Snapshots come faster than the disk takes them, and a reboot would lose them. Take fewer, or use a faster disk.
+
       - alert: FpagentSecondCopiesMissing
         expr: fpagent_missing_second_copies > 0
         for: 20m

@@ -9,6 +9,7 @@ pub mod convert;
 pub mod daemon;
 pub mod doctor;
 pub mod errors;
+pub mod foreground;
 pub mod helpers;
 pub mod host;
 pub mod leader;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{Bucket, Holding, NodeId, State};
+use domain::{Bucket, Holding, NodeId, Safety, Snapshot, State};
 use tokio::task::spawn_blocking;
 
 use crate::{
@@ -34,6 +34,7 @@ pub async fn text(node: &Arc<Node>) -> String {
     let node = Arc::clone(node);
     let updated = spawn_blocking(move || {
         update_copies(&node);
+        update_backlog(&node);
         update_store(&node);
         update_volumes(&node);
     });
@@ -135,6 +136,43 @@ fn update_copies(node: &Node) {
         "image",
         images.map(|image| Holding::Image(image.id)),
     );
+}
+
+/// A snapshot's copy and its upload wait for its sync, so these ages include that time.
+fn update_backlog(node: &Node) {
+    let state = node.cluster.state();
+    let here = node.cluster.here();
+    let has_store = state
+        .bucket
+        .as_ref()
+        .is_some_and(|bucket| !bucket.settings.is_read_only);
+
+    let set_age = |work, is_waiting: &dyn Fn(&Snapshot) -> bool| {
+        let waiting = state
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.nodes.contains(&here) && is_waiting(snapshot));
+        let oldest = waiting.map(|snapshot| snapshot.created_at).min();
+        let age_ms = oldest.map_or(0, |created_at| {
+            node.cluster.now().saturating_sub(created_at)
+        });
+        metrics::BACKLOG_AGE
+            .with_label_values(&[work])
+            .set(age_ms as f64 / 1e3);
+    };
+
+    set_age("sync", &|snapshot| {
+        snapshot
+            .content
+            .as_ref()
+            .is_some_and(|content| content.safety == Safety::Memory)
+    });
+    set_age("copy", &|snapshot| {
+        state.nodes.len() > 1 && state.lacks_second_copy(snapshot, |_| true)
+    });
+    set_age("upload", &|snapshot| {
+        has_store && !snapshot.is_in_bucket && state.belongs_in_bucket(snapshot)
+    });
 }
 
 fn set_single_copies(state: &State, kind: &str, objects: impl Iterator<Item = Holding>) {

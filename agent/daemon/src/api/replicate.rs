@@ -21,6 +21,7 @@ use super::cluster_access::ClusterAccess;
 use crate::{
     convert,
     errors::{ApiError, invalid},
+    foreground::Shift,
     host::Host,
     node::from_node,
     storage::{Storage, errors::StorageError, transfer::Until},
@@ -186,7 +187,10 @@ impl Replicator {
     }
 
     async fn fetch_all(&self, objects: &[Holding]) -> Result<(), StorageError> {
-        self.storage.store.wait_for_io_turn().await;
+        self.storage
+            .store
+            .wait_for_io_turn(&mut Shift::begin())
+            .await;
         for object in objects {
             match *object {
                 Holding::Image(id) => self.storage.fetch_image(id).await?,

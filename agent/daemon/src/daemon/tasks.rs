@@ -137,7 +137,7 @@ fn drain_volumes(node: &Node) -> BoxFuture<'static, ()> {
     drain.run().boxed()
 }
 
-/// Replaces used ready forks while no operation runs.
+/// Replaces used ready forks.
 fn refill_pool(node: &Node) -> BoxFuture<'static, ()> {
     let refill = Refill {
         pool: node.pool.clone(),

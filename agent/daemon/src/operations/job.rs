@@ -17,11 +17,11 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
+    foreground::InForeground,
     host::{Host, admission::Need},
     metrics,
     storage::{
         Storage,
-        snapshots::IoPriority,
         transfer::{SnapshotPin, Until},
     },
     tasks::TaskTracker,
@@ -60,7 +60,7 @@ pub(super) type ChildResults = Vec<(u32, ChildResult)>;
 
 /// An operation's precedence over other work of the node.
 pub(super) enum Precedence<'a> {
-    Held { _turn: Turn, _io: IoPriority<'a> },
+    Held { _turn: Turn, _io: InForeground<'a> },
     Released,
 }
 

@@ -19,7 +19,7 @@ use self::{
     backlog::Backlog,
     duty::{Duty, Situation},
 };
-use crate::{cluster::peers::PeerError, node::Node};
+use crate::{cluster::peers::PeerError, foreground::Shift, node::Node};
 
 /// Interval between two looks at the state.
 const TICK: Duration = Duration::from_secs(1);
@@ -217,7 +217,10 @@ impl Attempt {
     async fn run(self, node: &Node) -> Result<(), CopyError> {
         let Self { object, target } = self;
         // Users wait for operations, and nobody waits for this copy.
-        node.storage.store.wait_for_io_turn().await;
+        node.storage
+            .store
+            .wait_for_io_turn(&mut Shift::begin())
+            .await;
 
         let request = self.request(&node.cluster.state());
         let mut client = node.cluster.peers.client(target).await?;

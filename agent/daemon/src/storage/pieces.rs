@@ -3,7 +3,7 @@
 
 use std::{fs::File, io, ops::Range, path::Path, sync::Arc, time::Duration};
 
-use os::write_back::WriteBack;
+use os::{sizing::Sizing, write_back::WriteBack};
 use qemu::{
     bases::Saving,
     checksum::{Checksum, PageSums, Sparse},
@@ -13,11 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 
 use super::Storage;
-use crate::blocking::blocking;
-
-/// While forks are new and other threads wait for a processor, the work rests this many times as long as it has
-/// computed. The agent has priority over guests, so it would otherwise take a whole processor from them.
-const REST: u32 = 4;
+use crate::{blocking::blocking, foreground::Shift};
 
 impl Storage {
     /// Syncs a file to disk.
@@ -93,22 +89,32 @@ impl Storage {
         step: fn(&mut W) -> io::Result<Option<T>>,
     ) -> io::Result<T> {
         let mut work = blocking(begin).await?;
+        let mut shift = Shift::begin();
         loop {
-            self.store.wait_for_io_turn().await;
+            self.store.wait_for_io_turn(&mut shift).await;
+
+            // The agent has priority over guests. On a small host, it would take most processor time from new forks.
             let yields_to_forks = self.store.yields_to_forks();
             let (result, rest);
             (work, result, rest) = blocking(move || {
                 let begun = thread_time();
                 let result = step(&mut work)?;
-                let rest = (yields_to_forks && qemu::host::is_busy()?)
-                    .then(|| thread_time().saturating_sub(begun) * REST);
+                let rest = (yields_to_forks && qemu::host::is_busy()?).then(|| {
+                    thread_time()
+                        .saturating_sub(begun)
+                        .mul_f64(Sizing::here().rest_factor())
+                });
                 Ok((work, result, rest))
             })
             .await?;
             match (result, rest) {
                 (Some(result), _) => return Ok(result),
-                (None, Some(rest)) => sleep(rest).await,
-                (None, None) => {}
+                (None, Some(rest)) if !rest.is_zero() => {
+                    // This rest replaces the one for operations. Both together would starve the work.
+                    sleep(rest).await;
+                    shift = Shift::begin();
+                }
+                (None, _) => {}
             }
         }
     }

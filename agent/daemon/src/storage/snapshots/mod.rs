@@ -20,12 +20,10 @@ use qemu::{
     layout::{self, Layout, write_whole},
 };
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::Instant};
 
 use super::{errors::Unusable, transfer::FileName};
+use crate::foreground::{Foreground, InForeground, Shift};
 
 /// Name of the stored list in the data directory.
 const LIST_FILE: &str = "unverified.json";
@@ -49,9 +47,8 @@ pub enum Integrity {
     Damaged(String),
 }
 
-/// Maximum time for which operations delay each piece of work on files. Otherwise a node that is always busy would
-/// never write its snapshots to disk.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// For how long operations stop the work on files altogether: a fork, and the first requests to it.
+const GRACE: Duration = Duration::from_secs(2);
 
 /// How long forks count as new.
 const NEW_FORKS: Duration = Duration::from_secs(5);
@@ -64,19 +61,19 @@ pub struct Store {
     damaged: Mutex<BTreeMap<String, String>>,
     /// The VMs of which a snapshot is being synced to disk or verified.
     storing: Mutex<BTreeSet<VmId>>,
-    /// Number of running operations. Work on files pauses while there are any.
-    operations: watch::Sender<usize>,
+    /// The running operations. Work on files yields to them.
+    operations: Foreground,
     /// Number of callers that wait for work on files. The work never pauses while there are any.
     waiters: watch::Sender<usize>,
     /// When forks were last started.
     forked_at: Mutex<Option<Instant>>,
 }
 
-/// Sets the pace of work on files until it is dropped: see [`Store::pause_background_io`] and [`Store::hurry`].
+/// Lets work on files run at full speed until it is dropped.
 #[derive(Debug)]
-pub struct IoPriority<'a>(&'a watch::Sender<usize>);
+pub struct Hurry<'a>(&'a watch::Sender<usize>);
 
-impl Drop for IoPriority<'_> {
+impl Drop for Hurry<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -112,7 +109,7 @@ impl Store {
             list: Mutex::new(list),
             damaged: Mutex::default(),
             storing: Mutex::default(),
-            operations: watch::Sender::new(0),
+            operations: Foreground::new(GRACE),
             waiters: watch::Sender::new(0),
             forked_at: Mutex::default(),
         };
@@ -202,16 +199,15 @@ impl Store {
         self.storing.lock().clone()
     }
 
-    /// Pauses work on files, after the current piece, until the result is dropped.
-    pub fn pause_background_io(&self) -> IoPriority<'_> {
-        self.operations.send_modify(|count| *count += 1);
-        IoPriority(&self.operations)
+    /// Makes work on files yield, after the current piece, until the result is dropped.
+    pub fn pause_background_io(&self) -> InForeground<'_> {
+        self.operations.enter()
     }
 
     /// Lets work on files run at full speed until the result is dropped, because a caller waits for it.
-    pub fn hurry(&self) -> IoPriority<'_> {
+    pub fn hurry(&self) -> Hurry<'_> {
         self.waiters.send_modify(|count| *count += 1);
-        IoPriority(&self.waiters)
+        Hurry(&self.waiters)
     }
 
     /// Records that forks have started now.
@@ -227,22 +223,21 @@ impl Store {
 
     /// Waits until no operation is running, and no caller waits for work on files.
     pub async fn until_idle(&self) {
-        let counts = [&self.operations, &self.waiters];
-        while let Some(busy) = counts.into_iter().find(|count| *count.borrow() > 0) {
+        while self.operations.is_busy() || *self.waiters.borrow() > 0 {
+            self.operations.idle().await;
             // The channel cannot close: `self` owns the sender.
-            drop(busy.subscribe().wait_for(|count| *count == 0).await);
+            drop(self.waiters.subscribe().wait_for(|count| *count == 0).await);
         }
     }
 
-    /// Waits until no operation is running, a caller waits for work on files, or [`MAX_PAUSE`] is over.
-    pub async fn wait_for_io_turn(&self) {
-        // The channels cannot close: `self` owns the senders.
-        let mut operations = self.operations.subscribe();
+    /// Waits until work on files has [its turn](Foreground::wait_for_turn), or a caller waits for it.
+    pub async fn wait_for_io_turn(&self, shift: &mut Shift) {
         let mut waiters = self.waiters.subscribe();
         tokio::select! {
-            _ = operations.wait_for(|count| *count == 0) => {}
-            _ = waiters.wait_for(|count| *count > 0) => {}
-            () = sleep(MAX_PAUSE) => {}
+            biased;
+            // The channel cannot close: `self` owns the sender.
+            _ = waiters.wait_for(|count| *count > 0) => *shift = Shift::begin(),
+            () = self.operations.wait_for_turn(shift) => {}
         }
     }
 }
@@ -296,20 +291,5 @@ mod tests {
         assert!(doubts("two", &file) && doubts("two", &later));
         fs::write(layout.root().join(LIST_FILE), "not json").unwrap();
         assert!(doubts("two", &later));
-    }
-
-    #[tokio::test]
-    async fn work_gives_way_to_every_operation() {
-        let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::create(dir.path(), None).unwrap();
-        let store = Store::open(&layout, "one").unwrap();
-        let one = store.pause_background_io();
-        let other = store.pause_background_io();
-        let mut waits = Box::pin(store.wait_for_io_turn());
-        assert!(futures::poll!(&mut waits).is_pending());
-        drop(one);
-        assert!(futures::poll!(&mut waits).is_pending());
-        drop(other);
-        waits.await;
     }
 }

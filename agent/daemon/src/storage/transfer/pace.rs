@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::time::{Instant, sleep_until};
+
+use crate::foreground::{Foreground, InForeground, Shift};
 
 /// How far sent data may be ahead of the rate limit.
 const BURST: Duration = Duration::from_millis(20);
-/// How long other data waits for urgent data.
-const YIELDS: Duration = Duration::from_secs(1);
+/// For how long urgent data stops all other data.
+const GRACE: Duration = Duration::from_secs(1);
 
 /// Schedules the data that this node sends.
 #[derive(Debug)]
@@ -20,8 +19,8 @@ pub struct Pace {
     rate: Option<u64>,
     /// Times until which the rate limit is used up, in total and by urgent data alone.
     paid_until: Mutex<BudgetUsed>,
-    /// Number of urgent answers in progress.
-    urgent: watch::Sender<usize>,
+    /// The answers for which a guest waits.
+    urgent: Foreground,
 }
 
 /// Times until which the rate limit is used up.
@@ -29,15 +28,6 @@ pub struct Pace {
 struct BudgetUsed {
     all: Instant,
     urgent: Instant,
-}
-
-/// An urgent answer: a guest waits for the data.
-pub struct Urgent<'a>(&'a Pace);
-
-impl Drop for Urgent<'_> {
-    fn drop(&mut self) {
-        self.0.urgent.send_modify(|count| *count -= 1);
-    }
 }
 
 impl Pace {
@@ -49,19 +39,17 @@ impl Pace {
                 all: Instant::now(),
                 urgent: Instant::now(),
             }),
-            urgent: watch::Sender::new(0),
+            urgent: Foreground::new(GRACE),
         }
     }
 
     /// Waits until `bytes` bytes may be sent. Urgent data waits only for earlier urgent data; other data is delayed to
     /// keep the total rate.
-    pub async fn wait(&self, bytes: usize, urgent: bool) {
+    pub async fn wait(&self, bytes: usize, urgent: bool, shift: &mut Shift) {
         if !urgent {
-            let mut urgent = self.urgent.subscribe();
-            // The wait is limited, so that a slow receiver of urgent data cannot block all others. The channel cannot
-            // close: `self` owns the sender.
-            let _free_or_late = timeout(YIELDS, urgent.wait_for(|count| *count == 0)).await;
+            self.urgent.wait_for_turn(shift).await;
         }
+
         let Some(rate) = self.rate else { return };
         let now = Instant::now();
         let takes = Duration::from_secs_f64(bytes as f64 / rate as f64);
@@ -77,12 +65,12 @@ impl Pace {
         };
         if until > now + BURST {
             sleep_until(until - BURST).await;
+            *shift = Shift::begin();
         }
     }
 
     /// Delays all data that is not urgent until the result is dropped.
-    pub fn prioritize(&self) -> Urgent<'_> {
-        self.urgent.send_modify(|count| *count += 1);
-        Urgent(self)
+    pub fn prioritize(&self) -> InForeground<'_> {
+        self.urgent.enter()
     }
 }

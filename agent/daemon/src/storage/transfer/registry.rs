@@ -14,7 +14,7 @@ use super::{
     bucket_reads::BucketReads, file::FileName, pace::Pace, quiet::Quiet, upload::Uploads,
     wanted::Progress,
 };
-use crate::{helpers::lazy_files::Arriving, storage::files::FileSet};
+use crate::{foreground::Shift, helpers::lazy_files::Arriving, storage::files::FileSet};
 
 /// File transfers of this node.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Transfers {
 
     /// Waits until the rate limit allows `bytes` more for another node.
     pub async fn pace(&self, bytes: usize) {
-        self.pace.wait(bytes, false).await;
+        self.pace.wait(bytes, false, &mut Shift::begin()).await;
     }
 
     pub(super) fn snapshots(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Download>> {

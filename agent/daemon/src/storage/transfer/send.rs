@@ -12,7 +12,7 @@ use super::{
     file::FileName,
     pack::{Reader, digest, next_data},
 };
-use crate::{blocking::blocking, storage::Storage};
+use crate::{blocking::blocking, foreground::Shift, storage::Storage};
 
 /// Number of messages that are prepared before the receiver takes them.
 const AHEAD: usize = 2;
@@ -124,6 +124,7 @@ async fn send_parts(
 ) {
     let transfers = &storage.transfers;
     let _others_wait = urgent.then(|| transfers.pace.prioritize());
+    let mut shift = Shift::begin();
     loop {
         // Each part needs its own turn, so that all receivers make progress.
         let Ok(turn) = transfers.sending.acquire().await else {
@@ -144,7 +145,10 @@ async fn send_parts(
             }
         };
 
-        transfers.pace.wait(part.packed.len(), urgent).await;
+        transfers
+            .pace
+            .wait(part.packed.len(), urgent, &mut shift)
+            .await;
         failpoint::reached("transfer.part-read");
         if sender.send(Ok(part)).await.is_err() {
             return;

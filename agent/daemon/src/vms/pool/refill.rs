@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use domain::{SnapshotId, State, VmId};
 use futures::future::join_all;
 use os::{failpoint, sizing::Sizing, ticks::next_tick};
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, sleep_until},
+};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
@@ -26,6 +29,9 @@ use crate::{
 /// Minimum pause after a check that news have caused.
 const PACE: Duration = Duration::from_millis(20);
 
+/// While operations run, the pool rests as long as its last refill took, and at least this long.
+const SHORTEST_REST: Duration = Duration::from_millis(250);
+
 /// The task that fills the pool.
 #[derive(Debug)]
 pub struct Refill {
@@ -44,16 +50,30 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Runs until the agent ends. Starts processes only while `is_idle` says that no operation runs.
+    /// Runs until the agent ends. Yields to operations, but for no more than half the time. `is_idle` says that none
+    /// runs.
     pub async fn run(self, is_idle: impl Fn() -> bool) {
         let mut published = self.cluster.raft.published();
         let mut pressure = self.host.density.pressure();
         let mut had_news = true;
+        let mut rest = SHORTEST_REST;
+        let mut due = None;
         loop {
             let state = Arc::clone(&published.borrow_and_update().view);
-            if self.step(&state, &is_idle).await {
-                continue;
+            let missing = self.tidy(&state).await;
+
+            let now = Instant::now();
+            if missing.is_empty() || self.cancel.is_cancelled() {
+                due = None;
+            } else if is_idle() || *due.get_or_insert(now + rest) <= now {
+                let has_more = self.add_members(&state, &missing).await;
+                rest = now.elapsed().max(SHORTEST_REST);
+                due = None;
+                if has_more {
+                    continue;
+                }
             }
+
             // The pool is not urgent, so collect further changes for one check.
             if had_news {
                 sleep(PACE).await;
@@ -64,13 +84,14 @@ impl Refill {
                 () = self.pool.changed.notified() => true,
                 // The pressure is published at each of its own checks, which are rare enough.
                 changed = pressure.changed() => if changed.is_ok() { false } else { return },
+                () = sleep_until(due.unwrap_or(now)), if due.is_some() => false,
                 () = next_tick(TICK) => false,
             };
         }
     }
 
-    /// Removes ready forks that are not wanted, and starts missing ones. Returns `true` if more work is waiting.
-    async fn step(&self, state: &State, is_idle: impl Fn() -> bool) -> bool {
+    /// Removes ready forks that are not wanted. Returns the snapshot of each missing one.
+    async fn tidy(&self, state: &State) -> Vec<SnapshotId> {
         let pool = &self.pool;
 
         let count = pool.members.lock().values().map(Vec::len).sum();
@@ -94,12 +115,7 @@ impl Refill {
             // Files that were held may now be removed.
             self.wake.notify_one();
         }
-
-        // Running forks have priority. Their end wakes this task.
-        if self.cancel.is_cancelled() || !is_idle() {
-            return false;
-        }
-        self.add_members(state, &missing).await
+        missing
     }
 
     /// Keeps a spare zygote once the cluster has anything to fork, and while memory is not short.
