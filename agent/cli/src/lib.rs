@@ -85,24 +85,32 @@ fn beside_agent(ended: anyhow::Result<()>) -> ExitCode {
 }
 
 fn serve(options: RunOptions) -> ExitCode {
-    // Work on VMs sometimes blocks, so it has other threads than API calls and the consensus.
-    let sizing = Sizing::here();
-    let served = threads("machines", sizing.processors)
-        .and_then(|machines| Ok((machines, threads("calls", sizing.call_threads)?)))
-        .map_err(anyhow::Error::from)
-        .and_then(|(machines, calls)| {
-            let served = machines.block_on(daemon::run(options, calls.handle().clone()));
-            calls.shutdown_timeout(THREADS_TIMEOUT);
-            machines.shutdown_timeout(THREADS_TIMEOUT);
-            served
-        });
-    match served {
+    match run_daemon(options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             say(format_args!("fpagent: {error:#}"));
             ExitCode::FAILURE
         }
     }
+}
+
+/// Work on VMs sometimes blocks, and transfers keep their threads busy. Neither may delay the consensus.
+fn run_daemon(options: RunOptions) -> anyhow::Result<()> {
+    let sizing = Sizing::here();
+    let machines = threads("machines", sizing.processors)?;
+    let calls = threads("calls", sizing.call_threads)?;
+    let transfers = threads("transfers", sizing.transfer_threads)?;
+
+    let threads = daemon::Threads {
+        calls: calls.handle().clone(),
+        transfers: transfers.handle().clone(),
+    };
+    let served = machines.block_on(daemon::run(options, threads));
+
+    for runtime in [calls, transfers, machines] {
+        runtime.shutdown_timeout(THREADS_TIMEOUT);
+    }
+    served
 }
 
 /// Creates a runtime with `count` worker threads.

@@ -172,13 +172,16 @@ impl Replicator {
 
         // A task of its own: the download continues if the caller disconnects.
         let node = self.clone();
-        let fetching = self.tasks.spawn(async move {
+        let fetch = async move {
             let fetched = node
                 .cancel
                 .run_until_cancelled(node.fetch_all(&objects))
                 .await;
             fetched.unwrap_or(Err(StorageError::AgentEnds))
-        });
+        };
+        let fetching = self
+            .tasks
+            .spawn_on(fetch, self.cluster.peers.transfer_threads());
         let fetched = fetching
             .await
             .map_err(|panic| ApiError::Internal(panic.to_string()))?;
@@ -234,12 +237,15 @@ impl Replicator {
             .map_err(|_| Status::invalid_argument("not an image's id"))?;
         // A task of its own: the download continues if the caller disconnects.
         let node = self.clone();
-        let fetching = self.tasks.spawn(async move {
+        let fetch = async move {
             tokio::select! {
                 () = node.cancel.cancelled() => Err(StorageError::AgentEnds),
                 fetched = node.storage.fetch_image(image) => fetched,
             }
-        });
+        };
+        let fetching = self
+            .tasks
+            .spawn_on(fetch, self.cluster.peers.transfer_threads());
         match fetching.await {
             Ok(Ok(())) => Ok(Response::new(FetchImageResponse {})),
             Ok(Err(error)) => Err(ApiError::WorkFailed(chain(&error)).into()),

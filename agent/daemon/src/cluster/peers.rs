@@ -3,13 +3,17 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use async_trait::async_trait;
 use client::failure::{Failure, reason_of};
 use domain::{NodeId, Published};
+use os::sizing::Sizing;
 use parking_lot::Mutex;
 use proto::{
     peer::{
@@ -21,6 +25,7 @@ use proto::{
 use raft::node::{DialError, Dialer};
 use rustls::ClientConfig;
 use tokio::{
+    runtime::Handle,
     sync::watch,
     time::{Instant, timeout},
 };
@@ -33,7 +38,8 @@ use tonic::{
 use trust::{
     identity::Identity,
     tls::{
-        connect::{ConnectError, STREAMS, Target, Windows, channel, channel_with, probe},
+        client::for_bulk,
+        connect::{ConnectError, STREAMS, Target, WINDOWS, Windows, channel, channel_with, probe},
         node_server_name,
     },
 };
@@ -66,6 +72,10 @@ pub enum PeerError {
 /// Channels to the other nodes. A channel is created on first use, and again after the node's address changes.
 pub struct Peers {
     config: Arc<ClientConfig>,
+    /// The threads for connections that carry much data.
+    transfers: Handle,
+    /// Counts the clients for files, which use their node's connections in rotation.
+    file_clients: AtomicUsize,
     incarnation: SayIncarnation,
     members: BTreeMap<NodeId, String>,
     published: OnceLock<watch::Receiver<Published>>,
@@ -114,8 +124,8 @@ enum Purpose {
     Calls,
     /// Streams for users' requests.
     Streams,
-    /// File transfers, which may take all bandwidth.
-    Files,
+    /// File transfers, which may take all bandwidth. Has the number of the connection.
+    Files(usize),
     /// The connections of guests to volumes.
     Volumes,
 }
@@ -136,9 +146,9 @@ impl std::fmt::Debug for Peers {
 
 impl Peers {
     /// Creates the channels' configuration. `config` is this node's TLS configuration; `identity` holds the members
-    /// known when this node joined.
+    /// known when this node joined. Connections that carry much data run on `transfers`.
     #[allow(clippy::expect_used)] // A ULID is always valid metadata.
-    pub fn new(config: Arc<ClientConfig>, identity: &Identity) -> Self {
+    pub fn new(config: Arc<ClientConfig>, identity: &Identity, transfers: Handle) -> Self {
         let incarnation = identity.incarnation.to_string();
         let incarnation = incarnation.parse().expect("a ULID is letters and digits");
         let members = identity
@@ -148,6 +158,8 @@ impl Peers {
             .collect();
         Self {
             config,
+            transfers,
+            file_clients: AtomicUsize::new(0),
             incarnation: SayIncarnation(incarnation),
             members,
             published: OnceLock::new(),
@@ -288,14 +300,39 @@ impl Peers {
         {
             return Ok(channel.clone());
         }
-        let target = self.target(node, address.clone());
+
         let made = match purpose {
-            Purpose::Calls | Purpose::Files => channel(target),
-            Purpose::Streams => channel_with(target, STREAMS),
-            Purpose::Volumes => channel_with(target, VOLUME_WINDOWS),
+            Purpose::Calls => channel(self.target(node, address.clone())),
+            Purpose::Files(_) => self.bulk_channel(node, address.clone(), WINDOWS),
+            Purpose::Streams => self.bulk_channel(node, address.clone(), STREAMS),
+            Purpose::Volumes => self.bulk_channel(node, address.clone(), VOLUME_WINDOWS),
         };
         channels.insert((node, purpose), (address, made.clone()));
         Ok(made)
+    }
+
+    /// Creates a channel whose data passes no thread of the consensus, on either node.
+    fn bulk_channel(&self, node: NodeId, address: String, windows: Windows) -> Channel {
+        let target = Target::Tls {
+            address,
+            server_name: node_server_name(node),
+            config: for_bulk(&self.config),
+        };
+        let _on_transfer_threads = self.transfers.enter();
+        channel_with(target, windows)
+    }
+
+    fn file_channel(&self, node: NodeId) -> Result<Channel, PeerError> {
+        let number = self.file_clients.fetch_add(1, Ordering::Relaxed);
+        self.channel_for(
+            node,
+            Purpose::Files(number % Sizing::here().file_connections),
+        )
+    }
+
+    /// The threads for work that moves much data between nodes.
+    pub fn transfer_threads(&self) -> &Handle {
+        &self.transfers
     }
 
     fn target(&self, node: NodeId, address: String) -> Target {
@@ -331,7 +368,7 @@ impl Peers {
 
     /// Returns a client for file transfers.
     pub fn file_client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
-        Ok(self.client_over(self.channel_for(node, Purpose::Files)?))
+        Ok(self.client_over(self.file_channel(node)?))
     }
 
     /// Returns a client for questions about the node's access to the bucket.
@@ -356,7 +393,7 @@ impl Peers {
         &self,
         node: NodeId,
     ) -> Result<VolumeNodeServiceClient, PeerError> {
-        let channel = self.channel_for(node, Purpose::Files)?;
+        let channel = self.file_channel(node)?;
         Ok(VolumeNodeServiceClient::with_interceptor(
             channel,
             self.incarnation.clone(),

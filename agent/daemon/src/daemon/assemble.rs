@@ -59,6 +59,15 @@ use crate::{
     volumes::{Folders, Servers, SharedFolder, Slots, Volumes},
 };
 
+/// The threads of a node beside those that do the work on VMs.
+#[derive(Debug, Clone)]
+pub struct Threads {
+    /// For API calls and the consensus.
+    pub calls: Handle,
+    /// For files, volumes and users' streams between nodes.
+    pub transfers: Handle,
+}
+
 /// A node that does not work yet, and what is needed to start it.
 pub(super) struct Assembled {
     pub(super) node: Arc<Node>,
@@ -70,12 +79,12 @@ pub(super) struct Assembled {
     pub(super) egress: EgressDriver,
 }
 
-/// Builds a node, and starts its consensus on `calls`.
+/// Builds a node, and starts its consensus.
 pub(super) async fn assemble(
     options: &RunOptions,
     data: &DataDir,
     mut local: LocalNode,
-    calls: &Handle,
+    threads: &Threads,
     own_calls: Within,
 ) -> anyhow::Result<Assembled> {
     let egress_settings = egress_settings(options)?;
@@ -84,7 +93,7 @@ pub(super) async fn assemble(
     let credentials = local.credentials.clone();
 
     let cancel = CancellationToken::new();
-    let (cluster, tls) = open_cluster(options, data, local, calls, &cancel).await?;
+    let (cluster, tls) = open_cluster(options, data, local, threads, &cancel).await?;
     let audit = Audit::open(data.root()).context("cannot open the audit log")?;
     let store = Store::open(&setup.engine.layout, &setup.engine.host_boot)
         .context("cannot inspect the files of snapshots")?;
@@ -143,15 +152,19 @@ async fn open_cluster(
     options: &RunOptions,
     data: &DataDir,
     local: LocalNode,
-    calls: &Handle,
+    threads: &Threads,
     cancel: &CancellationToken,
 ) -> anyhow::Result<(Arc<Cluster>, ServerTls)> {
     let certificate = OwnCertificate::new(&local)?;
     let clock = Arc::<Clock>::default();
     let client_tls = client::for_node(Arc::clone(&certificate), Arc::clone(&clock) as _)?;
-    let peers = Arc::new(Peers::new(client_tls, &local.identity));
+    let peers = Arc::new(Peers::new(
+        client_tls,
+        &local.identity,
+        threads.transfers.clone(),
+    ));
 
-    let raft = open_state(options, data, &local.identity, &peers, calls).await?;
+    let raft = open_state(options, data, &local.identity, &peers, &threads.calls).await?;
     peers.follow(raft.published());
     let state = Arc::clone(&raft.published().borrow().view);
     apply_peer_addresses(&peers, &state, &options.peer)?;

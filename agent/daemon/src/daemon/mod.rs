@@ -13,7 +13,7 @@ mod spare;
 mod systemd;
 mod tasks;
 
-pub use host::group_name;
+pub use self::{assemble::Threads, host::group_name};
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -23,7 +23,6 @@ use futures::future::LocalBoxFuture;
 use os::sys::spawn::forbid_core_dumps;
 use qemu::layout;
 use tokio::{
-    runtime::Handle,
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
@@ -46,14 +45,14 @@ use crate::{map_driver, node::Node, reconcile::removal};
 /// Time limit for work in progress when the agent ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Runs a node until SIGTERM or SIGINT. Its VMs keep running. API calls and the consensus run on `calls`.
+/// Runs a node until SIGTERM or SIGINT. Its VMs keep running.
 ///
 /// The future is boxed, because an `async fn`, with all that it awaits, is compiled in the caller's crate.
-pub fn run(options: RunOptions, calls: Handle) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run_until_signal(options, calls))
+pub fn run(options: RunOptions, threads: Threads) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(run_until_signal(options, threads))
 }
 
-async fn run_until_signal(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
+async fn run_until_signal(options: RunOptions, threads: Threads) -> anyhow::Result<()> {
     start_logging(options.log_format);
     options.gateway.check()?;
     anyhow::ensure!(
@@ -76,8 +75,8 @@ async fn run_until_signal(options: RunOptions, calls: Handle) -> anyhow::Result<
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
-    let mut agent = Agent::start(&options, &data, local, &calls).await?;
-    systemd::serving(&agent.node, &calls);
+    let mut agent = Agent::start(&options, &data, local, &threads).await?;
+    systemd::serving(&agent.node, &threads.calls);
     let fatal = agent.node.cluster.raft.failed();
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),
@@ -140,8 +139,9 @@ impl Agent {
         options: &RunOptions,
         data: &DataDir,
         local: LocalNode,
-        calls: &Handle,
+        threads: &Threads,
     ) -> anyhow::Result<Self> {
+        let calls = &threads.calls;
         let (own_calls, own_connections) = trust::tls::within::within();
         let Assembled {
             node,
@@ -149,7 +149,7 @@ impl Agent {
             credentials,
             requests,
             egress,
-        } = assemble(options, data, local, calls, own_calls.clone()).await?;
+        } = assemble(options, data, local, threads, own_calls.clone()).await?;
 
         // Do this before any other part acts on VMs.
         take_over(&node).await?;

@@ -1,14 +1,20 @@
 //! The agent's API servers.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use futures::StreamExt as _;
-use tokio::{net::TcpListener, runtime::Handle, sync::watch, time::timeout};
+use futures::{Stream, StreamExt as _, stream::BoxStream};
+use tokio::{
+    net::TcpListener,
+    runtime::Handle,
+    sync::{mpsc, watch},
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use trust::tls::{
-    accept::{bind_unix, tls_incoming, unix_incoming},
+    accept::{Connection, bind_unix, tls_incoming, unix_incoming},
     server::ServerTls,
     within::OwnConnections,
 };
@@ -20,7 +26,10 @@ use crate::{
     tasks::TaskTracker,
 };
 
-/// The running API servers: one for the network, one for the local Unix socket, and one for the node's own calls.
+/// Number of accepted connections that can wait for the server of transfers.
+const WAITING_CONNECTIONS: usize = 1024;
+
+/// The running API servers: two for the network, one for the local Unix socket, and one for the node's own calls.
 pub(super) struct Servers {
     /// Stops the listeners.
     listeners: CancellationToken,
@@ -32,7 +41,7 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    /// Starts the servers on `calls`.
+    /// Starts the servers on `calls`, except the one for connections that carry much data.
     pub(super) async fn start(
         node: &Arc<Node>,
         tls: ServerTls,
@@ -60,6 +69,7 @@ impl Servers {
         let network = tls_incoming(listener, tls, move |address, why| {
             audit.refused(address, why)
         });
+        let (network, bulk) = split_off_bulk(network);
         let socket = &options.socket;
         let unix =
             bind_unix(socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
@@ -67,16 +77,17 @@ impl Servers {
         // Calls that this node makes for a user pass the same access checks as the user's own calls.
         let tasks = TaskTracker::new();
         let (failed, failure) = watch::channel(None);
-        for (name, connections) in [
-            ("network", network.boxed()),
-            ("local", unix_incoming(unix).boxed()),
-            ("inner", incoming.boxed()),
+        for (name, connections, threads) in [
+            ("network", network, calls),
+            ("transfer", bulk, node.cluster.peers.transfer_threads()),
+            ("local", unix_incoming(unix).boxed(), calls),
+            ("inner", incoming.boxed(), calls),
         ] {
             let server = new_server()
                 .layer(Access::new(node))
                 .add_routes(routes.clone())
                 .serve_with_incoming_shutdown(connections, listeners.clone().cancelled_owned());
-            spawn_server(&tasks, calls, &failed, name, server);
+            spawn_server(&tasks, threads, &failed, name, server);
         }
 
         Ok(Self {
@@ -108,6 +119,27 @@ impl Servers {
     }
 }
 
+type Connections = BoxStream<'static, io::Result<Connection>>;
+
+/// Returns the usual connections, and those that carry much data. The second stream advances with the first.
+fn split_off_bulk(
+    all: impl Stream<Item = io::Result<Connection>> + Send + 'static,
+) -> (Connections, Connections) {
+    let (sender, bulk) = mpsc::channel(WAITING_CONNECTIONS);
+    let usual = all.filter_map(move |accepted| {
+        let sender = sender.clone();
+        async move {
+            if !accepted.as_ref().is_ok_and(Connection::is_bulk) {
+                return Some(accepted);
+            }
+            // This fails only while the agent ends.
+            drop(sender.send(accepted).await);
+            None
+        }
+    });
+    (usual.boxed(), ReceiverStream::new(bulk).boxed())
+}
+
 /// Creates a server in which calls do not block each other: the connection's window has room for a thousand calls with
 /// full windows.
 fn new_server() -> Server {
@@ -118,7 +150,7 @@ fn new_server() -> Server {
 
 fn spawn_server(
     tasks: &TaskTracker,
-    calls: &Handle,
+    threads: &Handle,
     failed: &watch::Sender<Option<String>>,
     name: &'static str,
     server: impl Future<Output = Result<(), tonic::transport::Error>> + Send + 'static,
@@ -129,5 +161,5 @@ fn spawn_server(
             failed.send_replace(Some(format!("the {name} server: {error}")));
         }
     };
-    tasks.spawn_on(serve, calls);
+    tasks.spawn_on(serve, threads);
 }

@@ -28,7 +28,10 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::transport::server::Connected;
 use tracing::warn;
 
-use super::server::{PeerRole, ServerTls};
+use super::{
+    ALPN_BULK,
+    server::{PeerRole, ServerTls},
+};
 use crate::replacement::Shown;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,6 +68,11 @@ enum Io {
 }
 
 impl Connection {
+    /// Whether the client has announced that the connection carries much data.
+    pub fn is_bulk(&self) -> bool {
+        matches!(&self.io, Io::Tls(stream) if stream.get_ref().1.alpn_protocol() == Some(ALPN_BULK))
+    }
+
     /// Creates a connection within the agent. The caller chooses the role of the peer.
     pub(super) fn within(stream: DuplexStream, role: PeerRole) -> Self {
         Self {

@@ -13,7 +13,9 @@ use rustls::{
     time_provider::TimeProvider,
 };
 
-use super::{ALPN_HTTP2, own::OwnCertificate, provider, signatures, trusted::TrustedServers};
+use super::{
+    ALPN_BULK, ALPN_HTTP2, own::OwnCertificate, provider, signatures, trusted::TrustedServers,
+};
 use crate::{
     TrustError,
     authority::{Credentials, fingerprint, load_certificates},
@@ -62,6 +64,13 @@ pub fn for_joiner(token: &JoinToken) -> Result<Arc<ClientConfig>, TrustError> {
 /// Configures TLS for a handshake that only finds out whether a server belongs to the cluster of `authority`.
 pub fn for_probe(authority: CertificateDer<'static>) -> Result<Arc<ClientConfig>, TrustError> {
     Ok(finish(trusting(vec![authority])?.with_no_client_auth()))
+}
+
+/// Returns the same settings for connections that [carry much data](super::accept::Connection::is_bulk).
+pub fn for_bulk(config: &ClientConfig) -> Arc<ClientConfig> {
+    let mut config = config.clone();
+    config.alpn_protocols.insert(0, ALPN_BULK.to_vec());
+    Arc::new(config)
 }
 
 fn trusting(

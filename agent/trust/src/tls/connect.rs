@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Flow-control windows of normal calls. Chunks have 1 MiB, so several can be in transit.
-pub(super) const WINDOWS: Windows = Windows {
+pub const WINDOWS: Windows = Windows {
     stream: 4 << 20,
     connection: 16 << 20,
 };

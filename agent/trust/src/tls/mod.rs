@@ -24,6 +24,8 @@ pub use crate::names::{AGENT_SERVER_NAME, node_server_name};
 
 /// The application protocol of both sides.
 const ALPN_HTTP2: &[u8] = b"h2";
+/// HTTP/2 as well, for a connection that carries much data. Older agents choose [`ALPN_HTTP2`] instead.
+const ALPN_BULK: &[u8] = b"forkypig-bulk";
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())

@@ -17,7 +17,7 @@ use ulid::Ulid;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use super::{
-    ALPN_HTTP2, node_of_server_name,
+    ALPN_BULK, ALPN_HTTP2, node_of_server_name,
     own::OwnCertificate,
     provider, signatures,
     trusted::{Trusted, key_hash},
@@ -77,7 +77,7 @@ impl ServerTls {
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(own);
-        config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+        config.alpn_protocols = vec![ALPN_BULK.to_vec(), ALPN_HTTP2.to_vec()];
         // Disable session resumption. A resumed session skips the verifier, so that a used token would stay valid.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});

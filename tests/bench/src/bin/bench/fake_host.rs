@@ -56,6 +56,7 @@ impl FakeHost {
                 Arc::new(rustls::time_provider::DefaultTimeProvider),
             )?,
             &local.identity,
+            tokio::runtime::Handle::current(),
         ));
         let id = local.identity.node;
         let cluster = ClusterId(local.identity.cluster.0);
