@@ -1,14 +1,12 @@
 //! The switch: the process `fpagent switch`. The agent starts it for the first member. It ends after the last member
 //! has disconnected.
 //!
-//! It forwards frames one after the other, a few from each member in turn. Frames for which a receiver has no room are
+//! Each of its threads forwards a few frames from each member in turn. Frames for which a receiver has no room are
 //! dropped, as on any network, so no member blocks another. Only members with a rate have a queue.
 
 use std::{
-    cell::RefCell,
     io,
     os::fd::{AsFd as _, OwnedFd},
-    rc::Rc,
     sync::Arc,
     time::Duration,
 };
@@ -17,15 +15,17 @@ use anyhow::Context as _;
 use os::{
     lines::{self, Line},
     rate::{Bandwidth, RateLimit},
+    sizing::Sizing,
     sys::spawn::{become_user, given_listener},
 };
+use parking_lot::RwLock;
 use rustix::net::{RecvFlags, SendFlags, recv, send, sockopt::socket_type};
 use tokio::{
     io::{AsyncWriteExt as _, Interest},
     net::{UnixListener, UnixStream},
     runtime::Builder,
     sync::{Notify, mpsc},
-    task::{JoinSet, LocalSet, spawn_local, yield_now},
+    task::{JoinSet, yield_now},
 };
 
 use super::{
@@ -47,7 +47,7 @@ const LINGER: Duration = Duration::from_secs(1);
 
 /// The connection to a member.
 struct Port {
-    socket: Rc<UnixStream>,
+    socket: Arc<UnixStream>,
     /// The frames to a member with a rate.
     queue: Option<mpsc::Sender<Vec<u8>>>,
     /// They end with the port.
@@ -82,14 +82,14 @@ impl Credit {
 
 #[derive(Default)]
 struct Shared {
-    segments: RefCell<Segments<Port>>,
+    segments: RwLock<Segments<Port>>,
     /// Notified when a member connects or disconnects.
     changed: Notify,
 }
 
 impl Shared {
     fn has_members(&self) -> bool {
-        !self.segments.borrow().is_empty()
+        !self.segments.read().is_empty()
     }
 }
 
@@ -99,24 +99,25 @@ pub fn run(user: Option<(u32, u32)>) -> anyhow::Result<()> {
     if let Some((uid, gid)) = user {
         become_user(uid, gid).context("cannot change to another user")?;
     }
-    let runtime = Builder::new_current_thread()
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(Sizing::here().switch_threads)
         .enable_all()
         .build()
         .context("cannot create the async runtime")?;
-    LocalSet::new().block_on(&runtime, serve(listener))
+    runtime.block_on(serve(listener))
 }
 
 async fn serve(listener: std::os::unix::net::UnixListener) -> anyhow::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
-    let shared = Rc::new(Shared::default());
-    let agents = Rc::clone(&shared);
+    let shared = Arc::new(Shared::default());
+    let agents = Arc::clone(&shared);
     let listening = async move {
         loop {
             match listener.accept().await {
                 Ok((agent, _)) => {
-                    let shared = Rc::clone(&agents);
-                    spawn_local(async move {
+                    let shared = Arc::clone(&agents);
+                    tokio::spawn(async move {
                         if let Err(error) = talk(&shared, agent).await {
                             say(format_args!("cannot talk to an agent: {error}"));
                         }
@@ -152,7 +153,7 @@ async fn unused(shared: &Shared) {
 }
 
 /// Serves an agent until it disconnects.
-async fn talk(shared: &Rc<Shared>, mut agent: UnixStream) -> io::Result<()> {
+async fn talk(shared: &Arc<Shared>, mut agent: UnixStream) -> io::Result<()> {
     while let Some(request) = lines::receive(&agent, LONGEST).await? {
         let answer = ToAgent::Done {
             problem: carry_out(shared, request)
@@ -165,7 +166,7 @@ async fn talk(shared: &Rc<Shared>, mut agent: UnixStream) -> io::Result<()> {
     Ok(())
 }
 
-fn carry_out(shared: &Rc<Shared>, mut request: Line) -> io::Result<()> {
+fn carry_out(shared: &Arc<Shared>, mut request: Line) -> io::Result<()> {
     let ToSwitch::Plug {
         segment,
         number,
@@ -184,7 +185,7 @@ fn carry_out(shared: &Rc<Shared>, mut request: Line) -> io::Result<()> {
 
 /// Connects a member through `socket`.
 fn plug(
-    shared: &Rc<Shared>,
+    shared: &Arc<Shared>,
     segment: String,
     number: u8,
     bandwidth: &Bandwidth,
@@ -197,32 +198,34 @@ fn plug(
     socket.set_nonblocking(true)?;
     // The type is for byte streams, but serves here only to wait until the socket is readable, which works for packets,
     // too.
-    let socket = Rc::new(UnixStream::from_std(socket)?);
+    let socket = Arc::new(UnixStream::from_std(socket)?);
 
-    let from = Rc::clone(shared);
-    let own_socket = Rc::clone(&socket);
+    // Locked first: the reader may end at once, and must then find its port.
+    let mut segments = shared.segments.write();
+    let from = Arc::clone(shared);
+    let own_socket = Arc::clone(&socket);
     let name = segment.clone();
     let outbound = Credit::new(&bandwidth.outbound);
     let mut tasks = JoinSet::new();
-    tasks.spawn_local(async move {
+    tasks.spawn(async move {
         read(&from, &name, number, &own_socket, outbound).await;
 
-        let mut segments = from.segments.borrow_mut();
+        let mut segments = from.segments.write();
         // Another process of the member may have replaced this one.
         if segments
             .get(&name, number)
-            .is_some_and(|port| Rc::ptr_eq(&port.socket, &own_socket))
+            .is_some_and(|port| Arc::ptr_eq(&port.socket, &own_socket))
         {
             segments.unplug(&name, number);
         }
         drop(segments);
-        from.changed.notify_waiters();
+        from.changed.notify_one();
     });
 
     let queue = bandwidth.inbound.get().map(|_| {
         let inbound = Credit::new(&bandwidth.inbound);
         let (queue, frames) = mpsc::channel(QUEUE);
-        tasks.spawn_local(deliver_queued(frames, Rc::clone(&socket), inbound));
+        tasks.spawn(deliver_queued(frames, Arc::clone(&socket), inbound));
         queue
     });
 
@@ -231,8 +234,8 @@ fn plug(
         queue,
         _tasks: tasks,
     };
-    shared.segments.borrow_mut().plug(&segment, number, port);
-    shared.changed.notify_waiters();
+    segments.plug(&segment, number, port);
+    shared.changed.notify_one();
     Ok(())
 }
 
@@ -269,7 +272,7 @@ async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream, m
 }
 
 fn forward(shared: &Shared, segment: &str, from: u8, frame: &[u8]) {
-    for port in shared.segments.borrow().receivers(segment, from, frame) {
+    for port in shared.segments.read().receivers(segment, from, frame) {
         match &port.queue {
             Some(queue) => drop(queue.try_send(frame.to_vec())),
             None => deliver(&port.socket, frame),
@@ -279,7 +282,7 @@ fn forward(shared: &Shared, segment: &str, from: u8, frame: &[u8]) {
 
 async fn deliver_queued(
     mut frames: mpsc::Receiver<Vec<u8>>,
-    socket: Rc<UnixStream>,
+    socket: Arc<UnixStream>,
     mut credit: Credit,
 ) {
     while let Some(frame) = frames.recv().await {
@@ -331,13 +334,13 @@ mod tests {
 
     fn local(test: impl Future<Output = ()>) {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        LocalSet::new().block_on(&runtime, test);
+        runtime.block_on(test);
     }
 
     #[test]
     fn frames_reach_the_members_of_their_group_and_who_has_gone_is_forgotten() {
         local(async {
-            let shared = Rc::new(Shared::default());
+            let shared = Arc::new(Shared::default());
             let mut qemus = Vec::new();
             for (segment, number) in [("a", 1), ("a", 2), ("b", 1), ("b", 2)] {
                 let (qemu, ours) = pair();
@@ -367,17 +370,17 @@ mod tests {
 
             drop(qemus.pop());
             sleep(Duration::from_millis(50)).await;
-            assert!(shared.segments.borrow().get("b", 2).is_none());
+            assert!(shared.segments.read().get("b", 2).is_none());
             drop(qemus);
             sleep(Duration::from_millis(50)).await;
-            assert!(shared.segments.borrow().is_empty());
+            assert!(shared.segments.read().is_empty());
         });
     }
 
     #[test]
     fn one_that_does_not_read_holds_nobody_up_and_one_that_is_plugged_in_anew_is_its_successor() {
         local(async {
-            let shared = Rc::new(Shared::default());
+            let shared = Arc::new(Shared::default());
             let (sender, ours) = pair();
             plug(&shared, "a".to_owned(), 1, &Bandwidth::default(), ours).unwrap();
             let (slow, ours) = pair();
@@ -401,12 +404,12 @@ mod tests {
     #[test]
     fn a_socket_of_another_kind_is_refused() {
         local(async {
-            let shared = Rc::new(Shared::default());
+            let shared = Arc::new(Shared::default());
             let flags = SocketFlags::CLOEXEC;
             let (stream, _other) =
                 socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).unwrap();
             assert!(plug(&shared, "a".to_owned(), 1, &Bandwidth::default(), stream).is_err());
-            assert!(shared.segments.borrow().is_empty());
+            assert!(shared.segments.read().is_empty());
         });
     }
 }
