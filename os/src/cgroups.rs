@@ -25,6 +25,11 @@ const CGROUP2_MAGIC: i64 = 0x6367_7270;
 /// few more. This also limits a guest that broke out into QEMU.
 const DEFAULT_MAX_THREADS: &str = "1024";
 
+/// The group of the agent's own process within its unit: `DelegateSubgroup` in systemd.resource-control(5).
+const OWN_SUBGROUP: &str = "agent";
+/// The weight of that group. All VMs together have 100.
+const OWN_WEIGHT: &str = "1000";
+
 /// Resource limits of a QEMU process; `None` for no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Limits {
@@ -157,14 +162,17 @@ impl Cgroups {
         }
     }
 
-    /// Creates the agent's control group `name` below `parent`, a directory of cgroup v2 (`None` for the mount point).
-    /// Removes empty groups that an earlier agent has left there.
+    /// Creates the agent's control group `name` below `parent`, a directory of cgroup v2. `None` stands for the group
+    /// that systemd has delegated to this process, or else for the root. Removes empty groups that an earlier agent has left there.
     pub fn open(parent: Option<&Path>, name: &str) -> Self {
         let agent_group = mount_point()
             .map_err(NoCgroup::Mounts)
             .and_then(|mount| mount.ok_or(NoCgroup::NotMounted))
             .and_then(|mount| {
-                let parent = parent.unwrap_or(&mount).to_owned();
+                let parent = match parent {
+                    Some(parent) => parent.to_owned(),
+                    None => default_parent(&mount, name),
+                };
                 if !is_cgroup2(&parent) {
                     return Err(NoCgroup::NotCgroup(parent));
                 }
@@ -172,7 +180,7 @@ impl Cgroups {
                     .map_err(|error| NoCgroup::Create(parent, error))
             });
         if let Ok(agent_group) = &agent_group {
-            agent_group.remove_empty_groups();
+            remove_empty_groups(&agent_group.path);
         }
         Self {
             agent_group,
@@ -242,7 +250,8 @@ impl Cgroups {
         let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         let path = own_path(&text)?;
         let path = agent_group.mount.join(path.trim_start_matches('/'));
-        (path.parent() == Some(&agent_group.path)).then_some(path)
+        // An earlier agent may have had its group in another place.
+        (path.parent()?.file_name() == agent_group.path.file_name()).then_some(path)
     }
 
     /// Describes the limits of a process that are not in force, one sentence for each.
@@ -289,7 +298,7 @@ impl Cgroups {
             return true;
         };
         if agent_group.path.exists() {
-            agent_group.remove_empty_groups();
+            remove_empty_groups(&agent_group.path);
         }
         remove_group(&agent_group.path)
     }
@@ -326,20 +335,58 @@ impl AgentCgroup {
             controllers,
         })
     }
+}
 
-    /// Removes empty groups. Must not run while [`Cgroups::prepare`] creates one, since a new group is empty.
-    fn remove_empty_groups(&self) {
-        let cgroups = match fs::read_dir(&self.path) {
-            Ok(cgroups) => cgroups,
-            Err(error) => {
-                tracing::warn!(%error, "cannot look for control groups that an earlier agent has left");
-                return;
-            }
-        };
-        // Removing a group that is in use fails, and so does removing a file.
-        for group in cgroups.flatten() {
-            let _in_use = fs::remove_dir(group.path());
+/// Returns the delegated group of the agent's unit, or else the root of cgroup v2. `name` is that of the agent's group.
+fn default_parent(root: &Path, name: &str) -> PathBuf {
+    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(unit) = own_path(&own).and_then(delegated_unit) else {
+        return root.to_owned();
+    };
+    let unit = root.join(unit);
+    if let Err(error) = take_over_unit(&unit) {
+        tracing::warn!(%error, unit = %unit.display(), "cannot give the agent's control group priority over guests");
+    }
+
+    // Agents of release 0.4.0 and earlier have their group in the root.
+    let former = root.join(name);
+    if former.exists() {
+        remove_empty_groups(&former);
+        remove_group(&former);
+    }
+    unit
+}
+
+/// Returns the group of a systemd unit, if `own` is the subgroup that systemd creates for the agent.
+fn delegated_unit(own: &str) -> Option<&str> {
+    let (unit, subgroup) = own.trim_start_matches('/').rsplit_once('/')?;
+    (subgroup == OWN_SUBGROUP && unit.ends_with(".service")).then_some(unit)
+}
+
+/// Moves processes that an earlier agent has left in the unit's group, because only a group without processes can have
+/// controllers below it. Then gives the agent its weight.
+fn take_over_unit(unit: &Path) -> io::Result<()> {
+    let own = unit.join(OWN_SUBGROUP);
+    for pid in read_words(&unit.join("cgroup.procs"))? {
+        let _ended = fs::write(own.join("cgroup.procs"), pid);
+    }
+
+    enable_controllers(unit)?;
+    fs::write(own.join("cpu.weight"), OWN_WEIGHT)
+}
+
+/// Removes the empty groups in `parent`. Must not run while [`Cgroups::prepare`] creates one, since a new group is empty.
+fn remove_empty_groups(parent: &Path) {
+    let cgroups = match fs::read_dir(parent) {
+        Ok(cgroups) => cgroups,
+        Err(error) => {
+            tracing::warn!(%error, "cannot look for control groups that an earlier agent has left");
+            return;
         }
+    };
+    // Removing a group that is in use fails, and so does removing a file.
+    for group in cgroups.flatten() {
+        let _in_use = fs::remove_dir(group.path());
     }
 }
 

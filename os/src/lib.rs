@@ -10,6 +10,7 @@ pub mod ksm;
 pub mod lines;
 pub mod memory_limit;
 pub mod mounts;
+pub mod numa;
 pub mod oom;
 pub mod priority;
 pub mod process;

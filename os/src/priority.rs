@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
+    fs::{self, File},
     io::{self, Write as _},
     path::{Path, PathBuf},
     sync::Arc,
@@ -23,8 +23,10 @@ const FIRST_NICE: i32 = -10;
 /// File with a control group's share of processor time. It matters where the kernel distributes processor time by
 /// control groups.
 const WEIGHT: &str = "cpu.weight";
-const USUAL_WEIGHT: &str = "100";
-const FIRST_WEIGHT: &str = "10000";
+/// The weight for each processor of a VM. It is the kernel's default for a group.
+const CPU_WEIGHT: u32 = 100;
+/// The kernel's highest weight.
+const FIRST_WEIGHT: u32 = 10_000;
 
 /// The current priorities of all QEMU processes.
 #[derive(Debug)]
@@ -45,6 +47,8 @@ struct First {
     holders: usize,
     until: Option<Instant>,
     group: Option<PathBuf>,
+    /// The weight that the group gets back.
+    usual_weight: u32,
 }
 
 impl First {
@@ -76,7 +80,7 @@ impl Priorities {
             .first
             .extract_if(.., |_, first| first.is_over(now))
             .map(|(pid, first)| {
-                set_weight(first.group.as_deref(), USUAL_WEIGHT);
+                set_weight(first.group.as_deref(), first.usual_weight);
                 pid
             })
             .collect();
@@ -105,7 +109,10 @@ impl Priorities {
     /// Raises the priority of a process until the result is dropped. `group` is the control group of the process.
     pub fn first(self: &Arc<Self>, process: ProcessId, group: Option<&Path>) -> RaisedPriority {
         let mut known = self.known();
-        let first = known.first.entry(process.pid).or_default();
+        let first = known.first.entry(process.pid).or_insert_with(|| First {
+            usual_weight: usual_weight(group),
+            ..First::default()
+        });
         first.holders += 1;
         first.group = group.map(Path::to_owned);
         let is_new = known.set.insert(process.pid, FIRST_NICE) != Some(FIRST_NICE);
@@ -117,6 +124,17 @@ impl Priorities {
             priorities: Arc::clone(self),
             process,
             longer: Duration::ZERO,
+        }
+    }
+
+    /// Sets the weight that the control group of a process has without raised priority, for a VM with `cpus`
+    /// processors.
+    pub fn weigh(&self, process: ProcessId, group: &Path, cpus: u32) {
+        let weight = (cpus * CPU_WEIGHT).clamp(CPU_WEIGHT, FIRST_WEIGHT - 1);
+        let mut known = self.known();
+        match known.first.get_mut(&process.pid) {
+            Some(first) => first.usual_weight = weight,
+            None => set_weight(Some(group), weight),
         }
     }
 
@@ -154,7 +172,7 @@ impl Drop for RaisedPriority {
             first.until = Some(now + self.longer);
         }
         if first.is_over(now) {
-            set_weight(first.group.as_deref(), USUAL_WEIGHT);
+            set_weight(first.group.as_deref(), first.usual_weight);
             known.first.remove(&pid);
             let usual = known.usual;
             known.set.insert(pid, usual);
@@ -178,15 +196,25 @@ pub fn set(process: ProcessId, nice: i32) {
     }
 }
 
+/// Reads the weight of a control group. Returns the default if it has none, or an earlier agent has left it raised.
+fn usual_weight(group: Option<&Path>) -> u32 {
+    let text = group.and_then(|group| fs::read_to_string(group.join(WEIGHT)).ok());
+    let weight = text.and_then(|text| text.trim().parse().ok());
+    weight
+        .filter(|weight| *weight < FIRST_WEIGHT)
+        .unwrap_or(CPU_WEIGHT)
+}
+
 /// Sets the `cpu.weight` of a control group. Does nothing if the group has no cpu controller.
-fn set_weight(group: Option<&Path>, weight: &str) {
+fn set_weight(group: Option<&Path>, weight: u32) {
     let Some(file) = group.map(|group| group.join(WEIGHT)) else {
         return;
     };
     let written = File::options()
         .write(true)
+        .truncate(true)
         .open(file)
-        .and_then(|mut file| file.write_all(weight.as_bytes()));
+        .and_then(|mut file| file.write_all(weight.to_string().as_bytes()));
     match written {
         // The group has no cpu controller, or was removed.
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -198,8 +226,6 @@ fn set_weight(group: Option<&Path>, weight: &str) {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use rustix::process::{Pid, getpriority_process};
 
     use super::*;
@@ -212,7 +238,7 @@ mod tests {
         let process = child.id();
         let group = tempfile::tempdir().unwrap();
         let weight = group.path().join(WEIGHT);
-        fs::write(&weight, USUAL_WEIGHT).unwrap();
+        fs::write(&weight, "400").unwrap();
         let pid = process.pid;
         let nice = || getpriority_process(Pid::from_raw(pid as i32)).unwrap();
         let share = || fs::read_to_string(&weight).unwrap();
@@ -223,15 +249,19 @@ mod tests {
 
         let one = priorities.first(process, Some(group.path()));
         let other = priorities.first(process, Some(group.path()));
-        assert_eq!((nice(), &*share()), (FIRST_NICE, FIRST_WEIGHT));
+        assert_eq!((nice(), &*share()), (FIRST_NICE, "10000"));
         drop(one);
         // A change of the usual priority does not affect a raised one.
         priorities.settle(&all, 9);
-        assert_eq!((nice(), &*share()), (FIRST_NICE, FIRST_WEIGHT));
+        assert_eq!((nice(), &*share()), (FIRST_NICE, "10000"));
         drop(other);
-        // Writing to a regular file only overwrites its beginning, so `starts_with`.
-        assert_eq!(nice(), 9);
-        assert!(share().starts_with(USUAL_WEIGHT));
+        assert_eq!((nice(), &*share()), (9, "400"));
+
+        let raised = priorities.first(process, Some(group.path()));
+        priorities.weigh(process, group.path(), 16);
+        assert_eq!(share(), "10000");
+        drop(raised);
+        assert_eq!(share(), "1600");
 
         let raise_for = |time| priorities.first(process, None).for_longer(time);
         raise_for(Duration::from_secs(3600));

@@ -179,3 +179,19 @@ async fn a_process_is_started_in_its_group() {
     drop(cgroups);
     assert!(!root.exists());
 }
+
+#[test]
+fn only_the_subgroup_of_a_service_shows_a_delegation() {
+    assert_eq!(
+        delegated_unit("/system.slice/fpagent.service/agent"),
+        Some("system.slice/fpagent.service")
+    );
+    for own in [
+        "/",
+        "/agent",
+        "/system.slice/fpagent.service",
+        "/docker/agent",
+    ] {
+        assert_eq!(delegated_unit(own), None, "{own}");
+    }
+}

@@ -8,6 +8,7 @@ use std::{
 
 use os::{
     cgroups::Cgroups,
+    numa::Numa,
     oom,
     priority::{self, Priorities},
     sys::spawn::Spawn,
@@ -67,6 +68,8 @@ pub struct Engine {
     pub search: RwLock<Vec<String>>,
     /// Sets the scheduling priorities of QEMU processes.
     pub priorities: Arc<Priorities>,
+    /// Binds QEMU processes to NUMA nodes.
+    pub numa: Arc<Numa>,
     /// How the bases of booted machines are created before a capture needs them. `None` to create none.
     pub early_bases: Option<EarlyBases>,
     /// Boot id of the host.

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use os::{priority::RaisedPriority, process::Process};
+use os::{numa::Resident, priority::RaisedPriority, process::Process};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout, timeout_at},
@@ -97,6 +97,8 @@ pub(super) struct Instance {
     _card: Option<Arc<Card>>,
     /// Path of the process's control group.
     pub cgroup: Option<PathBuf>,
+    /// Counts the process on its NUMA node.
+    pub resident: Option<Resident>,
     /// Raises the priority of the process. Held while a stream is loaded, since a client waits for that.
     pub raised_priority: Option<RaisedPriority>,
     /// Whether the agent has killed the process.
@@ -131,6 +133,7 @@ impl Instance {
             port: connections.port,
             _card: connections.card,
             cgroup,
+            resident: None,
             raised_priority: None,
             was_killed: false,
             has_starter: false,

@@ -59,6 +59,22 @@ pub(super) fn slots(vm: &Instance) -> Result<MemorySlots, NotReady> {
     MemorySlots::of(&vm.record.hardware).ok_or(NotReady::NoMaxima)
 }
 
+/// Weighs a new process. A fork with maxima gets its weight with its limit, because only its stream knows its size.
+pub(super) fn weigh_at_start(vm: &Instance, launch: &Launch) {
+    match (MemorySlots::of(&launch.hardware), launch.boot_size) {
+        (None, _) => weigh(vm, launch.hardware.cpus),
+        (Some(_), Some(size)) => weigh(vm, size.cpus),
+        (Some(_), None) => {}
+    }
+}
+
+/// Gives the process a share of a full host that follows its number of processors.
+fn weigh(vm: &Instance, cpus: u32) {
+    if let (Accelerator::Kvm, Some(group)) = (vm.record.hardware.accelerator, &vm.cgroup) {
+        vm.engine.priorities.weigh(vm.process.id(), group, cpus);
+    }
+}
+
 /// Limits the process to the time of `cpus` processors, or to `own_percent` if that is less. Returns whether a guest
 /// gains nothing by starting further processors.
 pub(super) fn limit_cpus(
@@ -71,6 +87,8 @@ pub(super) fn limit_cpus(
         // All emulated processors share one thread.
         return Ok(true);
     }
+
+    weigh(vm, cpus);
 
     let of_size = (cpus < hardware.cpus).then_some(cpus * 100 + QEMU_PERCENT);
     let percent = of_size.into_iter().chain(own_percent).min();

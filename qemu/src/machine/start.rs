@@ -11,6 +11,7 @@ use std::{
 use futures::future::try_join;
 use os::{
     failpoint,
+    numa::{Demand, Resident},
     priority::{self, RaisedPriority},
     process::{Exit, Process, ProcessId},
     sys::spawn::GUEST_NICE,
@@ -74,6 +75,7 @@ pub(super) async fn launch(
     let (process, cgroup) = spawn(engine, &program, &dir, launch, &sockets, tmpfs).await?;
     let pid = process.id().pid;
     let raised_priority = set_start_priority(engine, launch.priority, &process, cgroup.as_deref());
+    let resident = bind_to_numa_node(engine, pid, &record);
     failpoint::reached_by("restore.process-started", pid);
 
     record.process = Some(process.id());
@@ -95,7 +97,9 @@ pub(super) async fn launch(
         Ok((connections, mapped)) => {
             let mut vm = Instance::new(engine, dir, record, process, connections, cgroup);
             vm.raised_priority = raised_priority;
+            vm.resident = resident;
             vm.supports = program.supports;
+            size::weigh_at_start(&vm, launch);
             Ok((vm, Loader::new(mapped)))
         }
         Err(error) => {
@@ -144,7 +148,9 @@ pub(super) async fn adopt(
         events,
     };
     let cgroup = engine.cgroups.of(process.id().pid);
-    let vm = Instance::new(engine, dir, record, process, connections, cgroup);
+    let resident = engine.numa.adopt(process.id().pid, numa_demand(&record));
+    let mut vm = Instance::new(engine, dir, record, process, connections, cgroup);
+    vm.resident = resident;
     Ok(Some(vm))
 }
 
@@ -257,6 +263,25 @@ fn tmpfs_for<'a>(engine: &'a Engine, launch: &Launch) -> Option<&'a Tmpfs> {
         .tmpfs
         .as_ref()
         .filter(|_| fits && engine.memory_layers.load(Ordering::Relaxed))
+}
+
+fn bind_to_numa_node(engine: &Engine, pid: u32, record: &VmRecord) -> Option<Resident> {
+    engine
+        .numa
+        .bind(pid, numa_demand(record))
+        .unwrap_or_else(|error| {
+            tracing::warn!(pid, %error, "a VM's process is not bound to a NUMA node");
+            None
+        })
+}
+
+/// A guest with maxima can grow to them, and its process keeps its node.
+fn numa_demand(record: &VmRecord) -> Demand {
+    Demand {
+        cpus: record.hardware.cpus,
+        memory_bytes: record.hardware.memory_bytes,
+        lineage: record.lineage(),
+    }
 }
 
 /// Gives a new process its priority. `cgroup` is its control group.

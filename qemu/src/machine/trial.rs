@@ -113,6 +113,7 @@ fn trial_engine(node: &Engine, program: &Program, folder: PathBuf) -> io::Result
         verifies_seals: node.verifies_seals,
         search: Default::default(),
         priorities: Arc::default(),
+        numa: Arc::default(),
         early_bases: None,
         host_boot: node.host_boot.clone(),
         naming: Default::default(),

@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context as _;
 use client::failure::chain;
 use egress::resolver::HostConfig;
-use os::{cgroups::Cgroups, sys::spawn};
+use os::{cgroups::Cgroups, numa::Numa, sys::spawn};
 use parking_lot::RwLock;
 use qemu::{
     bases::Bases,
@@ -95,6 +95,12 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
         tracing::warn!(%error, "cannot create namespaces; a compromised QEMU will see the host's files");
     }
 
+    let numa = match options.numa {
+        Switch::On => Numa::of_host()
+            .context("cannot read the host's NUMA nodes; --numa off does without them")?,
+        Switch::Off => Numa::default(),
+    };
+
     let search = HostConfig::parse(&std::fs::read(&options.resolv_conf).unwrap_or_default()).search;
     let engine = Engine {
         working_sets: WorkingSets::new(layout.clone()),
@@ -112,6 +118,7 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
             .then(|| EarlyBases::new(options.reserve_disk)),
         cgroups: Cgroups::open(options.cgroup.as_deref(), &group_name(layout.root())),
         priorities: Arc::default(),
+        numa: Arc::new(numa),
         confinement: Arc::new(confinement),
         verifies_seals: options.verify_seal == Switch::On,
         search: RwLock::new(search),

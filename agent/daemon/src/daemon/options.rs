@@ -259,7 +259,11 @@ pub struct RunOptions {
     /// forks that were prepared in advance are discarded.
     #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u8).range(..=100))]
     pub pressure_high: u8,
-    /// The control group (a cgroup v2 directory) in which the groups of VMs are created. The root group by default.
+    /// Whether each VM runs on one NUMA node, if it fits there. Applies to processes that are started from now on.
+    #[arg(long, value_enum, default_value_t = Switch::On)]
+    pub numa: Switch,
+    /// The control group (a cgroup v2 directory) in which the groups of VMs are created. By default the one that
+    /// systemd has delegated to the agent, or else the root group.
     #[arg(long, value_name = "DIR")]
     pub cgroup: Option<PathBuf>,
     /// Maximum number of forks that are prepared in advance for snapshots that are forked again and again; 0 for none.

@@ -1,5 +1,7 @@
 //! The `doctor` checks that matter on large hosts.
 
+use std::iter;
+
 use os::{mounts, sizing::Sizing};
 use proto::v1::{HostCheck, HostCheckResult};
 
@@ -7,27 +9,50 @@ use super::finding::result;
 use crate::node::Node;
 
 pub(super) fn check(node: &Node) -> Vec<HostCheck> {
-    vec![sizing(node), start_waits(node)]
+    let mut checks = sizing(node);
+    checks.extend([numa(node), start_waits(node)]);
+    checks
 }
 
-fn sizing(node: &Node) -> HostCheck {
+/// Returns several lines, because one would make the table too wide.
+fn sizing(node: &Node) -> Vec<HostCheck> {
+    const AMOUNTS_PER_LINE: usize = 5;
+
     let sizing = Sizing::here();
-    let amounts = sizing
-        .amounts()
-        .map(|(count, what)| format!("{what} {count}"));
     let total = node
         .host
         .memory_budget()
         .map_or_else(|_| qemu::host::memory_bytes(), |budget| budget.total);
     let margin = sizing.paging_margin(total.saturating_sub(node.host.reserves.memory));
-
-    let found = format!(
-        "for {} processors: {}, paging margin {} MiB",
+    let host = format!(
+        "processors {}, memory {} MiB, paging margin {} MiB",
         sizing.processors,
-        amounts.join(", "),
+        total >> 20,
         margin >> 20
     );
-    result("sizing", HostCheckResult::Ok, found, "")
+
+    let amounts = sizing
+        .amounts()
+        .map(|(count, what)| format!("{what} {count}"));
+    let lines = amounts.chunks(AMOUNTS_PER_LINE).map(|line| line.join(", "));
+    iter::once(host)
+        .chain(lines)
+        .map(|found| result("sizing", HostCheckResult::Ok, found, ""))
+        .collect()
+}
+
+fn numa(node: &Node) -> HostCheck {
+    let counts = node.host.engine.numa.counts();
+    let found = if counts.is_empty() {
+        "VMs run on any processor".to_owned()
+    } else {
+        let counts: Vec<String> = counts.iter().map(usize::to_string).collect();
+        format!(
+            "each VM that fits runs on one NUMA node; these have {} processes",
+            counts.join(", ")
+        )
+    };
+    result("numa", HostCheckResult::Ok, found, "")
 }
 
 /// Without `favordynmods`, a process that enters a control group waits for a grace period of RCU. In older kernels, so

@@ -179,6 +179,7 @@ impl Host {
             // Tests do not use control groups.
             cgroups: Cgroups::none(NoCgroup::NotMounted),
             priorities: Arc::default(),
+            numa: Arc::default(),
             confinement,
             verifies_seals: true,
             search: Default::default(),
