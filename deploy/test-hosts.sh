@@ -182,6 +182,7 @@ gather() { # FOLDER TEST...
         [ -z "${accelerator:-}" ] || printf 'export FP_TEST_ACCELERATOR=%s\n' "$accelerator"
         # Tests create their files in these directories, whose paths are compiled in.
         printf 'mkdir -p %q %q; failed=0\n' "$(target_dir)/tmp" "$(target_dir)/tests"
+        printf 'mountpoint -q /sys/kernel/debug || mount -t debugfs debug /sys/kernel/debug\n'
         printf 'qemu-system-x86_64 --version | head -n 1; uname -r\n'
         for test in "$@"; do
             IFS=: read -r package program name <<<"$test"
@@ -296,7 +297,8 @@ if [ "${1:-}" = --quick ]; then
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}:: \
         fp-tests:guests:starters::vms_of_one_starter fp-tests:guests:sizes::one_snapshot fp-qemu:engine:sharing:: \
-        fp-tests:guests:volumes::open_files::a_fork_reads
+        fp-tests:guests:volumes::open_files::a_fork_reads fp-qemu:engine:clocks::
+    gather "$work/in-two-agents" fp-tests:guests:clocks::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
     say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"
     tracking=marks gather "$work/in-older" 'fp-qemu:engine:forks:: --skip created_early' fp-qemu:engine:layers:: \
@@ -305,10 +307,19 @@ fi
 if has_kvm; then
     say "testing with this machine's KVM"
     bash "$work/in/run.sh"
+    [ "${1:-}" = --quick ] || bash "$work/in-two-agents/run.sh"
     exit
 fi
 make_root trixie
 make_disk trixie
+if [ "${1:-}" != --quick ]; then
+    # By the real clock, the heartbeats of two agents take all of the emulated processor. This host's clock counts
+    # instructions instead. docs/benchmarks.md explains the plugin and the features.
+    say "testing two agents in an emulated host with KVM"
+    cc -O2 -Wall -shared -fPIC -o "$work/single_injection.so" "$repo/deploy/bench/single_injection.c"
+    emulate trixie "$work/in-two-agents" 2400 -icount 'shift=0,sleep=on' -plugin "$work/single_injection.so" \
+        -cpu 'max,svm=on,la57=off,erms=off,fsrm=off,fsrs=off'
+fi
 say "testing in an emulated host with KVM"
 # A fork of 4 GiB must find room.
 emulate trixie "$work/in" 5400 -m 6G

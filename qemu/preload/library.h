@@ -1,6 +1,7 @@
 /* The functions that the files of the preloaded library call in each other. QEMU does not see them. */
 #pragma once
 #include <stddef.h>
+#include <stdint.h>
 
 #pragma GCC visibility push(hidden)
 
@@ -14,6 +15,9 @@ void enlarge_descriptor_table(void);
 
 /* guest_memory.c: reads one request of the agent from a socket, and carries it out. */
 void answer_request(int agent);
+
+/* kvm_clocks.c: makes QEMU read this kvmclock until the guest runs. */
+void hold_clock(uint64_t nanoseconds);
 
 /* loans.c: replaces the lent files. `names` has a text for each of them. Returns an error number. */
 int replace_loans(const char *names, size_t length, const int *files, size_t count);

@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     bases::Bases,
+    device_state::DeviceState,
     memory_map::MemoryMap,
     names::{BaseName, StreamName},
     page_set::split,
@@ -219,6 +220,8 @@ pub struct CheckedStream {
     pub(crate) map: Option<MemoryMap>,
     /// What QEMU loads instead of the stream, if that has [the state of libslirp](slirp_state).
     pub(crate) converted: Option<Arc<File>>,
+    /// See [`DeviceState::kvmclock`].
+    pub(crate) kvmclock: Option<u64>,
 }
 
 /// A stream cannot be loaded.
@@ -278,12 +281,15 @@ impl CheckedStream {
         }
 
         let map = bases.map_of(&name).map_err(unreadable)?;
-        let converted = slirp_state::copy_without(&file).map_err(unreadable)?;
+        let devices = DeviceState::read(&file).map_err(unreadable)?;
+        let kvmclock = devices.kvmclock();
+        let converted = slirp_state::copy_without(&file, devices).map_err(unreadable)?;
         Ok(Self {
             name,
             base,
             map,
             converted: converted.map(Arc::new),
+            kvmclock,
         })
     }
 

@@ -55,6 +55,7 @@ enum Operation {
     SetLimit = protocol::SET_LIMIT,
     LoadLimit = protocol::LOAD_LIMIT,
     Lend = protocol::LEND,
+    HoldClock = protocol::HOLD_CLOCK,
 }
 
 /// What a guest will do with a page.
@@ -218,6 +219,13 @@ impl Library {
         let mut words = [[0; 4]; 2];
         socket.read_exact(words.as_flattened_mut())?;
         Ok(words.map(u32::from_ne_bytes))
+    }
+
+    /// Makes captures save this kvmclock, until the guest runs. Call this only before it first does.
+    pub fn hold_clock(&self, nanoseconds: u64) -> io::Result<()> {
+        let request = [nanoseconds as u32, (nanoseconds >> 32) as u32, 0, 0];
+        self.call(Operation::HoldClock, vec![request], &[])
+            .map(drop)
     }
 
     /// Replaces the files that the process can open. `data` is the data directory.

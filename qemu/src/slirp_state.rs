@@ -5,44 +5,30 @@ use std::{
     fs::File,
     io::{self, Read as _, Write as _},
     ops::Range,
-    os::unix::fs::FileExt as _,
 };
 
-use memchr::memmem;
 use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::device_state::{self, DeviceState};
 
 /// Name of the section, with its length byte.
 const NAME: &[u8] = b"\x05slirp";
-/// Bytes before the name: the section's type and its id.
-const HEAD: usize = 5;
-/// Bytes between name and content: instance id and version.
-const VERSIONS: usize = 8;
 /// No forwarded connection to a host program, a counter, and 16 leases, each with a flag and a MAC address.
 const CONTENT: usize = 1 + 2 + 16 * (2 + 6);
-const SECTION_FULL: u8 = 0x04;
-const SECTION_FOOTER: u8 = 0x7e;
-/// The bytes before the device sections of our streams: the end of the pages, and the footer of their section.
-const END_OF_RAM: &[u8] = b"\0\0\0\0\0\0\0\x10\x7e\0\0\0\x01";
 
 /// Returns the place of the section among device sections.
 pub(crate) fn find(sections: &[u8]) -> Option<Range<usize>> {
-    memmem::find_iter(sections, NAME).find_map(|name| {
-        let start = name.checked_sub(HEAD)?;
-        let content = name + NAME.len() + VERSIONS;
-        let end = content + CONTENT + HEAD;
-        let footer = sections.get(content + CONTENT..end)?;
-
-        let is_whole = sections[start] == SECTION_FULL
-            && sections[content] == 0
-            && footer[0] == SECTION_FOOTER
-            && footer[1..] == sections[start + 1..name];
-        is_whole.then_some(start..end)
-    })
+    let mut found = device_state::find(sections, NAME, CONTENT);
+    let section = found.find(|section| sections[section.content] == 0)?;
+    Some(section.whole)
 }
 
 /// Returns a copy of a stream in memory, without the section. `None` if the stream has no such section.
-pub(crate) fn copy_without(stream: &File) -> io::Result<Option<File>> {
-    let (start, mut sections) = read_device_sections(stream)?;
+pub(crate) fn copy_without(stream: &File, state: DeviceState) -> io::Result<Option<File>> {
+    let DeviceState {
+        start,
+        mut sections,
+    } = state;
     let Some(section) = find(&sections) else {
         return Ok(None);
     };
@@ -54,31 +40,12 @@ pub(crate) fn copy_without(stream: &File) -> io::Result<Option<File>> {
     Ok(Some(copy))
 }
 
-/// Returns the offset and the bytes of what follows the pages. The pages may contain anything, so this searches from
-/// the end.
-fn read_device_sections(stream: &File) -> io::Result<(u64, Vec<u8>)> {
-    let length = stream.metadata()?.len();
-    let mut window = 64 << 10;
-    loop {
-        let start = length.saturating_sub(window);
-        let mut bytes = vec![0; (length - start) as usize];
-        stream.read_exact_at(&mut bytes, start)?;
-
-        if let Some(at) = memmem::rfind(&bytes, END_OF_RAM) {
-            let sections = at + END_OF_RAM.len();
-            return Ok((start + sections as u64, bytes.split_off(sections)));
-        }
-        if start == 0 {
-            // QEMU will refuse this file.
-            return Ok((length, Vec::new()));
-        }
-        window *= 4;
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt as _;
+
     use super::*;
+    use crate::device_state::{END_OF_RAM, SECTION_FOOTER, SECTION_FULL};
 
     fn section(number: u8, footer: u8) -> Vec<u8> {
         let mut section = vec![SECTION_FULL, 0, 0, 0, number];
@@ -92,7 +59,7 @@ mod tests {
     fn stripped(stream: &[u8]) -> Option<Vec<u8>> {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(stream, 0).unwrap();
-        let copy = copy_without(&file).unwrap()?;
+        let copy = copy_without(&file, DeviceState::read(&file).unwrap()).unwrap()?;
 
         let mut bytes = vec![0; copy.metadata().unwrap().len() as usize];
         copy.read_exact_at(&mut bytes, 0).unwrap();

@@ -9,7 +9,7 @@ use os::{failpoint, oom, sys::spawn::set_oom_score};
 use tokio::time::Instant;
 
 use super::{
-    errors::{MachineError, system},
+    errors::{MachineError, in_thread, system},
     instance::Instance,
 };
 use crate::{
@@ -34,6 +34,7 @@ pub(super) fn rename(vm: &mut Instance, name: &VmName) -> Result<(), MachineErro
 /// Makes the process the VM unless it is that already, and lets the guest run. Returns the time at which it started.
 pub(super) async fn claim_and_resume(vm: &mut Instance) -> Result<Instant, MachineError> {
     let begun = Instant::now();
+    vm.loaded_clock = None;
     let claim = new_claim(vm);
     if let Some(claim) = &claim {
         claim.write(&vm.dir)?;
@@ -61,7 +62,16 @@ pub(super) async fn claim_and_resume(vm: &mut Instance) -> Result<Instant, Machi
 }
 
 /// Makes the process the VM without starting its guest.
-pub(super) fn claim(vm: &mut Instance) -> Result<(), MachineError> {
+pub(super) async fn claim(vm: &mut Instance) -> Result<(), MachineError> {
+    // From now on the guest can be captured, although it has not run.
+    if let Some(clock) = vm.loaded_clock.take() {
+        let library = vm.library();
+        in_thread("cannot keep the guest's clock", move || {
+            library.hold_clock(clock)
+        })
+        .await?;
+    }
+
     match new_claim(vm) {
         Some(claim) => record_claim(vm, &claim),
         None => Ok(()),

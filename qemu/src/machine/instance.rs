@@ -105,6 +105,8 @@ pub(super) struct Instance {
     pub was_killed: bool,
     /// Whether this agent has loaded a starter into the process.
     pub has_starter: bool,
+    /// The kvmclock of the stream that this agent has loaded, until the process becomes the VM.
+    pub loaded_clock: Option<u64>,
     /// The grant of a guest with maxima, if this agent knows it.
     pub grant: Option<Grant>,
     /// Optional features of the QEMU binary. All off for a process that an earlier agent started: only new processes
@@ -137,6 +139,7 @@ impl Instance {
             raised_priority: None,
             was_killed: false,
             has_starter: false,
+            loaded_clock: None,
             grant: None,
             supports: Supports::default(),
         }

@@ -82,6 +82,7 @@ impl Loader {
         failpoint::reached_by("restore.loading", vm.pid());
 
         wait_for_migration(vm).await?;
+        vm.loaded_clock = stream.kvmclock;
         failpoint::reached_by("restore.loaded", vm.pid());
 
         if vm.has_device(Device::MemorySlots) {

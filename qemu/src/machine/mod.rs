@@ -289,9 +289,9 @@ impl Machine {
     }
 
     /// Makes the process the VM without starting its guest.
-    pub fn claim(&mut self) -> Result<(), MachineError> {
+    pub async fn claim(&mut self) -> Result<(), MachineError> {
         self.vm.raised_priority = None;
-        claim::claim(&mut self.vm)
+        claim::claim(&mut self.vm).await
     }
 
     /// Starts the guest. From now on the process is the VM, and an agent that restarts keeps it. Returns the time at

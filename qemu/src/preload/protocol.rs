@@ -4,7 +4,7 @@
 //! A process keeps its library through upgrades of the agent. So a new version only adds operations.
 
 /// The version of this build's library.
-pub const VERSION: u32 = 6;
+pub const VERSION: u32 = 7;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
@@ -32,6 +32,8 @@ pub const SET_LIMIT: u32 = 8;
 pub const LOAD_LIMIT: u32 = 9;
 /// Since version 6.
 pub const LEND: u32 = 10;
+/// Since version 7.
+pub const HOLD_CLOCK: u32 = 11;
 
 // The byte before each path of a [`LEND`] request.
 pub const SINGLE_USE: u8 = 1;

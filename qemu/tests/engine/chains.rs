@@ -415,7 +415,7 @@ async fn zeros_and_discards_hide_what_is_below() -> anyhow::Result<()> {
         cmdline: host.cmdline.clone(),
     };
     let mut vm = Machine::launch(&host.engine, launch).await?;
-    vm.claim()?;
+    vm.claim().await?;
     merge(&mut vm, &mut 0, None).await?;
     let chain = vm.record().layers.clone();
     assert!(chain.len() <= INHERITED_LIMIT + 1, "{chain:?}");

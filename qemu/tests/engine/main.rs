@@ -4,6 +4,7 @@
 //! `.local/image/tiny`.
 
 mod chains;
+mod clocks;
 mod echo;
 mod exact;
 mod forks;

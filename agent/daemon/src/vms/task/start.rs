@@ -353,7 +353,7 @@ impl VmTask {
         }
 
         if paused {
-            machine.claim()?;
+            machine.claim().await?;
         } else {
             self.admit_and_resume(&mut machine).await?;
         }
@@ -395,7 +395,7 @@ impl VmTask {
         machine.set_layer_disk(layer_disk).await?;
         limit_disks(machine, &self.guest).await?;
         let since = match then {
-            AfterLoad::Pause => machine.claim().map(|()| Instant::now())?,
+            AfterLoad::Pause => machine.claim().await.map(|()| Instant::now())?,
             AfterLoad::Run => machine.resume().await?,
             AfterLoad::Arrive => machine.arrive().await?,
         };
