@@ -297,7 +297,7 @@ if [ "${1:-}" = --quick ]; then
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}:: \
         fp-tests:guests:starters::vms_of_one_starter fp-tests:guests:sizes::one_snapshot fp-qemu:engine:sharing:: \
-        fp-tests:guests:volumes::open_files::a_fork_reads fp-qemu:engine:clocks::
+        fp-tests:guests:volumes::open_files::a_fork_reads fp-qemu:engine:clocks:: fp-tests:guests:huge_pages::
     gather "$work/in-two-agents" fp-tests:guests:clocks::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
     say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"

@@ -87,7 +87,7 @@ static const struct rule RULES[] = {
     ALLOW_IF(clone, 0, THREAD_FLAGS),
     DECLINE(clone3),
     ALLOW(rseq), ALLOW(set_robust_list), ALLOW(membarrier), ALLOW(sched_yield), ALLOW(exit), ALLOW(exit_group),
-    ALLOW_IF(prctl, 0, PR_GET_NAME, PR_SET_NAME, PR_SET_TIMERSLACK, PR_MCE_KILL),
+    ALLOW_IF(prctl, 0, PR_GET_NAME, PR_SET_NAME, PR_SET_THP_DISABLE, PR_SET_TIMERSLACK, PR_MCE_KILL),
     /* QEMU asks whether it could offer `-sandbox`. */
     DECLINE(seccomp),
 

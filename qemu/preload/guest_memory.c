@@ -360,6 +360,17 @@ static void *serve(void *unused)
     return unused;
 }
 
+int start_thread(void *(*run)(void *))
+{
+    sigset_t all, before;
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    pthread_t thread;
+    int error = pthread_create(&thread, NULL, run, NULL);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    return error ? error : pthread_detach(thread);
+}
+
 /* Takes charge of a new block of RAM if it is the main memory. */
 static void notice(char *address, size_t length)
 {
@@ -371,15 +382,8 @@ static void notice(char *address, size_t length)
     blocks = calloc(block_count, 1);
     is_shared = shared_file >= 0;
     int error = !blocks ? ENOMEM : is_shared ? replace(0, size, MAP_SHARED, shared_file, 0) : 0;
-
-    /* The thread must not receive QEMU's signals. */
-    sigset_t all, before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    pthread_t thread;
     if (!error)
-        error = pthread_create(&thread, NULL, serve, NULL);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
+        error = start_thread(serve);
     if (error) {
         fprintf(stderr, "cannot set up the guest's memory: %s\n", strerror(error));
         _exit(1);

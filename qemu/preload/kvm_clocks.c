@@ -57,7 +57,9 @@ int ioctl(int fd, unsigned long request, ...)
 
     if (result == 0 && number == KVM_GET_CLOCK && held_clock)
         ((struct kvm_clock_data *)argument)->clock = held_clock;
-    if (result == 0 && number == KVM_SET_CLOCK)
+    if (result == 0 && number == KVM_SET_CLOCK) {
         held_clock = 0;
+        note_guest_runs();
+    }
     return result;
 }

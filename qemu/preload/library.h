@@ -16,6 +16,12 @@ void enlarge_descriptor_table(void);
 /* guest_memory.c: reads one request of the agent from a socket, and carries it out. */
 void answer_request(int agent);
 
+/* guest_memory.c: starts a thread that receives none of QEMU's signals. Returns an error number. */
+int start_thread(void *(*run)(void *));
+
+/* huge_pages.c: called by QEMU's main thread whenever the guest continues under KVM. */
+void note_guest_runs(void);
+
 /* kvm_clocks.c: makes QEMU read this kvmclock until the guest runs. */
 void hold_clock(uint64_t nanoseconds);
 

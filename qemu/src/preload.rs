@@ -24,7 +24,7 @@ use std::{
 use os::PAGE;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-pub use self::protocol::{BLOCK_PAGES, VARIABLE, VERSION};
+pub use self::protocol::{BLOCK_PAGES, LATE_HUGE_PAGES_VARIABLE, VARIABLE, VERSION};
 use self::protocol::{FREED, MAX_FILES, NEWLY_FREED, NO_FILE, REUSABLE, SINGLE_USE};
 use crate::{
     layout::VmDir,

@@ -191,7 +191,14 @@ fn is_binary(program: &Path) -> io::Result<bool> {
 /// Starts a zygote with those settings of `model` that copies inherit.
 fn start_process(program: &Program, model: &Spawn, socket: OwnedFd) -> io::Result<Process> {
     let mut env = model.env.clone();
-    env.retain(|(name, _)| ![preload::VARIABLE, SETTINGS_VARIABLE].contains(name));
+    env.retain(|(name, _)| {
+        ![
+            preload::VARIABLE,
+            preload::LATE_HUGE_PAGES_VARIABLE,
+            SETTINGS_VARIABLE,
+        ]
+        .contains(name)
+    });
     env.push((protocol::VARIABLE, model.program.clone().into()));
     if program.supports.early_types {
         env.push((protocol::TYPES_VARIABLE, "1".into()));

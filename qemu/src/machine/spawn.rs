@@ -71,13 +71,19 @@ pub(super) async fn spawn(
         .map_err(system("cannot open QEMU's log"))?;
     let common = engine.spawn(program, output);
     let arguments = arguments(engine, dir, launch);
+    let huge_pages = huge_pages(engine, launch);
     let mut spawn = Spawn {
         args: arguments.into_iter().map(OsString::from).collect(),
         fds: qemu_descriptors(dir, launch, sockets)?,
-        huge_pages: uses_huge_pages(engine, launch),
+        huge_pages: huge_pages == HugePages::AtOnce,
         ..common.map_err(system("cannot open the network namespace"))?
     };
     add_memory(&mut spawn, dir, launch, tmpfs)?;
+    if huge_pages == HugePages::OnceWorking {
+        spawn
+            .env
+            .push((preload::LATE_HUGE_PAGES_VARIABLE, "1".into()));
+    }
 
     let (cgroup, procs) = engine
         .cgroups
@@ -246,14 +252,29 @@ fn listen(socket: &SocketPath) -> Result<OwnedFd, MachineError> {
     Ok(socket.listen().map_err(system(NO_SOCKETS))?.into())
 }
 
-/// Booted guests run faster with huge pages, and their page tables are scanned faster. The memory of a fork is a
-/// private file mapping, which has no huge pages. In the rest of a fork's process they would waste the memory that
-/// copy-on-write saves.
-fn uses_huge_pages(engine: &Engine, launch: &Launch) -> bool {
-    // Nearly all memory of a starter is still anonymous. Under KVM, the first touch of each page leaves the guest.
-    let fills_new_memory = launch.start.boots()
-        || launch.start == Start::Starter && launch.hardware.accelerator == Accelerator::Kvm;
+/// When a process gets huge pages. With them a guest runs faster, and its page tables are scanned faster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HugePages {
+    AtOnce,
+    /// For new memory, once the guest has caused many page faults: see `preload/huge_pages.c`. Before that, they would
+    /// waste the memory that copy-on-write saves.
+    OnceWorking,
+    Never,
+}
 
+fn huge_pages(engine: &Engine, launch: &Launch) -> HugePages {
     // A mark covers a whole huge page: an idle guest would seem to have written 46 MiB.
-    fills_new_memory && engine.tracking != Some(Tracking::Marks)
+    if engine.tracking == Some(Tracking::Marks) {
+        return HugePages::Never;
+    }
+
+    match (&launch.start, launch.hardware.accelerator) {
+        // Nearly all memory of a starter is still anonymous.
+        (Start::Boot { .. } | Start::Firmware, _) | (Start::Starter, Accelerator::Kvm) => {
+            HugePages::AtOnce
+        }
+        (Start::Incoming, Accelerator::Kvm) => HugePages::OnceWorking,
+        // In emulation, page faults take little of a guest's time.
+        (Start::Incoming | Start::Starter, Accelerator::Tcg) => HugePages::Never,
+    }
 }

@@ -8,6 +8,8 @@ pub const VERSION: u32 = 7;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
+/// If this variable is set, a guest under KVM gets huge pages once it works.
+pub const LATE_HUGE_PAGES_VARIABLE: &str = "FP_LATE_HUGE_PAGES";
 /// The unit in which guests report free memory, pages.
 pub const BLOCK_PAGES: u32 = 512;
 /// The most descriptors that one request can carry (`SCM_MAX_FD`).

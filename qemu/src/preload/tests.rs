@@ -54,7 +54,7 @@ fn analyze_and_test(sources: &[&str]) {
 
 #[test]
 fn the_library_maps_seals_and_frees_memory() {
-    analyze_and_test(&["guest_memory.c", "kvm_clocks.c", "loans.c"]);
+    analyze_and_test(&["guest_memory.c", "huge_pages.c", "kvm_clocks.c", "loans.c"]);
 }
 
 #[test]

@@ -24,6 +24,7 @@ mod gateway;
 mod halts;
 mod history;
 mod hostile;
+mod huge_pages;
 mod identity;
 mod initrd;
 mod layered_archives;

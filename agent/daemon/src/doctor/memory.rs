@@ -181,18 +181,17 @@ fn short(node: &Node) -> HostCheck {
     }
 }
 
-/// Only booted guests use huge pages. Forks never do.
 fn huge_pages() -> HostCheck {
     let name = "huge-pages";
     match std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled") {
         Ok(text) if text.contains("[never]") => warning(
             name,
-            "transparent huge pages are off: booted guests run slower".to_owned(),
+            "transparent huge pages are off: guests run slower".to_owned(),
             "write madvise to /sys/kernel/mm/transparent_hugepage/enabled",
         ),
         Ok(_) => ok(
             name,
-            "booted guests may use transparent huge pages; forks do not, which saves memory"
+            "booted guests use transparent huge pages, and under KVM so do forks once they work"
                 .to_owned(),
         ),
         Err(error) => warning(
