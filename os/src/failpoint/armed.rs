@@ -1,10 +1,12 @@
 //! Failpoints in test builds.
 
-use std::{env, fs, io, path::PathBuf, process::abort, sync::OnceLock};
+use std::{
+    env, fs, io, path::PathBuf, process::abort, sync::OnceLock, thread::sleep, time::Duration,
+};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-use super::{END, FULL, KILL, REACHED, STOP, UNDISTURBED, VARIABLE};
+use super::{END, FULL, KILL, REACHED, SLOW, STOP, UNDISTURBED, VARIABLE};
 
 /// Marks a step of the agent. A test can kill the agent here.
 pub fn reached(name: &'static str) {
@@ -22,6 +24,13 @@ pub fn write(name: &'static str) -> io::Result<()> {
         return Err(io::Error::from_raw_os_error(libc::ENOSPC));
     }
     Ok(())
+}
+
+/// Marks a step that is repeated many times. A test can make it slow.
+pub fn delay(name: &'static str) {
+    if take(name).is_some_and(|action| action == SLOW) {
+        sleep(Duration::from_millis(10));
+    }
 }
 
 /// True while a test has neither stopped an agent nor armed a failpoint. A silent node is then only slow.
@@ -75,8 +84,8 @@ fn take(name: &str) -> Option<String> {
     }
     let reached = file.with_extension(REACHED);
     let noted = match action {
-        // Keeps the file, since a full disk stays full.
-        FULL => fs::copy(file, reached).map(drop),
+        // Keeps the file, since a full disk stays full, and a slow step slow.
+        FULL | SLOW => fs::copy(file, reached).map(drop),
         _ => fs::rename(file, reached),
     };
     noted.ok()?;

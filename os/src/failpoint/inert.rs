@@ -21,3 +21,6 @@ pub fn write(_name: &'static str) -> io::Result<()> {
 pub fn is_undisturbed() -> bool {
     false
 }
+
+/// Does nothing in this build.
+pub fn delay(_name: &'static str) {}

@@ -1,5 +1,5 @@
 //! Failpoints: named steps at which a test can cause a failure. It can kill the agent (as `kill -9` does), stop or kill
-//! a QEMU process, or make a write fail because the disk is full.
+//! a QEMU process, make a write fail because the disk is full, or make a step slow.
 //!
 //! Failpoints exist only in builds with the feature `failpoints` and debug assertions. In release builds they are empty
 //! functions, even with the feature. The calls in the source code are the list of failpoints:
@@ -7,7 +7,7 @@
 //!
 //! The environment variable [`VARIABLE`] names a file. A test arms a failpoint by writing `NAME ACTION` into that file,
 //! also while the agent runs. The action happens once; then the file is renamed to the extension `.reached`. So an
-//! agent that was killed restarts without an armed failpoint. The action `full` is different: it stays armed until the
+//! agent that was killed restarts without an armed failpoint. The actions `full` and `slow` stay armed until the
 //! file is removed, and the `.reached` file is a copy.
 
 #[cfg(all(feature = "failpoints", debug_assertions))]
@@ -16,9 +16,9 @@ mod armed;
 mod inert;
 
 #[cfg(all(feature = "failpoints", debug_assertions))]
-pub use self::armed::{is_undisturbed, reached, reached_by, write};
+pub use self::armed::{delay, is_undisturbed, reached, reached_by, write};
 #[cfg(not(all(feature = "failpoints", debug_assertions)))]
-pub use self::inert::{is_undisturbed, reached, reached_by, write};
+pub use self::inert::{delay, is_undisturbed, reached, reached_by, write};
 
 /// Environment variable that names the file which arms a failpoint.
 pub const VARIABLE: &str = "FPAGENT_FAILPOINT";
@@ -34,3 +34,5 @@ pub const STOP: &str = "stop";
 pub const END: &str = "end";
 /// Action: makes the write fail because the disk is full.
 pub const FULL: &str = "full";
+/// Action: makes each step take 10 ms longer.
+pub const SLOW: &str = "slow";

@@ -3,15 +3,11 @@
 //! The limits belong to the devices, not to block nodes. So they stay when layers are switched, do not slow merges
 //! down, and are in no stream. `stop` completes waiting requests at once, and QEMU delays later ones to make up for it.
 
-use super::{errors::MachineError, instance::Instance};
+use super::{
+    errors::MachineError,
+    instance::{DiskRates, Instance},
+};
 use crate::{hardware::Device, layer_disk, qmp::BlockSetIoThrottle, spec::ROOT_DISK};
-
-/// Limits a second, for reads and writes of all disks together. 0 means no limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DiskRates {
-    pub operations: u64,
-    pub bytes: u64,
-}
 
 pub(super) async fn set(vm: &Instance, rates: DiskRates) -> Result<(), MachineError> {
     let has_root = vm.has_device(Device::Disk) && !vm.record.layers.is_empty();

@@ -60,6 +60,13 @@ pub enum GuestState {
     Broken(String),
 }
 
+/// Limits a second, for reads and writes of all disks together. 0 means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskRates {
+    pub operations: u64,
+    pub bytes: u64,
+}
+
 /// Connections to a QEMU process.
 pub(super) struct Connections {
     pub console: Console,
@@ -107,6 +114,8 @@ pub(super) struct Instance {
     pub has_starter: bool,
     /// The kvmclock of the stream that this agent has loaded, until the process becomes the VM.
     pub loaded_clock: Option<u64>,
+    /// The limits of the disks. `None` if an earlier agent has set them, or a change has failed.
+    pub disk_rates: Option<DiskRates>,
     /// The grant of a guest with maxima, if this agent knows it.
     pub grant: Option<Grant>,
     /// Optional features of the QEMU binary. All off for a process that an earlier agent started: only new processes
@@ -140,6 +149,7 @@ impl Instance {
             was_killed: false,
             has_starter: false,
             loaded_clock: None,
+            disk_rates: None,
             grant: None,
             supports: Supports::default(),
         }

@@ -72,11 +72,10 @@ use crate::{
 };
 
 pub use self::{
-    disk_rates::DiskRates,
     end::{Ending, kill_unclaimed},
     engine::Engine,
     errors::{LoadProblem, MachineError, NotReady},
-    instance::{GuestState, refused_calls},
+    instance::{DiskRates, GuestState, refused_calls},
     launch::{Launch, StartPriority},
     rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
@@ -91,8 +90,6 @@ pub struct Machine {
     capturer: Capturer,
     merger: Merger,
     layer_files: LayerFiles,
-    /// `None` if an earlier agent has set them, or a change has failed.
-    disk_rates: Option<DiskRates>,
     /// Whether the guest's kernel is known to have started, or needs nothing from QEMU to start.
     kernel_ran: bool,
 }
@@ -126,7 +123,6 @@ impl Machine {
             capturer: Capturer::new(&vm, &launch.start),
             merger: Merger::default(),
             layer_files: LayerFiles::new(Some(LayerDisk::default())),
-            disk_rates: Some(DiskRates::default()),
             kernel_ran: !matches!(launch.start, Start::Boot { .. }),
             vm,
         })
@@ -153,7 +149,6 @@ impl Machine {
             capturer: Capturer::adopt(&vm),
             merger: Merger::adopt(&mut vm).await?,
             layer_files: LayerFiles::new(None),
-            disk_rates: None,
             // A snapshot is only created when the kernel runs.
             kernel_ran: vm.record.base.is_some(),
             vm,
@@ -472,10 +467,10 @@ impl Machine {
 
     /// Limits the rates of all disks together. Asks nothing of QEMU if the limits are unchanged.
     pub async fn limit_disks(&mut self, rates: DiskRates) -> Result<(), MachineError> {
-        if self.disk_rates.take() != Some(rates) {
+        if self.vm.disk_rates.take() != Some(rates) {
             disk_rates::set(&self.vm, rates).await?;
         }
-        self.disk_rates = Some(rates);
+        self.vm.disk_rates = Some(rates);
         Ok(())
     }
 

@@ -22,7 +22,7 @@ use super::{
     engine::Engine,
     errors::{MachineError, in_thread, system},
     initrd,
-    instance::{Connections, Instance, log_tail},
+    instance::{Connections, DiskRates, Instance, log_tail},
     launch::{Launch, StartPriority},
     load::{Loader, map_ahead},
     seed, size,
@@ -98,6 +98,7 @@ pub(super) async fn launch(
             let mut vm = Instance::new(engine, dir, record, process, connections, cgroup);
             vm.raised_priority = raised_priority;
             vm.resident = resident;
+            vm.disk_rates = Some(DiskRates::default());
             vm.supports = program.supports;
             size::weigh_at_start(&vm, launch);
             Ok((vm, Loader::new(mapped)))

@@ -12,6 +12,7 @@ mod keep;
 mod machines;
 mod map;
 mod memory_layers;
+mod outrunning;
 mod paging;
 mod queue;
 mod ready;

@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 
 use super::{
     breaks::Breaks,
-    draft::PageReader,
     errors::{CaptureError, memory, write},
-    prepared::Prepared,
+    page_copy::PageReader,
+    prepared::{MAX_HELD_PAGES, Prepared, Round},
     seal::MemoryPlan,
     tasks::blocking,
 };
@@ -19,7 +19,7 @@ use crate::{
 
 /// The guest is paused when at most this many pages are left. Copying them takes a millisecond.
 const FEW_PAGES: usize = 512;
-/// Maximum number of copy rounds. After that the guest is paused, no matter how many pages are left.
+/// Maximum number of short rounds in one step.
 const MAX_ROUNDS: u32 = 8;
 
 /// Steps of copying memory. [`Copier`] has a function for each.
@@ -73,26 +73,45 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Second step, while the guest runs, immediately before the pause: copies newly written pages until few are left.
+    /// Second step, while the guest runs: copies newly written pages until few are left. Ends after a long round, with
+    /// what the guest has written meanwhile in [`Prepared::unread`], because the guest may have to be slowed down.
     fn catch_up(&mut self) -> Result<(), CaptureError> {
         let mut before = usize::MAX;
         for _ in 0..MAX_ROUNDS {
-            let changes = self
-                .guest
-                .scan()
-                .map_err(memory("scan the guest's memory"))?;
-            let changes = std::mem::take(&mut self.prepared.unread).then(changes);
-            let count = page_count(&changes.written);
-            let copied = self.store(changes, self.guest.is_merged())?;
-            self.count_round(copied);
-
-            // The guest may write as fast as its memory is copied, or the pages may stay marked.
-            if count <= FEW_PAGES || count >= before {
+            let round = self.copy_round()?;
+            self.prepared.last_round = round;
+            if round.is_long() {
+                self.prepared.unread = self
+                    .guest
+                    .scan()
+                    .map_err(memory("scan the guest's memory"))?;
                 break;
             }
-            before = count;
+
+            // The guest may write as fast as its memory is copied, or the pages may stay marked.
+            if round.pages <= FEW_PAGES || round.pages >= before {
+                break;
+            }
+            before = round.pages;
         }
         Ok(())
+    }
+
+    fn copy_round(&mut self) -> Result<Round, CaptureError> {
+        let changes = self
+            .guest
+            .scan()
+            .map_err(memory("scan the guest's memory"))?;
+        let changes = std::mem::take(&mut self.prepared.unread).then(changes);
+        let pages = page_count(&changes.written);
+
+        let begun = Instant::now();
+        let copied = self.store(changes, self.guest.is_merged())?;
+        self.count_round(copied);
+        Ok(Round {
+            pages,
+            took: begun.elapsed(),
+        })
     }
 
     /// Last step, during the pause: reads the remaining pages.
@@ -111,15 +130,18 @@ impl Copier<'_> {
             .guest
             .scan_paused()
             .map_err(memory("scan the guest's memory"))?;
+        let changes = std::mem::take(&mut self.prepared.unread).then(changes);
         self.prepared.report.scan = begun.elapsed();
 
         let begun = Instant::now();
-        if self.prepared.report.live {
+        if !self.prepared.report.live {
+            self.prepared.report.paused_bytes = self.store_delta()?;
+        } else if page_count(&changes.written) > MAX_HELD_PAGES {
+            self.prepared.report.paused_bytes = self.store(changes, self.guest.is_merged())?;
+        } else {
             let held = self.prepared.draft.hold(self.guest, &changes);
             self.prepared.report.paused_bytes = held.map_err(memory("read the guest's memory"))?;
             self.prepared.unsifted = changes.written;
-        } else {
-            self.prepared.report.paused_bytes = self.store_delta()?;
         }
         self.prepared.report.copy = begun.elapsed();
         Ok(())

@@ -6,7 +6,7 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 use os::{PAGE, failpoint};
 
 use super::{
-    breaks::Breaks,
+    page_copy::{PageReader, copy_pages},
     plan::{self, ALLOWANCE},
 };
 use crate::{
@@ -360,59 +360,6 @@ impl Draft {
 struct Compared {
     equal: Vec<Range<u32>>,
     different: Vec<Range<u32>>,
-}
-
-/// Where the content of the guest's pages is read.
-#[derive(Clone, Copy)]
-pub(super) enum PageReader<'a> {
-    Guest(&'a Memory),
-    /// A guest that needs a processor during a long copy.
-    Running(&'a Memory, &'a Breaks),
-    /// Copies from the instant of the capture, for a guest that has continued.
-    Held(&'a Pages),
-}
-
-impl PageReader<'_> {
-    /// Fills a buffer with the guest's memory from a page on.
-    fn read(self, first: u32, content: &mut [u8]) -> io::Result<()> {
-        match self {
-            Self::Guest(guest) => guest.read(first, content),
-            Self::Running(guest, breaks) => {
-                breaks.take_if_due()?;
-                guest.read(first, content)
-            }
-            Self::Held(pages) => pages.read(first, content),
-        }
-    }
-}
-
-/// Copies ranges of the guest to places in a file. Returns the number of bytes written. If the places are holes, pages
-/// of zeros are skipped.
-pub(super) fn copy_pages(
-    from: PageReader<'_>,
-    file: &File,
-    placed: &[(Range<u32>, u32)],
-    is_hole: bool,
-) -> io::Result<u64> {
-    let mut buffer = Vec::new();
-    let mut written = 0;
-    for (run, place) in placed {
-        for chunk in split(std::slice::from_ref(run), CHUNK_PAGES) {
-            let length = chunk.len() * PAGE;
-            let place = place + (chunk.start - run.start);
-            if buffer.len() < length {
-                buffer = vec![0; length];
-            }
-            let content = &mut buffer[..length];
-            from.read(chunk.start, content)?;
-            written += if is_hole {
-                sparse::fill(file, content, place)?
-            } else {
-                sparse::write(file, content, sparse::bytes(place)).map(|()| length as u64)?
-            };
-        }
-    }
-    Ok(written)
 }
 
 /// Chooses the holes of a base that become extents of zeros. These are anonymous memory in a process, which needs no

@@ -15,9 +15,10 @@ use tokio::{
 };
 
 use super::{
-    draft::{FLAT_STREAM_PAGES, PageReader, copy_pages, large_holes},
+    draft::{FLAT_STREAM_PAGES, large_holes},
     errors::{CaptureError, memory, write},
     guest_memory::GuestMemory,
+    page_copy::{PageReader, copy_pages},
     tasks::blocking,
 };
 use crate::{

@@ -1,7 +1,8 @@
 //! Captures a running machine: memory, devices and disk at one instant, with a pause of a few milliseconds.
 //!
 //! 1. `prepare`, while the guest runs: opens the next overlay, flushes the disk, and copies memory. Pages that the
-//!    guest writes meanwhile are copied again until few are left.
+//!    guest writes meanwhile are copied again until few are left. A guest that outruns the copy is slowed down
+//!    (`throttle`).
 //! 2. `pause`: stops the guest, switches the disk to the new overlay, saves the devices, reads the pages written since
 //!    the last round, and lets the guest continue.
 //! 3. `snapshot`: writes the stream.
@@ -17,6 +18,7 @@ mod errors;
 mod free;
 mod guest_memory;
 mod overlay;
+mod page_copy;
 mod page_out;
 mod pause;
 mod plan;
@@ -28,6 +30,7 @@ mod seal;
 mod share;
 mod snapshot;
 mod tasks;
+mod throttle;
 mod together;
 
 use tokio::time::sleep_until;
@@ -39,6 +42,7 @@ use self::{
     pause::Pause,
     prepared::Prepared,
     share::Sharing,
+    throttle::Throttle,
     together::{Stage, wait_for_others},
 };
 use super::{chain::DiskChain, engine::Engine, errors::NotReady, instance::Instance};
@@ -126,7 +130,14 @@ impl Capturer {
             resumes: is_running && request.after_capture == AfterCapture::Resume,
         };
 
-        let captured = self.complete(vm, disk, prepared, pause).await;
+        let mut throttle = Throttle::default();
+        let captured = self
+            .complete(vm, disk, prepared, pause, &mut throttle)
+            .await;
+        if let Err(error) = throttle.release(vm).await {
+            tracing::warn!(%error, "a VM's disks stay slow after its capture");
+        }
+
         if captured.is_err() {
             snapshot::discard(vm, &request.stream);
             // The disk may have switched to the new overlay.
@@ -142,9 +153,11 @@ impl Capturer {
         disk: &mut DiskChain,
         prepared: Prepared,
         pause: Pause,
+        throttle: &mut Throttle,
     ) -> Result<Captured, CaptureError> {
-        let (prepared, port) = prepare::catch_up(vm, &self.memory, prepared).await?;
-        wait_for_others(pause.ticket.as_ref(), Stage::Ready).await?;
+        let ticket = pause.ticket.as_ref();
+        let (prepared, port) =
+            prepare::catch_up_with_group(vm, &self.memory, prepared, throttle, ticket).await?;
 
         let state = pause.run(vm, disk, &self.memory, prepared, port).await?;
 

@@ -10,10 +10,10 @@ use os::failpoint;
 use tokio::time::Instant;
 
 use super::{
-    draft::{PageReader, copy_pages},
     errors::{CaptureError, memory},
     free::Freeing,
     guest_memory::{GuestMemory, while_paused},
+    page_copy::{PageReader, copy_pages},
 };
 use crate::{
     host,

@@ -1,10 +1,10 @@
 //! The part of a capture before the pause: opens the disk's next overlay, flushes the disk, and copies memory while the
 //! guest runs.
 
-use std::{fs::File, os::unix::fs::fchown, sync::atomic::Ordering};
+use std::{fs::File, os::unix::fs::fchown, pin::pin, sync::atomic::Ordering};
 
 use os::failpoint;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
     copier::{Step, copy},
@@ -12,10 +12,12 @@ use super::{
     errors::{CaptureError, write},
     guest_memory::GuestMemory,
     overlay,
-    prepared::Prepared,
+    prepared::{LONGEST_COPY, Prepared, Round},
     report::Report,
     request::Mode,
     seal::{self, MemoryPlan},
+    throttle::Throttle,
+    together::{Stage, Ticket, wait_for_others},
 };
 use crate::{
     hardware::Device,
@@ -25,6 +27,7 @@ use crate::{
     memory::Changes,
     memory_map::MemoryMap,
     names::{BaseName, LayerName, StreamName},
+    page_set::page_count,
     port::PortHold,
 };
 
@@ -55,6 +58,7 @@ pub(super) async fn begin(
         plan,
         unread: Changes::default(),
         unsifted: Vec::new(),
+        last_round: Round::default(),
         report: Report {
             live: is_tracked && mode != Mode::Paused,
             ..Report::default()
@@ -71,29 +75,68 @@ pub(super) async fn begin(
     Ok(prepared)
 }
 
-/// Flushes and copies what the guest has written since [`begin`], immediately before the pause. Also returns the hold
-/// on the guest's port, which must last until memory and devices are read.
-pub(super) async fn catch_up(
-    vm: &Instance,
+/// Does the work immediately before the pause, and repeats it until the other machines of a joint capture are ready.
+/// Also returns the hold on the guest's port, which must last until memory and devices are read.
+pub(super) async fn catch_up_with_group(
+    vm: &mut Instance,
     guest: &GuestMemory,
     mut prepared: Prepared,
+    throttle: &mut Throttle,
+    ticket: Option<&Ticket>,
+) -> Result<(Prepared, Option<PortHold>), CaptureError> {
+    lend_files_for_pause(vm).await?;
+
+    let mut others = pin!(wait_for_others(ticket, Stage::Ready));
+    loop {
+        let port;
+        (prepared, port) = catch_up(vm, guest, prepared, throttle).await?;
+        if let Ok(arrived) = timeout(LONGEST_COPY, &mut others).await {
+            return arrived.map(|()| (prepared, port));
+        }
+    }
+}
+
+/// Flushes and copies what the guest has written, until little is left for the pause.
+async fn catch_up(
+    vm: &mut Instance,
+    guest: &GuestMemory,
+    mut prepared: Prepared,
+    throttle: &mut Throttle,
 ) -> Result<(Prepared, Option<PortHold>), CaptureError> {
     let begun = Instant::now();
-    lend_files_for_pause(vm).await?;
-    if prepared.copies_ahead() {
-        prepared.unread = guest.remove_many_marks(vm).await?;
+    loop {
+        if prepared.copies_ahead() {
+            prepared.unread = prepared.unread.then(guest.remove_many_marks(vm).await?);
+        }
+
+        let (flushed, port) = tokio::join!(flush(vm, throttle), vm.hold_port());
+        flushed?;
+        let port = port?;
+
+        if prepared.copies_ahead() {
+            let copying = copy(guest.opened()?, prepared, Step::CatchUp);
+            prepared = throttle.during(vm, copying).await??;
+        }
+
+        let round = prepared.last_round;
+        if !round.is_long()
+            || !throttle.note_long_round(round.pages, page_count(&prepared.unread.written))
+        {
+            prepared.report.ahead += begun.elapsed();
+            prepared.report.was_throttled = throttle.is_active();
+            return Ok((prepared, port));
+        }
     }
+}
 
-    let (flushed, port) = tokio::join!(overlay::flush(vm), vm.hold_port());
-    flushed?;
-    let port = port?;
-
-    if prepared.copies_ahead() {
-        prepared = copy(guest.opened()?, prepared, Step::CatchUp).await?;
+/// Flushes the disk so that little is left to flush in the pause.
+async fn flush(vm: &Instance, throttle: &mut Throttle) -> Result<(), CaptureError> {
+    let begun = Instant::now();
+    overlay::flush(vm).await?;
+    if throttle.note_flush(vm, begun.elapsed()).await? {
+        overlay::flush(vm).await?;
     }
-
-    prepared.report.ahead += begun.elapsed();
-    Ok((prepared, port))
+    Ok(())
 }
 
 /// Creates the file for the state of the devices. Lends it to QEMU, and also the writable layer, which QEMU opens again

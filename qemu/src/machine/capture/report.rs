@@ -38,14 +38,23 @@ pub struct Report {
     pub new_base: bool,
     /// Whether memory was copied while the guest ran.
     pub live: bool,
+    /// Whether the guest was slowed down before the pause.
+    pub was_throttled: bool,
     /// Reason why the pause was too long; empty if it was not.
     pub note: String,
 }
 
-/// Returns the reason why the pause was longer than expected. Returns an empty text if it was not.
+/// Returns why the guest was held up for longer than expected. Returns an empty text if it was not.
 pub(super) fn explain(report: &Report) -> String {
     const LONG: Duration = Duration::from_millis(12);
     let longest = report.pause.max(report.agent_pause);
+    if report.was_throttled {
+        return format!(
+            "the guest writes faster than its memory can be copied: it was slowed down, and {} MiB were left after {} rounds",
+            report.paused_bytes >> 20,
+            report.rounds
+        );
+    }
     if longest <= LONG {
         return String::new();
     }

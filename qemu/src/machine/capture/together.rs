@@ -28,8 +28,7 @@ impl Stage {
     /// Time limit for the other machines to reach the stage. During the last stage the guest is paused.
     fn timeout(self) -> Duration {
         match self {
-            Self::Prepared => Duration::from_secs(60),
-            Self::Ready => Duration::from_secs(10),
+            Self::Prepared | Self::Ready => Duration::from_secs(60),
             Self::Captured => Duration::from_secs(5),
         }
     }
