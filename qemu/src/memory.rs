@@ -214,6 +214,12 @@ impl Memory {
     /// written pages are protected again. With [`Tracking::Marks`], every call returns all pages that were written
     /// since [`Self::scan_paused`]; without tracking, all private pages.
     pub fn scan(&mut self) -> io::Result<Changes> {
+        let all = 0..(self.main.block.used / PAGE as u64) as u32;
+        self.scan_within(&[all])
+    }
+
+    /// Like [`Self::scan`], but may leave written pages outside the ascending `runs` to a later scan.
+    pub fn scan_within(&mut self, runs: &[Range<u32>]) -> io::Result<Changes> {
         // An error may lose results, so the delta is put back only at the end.
         let known = self.delta.take();
         self.is_guessed |= known.is_none();
@@ -239,9 +245,7 @@ impl Memory {
         }
 
         let mut written = match self.tracking {
-            Some(Tracking::Protection) => {
-                page_scan::written_then_protect(&self.pagemap, self.range())?
-            }
+            Some(Tracking::Protection) => self.written_then_protect(runs)?,
             Some(Tracking::Marks) => self.marked()?,
             None => self.own_pages()?,
         };
@@ -264,6 +268,18 @@ impl Memory {
         let changes = Changes { freed, written };
         self.delta.insert(known.unwrap_or_default()).add(&changes);
         Ok(changes)
+    }
+
+    fn written_then_protect(&self, runs: &[Range<u32>]) -> io::Result<Vec<Range<u32>>> {
+        let mut written = Vec::new();
+        for run in runs {
+            let range = self.address(run.start)..self.address(run.end);
+            written.extend(shifted(
+                page_scan::written_then_protect(&self.pagemap, range)?,
+                run.start,
+            ));
+        }
+        Ok(written)
     }
 
     /// Like [`Self::scan`], for a paused guest. Removes the marks of written pages if there are many.

@@ -136,11 +136,24 @@ const NEAR: u64 = 32 * PAGE as u64;
 /// whether its pages were written or not. The guest then faults on each of these pages again (fs/proc/task_mmu.c,
 /// `do_pagemap_scan`: its notifier covers the whole range).
 fn candidates(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
-    let question = if *WRITTEN_ALONE_IS_EXACT {
-        WRITTEN_ALONE
-    } else {
-        WRITTEN_AND_THERE
-    };
+    if !*WRITTEN_ALONE_IS_EXACT {
+        return nearby_parts(&WRITTEN_AND_THERE, pagemap, range);
+    }
+
+    // The fast request also reports empty entries, and a fork has them between all of its pages.
+    let mut parts = Vec::new();
+    for rough in nearby_parts(&WRITTEN_ALONE, pagemap, range)? {
+        parts.extend(nearby_parts(&WRITTEN_AND_THERE, pagemap, rough)?);
+    }
+    Ok(parts)
+}
+
+/// Returns the answer to `question`, in which parts that are [`NEAR`] each other are joined.
+fn nearby_parts(
+    question: &Request,
+    pagemap: &File,
+    range: Range<u64>,
+) -> io::Result<Vec<Range<u64>>> {
     let mut parts: Vec<Range<u64>> = Vec::new();
     question.walk(pagemap, range, |row| match parts.last_mut() {
         Some(last) if row.start - last.end <= NEAR => last.end = row.end,

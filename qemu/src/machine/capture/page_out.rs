@@ -161,7 +161,7 @@ async fn replace_blocks(
         let mut guest = guest.lock();
         guest.add_paged_out(&blocks);
         // New mappings forget which pages were written, so the next capture must learn it now.
-        guest.scan()?;
+        guest.scan_within(&blocks)?;
 
         let places: Vec<_> = blocks.iter().map(|run| (run.clone(), run.start)).collect();
         copy_pages(PageReader::Guest(&guest), &file, &places, false)?;
