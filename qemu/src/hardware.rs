@@ -123,6 +123,15 @@ impl MachineType {
         }
     }
 
+    /// QEMU's names of the devices that every machine of this type gets beside `devices`.
+    pub(crate) fn drivers(&self, devices: &[Device]) -> &'static [&'static str] {
+        match self {
+            Self::Microvm => &["pvpanic"],
+            Self::Q35(_) if devices.contains(&Device::IsaPanic) => &["pcie-root-port"],
+            Self::Q35(_) => &["pcie-root-port", "pvpanic-pci"],
+        }
+    }
+
     /// Suffix of the virtio device drivers for this machine's bus.
     pub(crate) fn virtio_bus(&self) -> &'static str {
         match self {
@@ -182,6 +191,8 @@ pub enum Device {
     /// The same with only 1 MiB, in VMs that earlier agents have booted. GRUB hangs when it starts `gfxterm` on it.
     #[serde(rename = "display")]
     SmallDisplay,
+    /// A `q35` reports panics through the ISA bus instead of PCI. Red Hat's QEMU has only that device.
+    IsaPanic,
 }
 
 /// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU
@@ -209,6 +220,7 @@ impl Device {
             Self::MemorySlots,
             Self::Display,
             Self::SmallDisplay,
+            Self::IsaPanic,
         ];
         all.into_iter().find(|device| device.name() == name)
     }
@@ -233,6 +245,25 @@ impl Device {
             Self::MemorySlots => "memory-slots",
             Self::Display => "vga-16m",
             Self::SmallDisplay => "vga",
+            Self::IsaPanic => "pvpanic-isa",
+        }
+    }
+
+    /// QEMU's names of the devices that [`crate::spec`] adds for this one.
+    pub(crate) fn drivers(self, machine: &MachineType) -> Vec<String> {
+        let virtio = |kind: &str| format!("virtio-{kind}-{}", machine.virtio_bus());
+        match self {
+            Self::Disk | Self::LayerDisk => vec![virtio("blk")],
+            Self::Rng => vec![virtio("rng")],
+            Self::Port | Self::QemuPort | Self::VolumePort => {
+                vec![virtio("serial"), "virtserialport".to_owned()]
+            }
+            Self::Network | Self::GroupNetwork => vec![virtio("net")],
+            Self::Balloon => vec![virtio("balloon")],
+            Self::Generation => vec!["vmgenid".to_owned()],
+            Self::Display | Self::SmallDisplay => vec!["VGA".to_owned()],
+            Self::IsaPanic => vec!["pvpanic".to_owned()],
+            Self::FewPorts | Self::MemorySlots | Self::Pit | Self::Rtc | Self::Uefi => Vec::new(),
         }
     }
 }

@@ -19,6 +19,11 @@ use parking_lot::Mutex;
 use self::examine::examine;
 pub use self::features::{OLDEST_QEMU, Program, QemuProblem, Wanted};
 
+/// The name of the binary in most distributions.
+pub const USUAL_NAME: &str = "qemu-system-x86_64";
+/// Where RHEL and its relatives have it instead.
+const RED_HAT_PATH: &str = "/usr/libexec/qemu-kvm";
+
 /// The QEMU binary with a given name. The file can be replaced while the agent runs.
 #[derive(Debug)]
 pub struct Qemu {
@@ -103,6 +108,7 @@ fn find(name: &Path) -> Option<PathBuf> {
 
     env::split_paths(&path)
         .map(|folder| folder.join(name))
+        .chain((name == Path::new(USUAL_NAME)).then(|| RED_HAT_PATH.into()))
         .find(|file| is_program(file))
         .and_then(|file| std::path::absolute(file).ok())
 }
@@ -114,26 +120,43 @@ fn is_program(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hardware::MachineType;
-    use crate::program::features::Supports;
+    use crate::hardware::{Device, MachineType};
+
+    /// This host's QEMU without some machine types and devices.
+    fn without(names: &[&str]) -> Program {
+        let mut program = Program::clone(&Qemu::new(USUAL_NAME).program().unwrap());
+        for name in names {
+            assert!(
+                program.machines.remove(*name) || program.devices.remove(*name),
+                "{name}"
+            );
+        }
+        program
+    }
 
     #[test]
-    fn without_a_microvm_type_all_vms_use_q35() {
-        let program = |names: &[&str]| Program {
-            path: "/q".into(),
-            version: "9.1.0".into(),
-            machines: names.iter().map(|name| (*name).to_owned()).collect(),
-            q35: MachineType::Q35("pc-q35-9.1".into()),
-            supports: Supports::default(),
-            firmware_folders: Vec::new(),
-            emulation_module: None,
-        };
-        let all = program(&["microvm", "pc-q35-9.1"]);
-        assert_eq!(all.machine(Wanted::Microvm), MachineType::Microvm);
-        assert_eq!(all.machine(Wanted::Q35).name(), "pc-q35-9.1");
-        let without = program(&["pc-q35-9.1"]);
-        assert_eq!(without.machine(Wanted::Microvm).name(), "pc-q35-9.1");
-        assert!(!without.has(&MachineType::Microvm));
+    fn without_a_microvm_or_its_devices_all_vms_use_q35() {
+        assert_eq!(without(&[]).machine(Wanted::Microvm), MachineType::Microvm);
+        for name in ["microvm", "virtio-blk-device", "pvpanic"] {
+            let program = without(&[name]);
+            assert_eq!(program.machine(Wanted::Microvm), program.q35, "{name}");
+            assert_eq!(program.missing_essential(), None);
+        }
+    }
+
+    #[test]
+    fn a_missing_device_is_replaced_or_named() {
+        let red_hat = without(&["microvm", "pvpanic-pci"]);
+        assert_eq!(red_hat.substitute(&red_hat.q35), Some(Device::IsaPanic));
+        assert_eq!(red_hat.missing_essential(), None);
+        assert_eq!(
+            red_hat.missing_driver(&red_hat.q35, &[]).as_deref(),
+            Some("pvpanic-pci")
+        );
+
+        let missing = |names| without(names).missing_essential().unwrap();
+        assert_eq!(missing(&["pvpanic-pci", "pvpanic"]), "pvpanic");
+        assert_eq!(missing(&["virtio-net-pci"]), "virtio-net-pci");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    hardware::{Accelerator, Device, Hardware, MachineType, UEFI_FIRMWARE},
+    hardware::{Accelerator, Device, Hardware, UEFI_FIRMWARE},
     layer_disk,
 };
 
@@ -313,11 +313,12 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
 
     // Lets the guest report a kernel panic. Without this device a panic looks like a reset or like a hanging guest. The
     // device has no state in a stream.
-    devices.push(match &hardware.machine {
-        MachineType::Q35(_) => json!({"driver": "pvpanic-pci", "id": "panic", "addr": "2.0"}),
-        // This device is on the ISA bus, and the guest finds it through ACPI. A `microvm` has both.
-        MachineType::Microvm => json!({"driver": "pvpanic", "id": "panic"}),
-    });
+    if hardware.machine.has_pci() && !hardware.devices.contains(&Device::IsaPanic) {
+        devices.push(json!({"driver": "pvpanic-pci", "id": "panic", "addr": "2.0"}));
+    } else {
+        // The guest finds this device through ACPI.
+        devices.push(json!({"driver": "pvpanic", "id": "panic"}));
+    }
 
     for device in &hardware.devices {
         match device {
@@ -344,7 +345,12 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
                 devices.push(json!({"driver": "vmgenid", "id": "generation", "guid": "auto"}));
             }
             // These are properties of the machine or of another device, not `-device` options.
-            Device::FewPorts | Device::MemorySlots | Device::Pit | Device::Rtc | Device::Uefi => {}
+            Device::FewPorts
+            | Device::IsaPanic
+            | Device::MemorySlots
+            | Device::Pit
+            | Device::Rtc
+            | Device::Uefi => {}
         }
     }
 

@@ -35,3 +35,22 @@ pub fn install_newer(qemu: &Path) -> anyhow::Result<()> {
         fs::set_permissions(new, fs::Permissions::from_mode(0o755))
     })
 }
+
+/// Installs a copy of the real QEMU at `qemu` that lacks some devices and machine types. They get other names.
+pub fn install_without(qemu: &Path, names: &[&str]) -> anyhow::Result<()> {
+    let mut program = fs::read(installed()?)?;
+    for name in names {
+        let text = [name.as_bytes(), b"\0"].concat();
+        let places: Vec<usize> = (0..program.len())
+            .filter(|at| program[*at] == text[0] && program[*at..].starts_with(&text))
+            .collect();
+        anyhow::ensure!(!places.is_empty(), "QEMU has no {name}");
+        for at in places {
+            program[at] = b'x';
+        }
+    }
+    replace(qemu, |new| {
+        fs::write(new, program)?;
+        fs::set_permissions(new, fs::Permissions::from_mode(0o755))
+    })
+}

@@ -75,7 +75,9 @@ impl Rescue {
 
         // A microvm needs its timers to boot.
         let mut devices = launch.hardware.devices.clone();
-        devices.retain(|device| [Device::Disk, Device::Pit, Device::Rtc].contains(device));
+        devices.retain(|device| {
+            [Device::Disk, Device::IsaPanic, Device::Pit, Device::Rtc].contains(device)
+        });
         let launch = Launch {
             start: Start::Boot {
                 kernel: kernel.display().to_string(),

@@ -122,7 +122,7 @@ fn trial_engine(node: &Engine, program: &Program, folder: PathBuf) -> io::Result
 }
 
 fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Launch {
-    let hardware = Hardware {
+    let mut hardware = Hardware {
         machine: program.machine(Wanted::Q35),
         accelerator,
         cpu_model: accelerator.best_cpu().to_owned(),
@@ -139,6 +139,12 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
             Device::Display,
         ],
     };
+    hardware
+        .devices
+        .retain(|device| program.has_device(&hardware.machine, *device));
+    hardware
+        .devices
+        .extend(program.substitute(&hardware.machine));
 
     Launch {
         vm: VmName(PARENT.to_owned()),

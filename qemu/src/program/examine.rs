@@ -26,11 +26,12 @@ const NEWEST_WITH_EARLY_TYPES: (u32, u32) = (10, 0);
 const COMMANDS: &str = r#"{"execute":"qmp_capabilities"}
 {"execute":"query-qmp-schema"}
 {"execute":"query-machines"}
+{"execute":"qom-list-types","arguments":{"implements":"device"}}
 "#;
 
 /// Number of lines that QEMU prints: a greeting and one answer for each command. After these lines QEMU is killed. A
 /// `quit` command would not work: QEMU could exit before it has written the long answers.
-const OUTPUT_LINES: usize = 4;
+const OUTPUT_LINES: usize = 5;
 
 /// Returns the version of a QEMU binary and the features it supports. Runs the binary three times.
 pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
@@ -49,7 +50,7 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
         return Err(lacking(path, version, "q35 machine type"));
     };
 
-    Ok(Program {
+    let program = Program {
         path: path.to_owned(),
         q35,
         firmware_folders: ask_firmware_folders(path)?,
@@ -64,8 +65,17 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
             .into_iter()
             .map(|machine| machine.name)
             .collect(),
+        devices: answers
+            .devices
+            .into_iter()
+            .map(|device| device.name)
+            .collect(),
         version,
-    })
+    };
+    match program.missing_essential() {
+        Some(driver) => Err(lacking(path, program.version, &format!("device {driver}"))),
+        None => Ok(program),
+    }
 }
 
 fn ask_version(path: &Path) -> Result<String, QemuProblem> {
@@ -113,11 +123,11 @@ fn strange(path: &Path, output: &str) -> QemuProblem {
     QemuProblem::Strange(path.to_owned(), first.to_owned())
 }
 
-fn lacking(path: &Path, version: String, lacks: &'static str) -> QemuProblem {
+fn lacking(path: &Path, version: String, lacks: &str) -> QemuProblem {
     QemuProblem::Lacks {
         path: path.to_owned(),
         version,
-        lacks,
+        lacks: lacks.to_owned(),
     }
 }
 
@@ -190,6 +200,12 @@ struct MachineInfo {
     alias: Option<String>,
 }
 
+/// A device in the answer to `qom-list-types`.
+#[derive(Debug, Deserialize)]
+struct TypeInfo {
+    name: String,
+}
+
 /// The used fields of `query-qmp-schema` (qapi/introspect.json).
 #[derive(Debug, Deserialize)]
 struct Entity {
@@ -216,6 +232,7 @@ struct Answer<T> {
 struct Answers {
     schema: Vec<Entity>,
     machines: Vec<MachineInfo>,
+    devices: Vec<TypeInfo>,
 }
 
 impl Answers {
@@ -224,9 +241,11 @@ impl Answers {
         let mut lines = output.lines().skip(2);
         let schema: Answer<_> = serde_json::from_str(lines.next()?).ok()?;
         let machines: Answer<_> = serde_json::from_str(lines.next()?).ok()?;
+        let devices: Answer<_> = serde_json::from_str(lines.next()?).ok()?;
         Some(Self {
             schema: schema.value,
             machines: machines.value,
+            devices: devices.value,
         })
     }
 

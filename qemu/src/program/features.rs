@@ -2,10 +2,19 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use crate::hardware::MachineType;
+use crate::hardware::{Device, MachineType};
 
 /// The oldest supported QEMU, as (major, minor).
 pub const OLDEST_QEMU: (u32, u32) = (8, 2);
+
+/// The devices that nearly every VM has.
+const ESSENTIAL: [Device; 5] = [
+    Device::Disk,
+    Device::Rng,
+    Device::Port,
+    Device::Network,
+    Device::Balloon,
+];
 
 /// Why QEMU cannot be used on this host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +35,7 @@ pub enum QemuProblem {
         path: PathBuf,
         version: String,
         /// The missing feature.
-        lacks: &'static str,
+        lacks: String,
     },
 }
 
@@ -39,6 +48,8 @@ pub struct Program {
     pub version: String,
     /// QEMU's names of all supported machine types.
     pub machines: BTreeSet<String>,
+    /// QEMU's names of all supported devices.
+    pub(super) devices: BTreeSet<String>,
     /// The newest versioned `q35` type.
     pub(super) q35: MachineType,
     /// Optional features.
@@ -61,13 +72,53 @@ pub(crate) struct Supports {
 }
 
 impl Program {
-    /// Returns the machine type for a new VM. If the binary has no `microvm` (as on RHEL), such VMs get the newest
-    /// `q35`.
+    /// Returns the machine type for a new VM. If the binary has no `microvm` (as on RHEL), or lacks devices for it, such
+    /// VMs get the newest `q35`.
     pub fn machine(&self, wanted: Wanted) -> MachineType {
         match wanted {
-            Wanted::Microvm if self.has(&MachineType::Microvm) => MachineType::Microvm,
+            Wanted::Microvm if self.has_usable_microvm() => MachineType::Microvm,
             Wanted::Microvm | Wanted::Q35 => self.q35.clone(),
         }
+    }
+
+    fn has_usable_microvm(&self) -> bool {
+        self.has(&MachineType::Microvm)
+            && self
+                .missing_driver(&MachineType::Microvm, &ESSENTIAL)
+                .is_none()
+    }
+
+    /// Returns what a new machine needs instead of a usual device that the binary lacks.
+    pub fn substitute(&self, machine: &MachineType) -> Option<Device> {
+        (machine.has_pci() && !self.has_driver("pvpanic-pci")).then_some(Device::IsaPanic)
+    }
+
+    /// Returns whether the binary supports a device.
+    pub fn has_device(&self, machine: &MachineType, device: Device) -> bool {
+        device
+            .drivers(machine)
+            .iter()
+            .all(|driver| self.has_driver(driver))
+    }
+
+    /// Returns QEMU's name of a device that a machine needs and the binary lacks.
+    pub fn missing_driver(&self, machine: &MachineType, devices: &[Device]) -> Option<String> {
+        let own = machine
+            .drivers(devices)
+            .iter()
+            .map(|driver| (*driver).to_owned());
+        let mut all = own.chain(devices.iter().flat_map(|device| device.drivers(machine)));
+        all.find(|driver| !self.has_driver(driver))
+    }
+
+    /// Returns the name of a device without which no VM can run.
+    pub(super) fn missing_essential(&self) -> Option<String> {
+        let devices = Vec::from_iter(ESSENTIAL.into_iter().chain(self.substitute(&self.q35)));
+        self.missing_driver(&self.q35, &devices)
+    }
+
+    fn has_driver(&self, driver: &str) -> bool {
+        self.devices.contains(driver)
     }
 
     /// Returns whether the binary supports a machine type in exactly this version.

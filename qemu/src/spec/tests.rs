@@ -1,6 +1,7 @@
 //! Tests of the generated command lines and block nodes.
 
 use super::*;
+use crate::hardware::MachineType;
 
 fn hardware() -> Hardware {
     Hardware {

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use harness::{
     cluster::{Cluster, TIMEOUT},
     guests::{boot, shell},
-    other_qemu::{install_newer, installed, replace},
+    other_qemu::{install_newer, install_without, installed, replace},
     wait_for,
 };
 
@@ -94,4 +94,36 @@ fn a_qemu_in_a_private_folder_works_and_one_without_the_library_does_not_run() -
             "the library that confines QEMU was not loaded",
             "LD_PRELOAD",
         ])
+}
+
+#[test]
+fn a_qemu_like_red_hats_works_and_one_without_a_needed_device_is_refused() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(1)?;
+    let qemu = cluster.folder().join("qemu");
+    install_without(&qemu, &["microvm-machine", "pvpanic-pci"])?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--qemu", &qemu.display().to_string()])?;
+    cluster.wait_online(1)?;
+    let node = cluster.node(1);
+
+    node.fp(&["doctor"])?.success()?;
+    boot(&cluster, 1, &[("vm", &[])])?;
+    node.fp(&["fork", "vm", "--name", "fork"])?.success()?;
+    shell(
+        &cluster,
+        1,
+        "fork",
+        "test -e /sys/bus/pci/devices/0000:00:00.0",
+    )?;
+
+    install_without(&qemu, &["pvpanic-pci", "virtserialport"])?;
+    let doctor = node.fp(&["doctor"])?;
+    assert_eq!(doctor.code, 1);
+    assert!(
+        doctor.out.contains("has no device virtserialport"),
+        "{}",
+        doctor.out
+    );
+    Ok(())
 }

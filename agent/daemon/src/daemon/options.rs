@@ -185,8 +185,8 @@ pub struct RunOptions {
     /// unless their owners must not have them. Both let a guest reach more of the host's kernel.
     #[arg(long, value_enum, default_value_t = Switch::Off)]
     pub nested: Switch,
-    /// The QEMU program.
-    #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64")]
+    /// The QEMU program. If the default is not installed, the agent also looks for Red Hat's /usr/libexec/qemu-kvm.
+    #[arg(long, value_name = "PROGRAM", default_value = qemu::program::USUAL_NAME)]
     pub qemu: PathBuf,
     /// The qemu-img program.
     #[arg(long, value_name = "PROGRAM", default_value = "qemu-img")]

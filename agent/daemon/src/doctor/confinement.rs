@@ -87,7 +87,11 @@ pub async fn system_calls(node: &Arc<Node>) -> HostCheck {
             format!("QEMU tries system calls that are not allowed: {refused}"),
             &allow,
         ),
-        (Err(error), true) => not_tried(error),
+        (Err(error), true) => {
+            let found = format!("QEMU cannot run and fork a trial VM: {}", chain(error));
+            let hint = "mend what the other checks report, or name another QEMU with --qemu";
+            result("system-calls", HostCheckResult::Failed, found, hint)
+        }
         (Err(_), false) => {
             let found = format!("QEMU fails without system calls that are not allowed: {refused}");
             result("system-calls", HostCheckResult::Failed, found, &allow)

@@ -59,6 +59,10 @@ pub enum Incompatible {
         /// QEMU version on this host.
         here: String,
     },
+    #[error(
+        "it needs the device {0}, which this node's QEMU does not have: install a QEMU with it, or use another node"
+    )]
+    Device(String),
     /// The snapshot needs a device that this version of the agent does not know.
     #[error("the snapshot needs {0:?}, which this version does not know")]
     Unknown(String),

@@ -50,6 +50,8 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
             Device::SmallDisplay
         });
     }
+
+    check_devices(&hardware.machine, &hardware.devices, program(fitness)?)?;
     Ok(hardware)
 }
 
@@ -132,6 +134,7 @@ fn hardware_with(
     if spec.maxima.is_some() {
         devices.push(Device::MemorySlots);
     }
+    devices.extend(program.substitute(&machine));
 
     Ok(Hardware {
         machine,
@@ -204,11 +207,13 @@ pub fn snapshot_hardware(
     check_nested(spec, accelerator, fitness)?;
     let machine = machine_type(&content.machine, program)?;
 
-    let devices = content
+    let devices: Vec<_> = content
         .devices
         .iter()
         .map(|name| Device::named(name).ok_or_else(|| Incompatible::Unknown(name.clone())))
         .collect::<Result<_, _>>()?;
+    check_devices(&machine, &devices, program)?;
+
     Ok(Hardware {
         machine,
         accelerator,
@@ -217,6 +222,17 @@ pub fn snapshot_hardware(
         memory_bytes: ram_bytes(spec),
         devices,
     })
+}
+
+fn check_devices(
+    machine: &MachineType,
+    devices: &[Device],
+    program: &Program,
+) -> Result<(), Incompatible> {
+    match program.missing_driver(machine, devices) {
+        Some(driver) => Err(Incompatible::Device(driver)),
+        None => Ok(()),
+    }
 }
 
 /// This host's QEMU.
