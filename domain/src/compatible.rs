@@ -1,7 +1,7 @@
 //! Decides which QEMU and which processor can run a snapshot. Pure. The planner checks this when it places forks; each
 //! node checks again before it loads a snapshot.
 
-use crate::{Accelerator, Capacity, Content};
+use crate::{Accelerator, Capacity, Content, CpuFeatures};
 
 /// True if QEMU version `here` can load a snapshot made by version `made_by` with this machine type. Releases of one
 /// series, such as 10.0.2 and 10.0.13, load each other's snapshots. A newer series loads snapshots of versioned machine
@@ -15,10 +15,47 @@ pub fn loads(here: &str, made_by: &str, machine: &str) -> bool {
     }
 }
 
-/// The CPU model `portable`: the instructions of x86-64-v3, and AES. QEMU refuses to start on a host that lacks any.
+/// The CPU model `portable` in specifications, in emulation, and in old snapshots: the instructions of x86-64-v3, and
+/// AES. QEMU refuses to start on a host that lacks any. Under KVM, [`crate::cpu_model::portable`] takes its place.
 /// Without `xsaveopt`, Linux does not boot in software emulation.
 pub const PORTABLE_CPU: &str = "qemu64,enforce=on,svm=off,arat=on,ssse3=on,sse4.1=on,sse4.2=on,popcnt=on,aes=on,pclmulqdq=on,\
 xsave=on,xsaveopt=on,avx=on,avx2=on,bmi1=on,bmi2=on,f16c=on,fma=on,abm=on,movbe=on";
+
+/// Why a guest that ran under KVM cannot continue on a processor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Misfit {
+    /// The processor lacks these features, in words.
+    Lacks(String),
+    /// The features of one side are not known, and the processors differ.
+    OtherProcessor,
+}
+
+/// Compares a snapshot with a host's processor. `processor` and `offered` are those of its [`Capacity`].
+pub fn processor_misfit(
+    content: &Content,
+    processor: &str,
+    offered: &CpuFeatures,
+) -> Option<Misfit> {
+    if content.accelerator != Accelerator::Kvm {
+        return None;
+    }
+    let is_alike = runs_on(&content.cpu_model, &content.processor, processor);
+    misfit(&content.cpu_features, offered, is_alike)
+}
+
+/// Compares the features if both are known. Otherwise `is_alike` decides.
+pub(crate) fn misfit(
+    needed: &CpuFeatures,
+    offered: &CpuFeatures,
+    is_alike: bool,
+) -> Option<Misfit> {
+    if needed.is_empty() || offered.is_empty() {
+        return (!is_alike).then_some(Misfit::OtherProcessor);
+    }
+
+    let missing = needed.describe_missing(offered);
+    (!missing.is_empty()).then_some(Misfit::Lacks(missing))
+}
 
 /// Like [`is_same_processor`], but a guest with the portable model needs only the same vendor.
 pub fn runs_on(cpu_model: &str, one: &str, other: &str) -> bool {
@@ -35,11 +72,8 @@ fn is_same_vendor(one: &str, other: &str) -> bool {
 
 /// True if a node has the accelerator, the processor and the QEMU that a snapshot's memory needs.
 pub fn can_load(node: &Capacity, content: &Content) -> bool {
-    let has_processor = content.accelerator != Accelerator::Kvm
-        || runs_on(&content.cpu_model, &content.processor, &node.processor);
-
     node.accelerators.contains(&content.accelerator)
-        && has_processor
+        && processor_misfit(content, &node.processor, &node.cpu_features).is_none()
         && loads(&node.qemu_version, &content.qemu_version, &content.machine)
 }
 

@@ -1,12 +1,37 @@
-//! Takes nested virtualization and performance counters (the PMU) out of QEMU's CPU models. Pure.
+//! Takes nested virtualization and performance counters (the PMU) out of QEMU's CPU models, and defines the portable
+//! ones. Pure.
 //!
 //! A snapshot stores the complete model, so every release loads it with the processor that it was captured with.
 
-use crate::compatible::PORTABLE_CPU;
+use crate::{CpuFeatures, compatible::PORTABLE_CPU};
 
 /// QEMU's properties for nested virtualization on Intel and AMD, for the PMU, and for AMD's further counters, which
 /// `pmu=off` leaves visible. QEMU 8.2 has all of them. `apply` depends on this list: a change needs a feature.
 const HIDDEN: [&str; 4] = ["vmx", "svm", "pmu", "perfctr-core"];
+
+/// Broadwell without TSX has PCID, SMEP, SMAP, fast string instructions and IBRS. The words add the other mitigations,
+/// and tell the guest which flaws Cascade Lake and later no longer have.
+const PORTABLE_INTEL: &str = "Broadwell-v4,check=off,+pdpe1gb,+stibp,+ssbd,+md-clear,+arch-capabilities,+rdctl-no,\
++ibrs-all,+skip-l1dfl-vmentry,+mds-no,+pschange-mc-no";
+/// The first EPYC with IBPB, and the controls for speculative stores.
+const PORTABLE_AMD: &str = "EPYC-v2,check=off,+virt-ssbd,+amd-ssbd";
+
+/// Returns the model `portable` for a host with KVM. A host leaves out what it lacks of that model.
+pub fn portable(offered: &CpuFeatures) -> String {
+    if offered.contains("vendor=GenuineIntel") {
+        restricted(PORTABLE_INTEL)
+    } else if offered.contains("vendor=AuthenticAMD") {
+        restricted(PORTABLE_AMD)
+    } else {
+        PORTABLE_CPU.to_owned()
+    }
+}
+
+/// Returns at least those of a host's features that a guest with a [`restricted`] model has there.
+pub(crate) fn restricted_features(offered: &CpuFeatures) -> CpuFeatures {
+    let is_hidden = |name: &str| HIDDEN.iter().any(|property| name.starts_with(property));
+    offered.names().filter(|name| !is_hidden(name)).collect()
+}
 
 /// Returns `model` without nested virtualization and a PMU, whatever its own words say.
 pub fn restricted(model: &str) -> String {

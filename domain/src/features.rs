@@ -78,6 +78,9 @@ pub const SEPARATE_HOSTS: &str = "separate-hosts";
 pub const COPY_OWNERS: &str = "copy-owners";
 inventory::submit!(Feature(COPY_OWNERS));
 
+/// Nodes and snapshots list the features of their processors. Under KVM, `portable` is a model of the host's vendor.
+pub const CPU_FEATURES: &str = "cpu-features";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -361,6 +361,8 @@ problems! {
         "{node} has QEMU {has}, and QEMU {wanted} captured it";
     186: NodeHasOtherProcessor { node: String, has: String, wanted: String } =>
         "{node} has another processor ({has}) than it was captured on ({wanted})";
+    263: NodeLacksCpuFeatures { node: String, features: String } =>
+        "{node} lacks processor features that the guest has: {features}";
     223: Unloadable { qemu: String, kvm_processor: Option<String>, offline: Option<String>, has_disk: bool } =>
         "has memory that no online node can load: it needs QEMU {qemu}{}{}; {}",
         kvm_processor.as_ref().map_or_else(String::new, |processor| format!(" and KVM on {processor}")),

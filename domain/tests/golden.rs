@@ -292,6 +292,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::durability::proposals());
     all.extend(samples::resources::proposals());
     all.extend(samples::isolation::proposals());
+    all.extend(samples::cpu_features::proposals());
     all.extend(samples::resizing::proposals());
     all
 }

@@ -1,5 +1,5 @@
-//! Describes the host's processor. A guest that ran under KVM with `-cpu host` can only be restored on a processor with
-//! the same features.
+//! Describes the host's processor. A snapshot that does not list its guest's features can only be restored on a
+//! processor with the same description.
 
 use std::{collections::BTreeMap, fs, io};
 
@@ -84,6 +84,22 @@ pub fn describe() -> io::Result<String> {
         "{released}, cpuid {:08x}",
         fingerprint(cpuid::read)
     ))
+}
+
+/// Returns the vendor's name, such as `GenuineIntel`.
+pub fn vendor() -> String {
+    let [_, ebx, ecx, edx] = cpuid::read(0, 0).unwrap_or_default();
+    String::from_utf8_lossy([ebx, edx, ecx].map(u32::to_le_bytes).as_flattened()).into_owned()
+}
+
+/// Returns the family and the model, without the stepping.
+pub fn model() -> u32 {
+    cpuid::read(1, 0).unwrap_or_default()[0] >> 4
+}
+
+/// Returns the width of physical addresses.
+pub fn address_bits() -> u32 {
+    cpuid::read(0x8000_0008, 0).unwrap_or_default()[0] & 0xff
 }
 
 fn fingerprint(read: impl Fn(u32, u32) -> Option<Registers>) -> u32 {

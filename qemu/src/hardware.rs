@@ -277,6 +277,9 @@ pub struct Hardware {
     pub accelerator: Accelerator,
     /// QEMU's CPU model.
     pub cpu_model: String,
+    /// What the model amounts to under KVM.
+    #[serde(default, skip_serializing_if = "GuestFeatures::is_unknown")]
+    pub cpu_features: GuestFeatures,
     /// Number of virtual processors.
     pub cpus: u32,
     /// Main memory, bytes.
@@ -285,7 +288,28 @@ pub struct Hardware {
     pub devices: Vec<Device>,
 }
 
+/// The processor features of a guest under KVM. Both lists are separated by commas.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestFeatures {
+    /// The features of the guest. May include some of its model that the host has left out.
+    pub present: String,
+    /// Features of this host that the guest did not have when it booted, and so must not get.
+    pub hidden: String,
+}
+
+impl GuestFeatures {
+    pub fn is_unknown(&self) -> bool {
+        self.present.is_empty()
+    }
+}
+
 impl Hardware {
+    /// The value of QEMU's option `-cpu`. A word with a minus wins over all others.
+    pub(crate) fn cpu_option(&self) -> String {
+        let hidden = self.cpu_features.hidden.split_terminator(',');
+        hidden.fold(self.cpu_model.clone(), |option, name| option + ",-" + name)
+    }
+
     pub fn has_volume_port(&self) -> bool {
         self.devices.contains(&Device::VolumePort)
     }

@@ -8,6 +8,7 @@ pub mod checksum;
 pub mod confinement;
 pub mod console;
 pub mod cpio;
+mod cpu_features;
 pub mod device_state;
 pub mod disk;
 pub mod exits;

@@ -185,6 +185,7 @@ mod tests {
             machine: MachineType::named(machine).unwrap(),
             accelerator: Accelerator::Tcg,
             cpu_model: "max".to_owned(),
+            cpu_features: Default::default(),
             cpus: 4,
             memory_bytes: ram_bytes(max_memory_bytes),
             devices: vec![Device::MemorySlots],

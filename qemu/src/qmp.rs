@@ -46,11 +46,11 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 pub use self::{
     commands::{
         BlockResize, BlockSetIoThrottle, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen,
-        BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel,
+        BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel, ExpandedCpu,
         HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
         MigrateSetCapabilities, QmpCapabilities, QmpCommand, QomList, QomSet, QueryBlock,
-        QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState,
-        SaveDevicesState, Stop, SystemPowerdown,
+        QueryBlockstats, QueryCpuModelExpansion, QueryJobs, QueryMigrate, QueryRamblock,
+        QueryStatus, RunState, SaveDevicesState, Stop, SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };

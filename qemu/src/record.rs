@@ -291,6 +291,7 @@ mod tests {
                 machine: MachineType::Microvm,
                 accelerator: Accelerator::Tcg,
                 cpu_model: "max".to_owned(),
+                cpu_features: Default::default(),
                 cpus: 1,
                 memory_bytes: 1 << 28,
                 devices: Vec::new(),

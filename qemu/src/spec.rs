@@ -208,7 +208,7 @@ impl Arguments {
                 Accelerator::Tcg => emulation(hardware),
             },
         );
-        self.push("cpu", hardware.cpu_model.clone());
+        self.push("cpu", hardware.cpu_option());
         self.push("smp", hardware.cpus.to_string());
 
         self.push("m", format!("{}k", hardware.memory_bytes / 1024));

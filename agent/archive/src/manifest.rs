@@ -91,6 +91,9 @@ pub struct Machine {
     pub member: Option<u32>,
     pub kvm: bool,
     pub cpu_model: String,
+    /// What the guest has under KVM. Without them, `processor` decides where it can continue.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cpu_features: Vec<String>,
     pub processor: String,
     pub qemu_version: String,
     pub machine_type: String,

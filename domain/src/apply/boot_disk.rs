@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, ForkSource, Placing},
-    compatible,
+    compatible::{self, Misfit},
     features::BOOT_DISK,
     ids::{NodeId, OperationId},
     model::{Accelerator, Content, Node, OperationKind, SecondCopies, Size, Snapshot, State, Vm},
@@ -63,15 +63,24 @@ fn check_loadable(
         .filter_map(|node| node.capacity.as_ref())
         .filter(|capacity| !capacity.qemu_version.is_empty())
         .peekable();
-    if online.peek().is_none() || online.any(|capacity| compatible::can_load(capacity, content)) {
+    let Some(first) = online.peek().copied() else {
+        return Ok(());
+    };
+    if online.any(|capacity| compatible::can_load(capacity, content)) {
         return Ok(());
     }
+
+    let processor =
+        match compatible::processor_misfit(content, &first.processor, &first.cpu_features) {
+            Some(Misfit::Lacks(features)) => format!("a processor with {features}"),
+            Some(Misfit::OtherProcessor) | None => content.processor.clone(),
+        };
 
     // The user may prefer to wait for this node.
     let offline = state.nodes.values().find(|node| node.can_load(content));
     let problem = Problem::Unloadable {
         qemu: content.qemu_version.clone(),
-        kvm_processor: (content.accelerator == Accelerator::Kvm).then(|| content.processor.clone()),
+        kvm_processor: (content.accelerator == Accelerator::Kvm).then_some(processor),
         offline: offline.map(|node| node.name.clone()),
         has_disk: snapshot.spec.disk_bytes > 0,
     };

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     MAX_MEMBERS,
     command::{ImportSnapshot, MountRequest},
-    compatible,
+    compatible::{self, Misfit},
     history::MAX_IMPORTED_STEPS,
     kind::ObjectKind,
     model::{Accelerator, Capacity, Content, Life, MAX_LAYERS, Millis, Snapshot, State, VmSpec},
@@ -22,6 +22,7 @@ use crate::{
 };
 
 const MAX_DEVICES: usize = 32;
+const MAX_CPU_FEATURES: usize = 1024;
 
 pub(super) fn import(
     state: &mut State,
@@ -151,6 +152,11 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
     new_vm::check_cpu_model(&content.cpu_model)?;
     for (field, count, max) in [
         ("devices", content.devices.len(), MAX_DEVICES),
+        (
+            "cpuFeatures",
+            content.cpu_features.names().count(),
+            MAX_CPU_FEATURES,
+        ),
         ("history", history.len(), MAX_IMPORTED_STEPS),
     ] {
         if count > max {
@@ -168,6 +174,10 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
         .into_iter()
         .chain(&content.devices)
         .try_for_each(|text| check_line("machine", text))?;
+    content
+        .cpu_features
+        .names()
+        .try_for_each(|name| check_line("cpuFeatures", name))?;
     history
         .iter()
         .try_for_each(|step| check_line("history", &step.name).and(check_note(&step.note)))?;
@@ -232,9 +242,15 @@ fn misfit(node: &Capacity, content: &Content) -> Option<(String, String)> {
             node.accelerators.iter().map(accelerator_name).collect(),
         ))
     } else {
-        let is_other = content.accelerator == Accelerator::Kvm
-            && !compatible::runs_on(&content.cpu_model, &content.processor, &node.processor);
-        is_other.then(|| (content.processor.clone(), node.processor.clone()))
+        Some(
+            match compatible::processor_misfit(content, &node.processor, &node.cpu_features)? {
+                Misfit::Lacks(features) => (
+                    format!("a processor with {features}"),
+                    "one without".to_owned(),
+                ),
+                Misfit::OtherProcessor => (content.processor.clone(), node.processor.clone()),
+            },
+        )
     }
 }
 

@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{placement, preconditions, replicas};
 use crate::{
+    CpuFeatures, Nested,
     command::{Candidate, ForkSource, Placing},
+    cpu_model::restricted_features,
     features::SECOND_COPIES,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{Accelerator, Content, MachineModel, Millis, Snapshot, State, Vm, VmSource, VmSpec},
@@ -168,6 +170,15 @@ impl Origin {
             (None, None) => (Accelerator::Auto, String::new(), String::new()),
         };
 
+        let cpu_features = match (&self.content, capacity) {
+            (Some(content), _) => content.cpu_features.clone(),
+            (None, Some(host)) if self.spec.nested == Nested::Off => {
+                restricted_features(&host.cpu_features)
+            }
+            (None, Some(host)) => host.cpu_features.clone(),
+            (None, None) => CpuFeatures::default(),
+        };
+
         placement::SourceSnapshot {
             node: self.node,
             holders: &self.holders,
@@ -177,6 +188,7 @@ impl Origin {
             content: self.content.as_ref(),
             accelerator,
             processor,
+            cpu_features,
             qemu_version,
             machine: match (&self.content, self.spec.machine) {
                 (Some(content), _) => &content.machine,

@@ -13,14 +13,14 @@ use super::{
 };
 use crate::{
     command::{Candidate, Constraints, Placing, Room},
-    compatible,
+    compatible::{self, Misfit},
     devices::enough_for,
     estimates::{memory_of_boot, memory_of_growth},
     features::DISK_LAYERS,
     footprint::Footprint,
     ids::{NodeId, VmId},
     kind::ObjectKind,
-    model::{Accelerator, Capacity, Content, Image, Labels, Node, Snapshot, State, VmSpec},
+    model::{Accelerator, Content, CpuFeatures, Image, Labels, Node, Snapshot, State, VmSpec},
     names,
     owners::Actor,
     placement::{Host, Ineligible, Order, Refusal, Request, places},
@@ -235,6 +235,8 @@ pub(super) struct SourceSnapshot<'a> {
     pub content: Option<&'a Content>,
     pub accelerator: Accelerator,
     pub processor: String,
+    /// The features of the guest. If the capture is still to come, all that it may have.
+    pub cpu_features: CpuFeatures,
     pub qemu_version: String,
     /// QEMU's name of the machine type. Only its prefix if the capture is still to come.
     pub machine: &'a str,
@@ -275,23 +277,31 @@ impl SourceSnapshot<'_> {
         if let Some(unable) = unable(node, self.accelerator) {
             return Some(unable);
         }
-        let Capacity {
-            qemu_version,
-            processor,
-            ..
-        } = node.capacity.as_ref()?;
-        let fits = self.fits(qemu_version, processor);
+        let capacity = node.capacity.as_ref()?;
+        let fits = self.fits(&capacity.qemu_version, &capacity.processor);
         if !fits.qemu {
             return Some(Ineligible::OtherQemu {
-                has: qemu_version,
+                has: &capacity.qemu_version,
                 wanted: &self.qemu_version,
             });
         }
-        let is_other = self.accelerator == Accelerator::Kvm && !fits.processor;
-        is_other.then_some(Ineligible::OtherProcessor {
-            has: processor,
-            wanted: &self.processor,
-        })
+
+        // Before the capture, only the node that loads the guest can tell whether a like processor lacks something.
+        if self.accelerator != Accelerator::Kvm || self.content.is_none() && fits.processor {
+            return None;
+        }
+        Some(
+            match compatible::misfit(&self.cpu_features, &capacity.cpu_features, fits.processor)? {
+                Misfit::Lacks(_) => Ineligible::LacksCpuFeatures {
+                    needed: &self.cpu_features,
+                    offered: &capacity.cpu_features,
+                },
+                Misfit::OtherProcessor => Ineligible::OtherProcessor {
+                    has: &capacity.processor,
+                    wanted: &self.processor,
+                },
+            },
+        )
     }
 
     fn fits(&self, qemu: &str, processor: &str) -> Fits {

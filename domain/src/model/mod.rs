@@ -5,6 +5,7 @@
 
 mod backups;
 mod bucket;
+mod cpu_features;
 mod device;
 mod image;
 mod isolation;
@@ -27,6 +28,7 @@ mod volume;
 
 pub use backups::*;
 pub use bucket::*;
+pub use cpu_features::*;
 pub use device::*;
 pub use image::*;
 pub use isolation::*;

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Accelerator, HostDevice, Labels, Millis, NestedOffer, Released};
+use super::{Accelerator, CpuFeatures, HostDevice, Labels, Millis, NestedOffer, Released};
 use crate::{
     authority::{Fingerprint, NodeTrust},
     ids::{CertificateId, ImageId, NodeId, SnapshotId, VmId},
@@ -163,6 +163,8 @@ pub struct Capacity {
     pub features: BTreeSet<String>,
     /// Which new VMs get nested virtualization here.
     pub nested: NestedOffer,
+    /// What KVM offers to guests here.
+    pub cpu_features: CpuFeatures,
 }
 
 /// A join token.
@@ -248,7 +250,7 @@ layouts! {
     struct LostVm { name, owner }
     struct Capacity {
         cpus, memory_bytes, qemu_version, accelerators, processor, agent_version, newest_version, problems;
-        1: features in base, 2: nested in "isolation",
+        1: features in base, 2: nested in "isolation", 3: cpu_features in "cpu-features",
     }
     struct Token { key_hash, created_at, expires_at, node, authority }
     enum Role { 0: Viewer, 1: Operator, 2: Admin }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Accelerator, Life, Millis, TemplateVersion, VmSpec, split_tag};
+use super::{Accelerator, CpuFeatures, Life, Millis, TemplateVersion, VmSpec, split_tag};
 use crate::{
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
@@ -174,6 +174,8 @@ pub struct Content {
     pub report: CaptureReport,
     /// How much the snapshot needs of each file. Empty for snapshots from before [`crate::features::MEMORY_LAYERS`].
     pub files: SnapshotFiles,
+    /// What the guest has under KVM. If they are not known, [`Self::processor`] decides where it can continue.
+    pub cpu_features: CpuFeatures,
 }
 
 /// The parts of files that a snapshot needs, apart from its stream.
@@ -306,7 +308,7 @@ layouts! {
     struct Content {
         base, stream, layers, accelerator, cpu_model, processor, qemu_version, machine, devices, agent, base_bytes,
         stream_bytes, stream_checksum, layer_bytes, safety, report;
-        1: files in "memory-layers",
+        1: files in "memory-layers", 2: cpu_features in "cpu-features",
     }
     struct SnapshotFiles { memory, disk, added_bytes }
     struct FileUse { file, bytes }

@@ -1,6 +1,8 @@
 //! The planner's input: a request, and the hosts that could take it.
 
-use crate::{command::Room, ids::NodeId, loads::Load, model::Accelerator, problem::Problem};
+use crate::{
+    CpuFeatures, command::Room, ids::NodeId, loads::Load, model::Accelerator, problem::Problem,
+};
 
 /// Load 1.0 in millionths: all memory of the node is promised.
 pub(super) const FULL: u128 = 1_000_000;
@@ -213,6 +215,11 @@ pub enum Ineligible<'a> {
         /// The processor that the snapshot was made on.
         wanted: &'a str,
     },
+    /// The node's processor lacks features of the guest.
+    LacksCpuFeatures {
+        needed: &'a CpuFeatures,
+        offered: &'a CpuFeatures,
+    },
     /// The node lacks a required label.
     Unlabelled {
         /// The label's key.
@@ -248,6 +255,10 @@ impl Ineligible<'_> {
                 node,
                 has: has.to_owned(),
                 wanted: wanted.to_owned(),
+            },
+            Self::LacksCpuFeatures { needed, offered } => Problem::NodeLacksCpuFeatures {
+                node,
+                features: needed.describe_missing(offered),
             },
             Self::Unlabelled { key, value } => Problem::NodeWithoutLabel {
                 node,

@@ -210,3 +210,55 @@ fn only_the_marked_suspension_of_a_sandbox_boots() {
         world.children(resume, &[(0, "")]);
     }
 }
+
+/// A host with KVM. `processor` stands for its CPUID.
+fn offering(processor: &str, features: &[&str]) -> Capacity {
+    Capacity {
+        accelerators: vec![Accelerator::Kvm, Accelerator::Tcg],
+        processor: processor.into(),
+        cpu_features: features.iter().copied().collect(),
+        ..capacity()
+    }
+}
+
+#[test]
+fn any_host_with_the_guests_features_loads_it_and_a_refusal_names_what_is_missing() {
+    let mut world = upgraded(&[]);
+    world
+        .state
+        .features
+        .insert(features::CPU_FEATURES.to_owned());
+    change_snapshot(&mut world, |snapshot| {
+        let content = snapshot.content.as_mut().unwrap();
+        content.accelerator = Accelerator::Kvm;
+        content.processor = "before".into();
+        content.cpu_features = ["avx2", "rdseed"].into_iter().collect();
+    });
+
+    for node in [1, 2] {
+        world.report_capacity(node, offering("before", &["avx2"]));
+    }
+    let command = fork(&mut world, false);
+    let refusal = world.wrong_state(command);
+    assert!(
+        refusal.contains("KVM on a processor with rdseed"),
+        "{refusal}"
+    );
+
+    world.report_capacity(2, offering("after", &["avx2", "rdseed", "amx-tile"]));
+    let on = |world: &mut World, node: &str| Fork {
+        placing: Placing::On(node.into()),
+        ..fork(world, false)
+    };
+    let command = on(&mut world, "n1");
+    let Rejection::NoCapacity { reasons, .. } = world.refused(command) else {
+        panic!("n1 cannot take the fork");
+    };
+    assert_eq!(
+        texts(&reasons),
+        ["n1 lacks processor features that the guest has: rdseed"]
+    );
+
+    let command = on(&mut world, "n2");
+    world.ok(command);
+}

@@ -42,6 +42,7 @@ pub(super) fn capacity() -> Capacity {
         agent_version: "0.1.0".into(),
         newest_version: 1,
         nested: Default::default(),
+        cpu_features: Default::default(),
         problems: Vec::new(),
         features: Default::default(),
     }
@@ -63,6 +64,7 @@ pub(super) fn content(operation: OperationId) -> Content {
         accelerator: Accelerator::Tcg,
         cpu_model: "max".into(),
         processor: "a processor".into(),
+        cpu_features: Default::default(),
         qemu_version: "10.0.2".into(),
         machine: "microvm".into(),
         devices: vec!["disk".into()],

@@ -2,6 +2,7 @@
 
 pub mod attachments;
 mod commands;
+pub mod cpu_features;
 pub mod disk_layers;
 pub mod durability;
 pub mod egress;
@@ -51,6 +52,7 @@ fn capacity() -> Capacity {
         agent_version: "0.1.0".into(),
         newest_version: 1,
         nested: Default::default(),
+        cpu_features: Default::default(),
         problems: vec!["no write tracking".into()],
         features: Default::default(),
     }
@@ -79,6 +81,7 @@ fn content() -> Content {
         accelerator: Accelerator::Tcg,
         cpu_model: "max".into(),
         processor: "a processor, stepping 4, features 01234567".into(),
+        cpu_features: Default::default(),
         qemu_version: "10.0.2".into(),
         machine: "microvm".into(),
         devices: vec!["virtio-blk".into(), "virtio-console".into()],

@@ -22,7 +22,8 @@ use super::{
 use crate::{
     confinement,
     console::Console,
-    hardware::Device,
+    cpu_features,
+    hardware::{Accelerator, Device},
     layout::VmDir,
     loan::Loan,
     memory_slots::Grant,
@@ -31,8 +32,8 @@ use crate::{
     preload::Library,
     program::features::Supports,
     qmp::{
-        Cont, Event, JobStatus, Qmp, QmpCommand, QmpError, QueryStatus, RunState, ShutdownCause,
-        Stop,
+        Cont, Event, JobStatus, Qmp, QmpCommand, QmpError, QueryCpuModelExpansion, QueryStatus,
+        RunState, ShutdownCause, Stop,
     },
     record::VmRecord,
     spec::SEED,
@@ -217,6 +218,29 @@ impl Instance {
     pub fn raise_priority(&self) -> RaisedPriority {
         let cgroup = self.cgroup.as_deref();
         self.engine.priorities.first(self.process.id(), cgroup)
+    }
+
+    /// Notes the features of a guest under KVM in its record, unless they are known. Without them, its snapshots load
+    /// only on a processor like this one.
+    pub async fn learn_cpu_features(&mut self) {
+        let hardware = &mut self.record.hardware;
+        if hardware.accelerator != Accelerator::Kvm || !hardware.cpu_features.is_unknown() {
+            return;
+        }
+
+        let model = &hardware.cpu_model;
+        match self
+            .qmp
+            .run(QueryCpuModelExpansion::of(cpu_features::base_name(model)))
+            .await
+        {
+            Ok(expanded) => {
+                hardware.cpu_features.present = cpu_features::names(model, expanded).join(",")
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot ask for the features of a guest's processor")
+            }
+        }
     }
 
     /// Pauses the guest.

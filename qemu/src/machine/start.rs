@@ -101,6 +101,10 @@ pub(super) async fn launch(
             vm.disk_rates = Some(DiskRates::default());
             vm.supports = program.supports;
             size::weigh_at_start(&vm, launch);
+            if launch.start.boots() {
+                // Now, so that the first fork need not wait for it.
+                vm.learn_cpu_features().await;
+            }
             Ok((vm, Loader::new(mapped)))
         }
         Err(error) => {

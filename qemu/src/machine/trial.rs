@@ -126,6 +126,7 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
         machine: program.machine(Wanted::Q35),
         accelerator,
         cpu_model: accelerator.best_cpu().to_owned(),
+        cpu_features: Default::default(),
         cpus: 2,
         memory_bytes: MEMORY_BYTES,
         devices: vec![

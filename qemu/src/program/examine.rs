@@ -11,9 +11,14 @@ use std::{
 };
 
 use serde::Deserialize;
+use serde_json::json;
 
 use super::{OLDEST_QEMU, Program, QemuProblem, features::Supports};
-use crate::hardware::MachineType;
+use crate::{
+    cpu_features,
+    hardware::{Accelerator, MachineType},
+    qmp::{QmpCapabilities, QmpCommand as _, QueryCpuModelExpansion},
+};
 
 /// Time limit for the binary to answer. It needs 0.2 s on an idle host.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -97,23 +102,35 @@ fn emulation_module(mappings: &str) -> Option<PathBuf> {
     Some(PathBuf::from(&line[line.find('/')?..]))
 }
 
+/// Returns the options of a process without a machine, whose monitor is on its standard input and output.
+fn monitor_only(accelerator: Accelerator) -> Vec<&'static str> {
+    let options = "-machine none -nodefaults -no-user-config -display none -S -qmp stdio -accel";
+    options.split(' ').chain([accelerator.name()]).collect()
+}
+
+impl Program {
+    /// Returns all features that KVM and this binary offer to guests. Blocks for 0.1 s.
+    pub fn offered_cpu_features(&self) -> io::Result<Vec<String>> {
+        let model = Accelerator::Kvm.best_cpu();
+        let query = json!({"execute": QueryCpuModelExpansion::NAME, "arguments": QueryCpuModelExpansion::of(model)});
+        let input = format!("{}\n{query}\n", json!({"execute": QmpCapabilities::NAME}));
+
+        // The greeting and two answers.
+        let Run { output, .. } = run(&self.path, &monitor_only(Accelerator::Kvm), &input, 3)?;
+        let answer: Answer<_> = serde_json::from_str(output.lines().last().unwrap_or_default())?;
+        Ok(cpu_features::names(model, answer.value))
+    }
+}
+
 /// Also returns the mappings of the process.
 fn ask_qmp(path: &Path) -> Result<(Answers, String), QemuProblem> {
-    let options = [
-        "-accel",
-        "tcg",
-        "-machine",
-        "none",
-        "-nodefaults",
-        "-no-user-config",
-        "-display",
-        "none",
-        "-S",
-        "-qmp",
-        "stdio",
-    ];
-    let Run { output, mappings } = run(path, &options, COMMANDS, OUTPUT_LINES)
-        .map_err(|error| strange(path, &error.to_string()))?;
+    let Run { output, mappings } = run(
+        path,
+        &monitor_only(Accelerator::Tcg),
+        COMMANDS,
+        OUTPUT_LINES,
+    )
+    .map_err(|error| strange(path, &error.to_string()))?;
     let answers = Answers::parse(&output).ok_or_else(|| strange(path, &output))?;
     Ok((answers, mappings))
 }

@@ -4,7 +4,7 @@
 //! out if they have QEMU's default. Values that a newer QEMU may add, such as another [`RunState`], become `Other`.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// A command. It is serialized as the command's arguments.
 pub trait QmpCommand: Serialize {
@@ -49,6 +49,7 @@ commands! {
     QomSet = "qom-set" -> Done;
     QueryBlock = "query-block" -> Vec<BlockDevice>;
     QueryBlockstats = "query-blockstats" -> Vec<NodeStatistics>;
+    QueryCpuModelExpansion = "query-cpu-model-expansion" -> ExpandedCpu;
     QueryJobs = "query-jobs" -> Vec<Job>;
     QueryMigrate = "query-migrate" -> Migration;
     QueryRamblock = "x-query-ramblock" -> Text;
@@ -285,6 +286,43 @@ pub struct Text {
 pub struct HumanMonitorCommand {
     /// The command with its arguments.
     pub command_line: String,
+}
+
+/// Asks for the features of a CPU model. The words of the process's option `-cpu` apply to the model of that option.
+#[derive(Debug, Serialize)]
+pub struct QueryCpuModelExpansion {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    model: CpuModel,
+}
+
+impl QueryCpuModelExpansion {
+    pub fn of(name: &str) -> Self {
+        let model = CpuModel {
+            name: name.to_owned(),
+            props: Map::new(),
+        };
+        // A `full` expansion also has aliases, and settings that are no features.
+        Self {
+            kind: "static",
+            model,
+        }
+    }
+}
+
+/// A CPU model with all its features.
+#[derive(Debug, Deserialize)]
+pub struct ExpandedCpu {
+    pub model: CpuModel,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CpuModel {
+    #[serde(default)]
+    name: String,
+    /// The features are those with a boolean value.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub props: Map<String, Value>,
 }
 
 /// Asks for the properties of an object.

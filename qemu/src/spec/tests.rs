@@ -8,6 +8,7 @@ fn hardware() -> Hardware {
         machine: MachineType::Microvm,
         accelerator: Accelerator::Tcg,
         cpu_model: "max".into(),
+        cpu_features: Default::default(),
         cpus: 2,
         memory_bytes: 256 << 20,
         devices: vec![Device::Disk, Device::Rng],

@@ -30,7 +30,7 @@ def test_a_lost_node_fails_its_build(image, build):
 def test_before_an_upgrade(image, build):
     build(image().run_cmd("echo ran | busybox tee note"), "old")
     with Sandbox.create("old") as box:
-        assert data("vm", "show", box.sandbox_id[:26])["cpuModel"].startswith("qemu64")
+        assert data("vm", "show", box.sandbox_id[:26])["cpuModel"] == "portable"
 
 
 def test_after_an_upgrade(image, build):

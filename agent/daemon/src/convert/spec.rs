@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use domain::{
     Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits,
     MAX_RESIZABLE_MEMORY, MachineModel, Nested, Network, RestartPolicy, Schedule, ScheduleChange,
-    Size, Unready, Vm, VmSpec,
+    Size, Unready, Vm, VmSpec, compatible::PORTABLE_CPU,
 };
 use proto::v1;
 
@@ -52,7 +52,7 @@ pub fn of_request(
         accelerator: accelerator(request.accelerator()),
         cpu_model: match request.cpu_model.as_str() {
             "" => None,
-            "portable" => Some(domain::compatible::PORTABLE_CPU.to_owned()),
+            "portable" => Some(PORTABLE_CPU.to_owned()),
             model => Some(model.to_owned()),
         },
         nested: if request.nested {
@@ -112,7 +112,11 @@ pub(super) fn message(spec: &VmSpec) -> v1::Vm {
         disk_bytes: spec.disk_bytes,
         machine: machine.to_owned(),
         accelerator: accelerator_message(spec.accelerator).into(),
-        cpu_model: spec.cpu_model.clone().unwrap_or_default(),
+        cpu_model: match spec.cpu_model.as_deref() {
+            // Each host chooses the model for this.
+            Some(PORTABLE_CPU) => "portable".to_owned(),
+            model => model.unwrap_or_default().to_owned(),
+        },
         nested: Some(spec.may_nest()),
         limits: Some(limits_message(&spec.limits)),
         restart: restart_policy_message(spec.restart).into(),

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use domain::{
-    Accelerator, Capacity, IssueCertificate, NestedOffer, ReportNode, State, features,
+    Accelerator, Capacity, CpuFeatures, IssueCertificate, NestedOffer, ReportNode, State, features,
     version::{NEWEST, THIRD},
 };
 use os::sizing::Sizing;
@@ -76,12 +76,13 @@ pub(super) async fn introduce(node: Arc<Node>, data: DataDir) {
     );
 }
 
-/// True unless QEMU was upgraded, or KVM or its nested virtualization came or went. Other changes do not justify an entry
+/// True unless QEMU was upgraded, or KVM or some of its features came or went. Other changes do not justify an entry
 /// in the replicated log.
 fn runs_the_same(one: &Capacity, other: &Capacity) -> bool {
     one.qemu_version == other.qemu_version
         && one.accelerators == other.accelerators
         && one.nested == other.nested
+        && one.cpu_features == other.cpu_features
 }
 
 /// Has its default value while older agents could not read another one.
@@ -106,10 +107,19 @@ fn lacks_features(node: &Node, state: &State) -> bool {
     state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
 }
 
+/// Counts the enabled features of the cluster that add a field to a node's report.
+fn count_reportable(state: &State) -> usize {
+    let adding = [features::ISOLATION, features::CPU_FEATURES];
+    adding
+        .iter()
+        .filter(|feature| state.has_feature(feature))
+        .count()
+}
+
 async fn report_capacity(node: &Node) {
     let mut reported: Option<Capacity> = None;
     loop {
-        let had_isolation = node.cluster.state().has_feature(features::ISOLATION);
+        let reportable = count_reportable(&node.cluster.state());
         let capacity = capacity(node);
         if lacks_features(node, &node.cluster.state())
             || reported
@@ -129,7 +139,7 @@ async fn report_capacity(node: &Node) {
         let outdated = node
             .cluster
             .wait_for(Instant::now() + POLL_INTERVAL, |state| {
-                let can_say_more = !had_isolation && state.has_feature(features::ISOLATION);
+                let can_say_more = count_reportable(state) > reportable;
                 (can_say_more || lacks_features(node, state)).then_some(())
             });
         tokio::select! {
@@ -161,6 +171,11 @@ fn capacity(node: &Node) -> Capacity {
         newest_version: NEWEST,
         features: features::supported().clone(),
         nested: nested_offer(node),
+        cpu_features: if node.cluster.state().has_feature(features::CPU_FEATURES) {
+            CpuFeatures::clone(&fitness.cpu_features)
+        } else {
+            CpuFeatures::default()
+        },
         problems: crate::doctor::problems(&checks),
     }
 }

@@ -59,7 +59,7 @@ impl TemplateCpu {
     pub fn model(self) -> &'static str {
         match self {
             Self::Best => "",
-            Self::Portable => domain::compatible::PORTABLE_CPU,
+            Self::Portable => "portable",
         }
     }
 }

@@ -6,8 +6,8 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use domain::compatible;
-use parking_lot::RwLock;
+use domain::{CpuFeatures, compatible};
+use parking_lot::{Mutex, RwLock};
 use qemu::{
     hardware::{Accelerator, MachineType},
     kvm::{self, KvmProblem},
@@ -42,6 +42,8 @@ pub struct Fitness {
     pub tsc_khz: Option<u32>,
     /// The processor: see [`domain::Capacity::processor`].
     pub processor: Arc<str>,
+    /// What KVM offers to guests. Empty without KVM.
+    pub cpu_features: Arc<CpuFeatures>,
 }
 
 impl Fitness {
@@ -84,6 +86,8 @@ pub struct HostFitness {
     can_nest: AtomicBool,
     tsc_khz: Option<u32>,
     processor: Arc<str>,
+    /// What KVM offers with this QEMU.
+    cpu_features: Mutex<Option<(Arc<Program>, Arc<CpuFeatures>)>>,
     /// Locked during a trial.
     passed_trial: tokio::sync::Mutex<Option<PassedTrial>>,
 }
@@ -112,6 +116,7 @@ impl HostFitness {
             can_nest: AtomicBool::new(true),
             tsc_khz: qemu::host::tsc_khz(),
             processor: processor.into(),
+            cpu_features: Mutex::default(),
             passed_trial: Default::default(),
         };
         fitness.test_kvm().await;
@@ -120,14 +125,33 @@ impl HostFitness {
 
     /// Returns the host's current abilities. Blocks for 0.2 s if QEMU was replaced since the last call.
     pub fn now(&self) -> Fitness {
-        let kvm = self.kvm.read();
+        let kvm = self.kvm.read().clone();
+        let qemu = self.engine.qemu.program();
         Fitness {
-            qemu: self.engine.qemu.program(),
-            kvm: kvm.clone(),
+            cpu_features: match (&kvm, &qemu) {
+                (Ok(()), Ok(program)) => self.cpu_features(program),
+                _ => Arc::default(),
+            },
+            qemu,
+            kvm,
             can_nest: self.can_nest.load(Ordering::Relaxed),
             tsc_khz: self.tsc_khz,
             processor: Arc::clone(&self.processor),
         }
+    }
+
+    fn cpu_features(&self, program: &Arc<Program>) -> Arc<CpuFeatures> {
+        let mut known = self.cpu_features.lock();
+        known.take_if(|(asked, _)| !Arc::ptr_eq(asked, program));
+
+        let (_, features) = known.get_or_insert_with(|| {
+            let names = program.offered_cpu_features().unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot ask which features KVM offers; snapshots will need a processor like this");
+                Vec::new()
+            });
+            (Arc::clone(program), Arc::new(names.iter().map(String::as_str).collect()))
+        });
+        Arc::clone(features)
     }
 
     /// Returns whether this host's QEMU works in its confinement. Takes a second the first time, and after a failure.
@@ -165,6 +189,7 @@ impl HostFitness {
         };
         let result = kvm::check(&program, &self.engine.confinement, Some(self.user)).await;
         *self.kvm.write() = result;
+        *self.cpu_features.lock() = None;
 
         let can_nest = kvm_modules::has_nested() != Some(false);
         self.can_nest.store(can_nest, Ordering::Relaxed);

@@ -97,6 +97,7 @@ mod tests {
                 newest_version,
                 problems: vec![],
                 nested: Default::default(),
+                cpu_features: Default::default(),
                 features: features.iter().map(|one| (*one).to_owned()).collect(),
             });
             let node = domain::Node {

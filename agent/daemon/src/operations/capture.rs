@@ -1,7 +1,8 @@
 //! Captures the VM of an operation, and describes the result for the replicated state.
 
 use domain::{
-    Accelerator, Content, FileId, FileUse, OperationKind, Rejection, Safety, SnapshotFiles, VmId,
+    Accelerator, Content, CpuFeatures, FileId, FileUse, OperationKind, Rejection, Safety,
+    SnapshotFiles, VmId, features::CPU_FEATURES,
 };
 use os::failpoint;
 use qemu::{
@@ -88,9 +89,23 @@ pub(super) async fn capture(
         let _gone = handle.tell(VmCommand::SaveWorkingSet(stream.clone())).await;
     }
 
-    let processor = job.services.host.fitness.now().processor.to_string();
-    content_of(&captured, stream, handle.guest().answers(), processor)
-        .ok_or(OperationError::InvalidCaptureName)
+    let fitness = job.services.host.fitness.now();
+    let mut content = content_of(
+        &captured,
+        stream,
+        handle.guest().answers(),
+        fitness.processor.to_string(),
+    )
+    .ok_or(OperationError::InvalidCaptureName)?;
+
+    if job.state.has_feature(CPU_FEATURES) {
+        // The host has left out what it does not offer of the guest's model.
+        let present = captured.hardware.cpu_features.present.split(',');
+        content.cpu_features = present
+            .filter(|name| fitness.cpu_features.contains(name))
+            .collect();
+    }
+    Ok(content)
 }
 
 /// Describes a capture for the replicated state. `agent` is true if the guest's agent answered. Returns `None` if a
@@ -114,6 +129,7 @@ fn content_of(
         },
         cpu_model: hardware.cpu_model.clone(),
         processor,
+        cpu_features: CpuFeatures::default(),
         qemu_version: captured.qemu_version.clone(),
         machine: hardware.machine.name().to_owned(),
         devices: hardware

@@ -47,6 +47,7 @@ pub(super) async fn begin(
         return Err(CaptureError::NotTracked);
     }
 
+    vm.learn_cpu_features().await;
     disk.open_next_overlay(vm, layer).await?;
     overlay::flush(vm).await?;
     failpoint::reached("capture.flushed");

@@ -223,6 +223,7 @@ impl Host {
                 machine: shape.machine,
                 accelerator: *ACCELERATOR,
                 cpu_model: ACCELERATOR.best_cpu().into(),
+                cpu_features: Default::default(),
                 cpus: shape.cpus,
                 memory_bytes: self.memory,
                 devices: [Device::Disk, Device::Rng]

@@ -271,6 +271,7 @@ fn content(manifest: &Manifest) -> Content {
             Accelerator::Tcg
         },
         cpu_model: machine.cpu_model,
+        cpu_features: machine.cpu_features.iter().map(String::as_str).collect(),
         processor: machine.processor,
         qemu_version: machine.qemu_version,
         machine: machine.machine_type,

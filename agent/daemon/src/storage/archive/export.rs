@@ -241,6 +241,7 @@ fn machine(snapshot: &Snapshot, content: &Content) -> Machine {
         member: snapshot.member,
         kvm: content.accelerator == Accelerator::Kvm,
         cpu_model: content.cpu_model.clone(),
+        cpu_features: content.cpu_features.names().map(str::to_owned).collect(),
         processor: content.processor.clone(),
         qemu_version: content.qemu_version.clone(),
         machine_type: content.machine.clone(),

@@ -49,6 +49,10 @@ pub enum Incompatible {
         /// Processor of this host.
         here: String,
     },
+    #[error(
+        "its guest has processor features that this node lacks: {0}. Use a node that has them, or --boot-disk"
+    )]
+    CpuFeatures(String),
     /// This host's QEMU is too new or too old for the machine type.
     #[error(
         "the snapshot was made on the machine type {made_on:?}, which QEMU {here} does not have"

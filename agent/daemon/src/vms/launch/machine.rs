@@ -3,12 +3,14 @@
 use std::path::Path;
 
 use domain::{
-    Accelerator, Allowance, Content, Firmware, GuestAgent, MachineModel, Nested, Network, State,
-    Vm, VmSpec, compatible, cpu_model,
-    features::{DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, VOLUMES},
+    Accelerator, Allowance, Content, CpuFeatures, Firmware, GuestAgent, MachineModel, Nested,
+    Network, State, Vm, VmSpec,
+    compatible::{self, Misfit},
+    cpu_model,
+    features::{CPU_FEATURES, DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, VOLUMES},
 };
 use qemu::{
-    hardware::{self, Device, Hardware, MachineType, UEFI_FIRMWARE},
+    hardware::{self, Device, GuestFeatures, Hardware, MachineType, UEFI_FIRMWARE},
     memory_slots::{self, GuestSize},
     program::{Program, Wanted},
 };
@@ -20,6 +22,13 @@ use crate::host::fitness::Fitness;
 pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Incompatible> {
     let image = image(state, spec)?;
     let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
+    if hardware.accelerator == hardware::Accelerator::Kvm
+        && hardware.cpu_model == compatible::PORTABLE_CPU
+        && state.has_feature(CPU_FEATURES)
+    {
+        hardware.cpu_model = cpu_model::portable(&fitness.cpu_features);
+    }
+
     // Also without volumes, because a fork may get some.
     if image.guest_agent == GuestAgent::ForkyPig && state.has_feature(VOLUMES) {
         hardware.devices.push(Device::VolumePort);
@@ -143,6 +152,7 @@ fn hardware_with(
             Nested::Off => restricted,
             Nested::On | Nested::Unstated => model.to_owned(),
         },
+        cpu_features: GuestFeatures::default(),
         cpus: spec.max_cpus(),
         memory_bytes: ram_bytes(spec),
         devices,
@@ -192,12 +202,7 @@ pub fn snapshot_hardware(
     let accelerator = match content.accelerator {
         Accelerator::Kvm => {
             fitness.kvm.clone().map_err(Incompatible::Kvm)?;
-            if !compatible::runs_on(&content.cpu_model, &content.processor, &fitness.processor) {
-                return Err(Incompatible::Processor {
-                    made_on: content.processor.clone(),
-                    here: fitness.processor.to_string(),
-                });
-            }
+            check_processor(content, fitness)?;
             hardware::Accelerator::Kvm
         }
         Accelerator::Tcg => hardware::Accelerator::Tcg,
@@ -218,10 +223,34 @@ pub fn snapshot_hardware(
         machine,
         accelerator,
         cpu_model: content.cpu_model.clone(),
+        cpu_features: guest_features(&content.cpu_features, &fitness.cpu_features),
         cpus: spec.max_cpus(),
         memory_bytes: ram_bytes(spec),
         devices,
     })
+}
+
+fn check_processor(content: &Content, fitness: &Fitness) -> Result<(), Incompatible> {
+    match compatible::processor_misfit(content, &fitness.processor, &fitness.cpu_features) {
+        None => Ok(()),
+        Some(Misfit::Lacks(features)) => Err(Incompatible::CpuFeatures(features)),
+        Some(Misfit::OtherProcessor) => Err(Incompatible::Processor {
+            made_on: content.processor.clone(),
+            here: fitness.processor.to_string(),
+        }),
+    }
+}
+
+/// Gives a guest exactly the features that it had, on a host that may offer more.
+fn guest_features(had: &CpuFeatures, offered: &CpuFeatures) -> GuestFeatures {
+    if had.is_empty() {
+        return GuestFeatures::default();
+    }
+    let hidden = offered.without(had).filter(|name| !name.contains('='));
+    GuestFeatures {
+        present: Vec::from_iter(had.names()).join(","),
+        hidden: Vec::from_iter(hidden).join(","),
+    }
 }
 
 fn check_devices(
@@ -272,6 +301,35 @@ mod tests {
     }
 
     #[test]
+    fn a_guest_gets_no_feature_that_only_its_new_host_has() {
+        let had = CpuFeatures::from_iter(["avx2", "address-bits=46"]);
+        let offered = CpuFeatures::from_iter([
+            "avx2",
+            "rdseed",
+            "new",
+            "address-bits=46",
+            "address-bits=47",
+        ]);
+        assert_eq!(guest_features(&had, &offered).hidden, "rdseed,new");
+        assert_eq!(guest_features(&CpuFeatures::default(), &offered).hidden, "");
+    }
+
+    #[test]
+    fn qemu_knows_the_portable_model_of_each_vendor() {
+        for vendor in ["vendor=GenuineIntel", "vendor=AuthenticAMD"] {
+            let model = cpu_model::portable(&CpuFeatures::from_iter([vendor]));
+            assert!(model != compatible::PORTABLE_CPU && cpu_model::is_restricted(&model));
+
+            let script = "echo quit | qemu-system-x86_64 -M q35 -cpu $0 -nodefaults -display none -S -monitor stdio";
+            let qemu = std::process::Command::new("sh")
+                .args(["-c", script, &model])
+                .output()
+                .unwrap();
+            assert!(qemu.status.success(), "{qemu:?}");
+        }
+    }
+
+    #[test]
     fn only_a_restricted_vm_loses_features_of_its_model() {
         let under_kvm = |nested, can_nest| {
             let spec = VmSpec {
@@ -284,6 +342,7 @@ mod tests {
                 can_nest,
                 tsc_khz: None,
                 processor: "".into(),
+                cpu_features: Default::default(),
             };
             hardware_with(&spec, GuestAgent::ForkyPig, &fitness)
         };
@@ -321,6 +380,7 @@ mod tests {
                 can_nest: true,
                 tsc_khz,
                 processor: "".into(),
+                cpu_features: Default::default(),
             };
             let devices = hardware_with(&spec, GuestAgent::ForkyPig, &fitness)
                 .unwrap()

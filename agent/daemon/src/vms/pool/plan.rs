@@ -95,6 +95,7 @@ mod tests {
             layers: vec![],
             accelerator: Accelerator::Tcg,
             cpu_model: String::new(),
+            cpu_features: Default::default(),
             qemu_version: String::new(),
             machine: String::new(),
             devices: vec![],

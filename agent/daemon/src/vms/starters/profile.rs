@@ -29,6 +29,9 @@ pub(super) struct Profile {
     pub boot_size: Option<GuestSize>,
     qemu: String,
     processor: String,
+    /// What KVM offers. An update of the kernel can change this for the same processor.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    cpu_features: String,
 }
 
 impl Profile {
@@ -58,6 +61,7 @@ impl Profile {
             boot_size: launch.boot_size,
             qemu: fitness.qemu_version().to_owned(),
             processor: fitness.processor.to_string(),
+            cpu_features: Vec::from_iter(fitness.cpu_features.names()).join(","),
         })
     }
 

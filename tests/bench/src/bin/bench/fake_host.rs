@@ -107,6 +107,7 @@ impl FakeHost {
                     agent_version: env!("CARGO_PKG_VERSION").to_owned(),
                     newest_version: domain::version::NEWEST,
                     nested: Default::default(),
+                    cpu_features: Default::default(),
                     problems: Vec::new(),
                     features: domain::features::supported().clone(),
                 },

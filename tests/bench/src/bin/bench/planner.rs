@@ -143,6 +143,7 @@ impl World {
                     agent_version: "0.1.0".to_owned(),
                     newest_version: version::NEWEST,
                     nested: Default::default(),
+                    cpu_features: Default::default(),
                     problems: Vec::new(),
                     features: features::supported().clone(),
                 },

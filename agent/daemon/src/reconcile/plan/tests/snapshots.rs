@@ -34,6 +34,7 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         layers: vec![],
         accelerator: Accelerator::Tcg,
         cpu_model: "max".into(),
+        cpu_features: Default::default(),
         qemu_version: "10.0.2".into(),
         machine: "microvm".into(),
         devices: vec![],

@@ -209,6 +209,7 @@ pub fn content(operation: OperationId) -> Content {
         layers: (0..3).map(|layer| operation.0 + 60_002 + layer).collect(),
         accelerator: Accelerator::Tcg,
         cpu_model: "max".to_owned(),
+        cpu_features: Default::default(),
         qemu_version: "10.0.2 (Debian 1:10.0.2+ds-2+deb13u1~bpo12+1)".to_owned(),
         machine: "microvm,x-option-roms=off,rtc=on,acpi=on,pcie=off,usb=off".to_owned(),
         devices: ["virtio-blk", "virtio-serial", "virtio-rng", "pvpanic"]

@@ -1,0 +1,23 @@
+//! Samples of the records that use the feature `cpu-features`.
+
+use domain::{features::CPU_FEATURES, *};
+
+pub fn proposals() -> Vec<(String, Proposal)> {
+    // The first, a middle and the last of the listed names, and one that is not listed.
+    let cpu_features = CpuFeatures::from_iter(["3dnow", "rdseed", "address-bits=57", "pmu=6-143"]);
+    let report = ReportNode {
+        node: 1,
+        address: "h1:7000".into(),
+        capacity: Capacity {
+            cpu_features,
+            ..super::capacity()
+        },
+    };
+    let proposal = Proposal {
+        request: None,
+        by: Actor::cluster(),
+        now: 1,
+        command: report.into(),
+    };
+    vec![(format!("{CPU_FEATURES}-report"), proposal)]
+}
