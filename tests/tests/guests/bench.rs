@@ -40,7 +40,7 @@ fn each_case_is_measured_for_both_guests() -> anyhow::Result<()> {
 
     let report = json(
         &cluster,
-        "bench --memory 256M --fill 16M --rounds 2 --forks 3",
+        "bench --memory 256M --fill 16M --rounds 2 --forks 3 --sustain 3s",
     )?;
 
     assert_eq!(report["host"]["node"], "node1");
@@ -48,6 +48,18 @@ fn each_case_is_measured_for_both_guests() -> anyhow::Result<()> {
         report["busy"]["writtenBytesPerSecond"].as_u64() > Some(0),
         "{report}"
     );
+    for (part, figure) in [
+        ("speed", "forkMs"),
+        ("speed", "parentMs"),
+        ("sustained", "forksPerSecond"),
+        ("sustained", "backlogMs"),
+    ] {
+        assert!(
+            report[part][figure].as_f64() > Some(0.0),
+            "{figure}: {report}"
+        );
+    }
+
     let cases = [
         ("first", 1, 1),
         ("next", 1, 2),

@@ -1,6 +1,9 @@
 //! Arguments of `bench`.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum, value_parser};
+use units::parse_duration;
 
 use super::choices::nonzero_size;
 
@@ -14,7 +17,11 @@ Boots an idle and a busy guest on one node, and forks them. This loads the node 
 minutes. All is deleted at the end, or within a minute if this command is killed.
 
 PAUSE is the time for which the parent stands still. A fork RUNS when QEMU has resumed it, and
-ANSWERS when its first command has returned. MEMORY is what each fork then shares with no other.";
+ANSWERS when its first command has returned. MEMORY is what each fork then shares with no other.
+
+\"speed\" compares how long a fork and its parent take to fill new memory. For \"sustained\", each
+client makes a fork, runs a command in it and deletes it, again and again. The backlog is the
+longest time that a snapshot of the writing parent has waited for the disk meanwhile.";
 
 #[derive(Debug, Args)]
 pub struct BenchArgs {
@@ -40,6 +47,9 @@ pub struct BenchArgs {
     /// Number of forks at once; 0 leaves this step out.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u32).range(..=1000))]
     pub forks: u32,
+    /// Time for which the busy guest is forked without a pause. 0s leaves this step out, and the speed of a fork.
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
+    pub sustain: Duration,
 }
 
 /// What a guest does while it is forked.

@@ -1,5 +1,7 @@
 //! The results of `bench`, as they are printed.
 
+use std::time::Duration;
+
 use proto::v1::Node;
 use serde::Serialize;
 use units::show_size;
@@ -15,6 +17,8 @@ pub struct BenchView {
     pub memory_bytes: u64,
     /// `None` if the busy guest was not measured.
     pub busy: Option<BusyView>,
+    pub speed: Option<SpeedView>,
+    pub sustained: Option<SustainedView>,
     pub items: Vec<CaseView>,
 }
 
@@ -31,6 +35,12 @@ impl BenchView {
             ),
         ));
         lines.extend(self.busy.as_ref().map(|busy| ("busy", busy.text())));
+        lines.extend(self.speed.as_ref().map(|speed| ("speed", speed.text())));
+        lines.extend(
+            self.sustained
+                .as_ref()
+                .map(|sustained| ("sustained", sustained.text())),
+        );
 
         lines
             .into_iter()
@@ -46,7 +56,7 @@ pub struct HostView {
     pub node: String,
     /// Empty if the node does not report it.
     processor: String,
-    cpus: u32,
+    pub cpus: u32,
     memory_bytes: u64,
     accelerator: String,
     qemu_version: String,
@@ -117,6 +127,63 @@ impl BusyView {
             "filled {}, then wrote {}/s",
             show_size(self.filled_bytes),
             show_size(self.written_bytes_per_second)
+        )
+    }
+}
+
+/// How long a fork and its parent took to fill new memory.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SpeedView {
+    filled_bytes: u64,
+    parent_ms: f64,
+    fork_ms: f64,
+}
+
+impl SpeedView {
+    pub fn new(filled_bytes: u64, parent_ms: f64, fork_ms: f64) -> Self {
+        Self {
+            filled_bytes,
+            parent_ms: milliseconds(parent_ms),
+            fork_ms: milliseconds(fork_ms),
+        }
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "a fork fills {} in {:.0} ms, its parent in {:.0} ms",
+            show_size(self.filled_bytes),
+            self.fork_ms,
+            self.parent_ms
+        )
+    }
+}
+
+/// What a node achieves while it is never idle.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SustainedView {
+    clients: u32,
+    forks_per_second: f64,
+    /// The longest time that a snapshot has waited for its sync.
+    backlog_ms: f64,
+}
+
+impl SustainedView {
+    pub fn new(clients: u32, forks_per_second: f64, backlog: Duration) -> Self {
+        Self {
+            clients,
+            forks_per_second,
+            backlog_ms: milliseconds(backlog.as_secs_f64() * 1e3),
+        }
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "{:.1} forks a second from {} clients; the backlog was at most {:.1} s old",
+            self.forks_per_second,
+            self.clients,
+            self.backlog_ms / 1e3
         )
     }
 }

@@ -1,6 +1,6 @@
 //! The programs that the benchmark runs in its guests.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use client::{exec, failure::Failure, reach::Reach};
 use proto::v1::{ExecStart, exec_end::How, exec_response::Part};
@@ -18,18 +18,32 @@ pub struct Writer<'a> {
     reach: &'a Reach,
     vm: &'a str,
     chunks: u64,
+    fill_time: Duration,
 }
 
 impl<'a> Writer<'a> {
     /// Fills this much memory, rounded up to whole chunks.
     pub async fn fill(reach: &'a Reach, vm: &'a str, bytes: u64) -> Result<Self, Failure> {
-        let writer = Self {
+        let mut writer = Self {
             reach,
             vm,
             chunks: bytes.div_ceil(CHUNK_BYTES),
+            fill_time: Duration::ZERO,
         };
+        writer.step("prepare").await?;
+
+        let begun = Instant::now();
         writer.step("fill").await?;
+        writer.fill_time = begun.elapsed();
         Ok(writer)
+    }
+
+    pub fn filled_bytes(&self) -> u64 {
+        self.chunks * CHUNK_BYTES
+    }
+
+    pub fn fill_ms(&self) -> f64 {
+        self.fill_time.as_secs_f64() * 1e3
     }
 
     /// Overwrites the memory until [`Self::stop`] is called.
@@ -40,7 +54,7 @@ impl<'a> Writer<'a> {
 
         let written = u64::from(chunks) * CHUNK_BYTES;
         Ok(BusyView {
-            filled_bytes: self.chunks * CHUNK_BYTES,
+            filled_bytes: self.filled_bytes(),
             written_bytes_per_second: (written as f64 / begun.elapsed().as_secs_f64()) as u64,
         })
     }

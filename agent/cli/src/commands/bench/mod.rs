@@ -2,6 +2,7 @@
 
 mod guest;
 mod sample;
+mod work;
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use proto::v1::{GetNodeRequest, ListImagesRequest};
 use tokio::time::sleep;
 use units::show_size;
 
-use self::{guest::Writer, sample::Sample};
+use self::{guest::Writer, work::Parent};
 use crate::{
     args::bench::{BenchArgs, Workload},
     context::Context,
@@ -100,21 +101,28 @@ async fn measure_guests(
     let workloads = args
         .guest
         .map_or(vec![Workload::Idle, Workload::Busy], |only| vec![only]);
+    let mut parts: Vec<Part> = workloads.iter().copied().map(Part::Forks).collect();
+    if workloads.contains(&Workload::Busy) && !args.sustain.is_zero() {
+        parts.push(Part::Work);
+    }
 
-    for workload in workloads {
+    for part in parts {
         let lease = Lease::take(reach, LEASE).await?;
         let progress = Progress::spinner("");
         let mut bench = Bench {
             reach,
             lease: &lease,
             args,
-            workload,
+            workload: match part {
+                Part::Forks(workload) => workload,
+                Part::Work => Workload::Busy,
+            },
             progress,
             view,
         };
 
         let measured = tokio::select! {
-            measured = interruptible(bench.run(fill)) => measured,
+            measured = interruptible(bench.run(part, fill)) => measured,
             lost = lease.keep() => Err(lost),
         };
 
@@ -122,6 +130,15 @@ async fn measure_guests(
         measured.and(interruptible(lease.end()).await)?;
     }
     Ok(())
+}
+
+/// What is measured with one guest.
+#[derive(Debug, Clone, Copy)]
+enum Part {
+    /// Single forks, and many at once.
+    Forks(Workload),
+    /// The speed of a fork, and the sustained rate of forks.
+    Work,
 }
 
 /// The measurement of one guest.
@@ -135,18 +152,37 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    async fn run(&mut self, fill: u64) -> Result<(), Failure> {
-        let parent = self.boot().await?;
+    async fn run(&mut self, part: Part, fill: u64) -> Result<(), Failure> {
+        let vm = self.boot().await?;
+        let node = self.view.host.node.clone();
+        let parent = Parent {
+            reach: self.reach,
+            lease: self.lease,
+            vm: &vm,
+            node: &node,
+        };
 
-        match self.workload {
-            Workload::Idle => self.single_forks(&parent).await?,
-            Workload::Busy => self.single_forks_while_writing(&parent, fill).await?,
+        match part {
+            Part::Forks(Workload::Idle) => self.single_forks(&parent).await?,
+            Part::Forks(Workload::Busy) => self.single_forks_while_writing(&parent, fill).await?,
+            Part::Work => return self.work(&parent, fill).await,
         }
-
         self.burst(&parent).await
     }
 
-    /// Returns the id of a new VM that has answered a command. The second guest boots on the node of the first.
+    async fn work(&mut self, parent: &Parent<'_>, fill: u64) -> Result<(), Failure> {
+        self.announce("filling the memory of a fork and of its parent");
+        let (speed, writer) = parent.compare_speed(fill).await?;
+        self.view.speed = Some(speed);
+
+        self.announce("forking without a pause");
+        let snapshot = parent.snapshot().await?;
+        let sustained = parent.sustain(&snapshot, &writer, self.view.host.cpus, self.args.sustain);
+        self.view.sustained = Some(sustained.await?);
+        Ok(())
+    }
+
+    /// Returns the id of a new VM that has answered a command. Later guests boot on the node of the first.
     async fn boot(&mut self) -> Result<String, Failure> {
         self.announce("booting");
         let vm = change!(
@@ -168,9 +204,13 @@ impl Bench<'_> {
         Ok(vm.id)
     }
 
-    async fn single_forks_while_writing(&mut self, parent: &str, fill: u64) -> Result<(), Failure> {
+    async fn single_forks_while_writing(
+        &mut self,
+        parent: &Parent<'_>,
+        fill: u64,
+    ) -> Result<(), Failure> {
         self.announce("filling its memory");
-        let writer = Writer::fill(self.reach, parent, fill).await?;
+        let writer = Writer::fill(self.reach, parent.vm, fill).await?;
 
         let forks = async {
             self.single_forks(parent).await?;
@@ -182,36 +222,33 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn single_forks(&mut self, parent: &str) -> Result<(), Failure> {
-        self.repeat(Case::First, parent, 1).await?;
+    async fn single_forks(&mut self, parent: &Parent<'_>) -> Result<(), Failure> {
+        self.repeat(Case::First, parent, parent.vm, 1).await?;
         if self.args.rounds == 0 {
             return Ok(());
         }
-        self.repeat(Case::Next, parent, self.args.rounds).await?;
+        self.repeat(Case::Next, parent, parent.vm, self.args.rounds)
+            .await?;
 
-        let snapshot = change!(
-            self.reach,
-            snapshots.create_snapshot,
-            CreateSnapshotRequest {
-                vm: parent.to_owned(),
-                keep: Some(self.lease.keeps()),
-            }
-        )?;
-        self.repeat(
-            Case::Snapshot,
-            &format!("@{}", snapshot.id),
-            self.args.rounds,
-        )
-        .await
+        let snapshot = format!("@{}", parent.snapshot().await?);
+        self.repeat(Case::Snapshot, parent, &snapshot, self.args.rounds)
+            .await
     }
 
     /// Makes one fork in each round, and deletes it.
-    async fn repeat(&mut self, case: Case, source: &str, rounds: u32) -> Result<(), Failure> {
+    async fn repeat(
+        &mut self,
+        case: Case,
+        parent: &Parent<'_>,
+        source: &str,
+        rounds: u32,
+    ) -> Result<(), Failure> {
         self.announce(&format!("fork: {}", case.title(1)));
 
         let mut samples = Vec::new();
         for _ in 0..rounds {
-            let sample = self.sample(source, 1).await?;
+            sleep(REST).await;
+            let sample = parent.forks(source, 1).await?;
             sample.delete_forks(self.reach).await?;
             samples.push(sample);
         }
@@ -222,15 +259,16 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn burst(&mut self, parent: &str) -> Result<(), Failure> {
+    async fn burst(&mut self, parent: &Parent<'_>) -> Result<(), Failure> {
         let forks = self.args.forks;
         if forks == 0 {
             return Ok(());
         }
 
         self.announce(&format!("fork: {}", Case::Burst.title(forks)));
-        let sample = self
-            .sample(parent, forks)
+        sleep(REST).await;
+        let sample = parent
+            .forks(parent.vm, forks)
             .await
             .map_err(|failure| failure.and("try fewer --forks"))?;
 
@@ -241,20 +279,6 @@ impl Bench<'_> {
             &[sample],
         ));
         Ok(())
-    }
-
-    async fn sample(&self, source: &str, count: u32) -> Result<Sample, Failure> {
-        sleep(REST).await;
-
-        let request = proto::v1::ForkRequest {
-            source: source.to_owned(),
-            count,
-            node: self.view.host.node.clone(),
-            keep: Some(self.lease.keeps()),
-            request_id: ulid::Ulid::new().to_string(),
-            ..Default::default()
-        };
-        Sample::take(self.reach, request).await
     }
 
     fn announce(&self, step: &str) {

@@ -46,6 +46,11 @@ impl Sample {
         })
     }
 
+    /// The ids of the forks.
+    pub fn forks(&self) -> impl Iterator<Item = &str> {
+        self.fork.children.iter().map(|child| child.id.as_str())
+    }
+
     pub async fn delete_forks(&self, reach: &Reach) -> Result<(), Failure> {
         for child in &self.fork.children {
             change!(

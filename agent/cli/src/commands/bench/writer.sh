@@ -12,11 +12,12 @@ write_chunk() { # NUMBER
 
 written=0
 case $step in
-    fill)
+    prepare)
         mkdir $folder
         mount -t tmpfs -o size=100% fpbench $folder
         dd if=/dev/urandom of=$folder/seed bs=1M count=$((chunk_mib + 1)) status=none
-
+        ;;
+    fill)
         while [ $written -lt "$chunks" ]; do
             write_chunk $written
             written=$((written + 1))
