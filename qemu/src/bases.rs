@@ -6,7 +6,7 @@
 //!
 //! While the VM runs, its forks map the shared memory and not the copy, so that they share pages with it. Every reader
 //! holds a shared lock on it (flock(2)), which lasts as long as a mapping does. The VM frees pages of its shared memory
-//! only while it has the exclusive lock.
+//! only while it has the exclusive lock. Nobody reads the copy meanwhile, so it need not stay in the page cache.
 
 use std::{
     collections::BTreeMap,
@@ -141,6 +141,21 @@ impl Bases {
         Ok(())
     }
 
+    /// Removes the copy of a base from the page cache, if forks map the sealed memory of its VM instead. The copy is read
+    /// again when that memory is no longer offered.
+    pub fn evict_unused_copy(&self, name: &BaseName) -> io::Result<()> {
+        let Some(memory) = self.sealed.lock().get(name).and_then(Weak::upgrade) else {
+            return Ok(());
+        };
+
+        // Without forks, the VM may be the build of a template, which ends before the first fork.
+        match memory.try_lock() {
+            Ok(()) => memory.unlock(),
+            Err(TryLockError::WouldBlock) => memory.evict_copy(self.layout.base(name)),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
     /// Frees pages of a VM's sealed memory. From now on, new readers of the base `name` get its copy on disk. Returns
     /// false and frees nothing while there is no such copy, or while earlier readers are left.
     pub(crate) fn free_shared(
@@ -153,6 +168,7 @@ impl Bases {
             return Ok(false);
         }
         self.sealed.lock().remove(name);
+        memory.read_copy_ahead();
         match memory.try_lock() {
             Ok(()) => memory.punch(runs).and(memory.unlock()).map(|()| true),
             Err(TryLockError::WouldBlock) => Ok(false),

@@ -11,12 +11,14 @@ use std::{
         fd::{AsRawFd as _, OwnedFd},
         unix::fs::{MetadataExt as _, fchown},
     },
+    path::{Path, PathBuf},
     thread,
 };
 
 use os::process::Process;
+use parking_lot::Mutex;
 use rustix::{
-    fs::{Mode, OFlags, fchmod, fstatfs, openat},
+    fs::{Advice, Mode, OFlags, fadvise, fchmod, fstatfs, openat},
     io::Errno,
     mount::{
         FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount,
@@ -66,7 +68,11 @@ impl Tmpfs {
 /// The shared memory of one guest, open for reading. Without a writer in the agent, the kernel can confirm that the
 /// sealed memory has none at all.
 #[derive(Debug)]
-pub struct SharedMemory(File);
+pub struct SharedMemory {
+    file: File,
+    /// The path of its copy on disk, while that is kept out of the page cache.
+    evicted_copy: Mutex<Option<PathBuf>>,
+}
 
 impl SharedMemory {
     /// Opens the shared memory of a process. The process is untrusted, so this checks that the file is one of the
@@ -84,36 +90,71 @@ impl SharedMemory {
         if !is_ours || about.len() != bytes || fstatfs(&theirs)?.f_type != libc::TMPFS_MAGIC {
             return Err(gone());
         }
-        Ok(Self(File::open(path(&theirs))?))
+        Ok(Self {
+            file: File::open(path(&theirs))?,
+            evicted_copy: Mutex::default(),
+        })
     }
 
     /// Frees pages.
     pub fn punch(&self, runs: &[Range<u32>]) -> io::Result<()> {
-        sparse::punch(&File::options().write(true).open(path(&self.0))?, runs)
+        sparse::punch(&File::options().write(true).open(path(&self.file))?, runs)
     }
 
     /// Opens the file again, for reading only.
     pub fn reader(&self) -> io::Result<File> {
-        File::open(path(&self.0))
+        File::open(path(&self.file))
     }
+
+    /// Removes the file `copy` from the page cache, until this memory is dropped or [`Self::read_copy_ahead`] is called.
+    pub(crate) fn evict_copy(&self, copy: PathBuf) -> io::Result<()> {
+        fadvise(File::open(&copy)?, 0, None, Advice::DontNeed)?;
+        *self.evicted_copy.lock() = Some(copy);
+        Ok(())
+    }
+
+    /// Brings an evicted copy back in the background, because new forks will map it.
+    pub(crate) fn read_copy_ahead(&self) {
+        let Some(copy) = self.evicted_copy.lock().take() else {
+            return;
+        };
+        // Without a thread, or if the copy was deleted, forks read what they need.
+        drop(thread::Builder::new().spawn(move || read_data(&copy)));
+    }
+}
+
+/// Reads a file without its holes.
+fn read_data(path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    let data = sparse::data(&file, 0..sparse::length(&file)?)?;
+    sparse::read(&file, &data, |_, _| {
+        // A snapshot that is deleted with its VM needs no more.
+        if path.exists() {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::NotFound.into())
+        }
+    })
 }
 
 impl Deref for SharedMemory {
     type Target = File;
 
     fn deref(&self) -> &File {
-        &self.0
+        &self.file
     }
 }
 
 impl Drop for SharedMemory {
     fn drop(&mut self) {
+        self.read_copy_ahead();
+
         // Closing the last descriptor frees the memory, which must not block the async runtime. If there is no
         // descriptor or thread for that, the file is closed here.
-        if let Ok(last) = self.0.try_clone()
+        if let Ok(last) = self.file.try_clone()
             && let Ok(nothing) = File::open("/dev/null")
         {
-            self.0 = nothing;
+            self.file = nothing;
             drop(thread::Builder::new().spawn(move || drop(last)));
         }
     }

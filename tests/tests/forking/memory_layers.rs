@@ -1,7 +1,7 @@
 //! Snapshots of guests that work: each stores what changed, deleting one frees what only it needed, and memory that a
 //! guest frees returns to the host.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use harness::{
@@ -269,5 +269,41 @@ fn a_long_history_is_merged_and_stays_exact() -> anyhow::Result<()> {
     for step in (0..digests.len()).step_by(11) {
         check(&cluster, 1, &format!("s{step}"), &digests[step])?;
     }
+    Ok(())
+}
+
+/// Returns the bytes of all files of memory that are in the page cache.
+fn cached_bytes(cluster: &Cluster) -> anyhow::Result<u64> {
+    let script = r#"fincore --bytes --noheadings --output RES "$0"/bases/*"#;
+    let fincore = Command::new("sh")
+        .args(["-c", script])
+        .arg(&cluster.node(1).data)
+        .output()?;
+    let sizes = String::from_utf8(fincore.stdout)?;
+    Ok(sizes
+        .split_whitespace()
+        .map(str::parse::<u64>)
+        .sum::<Result<_, _>>()?)
+}
+
+#[test]
+fn a_base_is_in_memory_once_and_stays_there_when_its_vm_ends() -> anyhow::Result<()> {
+    let cluster = with_parent(1)?;
+    let node = cluster.node(1);
+    let written = write(&cluster, "parent", "a", STEP)?;
+    node.fp(&["fork", "parent", "--name", "first"])?.success()?;
+    snapshot(&cluster, "parent", "s")?;
+    wait_for(
+        "the copy of the base to leave the page cache",
+        TIMEOUT,
+        || Ok((cached_bytes(&cluster)? < STEP * MIB).then_some(())),
+    )?;
+
+    node.fp(&["vm", "rm", "--force", "parent"])?.success()?;
+    wait_for("the copy of the base to be read again", TIMEOUT, || {
+        Ok((cached_bytes(&cluster)? > 2 * STEP * MIB).then_some(()))
+    })?;
+    node.fp(&["fork", "@s", "--name", "second"])?.success()?;
+    assert_eq!(digest(&cluster, "second")?, written);
     Ok(())
 }

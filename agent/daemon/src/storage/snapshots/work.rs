@@ -209,10 +209,18 @@ async fn secure_memory(
     let mut sums = Vec::new();
     for (used, (name, pages)) in content.files.memory.iter().zip(files) {
         let path = storage.layout.base(&name);
-        if !known.memory.contains(&used.file) {
+        let is_new = !known.memory.contains(&used.file);
+        if is_new {
             storage.sync_memory(&name).await.map_err(at(&path))?;
         }
         sums.push(storage.sum_pages(&name, pages).await.map_err(at(&path))?);
+
+        if is_new {
+            let bases = storage.host.engine.bases.clone();
+            blocking(move || bases.evict_unused_copy(&name))
+                .await
+                .map_err(at(&path))?;
+        }
     }
     Ok(sums)
 }
