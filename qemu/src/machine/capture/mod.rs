@@ -39,6 +39,7 @@ use self::{
     early::EarlyBase,
     free::Freeing,
     guest_memory::GuestMemory,
+    page_out::FullBlocks,
     pause::Pause,
     prepared::Prepared,
     share::Sharing,
@@ -70,6 +71,7 @@ pub(super) struct Capturer {
     prepared: Option<Prepared>,
     early_base: EarlyBase,
     freeing: Freeing,
+    full_blocks: FullBlocks,
     sharing: Sharing,
 }
 
@@ -93,6 +95,7 @@ impl Capturer {
                 EarlyBase::off()
             },
             freeing: Freeing::default(),
+            full_blocks: FullBlocks::default(),
             sharing: Sharing::default(),
         }
     }
@@ -104,6 +107,7 @@ impl Capturer {
             prepared: None,
             early_base: EarlyBase::new(vm),
             freeing: Freeing::default(),
+            full_blocks: FullBlocks::default(),
             sharing: Sharing::default(),
         }
     }
@@ -264,6 +268,13 @@ impl Capturer {
         }
         self.early_base.discard();
 
-        page_out::step(vm, &mut self.memory, &mut self.freeing, disk_reserve).await
+        page_out::step(
+            vm,
+            &mut self.memory,
+            &mut self.freeing,
+            &mut self.full_blocks,
+            disk_reserve,
+        )
+        .await
     }
 }

@@ -4,7 +4,7 @@
 //! over them. They are then page cache, which the kernel can evict and read again. A block can be written again at any
 //! time: a page of the file is either equal to the guest's page, or hidden by a private one.
 
-use std::{cmp::Reverse, collections::BTreeMap, fs::File, ops::Range, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, fs::File, ops::Range, sync::Arc, time::Duration};
 
 use os::failpoint;
 use tokio::time::Instant;
@@ -31,6 +31,26 @@ const FEWEST_PAGES: u32 = 32;
 /// A step that frees fewer pages is not worth a pause: 4 MiB. A running guest would write as many again at once.
 const SMALLEST_GAIN: u32 = 1024;
 
+/// For how long a search of the guest's memory provides the blocks of further steps.
+const SEARCH_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Full blocks that the last search has found beyond those of its own step. A search takes 9 ms for each GiB in use.
+#[derive(Debug, Default)]
+pub(super) struct FullBlocks {
+    /// The first page of each, descending.
+    starts: Vec<u32>,
+    found_at: Option<Instant>,
+}
+
+impl FullBlocks {
+    /// Takes the blocks for a whole step, unless there are too few or they may be outdated.
+    fn take_step(&mut self, pages: u32) -> Option<Vec<Range<u32>>> {
+        self.found_at.filter(|at| at.elapsed() < SEARCH_LIFETIME)?;
+        let rest = self.starts.len().checked_sub(STEP_BLOCKS)?;
+        Some(runs_of_blocks(self.starts.split_off(rest), pages))
+    }
+}
+
 /// The result of `Machine::page_out`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageOut {
@@ -49,9 +69,17 @@ pub(super) async fn step(
     vm: &mut Instance,
     guest: &mut GuestMemory,
     freeing: &mut Freeing,
+    full_blocks: &mut FullBlocks,
     disk_reserve: u64,
 ) -> Result<PageOut, CaptureError> {
-    let blocks = blocks_to_page_out(vm, guest, freeing).await?;
+    let blocks = match full_blocks.take_step(vm.record.memory_pages()) {
+        Some(blocks) => blocks,
+        None => {
+            let blocks;
+            (blocks, *full_blocks) = search_blocks(vm, guest, freeing).await?;
+            blocks
+        }
+    };
     if blocks.is_empty() {
         return Ok(PageOut::Nothing);
     }
@@ -71,11 +99,11 @@ pub(super) async fn step(
     }
 }
 
-async fn blocks_to_page_out(
+async fn search_blocks(
     vm: &Instance,
     guest: &mut GuestMemory,
     freeing: &Freeing,
-) -> Result<Vec<Range<u32>>, CaptureError> {
+) -> Result<(Vec<Range<u32>>, FullBlocks), CaptureError> {
     let _priority = vm.raise_priority();
     let opened = guest.open(vm).await?;
     let shared = vm
@@ -203,8 +231,9 @@ async fn seal_uncaptured_memory(
     Ok(Some(shared))
 }
 
-/// Returns the pages of the blocks with the most `resident` pages, ascending. The memory has `pages` pages.
-fn fullest_blocks(resident: &[Range<u32>], pages: u32) -> Vec<Range<u32>> {
+/// Returns the pages of the blocks with the most `resident` pages, ascending, and the other full blocks. The
+/// memory has `pages` pages.
+fn fullest_blocks(resident: &[Range<u32>], pages: u32) -> (Vec<Range<u32>>, FullBlocks) {
     let mut counts = BTreeMap::<u32, u32>::new();
     for run in resident {
         for block in run.start / BLOCK_PAGES..run.end.div_ceil(BLOCK_PAGES) {
@@ -219,15 +248,28 @@ fn fullest_blocks(resident: &[Range<u32>], pages: u32) -> Vec<Range<u32>> {
         .filter(|(_, count)| *count >= FEWEST_PAGES)
         .collect();
     blocks.sort_by_key(|(_, count)| Reverse(*count));
-    blocks.truncate(STEP_BLOCKS);
+    let others = blocks.split_off(STEP_BLOCKS.min(blocks.len()));
     if blocks.iter().map(|(_, count)| count).sum::<u32>() < SMALLEST_GAIN {
-        return Vec::new();
+        return Default::default();
     }
 
-    blocks.sort_unstable();
+    let full = others
+        .into_iter()
+        .rev()
+        .filter(|(_, count)| *count == BLOCK_PAGES);
+    let full_blocks = FullBlocks {
+        starts: full.map(|(start, _)| start).collect(),
+        found_at: Some(Instant::now()),
+    };
+    let starts = blocks.into_iter().map(|(start, _)| start).collect();
+    (runs_of_blocks(starts, pages), full_blocks)
+}
+
+fn runs_of_blocks(mut starts: Vec<u32>, pages: u32) -> Vec<Range<u32>> {
+    starts.sort_unstable();
 
     let mut runs = Vec::new();
-    for (start, _) in blocks {
+    for start in starts {
         push(&mut runs, start..pages.min(start + BLOCK_PAGES));
     }
     runs
@@ -240,16 +282,21 @@ mod tests {
     #[test]
     fn nearly_empty_blocks_stay_and_the_last_block_may_be_short() {
         assert_eq!(
-            fullest_blocks(&[500..1540, 2048..2100], 2304),
+            fullest_blocks(&[500..1540, 2048..2100], 2304).0,
             [512..1536, 2048..2304]
         );
-        assert_eq!(fullest_blocks(&[0..400, 2048..2100], 2304), []);
+        assert_eq!(fullest_blocks(&[0..400, 2048..2100], 2304).0, []);
     }
 
     #[test]
     fn a_step_takes_the_fullest_blocks() {
-        let runs = fullest_blocks(&[0..100, 1024..100_000], 131_072);
+        let (runs, mut further) = fullest_blocks(&[0..100, 1024..100_000], 131_072);
         assert_eq!(runs[0].start, 1024);
         assert_eq!(page_count(&runs), STEP_BLOCKS * BLOCK_PAGES as usize);
+
+        // Five more steps need no search.
+        let steps: Vec<_> = std::iter::from_fn(|| further.take_step(131_072)).collect();
+        assert_eq!(steps.len(), 5);
+        assert_eq!(steps[0][0].start, runs[0].end);
     }
 }
