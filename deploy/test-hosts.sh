@@ -271,13 +271,14 @@ fi
 threads=1 accelerator=kvm boot_timeout=5m
 if [ "$what" = devices ]; then
     gather "$work/in" 'fp-tests:cluster:kills::devices:: --ignored --nocapture'
-    cp -r "$repo/docs" "$(target_dir)/debug/fpagent-failpoints" "$work/in"
+    cp -r "$repo/docs" "$work/in"
+    cp "$(target_dir)/debug/fpagent" "$work/in/fpagent-failpoints"
     mv "$work/in/run.sh" "$work/in/tests.sh"
     # The test looks for these files where they were when it was compiled.
     cat >"$work/in/run.sh" <<RUN
-mkdir -p "$repo/tests" "$(target_dir)/debug"
+mkdir -p "$repo/tests"
 ln -s /in/docs "$repo/"
-ln -s /in/fpagent-failpoints "$(target_dir)/debug/"
+export FP_TEST_FAILPOINTS_AGENT=/in/fpagent-failpoints
 modprobe nvme
 FP_TEST_DEVICES='0000:00:10.0 0000:00:11.0' bash /in/tests.sh
 RUN

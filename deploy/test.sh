@@ -190,6 +190,8 @@ if [ -n "${FPAGENT:-}" ]; then
 else
     fpagent=$(target_dir)/debug/fpagent
 fi
+FP_TEST_FAILPOINTS_AGENT=$(target_dir)/debug/fpagent
+export FP_TEST_FAILPOINTS_AGENT
 if [ "$size" = full ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
 # The path must be short, because it contains sockets, whose paths are limited to 107 bytes. Guests run as other users
 # and must be able to reach their files in it. /tmp may be in memory, unlike a real data directory.

@@ -301,7 +301,7 @@ impl Drop for Cluster {
         let entries = fs::read_dir(self.folder.path()).into_iter().flatten();
         for path in entries.flatten().map(|entry| entry.path()) {
             let cleaned = if path.is_dir() {
-                let detached = ::agent::helpers::lazy_files::detach(&path);
+                let detached = helpers::lazy_files::detach(&path);
                 remove_groups(&path).and(detached.map_err(Into::into))
             } else if path.extension().is_some_and(|ending| ending == "log") {
                 // The log remains if a test has deleted the agent's data directory.
@@ -319,7 +319,7 @@ impl Drop for Cluster {
 /// Removes the control groups that the killed agent of a data directory has left. A killed process stays in its group
 /// until its memory is freed, which is after [`processes::of_folder`] has stopped finding it.
 fn remove_groups(data: &Path) -> anyhow::Result<()> {
-    let groups = Cgroups::open(None, &::agent::daemon::group_name(data));
+    let groups = Cgroups::open(None, &common::host::group_name(data));
     wait_for("the control groups to be empty", TEARDOWN, || {
         Ok(groups.close().then_some(()))
     })

@@ -3,7 +3,10 @@
 use std::{
     path::PathBuf,
     process::{Command, Stdio},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        LazyLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use anyhow::Context as _;
@@ -17,6 +20,16 @@ pub fn binary() -> PathBuf {
         || crate::repository().join("target/quick/fpagent"),
         PathBuf::from,
     )
+}
+
+/// Path of the `fpagent` that Cargo builds together with the tests. It has failpoints (`os::failpoint`), and can act as
+/// the next version (`domain::version`).
+pub fn with_failpoints() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        std::env::var("FP_TEST_FAILPOINTS_AGENT")
+            .unwrap_or_else(|_| format!("{}/target/debug/fpagent", crate::repository().display()))
+    });
+    &PATH
 }
 
 /// Output and exit code of a command.

@@ -17,7 +17,7 @@ const EXERCISE: &str = "tests/tests/cluster/cut_link.rs";
 struct File {
     /// Begins with `/`, which stands for the repository.
     path: String,
-    /// The path as Rust writes it, such as `::agent::api::fork::`. Empty for other languages.
+    /// The path as Rust writes it, such as `::agent::vms::task::`. Empty for other languages.
     module: String,
     /// Empty unless the file is Rust or Markdown.
     text: String,
@@ -52,10 +52,7 @@ fn extension(path: &str) -> &str {
 }
 
 fn module_of(stem: &str) -> String {
-    format!("{stem}/")
-        .replace("/daemon/src/", "/")
-        .replace("/src/", "/")
-        .replace('/', "::")
+    format!("{stem}/").replace("/src/", "/").replace('/', "::")
 }
 
 /// Returns a page without its code blocks.

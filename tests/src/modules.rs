@@ -234,6 +234,7 @@ fn crates_use_only_those_above_them_in_the_architecture() {
         let uses = |name: &str| {
             manifest
                 .lines()
+                .filter(|line| line.contains("workspace"))
                 .any(|line| line.split(['.', ' ']).next() == Some(name))
         };
         for later in &crates[at + 1..] {

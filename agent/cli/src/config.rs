@@ -12,8 +12,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use agent::daemon::options::RunOptions;
 use clap::{CommandFactory as _, FromArgMatches as _, parser::ValueSource};
+use common::options::RunOptions;
 
 use crate::{
     args::{Cli, CliCommand},
@@ -282,7 +282,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             let options = load(&line(""), &path).unwrap();
             assert_eq!(options.qemu, Path::new("/a b#c"));
-            assert_eq!(options.log_format, agent::daemon::options::LogFormat::Json);
+            assert_eq!(options.log_format, common::options::LogFormat::Json);
             assert_eq!(options.ready_forks, 3);
         }
     }
@@ -334,6 +334,6 @@ mod tests {
         ));
         std::fs::write(&path, "log-format = json\n").unwrap();
         let options = load(&line(""), &path).unwrap();
-        assert_eq!(options.log_format, agent::daemon::options::LogFormat::Json);
+        assert_eq!(options.log_format, common::options::LogFormat::Json);
     }
 }

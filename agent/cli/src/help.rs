@@ -58,7 +58,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
 ];
 
 /// Exits after help or the version, or at an error. `commit` is what the program was built from.
-pub(crate) fn parse(commit: Option<&str>) -> Cli {
+pub fn parse(commit: Option<&str>) -> Cli {
     Cli::try_parse().unwrap_or_else(|error| {
         // The texts are laid out only now, so that ordinary commands do not pay for them.
         let version: &str = version(commit).leak();

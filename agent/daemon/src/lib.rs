@@ -1,25 +1,224 @@
-//! The agent: the daemon that runs on every host of a cluster.
+//! The daemon `fpagent run`: start and orderly shutdown.
 
-pub mod api;
-pub mod backup;
-mod blocking;
-pub mod builds;
-pub mod cluster;
-pub mod convert;
-pub mod daemon;
-pub mod doctor;
-pub mod errors;
-pub mod foreground;
-pub mod helpers;
-pub mod host;
-pub mod leader;
-mod map_driver;
-pub mod metrics;
-pub mod node;
-pub mod operations;
-pub mod reconcile;
-pub mod space;
-pub mod storage;
-pub mod tasks;
-pub mod vms;
-pub mod volumes;
+mod addresses;
+mod assemble;
+mod founding;
+mod host;
+mod http;
+mod introduce;
+mod logging;
+mod servers;
+mod spare;
+mod systemd;
+mod tasks;
+mod threads;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use api::map_driver;
+use client::failure::Failure;
+use common::options::RunOptions;
+use control::{node::Node, reconcile::removal};
+use os::sys::spawn::forbid_core_dumps;
+use qemu::layout;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
+use trust::{
+    TrustError,
+    identity::{DataDir, DataLock, LocalNode},
+};
+
+use self::{
+    addresses::save_addresses,
+    assemble::{Assembled, assemble},
+    host::{end_strays, raise_priority},
+    logging::start_logging,
+    servers::Servers,
+    tasks::{Background, work},
+    threads::Threads,
+};
+
+/// Time limit for work in progress when the agent ends.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Runs a node until SIGTERM or SIGINT. Its VMs keep running.
+pub fn run(options: RunOptions) -> anyhow::Result<()> {
+    threads::run(|threads| Box::pin(run_until_signal(options, threads)))
+}
+
+async fn run_until_signal(options: RunOptions, threads: Threads) -> anyhow::Result<()> {
+    start_logging(options.log_format);
+    options.gateway.check()?;
+    anyhow::ensure!(
+        rustix::process::geteuid().is_root(),
+        "fpagent run needs root: it reads guests' memory and runs each VM under its own user"
+    );
+
+    layout::be_private();
+    forbid_core_dumps().context("cannot forbid core dumps")?;
+    raise_priority();
+    let data = DataDir::new(&options.data_dir);
+    let (_lock, local) = lock_and_load(&data, &options)?;
+    spare::release(data.root()).context("cannot release the disk space reserved for this start")?;
+    tracing::info!(
+        node = local.identity.node,
+        name = local.identity.name,
+        "starting"
+    );
+    // Signal handlers are installed early, so that a signal during the start also leads to an orderly shutdown.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
+    let mut agent = Agent::start(&options, &data, local, &threads).await?;
+    systemd::serving(&agent.node, &threads.calls);
+    let fatal = agent.node.cluster.raft.failed();
+    let outcome = tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+        reported_by = removal::learned(&agent.node) => {
+            Err(anyhow::anyhow!(removal::depart(&agent.node, &data, reported_by).await))
+        }
+        reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
+        ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),
+        panic = agent.background.failed() => Err(anyhow::anyhow!("the agent ends because of a bug; VMs keep running: {panic}")),
+    };
+
+    systemd::ending();
+    match &outcome {
+        Ok(()) => tracing::info!("ending; VMs keep running"),
+        Err(error) => tracing::error!("{error:#}"),
+    }
+    agent.stop().await;
+    outcome
+}
+
+/// Locks the data directory, and loads its node.
+fn lock_and_load(data: &DataDir, options: &RunOptions) -> anyhow::Result<(DataLock, LocalNode)> {
+    if data.identity().map_err(explained)?.is_none() {
+        anyhow::bail!(
+            "{} holds no node: prepare it with `fpagent init` or `fpagent join`. If it held one, its disk is not \
+             mounted, or lost; a node that lost its disk must be removed (`fpagent node rm NAME --force`), and must \
+             join again",
+            data.root().display()
+        );
+    }
+
+    let lock = data.lock().map_err(explained)?;
+    let mut local = data.load().map_err(explained)?;
+
+    // [`save_addresses`] saves the new addresses after they have been tested.
+    local
+        .identity
+        .relocate(options.listen.as_deref(), options.advertise.as_deref())
+        .map_err(explained)?;
+    Ok((lock, local))
+}
+
+/// Words an error as the command line does.
+fn explained(error: TrustError) -> anyhow::Error {
+    anyhow::anyhow!(Failure::from(error).message().to_owned())
+}
+
+/// A running node and its servers.
+struct Agent {
+    node: Arc<Node>,
+    servers: Servers,
+    background: Background,
+    /// The path of the local Unix socket.
+    socket: PathBuf,
+}
+
+impl Agent {
+    async fn start(
+        options: &RunOptions,
+        data: &DataDir,
+        local: LocalNode,
+        threads: &Threads,
+    ) -> anyhow::Result<Self> {
+        let calls = &threads.calls;
+        let (own_calls, own_connections) = trust::tls::within::within();
+        let Assembled {
+            node,
+            tls,
+            credentials,
+            requests,
+            egress,
+        } = assemble(options, data, local, threads, own_calls.clone()).await?;
+
+        // Do this before any other part acts on VMs.
+        take_over(&node).await?;
+
+        let servers = Servers::start(&node, tls, own_connections, options, calls).await?;
+        let background = Background::default();
+        background.watch(
+            node.tasks
+                .spawn(map_driver::run(Arc::clone(&node), own_calls)),
+        );
+        save_addresses(&node, data).await?;
+        work(
+            &node,
+            calls,
+            data,
+            credentials,
+            requests,
+            egress,
+            &background,
+        );
+
+        tracing::info!(listen = node.cluster.identity.listen, socket = %options.socket.display(), "serving");
+        Ok(Self {
+            node,
+            servers,
+            background,
+            socket: options.socket.clone(),
+        })
+    }
+
+    async fn stop(self) {
+        self.node.cancel.cancel();
+        self.node.ports.close();
+        self.node.tasks.close();
+
+        let parts = async {
+            self.node.tasks.wait().await;
+            self.node.operations.close().await;
+            self.node.pool.close().await;
+            self.node.vms.close().await;
+        };
+        if timeout(STOP_TIMEOUT, parts).await.is_err() {
+            tracing::warn!("work in progress did not end in time; the next agent continues it");
+        }
+        if let Err(error) = self.node.storage.transfers.arriving.release().await {
+            tracing::warn!(%error, "cannot wait for the page server");
+        }
+        removal::remove_cgroup(&self.node).await;
+
+        // The servers end last: until here, other parts may still answer calls.
+        self.servers.stop().await;
+        self.node.cluster.raft.shutdown().await;
+        if let Err(error) = std::fs::remove_file(&self.socket) {
+            tracing::debug!(%error, "cannot remove the socket");
+        }
+    }
+}
+
+/// Takes over VMs, downloads and networks from an earlier agent.
+async fn take_over(node: &Node) -> anyhow::Result<()> {
+    node.vms
+        .adopt()
+        .await
+        .context("cannot take over the VMs of an earlier agent")?;
+    node.storage
+        .resume_arriving()
+        .await
+        .context("cannot continue the downloads of files that VMs already use")?;
+    node.networks
+        .switch
+        .find()
+        .await
+        .context("cannot take over the networks of groups")?;
+    end_strays(node)
+}

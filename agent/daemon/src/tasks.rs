@@ -1,49 +1,216 @@
-//! Spawns and tracks the agent's tasks.
+//! Starts the background tasks of a node.
 
-use futures::future::BoxFuture;
-use tokio::{runtime::Handle, task::JoinHandle};
+use std::{sync::Arc, time::Duration};
 
-/// Tokio's task tracker, with every task boxed. Tokio's code for a task is large, and is otherwise compiled again for
-/// each place that spawns one.
-#[derive(Debug, Clone, Default)]
-pub struct TaskTracker(tokio_util::task::TaskTracker);
+use api::parts::FromNode as _;
+use common::{
+    blocking::blocking,
+    cluster::rotation,
+    host::{density, devices},
+};
+use control::{
+    leader::{newcomers, upgrade, upkeep},
+    node::Node,
+    reconcile::{self, copies, draining, eviction, holdings, schedules, sleep},
+};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use helpers::fence;
+use storage::{archive::staging, transfer::run_uploads};
+use tokio::{
+    runtime::Handle,
+    sync::mpsc,
+    task::{JoinError, JoinHandle},
+};
+use trust::{authority::Credentials, identity::DataDir};
+use vms::{
+    egress::EgressDriver,
+    guest,
+    pager::Pager,
+    pool::Refill,
+    volumes::{Drain, Keeper},
+};
 
-impl TaskTracker {
-    pub fn new() -> Self {
-        Self::default()
+use super::{introduce::introduce, spare};
+
+/// The background tasks of a node. Some return when their work is done.
+#[derive(Default)]
+pub(super) struct Background(FuturesUnordered<JoinHandle<()>>);
+
+impl Background {
+    pub fn watch(&self, task: JoinHandle<()>) {
+        self.0.push(task);
     }
 
-    /// Spawns `task` on the current runtime.
-    pub fn spawn<T: Send + 'static>(
-        &self,
-        task: impl Future<Output = T> + Send + 'static,
-    ) -> JoinHandle<T> {
-        self.spawn_on(task, &Handle::current())
+    /// Returns when a task has panicked. Without it, the node would stay online and neglect a part of its work.
+    pub async fn failed(&mut self) -> JoinError {
+        while let Some(ended) = self.0.next().await {
+            if let Err(error) = ended {
+                return error;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+/// Starts all background tasks of the node.
+pub(super) fn work(
+    node: &Arc<Node>,
+    calls: &Handle,
+    data: &DataDir,
+    own: Credentials,
+    requests: mpsc::Receiver<guest::GuestRequest>,
+    egress: EgressDriver,
+    background: &Background,
+) {
+    // Work on VMs must not delay these tasks.
+    for task in [
+        api::Heartbeats::from_node(node).send_heartbeats().boxed(),
+        lead(Arc::clone(node)).boxed(),
+        guard(Arc::clone(node)).boxed(),
+        Arc::clone(&node.operations).start_prepared().boxed(),
+    ] {
+        background.watch(node.tasks.spawn_on(task, calls));
     }
 
-    /// Spawns `task` on `runtime`.
-    pub fn spawn_on<T: Send + 'static>(
-        &self,
-        task: impl Future<Output = T> + Send + 'static,
-        runtime: &Handle,
-    ) -> JoinHandle<T> {
-        let task: BoxFuture<'static, T> = Box::pin(task);
-        self.0.spawn_on(task, runtime)
+    // These tasks watch for the shutdown themselves, and end in order.
+    let vms = Arc::clone(&node.vms);
+    for task in [
+        newcomers::forget_late(Arc::clone(node)).boxed(),
+        rotation::run(
+            data.clone(),
+            Arc::clone(&node.cluster),
+            own,
+            node.cancel.clone(),
+        )
+        .boxed(),
+        introduce(Arc::clone(node), data.clone()).boxed(),
+        spare::keep(Arc::clone(node)).boxed(),
+        upgrade::run(Arc::clone(node)).boxed(),
+        upkeep::run(Arc::clone(node)).boxed(),
+        egress.run(Arc::clone(&node.egress)).boxed(),
+        reconcile::run(Arc::clone(node)).boxed(),
+        reconcile::sweep_periodically(Arc::clone(node)).boxed(),
+        reconcile_when_caught_up(Arc::clone(node)).boxed(),
+        holdings::run(Arc::clone(node)).boxed(),
+        eviction::run(Arc::clone(node)).boxed(),
+        copies::run(Arc::clone(node)).boxed(),
+        refill_pool(node),
+        draining::run(Arc::clone(node)).boxed(),
+        schedules::run(Arc::clone(node)).boxed(),
+        density::run(
+            Arc::clone(&node.host),
+            move || vms.pids(),
+            node.cancel.clone(),
+        )
+        .boxed(),
+        Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
+            .run(Arc::clone(&node.cluster), node.cancel.clone())
+            .boxed(),
+        api::GuestRequests::from_node(node).run(requests).boxed(),
+    ] {
+        background.watch(node.tasks.spawn(task));
     }
 
-    /// Runs `work` on a thread outside the async runtime.
-    pub fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
-        let work: Box<dyn FnOnce() + Send> = Box::new(work);
-        self.0.spawn_blocking(work);
+    // These tasks can be dropped at any point.
+    let vms = Arc::clone(&node.vms);
+    let cluster = Arc::clone(&node.cluster);
+    let root = node.vms.engine().layout.root().to_owned();
+    for task in [
+        async move { vms.secrets.expire().await }.boxed(),
+        sweep_uploads(Arc::clone(node)).boxed(),
+        run_uploads(Arc::clone(&node.storage)).boxed(),
+        async move { match cluster.queue.serve().await {} }.boxed(),
+        sleep::run(Arc::clone(node)).boxed(),
+        Keeper::new(&node.volumes).run().boxed(),
+        drain_volumes(node),
+        control::leader::bucket::run(Arc::clone(node)).boxed(),
+        devices::report(Arc::clone(&node.cluster), root).boxed(),
+    ] {
+        let task = node.cancel.clone().run_until_cancelled_owned(task);
+        background.watch(node.tasks.spawn(task.map(drop)));
     }
+}
 
-    /// Lets [`Self::wait`] return. Tasks can still be spawned.
-    pub fn close(&self) {
-        self.0.close();
+async fn reconcile_when_caught_up(node: Arc<Node>) {
+    node.cluster.catch_up().await;
+    node.wake.notify_one();
+}
+
+fn drain_volumes(node: &Node) -> BoxFuture<'static, ()> {
+    let drain = Drain {
+        servers: node.volumes.servers.clone(),
+        storage: node.storage.clone(),
+    };
+    drain.run().boxed()
+}
+
+/// Replaces used ready forks.
+fn refill_pool(node: &Node) -> BoxFuture<'static, ()> {
+    let refill = Refill {
+        pool: node.pool.clone(),
+        launcher: node.launcher.clone(),
+        cluster: node.cluster.clone(),
+        host: node.host.clone(),
+        storage: node.storage.clone(),
+        vms: node.vms.clone(),
+        wake: node.wake.clone(),
+        cancel: node.cancel.clone(),
+    };
+    let operations = Arc::clone(&node.operations);
+    refill
+        .run(move || operations.in_flight().is_empty())
+        .boxed()
+}
+
+/// Deletes the old files of builds and of interrupted imports.
+async fn sweep_uploads(node: Arc<Node>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(600)).await;
+
+        let store = node.builds.workers.store.clone();
+        let state = node.cluster.state();
+        let layout = node.vms.engine().layout.clone();
+        if node.cluster.has_caught_up()
+            && let Err(error) =
+                blocking(move || store.sweep(&state).and(staging::sweep(&layout))).await
+        {
+            tracing::warn!(%error, "cannot delete old files of builds and imports");
+        }
     }
+}
 
-    /// Waits until the tracker is closed and all tasks have ended.
-    pub async fn wait(&self) {
-        self.0.wait().await;
+/// Restores the VMs of lost nodes while this node is the leader.
+pub(super) async fn lead(node: Arc<Node>) {
+    let fence = Arc::clone(node.vms.fence());
+    let cluster = Arc::clone(&node.cluster);
+    let cancel = node.cancel.clone();
+    fence::lead(fence, cluster, move || node.candidates(), cancel).await;
+}
+
+/// Keeps this node's VMs with high availability watched.
+pub(super) async fn guard(node: Arc<Node>) {
+    fence::run(
+        Arc::clone(node.vms.fence()),
+        Arc::clone(&node.cluster),
+        |vm| node.vms.get(vm).map(|handle| handle.fenced_vm()),
+        node.cancel.clone(),
+    )
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_panic_counts_as_a_failure() {
+        let mut background = Background::default();
+        background.watch(tokio::spawn(async {}));
+        let waited = tokio::time::timeout(Duration::from_secs(60), background.failed()).await;
+        assert!(waited.is_err());
+
+        background.watch(tokio::spawn(std::future::pending()));
+        background.watch(tokio::spawn(async { panic!("a bug") }));
+        assert!(background.failed().await.to_string().contains("a bug"));
     }
 }

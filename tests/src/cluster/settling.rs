@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use agent::host::devices::inventory;
+use common::host::devices::inventory;
 use serde_json::{Value, json};
 
 use super::{Cluster, TIMEOUT};

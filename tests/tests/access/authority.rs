@@ -9,12 +9,12 @@ use std::{
     thread,
 };
 
-use agent::cluster::peers::INCARNATION;
 use anyhow::{Context as _, ensure};
+use common::cluster::peers::INCARNATION;
 use harness::{
     channels,
     cluster::{Cluster, TIMEOUT, is_alive},
-    fpagent::{self, Answer},
+    fpagent::{self, Answer, with_failpoints},
     secrecy, wait_for,
 };
 use os::failpoint::KILL;
@@ -342,7 +342,7 @@ fn a_node_left_out_of_the_replacement_is_refused_with_advice() -> anyhow::Result
 fn the_authority_is_replaced_without_the_leader() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
     for agent in &mut cluster.agents {
-        agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+        agent.set_program(with_failpoints());
         agent.restart_with(&[])?;
     }
     cluster.wait_online(3)?;

@@ -13,9 +13,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use agent::cluster::peers::INCARNATION;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use common::cluster::peers::INCARNATION;
 use harness::{channels, cluster::Cluster, fpagent, processes, wait_for};
 use http_body::Frame;
 use prost::Message as _;

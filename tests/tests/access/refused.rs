@@ -8,8 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use agent::cluster::peers::INCARNATION;
 use anyhow::{Context as _, ensure};
+use common::cluster::peers::INCARNATION;
 use harness::{
     channels,
     cluster::{Agent, Cluster, TIMEOUT},

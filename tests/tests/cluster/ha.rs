@@ -7,7 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use agent::helpers::fence::GRANT_TTL;
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
@@ -16,6 +15,7 @@ use harness::{
     wait_for,
     witness::Witness,
 };
+use helpers::fence::GRANT_TTL;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -11,7 +11,8 @@ use std::{
 use anyhow::Context as _;
 use harness::{
     cluster::{Agent, Cluster, TIMEOUT},
-    fpagent, wait_for,
+    fpagent::{self, with_failpoints},
+    wait_for,
 };
 use serde_json::Value;
 
@@ -33,7 +34,7 @@ fn upgrade(cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
     cluster
         .node_mut(number)
         .set_variable("FP_NEXT_VERSION", "1");
-    restart(cluster, number, env!("CARGO_BIN_EXE_fpagent-failpoints"))
+    restart(cluster, number, with_failpoints())
 }
 
 /// Restarts a node with another program.

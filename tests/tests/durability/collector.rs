@@ -6,7 +6,8 @@ use anyhow::Context as _;
 use harness::{
     buckets::{TestBucket, sync},
     cluster::{Cluster, TIMEOUT},
-    failpoints, fpagent,
+    failpoints,
+    fpagent::{self, with_failpoints},
     space::json,
     wait_for,
 };
@@ -83,7 +84,7 @@ fn the_next_leader_continues_with_backups_and_deletions() -> anyhow::Result<()> 
 #[test]
 fn the_upkeep_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::start_running(1, env!("CARGO_BIN_EXE_fpagent-failpoints"))?;
+    let mut cluster = Cluster::start_running(1, with_failpoints())?;
     let store = StoreFolder::set(&bucket, &cluster, &HASTY)?;
     let kept = store.add_image(&cluster, "kept")?;
 

@@ -88,7 +88,7 @@ fn destroy(gateways: &mut Gateways, index: usize) -> anyhow::Result<()> {
         let _may_have_ended = processes::signal(pid, Signal::KILL);
     }
 
-    agent::helpers::lazy_files::detach(&lost.data)?;
+    helpers::lazy_files::detach(&lost.data)?;
     Ok(fs::remove_dir_all(&lost.data)?)
 }
 

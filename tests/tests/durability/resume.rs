@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use harness::{
     buckets::{self, TestBucket},
     cluster::{Cluster, TIMEOUT, signal},
+    fpagent::with_failpoints,
     gateway::Gateways,
     guests::{boot, ready, shell},
     image::Image,
@@ -70,7 +71,7 @@ fn check_web(cluster: &Cluster) -> anyhow::Result<usize> {
 
 fn arm_home(cluster: &mut Cluster, failpoint: &str, action: &str) -> anyhow::Result<()> {
     let home = cluster.node_mut(HOME);
-    home.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    home.set_program(with_failpoints());
     home.restart_with(&[])?;
     cluster.wait_online(3)?;
     cluster.node(HOME).arm(failpoint, action)

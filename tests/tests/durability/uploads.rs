@@ -14,14 +14,13 @@ use harness::{
     buckets::{Faults, SECRET_KEY, TestBucket},
     cluster::{Cluster, TIMEOUT},
     failpoints,
+    fpagent::with_failpoints,
     guests::{boot, shell},
     memory::{MIB, check, digest, snapshot, write},
     space::json,
     wait_for,
 };
 use os::failpoint::KILL;
-
-const FAILPOINTS: &str = env!("CARGO_BIN_EXE_fpagent-failpoints");
 
 fn metric(cluster: &Cluster, node: usize, name: &str) -> anyhow::Result<u64> {
     let shown = cluster
@@ -182,7 +181,7 @@ fn a_pause_uploads_what_changed() -> anyhow::Result<()> {
 #[test]
 fn an_agent_that_is_killed_at_any_step_completes_the_upload() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::start_running(1, FAILPOINTS)?;
+    let mut cluster = Cluster::start_running(1, with_failpoints())?;
     bucket.set(&cluster, &[])?;
     let away = bucket.path().with_extension("away");
 
@@ -208,7 +207,7 @@ fn an_agent_that_is_killed_at_any_step_completes_the_upload() -> anyhow::Result<
 #[test]
 fn another_holder_takes_over_from_a_lost_node() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::start_running(3, FAILPOINTS)?;
+    let mut cluster = Cluster::start_running(3, with_failpoints())?;
     cluster.wait_settled()?;
     bucket.set(&cluster, &[])?;
     let away = bucket.path().with_extension("away");

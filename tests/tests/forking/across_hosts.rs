@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
     copies::agree,
+    fpagent::with_failpoints,
     guests::{amount, shell},
     lineage::{
         add_parent, files, fork, histories, names, share_then_differ, with_minimal_parent,
@@ -284,9 +285,7 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
     assert_eq!(places(&third), [("node3", 1)].into());
     let where_it_is = fork(&cluster, 3, &["@kept", "--name", "fourth"])?;
     assert_ne!(places(&where_it_is), [("node1", 1)].into());
-    cluster
-        .node_mut(1)
-        .set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    cluster.node_mut(1).set_program(with_failpoints());
     cluster.node_mut(1).restart_with(&[])?;
     cluster.wait_online(3)?;
 
@@ -327,7 +326,7 @@ fn missed(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 /// Restarts a node with the program that has failpoints.
 fn use_failpoints(cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
     let agent = cluster.node_mut(number);
-    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    agent.set_program(with_failpoints());
     agent.restart_with(&[])?;
     cluster.wait_online(3)
 }

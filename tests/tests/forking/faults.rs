@@ -6,7 +6,7 @@ use std::thread;
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
-    fpagent::{self, Answer},
+    fpagent::{self, Answer, with_failpoints},
     session::Session,
     soundness::{Acknowledged, Ground, continues, items, listed_well, settled, usable},
     wait_for,
@@ -21,7 +21,7 @@ fn cluster() -> anyhow::Result<Cluster> {
     cluster.import("tiny", "fp.pulse")?;
     let agent = cluster.node_mut(1);
     agent.terminate()?;
-    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    agent.set_program(with_failpoints());
     agent.set_options(&["--ready-forks", "0"]);
     agent.start()?;
     agent.wait_answers()?;

@@ -6,6 +6,7 @@ use std::{process::Command, time::Duration};
 use anyhow::{Context as _, ensure};
 use harness::{
     cluster::{Cluster, TIMEOUT},
+    fpagent::with_failpoints,
     guests::{amount, boot, shell},
     memory::{MIB, check, digest, snapshot, stored, wait_stored, write},
     soundness::record,
@@ -69,7 +70,7 @@ fn a_snapshot_outlives_its_vm_and_the_agent_before_it_is_on_disk() -> anyhow::Re
     let mut cluster = with_parent(1)?;
     let expected = write(&cluster, "parent", "a", 1)?;
     let agent = cluster.node_mut(1);
-    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    agent.set_program(with_failpoints());
     agent.restart_with(&[])?;
     agent.arm("secure.base-copied", os::failpoint::FULL)?;
     agent

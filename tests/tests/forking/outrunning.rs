@@ -3,6 +3,7 @@
 use anyhow::Context as _;
 use harness::{
     cluster::Cluster,
+    fpagent::with_failpoints,
     guests::{ready, shell},
     processes::{forget_peak, memory},
 };
@@ -12,7 +13,7 @@ const MIB: u64 = 1 << 20;
 
 #[test]
 fn a_guest_that_outruns_the_copy_is_slowed_down() -> anyhow::Result<()> {
-    let cluster = Cluster::start_running(1, env!("CARGO_BIN_EXE_fpagent-failpoints"))?;
+    let cluster = Cluster::start_running(1, with_failpoints())?;
     cluster.import("tiny", "fp.churn=160")?;
     let node = cluster.node(1);
     node.fp(&[

@@ -10,6 +10,7 @@ use std::{
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
+    fpagent::with_failpoints,
     requests::Request,
     wait_for,
 };
@@ -93,7 +94,7 @@ fn snapshots_on_disk_survive_a_host_restart() -> anyhow::Result<()> {
     let (mut cluster, boot) = cluster()?;
     let agent = cluster.node_mut(1);
     agent.terminate()?;
-    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    agent.set_program(with_failpoints());
     start(&mut cluster)?;
     for name in ["a", "b"] {
         vm(&cluster, name)?;

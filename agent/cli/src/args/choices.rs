@@ -1,7 +1,7 @@
 //! Choices and sizes in the arguments of several commands.
 
-pub use agent::daemon::options::Accel;
 use clap::ValueEnum;
+pub use common::options::Accel;
 use proto::v1;
 use units::parse_size;
 

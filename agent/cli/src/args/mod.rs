@@ -35,7 +35,7 @@ pub mod work;
 
 use std::{path::PathBuf, time::Duration};
 
-use agent::daemon::options::RunOptions;
+use ::common::options::RunOptions;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::reach::Address;
 

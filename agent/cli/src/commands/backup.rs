@@ -6,6 +6,8 @@ use std::{
     path::Path,
 };
 
+use client::{ask, failure::Failure, reach::broken};
+use common::backup::Backup;
 use proto::v1::CreateBackupRequest;
 use trust::{
     TrustError,
@@ -17,8 +19,6 @@ use crate::{
     context::Context,
     views::recovery::BackupView,
 };
-use agent::backup::Backup;
-use client::{ask, failure::Failure, reach::broken};
 
 pub(crate) async fn run(context: &Context, args: BackupArgs) -> Result<(), Failure> {
     if let Some(BackupCommand::Check { file }) = args.command {

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use agent::backup::Backup;
 use client::failure::Failure;
+use common::backup::Backup;
 use domain::Users;
 use serde::Serialize;
 use trust::{authority::Authority, identity::DataDir, replacement::Known};

@@ -12,8 +12,8 @@ use std::{
     sync::Arc,
 };
 
-use agent::{backup::Backup, cluster::clock};
 use client::failure::{Failure, chain};
+use common::{backup::Backup, cluster::clock};
 use domain::{Certificate, ClusterId, Millis, NodeId, Rejection, State, Users};
 use raft::node::{BeginError, Position, StartError, StoredMember};
 use trust::{

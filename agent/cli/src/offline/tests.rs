@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use agent::backup::About;
+use common::backup::About;
 use domain::{CreateToken, Found, IssueCertificate, Proposal, apply};
 
 use super::*;

@@ -1,6 +1,6 @@
 //! The stored state of a stopped node, and the contents of a backup.
 
-use agent::backup::Backup;
+use common::backup::Backup;
 use domain::{Millis, State};
 use raft::node::StoredMember;
 use serde::Serialize;
@@ -55,7 +55,7 @@ pub struct MemberView {
 }
 
 fn when(millis: Millis) -> Option<TimeView> {
-    time((millis > 0).then(|| agent::convert::timestamp(millis)))
+    time((millis > 0).then(|| common::cluster::clock::timestamp(millis)))
 }
 
 fn members(state: &State, role: impl Fn(u64) -> &'static str) -> Vec<MemberView> {

@@ -23,7 +23,7 @@ impl StoredBackupView {
         Self {
             cluster_id: cluster.to_string(),
             id: id.to_string(),
-            taken_at: time(Some(agent::convert::timestamp(id.time()))),
+            taken_at: time(Some(common::cluster::clock::timestamp(id.time()))),
             size_bytes,
         }
     }

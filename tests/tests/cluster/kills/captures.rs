@@ -5,6 +5,7 @@ use std::{fs, time::Duration};
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
+    fpagent::with_failpoints,
     memory::{self, MIB},
     requests::Request,
     soundness::Acknowledged,
@@ -204,9 +205,7 @@ fn a_verification_survives_a_kill_at_each_step() -> anyhow::Result<()> {
 fn paging_out_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(1)?;
     harness::guests::boot(&cluster, 1, &[("parent", &[])])?;
-    cluster
-        .node_mut(1)
-        .set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    cluster.node_mut(1).set_program(with_failpoints());
 
     for (number, name) in failpoints_of(&[Trigger::PageOut])?.iter().enumerate() {
         let expected = memory::write(&cluster, "parent", "data", 16)?;

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::Context as _;
 use harness::{
     cluster::{Agent, Cluster, TIMEOUT},
-    fpagent::Answer,
+    fpagent::{Answer, with_failpoints},
     requests::Request,
     soundness::{Acknowledged, Ground, continues, settled, usable},
     wait_for,
@@ -130,7 +130,7 @@ impl Node {
 /// Restarts an agent with the program that has failpoints.
 pub(super) fn restart_with_failpoints(agent: &mut Agent) -> anyhow::Result<()> {
     agent.terminate()?;
-    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    agent.set_program(with_failpoints());
     agent.start()?;
     agent.wait_answers()
 }

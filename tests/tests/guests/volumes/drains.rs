@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
-    failpoints, wait_for,
+    failpoints, fpagent, wait_for,
 };
 use os::failpoint::KILL;
 
@@ -24,7 +24,7 @@ fn with_failpoints(mut cluster: Cluster) -> anyhow::Result<Cluster> {
     for node in 2..=cluster.agents.len() {
         cluster
             .node_mut(node)
-            .set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+            .set_program(fpagent::with_failpoints());
         restart(&mut cluster, node)?;
     }
     Ok(cluster)

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use agent::{backup::Backup, leader::bucket::contents};
 use bucket::{BucketError, Objects, Secrets};
 use client::failure::Failure;
+use common::{backup::Backup, bucket_contents};
 use domain::{BackupId, BucketLocation, BucketSettings, ClusterId};
 
 const LIST_HINT: &str = "--list shows the clusters and their backups";
@@ -106,7 +106,7 @@ impl Catalog {
             Err(error) => return Err(error),
         }
 
-        let backups = contents::list_backups(&objects).await?;
+        let backups = bucket_contents::list_backups(&objects).await?;
         Ok(Some(Self {
             cluster,
             backups,
@@ -126,7 +126,7 @@ impl Catalog {
 
     /// Never takes an older backup by itself, since that loses changes.
     pub(super) async fn read(&self, id: BackupId) -> Result<Backup, Failure> {
-        contents::read_backup(&self.objects, id)
+        bucket_contents::read_backup(&self.objects, id)
             .await
             .map_err(|error| {
                 let earlier = self

@@ -4,13 +4,13 @@ mod catalog;
 
 use std::sync::Arc;
 
-use agent::{
-    backup::Backup,
-    cluster::{clock, vault::OpenVault},
-    leader::bucket::contents,
-};
 use bucket::{BucketError, Objects, Secrets};
 use client::{failure::Failure, progress::Progress};
+use common::{
+    backup::Backup,
+    bucket_contents,
+    cluster::{clock, vault::OpenVault},
+};
 use domain::{BucketLocation, BucketSettings, State, Users};
 use futures::future::join_all;
 use trust::{
@@ -217,7 +217,7 @@ async fn forget_missing_files(state: &mut State, objects: &Objects) -> Result<()
         .ok_or_else(|| refused(BucketError::NotSet))?;
     let progress = Progress::things("checking files", bucket.files.len() as u64);
 
-    let missing = contents::missing_uploads(objects, bucket, || progress.another())
+    let missing = bucket_contents::missing_uploads(objects, bucket, || progress.another())
         .await
         .map_err(refused)?;
     state

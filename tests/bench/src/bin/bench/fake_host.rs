@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use agent::cluster::peers::Peers;
+use common::cluster::peers::Peers;
 use domain::{
     Accelerator, Actor, Capacity, ClusterId, Command, NodeId, Outcome, Proposal, ReportNode,
 };

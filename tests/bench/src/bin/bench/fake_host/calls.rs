@@ -2,7 +2,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use agent::cluster::{
+use common::cluster::{
     clock,
     heartbeats::{HEARTBEAT_INTERVAL, HeartbeatLog},
     peers::Peers,

@@ -1,0 +1,260 @@
+//! Answers `ExportSnapshot`.
+
+use std::{error::Error, io, sync::Arc};
+
+use archive::{
+    manifest::{self, Key, Manifest, Step, segment},
+    record::Record,
+};
+use bytes::Bytes;
+use client::failure::chain;
+use common::blocking::blocking;
+use domain::{
+    Actor, HistoryStep, Snapshot, SnapshotId,
+    history::{self, MAX_IMPORTED_STEPS},
+    names,
+};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use proto::v1::{
+    ExportSnapshotRequest, ExportSnapshotResponse, export_snapshot_request::Selection,
+};
+use storage::{Storage, archive::export::Export, errors::StorageError, transfer::Until};
+use tokio_util::io::ReaderStream;
+
+use crate::{
+    carry::Answers,
+    cluster_access::ClusterAccess,
+    errors::ApiError,
+    image::commit::{Committer, content_of},
+    parts::from_node,
+};
+
+/// Bytes of a manifest or a disk in one message.
+const CHUNK: usize = 1 << 20;
+
+/// The bytes of an answer, and the number of their pieces.
+type Chunks = (BoxStream<'static, io::Result<Bytes>>, usize);
+
+/// The open files of a snapshot, and their manifest.
+struct Description {
+    export: Arc<Export>,
+    manifest: Manifest,
+    /// The manifest as it is sent.
+    json: Vec<u8>,
+}
+
+from_node! {
+    /// Streams snapshots.
+    Exporter {
+        cluster: ClusterAccess,
+        storage: Arc<Storage>,
+        committer: Committer,
+    }
+}
+
+impl Exporter {
+    pub async fn export(
+        &self,
+        by: &Actor,
+        request: ExportSnapshotRequest,
+    ) -> Result<Answers<ExportSnapshotResponse>, ApiError> {
+        let state = self.cluster.state();
+        let snapshot = names::snapshot(&state, by, &request.snapshot)?;
+        let chunks = match request.selection {
+            Some(Selection::DiskOnly(true)) => self.disk(snapshot).await?,
+            Some(Selection::ManifestOnly(true)) => {
+                in_pieces(&self.describe(by, snapshot, None).await?.json.into())
+            }
+            Some(Selection::Segment(name)) => {
+                let (export, mut parts) = self.open(snapshot).await?;
+                parts.retain(|(file, index)| segment(*file, *index) == name);
+                (export.records(parts.clone()), parts.len())
+            }
+            Some(Selection::Since(earlier)) => {
+                let earlier = self
+                    .describe(by, names::snapshot(&state, by, &earlier)?, None)
+                    .await?
+                    .manifest;
+                self.archive(by, snapshot, Some(earlier)).await?
+            }
+            _ => self.archive(by, snapshot, None).await?,
+        };
+        Ok(self.answers(by.clone(), snapshot.id, chunks))
+    }
+
+    /// Ends with an error if the snapshot is deleted, because its pages may then be freed, or if it is no longer
+    /// shared.
+    fn answers(
+        &self,
+        by: Actor,
+        id: SnapshotId,
+        (chunks, count): Chunks,
+    ) -> Answers<ExportSnapshotResponse> {
+        let cluster = self.cluster.clone();
+        chunks
+            .enumerate()
+            .map(move |(number, chunk)| {
+                if !cluster
+                    .state()
+                    .snapshots
+                    .get(&id)
+                    .is_some_and(|snapshot| snapshot.ownership.is_seen_by(&by))
+                {
+                    return Err(failed(StorageError::SnapshotGone).into());
+                }
+                Ok(ExportSnapshotResponse {
+                    chunk: chunk.map_err(failed)?,
+                    progress: ((number + 1) as f32 / count as f32).min(1.0),
+                })
+            })
+            .boxed()
+    }
+
+    /// Fetches and opens the files. Also returns the parts that may have data.
+    async fn open(
+        &self,
+        snapshot: &Arc<Snapshot>,
+    ) -> Result<(Arc<Export>, Vec<(Key, u32)>), ApiError> {
+        let content = snapshot.content.clone().filter(|_| !snapshot.is_lost());
+        let content = content
+            .ok_or_else(|| failed(io::Error::other("it is lost, or still being captured")))?;
+
+        let state = self.cluster.state();
+        let storage = Arc::clone(&self.storage);
+        let snapshot = Arc::clone(snapshot);
+        let _until_opened = storage.pin_snapshot(snapshot.id, &content).await;
+        let _pin = storage
+            .obtain(snapshot.id, &content, Until::Whole)
+            .await
+            .map_err(failed)?;
+        let images: Vec<_> = snapshot
+            .spec
+            .images()
+            .filter_map(|id| state.images.get(&id).cloned())
+            .collect();
+        let blob_pin = storage.pins.pin();
+        for image in images {
+            blob_pin.add_all(image.blobs());
+            storage.fetch_image(image.id).await.map_err(failed)?;
+        }
+
+        blocking(move || {
+            let export = Export::open(&storage, &state, &snapshot, &content)?;
+            export.candidates().map(|parts| (export, parts))
+        })
+        .await
+        .map_err(failed)
+    }
+
+    async fn describe(
+        &self,
+        by: &Actor,
+        snapshot: &Arc<Snapshot>,
+        since: Option<Key>,
+    ) -> Result<Description, ApiError> {
+        let (export, parts) = self.open(snapshot).await?;
+        let mut manifest = Arc::clone(&export).manifest(parts).await.map_err(failed)?;
+        manifest.history = self.history(by, snapshot);
+        manifest.since = since;
+        blocking(move || {
+            let json = serde_json::to_vec(&manifest)?;
+            if json.len() > manifest::MAX_BYTES {
+                return Err(io::Error::other(
+                    "it has more data than an archive can hold",
+                ));
+            }
+            // An archive that no import would accept must not look like a backup.
+            Ok(Description {
+                export,
+                manifest: Manifest::parse(&json)?,
+                json,
+            })
+        })
+        .await
+        .map_err(failed)
+    }
+
+    fn history(&self, by: &Actor, snapshot: &Snapshot) -> Vec<Step> {
+        let state = self.cluster.state();
+        let ancestors = history::of_snapshot(&state, by, snapshot).into_iter();
+        let steps = ancestors.flat_map(|ancestor| {
+            std::iter::once(HistoryStep::of(ancestor)).chain(ancestor.imported.iter().cloned())
+        });
+        steps
+            .take(MAX_IMPORTED_STEPS)
+            .map(|step| Step {
+                name: step.name,
+                author: step.note.author,
+                message: step.note.message,
+                time_ms: step.created_at,
+                added_bytes: step.added_bytes,
+            })
+            .collect()
+    }
+
+    async fn archive(
+        &self,
+        by: &Actor,
+        snapshot: &Arc<Snapshot>,
+        earlier: Option<Manifest>,
+    ) -> Result<Chunks, ApiError> {
+        let Description {
+            export,
+            manifest,
+            json,
+        } = self
+            .describe(by, snapshot, earlier.as_ref().map(|earlier| earlier.stream))
+            .await?;
+        blocking(move || {
+            let mut parts = match earlier {
+                Some(earlier) => manifest.parts_beyond(&earlier),
+                None => manifest.parts().collect(),
+            };
+            // The receiver hashes the image while the rest arrives.
+            parts.sort_by_key(|(file, _)| manifest.files[file].sha256.is_none());
+
+            let (head, pieces) = in_pieces(&Record::Manifest(json).encode()?);
+            let count = pieces + parts.len() + 1;
+            Ok((
+                head.chain(export.records(parts))
+                    .chain(stream::iter([Record::End.encode()]))
+                    .boxed(),
+                count,
+            ))
+        })
+        .await
+        .map_err(failed)
+    }
+
+    async fn disk(&self, snapshot: &Snapshot) -> Result<Chunks, ApiError> {
+        let image = self
+            .cluster
+            .state()
+            .images
+            .get(&snapshot.spec.image)
+            .cloned();
+        let image = image.ok_or_else(|| failed(StorageError::SnapshotGone))?;
+        let disk = self
+            .committer
+            .flatten(snapshot, content_of(snapshot)?, &image)
+            .await?;
+        let file = tokio::fs::File::open(disk.path()).await.map_err(failed)?;
+        let count = (file.metadata().await.map_err(failed)?.len() as usize).div_ceil(CHUNK);
+        Ok((ReaderStream::with_capacity(file, CHUNK).boxed(), count))
+    }
+}
+
+fn in_pieces(bytes: &Bytes) -> Chunks {
+    let pieces: Vec<_> = bytes
+        .chunks(CHUNK)
+        .map(|piece| Ok(bytes.slice_ref(piece)))
+        .collect();
+    (stream::iter(pieces).boxed(), bytes.len().div_ceil(CHUNK))
+}
+
+fn failed(error: impl Error) -> ApiError {
+    ApiError::WorkFailed(format!("cannot export the snapshot: {}", chain(&error)))
+}

@@ -1,0 +1,116 @@
+//! The cluster's problems, as `fpagent status` shows them.
+
+use std::collections::BTreeSet;
+
+use common::host::Host;
+use control::leader::upgrade;
+use domain::{Actor, Candidate, NodeId, Owned as _, Phase, State};
+use raft::node::Status;
+use storage::Storage;
+use vms::volumes;
+
+use crate::{cluster_access::ClusterAccess, disk_space::has_room, doctor, errors::ApiError};
+
+/// Lists the cluster's problems as this node sees them.
+pub(super) fn problems(
+    cluster: &ClusterAccess,
+    host: &Host,
+    storage: &Storage,
+    by: &Actor,
+    status: &Status,
+    online: Option<&BTreeSet<NodeId>>,
+) -> Vec<String> {
+    let state = cluster.state();
+    let mut problems = Vec::new();
+    if status.leader.is_none() || !status.quorum_ok {
+        problems.push(
+            "no leader with a quorum: changes are refused; start the agents of most voters, or repair the network"
+                .to_owned(),
+        );
+    }
+
+    for node in state.nodes.values() {
+        if !node.has_started() {
+            problems.push(format!(
+                "node {} has joined but has not started: start its agent (fpagent run), or it will be removed",
+                node.name
+            ));
+        } else if online.is_some_and(|online| !online.contains(&node.id)) {
+            let name = &node.name;
+            problems.push(match state.forgotten {
+                None => format!("node {name} is offline: start its agent (fpagent run)"),
+                // After a recovery, a node of the old incarnation must not return with its old state.
+                Some(_) => format!(
+                    "node {name} is offline, and the cluster was recovered or restored: make the node follow \
+                     (`fpagent recover --follow {}`) before its agent is started, or remove it if its host is lost \
+                     (`fpagent node rm {name} --force`)",
+                    cluster.identity.incarnation
+                ),
+            });
+        }
+        let capacity = node.capacity.iter().flat_map(|capacity| &capacity.problems);
+        problems.extend(capacity.map(|problem| format!("node {}: {problem}", node.name)));
+    }
+
+    let paused = state.vms.values().filter(|vm| {
+        vm.phase == Phase::Paused && !vm.reason.is_empty() && vm.ownership.is_seen_by(by)
+    });
+    problems.extend(paused.map(|vm| format!("VM {} stands still: {}", vm.name_for(by), vm.reason)));
+
+    problems.extend(doctor::authority::problems(cluster, &state));
+    problems.extend(upgrade::held_back_by(&state));
+    problems.extend(host.density.problems());
+    if by.is_admin {
+        problems.extend(store_problems(&state, host, storage));
+    }
+    if let Err(ApiError::DiskFull(problem)) = has_room(host) {
+        problems.push(format!(
+            "{problem}: new work is refused; free room on the disk"
+        ));
+    }
+    problems.extend(full_disks(cluster, host, &state));
+    problems
+}
+
+/// Uses the free space from the heartbeats.
+fn full_disks(cluster: &ClusterAccess, host: &Host, state: &State) -> Vec<String> {
+    let mut problems = Vec::new();
+    for Candidate { node, room } in cluster.candidates(host.room()) {
+        let Some(free) = room.map(|room| u64::from(room.disk_mib) << 20) else {
+            continue;
+        };
+        let effect = if free <= volumes::HEADROOM && state.volumes_to_move(node).next().is_some() {
+            "writes to its volumes fail"
+        } else if free == 0 && node != cluster.here() {
+            "it takes no new work"
+        } else {
+            continue;
+        };
+
+        problems.push(format!(
+            "the disk of node {} is full: {effect}; free room on it, see `fpagent df`",
+            state.node_name(node)
+        ));
+    }
+    problems
+}
+
+/// Contacts neither the store nor other nodes, so that their failure cannot delay the status.
+fn store_problems(state: &State, host: &Host, storage: &Storage) -> Vec<String> {
+    let Some(bucket) = &state.bucket else {
+        return Vec::new();
+    };
+
+    let hint = "see `fpagent store show`";
+    let mut problems = Vec::new();
+    if !bucket.backups.problem.is_empty() {
+        problems.push(format!(
+            "backups or deletions in the store fail: {}; {hint}",
+            bucket.backups.problem
+        ));
+    }
+    if let Some(error) = storage.transfers.uploads.status().last_error {
+        problems.push(format!("node {} cannot upload: {error}; {hint}", host.name));
+    }
+    problems
+}

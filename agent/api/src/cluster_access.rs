@@ -1,0 +1,200 @@
+//! The cluster as calls use it: changes and reads of the state, and clients for other nodes.
+//! Errors are those of the API.
+
+use std::{ops::Deref, sync::Arc, time::Duration};
+
+use common::cluster::{Cluster, peers::PeerClient};
+use control::node::Node;
+use domain::{Actor, Command, NodeId, RequestKey, Response, State, Vm, VmId};
+use raft::node::held_back_by;
+use tokio::time::Instant;
+use trust::audit;
+use vms::guest::GuestUnreachable;
+
+use super::subjects::subject;
+use crate::{errors::ApiError, parts::FromNode};
+
+/// Time limit for the answer of a node that the leader considers offline.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The cluster, with the methods that calls need in addition.
+#[derive(Debug, Clone)]
+pub struct ClusterAccess(Arc<Cluster>);
+
+impl FromNode for ClusterAccess {
+    fn from_node(node: &Arc<Node>) -> Self {
+        Self(Arc::clone(&node.cluster))
+    }
+}
+
+impl Deref for ClusterAccess {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.0
+    }
+}
+
+impl ClusterAccess {
+    /// Returns a client for calls to `node`.
+    pub(super) async fn client(&self, state: &State, node: NodeId) -> Result<PeerClient, ApiError> {
+        self.check_online(state, node).await?;
+        self.peers
+            .client(node)
+            .await
+            .map_err(|error| offline(state, node, error.to_string()))
+    }
+
+    /// Returns a client for streaming calls to the node of a VM.
+    pub(super) async fn stream_client(&self, found: &Found) -> Result<PeerClient, ApiError> {
+        self.stream_client_of(found.node).await
+    }
+
+    pub(super) async fn stream_client_of(&self, node: NodeId) -> Result<PeerClient, ApiError> {
+        let state = self.state();
+        self.check_online(&state, node).await?;
+        self.peers
+            .stream_client(node)
+            .map_err(|error| offline(&state, node, error.to_string()))
+    }
+
+    /// Returns an error at once if a node is offline, so that the caller does not wait for a timeout.
+    async fn check_online(&self, state: &State, node: NodeId) -> Result<(), ApiError> {
+        let online = self.heartbeats.online();
+        // The leader learns of a new agent within a second. The agent itself may answer earlier.
+        if online.is_some_and(|online| !online.contains(&node))
+            && !self.peers.is_there(node, PROBE_TIMEOUT).await
+        {
+            return Err(offline(state, node, "its agent does not answer".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Proposes `command` on behalf of `by`, and waits until it is applied. A repeated request with the same key
+    /// returns the first answer.
+    pub(super) async fn change(
+        &self,
+        by: &Actor,
+        key: RequestKey,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Response, ApiError> {
+        audit::about(|| subject(by, &command));
+        let outcome = self.propose_for(by, Some(key), command, deadline);
+        Ok(outcome.await??)
+    }
+
+    /// Like [`Self::change`], for a command that is safe to repeat without a request id.
+    pub(super) async fn change_repeatable(
+        &self,
+        by: &Actor,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Response, ApiError> {
+        audit::about(|| subject(by, &command));
+        Ok(self.propose_for(by, None, command, deadline).await??)
+    }
+
+    /// Applies a command to a copy of the state.
+    /// This refuses a taken name or an exceeded quota before any data is copied.
+    pub(super) fn try_out(
+        &self,
+        by: &Actor,
+        request: Option<RequestKey>,
+        command: Command,
+    ) -> Result<Response, ApiError> {
+        self.try_out_on(&self.state(), by, request, command)
+    }
+
+    /// Like [`Self::try_out`], with another state than the current one.
+    pub(super) fn try_out_on(
+        &self,
+        state: &State,
+        by: &Actor,
+        request: Option<RequestKey>,
+        command: Command,
+    ) -> Result<Response, ApiError> {
+        let trial = domain::Proposal {
+            request,
+            by: by.clone(),
+            now: self.now(),
+            command,
+        };
+        Ok(domain::apply(&mut state.clone(), &trial)?)
+    }
+
+    /// Returns true if this node knows that the request was already carried out. Then there is nothing to prepare.
+    pub(super) fn is_repeated(&self, by: &Actor, key: &RequestKey) -> bool {
+        let state = self.state();
+        state.requests.get(&by.owner, &key.id).is_some()
+    }
+
+    /// Returns a state that is at least as new as the start of this call.
+    pub(super) async fn read(&self, deadline: Instant) -> Result<Arc<State>, ApiError> {
+        self.raft.read_barrier(deadline).await?;
+        Ok(self.state())
+    }
+
+    /// Waits until the cluster uses at least the version `needed` of its records. Fails if an agent holds it back.
+    /// `what` says what is not possible until then.
+    pub(super) async fn require_version(
+        &self,
+        needed: u32,
+        deadline: Instant,
+        what: &str,
+    ) -> Result<(), ApiError> {
+        // A new cluster starts with an older version, and raises it within moments.
+        self.wait_for(deadline, |state| {
+            let is_held_back = state.common_version().is_some_and(|all| all < needed);
+            (state.version >= needed || is_held_back).then_some(())
+        })
+        .await;
+        let state = self.state();
+        if state.version >= needed {
+            return Ok(());
+        }
+
+        let nodes = state.nodes.values();
+        let older = nodes.filter(|node| node.newest_version().is_none_or(|newest| newest < needed));
+        let older: Vec<String> = older.map(|node| node.name.clone()).collect();
+        Err(ApiError::Unsupported(format!(
+            "{what} before all agents of the cluster are upgraded: {}",
+            held_back_by(&older)
+        )))
+    }
+}
+
+fn offline(state: &State, node: NodeId, problem: String) -> ApiError {
+    ApiError::NodeOffline {
+        node: state.node_name(node),
+        problem,
+    }
+}
+
+/// The VM that a call is about.
+#[derive(Debug, Clone)]
+pub(super) struct Found {
+    pub vm: VmId,
+    /// The VM's name.
+    pub name: String,
+    /// The VM's node.
+    pub node: NodeId,
+}
+
+impl Found {
+    pub fn of(vm: &Vm) -> Self {
+        Self {
+            vm: vm.id,
+            name: vm.name.clone(),
+            node: vm.node,
+        }
+    }
+
+    /// Builds the error for a guest's agent that cannot be reached.
+    pub fn unheard(&self, problem: GuestUnreachable) -> ApiError {
+        ApiError::Guest {
+            vm: self.name.clone(),
+            problem,
+        }
+    }
+}

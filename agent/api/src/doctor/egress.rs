@@ -1,0 +1,91 @@
+//! Checks that guests get only the network that they are given.
+
+use common::cluster::{Cluster, vault::OpenVault};
+use control::node::Node;
+use domain::{LOCAL_OWNER, Role, State, egress::Scope};
+use proto::v1::{HostCheck, HostCheckResult};
+
+use super::finding::result;
+
+const CLOSE: &str =
+    "close it with `fpagent limit set everyone --egress public`, or accept it with `--egress all`";
+
+/// Describes the owners who are no administrators and whose guests nothing keeps from the host's network.
+fn unlimited_owners(cluster: &Cluster, state: &State) -> Option<String> {
+    let now = cluster.now();
+    let valid = state
+        .certificates
+        .values()
+        .filter(|certificate| certificate.revoked_at.is_none() && certificate.expires_at > now);
+    let mut operators = valid
+        .filter(|certificate| certificate.role == Role::Operator)
+        .map(|certificate| certificate.owner.as_str());
+    let owner = operators.find(|owner| state.egress_limit(owner).is_none())?;
+    let close = match owner {
+        LOCAL_OWNER => CLOSE.replace("everyone", owner),
+        _ => CLOSE.to_owned(),
+    };
+    Some(format!(
+        "owner {owner} can create VMs with egress {}, which reach the services of their host and its network: {close}",
+        Scope::All
+    ))
+}
+
+fn unreadable_secrets(cluster: &Cluster, state: &State) -> Option<String> {
+    (state.vault.is_some() && OpenVault::open(state, &cluster.authority()).is_none()).then(|| {
+        "the secrets were encrypted for an earlier authority, so header rules fail: create them again (fpagent secret \
+         create)"
+            .to_owned()
+    })
+}
+
+/// What `fpagent status` shows to administrators without counting it as a problem.
+pub fn warnings(cluster: &Cluster, state: &State) -> Vec<String> {
+    unlimited_owners(cluster, state)
+        .into_iter()
+        .chain(unreadable_secrets(cluster, state))
+        .collect()
+}
+
+pub(super) fn check(node: &Node) -> HostCheck {
+    let old = node
+        .vms
+        .all()
+        .iter()
+        .filter(|(_, handle)| handle.bypasses_proxy())
+        .count();
+
+    if let Some(problem) = node.egress.problem() {
+        return result(
+            "egress",
+            HostCheckResult::Failed,
+            problem.to_string(),
+            "see DATA/run/egress-proxy.log",
+        );
+    }
+    if old > 0 {
+        return warning(
+            format!(
+                "an older agent started the processes of {old} VMs, so their policies are not enforced"
+            ),
+            "`fpagent vm show` names them; suspend and resume them",
+        );
+    }
+
+    match warnings(&node.cluster, &node.cluster.state())
+        .first()
+        .and_then(|text| text.split_once(": "))
+    {
+        Some((found, hint)) => warning(found.to_owned(), hint),
+        None => result(
+            "egress",
+            HostCheckResult::Ok,
+            "QEMU processes have no network but the egress proxy",
+            "",
+        ),
+    }
+}
+
+fn warning(found: String, hint: &str) -> HostCheck {
+    result("egress", HostCheckResult::Warning, found, hint)
+}

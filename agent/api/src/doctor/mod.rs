@@ -1,0 +1,256 @@
+//! Checks the host: finds what a node needs or would benefit from, and says what to do.
+
+pub mod authority;
+pub mod confinement;
+pub mod devices;
+pub mod egress;
+mod finding;
+mod isolation;
+mod memory;
+mod nfs;
+mod size;
+pub mod snapshots;
+pub mod untrusted;
+pub mod volumes;
+
+use client::failure::chain;
+use control::node::Node;
+use domain::ObjectId;
+use proto::v1::{HostCheck, HostCheckResult};
+use qemu::memory::Tracking;
+
+use self::finding::result;
+
+/// Runs all checks.
+pub fn check(node: &Node) -> Vec<HostCheck> {
+    let mut checks = vec![
+        qemu(node),
+        kvm(node),
+        isolation::check(&node.cluster.state()),
+        write_tracking(node),
+        early(),
+        disk(node),
+    ];
+    checks.extend(memory::check(node));
+    checks.extend(size::check(node));
+    checks.push(authority(node));
+    checks.push(clock(node));
+    checks.push(strangers(node));
+    checks.push(egress::check(node));
+    checks.push(confinement::check(node));
+    checks
+}
+
+/// Returns the failed checks as sentences. They are replicated for the whole cluster to see.
+pub fn problems(node_checks: &[HostCheck]) -> Vec<String> {
+    node_checks
+        .iter()
+        .filter(|check| check.result() == HostCheckResult::Failed)
+        .map(|check| format!("{}: {}; {}", check.name, check.found, check.hint))
+        .collect()
+}
+
+/// Looks for VMs that ran on this host but are missing in the cluster's state. This happens when an older state was
+/// restored.
+fn strangers(node: &Node) -> HostCheck {
+    let state = node.cluster.state();
+    let statuses = node.vms.observe();
+    let unknown: Vec<String> = statuses
+        .iter()
+        .filter(|(vm, status)| status.has_run && !state.vms.contains_key(vm))
+        .filter(|(vm, _)| !state.tombstones.contains_key(&ObjectId::Vm(**vm)))
+        .map(|(vm, _)| match node.vms.pid_of(*vm) {
+            0 => vm.to_string(),
+            pid => format!("{vm} (process {pid})"),
+        })
+        .collect();
+
+    if unknown.is_empty() || state.cluster.is_none() {
+        result(
+            "unknown-vms",
+            HostCheckResult::Ok,
+            "the cluster knows every VM on this host",
+            "",
+        )
+    } else {
+        result(
+            "unknown-vms",
+            HostCheckResult::Warning,
+            format!(
+                "the cluster does not know these VMs: {}",
+                unknown.join(", ")
+            ),
+            "the agent leaves them unchanged. Restore a newer backup, or end their processes and delete their folders \
+             in DATA/vms",
+        )
+    }
+}
+
+fn qemu(node: &Node) -> HostCheck {
+    match &node.host.fitness.now().qemu {
+        Ok(program) => {
+            let found = format!("QEMU {} ({})", program.version, program.path.display());
+            match outdated(node) {
+                0 => result("qemu", HostCheckResult::Ok, found, ""),
+                count => result(
+                    "qemu",
+                    HostCheckResult::Warning,
+                    format!(
+                        "{found}; {count} VMs run on one that was replaced since, and cannot be suspended"
+                    ),
+                    "restart these VMs when convenient: `fpagent vm suspend` shows the reason for each",
+                ),
+            }
+        }
+        Err(problem) => result(
+            "qemu",
+            HostCheckResult::Failed,
+            problem.to_string(),
+            "install QEMU 8.2 or newer (Debian 12: from bookworm-backports, see deploy/deps.sh), then restart the \
+             agent",
+        ),
+    }
+}
+
+/// Counts the VMs whose state the installed QEMU cannot load.
+fn outdated(node: &Node) -> usize {
+    let fitness = node.host.fitness.now();
+    let statuses = node.vms.observe();
+    let runs_on = statuses
+        .values()
+        .filter_map(|status| status.runs_on.as_ref());
+    runs_on
+        .filter(|runs_on| fitness.cannot_load_again(runs_on).is_some())
+        .count()
+}
+
+fn kvm(node: &Node) -> HostCheck {
+    match &node.host.fitness.now().kvm {
+        Ok(()) => result(
+            "kvm",
+            HostCheckResult::Ok,
+            "a process with a VM's user and groups can run a processor with KVM",
+            "",
+        ),
+        Err(problem) => result(
+            "kvm",
+            HostCheckResult::Warning,
+            format!("guests run in software emulation, which is no security boundary: {problem}"),
+            problem.advice(),
+        ),
+    }
+}
+
+fn write_tracking(node: &Node) -> HostCheck {
+    match &node.host.write_tracking {
+        Ok(tracking) => result(
+            "write-tracking",
+            HostCheckResult::Ok,
+            match tracking {
+                Tracking::Protection => "the kernel tracks guests' writes",
+                Tracking::Marks => {
+                    "the kernel tracks guests' writes; Linux 6.7 and newer pause forked VMs for less time"
+                }
+            },
+            "",
+        ),
+        Err(problem) => result(
+            "write-tracking",
+            HostCheckResult::Warning,
+            format!(
+                "VMs are paused while their memory is copied: {}",
+                chain(problem)
+            ),
+            "use Linux 6.7 or newer with userfaultfd",
+        ),
+    }
+}
+
+/// Checks whether forks can start on this host before all their data has arrived.
+fn early() -> HostCheck {
+    // A FUSE mount opens the device in the same way.
+    let opened = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/fuse");
+    match opened {
+        Ok(_) => result(
+            "early-start",
+            HostCheckResult::Ok,
+            "forks from other nodes start before all of their memory has arrived",
+            "",
+        ),
+        Err(error) => result(
+            "early-start",
+            HostCheckResult::Warning,
+            format!(
+                "forks from other nodes start only when all of their memory has arrived: /dev/fuse cannot be opened: \
+                 {error}"
+            ),
+            "load the kernel module fuse",
+        ),
+    }
+}
+
+/// Checks the authority's end date, and whether this node uses the current authority.
+fn authority(node: &Node) -> HostCheck {
+    let problems = authority::problems(&node.cluster, &node.cluster.state());
+    match problems.split_first() {
+        None => result("authority", HostCheckResult::Ok, "it is valid", ""),
+        // Each problem includes what to do.
+        Some(_) => result(
+            "authority",
+            HostCheckResult::Warning,
+            problems.join("; "),
+            "see `fpagent authority show` and docs/authority.md",
+        ),
+    }
+}
+
+fn disk(node: &Node) -> HostCheck {
+    match node.host.free_bytes() {
+        Ok(free) if free >= node.host.reserves.disk => result(
+            "disk",
+            HostCheckResult::Ok,
+            format!("{} MiB free in the data directory", free >> 20),
+            "",
+        ),
+        Ok(free) => result(
+            "disk",
+            HostCheckResult::Failed,
+            format!(
+                "only {} MiB free in the data directory: new work is refused",
+                free >> 20
+            ),
+            "free room on its file system",
+        ),
+        Err(error) => result(
+            "disk",
+            HostCheckResult::Failed,
+            error.to_string(),
+            "check the data directory's file system",
+        ),
+    }
+}
+
+/// Checks the clock: all nodes must agree on the time at which tokens and certificates expire.
+fn clock(node: &Node) -> HostCheck {
+    match node.cluster.clock.problem() {
+        Some(problem) => result(
+            "clock",
+            HostCheckResult::Warning,
+            problem,
+            "synchronise it (NTP); the cluster uses the time of most voters, and this node signs no certificates \
+             until then",
+        ),
+        None if node.cluster.clock.is_known() => {
+            result("clock", HostCheckResult::Ok, "as the cluster's", "")
+        }
+        None => result(
+            "clock",
+            HostCheckResult::Ok,
+            "not compared: the cluster's time is not known without a leader",
+            "",
+        ),
+    }
+}

@@ -1,0 +1,247 @@
+//! Work inside VMs: implements `GuestService`, and the matching calls between nodes.
+
+pub(super) mod access;
+pub(super) mod asked;
+mod barred;
+pub(super) mod copy;
+mod copy_qemu;
+mod exec;
+mod exec_qemu;
+mod forward;
+pub(super) mod resize;
+
+use domain::Actor;
+use proto::v1::{
+    CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, ExecRequest, ExecResponse,
+    ForwardRequest, ForwardResponse, copy_in_request, copy_out_request, forward_request,
+    guest_service_server::GuestService,
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming};
+
+use self::{access::Guests, barred::unless_barred};
+use super::{
+    access::peer_user,
+    call::{asked, deadline},
+    carry::{Answers, carry, find_vm, first, while_seen},
+    cluster_access::{ClusterAccess, Found},
+};
+use crate::{errors::ApiError, parts::from_node};
+
+from_node! {
+    /// Implements `GuestService`.
+    GuestApi {
+        cluster: ClusterAccess,
+        guests: Guests,
+    }
+}
+
+impl GuestService for GuestApi {
+    type ExecStream = Answers<ExecResponse>;
+
+    async fn exec(
+        &self,
+        request: Request<Streaming<ExecRequest>>,
+    ) -> Result<Response<Self::ExecStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let user = peer_user(request.extensions());
+        let mut inputs = request.into_inner();
+        let start = exec::First::new(first(&mut inputs).await?)?;
+        let key = start.key();
+        let found = self.find_awake(&by, start.vm(), deadline).await?;
+
+        let answers = if found.node == self.cluster.here() {
+            exec::open(&self.guests, &found, start, inputs, deadline).await?
+        } else {
+            let mut client = self.cluster.stream_client(&found).await?;
+            let first = start.for_node(found.vm.to_string());
+            let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+                Box::pin(async move { client.exec(inputs).await })
+            });
+            carried.await?
+        };
+
+        let answers = unless_barred(&self.guests, &by, user, &found, key, answers);
+        Ok(Response::new(while_seen(
+            &self.cluster,
+            &by,
+            found.vm,
+            answers,
+        )))
+    }
+
+    type ForwardStream = Answers<ForwardResponse>;
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let mut inputs = request.into_inner();
+        let mut start = forward::start(first(&mut inputs).await?)?;
+        let found = self.find_awake(&by, &start.vm, deadline).await?;
+        if found.node == self.cluster.here() {
+            let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
+            return Ok(Response::new(while_seen(
+                &self.cluster,
+                &by,
+                found.vm,
+                answers,
+            )));
+        }
+
+        start.vm = found.vm.to_string();
+        let mut client = self.cluster.stream_client(&found).await?;
+        let first = ForwardRequest {
+            part: Some(forward_request::Part::Start(start)),
+        };
+        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+            Box::pin(async move { client.forward(inputs).await })
+        });
+        let answers = carried.await?;
+        Ok(Response::new(while_seen(
+            &self.cluster,
+            &by,
+            found.vm,
+            answers,
+        )))
+    }
+
+    type CopyInStream = Answers<CopyInResponse>;
+
+    async fn copy_in(
+        &self,
+        request: Request<Streaming<CopyInRequest>>,
+    ) -> Result<Response<Self::CopyInStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let mut inputs = request.into_inner();
+        let mut start = copy::start_in(first(&mut inputs).await?)?;
+        let found = self.find_awake(&by, &start.vm, deadline).await?;
+        if found.node == self.cluster.here() {
+            let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
+            return Ok(Response::new(while_seen(
+                &self.cluster,
+                &by,
+                found.vm,
+                answers,
+            )));
+        }
+
+        start.vm = found.vm.to_string();
+        let mut client = self.cluster.stream_client(&found).await?;
+        let first = CopyInRequest {
+            part: Some(copy_in_request::Part::Start(start)),
+        };
+        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+            Box::pin(async move { client.copy_in(inputs).await })
+        });
+        let answers = carried.await?;
+        Ok(Response::new(while_seen(
+            &self.cluster,
+            &by,
+            found.vm,
+            answers,
+        )))
+    }
+
+    type CopyOutStream = Answers<CopyOutResponse>;
+
+    async fn copy_out(
+        &self,
+        request: Request<Streaming<CopyOutRequest>>,
+    ) -> Result<Response<Self::CopyOutStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let mut inputs = request.into_inner();
+        let mut start = copy::start_out(first(&mut inputs).await?)?;
+        let found = self.find_awake(&by, &start.vm, deadline).await?;
+
+        if found.node == self.cluster.here() {
+            let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
+            return Ok(Response::new(while_seen(
+                &self.cluster,
+                &by,
+                found.vm,
+                answers,
+            )));
+        }
+
+        start.vm = found.vm.to_string();
+        let mut client = self.cluster.stream_client(&found).await?;
+        let first = CopyOutRequest {
+            part: Some(copy_out_request::Part::Start(start)),
+        };
+        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+            Box::pin(async move { client.copy_out(inputs).await })
+        });
+        let answers = carried.await?;
+        Ok(Response::new(while_seen(
+            &self.cluster,
+            &by,
+            found.vm,
+            answers,
+        )))
+    }
+}
+
+impl GuestApi {
+    /// Finds the VM of a call. Wakes it first if it sleeps, because that decides on its node.
+    async fn find_awake(&self, by: &Actor, vm: &str, deadline: Instant) -> Result<Found, ApiError> {
+        let found = find_vm(&self.cluster, by, vm, deadline).await?;
+        Box::pin(self.guests.waker.wake(found.vm, deadline)).await?;
+
+        let state = self.cluster.state();
+        Ok(state.vms.get(&found.vm).map_or(found, |vm| Found::of(vm)))
+    }
+
+    /// Handles `PeerService.Exec`.
+    pub(super) async fn exec_here(
+        &self,
+        request: Request<Streaming<ExecRequest>>,
+    ) -> Result<Response<Answers<ExecResponse>>, Status> {
+        let deadline = deadline(&request);
+        let mut inputs = request.into_inner();
+        let start = exec::First::new(first(&mut inputs).await?)?;
+        let found = self.guests.own_vm(start.vm())?;
+        let answers = exec::open(&self.guests, &found, start, inputs, deadline).await?;
+        Ok(Response::new(answers))
+    }
+
+    /// Handles `PeerService.Forward`.
+    pub(super) async fn forward_here(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Response<Answers<ForwardResponse>>, Status> {
+        let deadline = deadline(&request);
+        let mut inputs = request.into_inner();
+        let start = forward::start(first(&mut inputs).await?)?;
+        let found = self.guests.own_vm(&start.vm)?;
+        let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
+        Ok(Response::new(answers))
+    }
+
+    /// Handles `PeerService.CopyIn`.
+    pub(super) async fn copy_in_here(
+        &self,
+        request: Request<Streaming<CopyInRequest>>,
+    ) -> Result<Response<Answers<CopyInResponse>>, Status> {
+        let deadline = deadline(&request);
+        let mut inputs = request.into_inner();
+        let start = copy::start_in(first(&mut inputs).await?)?;
+        let found = self.guests.own_vm(&start.vm)?;
+        let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
+        Ok(Response::new(answers))
+    }
+
+    /// Handles `PeerService.CopyOut`.
+    pub(super) async fn copy_out_here(
+        &self,
+        request: Request<Streaming<CopyOutRequest>>,
+    ) -> Result<Response<Answers<CopyOutResponse>>, Status> {
+        let deadline = deadline(&request);
+        let mut inputs = request.into_inner();
+        let start = copy::start_out(first(&mut inputs).await?)?;
+        let found = self.guests.own_vm(&start.vm)?;
+        let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
+        Ok(Response::new(answers))
+    }
+}

@@ -1,0 +1,223 @@
+//! The heartbeats that each node sends to the leader, by which it counts as online. This file contains both sides: the
+//! task that sends them, and the leader's answer. The call is named `RenewLease`.
+//!
+//! A heartbeat also carries the node's address, clock and free resources. The answer carries those of the cluster.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use common::{
+    cluster::{clock, heartbeats::HEARTBEAT_INTERVAL},
+    host::Host,
+};
+use domain::{MoveNode, NodeId};
+use futures::future::join_all;
+use helpers::fence::{self, Answered};
+use os::ticks::next_tick;
+use proto::peer::{Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
+use trust::tls::server::PeerRole;
+use vms::Vms;
+
+use super::{call::role, cluster_access::ClusterAccess};
+use crate::{convert, errors::ApiError, parts::from_node};
+
+/// Time limit for the leader's answer to a renewal.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval of renewals until the cluster's time is known. Proposals wait for this time.
+const FIRST_INTERVAL: Duration = Duration::from_millis(50);
+
+from_node! {
+    /// Sends and answers heartbeats.
+    Heartbeats {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        vms: Arc<Vms>,
+        cancel: CancellationToken,
+    }
+}
+
+impl Heartbeats {
+    /// Records that the calling node is online, if this node is the leader.
+    pub(super) async fn answer_heartbeat(
+        &self,
+        request: Request<RenewLeaseRequest>,
+    ) -> Result<RenewLeaseResponse, Status> {
+        let sender = request.get_ref().node;
+        if !matches!(role(&request), Some(PeerRole::Node(caller)) if *caller == sender) {
+            let problem = format!("this certificate is not for node {sender}");
+            return Err(ApiError::NotAllowed(problem).into());
+        }
+        self.cluster.peers.moved(sender, &request.get_ref().address);
+
+        let leader = self.cluster.raft.status().leader;
+        if leader != Some(self.cluster.here()) {
+            // The caller and the leader may not find each other before the state has the caller's new address: record
+            // it here.
+            if leader.is_some() {
+                let address = request.into_inner().address;
+                self.record_address(sender, address).await;
+            }
+            return Err(Status::failed_precondition(
+                "this node does not lead the cluster",
+            ));
+        }
+
+        let RenewLeaseRequest {
+            node,
+            address,
+            now_ms,
+            room,
+            queued,
+        } = request.into_inner();
+        self.cluster.queue.reported.lock().insert(node, queued);
+
+        // Read this node's own clock again. It may have been corrected since; an outdated value and the wrong value of
+        // another node could form a majority.
+        self.cluster.hear_own_clock();
+        let voters = self.cluster.raft.status().voters;
+        let now_ms = self.cluster.clock.hear(node, now_ms, &voters);
+
+        self.record_address(node, address).await;
+        let renewals = self.cluster.heartbeats.renew(node, room.map(convert::room));
+        let ages = renewals.into_iter().map(|(node, (age, room))| NodeAge {
+            node,
+            age_ms: Some(age.as_millis() as u64),
+            room: room.map(convert::room_message),
+        });
+
+        // Grant this only after the heartbeat was recorded: see `fence`.
+        let term = self.cluster.raft.status().term;
+        let granted = self.vms.fence().answer(node, term);
+        Ok(RenewLeaseResponse {
+            ages: ages.collect(),
+            queued: self.queue_lengths(),
+            now_ms,
+            grant: granted.map(|granted| Grant {
+                age_us: u64::try_from(granted.age.as_micros()).unwrap_or(u64::MAX),
+                index: granted.index,
+            }),
+        })
+    }
+
+    /// The lengths of the nodes' queues that are not empty.
+    fn queue_lengths(&self) -> BTreeMap<NodeId, u32> {
+        let mut lengths = self.cluster.queue.reported.lock().clone();
+        lengths.insert(self.cluster.here(), self.cluster.queue.count());
+        lengths.retain(|_, length| *length > 0);
+        lengths
+    }
+
+    /// Records a node's address in the replicated state if it changed. A failure is harmless: the next renewal tries
+    /// again.
+    async fn record_address(&self, node: NodeId, address: String) {
+        let state = self.cluster.state();
+        let known = state.nodes.get(&node).map(|node| &node.address);
+        if known.is_none_or(|known| *known == address) {
+            return;
+        }
+        let command = MoveNode { node, address }.into();
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT / 2;
+        if let Err(error) = self.cluster.propose(None, command, deadline).await {
+            tracing::debug!(node, %error, "could not record a node's address yet");
+        }
+    }
+
+    /// Sends heartbeats to the leader until the node stops.
+    pub async fn send_heartbeats(self) {
+        loop {
+            match self.cluster.raft.status().leader {
+                Some(leader) if leader == self.cluster.here() => self.renew_as_leader(),
+                Some(leader) => self.send_to(leader).await,
+                // Without a known leader, ask all nodes. The leader may not have this node's current address, or this
+                // node may have been removed: any node can report that.
+                None => {
+                    let others = self.cluster.peers.others(self.cluster.here());
+                    join_all(others.into_iter().map(|other| self.send_to(other))).await;
+                }
+            }
+            self.send_to_moved_nodes().await;
+
+            let pause = if self.cluster.clock.is_known() {
+                self.cluster.interval(HEARTBEAT_INTERVAL)
+            } else {
+                FIRST_INTERVAL
+            };
+            tokio::select! {
+                () = self.cancel.cancelled() => return,
+                () = next_tick(pause) => {}
+            }
+        }
+    }
+
+    /// Records the leader's own heartbeat.
+    fn renew_as_leader(&self) {
+        let here = self.cluster.here();
+        let renewals = self.cluster.heartbeats.renew(here, self.host.room());
+        self.cluster.heartbeats.learn(renewals);
+        self.cluster.hear_own_clock();
+
+        let sent = fence::boottime();
+        let term = self.cluster.raft.status().term;
+        if let Some(granted) = self.vms.fence().answer(here, term) {
+            self.vms.fence().granted(sent, granted);
+        }
+    }
+
+    /// Contacts nodes that have moved and whose new address is not in the state yet. They may be unable to reach any
+    /// other node. This node then records their address in the state.
+    async fn send_to_moved_nodes(&self) {
+        let Some(leader) = self.cluster.raft.status().leader else {
+            return;
+        };
+        let moved = self.cluster.peers.unnoted().into_iter();
+        let moved = moved.filter(|other| *other != leader && *other != self.cluster.here());
+        join_all(moved.map(|other| self.send_to(other))).await;
+    }
+
+    /// Sends a renewal to `other`, and applies the answer.
+    async fn send_to(&self, other: NodeId) {
+        let Ok(mut client) = self.cluster.peers.client(other).await else {
+            return;
+        };
+        let request = RenewLeaseRequest {
+            node: self.cluster.here(),
+            address: self.cluster.identity.advertise.clone(),
+            now_ms: clock::of_host(),
+            queued: self.cluster.queue.count(),
+            room: self.host.room().map(convert::room_message),
+        };
+
+        let begun = Instant::now();
+        let sent = fence::boottime();
+        match timeout(HEARTBEAT_TIMEOUT, client.renew_lease(request)).await {
+            Ok(Ok(answer)) => {
+                let RenewLeaseResponse {
+                    ages,
+                    now_ms,
+                    grant,
+                    queued,
+                } = answer.into_inner();
+                *self.cluster.queue.reported.lock() = queued;
+                if let Some(Grant { age_us, index }) = grant {
+                    let age = Duration::from_micros(age_us);
+                    self.vms.fence().granted(sent, Answered { age, index });
+                }
+                if let Some(now) = now_ms {
+                    self.cluster.clock.learn(now, begun.elapsed());
+                }
+                let renewals = ages.into_iter().filter_map(|renewal| {
+                    let age = Duration::from_millis(renewal.age_ms?);
+                    Some((renewal.node, (age, renewal.room.map(convert::room))))
+                });
+                self.cluster.heartbeats.learn(renewals.collect());
+            }
+            Ok(Err(status)) => {
+                self.cluster.peers.note_refusal(other, &status);
+                tracing::debug!(%status, other, "the heartbeat was not answered");
+            }
+            Err(_) => tracing::debug!(other, "the heartbeat was not answered in time"),
+        }
+    }
+}

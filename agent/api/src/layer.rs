@@ -1,0 +1,156 @@
+//! Application layers: implements `LayerService`.
+
+use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
+
+use client::failure::chain;
+use common::blocking::blocking;
+use domain::{Attach, Power, Response as Outcome, SetLayers, VmId, names, version::SECOND};
+use futures::{StreamExt as _, stream};
+use proto::v1::{
+    DeviceRequest, LayerMount, ReadLayerIndexRequest, ReadLayerIndexResponse, SetLayersRequest, Vm,
+    layer_service_server::LayerService,
+};
+use storage::{Storage, blobs::hex};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+use trust::audit;
+use vms::Vms;
+
+use super::{
+    call::{asked, request_key, unexpected},
+    carry::Answers,
+    cluster_access::ClusterAccess,
+    observe::Observer,
+};
+use crate::{convert::attach, errors::ApiError, parts::from_node};
+
+/// Bytes of an index in one message.
+const CHUNK: u64 = 256 << 10;
+
+from_node! {
+    /// Implements `LayerService`.
+    LayerApi {
+        cluster: ClusterAccess,
+        storage: Arc<Storage>,
+        vms: Arc<Vms>,
+        observer: Observer,
+    }
+}
+
+impl LayerService for LayerApi {
+    async fn set_layers(&self, request: Request<SetLayersRequest>) -> Result<Response<Vm>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        self.cluster
+            .require_version(SECOND, deadline, "VMs cannot have layers")
+            .await?;
+
+        let command = SetLayers {
+            vm: request.vm,
+            to: attach::mounts(&request.layers),
+        }
+        .into();
+        let id = match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Vm(id) => id,
+            other => return Err(unexpected(other).into()),
+        };
+
+        wait_for_layers(&self.cluster, id, deadline).await?;
+        Ok(Response::new(self.observer.vm_message(&by, id).await?))
+    }
+
+    type ReadLayerIndexStream = Answers<ReadLayerIndexResponse>;
+
+    async fn read_layer_index(
+        &self,
+        request: Request<ReadLayerIndexRequest>,
+    ) -> Result<Response<Self::ReadLayerIndexStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let name = request.into_inner().layer;
+        audit::about(|| format!("layer {name}"));
+        let state = self.cluster.read(deadline).await?;
+        let layer = names::layer(&state, &by, &name).map_err(ApiError::from)?;
+        let fetched = self.storage.fetch_image(layer.id).await;
+        fetched.map_err(|error| ApiError::WorkFailed(chain(&error)))?;
+
+        let disk = layer.disk.as_ref().ok_or_else(|| no_index(&name))?;
+        let hash = hex(&disk.blob.sha256);
+        let file = Arc::new(File::open(self.vms.engine().layout.image(&hash)).map_err(unreadable)?);
+        let index = guest::layers::find_index(&file)
+            .map_err(unreadable)?
+            .ok_or_else(|| no_index(&name))?;
+
+        let end = index.end;
+        let chunks = stream::iter(index.step_by(CHUNK as usize)).then(move |at| {
+            let file = Arc::clone(&file);
+            blocking(move || {
+                let mut chunk = vec![0; CHUNK.min(end - at) as usize];
+                file.read_exact_at(&mut chunk, at)?;
+                Ok(ReadLayerIndexResponse {
+                    chunk: chunk.into(),
+                })
+            })
+        });
+        Ok(Response::new(
+            chunks.map(|chunk| Ok(chunk.map_err(unreadable)?)).boxed(),
+        ))
+    }
+}
+
+fn no_index(name: &str) -> ApiError {
+    ApiError::Unsupported(format!(
+        "layer {name:?} has no list of files: `fpagent layer build` adds one"
+    ))
+}
+
+fn unreadable(error: io::Error) -> ApiError {
+    ApiError::Internal(format!("cannot read the layer: {error}"))
+}
+
+/// Reads the layers and devices of a request for new VMs. Refuses them while the cluster cannot store them.
+pub(super) async fn attach(
+    cluster: &ClusterAccess,
+    layers: &[LayerMount],
+    devices: Option<&DeviceRequest>,
+    deadline: Instant,
+) -> Result<Attach, ApiError> {
+    let attach = attach::request(layers, devices);
+    if attach != Attach::default() {
+        cluster
+            .require_version(SECOND, deadline, "VMs cannot have layers or devices")
+            .await?;
+    }
+    Ok(attach)
+}
+
+/// Waits until the guest of a running VM has mounted its layers.
+pub(super) async fn wait_for_layers(
+    cluster: &ClusterAccess,
+    id: VmId,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let mounted = cluster.wait_for(deadline, |state| {
+        let Some(vm) = state
+            .vms
+            .get(&id)
+            .filter(|vm| vm.may_run() && vm.power == Power::Running)
+        else {
+            return Some(Ok(()));
+        };
+        let layers = &vm.spec.attachments.layers;
+        (!layers.is_changing).then(|| match layers.problem.as_str() {
+            "" => Ok(()),
+            problem => Err(ApiError::WorkFailed(format!(
+                "VM {:?} runs, but cannot mount its layers: {problem}",
+                vm.name
+            ))),
+        })
+    });
+    mounted.await.unwrap_or_else(|| {
+        Err(ApiError::Pending {
+            what: format!("VM {id}"),
+            operation: None,
+        })
+    })
+}

@@ -1,0 +1,364 @@
+//! The calls that other nodes make to this node: implements `PeerService`.
+
+use std::{pin::Pin, sync::Arc};
+
+use control::operations::{ExpectedChildren, Operations, Parent};
+use domain::{Actor, MAX_CHILDREN, VmId};
+use futures::{Stream, StreamExt as _};
+use os::failpoint;
+use proto::{
+    peer::{
+        Copies, DescribeFileRequest, DescribeFileResponse, EnforceEgressRequest,
+        EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse, FetchImageRequest,
+        FetchImageResponse, GrowDiskRequest, GrowDiskResponse, HandSecretsRequest,
+        HandSecretsResponse, MeasureSpaceRequest, ObserveRequest, ObserveResponse,
+        PrepareForkRequest, PrepareForkResponse, PruneNodeRequest, PruneNodeResponse,
+        ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest, ReadFileResponse,
+        ReadJournalRequest, ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse,
+        RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
+        peer_service_server::PeerService,
+    },
+    v1::{
+        Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
+        CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, NodeSpace,
+        ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
+        UploadArchiveResponse,
+    },
+};
+use storage::{Storage, transfer};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming};
+use trust::identity::DataDir;
+use vms::{Vms, guest::wait::Waited, secrets};
+
+use super::{
+    build_node::BuildNode,
+    call::deadline,
+    carry::{Answers, first},
+    certificate::internal,
+    cluster_access::ClusterAccess,
+    console, console_log,
+    egress_node::EgressNode,
+    guest::{GuestApi, access::Guests, resize::Resizer},
+    heartbeat::Heartbeats,
+    moving::receive,
+    observe::{self, Observer},
+    replicate::Replicator,
+    space::SpaceApi,
+    wait::{self, Waiter},
+};
+use crate::{convert, errors::ApiError, parts::from_node};
+
+from_node! {
+    /// Implements `PeerService`.
+    PeerApi {
+        cluster: ClusterAccess,
+        storage: Arc<Storage>,
+        vms: Arc<Vms>,
+        operations: Arc<Operations>,
+        observer: Observer,
+        waiter: Waiter,
+        guests: Guests,
+        resizer: Resizer,
+        egress: EgressNode,
+        builds: BuildNode,
+        replicator: Replicator, space: SpaceApi,
+        heartbeats: Heartbeats,
+        guest_api: GuestApi,
+    }
+}
+
+impl PeerService for PeerApi {
+    async fn renew_lease(
+        &self,
+        request: Request<RenewLeaseRequest>,
+    ) -> Result<Response<RenewLeaseResponse>, Status> {
+        self.heartbeats
+            .answer_heartbeat(request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+    ) -> Result<Response<ObserveResponse>, Status> {
+        let observed = observe::observe_with_guests(&self.observer, request.get_ref()).await;
+        Ok(Response::new(observed))
+    }
+
+    async fn prepare_fork(
+        &self,
+        request: Request<PrepareForkRequest>,
+    ) -> Result<Response<PrepareForkResponse>, Status> {
+        let request = request.into_inner();
+        let mode = convert::capture_mode(request.mode());
+        let operation = request.operation.parse().map_err(|_| malformed_id())?;
+        let source = match request.source.strip_prefix('@') {
+            Some(snapshot) => Parent::Snapshot(snapshot.parse().map_err(|_| malformed_id())?),
+            None => Parent::Vm(request.source.parse().map_err(|_| malformed_id())?),
+        };
+
+        let mut numbers = request.children;
+        numbers.retain(|number| *number < MAX_CHILDREN);
+        numbers.truncate(MAX_CHILDREN as usize);
+        let owner = Some(request.owner).filter(|owner| !owner.is_empty());
+        let children = ExpectedChildren { numbers, owner };
+        self.operations.prepare(operation, source, children, mode);
+        Ok(Response::new(PrepareForkResponse {}))
+    }
+
+    type ExecStream = Answers<ExecResponse>;
+
+    async fn exec(
+        &self,
+        request: Request<Streaming<ExecRequest>>,
+    ) -> Result<Response<Self::ExecStream>, Status> {
+        self.guest_api.exec_here(request).await
+    }
+
+    type ForwardStream = Answers<ForwardResponse>;
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        self.guest_api.forward_here(request).await
+    }
+
+    type CopyInStream = Answers<CopyInResponse>;
+
+    async fn copy_in(
+        &self,
+        request: Request<Streaming<CopyInRequest>>,
+    ) -> Result<Response<Self::CopyInStream>, Status> {
+        self.guest_api.copy_in_here(request).await
+    }
+
+    type CopyOutStream = Answers<CopyOutResponse>;
+
+    async fn copy_out(
+        &self,
+        request: Request<Streaming<CopyOutRequest>>,
+    ) -> Result<Response<Self::CopyOutStream>, Status> {
+        self.guest_api.copy_out_here(request).await
+    }
+
+    async fn hand_secrets(
+        &self,
+        request: Request<HandSecretsRequest>,
+    ) -> Result<Response<HandSecretsResponse>, Status> {
+        let request = request.into_inner();
+        let operation = request.operation.parse().map_err(|_| malformed_id())?;
+        if let Some(secrets) = secrets::take(request.secrets).map_err(ApiError::from)? {
+            self.vms.secrets.put(operation, secrets);
+        }
+        Ok(Response::new(HandSecretsResponse {}))
+    }
+
+    async fn receive_vm(
+        &self,
+        request: Request<ReceiveVmRequest>,
+    ) -> Result<Response<ReceiveVmResponse>, Status> {
+        receive(&self.operations, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn grow_disk(
+        &self,
+        request: Request<GrowDiskRequest>,
+    ) -> Result<Response<GrowDiskResponse>, Status> {
+        let grown = self
+            .resizer
+            .grow_disk_here(&request.get_ref().vm, deadline(&request));
+        grown.await.map(Response::new)
+    }
+
+    async fn enforce_egress(
+        &self,
+        request: Request<EnforceEgressRequest>,
+    ) -> Result<Response<EnforceEgressResponse>, Status> {
+        self.egress
+            .enforce_here(vm_id(&request.get_ref().vm)?, deadline(&request))
+            .await?;
+        Ok(Response::new(EnforceEgressResponse {}))
+    }
+
+    async fn read_journal(
+        &self,
+        request: Request<ReadJournalRequest>,
+    ) -> Result<Response<ReadJournalResponse>, Status> {
+        let ReadJournalRequest { vm, after_us } = request.into_inner();
+        self.egress
+            .journal_here(vm_id(&vm)?, after_us)
+            .await
+            .map(Response::new)
+    }
+
+    async fn upload_archive(
+        &self,
+        request: Request<Streaming<UploadArchiveRequest>>,
+    ) -> Result<Response<UploadArchiveResponse>, Status> {
+        self.builds.upload(&Actor::cluster(), request).await
+    }
+
+    async fn start_build(
+        &self,
+        request: Request<StartBuildRequest>,
+    ) -> Result<Response<Build>, Status> {
+        self.builds.start(&Actor::cluster(), request).await
+    }
+
+    async fn read_build(
+        &self,
+        request: Request<ReadBuildRequest>,
+    ) -> Result<Response<ReadBuildResponse>, Status> {
+        self.builds.read(&Actor::cluster(), request).await
+    }
+
+    async fn wait_guest(
+        &self,
+        request: Request<WaitGuestRequest>,
+    ) -> Result<Response<WaitGuestResponse>, Status> {
+        let request = request.into_inner();
+        let vm = vm_id(&request.vm)?;
+        let deadline = Instant::now() + wait::TURN;
+        let waited = wait::in_guest(&self.waiter, vm, request.port, deadline).await;
+        Ok(Response::new(match waited {
+            Waited::Met => WaitGuestResponse {
+                met: true,
+                ..Default::default()
+            },
+            Waited::Never(never) => WaitGuestResponse {
+                never,
+                ..Default::default()
+            },
+            Waited::Absent => WaitGuestResponse {
+                absent: true,
+                ..Default::default()
+            },
+            Waited::Open => WaitGuestResponse::default(),
+        }))
+    }
+
+    async fn fetch_authority(
+        &self,
+        request: Request<FetchAuthorityRequest>,
+    ) -> Result<Response<FetchAuthorityResponse>, Status> {
+        let fingerprint = request.into_inner().fingerprint;
+        failpoint::reached("authority.asked");
+        let own = self.cluster.authority();
+        let key = if own.fingerprint() == *fingerprint {
+            own.key_der()
+        } else {
+            let data = DataDir::new(self.vms.engine().layout.root());
+            let staged = data.staged_authority(&own).map_err(internal)?;
+            let staged = staged.filter(|staged| staged.fingerprint() == *fingerprint);
+            staged
+                .ok_or_else(|| {
+                    Status::not_found("this node does not have the key of that authority")
+                })?
+                .key_der()
+        };
+        Ok(Response::new(FetchAuthorityResponse { key: key.into() }))
+    }
+
+    async fn fetch_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
+        Ok(Response::new(
+            self.replicator
+                .fetch_copies_here(request.into_inner())
+                .await?,
+        ))
+    }
+
+    async fn confirm_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
+        Ok(Response::new(
+            self.space.confirm_here(request.into_inner()).await?,
+        ))
+    }
+
+    async fn measure_space(
+        &self,
+        request: Request<MeasureSpaceRequest>,
+    ) -> Result<Response<NodeSpace>, Status> {
+        Ok(Response::new(
+            self.space.measure_here(request.into_inner()).await?,
+        ))
+    }
+
+    async fn prune_node(
+        &self,
+        request: Request<PruneNodeRequest>,
+    ) -> Result<Response<PruneNodeResponse>, Status> {
+        Ok(Response::new(
+            self.space.prune_here(request.into_inner()).await?,
+        ))
+    }
+
+    async fn fetch_image(
+        &self,
+        request: Request<FetchImageRequest>,
+    ) -> Result<Response<FetchImageResponse>, Status> {
+        self.replicator.fetch_image_here(request).await
+    }
+
+    type DescribeFileStream = transfer::Parts<DescribeFileResponse>;
+
+    async fn describe_file(
+        &self,
+        request: Request<DescribeFileRequest>,
+    ) -> Result<Response<Self::DescribeFileStream>, Status> {
+        let request = request.into_inner();
+        let parts = transfer::describe(&self.storage, request.file, request.digests).await?;
+        Ok(Response::new(parts))
+    }
+
+    type ReadFileStream = transfer::Parts<ReadFileResponse>;
+
+    async fn read_file(
+        &self,
+        request: Request<ReadFileRequest>,
+    ) -> Result<Response<Self::ReadFileStream>, Status> {
+        let parts = transfer::read(&self.storage, request.into_inner()).await?;
+        Ok(Response::new(parts))
+    }
+
+    type ConsoleStream = Answers<ConsoleResponse>;
+
+    async fn console(
+        &self,
+        request: Request<Streaming<ConsoleRequest>>,
+    ) -> Result<Response<Self::ConsoleStream>, Status> {
+        let mut inputs = request.into_inner();
+        let first = first(&mut inputs).await?;
+        let vm = vm_id(&first.vm)?;
+        console::open(&self.guests, vm, first.input, inputs).map(Response::new)
+    }
+
+    type ReadConsoleStream =
+        Pin<Box<dyn Stream<Item = Result<ReadConsoleResponse, Status>> + Send>>;
+
+    async fn read_console(
+        &self,
+        request: Request<ReadConsoleRequest>,
+    ) -> Result<Response<Self::ReadConsoleStream>, Status> {
+        let request = request.into_inner();
+        let vm = vm_id(&request.vm)?;
+        let chunks = console_log::stream_log(&self.guests, vm, request.follow)?;
+        Ok(Response::new(
+            chunks
+                .map(|chunk| Ok(ReadConsoleResponse { chunk: chunk? }))
+                .boxed(),
+        ))
+    }
+}
+
+fn vm_id(text: &str) -> Result<VmId, Status> {
+    text.parse()
+        .map_err(|_| Status::invalid_argument("not a VM's id"))
+}
+
+fn malformed_id() -> Status {
+    Status::invalid_argument("an id is not a ULID")
+}

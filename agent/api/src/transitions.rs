@@ -1,0 +1,293 @@
+//! Resets, suspends, resumes and moves VMs: proposes the operation, waits for its end, and builds the answer.
+
+use std::sync::Arc;
+
+use common::host::Host;
+use control::operations::{ExpectedChildren, Parent};
+use domain::{
+    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, Proposal,
+    ResetVm, State, SuspendVm, names,
+};
+use proto::v1::{
+    MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
+};
+use tokio::time::Instant;
+use trust::audit;
+use ulid::Ulid;
+
+use super::{
+    call::{request_key, vm_and_name},
+    cluster_access::ClusterAccess,
+    coordinator::Coordinator,
+    disk_space::has_room,
+    observe::Observer,
+    queue::RoomRequest,
+    suspended::{check_not_stranded, has_choice, until_stranded, wait_for_nodes},
+};
+use crate::{convert, errors::ApiError, parts::from_node};
+
+from_node! {
+    /// Handles requests for operations on one VM.
+    Transitions {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        observer: Observer,
+        coordinator: Coordinator,
+    }
+}
+
+impl Transitions {
+    pub(super) async fn reset(
+        &self,
+        by: &Actor,
+        request: ResetVmRequest,
+        deadline: Instant,
+    ) -> Result<ResetVmResponse, ApiError> {
+        let key = request_key(&request, |request| &mut request.request_id);
+        if request.snapshot.is_empty() {
+            return Err(ApiError::InvalidField {
+                field: "snapshot",
+                problem: "name the snapshot to go back to".to_owned(),
+            });
+        }
+
+        let (of, name) = vm_and_name(&request.snapshot);
+        let to = Some((name.to_owned(), of.map(str::to_owned)));
+        let command = ResetVm {
+            to,
+            paused: request.paused,
+            ..self.resume_command(&request.vm, request.boot_disk, &self.candidates())
+        };
+        let source = names::snapshot_of(&self.cluster.state(), by, name, of)
+            .ok()
+            .map(|found| Parent::Snapshot(found.id));
+        let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, 0, deadline);
+        self.reset_to(&mut room, source, command).await
+    }
+
+    /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended,
+    /// unless it is to boot its saved disk: that is refused.
+    pub(super) async fn resume_suspended(
+        &self,
+        by: &Actor,
+        key: domain::RequestKey,
+        vm: &str,
+        boots_disk: bool,
+        queue_ms: u64,
+        deadline: Instant,
+    ) -> Result<Option<ResetVmResponse>, ApiError> {
+        audit::about(|| format!("VM {vm}, Resume"));
+        let state = self.cluster.read(deadline).await?;
+        let found = names::vm(&state, by, vm)?;
+        if found.power != Power::Suspended && !boots_disk {
+            return Ok(None);
+        }
+        if !self.cluster.is_repeated(by, &key) {
+            check_not_stranded(&self.cluster, &state, found)?;
+        }
+
+        let source = state
+            .own_source(found)
+            .filter(|_| !found.serving.boots_on_resume())
+            .map(|snapshot| Parent::Snapshot(snapshot.id));
+
+        let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
+        loop {
+            room.wait_for_room(&|state, candidates| {
+                // While all nodes are full, thousands of requests may wait. The prediction is too costly for that.
+                if let Some(roomiest) = candidates
+                    .iter()
+                    .max_by_key(|one| one.room.map_or(u32::MAX, |room| room.memory_mib))
+                {
+                    check_room(state, candidates, roomiest.node)?;
+                }
+
+                let node =
+                    self.predict_node(state, by, &self.resume_command(vm, boots_disk, candidates))?;
+                check_room(state, candidates, node)
+            })
+            .await?;
+            wait_for_nodes(&self.cluster, found, deadline).await;
+
+            let command = self.resume_command(vm, boots_disk, &self.candidates());
+            let resumed = tokio::select! {
+                resumed = self.reset_to(&mut room, source, command) => resumed,
+                stranded = until_stranded(&self.cluster, found.id) => Err(stranded),
+            };
+            match resumed {
+                Ok(resumed) => return Ok(Some(resumed)),
+                Err(error) => room.retry_after(error).await?,
+            }
+        }
+    }
+
+    fn candidates(&self) -> Vec<Candidate> {
+        self.cluster.candidates(self.host.room())
+    }
+
+    /// The node that would carry out a reset in `state`.
+    fn predict_node(
+        &self,
+        state: &State,
+        by: &Actor,
+        command: &ResetVm,
+    ) -> Result<NodeId, ApiError> {
+        let trial = Proposal {
+            request: None,
+            by: by.clone(),
+            now: self.cluster.now(),
+            command: command.clone().into(),
+        };
+        let mut state = state.clone();
+        domain::apply(&mut state, &trial)?;
+        Ok(names::vm(&state, by, &command.vm)?.node)
+    }
+
+    /// A reset that names no snapshot, which resumes a suspended VM. Each call gives a new operation.
+    fn resume_command(&self, vm: &str, boots_disk: bool, candidates: &[Candidate]) -> ResetVm {
+        let candidates = if has_choice(&self.cluster.state()) {
+            candidates.to_vec()
+        } else {
+            Vec::new()
+        };
+        ResetVm {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            vm: vm.to_owned(),
+            to: None,
+            paused: false,
+            boots_disk,
+            expires_at: self.coordinator.expiry(),
+            candidates,
+        }
+    }
+
+    async fn reset_to(
+        &self,
+        room: &mut RoomRequest<'_>,
+        source: Option<Parent>,
+        command: ResetVm,
+    ) -> Result<ResetVmResponse, ApiError> {
+        let RoomRequest { by, deadline, .. } = *room;
+        let arrived = Instant::now();
+        let operation = command.operation;
+        // A boot has no use for a process that waits for memory.
+        let source = source.filter(|_| !command.boots_disk);
+        let children = ExpectedChildren {
+            numbers: vec![0],
+            owner: None,
+        };
+        let notified = match (
+            self.predict_node(&self.cluster.state(), by, &command),
+            source,
+        ) {
+            (Ok(node), Some(source)) if !self.cluster.is_repeated(by, &room.key) => Some(
+                self.coordinator
+                    .prepare(node, operation, source, children, CaptureMode::Auto),
+            ),
+            _ => None,
+        };
+
+        let committed = room.commit(command.into()).await?;
+        let ended = self
+            .coordinator
+            .wait_for_result(committed, deadline)
+            .await?;
+
+        let result = ended.results.get(&0);
+        let running = result.map_or(0, |result| result.running_us);
+        let node_delay = match notified {
+            Some(notified) => notified
+                .await
+                .map_or_else(|_| arrived.elapsed(), |at: Instant| at - arrived),
+            None => arrived.elapsed(),
+        };
+        let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        Ok(ResetVmResponse {
+            operation: ended.id.to_string(),
+            vm: Some(self.observer.vm_message(by, id).await?),
+            running_ms: convert::ms(running)
+                + node_delay.min(arrived.elapsed()).as_secs_f64() * 1e3,
+        })
+    }
+
+    pub(super) async fn suspend(
+        &self,
+        by: &Actor,
+        request: SuspendVmRequest,
+        deadline: Instant,
+    ) -> Result<Vm, ApiError> {
+        has_room(&self.host)?;
+        let key = request_key(&request, |request| &mut request.request_id);
+        let operation = OperationId::from_ulid(Ulid::new().0);
+        if !self.cluster.is_repeated(by, &key)
+            && let Ok(vm) = names::vm(&self.cluster.state(), by, &request.vm)
+            && vm.ownership.is_ruled_by(by)
+        {
+            let source = Parent::Vm(vm.id);
+            self.coordinator.prepare(
+                vm.node,
+                operation,
+                source,
+                ExpectedChildren::default(),
+                CaptureMode::Auto,
+            );
+        }
+
+        let command = SuspendVm {
+            operation,
+            boots_on_resume: request.boots_on_resume,
+            vm: request.vm,
+            mode: CaptureMode::Auto,
+            expires_at: self.coordinator.expiry(),
+        }
+        .into();
+        let ended = self
+            .coordinator
+            .run_operation(by, key, command, deadline)
+            .await?;
+        let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        self.observer.vm_message(by, id).await
+    }
+
+    pub(super) async fn move_vm(
+        &self,
+        by: &Actor,
+        request: MoveVmRequest,
+        deadline: Instant,
+    ) -> Result<MoveVmResponse, ApiError> {
+        let key = request_key(&request, |request| &mut request.request_id);
+        let command = MoveVm {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            vm: request.vm,
+            node: Some(request.node).filter(|node| !node.is_empty()),
+            candidates: self.cluster.candidates(self.host.room()),
+            expires_at: self.coordinator.expiry(),
+        }
+        .into();
+        let ended = self
+            .coordinator
+            .run_operation(by, key, command, deadline)
+            .await?;
+        let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        Ok(MoveVmResponse {
+            operation: ended.id.to_string(),
+            vm: Some(self.observer.vm_message(by, id).await?),
+            pause_ms: convert::pause_ms(&ended),
+        })
+    }
+}
+
+/// Returns an error if `node` reports too little memory to resume a VM.
+fn check_room(state: &State, candidates: &[Candidate], node: NodeId) -> Result<(), ApiError> {
+    let room = candidates
+        .iter()
+        .find(|candidate| candidate.node == node)
+        .and_then(|candidate| candidate.room);
+    if room.is_some_and(|room| u64::from(room.memory_mib) << 20 < CHILD_BYTES) {
+        return Err(ApiError::NoMemory(format!(
+            "node {} has no free memory",
+            state.node_name(node)
+        )));
+    }
+    Ok(())
+}

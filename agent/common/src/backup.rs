@@ -1,0 +1,294 @@
+//! Backups of the replicated state. A node writes a backup as a single file on request; `fpagent backup check` and
+//! `fpagent restore` read it. A backup contains no disks or memory of VMs, and contains the authority's private key
+//! only on request.
+//!
+//! The file format is: `MAGIC`, a version byte, three parts with their lengths (the description, the state, and the
+//! private key, which may be empty), and a SHA-256 of everything before.
+
+use domain::{
+    self, ClusterId, Millis, Published, State, Violation,
+    codec::{self, CodecError},
+};
+use raft::node::Position;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use trust::authority::Authority;
+
+use crate::cluster::Cluster;
+
+/// The first bytes of a backup.
+const MAGIC: &[u8; 8] = b"fpbackup";
+const VERSION: u8 = 1;
+/// Size of `MAGIC` and the version, bytes.
+const HEADER: usize = MAGIC.len() + 1;
+/// Maximum size of the description, bytes.
+const ABOUT_LIMIT: u64 = 1 << 20;
+const SUM: usize = 32;
+
+/// The description of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct About {
+    /// The cluster's id.
+    pub cluster: u128,
+    /// The cluster's incarnation.
+    pub incarnation: u128,
+    /// The name of the node that wrote the backup.
+    pub node: String,
+    /// The time of the backup, by that node's clock.
+    pub taken_at: Millis,
+    /// The Raft term at that time.
+    pub term: u64,
+    /// The last log entry that the state includes.
+    pub index: u64,
+    /// The version of the agent that wrote the backup.
+    pub agent_version: String,
+    /// The authority's certificate, DER.
+    pub authority: Vec<u8>,
+}
+
+impl About {
+    /// Returns the state's position in the log of its incarnation.
+    pub fn position(&self) -> Position {
+        Position {
+            term: self.term,
+            index: self.index,
+        }
+    }
+}
+
+/// A backup of a cluster.
+pub struct Backup {
+    /// The description.
+    pub about: About,
+    /// The replicated state.
+    pub state: State,
+    /// The authority's private key, PKCS #8 DER, if the backup contains it. It is a secret.
+    pub authority_key: Option<Vec<u8>>,
+}
+
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backup")
+            .field("about", &self.about)
+            .field("has_key", &self.authority_key.is_some())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The reason why a file cannot be used as a backup.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file is not a backup.
+    #[error("it is no backup of a cluster")]
+    Foreign,
+    /// A newer agent wrote the backup.
+    #[error(
+        "this fpagent does not support its version {0}; use the version of fpagent that wrote it"
+    )]
+    Version(u8),
+    /// The end of the file is missing.
+    #[error("it is incomplete: it has {there} bytes instead of at least {expected}")]
+    CutOff {
+        /// The file's size, bytes.
+        there: usize,
+        /// The minimum size that the file must have, bytes.
+        expected: u64,
+    },
+    /// The checksum does not match the content.
+    #[error("it is damaged: its checksum is wrong")]
+    Damaged,
+    /// The content cannot be decoded, although the checksum matches.
+    #[error("its content cannot be read")]
+    Content(#[from] CodecError),
+    #[error("its state is inconsistent: {0}")]
+    Impossible(#[from] Violation),
+}
+
+impl Backup {
+    /// Makes a backup of a state of this node, without the authority's key.
+    pub fn of(cluster: &Cluster, published: &Published, authority: &Authority) -> Self {
+        let identity = &cluster.identity;
+        Self {
+            about: About {
+                cluster: identity.cluster.0,
+                incarnation: identity.incarnation.0,
+                node: identity.name.clone(),
+                taken_at: cluster.now(),
+                term: cluster.raft.status().term,
+                index: published.index,
+                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+                authority: authority.certificate().to_vec(),
+            },
+            state: State::clone(&published.view),
+            authority_key: None,
+        }
+    }
+
+    /// Returns the content of the backup file.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let about = codec::encode(&self.about);
+        let state = codec::encode_state(&self.state);
+        let key = self.authority_key.as_deref().unwrap_or_default();
+        let mut bytes = MAGIC.to_vec();
+        bytes.push(VERSION);
+        for part in [&about[..], &state, key] {
+            bytes.extend_from_slice(&(part.len() as u64).to_be_bytes());
+            bytes.extend_from_slice(part);
+        }
+        let sum = Sha256::digest(&bytes);
+        bytes.extend_from_slice(&sum);
+        bytes
+    }
+
+    /// Parses the content of a backup file, and checks all of it.
+    pub fn read(bytes: &[u8]) -> Result<Self, BackupError> {
+        check_header(bytes)?;
+        let [about, state, key] = split_parts(bytes)?;
+
+        let state = codec::decode_state(state)?;
+        domain::check(&state)?;
+        Ok(Self {
+            about: codec::decode(about, ABOUT_LIMIT)?,
+            state,
+            authority_key: (!key.is_empty()).then(|| key.to_vec()),
+        })
+    }
+
+    /// Returns the id of the backup's cluster.
+    pub fn cluster(&self) -> ClusterId {
+        ClusterId(self.about.cluster)
+    }
+}
+
+fn check_header(bytes: &[u8]) -> Result<(), BackupError> {
+    let rest = bytes.strip_prefix(MAGIC).ok_or(BackupError::Foreign)?;
+    match rest.first() {
+        None => Err(cut_off(bytes, HEADER as u64)),
+        Some(&VERSION) => Ok(()),
+        Some(&version) => Err(BackupError::Version(version)),
+    }
+}
+
+/// Returns the three parts of a file whose header was checked, and verifies its checksum.
+fn split_parts(bytes: &[u8]) -> Result<[&[u8]; 3], BackupError> {
+    let mut at = HEADER;
+    let mut parts = [&bytes[..0]; 3];
+    for part in &mut parts {
+        let (length, rest) = bytes[at..]
+            .split_first_chunk::<8>()
+            .ok_or_else(|| cut_off(bytes, (at + 8) as u64))?;
+        let length = u64::from_be_bytes(*length);
+        let end = length.saturating_add((at + 8) as u64);
+        *part = usize::try_from(length)
+            .ok()
+            .and_then(|length| rest.get(..length))
+            .ok_or_else(|| cut_off(bytes, end.saturating_add(SUM as u64)))?;
+        at += 8 + part.len();
+    }
+
+    let (body, sum) = bytes.split_at(at);
+    if sum.len() < SUM {
+        return Err(cut_off(bytes, (at + SUM) as u64));
+    }
+    if sum != Sha256::digest(body).as_slice() {
+        return Err(BackupError::Damaged);
+    }
+    Ok(parts)
+}
+
+fn cut_off(bytes: &[u8], expected: u64) -> BackupError {
+    BackupError::CutOff {
+        there: bytes.len(),
+        expected,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::{Found, Proposal, apply};
+
+    use super::*;
+
+    fn backup(authority_key: Option<Vec<u8>>) -> Backup {
+        let mut state = State::new();
+        let found = Proposal {
+            request: None,
+            by: domain::Actor::cluster(),
+            now: 5,
+            command: Found {
+                cluster: ClusterId(1),
+                name: "host-a".to_owned(),
+                address: "h:1".to_owned(),
+            }
+            .into(),
+        };
+        apply(&mut state, &found).unwrap();
+        let about = About {
+            cluster: 1,
+            incarnation: 2,
+            node: "host-a".to_owned(),
+            taken_at: 7,
+            term: 3,
+            index: 9,
+            agent_version: "0.1.0".to_owned(),
+            authority: vec![1, 2, 3],
+        };
+        Backup {
+            about,
+            state,
+            authority_key,
+        }
+    }
+
+    #[test]
+    fn a_backup_is_read_as_it_was_written() {
+        for key in [None, Some(vec![9; 40])] {
+            let written = backup(key);
+            let read = Backup::read(&written.to_bytes()).unwrap();
+            assert_eq!(read.about, written.about);
+            assert_eq!(read.state, written.state);
+            assert_eq!(read.authority_key, written.authority_key);
+            assert!(!format!("{read:?}").contains("9, 9"), "a key is not shown");
+        }
+    }
+
+    #[test]
+    fn a_backup_is_whole_or_refused_with_what_is_wrong() {
+        let whole = backup(Some(vec![9; 40])).to_bytes();
+        for end in 0..whole.len() {
+            let error = Backup::read(&whole[..end]).unwrap_err();
+            let fits = if end < MAGIC.len() {
+                matches!(error, BackupError::Foreign)
+            } else {
+                matches!(error, BackupError::CutOff { there, .. } if there == end)
+            };
+            assert!(fits, "{end}: {error}");
+        }
+        for at in 0..whole.len() {
+            let mut bad = whole.clone();
+            bad[at] ^= 1;
+            assert!(Backup::read(&bad).is_err(), "byte {at}");
+        }
+        let mut longer = whole.clone();
+        longer.push(0);
+        assert!(matches!(Backup::read(&longer), Err(BackupError::Damaged)));
+        let mut newer = whole;
+        newer[MAGIC.len()] = VERSION + 1;
+        assert!(matches!(Backup::read(&newer), Err(BackupError::Version(2))));
+    }
+
+    #[test]
+    fn a_state_that_cannot_be_is_refused() {
+        let mut impossible = backup(None);
+        impossible.state.next_node = 1;
+        let error = Backup::read(&impossible.to_bytes()).unwrap_err();
+        assert!(matches!(error, BackupError::Impossible(_)), "{error}");
+        let mut newer = backup(None);
+        newer.state.version = domain::version::NEWEST + 1;
+        let error = Backup::read(&newer.to_bytes()).unwrap_err();
+        let BackupError::Content(error) = error else {
+            panic!("{error}");
+        };
+        assert!(matches!(error, CodecError::Version(_)), "{error}");
+    }
+}

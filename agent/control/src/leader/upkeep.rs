@@ -1,0 +1,149 @@
+//! Timed tasks of the leader: deletes expired objects, fails operations that wait for a lost node, replaces snapshot
+//! copies on lost nodes, and moves the maps that a lost node drives to other nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, ReassignResume, State};
+use futures::future::join_all;
+use os::ticks::next_tick;
+use tokio::time::Instant;
+
+use crate::node::Node;
+
+/// Interval between two checks.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Time limit for a proposal. The next check repeats what failed.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// For this long after the election of a leader nothing expires: without a leader, no lease
+/// could be renewed.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// Performs the timed tasks while this node is the leader. Runs until the agent ends.
+pub async fn run(node: Arc<Node>) {
+    let mut leads_since = None;
+    loop {
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            () = next_tick(PAUSE) => {}
+        }
+        if node.cluster.raft.status().leader != Some(node.cluster.here()) {
+            leads_since = None;
+            continue;
+        }
+        let since = *leads_since.get_or_insert_with(Instant::now);
+        // Callers wait for these, and a wrong guess about a node does no harm.
+        let resumes = resumed_elsewhere(&node, since).into_iter();
+        join_all(resumes.map(|command| propose(&node, command))).await;
+
+        if since.elapsed() < GRACE {
+            continue;
+        }
+
+        let state = node.cluster.state();
+        if !state.overdue(node.cluster.now()).is_empty() {
+            propose(&node, Expire.into()).await;
+        }
+
+        let silent_for = |id| node.cluster.heartbeats.silent_for(id, since);
+        for command in waited_for_too_long(&state, node.settings.lost_after, silent_for) {
+            propose(&node, command).await;
+        }
+        for command in driven_elsewhere(&node, &state, silent_for) {
+            propose(&node, command).await;
+        }
+        if let Some(command) = copies_elsewhere(&node, &state, silent_for) {
+            propose(&node, command).await;
+        }
+    }
+}
+
+/// Replaces snapshot copies on nodes that have been silent for `lost_after`, where other nodes can take them.
+fn copies_elsewhere(
+    node: &Node,
+    state: &State,
+    silent_for: impl Fn(NodeId) -> Duration,
+) -> Option<Command> {
+    let mut lost: Vec<NodeId> = state.nodes.keys().copied().collect();
+    lost.retain(|id| silent_for(*id) >= node.settings.lost_after);
+    let candidates = node.candidates();
+    let replaced = state.copies_to_replace(&candidates, &lost);
+    (!replaced.is_empty()).then_some(PlaceCopies { candidates, lost }.into())
+}
+
+/// Reassigns the tentative resumes of offline nodes. This node has been the leader since `since`.
+fn resumed_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
+    let state = node.cluster.state();
+    let heartbeats = &node.cluster.heartbeats;
+    let tentative = state
+        .operations
+        .values()
+        .filter(|operation| operation.is_tentative());
+
+    tentative
+        .filter(|operation| heartbeats.is_offline(operation.node))
+        .filter(|operation| {
+            heartbeats.silent_for(operation.node, since)
+                >= common::cluster::heartbeats::OFFLINE_AFTER
+        })
+        .map(|operation| ReassignResume {
+            operation: operation.id,
+            from: operation.node,
+            reason: format!("node {} is offline", state.node_name(operation.node)),
+            is_offline: true,
+            candidates: node.candidates(),
+        })
+        .map(Command::from)
+        .collect()
+}
+
+/// Assigns maps that the cluster places to new nodes, if their current node is lost, is being drained, or has released
+/// the map.
+fn driven_elsewhere(
+    node: &Node,
+    state: &State,
+    silent_for: impl Fn(NodeId) -> Duration,
+) -> Vec<Command> {
+    let candidates = node.candidates();
+    let maps = state.maps_to_place(node.cluster.now(), &candidates, |id| {
+        silent_for(id) >= node.settings.lost_after
+    });
+    maps.into_iter()
+        .map(|(map, epoch)| PlaceMap {
+            map,
+            epoch,
+            candidates: candidates.clone(),
+        })
+        .map(Command::from)
+        .collect()
+}
+
+/// Fails the parts of operations that wait for nodes that have been silent for `lost_after`.
+fn waited_for_too_long(
+    state: &State,
+    lost_after: Duration,
+    silent_for: impl Fn(NodeId) -> Duration,
+) -> Vec<Command> {
+    let lost = state.nodes.keys().filter_map(|node| {
+        let silent = Some(silent_for(*node)).filter(|silent| *silent >= lost_after)?;
+        let reason = format!(
+            "node {} has not been heard of for {} s",
+            state.node_name(*node),
+            silent.as_secs()
+        );
+        let node = *node;
+        (!state.parts_of(node).is_empty()).then_some(CloseParts { node, reason }.into())
+    });
+    lost.collect()
+}
+
+/// Proposes `command` once. If that fails, the next check repeats it.
+async fn propose(node: &Node, command: Command) {
+    match node
+        .cluster
+        .propose(None, command.clone(), Instant::now() + TIMEOUT)
+        .await
+    {
+        Ok(_) => tracing::info!(?command, "carried out a timed task"),
+        Err(error) => tracing::debug!(%error, "cannot carry out a timed task yet; trying again"),
+    }
+}

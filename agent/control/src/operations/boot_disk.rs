@@ -1,0 +1,338 @@
+//! Forks, resets and resumes that boot a snapshot's disk in place of loading its memory.
+//!
+//! Each guest writes to a new layer, so the snapshot stays as it is. A VM's result is reported only when its guest is
+//! up. Until then a suspended VM stays suspended in the state, and a failed boot can be dropped.
+
+use common::host::admission::{self, Need};
+use domain::{ChildResult, Content, OperationKind, Power, Vm, VmId};
+use futures::future::{join_all, try_join};
+use qemu::exits::Cause;
+use storage::{
+    lineages::Reserved,
+    names,
+    transfer::{FileName, MovedFiles, SnapshotPin},
+};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use vms::{
+    VmHandle,
+    attach::devices,
+    command::{BootAttachments, VmCommand},
+    errors::OperationError,
+    guest::identity,
+    launch,
+    starters::Starters,
+    status::VmPhase,
+};
+
+use super::{
+    children,
+    job::{Job, Services, failed, running},
+    phases::Phase,
+    resume,
+};
+
+pub(super) struct DiskBoot<'a> {
+    job: &'a Job<'a>,
+    content: &'a Content,
+    starters: &'a Starters,
+}
+
+impl<'a> DiskBoot<'a> {
+    /// Carries out this node's part. `shutdown` is cancelled when the agent ends.
+    pub async fn run(
+        job: &'a Job<'a>,
+        starters: &'a Starters,
+        shutdown: &CancellationToken,
+    ) -> Result<(), OperationError> {
+        let content = job
+            .snapshot
+            .content
+            .as_ref()
+            .ok_or(OperationError::SnapshotNotReady)?;
+        let boot = Self {
+            job,
+            content,
+            starters,
+        };
+        if job.operation.kind == OperationKind::Fork {
+            return Box::pin(boot.fork()).await;
+        }
+
+        // Once the old process is gone, a user can no longer cancel. The next agent completes the reset.
+        shutdown
+            .run_until_cancelled(Box::pin(boot.reset()))
+            .await
+            .ok_or(OperationError::AgentEnds)?
+    }
+
+    async fn fork(&self) -> Result<(), OperationError> {
+        let job = self.job;
+        let numbers = job.children();
+        let vms: Vec<&Vm> = numbers
+            .iter()
+            .filter_map(|number| Some(&**job.child(*number)?))
+            .collect();
+        let _files = self.prepare(&vms).await?;
+        job.check_cancelled()?;
+
+        job.enter(Phase::Start);
+        let boots = join_all(numbers.iter().map(|number| self.boot_child(*number)));
+        let results = job.unless_cancelled(boots).await?;
+
+        job.report(numbers.into_iter().zip(results).collect()).await;
+        Ok(())
+    }
+
+    async fn boot_child(&self, number: u32) -> ChildResult {
+        let booted = match self.job.child(number) {
+            Some(vm) => self.boot(vm).await,
+            None => Err(OperationError::ChildDeleted),
+        };
+        booted.unwrap_or_else(|problem| failed(problem.reason()))
+    }
+
+    async fn reset(&self) -> Result<(), OperationError> {
+        let job = self.job;
+        resume::check_due(job)?;
+        let old = job.vm()?;
+        let next = self.after_reset(old);
+
+        let _files = match self.take_over(&next).await {
+            Ok(files) => files,
+            Err(problem) if self.is_unchanged(old) => return Err(problem),
+            Err(problem) => return self.report_failed_reset(old, problem).await,
+        };
+
+        job.enter(Phase::Start);
+        let booted = self.boot(&next).await;
+        job.services.storage.left_over.notify_one();
+
+        match booted {
+            Ok(result) => job.report_vm(result).await,
+            Err(problem) => self.report_failed_reset(old, problem).await?,
+        }
+        Ok(())
+    }
+
+    /// The VM as it will be booted.
+    fn after_reset(&self, vm: &Vm) -> Vm {
+        let spec = self.job.state.spec_after_reset(vm);
+        Vm {
+            boot: vm.boot + 1,
+            spec: spec.unwrap_or_else(|| self.job.snapshot.spec.clone()),
+            ..vm.clone()
+        }
+    }
+
+    /// Does all that can fail without harm to the VM. Then ends its old process, and deletes its record.
+    async fn take_over(
+        &self,
+        next: &Vm,
+    ) -> Result<Option<(SnapshotPin, Reserved)>, OperationError> {
+        let job = self.job;
+        let Some(files) = self.prepare(&[next]).await? else {
+            return Ok(None);
+        };
+        resume::claim(job).await?;
+
+        job.enter(Phase::Stop);
+        if let Some(old) = job.services.vms.get(next.id) {
+            job.check_cancelled()?;
+            // Without an answer, the VM's task has ended already.
+            if let Ok(replaced) = old.ask(|done| VmCommand::Replace { done }).await {
+                replaced?;
+            }
+            old.gone().await;
+        }
+        Ok(Some(files))
+    }
+
+    /// False if an earlier agent has ended the VM's old process.
+    fn is_unchanged(&self, vm: &Vm) -> bool {
+        vm.power == Power::Suspended
+            || vm.disk.is_some()
+            || self.job.services.vms.get(vm.id).is_some()
+    }
+
+    /// Leaves a suspended VM suspended, without what the failed boot has written. Any other VM has failed.
+    async fn report_failed_reset(
+        &self,
+        vm: &Vm,
+        problem: OperationError,
+    ) -> Result<(), OperationError> {
+        if vm.power == Power::Suspended {
+            self.destroy(vm.id).await;
+            return Err(OperationError::StaysSuspended(Box::new(problem)));
+        }
+
+        let result = ChildResult {
+            lost_process: true,
+            ..failed(problem.reason())
+        };
+        self.job.report_vm(result).await;
+        Ok(())
+    }
+
+    /// Checks that this host can boot `vms`, and fetches their files, which stay while the result is held. Returns
+    /// `None` if no VM is left to start.
+    async fn prepare(
+        &self,
+        vms: &[&Vm],
+    ) -> Result<Option<(SnapshotPin, Reserved)>, OperationError> {
+        let job = self.job;
+        let Services { host, storage, .. } = job.services;
+        let new: Vec<&Vm> = vms
+            .iter()
+            .copied()
+            .filter(|vm| self.adopted(vm).is_none())
+            .collect();
+        let Some(first) = new.first() else {
+            return Ok(None);
+        };
+        launch::hardware_of(job.state, first, &host.fitness.now())?;
+        host.admit(self.need(&new))?;
+
+        job.enter(Phase::Transfer);
+        // These futures are so large that their copies in each caller would overflow the stack of a debug build.
+        let both = try_join(
+            Box::pin(storage.borrow_layers(job.snapshot, self.content)),
+            Box::pin(storage.fetch_image(first.spec.image)),
+        );
+        let files = job.unless_cancelled(both).await??.0;
+        Box::pin(job.fetch_layers(&first.spec.attachments.layers)).await?;
+        storage
+            .layers_on_disk(MovedFiles::Disk(&self.content.layers))
+            .await?;
+        Ok(Some(files))
+    }
+
+    /// The memory of those `vms` that replace no process, and the space of the missing disk layers.
+    fn need(&self, vms: &[&Vm]) -> Need {
+        let local = &self.job.services.vms;
+        let additional = vms.iter().filter(|vm| local.pid_of(vm.id) == 0);
+        let layers = self.content.files.disk.iter();
+        let missing = layers.filter(|layer| {
+            !FileName::Layer(layer.file)
+                .path(&local.engine().layout)
+                .exists()
+        });
+        Need {
+            memory: additional
+                .map(|vm| admission::boot(vm.spec.memory_bytes).memory)
+                .sum(),
+            disk: missing.map(|layer| layer.bytes).sum(),
+        }
+    }
+
+    /// The VM's handle, if an earlier agent has started this boot.
+    fn adopted(&self, vm: &Vm) -> Option<VmHandle> {
+        let handle = self.job.services.vms.get(vm.id)?;
+        let is_started = match handle.seen().phase {
+            VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot } => {
+                boot >= vm.boot
+            }
+            // A fork has no older process that this could be.
+            VmPhase::Unknown => self.job.operation.kind == OperationKind::Fork,
+            VmPhase::Absent | VmPhase::Ended { .. } => false,
+        };
+        is_started.then_some(handle)
+    }
+
+    /// Boots a VM, and waits until its guest is up and has its identity and its devices.
+    async fn boot(&self, vm: &Vm) -> Result<ChildResult, OperationError> {
+        let job = self.job;
+        let Services { cluster, vms, .. } = job.services;
+        let handle = match self.adopted(vm) {
+            Some(handle) => self.confirm(vm, handle).await?,
+            None => self.start(vm)?,
+        };
+
+        self.wait_until_up(vm.id, &handle).await?;
+
+        let mut result = running(job.begun.elapsed());
+        if self.content.agent {
+            children::wait_for_identity(job, &handle, vm.id, vm.boot, &mut result).await;
+            // An image without a ready line counts as up from its start.
+            self.wait_until_up(vm.id, &handle).await?;
+        }
+        result
+            .failed_steps
+            .extend(devices::attach(cluster, vms, vm.id, Some(job.operation.id)).await);
+        Ok(result)
+    }
+
+    async fn wait_until_up(&self, vm: VmId, handle: &VmHandle) -> Result<(), OperationError> {
+        let Some(end) = handle.wait_for_boot().await? else {
+            return Ok(());
+        };
+        if end.cause == Cause::StartFailed {
+            // There may be no record of the layers. A later start would then boot the bare image.
+            self.destroy(vm).await;
+        }
+        Err(OperationError::NotBooted(end.detail))
+    }
+
+    /// Starts a process on a new layer above the snapshot's disk.
+    fn start(&self, vm: &Vm) -> Result<VmHandle, OperationError> {
+        let state = self.job.state;
+        let Services {
+            host, storage, vms, ..
+        } = self.job.services;
+        let layers = &self.content.layers;
+        let lineage = match layers.first() {
+            Some(layer) => vms.lineage_of_layer(&names::layer_name(*layer))?,
+            None => None,
+        };
+
+        let handle = vms.get_or_create(vm.id, lineage)?;
+        handle.set_rates(state, vm.id);
+        let launch = launch::boot(state, vm, &host.fitness.now(), handle.place(), None, true)?;
+        let starter = self.starters.find_ready(state, vm, &launch);
+        let command = VmCommand::Boot {
+            launch: Box::new(launch::on_disk(launch, layers)),
+            timeout: launch::timeout(launch::image(state, &vm.spec)?),
+            equipment: BootAttachments {
+                layer_disk: launch::layer_disk(state, &vm.spec.attachments.layers),
+                devices: state.devices_of(vm.id, vm.node),
+                installer: None,
+                image: vm.spec.image,
+                storage: storage.clone(),
+                starter,
+            },
+        };
+        handle
+            .act(command)
+            .then_some(handle)
+            .ok_or(OperationError::VmDeleted)
+    }
+
+    /// Takes over the boot of an earlier agent. The ready line may have passed unseen, so the guest's agent must answer.
+    async fn confirm(&self, vm: &Vm, handle: VmHandle) -> Result<VmHandle, OperationError> {
+        if matches!(handle.seen().phase, VmPhase::Paused { .. }) {
+            handle.act(VmCommand::Resume);
+        }
+        if !self.content.agent {
+            return Ok(handle);
+        }
+
+        let deadline = Instant::now() + launch::timeout(launch::image(self.job.state, &vm.spec)?);
+        let incarnation = identity::incarnation(vm.id, vm.boot);
+        let answer = handle
+            .guest()
+            .identity_applied(&incarnation, deadline)
+            .await;
+        answer
+            .map(|_| handle)
+            .ok_or(OperationError::BootUnconfirmed)
+    }
+
+    /// Returns when the VM's process and record are gone.
+    async fn destroy(&self, vm: VmId) {
+        if let Some(handle) = self.job.services.vms.get(vm)
+            && let Ok(Ok(())) = handle.ask(|done| VmCommand::Replace { done }).await
+        {
+            handle.gone().await;
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Captures the VM of an operation, and describes the result for the replicated state.
+
+use common::metrics;
+use domain::{
+    Accelerator, Content, CpuFeatures, FileId, FileUse, OperationKind, Rejection, Safety,
+    SnapshotFiles, VmId, features::CPU_FEATURES,
+};
+use os::failpoint;
+use qemu::{
+    machine::capture::{AfterCapture, Captured, Ticket},
+    names::StreamName,
+};
+use storage::names;
+use tokio::task::JoinHandle;
+use vms::{attach::devices, command::VmCommand, errors::OperationError, report};
+
+use super::{
+    job::Job,
+    phases::Phase,
+    prepare::{Prepared, engine_mode, fresh_file},
+};
+
+/// The task that reports a capture to the cluster while children load.
+pub(super) struct PendingReport(pub JoinHandle<Option<Result<(), Rejection>>>);
+
+impl PendingReport {
+    /// Waits until the report is in the state. A refusal means that the operation has ended.
+    pub async fn committed(self) -> Result<(), OperationError> {
+        self.0.await?.transpose()?;
+        Ok(())
+    }
+}
+
+/// Captures the operation's VM, which then continues. It gets its devices back also after a failure.
+pub(super) async fn capture_and_resume(
+    job: &Job<'_>,
+    prepared: &mut Prepared,
+) -> Result<Content, OperationError> {
+    let captured = capture(job, prepared, AfterCapture::Resume, None).await;
+    job.attach_devices().await;
+
+    let content = captured?;
+    failpoint::reached("operation.captured");
+    Ok(content)
+}
+
+/// Captures the operation's VM. `with` joins the captures of several VMs.
+pub(super) async fn capture(
+    job: &Job<'_>,
+    prepared: &mut Prepared,
+    after_capture: AfterCapture,
+    with: Option<Ticket>,
+) -> Result<Content, OperationError> {
+    job.enter(Phase::Capture);
+    job.check_cancelled()?;
+
+    let vm = job.vm()?;
+    let handle = job
+        .services
+        .vms
+        .get(vm.id)
+        .ok_or(OperationError::NoProcess)?;
+    devices::detach(job.state, vm, &handle).await?;
+
+    let id = job.operation.id;
+    let (_, stream) = &*prepared
+        .capture
+        .get_or_insert_with(|| (vm.id, names::stream_name(fresh_file(id))));
+    let captured = handle
+        .ask(|done| VmCommand::Capture {
+            stream: stream.clone(),
+            layer: names::layer_name(fresh_file(id)),
+            disk_bytes: vm.spec.disk_bytes,
+            mode: engine_mode(job.operation.mode),
+            after_capture,
+            with,
+            done,
+        })
+        .await??;
+    metrics::capture(&captured.report);
+
+    // The VM's task does this while the operation continues. The snapshots of forks and moves are used at once.
+    if matches!(
+        job.operation.kind,
+        OperationKind::Snapshot | OperationKind::Suspend
+    ) {
+        let _gone = handle.tell(VmCommand::SaveWorkingSet(stream.clone())).await;
+    }
+
+    let fitness = job.services.host.fitness.now();
+    let mut content = content_of(
+        &captured,
+        stream,
+        handle.guest().answers(),
+        fitness.processor.to_string(),
+    )
+    .ok_or(OperationError::InvalidCaptureName)?;
+
+    if job.state.has_feature(CPU_FEATURES) {
+        // The host has left out what it does not offer of the guest's model.
+        let present = captured.hardware.cpu_features.present.split(',');
+        content.cpu_features = present
+            .filter(|name| fitness.cpu_features.contains(name))
+            .collect();
+    }
+    Ok(content)
+}
+
+/// Describes a capture for the replicated state. `agent` is true if the guest's agent answered. Returns `None` if a
+/// file name is not an id.
+fn content_of(
+    captured: &Captured,
+    stream: &StreamName,
+    agent: bool,
+    processor: String,
+) -> Option<Content> {
+    let hardware = &captured.hardware;
+    let files = files_of(captured)?;
+
+    Some(Content {
+        base: files.memory.first()?.file,
+        stream: file_id(&stream.0)?,
+        layers: files.disk.iter().map(|used| used.file).collect(),
+        accelerator: match hardware.accelerator {
+            qemu::hardware::Accelerator::Kvm => Accelerator::Kvm,
+            qemu::hardware::Accelerator::Tcg => Accelerator::Tcg,
+        },
+        cpu_model: hardware.cpu_model.clone(),
+        processor,
+        cpu_features: CpuFeatures::default(),
+        qemu_version: captured.qemu_version.clone(),
+        machine: hardware.machine.name().to_owned(),
+        devices: hardware
+            .devices
+            .iter()
+            .map(|device| device.name().to_owned())
+            .collect(),
+        agent,
+        base_bytes: files.memory.iter().map(|used| used.bytes).sum(),
+        stream_bytes: captured.stream_bytes,
+        stream_checksum: captured.stream_checksum,
+        layer_bytes: captured.layer_bytes,
+        files: if captured.is_flat {
+            SnapshotFiles::default()
+        } else {
+            files
+        },
+        safety: Safety::Memory,
+        report: report::capture_report(&captured.report),
+    })
+}
+
+fn files_of(captured: &Captured) -> Option<SnapshotFiles> {
+    let memory = captured
+        .memory
+        .iter()
+        .map(|(name, bytes)| file_use(&name.0, *bytes));
+    let disk = captured
+        .layers
+        .iter()
+        .zip(&captured.layer_sizes)
+        .map(|(name, bytes)| file_use(&name.0, *bytes));
+
+    Some(SnapshotFiles {
+        memory: memory.collect::<Option<_>>()?,
+        disk: disk.collect::<Option<_>>()?,
+        added_bytes: captured.new_memory_bytes + captured.stream_bytes + captured.layer_bytes,
+    })
+}
+
+fn file_use(name: &str, bytes: u64) -> Option<FileUse> {
+    file_id(name).map(|file| FileUse { file, bytes })
+}
+
+/// Parses the name of one of the engine's files.
+pub(super) fn file_id(name: &str) -> Option<FileId> {
+    name.parse::<VmId>().ok().map(|id| id.0)
+}

@@ -1,0 +1,226 @@
+//! Loads the children of an operation on this node, and waits for their guests.
+
+use std::{convert::Infallible, mem, sync::Arc, time::Duration};
+
+use domain::{ChildResult, Content, Power, Vm, VmId};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+use vms::{
+    VmHandle,
+    command::AfterLoad,
+    errors::OperationError,
+    guest::{identity, pending_identities},
+    launch::Child,
+    launcher::STALL,
+};
+
+use super::{
+    job::{ChildResults, Job, failed},
+    phases::Phase,
+    prepare::Prepared,
+};
+
+/// How long [work on files](storage::snapshots::work) still pauses after a fork.
+const FIRST_REQUESTS: Duration = Duration::from_secs(1);
+/// How long a guest has priority while it applies its identity, or its size. A hostile guest never finishes.
+const HEAD_START: Duration = Duration::from_secs(3);
+
+/// A child whose process has loaded the snapshot.
+pub(super) struct Loaded {
+    pub number: u32,
+    pub id: VmId,
+    /// True if its guest must stay paused.
+    pub paused: bool,
+    pub handle: VmHandle,
+}
+
+impl Loaded {
+    fn new(number: u32, vm: &Vm, handle: VmHandle) -> Self {
+        Self {
+            number,
+            id: vm.id,
+            paused: vm.power == Power::Paused,
+            handle,
+        }
+    }
+
+    /// Starts the guest, and returns when it started.
+    pub async fn resume(&self, job: &Job<'_>) -> Result<Instant, OperationError> {
+        let then = AfterLoad::unless_paused(self.paused);
+        job.services
+            .launcher
+            .resume(&self.handle, self.id, 1, then)
+            .await
+    }
+}
+
+/// Children that can start together, and those that have failed meanwhile.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub loaded: Vec<Loaded>,
+    pub failures: ChildResults,
+}
+
+impl Batch {
+    fn add(&mut self, number: u32, outcome: Result<Loaded, OperationError>) {
+        match outcome {
+            Ok(child) => self.loaded.push(child),
+            Err(problem) => self.failures.push((number, failed(problem.reason()))),
+        }
+    }
+}
+
+/// The children of an operation on this node, while their processes load the snapshot.
+pub(super) struct Loading {
+    tasks: JoinSet<(u32, Result<Loaded, OperationError>)>,
+    batch: Batch,
+}
+
+impl Loading {
+    /// Takes ready forks for the children, and starts new processes for the rest.
+    pub async fn begin(job: &Job<'_>, prepared: &mut Prepared, content: &Content) -> Self {
+        let services = job.services;
+        let hardware = job.hardware(content);
+        let check = services.launcher.check_stream(content);
+
+        // Ready forks take the highest numbers, because processes were started in advance for the lowest.
+        let mut tasks = JoinSet::new();
+        let mut batch = Batch::default();
+        for number in job.children().into_iter().rev() {
+            let Some(vm) = job.child(number).cloned() else {
+                batch.add(number, Err(OperationError::ChildDeleted));
+                continue;
+            };
+            if let Some(handle) = prepared.take_ready(services, vm.id) {
+                batch.loaded.push(Loaded::new(number, &vm, handle));
+                continue;
+            }
+            let hardware = match &hardware {
+                Ok(hardware) => hardware.clone(),
+                Err(problem) => {
+                    batch.failures.push((number, failed(problem.to_string())));
+                    continue;
+                }
+            };
+
+            let starting = prepared.starting.remove(&number);
+            let launcher = Arc::clone(&services.launcher);
+            let backing = launcher.backing(content);
+            let check = check.clone();
+            let load = async move {
+                let handle = launcher
+                    .load(&Child::of(&vm), hardware, &backing?, check, starting)
+                    .await?;
+                Ok(Loaded::new(number, &vm, handle))
+            };
+            tasks.spawn(async move { (number, load.await) });
+        }
+
+        Self { tasks, batch }
+    }
+
+    /// Waits for all children that remain, or for those that are loaded when the others stall.
+    pub async fn next_batch(&mut self, job: &Job<'_>) -> Result<Batch, OperationError> {
+        job.enter(Phase::Load);
+
+        // The engine limits the time of each load, so a child that hangs ends with an error.
+        loop {
+            let next = tokio::select! {
+                next = self.tasks.join_next() => next,
+                () = sleep(STALL), if !self.batch.loaded.is_empty() => None,
+                () = job.cancel.cancelled() => {
+                    // No process may start once the children are deleted: nothing would end it.
+                    self.tasks.shutdown().await;
+                    None
+                }
+            };
+            match next.transpose()? {
+                Some((number, outcome)) => self.batch.add(number, outcome),
+                None => return Ok(mem::take(&mut self.batch)),
+            }
+        }
+    }
+
+    /// True if the last batch has left no child behind.
+    pub fn is_complete(&self) -> bool {
+        self.tasks.is_empty()
+    }
+}
+
+/// Loads all children as one batch, however long one of them takes.
+pub(super) async fn load_all(
+    job: &Job<'_>,
+    prepared: &mut Prepared,
+    content: &Content,
+) -> Result<Batch, OperationError> {
+    let mut loading = Loading::begin(job, prepared, content).await;
+    let mut batch = loading.next_batch(job).await?;
+    prepared.parent_priority = None;
+
+    while !loading.is_complete() {
+        let late = loading.next_batch(job).await?;
+        batch.loaded.extend(late.loaded);
+        batch.failures.extend(late.failures);
+    }
+    Ok(batch)
+}
+
+/// Waits until a running guest has applied its new identity, and adds the outcome to `result`. The guest continues
+/// with that even after a timeout.
+pub(super) async fn wait_for_identity(
+    job: &Job<'_>,
+    handle: &VmHandle,
+    id: VmId,
+    boot: u64,
+    result: &mut ChildResult,
+) {
+    let incarnation = identity::incarnation(id, boot);
+    let deadline = Instant::now() + pending_identities::TIMEOUT;
+    let applied = tokio::select! {
+        applied = handle.guest().identity_applied(&incarnation, deadline) => applied,
+        never = run_first(job, handle) => match never {},
+    };
+
+    match applied {
+        Some((at, failed_steps)) => {
+            result.ready_us = (at - job.begun).as_micros() as u64;
+            result.failed_steps = failed_steps;
+        }
+        None => result.failed_steps.push(format!(
+            "agent: the guest's agent did not answer within {} s after the guest resumed",
+            pending_identities::TIMEOUT.as_secs()
+        )),
+    }
+}
+
+/// Lets a new guest run before all others, for [`HEAD_START`] or until the future is dropped. Only a few guests have
+/// this priority at once: hundreds together would take the processors from the agent.
+pub(super) async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
+    if let Some(process) = handle.process() {
+        let _turn = job
+            .services
+            .starting_guests
+            .take(&job.operation.owner)
+            .await;
+        let engine = job.services.vms.engine();
+        let _priority = engine
+            .priorities
+            .first(process, engine.cgroups.of(process.pid).as_deref());
+        sleep(HEAD_START).await;
+    }
+    std::future::pending().await
+}
+
+/// Delays work on files for a moment longer, because clients now send the first requests to the new VMs.
+pub(super) fn expect_requests(job: &Job<'_>) {
+    let storage = Arc::clone(&job.services.storage);
+    storage.store.note_forks();
+
+    let cancel = job.cancel.clone();
+    job.services.tasks.spawn(async move {
+        let _io = storage.store.pause_background_io();
+        cancel.run_until_cancelled(sleep(FIRST_REQUESTS)).await;
+    });
+}

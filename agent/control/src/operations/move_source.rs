@@ -1,0 +1,339 @@
+//! Moves a VM from this node to another one. The VM is captured while it runs, and the capture is sent ahead. Then the
+//! VM is stopped, and the last changes follow. Until the cluster has recorded the new node, a failure lets the VM
+//! continue here: the reconciler resumes it as soon as the operation has ended.
+
+use std::{io, path::PathBuf, time::Duration};
+
+use bytes::Bytes;
+use domain::{Actor, Arrive, Content, FileId, NodeId, Power, Proposal, Vm, VmId, codec};
+use os::failpoint;
+use proto::peer::ReceiveVmRequest;
+use qemu::{
+    console::{Mark, read_log_since},
+    machine::capture::AfterCapture,
+    names::LayerName,
+};
+use storage::names;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Code, Status};
+use vms::{Vms, command::VmCommand, errors::OperationError, status::VmPhase, vm_name};
+
+use super::{
+    capture::{capture, file_id},
+    job::{Job, Precedence},
+    phases::Phase,
+    prepare::{Prepared, fresh_file},
+};
+
+/// Maximum number of captures that are sent while the VM runs. Each one contains fewer changes than the last.
+const MAX_ROUNDS: u32 = 4;
+/// If a round was no longer than this, few pages have changed since, and no further round is needed.
+const SHORT_ROUND: Duration = Duration::from_secs(1);
+/// How long to wait for a target that does not answer, while the VM runs.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a target that does not answer, while the VM is stopped.
+const STOPPED_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the VM may be stopped in total, if the target answers.
+const MAX_DOWNTIME: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Interval between two checks whether the operation has ended.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct MoveSource<'a> {
+    job: &'a Job<'a>,
+    prepared: &'a mut Prepared,
+    vm: &'a Vm,
+    target: NodeId,
+    console: ConsoleOutput,
+}
+
+/// What the target is asked to fetch.
+enum Transfer {
+    /// A capture of the VM, which still runs here.
+    Ahead(Content),
+    /// The last capture. The VM has not run since `stopped`.
+    Last { content: Content, stopped: Instant },
+    /// The disk of a VM without a process, with its layers if it has any.
+    Disk(Option<Vec<FileId>>),
+}
+
+impl<'a> MoveSource<'a> {
+    pub fn new(job: &'a Job<'a>, prepared: &'a mut Prepared) -> Result<Self, OperationError> {
+        let vm = job.vm()?;
+        let target = job.operation.to.ok_or(OperationError::NoTarget)?;
+        let console = ConsoleOutput::of(&job.services.vms, vm.id);
+        Ok(Self {
+            job,
+            prepared,
+            vm,
+            target,
+            console,
+        })
+    }
+
+    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
+        let job = self.job;
+        let is_suspended = self.vm.power == Power::Suspended;
+        if is_suspended || job.services.vms.pid_of(self.vm.id) == 0 {
+            precedence.release();
+            job.enter(Phase::Peer);
+            return if is_suspended {
+                self.wait_for_fetch().await
+            } else {
+                self.send_disk().await
+            };
+        }
+
+        self.check_not_interrupted()?;
+        job.admit()?;
+
+        for _ in 0..MAX_ROUNDS {
+            let begun = Instant::now();
+            let ahead = self.capture_ahead().await?;
+            precedence.release();
+            self.send_ahead_to_peer(ahead).await?;
+            if begun.elapsed() < SHORT_ROUND {
+                break;
+            }
+        }
+
+        let _io = job.services.storage.store.pause_background_io();
+        let last = self.capture_and_hold().await?;
+        self.hand_over_to_peer(last).await
+    }
+
+    /// Fails if an earlier agent stopped the VM for this move. How much the target has received is then unknown.
+    fn check_not_interrupted(&self) -> Result<(), OperationError> {
+        let phase = self.job.services.vms.phase_of(self.vm.id);
+        if self.vm.power == Power::Running && matches!(phase, Some(VmPhase::Paused { .. })) {
+            return Err(OperationError::MoveInterrupted);
+        }
+        Ok(())
+    }
+
+    async fn capture_ahead(&mut self) -> Result<Transfer, OperationError> {
+        let content = capture(self.job, self.prepared, AfterCapture::Resume, None).await?;
+        failpoint::reached("move.captured-ahead");
+        Ok(Transfer::Ahead(content))
+    }
+
+    async fn send_ahead_to_peer(&mut self, ahead: Transfer) -> Result<(), OperationError> {
+        self.job.enter(Phase::Peer);
+        self.console.read_new().await;
+        self.send(ahead, TIMEOUT).await?;
+        failpoint::reached("move.sent-ahead");
+
+        // The next capture gets new files.
+        self.prepared.release_capture(self.job.services).await;
+        Ok(())
+    }
+
+    /// Captures the VM for the last time, and leaves it stopped.
+    async fn capture_and_hold(&mut self) -> Result<Transfer, OperationError> {
+        let content = capture(self.job, self.prepared, AfterCapture::Hold, None).await?;
+        let captured = Instant::now();
+        failpoint::reached("move.stopped");
+        tracing::debug!(snapshot = %self.job.snapshot.id, bytes = content.stream_bytes, "a VM is stopped to be moved");
+
+        // The downtime of a running VM began during the capture.
+        let downtime =
+            Duration::from_micros(content.report.agent_pause_us + content.report.write_us);
+        let stopped = captured
+            .checked_sub(downtime)
+            .filter(|_| self.vm.power == Power::Running)
+            .unwrap_or(captured);
+        Ok(Transfer::Last { content, stopped })
+    }
+
+    /// Sends the last capture, and waits until the VM lives on the target.
+    async fn hand_over_to_peer(&mut self, last: Transfer) -> Result<(), OperationError> {
+        self.job.enter(Phase::Peer);
+        self.console.read_new().await;
+
+        let handover = async {
+            self.send(last, STOPPED_TIMEOUT).await?;
+            failpoint::reached("move.handed");
+            self.wait_for_arrival(MAX_DOWNTIME).await
+        };
+        timeout(MAX_DOWNTIME, handover)
+            .await
+            .unwrap_or(Err(OperationError::NotTakenOver(MAX_DOWNTIME)))
+    }
+
+    /// Waits while the target fetches the snapshot of a suspended VM. The target gives up if its transfer stalls, so
+    /// this side only watches for the loss of the target.
+    async fn wait_for_fetch(&self) -> Result<(), OperationError> {
+        let heartbeats = &self.job.services.cluster.heartbeats;
+        loop {
+            let arrival = self.wait_for_arrival(TIMEOUT).await;
+            let is_lost = heartbeats
+                .unheard_for(self.target)
+                .is_none_or(|silence| silence > TIMEOUT);
+            if is_lost || !matches!(arrival, Err(OperationError::NotTakenOver(_))) {
+                return arrival;
+            }
+        }
+    }
+
+    /// Moves a VM that has no process.
+    async fn send_disk(self) -> Result<(), OperationError> {
+        let mut frozen = None;
+        if let Some(handle) = self.job.services.vms.get(self.vm.id) {
+            let layer = names::layer_name(fresh_file(self.job.operation.id));
+            let disk_bytes = self.vm.spec.disk_bytes;
+            frozen = handle
+                .ask(|done| VmCommand::FreezeDisk {
+                    layer,
+                    disk_bytes,
+                    done,
+                })
+                .await??;
+        }
+        failpoint::reached("move.disk-frozen");
+
+        let disk = match frozen {
+            Some(layers) => Some(ids(&layers)?),
+            // The VM came to this node without a process, and has not been started since.
+            None => self.vm.disk.clone(),
+        };
+        self.send(Transfer::Disk(disk), TIMEOUT).await?;
+        self.wait_for_arrival(TIMEOUT).await
+    }
+
+    /// Asks the target to fetch the VM's files. Gives up if the target does not answer for `timeout`.
+    async fn send(&self, transfer: Transfer, timeout: Duration) -> Result<(), OperationError> {
+        let cluster = &self.job.services.cluster;
+        let target_name = cluster.state().node_name(self.target);
+        let stopped = match &transfer {
+            Transfer::Ahead(_) => None,
+            Transfer::Last { stopped, .. } => Some(*stopped),
+            Transfer::Disk(_) => Some(Instant::now()),
+        };
+        let arrival = self.encode_arrival(transfer);
+
+        let mut silent_since = None;
+        loop {
+            let request = ReceiveVmRequest {
+                operation: self.job.operation.id.to_string(),
+                arrival: arrival.clone(),
+                last: stopped.is_some(),
+                stopped_us: stopped.map_or(0, |since| since.elapsed().as_micros() as u64),
+                printed: self.console.new.clone(),
+                printed_before: self.console.before,
+            };
+            let call = async {
+                let client = cluster.peers.client(self.target).await;
+                let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
+                client.receive_vm(request).await
+            };
+            let status = tokio::select! {
+                answer = call => match answer {
+                    Ok(_) => return Ok(()),
+                    Err(status) => status,
+                },
+                ended = self.ended() => return ended,
+            };
+
+            if status.code() == Code::FailedPrecondition {
+                return Err(OperationError::Refused(status.message().to_owned()));
+            }
+            if silent_since.get_or_insert_with(Instant::now).elapsed() > timeout {
+                return Err(OperationError::TargetUnreachable {
+                    node: target_name,
+                    cause: status.message().to_owned(),
+                });
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Encodes the command with which the target records the VM's arrival.
+    fn encode_arrival(&self, transfer: Transfer) -> Bytes {
+        let (content, disk) = match transfer {
+            Transfer::Ahead(content) | Transfer::Last { content, .. } => (Some(content), None),
+            Transfer::Disk(layers) => (None, layers),
+        };
+        let arrive = Arrive {
+            operation: self.job.operation.id,
+            node: self.target,
+            content,
+            disk,
+        };
+
+        let cluster = &self.job.services.cluster;
+        let proposal = Proposal {
+            request: None,
+            by: Actor::cluster(),
+            now: cluster.now(),
+            command: arrive.into(),
+        };
+        codec::encode_proposal(&proposal, cluster.state().version).into()
+    }
+
+    /// Like [`Self::wait_for_arrival`], without a timeout.
+    async fn ended(&self) -> Result<(), OperationError> {
+        loop {
+            match self.wait_for_arrival(POLL_INTERVAL).await {
+                Err(OperationError::NotTakenOver(_)) => {}
+                ended => return ended,
+            }
+        }
+    }
+
+    /// Waits until the operation has ended, or the VM lives on the target.
+    async fn wait_for_arrival(&self, timeout: Duration) -> Result<(), OperationError> {
+        let arrival = self.job.wait_for(timeout, |state| {
+            let open = self.job.open_in(state);
+            open.is_none_or(|operation| operation.has_arrived())
+                .then_some(())
+        });
+        arrival.await?.ok_or(OperationError::NotTakenOver(timeout))
+    }
+}
+
+/// The VM's console output, which is sent along with the VM.
+struct ConsoleOutput {
+    log: PathBuf,
+    mark: Mark,
+    before: u64,
+    new: Bytes,
+}
+
+impl ConsoleOutput {
+    fn of(vms: &Vms, vm: VmId) -> Self {
+        let layout = &vms.engine().layout;
+        Self {
+            log: layout.vm(&vm_name(vm)).console_log(),
+            mark: Mark::default(),
+            before: 0,
+            new: Bytes::new(),
+        }
+    }
+
+    /// Reads the new output for the next transfer. A failure is only logged, because the move does not depend on it.
+    async fn read_new(&mut self) {
+        self.before += self.new.len() as u64;
+
+        let log = self.log.clone();
+        let mut mark = self.mark;
+        let read = spawn_blocking(move || read_log_since(&log, &mut mark).map(|new| (new, mark)));
+        match read.await.map_err(io::Error::other).flatten() {
+            Ok((new, mark)) => {
+                self.new = new.into();
+                self.mark = mark;
+            }
+            Err(error) => {
+                self.new.clear();
+                tracing::warn!(log = %self.log.display(), %error, "cannot send a VM's console output to its new node");
+            }
+        }
+    }
+}
+
+fn ids(layers: &[LayerName]) -> Result<Vec<FileId>, OperationError> {
+    let ids: Option<_> = layers.iter().map(|layer| file_id(&layer.0)).collect();
+    ids.ok_or(OperationError::InvalidLayerName)
+}

@@ -1,0 +1,497 @@
+//! Starts operations, and cleans up after them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use domain::{
+    CaptureMode, FailOperation, Operation, OperationId, OperationKind, ReportChildren, State, VmId,
+    features::MEMORY_LAYERS,
+};
+use os::failpoint;
+use parking_lot::Mutex;
+use storage::snapshots::Integrity;
+use tokio::{
+    sync::{Notify, mpsc},
+    task::JoinHandle,
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use vms::{errors::OperationError, starters::Starters};
+
+use super::{
+    boot_disk::DiskBoot,
+    fork::Fork,
+    group_fork::GroupFork,
+    inbox::{Delivery, Inboxes},
+    job::{Job, Services, failed, open_children, open_operation},
+    move_source::MoveSource,
+    move_target::MoveTarget,
+    phases::{PhaseTime, Timeline, Timelines},
+    prepare::{ExpectedChildren, Parent, Prepared},
+    reset::Reset,
+    resume, snapshot,
+    suspend::Suspend,
+};
+
+/// How long preparations are kept for an operation that is not committed.
+const PREPARATION_TTL: Duration = Duration::from_secs(10);
+/// A preparation that is older probably belongs to a refused request.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
+
+/// Operations that are running on this node, and preparations for others.
+#[derive(Debug)]
+pub struct Operations {
+    services: Services,
+    starters: Arc<Starters>,
+    running: Mutex<BTreeMap<OperationId, CancellationToken>>,
+    preparing: Mutex<BTreeMap<OperationId, Preparation>>,
+    inboxes: Inboxes,
+    timelines: Timelines,
+    /// Wakes the reconciler.
+    wake: Arc<Notify>,
+    /// Cancelled when the agent ends.
+    cancel: CancellationToken,
+}
+
+#[derive(Debug)]
+struct Preparation {
+    begun: Instant,
+    work: JoinHandle<Prepared>,
+}
+
+impl Operations {
+    /// Creates an empty collection. `wake` is notified when an operation has ended.
+    pub fn new(
+        services: Services,
+        starters: Arc<Starters>,
+        wake: Arc<Notify>,
+        cancel: CancellationToken,
+    ) -> Self {
+        Self {
+            services,
+            starters,
+            running: Mutex::default(),
+            preparing: Mutex::default(),
+            inboxes: Inboxes::default(),
+            timelines: Timelines::default(),
+            wake,
+            cancel,
+        }
+    }
+
+    /// The operations that are running.
+    pub fn running(&self) -> BTreeSet<OperationId> {
+        self.running.lock().keys().copied().collect()
+    }
+
+    /// The phases of an operation on this node so far.
+    pub fn phases(&self, operation: OperationId) -> Vec<PhaseTime> {
+        self.timelines.of(operation)
+    }
+
+    /// Operations whose files must not be collected: running and prepared ones.
+    pub fn in_flight(&self) -> BTreeSet<OperationId> {
+        // The order matters: an operation is added to `running` before it is removed from `preparing`.
+        let mut all: BTreeSet<_> = self.preparing.lock().keys().copied().collect();
+        all.extend(self.running());
+        all
+    }
+
+    /// The channel to the operation that receives a VM. `None` while it does not wait for one.
+    pub fn inbox(&self, operation: OperationId) -> Option<mpsc::Sender<Delivery>> {
+        self.inboxes.get(operation)
+    }
+
+    /// Stops a running operation as soon as possible.
+    pub fn cancel(&self, operation: OperationId) {
+        if let Some(cancel) = self.running.lock().get(&operation) {
+            cancel.cancel();
+        }
+    }
+
+    /// Starts preparations for an operation that is not committed yet.
+    pub fn prepare(
+        self: &Arc<Self>,
+        operation: OperationId,
+        parent: Parent,
+        children: ExpectedChildren,
+        mode: CaptureMode,
+    ) {
+        let mut preparing = self.preparing.lock();
+        // If the announcement is late, the operation has started without preparations.
+        if self
+            .services
+            .cluster
+            .state()
+            .operations
+            .contains_key(&operation)
+            || preparing.contains_key(&operation)
+            || self.running.lock().contains_key(&operation)
+        {
+            return;
+        }
+
+        // In a burst, preparations would begin all requests at once, ahead of their turns.
+        let recent = preparing
+            .values()
+            .filter(|preparation| preparation.begun.elapsed() < COMMIT_TIME);
+        if recent.count() + self.running.lock().len() >= self.services.turns.count() {
+            return;
+        }
+
+        let this = Arc::clone(self);
+        let work = async move {
+            let services = &this.services;
+            let _io = services.storage.store.pause_background_io();
+            if services.host.density.is_short() {
+                return Prepared::default();
+            }
+            Prepared::new(
+                services,
+                &services.cluster.state(),
+                operation,
+                parent,
+                children,
+                mode,
+            )
+            .await
+        };
+        // The caller runs on the threads for API calls, so the work must move to the threads for VMs.
+        let work = self
+            .services
+            .tasks
+            .spawn_on(work, self.services.vms.threads());
+        let begun = Instant::now();
+        preparing.insert(operation, Preparation { begun, work });
+    }
+
+    /// Discards preparations for operations that were not committed in time, or have no part on this node.
+    pub async fn discard_stale(&self, state: &State) {
+        let stale: Vec<_> = self
+            .preparing
+            .lock()
+            .extract_if(.., |id, preparation| {
+                preparation.begun.elapsed() > PREPARATION_TTL && self.open_here(state, id).is_none()
+            })
+            .collect();
+
+        for (operation, preparation) in stale {
+            let mut prepared = preparation.work.await.unwrap_or_default();
+            // Children that live here must be kept: they are more than preparations.
+            prepared.starting.retain(|number, _| {
+                let child = state.vms.get(&operation.child(*number));
+                child.is_none_or(|child| child.node != self.services.cluster.here())
+            });
+            self.discard(operation, prepared).await;
+        }
+    }
+
+    /// Discards all preparations when the agent ends.
+    pub async fn close(&self) {
+        let all = std::mem::take(&mut *self.preparing.lock());
+        for (operation, preparation) in all {
+            self.discard(operation, preparation.work.await.unwrap_or_default())
+                .await;
+        }
+    }
+
+    async fn discard(&self, operation: OperationId, mut prepared: Prepared) {
+        prepared.release_capture(&self.services).await;
+        prepared.discard_children(&self.services, operation).await;
+    }
+
+    fn open_here<'s>(&self, state: &'s State, id: &OperationId) -> Option<&'s Arc<Operation>> {
+        let here = self.services.cluster.here();
+        open_operation(state, *id).filter(|operation| state.has_part(operation, here))
+    }
+
+    /// True if a prepared operation is committed, and need not wait for the reconciler.
+    fn is_due(&self, state: &State, id: &OperationId) -> bool {
+        let Some(operation) = self.open_here(state, id) else {
+            return false;
+        };
+
+        let store = &self.services.storage.store;
+        let snapshot = state.snapshots.get(&operation.snapshot);
+        let content = snapshot.and_then(|snapshot| snapshot.content.as_ref());
+        !operation.cancel_requested
+            && content.is_none_or(|content| store.inspect(content) != Integrity::Unverified)
+    }
+
+    /// Starts prepared operations as soon as they are committed. Runs until the agent ends.
+    ///
+    /// The reconciler would start them, too, but first observes all VMs and files of the node. Only operations with an
+    /// unverified snapshot are left to it. This task runs on the threads of the consensus, so that a new state wakes no
+    /// other thread. It also tells the engine when all nodes can load memory layers.
+    pub async fn start_prepared(self: Arc<Self>) {
+        let Services { cluster, vms, .. } = &self.services;
+        let mut published = cluster.raft.published();
+        loop {
+            let state = Arc::clone(&published.borrow_and_update().view);
+            if state.has_feature(MEMORY_LAYERS) {
+                vms.engine().memory_layers.store(true, Ordering::Relaxed);
+            }
+
+            let due: Vec<_> = self
+                .preparing
+                .lock()
+                .keys()
+                .copied()
+                .filter(|id| self.is_due(&state, id))
+                .collect();
+            for operation in due {
+                self.start(operation);
+            }
+
+            if !matches!(
+                self.cancel.run_until_cancelled(published.changed()).await,
+                Some(Ok(()))
+            ) {
+                return;
+            }
+        }
+    }
+
+    /// Starts an operation, unless it runs. The operations of a group's fork run together.
+    pub fn start(self: &Arc<Self>, id: OperationId) {
+        let state = self.services.cluster.state();
+        let Some(operation) = state.operations.get(&id).cloned() else {
+            return;
+        };
+        let group = operation.group;
+        let ids = group.map_or_else(|| vec![id], |_| state.parts_of_group(group));
+
+        let cancel = self.cancel.child_token();
+        {
+            let mut running = self.running.lock();
+            if ids.iter().any(|id| running.contains_key(id)) {
+                return;
+            }
+            running.extend(ids.iter().map(|id| (*id, cancel.clone())));
+        }
+        let preparation = group
+            .is_none()
+            .then(|| self.preparing.lock().remove(&id))
+            .flatten();
+
+        let this = Arc::clone(self);
+        let work = async move { this.supervise(&operation, &ids, preparation, &cancel).await };
+        let work = work.instrument(tracing::info_span!(parent: None, "operation", %id));
+        self.services
+            .tasks
+            .spawn_on(work, self.services.vms.threads());
+    }
+
+    /// Runs `operation`, or all operations `ids` of its group, reports a failure, and cleans up.
+    async fn supervise(
+        &self,
+        operation: &Operation,
+        ids: &[OperationId],
+        preparation: Option<Preparation>,
+        cancel: &CancellationToken,
+    ) {
+        let services = &self.services;
+        let begun = preparation
+            .as_ref()
+            .map_or_else(Instant::now, |preparation| preparation.begun);
+        let timeline = Arc::new(Timeline::new(operation.kind, begun));
+        for id in ids {
+            self.timelines.add(*id, &timeline);
+        }
+
+        services.cluster.catch_up().await;
+        let vms = vms_started_by(&services.cluster.state(), ids);
+        let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
+        if let Some(preparation) = preparation {
+            prepared[0] = preparation.work.await.unwrap_or_default();
+        }
+
+        let outcome = tokio::select! {
+            outcome = self.run(&operation.owner, ids, &mut prepared, &timeline, cancel) => outcome,
+            never = timeline.log_while_slow() => match never {},
+        };
+        timeline.finish(match &outcome {
+            Ok(()) => "complete",
+            Err(_) if cancel.is_cancelled() => "cancelled",
+            Err(_) => "failed",
+        });
+
+        for (id, prepared) in ids.iter().zip(&mut prepared) {
+            prepared.discard_children(services, *id).await;
+        }
+        self.destroy_deleted(&vms).await;
+        if let Err(problem) = &outcome
+            && !self.cancel.is_cancelled()
+        {
+            if operation.is_tentative() && !resume::is_claimed(services, operation.id) {
+                resume::pass_on(services, operation.id, problem).await;
+            } else {
+                // The failure of a group's first operation fails all of its operations.
+                self.report_failure(
+                    operation.group.unwrap_or(operation.id),
+                    problem,
+                    cancel.is_cancelled(),
+                )
+                .await;
+            }
+        }
+        for prepared in &mut prepared {
+            prepared.release_capture(services).await;
+        }
+
+        self.running.lock().retain(|id, _| !ids.contains(id));
+        if outcome.is_err() {
+            // Files that were fetched for the operation may now be unused.
+            services.storage.left_over.notify_one();
+        }
+        services.pool.wake();
+        self.wake.notify_one();
+    }
+
+    /// The reconciler misses a VM that was deleted before its process started: its tombstone is gone by then.
+    async fn destroy_deleted(&self, vms: &[VmId]) {
+        let state = self.services.cluster.state();
+        for vm in vms.iter().filter(|vm| !state.vms.contains_key(vm)) {
+            self.services.vms.destroy(*vm).await;
+        }
+    }
+
+    /// Waits for the owner's turn, and carries out one operation, or those of a group.
+    async fn run(
+        &self,
+        owner: &str,
+        ids: &[OperationId],
+        prepared: &mut [Prepared],
+        timeline: &Timeline,
+        cancel: &CancellationToken,
+    ) -> Result<(), OperationError> {
+        let precedence = cancel
+            .run_until_cancelled(self.services.precedence(owner, timeline))
+            .await
+            .ok_or(OperationError::Cancelled)?;
+
+        let state = self.services.cluster.state();
+        let jobs = ids
+            .iter()
+            .map(|id| Job::new(&self.services, &state, *id, timeline, cancel));
+        let jobs = jobs
+            .collect::<Result<Option<Vec<_>>, _>>()?
+            .unwrap_or_default();
+        let Some(job) = jobs.first() else {
+            return Ok(());
+        };
+        if job.operation.group.is_some() {
+            return GroupFork::new(&self.services, &jobs, prepared).run().await;
+        }
+
+        failpoint::reached("operation.begun");
+        if job.operation.boots_disk {
+            // Boots take seconds, and must not hold up forks.
+            drop(precedence);
+            return DiskBoot::run(job, &self.starters, &self.cancel).await;
+        }
+
+        let prepared = &mut prepared[0];
+        match job.operation.kind {
+            OperationKind::Snapshot => snapshot::run(job, prepared).await,
+            OperationKind::Fork => {
+                let fork = Fork {
+                    job,
+                    prepared,
+                    precedence,
+                };
+                fork.run().await
+            }
+            OperationKind::Reset => Reset::new(job, prepared)?.run(precedence).await,
+            OperationKind::Suspend => Suspend { job, prepared }.run(precedence).await,
+            OperationKind::Move if job.operation.to == Some(self.services.cluster.here()) => {
+                // The source works first.
+                drop(precedence);
+                MoveTarget::run(job, &self.inboxes, &self.cancel).await
+            }
+            OperationKind::Move => MoveSource::new(job, prepared)?.run(precedence).await,
+        }
+    }
+
+    async fn report_failure(
+        &self,
+        operation: OperationId,
+        problem: &OperationError,
+        cancelled: bool,
+    ) {
+        let cluster = &self.services.cluster;
+        match self.failure_scope(operation, cancelled) {
+            FailureScope::Children(numbers) => {
+                let results = numbers
+                    .into_iter()
+                    .map(|number| (number, failed(problem.reason())))
+                    .collect();
+                cluster
+                    .report(ReportChildren { operation, results }.into())
+                    .await;
+            }
+            FailureScope::Operation => {
+                let reason = if cancelled {
+                    OperationError::Cancelled.reason()
+                } else {
+                    problem.reason()
+                };
+                let failure = FailOperation {
+                    operation,
+                    reason,
+                    cancelled,
+                };
+                cluster.report(failure.into()).await;
+            }
+        }
+    }
+
+    fn failure_scope(&self, id: OperationId, cancelled: bool) -> FailureScope {
+        let state = self.services.cluster.state();
+        let Some(operation) = state.operations.get(&id) else {
+            return FailureScope::Operation;
+        };
+        let Some(snapshot) = state.snapshots.get(&operation.snapshot) else {
+            return FailureScope::Operation;
+        };
+        if operation.kind == OperationKind::Move || operation.group.is_some() {
+            return FailureScope::Operation;
+        }
+
+        let here = self.services.cluster.here();
+        let others_can_continue = !cancelled
+            && snapshot.content.is_some()
+            && (0..operation.count).any(|number| state.node_of_child(operation, number) != here);
+        if operation.node == here && !others_can_continue {
+            return FailureScope::Operation;
+        }
+
+        FailureScope::Children(open_children(&self.services, &state, operation))
+    }
+}
+
+/// The VMs for which these operations may start a process.
+fn vms_started_by(state: &State, operations: &[OperationId]) -> Vec<VmId> {
+    let mut vms = Vec::new();
+    for operation in operations.iter().filter_map(|id| state.operations.get(id)) {
+        match operation.kind {
+            OperationKind::Fork => {
+                vms.extend((0..operation.count).map(|number| operation.id.child(number)))
+            }
+            OperationKind::Reset | OperationKind::Move => vms.extend(operation.vm),
+            OperationKind::Snapshot | OperationKind::Suspend => {}
+        }
+    }
+    vms
+}
+
+/// What fails when this node cannot do its part of an operation.
+enum FailureScope {
+    Operation,
+    /// Only the children with these numbers. Those on other nodes are not affected.
+    Children(Vec<u32>),
+}

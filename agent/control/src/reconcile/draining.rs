@@ -1,0 +1,380 @@
+//! Drains a node: its own agent moves its VMs to other nodes, or suspends them and resumes them later, a few at a time.
+//! The next steps follow from the replicated state and the VMs, so a restarted agent continues where the last one
+//! stopped: [`next`] is pure.
+
+use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
+
+use domain::{
+    Actor, CaptureMode, DrainHow, Millis, MoveVm, Node as Member, NodeId, Operation, OperationId,
+    OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode, SuspendVm, Vm,
+    VmId, VmSource, WakeNode,
+};
+use os::sizing::Sizing;
+use qemu::layout::write_whole;
+use tokio::time::{Instant, sleep};
+use ulid::Ulid;
+use vms::status::VmPhase;
+
+use crate::node::Node;
+
+/// Number of VMs with which a drain begins.
+const FIRST_AT_ONCE: usize = 2;
+/// A step that takes longer shows that the network or the disk has no room for more at once. In milliseconds.
+const SLOW_STEP: Millis = 15_000;
+/// Number of attempts for each VM.
+const TRIES: usize = 2;
+/// How long to retry a VM that is busy with another operation.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to retry a VM for which no node has room.
+const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between two checks while no new state arrives.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Time limit for a proposal.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for a move or another operation that draining starts, including the wait for the target node. In
+/// milliseconds.
+const MOVE_TIMEOUT: Millis = 120_000;
+/// File in the data directory that holds the host's boot id from when its VMs began to be suspended.
+const RESTING: &str = "run/resting";
+
+/// A VM whose move was refused, and since when.
+#[derive(Debug, Clone)]
+struct Refused {
+    since: Instant,
+    reason: Rejection,
+}
+
+/// One step of a drain. `Stay` records in the state why a VM cannot leave.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Step {
+    Move(VmId),
+    Suspend(VmId),
+    Resume(VmId, Power),
+    Stay(VmId, String),
+}
+
+/// Drains this node whenever the replicated state asks for it. Runs until the agent ends.
+pub async fn run(node: Arc<Node>) {
+    let mut published = node.cluster.raft.published();
+    let mut refused = BTreeMap::new();
+    let mut last_since = None;
+    loop {
+        let state = Arc::clone(&published.borrow_and_update().view);
+        let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
+        let since = drain.map(|drain| drain.since);
+        let rests = drain.is_some_and(|drain| drain.how != DrainHow::Move);
+        match was_restarted(&node, rests) {
+            Ok(false) => {}
+            Ok(true) => wake(&node).await,
+            Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
+        }
+
+        let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
+        if last_since != since {
+            refused.clear();
+            last_since = since;
+        }
+        if is_busy {
+            let here = node.cluster.here();
+            let steps = next(
+                &state,
+                here,
+                at_once(&state, here, node.cluster.now(), Sizing::here().drain_steps),
+                |vm| is_held(&node, vm),
+                &refused,
+                Instant::now(),
+            );
+            for step in steps {
+                carry_out(&node, &state, step, &mut refused).await;
+            }
+        }
+
+        // Refused moves are retried after a while, even without new state.
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            changed = published.changed() => if changed.is_err() { return },
+            () = sleep(PAUSE), if is_busy => {}
+        }
+        if is_busy {
+            sleep(PAUSE / 10).await;
+        }
+    }
+}
+
+fn member(state: &State, node: NodeId) -> Option<&Arc<Member>> {
+    state.nodes.get(&node)
+}
+
+/// True if a failed move has left the guest stopped, and the reconciler is about to resume it. Another move would take
+/// the VM from the reconciler, and fail too.
+fn is_held(node: &Node, vm: &Vm) -> bool {
+    let seen = node.vms.get(vm.id).map(|handle| handle.seen());
+    vm.power == Power::Running
+        && seen.is_some_and(|seen| {
+            seen.held && !seen.disk_full && matches!(seen.phase, VmPhase::Paused { .. })
+        })
+}
+
+/// True if the host has rebooted since its VMs began to be suspended for maintenance. Writes or removes the file with
+/// the boot id: `rests` is true while the node suspends its VMs.
+fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
+    let engine = node.vms.engine();
+    let file = engine.layout.root().join(RESTING);
+    let then = match fs::read_to_string(&file) {
+        Ok(boot) => Some(boot),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(error),
+    };
+    match (then, rests) {
+        (None, false) => Ok(false),
+        (Some(_), false) => fs::remove_file(&file).map(|()| false),
+        (None, true) => write_whole(&file, engine.host_boot.as_bytes()).map(|()| false),
+        (Some(then), true) => Ok(then != engine.host_boot),
+    }
+}
+
+/// Asks the cluster to resume this node's VMs that were suspended for a reboot of the host.
+async fn wake(node: &Node) {
+    let command = WakeNode {
+        node: node.cluster.here(),
+    }
+    .into();
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+    match node.cluster.propose(None, command, deadline).await {
+        Ok(_) => {
+            tracing::info!("the host was restarted; resuming the VMs that were suspended for that")
+        }
+        Err(error) => tracing::debug!(%error, "cannot ask to resume the suspended VMs yet"),
+    }
+}
+
+/// The VMs that were suspended for this node's maintenance, once that is over, with the power state to return to.
+fn to_resume(state: &State, node: NodeId) -> impl Iterator<Item = (&Arc<Vm>, Power)> {
+    let rests = member(state, node).is_none_or(|own| own.drain.is_some());
+    let here = state.vms.active_of(node).filter(move |_| !rests);
+    here.filter_map(|vm| {
+        let power = vm.rests_from?;
+        (vm.power == Power::Suspended).then_some((vm, power))
+    })
+}
+
+/// Operations of one kind on a node. Returns the VMs with an open operation, and for each VM its failed operations for
+/// which `counts` is true.
+fn open_and_failed(
+    state: &State,
+    node: NodeId,
+    kind: OperationKind,
+    counts: impl Fn(&Operation) -> bool,
+) -> (Vec<VmId>, BTreeMap<VmId, Vec<&Arc<Operation>>>) {
+    let mut failures: BTreeMap<VmId, Vec<&Arc<Operation>>> = BTreeMap::new();
+    let mut under_way = Vec::new();
+    let all = state.operations.values();
+    for one in all.filter(|one| one.kind == kind && one.node == node) {
+        let Some(vm) = one.vm else { continue };
+        match &one.state {
+            OperationState::Open if !one.has_arrived() => under_way.push(vm),
+            OperationState::Failed { .. } if counts(one) => {
+                failures.entry(vm).or_default().push(one);
+            }
+            OperationState::Open | OperationState::Failed { .. } | OperationState::Complete => {}
+        }
+    }
+    (under_way, failures)
+}
+
+/// Returns how many VMs may be moved, suspended or resumed at once. Each such operation that was quick in the last
+/// minute allows one more, up to `most`. While any of them is slow or has failed, the drain keeps its first pace.
+fn at_once(state: &State, node: NodeId, now: Millis, most: usize) -> usize {
+    let kinds = [
+        OperationKind::Move,
+        OperationKind::Suspend,
+        OperationKind::Reset,
+    ];
+    let recent = state.operations.values().filter(|operation| {
+        let is_recent = operation
+            .ended_at
+            .is_none_or(|end| now.saturating_sub(end) < 4 * SLOW_STEP);
+        // A VM that has moved belongs to its new node, and so does its operation.
+        let counts = operation.node == node || operation.kind == OperationKind::Move;
+        is_recent && counts && kinds.contains(&operation.kind)
+    });
+
+    let mut allowed = FIRST_AT_ONCE;
+    for operation in recent {
+        let took = operation
+            .ended_at
+            .unwrap_or(now)
+            .saturating_sub(operation.created_at);
+        match operation.state {
+            OperationState::Open if took <= SLOW_STEP => {}
+            OperationState::Complete if took <= SLOW_STEP => allowed += 1,
+            _ => return FIRST_AT_ONCE,
+        }
+    }
+    allowed.min(most)
+}
+
+/// Returns the next steps of the drain. A VM for which `is_held` is true waits.
+fn next(
+    state: &State,
+    node: NodeId,
+    at_once: usize,
+    is_held: impl Fn(&Vm) -> bool,
+    refused: &BTreeMap<VmId, Refused>,
+    now: Instant,
+) -> Vec<Step> {
+    let Some(drain) = member(state, node).and_then(|own| own.drain.as_ref()) else {
+        return resumes(state, node, at_once);
+    };
+    let kind = match drain.how {
+        DrainHow::Move => OperationKind::Move,
+        DrainHow::Rest { .. } => OperationKind::Suspend,
+    };
+    let (under_way, failures) = open_and_failed(state, node, kind, |operation| {
+        operation.created_at >= drain.since
+    });
+
+    let mut room = at_once.saturating_sub(under_way.len());
+    let mut steps = Vec::new();
+    let here = state.vms.of(node);
+    let here = here.filter(|vm| drain.how == DrainHow::Move || vm.may_run());
+    for one in here.filter(|vm| !drain.stays.contains_key(&vm.id) && !under_way.contains(&vm.id)) {
+        let vm = one.id;
+        if let (Some(group), DrainHow::Move) = (&one.group, drain.how) {
+            // Waiting does not help: members of a group never leave their node.
+            let reason = format!("VM {:?} {}", one.name, group.why_it_stays());
+            steps.push(Step::Stay(vm, reason));
+            continue;
+        }
+
+        let failed = failures.get(&vm).map_or(&[][..], Vec::as_slice);
+        if failed.len() >= TRIES
+            && let Some(last) = failed.last()
+        {
+            steps.push(Step::Stay(vm, reason_of(last)));
+        } else if let Some(reason) = refused.get(&vm).and_then(|one| gives_up(one, now)) {
+            steps.push(Step::Stay(vm, reason));
+        } else if room > 0 && !is_held(one) {
+            room -= 1;
+            steps.push(match drain.how {
+                DrainHow::Move => Step::Move(vm),
+                DrainHow::Rest { .. } => Step::Suspend(vm),
+            });
+        }
+    }
+    steps
+}
+
+/// Returns the next VMs to resume. A VM whose resume failed twice stays suspended, until its owner resumes or starts
+/// it.
+fn resumes(state: &State, node: NodeId, at_once: usize) -> Vec<Step> {
+    let (under_way, failures) = open_and_failed(state, node, OperationKind::Reset, |operation| {
+        let since = operation.vm.and_then(|vm| suspended_at(state, vm));
+        since.is_some_and(|since| operation.created_at >= since)
+    });
+
+    to_resume(state, node)
+        .filter(|(vm, _)| !under_way.contains(&vm.id))
+        .filter(|(vm, _)| failures.get(&vm.id).map_or(0, Vec::len) < TRIES)
+        .map(|(vm, power)| Step::Resume(vm.id, power))
+        .take(at_once.saturating_sub(under_way.len()))
+        .collect()
+}
+
+/// The time of the snapshot from which a suspended VM resumes.
+fn suspended_at(state: &State, vm: VmId) -> Option<Millis> {
+    match state.vms.get(&vm)?.source {
+        VmSource::Snapshot(snapshot) => Some(state.snapshots.get(&snapshot)?.created_at),
+        VmSource::Image => None,
+    }
+}
+
+fn reason_of(failed: &Operation) -> String {
+    match &failed.state {
+        OperationState::Failed { reason, .. } => reason.clone(),
+        OperationState::Open | OperationState::Complete => String::new(),
+    }
+}
+
+/// Returns the reason to give up on a refused VM, or `None` while the drain keeps trying.
+fn gives_up(refused: &Refused, now: Instant) -> Option<String> {
+    let timeout = match &refused.reason {
+        Rejection::WrongState { .. } => BUSY_TIMEOUT,
+        _ => PLACE_TIMEOUT,
+    };
+    (now.saturating_duration_since(refused.since) >= timeout).then(|| refused.reason.to_string())
+}
+
+async fn carry_out(
+    node: &Arc<Node>,
+    state: &State,
+    step: Step,
+    refused: &mut BTreeMap<VmId, Refused>,
+) {
+    let (Step::Move(vm) | Step::Suspend(vm) | Step::Resume(vm, _) | Step::Stay(vm, _)) = step;
+    if let Step::Stay(_, reason) = &step {
+        let name = state.vms.get(&vm).map(|vm| vm.name.clone());
+        tracing::warn!(%vm, name, reason, "cannot move or suspend a VM of this node, which is being drained");
+    }
+
+    let command = command_for(node, step);
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+    match node
+        .cluster
+        .propose_for(&Actor::cluster(), None, command, deadline)
+        .await
+    {
+        Ok(Ok(_)) => drop(refused.remove(&vm)),
+        Ok(Err(reason)) => {
+            let since = Instant::now();
+            let known = refused.entry(vm).or_insert(Refused {
+                since,
+                reason: reason.clone(),
+            });
+            known.reason = reason;
+        }
+        Err(error) => {
+            tracing::debug!(%error, "cannot propose a step of draining this node yet")
+        }
+    }
+}
+
+fn command_for(node: &Node, step: Step) -> domain::Command {
+    let operation = OperationId::from_ulid(Ulid::new().0);
+    let expires_at = node.cluster.now() + MOVE_TIMEOUT;
+    match step {
+        Step::Move(vm) => MoveVm {
+            operation,
+            vm: vm.to_string(),
+            node: None,
+            candidates: node.candidates(),
+            expires_at,
+        }
+        .into(),
+        Step::Suspend(vm) => SuspendVm {
+            operation,
+            vm: vm.to_string(),
+            mode: CaptureMode::Auto,
+            expires_at,
+            boots_on_resume: false,
+        }
+        .into(),
+        Step::Resume(vm, power) => ResetVm {
+            operation,
+            vm: vm.to_string(),
+            to: None,
+            paused: power == Power::Paused,
+            expires_at,
+            boots_disk: false,
+            candidates: Vec::new(),
+        }
+        .into(),
+        Step::Stay(vm, reason) => {
+            let node = node.cluster.here();
+            StayOnNode { node, vm, reason }.into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,200 @@
+//! The reconciler: takes the latest state, observes this node, makes a plan, carries it out, and repeats. It is
+//! level-triggered: each round compares states, not changes, so missed changes do no harm.
+
+pub mod collect;
+pub mod copies;
+pub mod draining;
+pub mod eviction;
+mod execute;
+pub mod holdings;
+mod observe;
+pub mod plan;
+pub mod removal;
+mod restart;
+pub mod schedules;
+pub mod sleep;
+pub mod survey;
+mod suspended;
+mod sweep;
+mod trim;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use common::{cluster::clock, metrics};
+use domain::{ReportPorts, ReportSteps, State, version::SECOND};
+use os::ticks::next_tick;
+use tokio::time::sleep;
+use vms::{
+    guest::{Contact, identity},
+    status::VmPhase,
+};
+
+use crate::node::Node;
+
+/// Minimum pause after a round that news have caused.
+const PACE: Duration = Duration::from_millis(10);
+/// Interval of rounds without news.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Time until the first search for unused files, which finds what a killed agent left. It doubles up to [`SWEEP`],
+/// because the operations of that agent keep their files until they are completed.
+const FIRST_SWEEP: Duration = Duration::from_secs(2);
+/// Interval of the regular search. Deletions start a search at once.
+const SWEEP: Duration = Duration::from_secs(60);
+
+/// Each image adds this pause after a search, so that searches take a fixed small share of a processor.
+const SWEEP_PAUSE_PER_IMAGE: Duration = Duration::from_millis(1);
+/// Likewise for each snapshot. Every copy that arrives asks for a search.
+const SWEEP_PAUSE_PER_SNAPSHOT: Duration = Duration::from_micros(200);
+
+/// Removes unused files after notifications, and from time to time. Runs until the agent ends.
+pub async fn sweep_periodically(node: Arc<Node>) {
+    let mut pause = FIRST_SWEEP;
+    loop {
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            () = node.storage.left_over.notified() => {}
+            () = sleep(pause) => pause = SWEEP.min(pause * 2),
+        }
+        if let Err(error) = sweep::sweep_in_turn(&node).await {
+            tracing::debug!(error = %client::failure::chain(&error), "cannot remove unused files this time");
+        }
+
+        let swept = Instant::now();
+        let images = node.cluster.state().images.len() as u32;
+        let snapshots = node.cluster.state().snapshots.len() as u32;
+        node.cancel
+            .run_until_cancelled(sleep(
+                SWEEP_PAUSE_PER_IMAGE * images + SWEEP_PAUSE_PER_SNAPSHOT * snapshots,
+            ))
+            .await;
+        while swept.elapsed() < execute::sweep_interval(&node) {
+            if node.cancel.run_until_cancelled(sleep(TICK)).await.is_none() {
+                return;
+            }
+        }
+    }
+}
+
+/// Sends identities to running guests that have none yet: guests that were booted, and guests from an earlier agent.
+/// Forks get theirs as soon as they run.
+fn introduce(node: &Node, state: &State, observed: &plan::Observed) {
+    for (id, status) in &observed.vms {
+        let (VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot }) =
+            status.phase
+        else {
+            continue;
+        };
+        let (Some(vm), Some(handle)) = (state.vms.get(id), node.vms.get(*id)) else {
+            continue;
+        };
+        let guest = handle.guest();
+        if !guest.is_known_as(&identity::incarnation(*id, boot)) {
+            node.vms.introduce(state, vm, boot);
+        }
+    }
+}
+
+/// Passes the rates in the state to the guests.
+fn limit_rates(node: &Node, state: &State, observed: &plan::Observed) {
+    for (id, handle) in node.vms.active() {
+        let Some(vm) = state.vms.get(&id) else {
+            continue;
+        };
+
+        // After a restart, this node's state may be older than what QEMU already enforces.
+        let limits = handle.guest().limits();
+        if observed.caught_up {
+            limits.set(state.rates_of(vm));
+        } else {
+            limits.set_traffic(state.rates_of(vm));
+        }
+    }
+}
+
+/// Reports steps that failed while a guest applied its identity, unless the state has them. Later steps, such as hooks,
+/// end after the fork was answered.
+fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
+    for (id, status) in &observed.vms {
+        let (VmPhase::Running { boot } | VmPhase::Paused { boot }) = status.phase else {
+            continue;
+        };
+        let (Some(vm), Some(handle)) = (state.vms.get(id), node.vms.get(*id)) else {
+            continue;
+        };
+        let Contact::Speaking(session) = handle.guest().contact() else {
+            continue;
+        };
+        let is_about_this = boot == vm.boot && vm.reported_boot == boot && session.welcome.settled;
+        let failed = session.failed_steps();
+        if is_about_this && failed != vm.failed_steps {
+            // One report at a time: the resulting change of the state triggers the next round.
+            let vm = *id;
+            return execute::report(node, ReportSteps { vm, boot, failed }.into());
+        }
+    }
+}
+
+/// Reports the node's ports of published ports, so that a VM keeps its ports when it moves to another node.
+fn report_ports(node: &Arc<Node>, state: &State) {
+    if state.version < SECOND {
+        return;
+    }
+    // One report at a time: the resulting change of the state triggers the next round.
+    if let Some((vm, ports)) = node.ports.unreported(state) {
+        execute::report(node, ReportPorts { vm, ports }.into());
+    }
+}
+
+/// Reconciles until the agent ends.
+pub async fn run(node: Arc<Node>) {
+    let mut published = node.cluster.raft.published();
+    let mut had_news = true;
+    let mut observer = observe::Observer::new();
+    loop {
+        let begun = Instant::now();
+        published.mark_unchanged();
+        let (state, observed) = observer.observe(&node);
+        let now = plan::Now {
+            cluster: node.cluster.now(),
+            host: clock::of_host(),
+        };
+        let actions = plan::plan(&state, node.cluster.here(), now, &observed);
+        metrics::planned(begun.elapsed());
+
+        for action in actions {
+            execute::execute(&node, &state, action);
+        }
+        tend(&node, &state, &observed).await;
+
+        // Collect further changes for one round. Otherwise, under many writes, each change would cause its own round.
+        if had_news {
+            sleep(PACE).await;
+        }
+        had_news = tokio::select! {
+            () = node.cancel.cancelled() => return,
+            changed = published.changed() => if changed.is_ok() { true } else { return },
+            () = node.wake.notified() => true,
+            () = next_tick(TICK) => false,
+        };
+    }
+}
+
+/// Does the work of a round that needs no plan: egress rules, identities, attachments, ports and prepared operations.
+async fn tend(node: &Arc<Node>, state: &Arc<State>, observed: &plan::Observed) {
+    node.egress.changed.notify_one();
+    limit_rates(node, state, observed);
+    introduce(node, state, observed);
+    if observed.caught_up {
+        node.attacher.tend(state);
+    }
+    report_steps(node, state, observed);
+    if !node.cancel.is_cancelled() {
+        node.ports.compare(state, &node.vms);
+        report_ports(node, state);
+    }
+    node.operations.discard_stale(state).await;
+}

@@ -1,0 +1,266 @@
+//! Plans the next step of one VM: compares its desired state with the observed one.
+
+use domain::{
+    EndCause, Ending, Millis, OperationState, Phase, Power, SnapshotId, State, Vm, VmReport,
+    VmSource,
+};
+use qemu::exits::{Cause, End, ExitHistory};
+use vms::status::{Paging, Throttle, VmPhase, VmStatus};
+
+use super::Action;
+use crate::reconcile::restart::{Verdict, verdict};
+
+/// Reason for a VM that ran on its node, where none of its files are left.
+pub(super) const NOTHING_LEFT: &str = "nothing of it is left on its node: its files were lost, or it was deleted \
+    before the cluster's state was restored. Delete it, or start it again from its image";
+
+/// Reason for a VM that QEMU paused because the host's disk is full.
+const DISK_FULL: &str = "its host's disk is full: it continues by itself when there is space";
+
+/// Converts the last end of a VM to its replicated form.
+fn ending(end: &End) -> Ending {
+    Ending {
+        cause: match end.cause {
+            Cause::Stopped => EndCause::Stopped,
+            Cause::Poweroff => EndCause::Poweroff,
+            Cause::Reboot => EndCause::Reboot,
+            Cause::Panic => EndCause::Panic,
+            Cause::Crash => EndCause::Crash,
+            Cause::OutOfMemory => EndCause::OutOfMemory,
+            Cause::BootFailed => EndCause::BootFailed,
+            Cause::StartFailed => EndCause::StartFailed,
+            Cause::HostLost => EndCause::HostLost,
+            Cause::Unseen => EndCause::Unseen,
+            Cause::Exited => EndCause::Exited,
+        },
+        detail: end.detail.clone(),
+        at: end.at,
+        exit_code: end.exit_code,
+    }
+}
+
+/// The reason of a running VM. It does not change with each short hold, because each change is an entry of the log.
+fn paging_reason(paging: Paging) -> &'static str {
+    match paging.throttle {
+        Throttle::WaitsForDisk => {
+            "it is held, because its host's memory and disk are full: it continues by itself when either has room"
+        }
+        Throttle::Off if paging.bytes_on_disk == 0 => "",
+        Throttle::Off | Throttle::WaitsForMemory => {
+            "its host ran short of memory: it may be slower, and memory is paged out to disk"
+        }
+    }
+}
+
+/// The next step of a VM: an action, a report on its condition, or nothing.
+#[derive(Debug, Default)]
+pub(super) struct Step {
+    pub(super) action: Option<Action>,
+    pub(super) report: Option<VmReport>,
+}
+
+impl Step {
+    fn act(action: Action) -> Self {
+        Self {
+            action: Some(action),
+            report: None,
+        }
+    }
+
+    /// Reports a VM's condition, unless the state already has it.
+    fn report(vm: &Vm, status: &VmStatus, phase: Phase, reason: &str) -> Self {
+        Self::report_next(vm, status, phase, reason, None)
+    }
+
+    /// As [`Step::report`], with the time of the next automatic start.
+    fn report_next(
+        vm: &Vm,
+        status: &VmStatus,
+        phase: Phase,
+        reason: &str,
+        next_start: Option<Millis>,
+    ) -> Self {
+        let exits = &status.exits;
+        let report = VmReport {
+            vm: vm.id,
+            boot: vm.boot,
+            phase,
+            reason: reason.to_owned(),
+            ending: exits.last.as_ref().map(ending),
+            // The restarts were counted for the last boot that ended.
+            restarts: if exits.boot == vm.boot {
+                exits.restarts
+            } else {
+                0
+            },
+            next_start,
+        };
+        let known = vm.phase == phase
+            && vm.reported_boot == vm.boot
+            && vm.reason == reason
+            && (report.ending.is_none() || vm.ending == report.ending)
+            && vm.restarts == report.restarts
+            && vm.next_start == next_start;
+        Self {
+            action: None,
+            report: (!known).then_some(report),
+        }
+    }
+}
+
+/// Returns the next step of `vm`. `status` is missing if this node has no files of the VM. `now` is the host's time.
+pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Millis) -> Step {
+    let absent = VmStatus {
+        busy: false,
+        has_run: false,
+        held: false,
+        disk_full: false,
+        paging: Default::default(),
+        boots_again: None,
+        exits: ExitHistory::default(),
+        runs_on: None,
+        has_group_card: false,
+        bypasses_proxy: false,
+        is_unconfined: false,
+        phase: VmPhase::Absent,
+    };
+
+    // The VM ran here in this boot, but no files are left. A start from its image would make it another VM.
+    let nothing_is_left = status.is_none()
+        && vm.reported_boot == vm.boot
+        && matches!(vm.phase, Phase::Running | Phase::Paused)
+        && matches!(vm.power, Power::Running | Power::Paused);
+    let status = status.unwrap_or(&absent);
+    if status.busy || status.phase == VmPhase::Unknown {
+        return Step::default();
+    }
+
+    // A child of an open fork belongs to the operation until its result is known.
+    let being_forked = vm
+        .operation
+        .and_then(|id| state.operations.get(&id))
+        .is_some_and(|operation| {
+            operation.state == OperationState::Open && vm.phase == Phase::Pending && vm.boot == 1
+        });
+    if being_forked {
+        return Step::default();
+    }
+
+    if nothing_is_left {
+        return Step::report(vm, status, Phase::Failed, NOTHING_LEFT);
+    }
+    if let Some(snapshot) = missing_disk(state, vm, status) {
+        return Step::act(Action::FetchSnapshot(snapshot));
+    }
+    match (&status.phase, vm.power) {
+        (VmPhase::Unknown, _) => Step::default(),
+        (VmPhase::Absent | VmPhase::Ended { .. }, Power::Suspended) => {
+            Step::report(vm, status, Phase::Suspended, &vm.reason)
+        }
+        (VmPhase::Absent, Power::Stopped { .. }) => Step::report(vm, status, Phase::Stopped, ""),
+        (VmPhase::Absent, _) => plan_start(vm, status),
+        (VmPhase::Ended { end, .. }, Power::Stopped { .. }) => {
+            Step::report(vm, status, Phase::Stopped, &end.detail)
+        }
+        (VmPhase::Ended { boot, .. }, _) if *boot < vm.boot => plan_start(vm, status),
+        (VmPhase::Ended { end, .. }, _) => plan_after_end(vm, status, end, now),
+        (
+            VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot },
+            power,
+        ) => plan_process(vm, status, *boot, power),
+    }
+}
+
+/// The snapshot to fetch for the disk of a VM that was stopped while only other nodes or the bucket had its suspension.
+fn missing_disk(state: &State, vm: &Vm, status: &VmStatus) -> Option<SnapshotId> {
+    let suspension = state.suspension_with_disk(vm)?;
+    let is_needed = vm.phase == Phase::Suspended || !status.has_run;
+    (is_needed && !suspension.is_lost() && !suspension.nodes.contains(&vm.node))
+        .then_some(suspension.id)
+}
+
+/// Plans for a VM whose process ended without a request. Restarts it according to its restart policy, or reports the
+/// end.
+fn plan_after_end(vm: &Vm, status: &VmStatus, end: &End, now: Millis) -> Step {
+    // A fork that never ran has no disk to start from, and the user has already been told that it failed.
+    let may_start = status.has_run || vm.disk.is_some() || vm.source == VmSource::Image;
+    match verdict(vm.spec.restart, end, status.exits.in_a_row, now) {
+        Verdict::Start if may_start => Step::act(Action::Boot {
+            vm: vm.id,
+            boot: vm.boot,
+        }),
+        Verdict::Wait { until, wait } if may_start => {
+            let detail = &end.detail;
+            let times = status.exits.restarts + 1;
+            let seconds = wait / 1000;
+            let reason =
+                format!("{detail}; starting again {seconds} s after that (restart {times})");
+            Step::report_next(vm, status, Phase::Restarting, &reason, Some(until))
+        }
+        Verdict::Stay | Verdict::Start | Verdict::Wait { .. } => {
+            let phase = if end.is_orderly() {
+                Phase::Stopped
+            } else {
+                Phase::Failed
+            };
+            Step::report(vm, status, phase, &end.detail)
+        }
+    }
+}
+
+/// Plans for a VM that has a process.
+fn plan_process(vm: &Vm, status: &VmStatus, boot: u64, power: Power) -> Step {
+    match (&status.phase, power) {
+        (_, Power::Stopped { force: true }) => Step::act(Action::Kill(vm.id)),
+        // The VM's suspended state is on disk, so the process is no longer needed.
+        (_, Power::Suspended) => Step::act(Action::Kill(vm.id)),
+        // A guest that is paused or still booting does not react to its power button.
+        (VmPhase::Paused { .. } | VmPhase::Booting { .. }, Power::Stopped { .. }) => {
+            Step::act(Action::Kill(vm.id))
+        }
+        (_, Power::Stopped { force: false }) => Step::act(Action::Stop(vm.id)),
+        _ if boot < vm.boot => Step::act(Action::Kill(vm.id)),
+        (VmPhase::Running { .. }, Power::Running) => {
+            Step::report(vm, status, Phase::Running, paging_reason(status.paging))
+        }
+        (VmPhase::Paused { .. }, Power::Paused) => Step::report(vm, status, Phase::Paused, ""),
+        (VmPhase::Paused { .. }, Power::Running) if status.disk_full => {
+            Step::report(vm, status, Phase::Paused, DISK_FULL)
+        }
+        (VmPhase::Paused { .. }, Power::Running) => Step::act(Action::Resume(vm.id)),
+        (VmPhase::Running { .. }, Power::Paused) => Step::act(Action::Pause(vm.id)),
+        // The first boot needs no report, unless it is repeated. If the VM must be paused, that happens once it is up.
+        (VmPhase::Booting { .. }, _) if vm.phase == Phase::Pending => match &status.boots_again {
+            Some(why) => Step::report(vm, status, Phase::Pending, why),
+            None => Step::default(),
+        },
+        (VmPhase::Booting { .. }, _) => {
+            let why = status.exits.last.as_ref().map_or("", |end| &end.detail);
+            Step::report(vm, status, Phase::Restarting, why)
+        }
+        (VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }, _) => Step::default(),
+    }
+}
+
+/// Plans the start of a VM without a process. A fork that has never run starts from its snapshot; all other VMs boot.
+fn plan_start(vm: &Vm, status: &VmStatus) -> Step {
+    if vm.phase == Phase::Failed && vm.reported_boot == vm.boot {
+        // The start failed, and no user has asked for another attempt.
+        return Step::default();
+    }
+    match vm.source {
+        // A VM that came to this node without a process already has its disk.
+        VmSource::Snapshot(snapshot) if !status.has_run && vm.disk.is_none() => {
+            Step::act(Action::Restore {
+                vm: vm.id,
+                boot: vm.boot,
+                snapshot,
+                paused: vm.power == Power::Paused,
+            })
+        }
+        VmSource::Image | VmSource::Snapshot(_) => Step::act(Action::Boot {
+            vm: vm.id,
+            boot: vm.boot,
+        }),
+    }
+}

@@ -1,0 +1,265 @@
+//! Removes the files of this node that [nothing refers to](super::collect).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io,
+    path::Path,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use domain::{Forgotten, Holding, NodeId, OperationId, OperationKind, OperationState, State};
+use os::failpoint;
+use qemu::{
+    layout::{Layout, remove_if_there},
+    machine::Engine,
+    names::VmName,
+    record::VmRecord,
+};
+use storage::{blobs::unhex, files::FileSet, pins::PinWatch, snapshots::Integrity};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    collect::{expected_copies, kept_blobs, referenced, unreferenced},
+    suspended::remove_evicted_records,
+    trim::{known_files, trim},
+};
+use crate::node::Node;
+
+/// Pause between two attempts to start a search while another one runs.
+const TURN_PAUSE: Duration = Duration::from_millis(50);
+
+/// Reasons why unused files could not be removed.
+#[derive(Debug, thiserror::Error)]
+pub enum SweepError {
+    /// Without a quorum, the latest state is unknown, so all files are kept.
+    #[error("cannot read the latest state")]
+    Barrier(#[from] raft::node::ReadError),
+    /// A file could not be inspected or removed.
+    #[error("cannot remove a file")]
+    Io(#[from] io::Error),
+    /// A VM's record cannot be read, so its files are unknown.
+    #[error(transparent)]
+    Record(#[from] qemu::record::RecordError),
+}
+
+/// Like [`sweep`], but first waits for a running search, which may have read the state too early. Do not drop the future.
+pub(super) async fn sweep_in_turn(node: &Arc<Node>) -> Result<(), SweepError> {
+    while !node.storage.begin_collection() {
+        if node
+            .cancel
+            .run_until_cancelled(sleep(TURN_PAUSE))
+            .await
+            .is_none()
+        {
+            return Ok(());
+        }
+    }
+
+    let swept = sweep(node).await;
+    node.storage.end_collection();
+    swept
+}
+
+/// Removes files to which neither the latest state nor a VM of this node refers, and [trims](super::trim) the others.
+///
+/// The order protects files that are created, or change their owner, in the meantime. Files are listed before the open
+/// operations: an operation that starts later has no files in the list, and an operation that ends later has its files
+/// in the state. The records of VMs are read both before and after the state, because a capture passes files from a VM
+/// to a snapshot, and a fork passes files from a snapshot to a VM.
+pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
+    remove_evicted_records(node).await;
+
+    let engine = Arc::clone(node.vms.engine());
+    let (present, earlier_records) =
+        blocking(move || Ok((list_files(&engine.layout)?, records(&engine)?))).await?;
+
+    // Read these before the state: a finished download or import is in the state before its files are released.
+    let pins = node.storage.pins.watch();
+    let mut busy = node.storage.transfers.wanted();
+    node.starters.expire();
+    busy.add(&node.starters.files());
+    let mut in_flight = node.operations.in_flight();
+    let deadline = Instant::now() + Duration::from_secs(5);
+    node.cluster.raft.read_barrier(deadline).await?;
+    let state = node.cluster.state();
+
+    // Files that a VM's new node receives are kept until it is known where the VM lives, even if an agent dies.
+    let moves = state.operations.values().filter(|operation| {
+        operation.kind == OperationKind::Move && operation.state == OperationState::Open
+    });
+    in_flight.extend(moves.map(|operation| operation.id));
+    // The ready forks of an evicted snapshot end a moment later.
+    for id in node.pool.held() {
+        if let Some(content) = state
+            .snapshots
+            .get(&id)
+            .and_then(|held| held.content.as_ref())
+            && !state.is_held_by(Holding::Snapshot(id), node.cluster.here())
+        {
+            busy.add_content(content);
+        }
+    }
+
+    let engine = Arc::clone(node.vms.engine());
+    let here = node.cluster.here();
+    let storage = Arc::clone(&node.storage);
+    blocking(move || {
+        // Nothing would verify these files after a restart of the host.
+        for content in expected_copies(&state, here)
+            .filter(|content| storage.store.inspect(content) == Integrity::Good)
+        {
+            busy.add_content(content);
+        }
+
+        let candidates = present.without(&busy);
+        let records = [earlier_records, records(&engine)?];
+        free_unused(
+            &engine, &state, here, candidates, &in_flight, &records, &pins,
+        )?;
+        Ok(engine.working_sets.remove_orphans(&busy.streams)?)
+    })
+    .await
+}
+
+fn list_files(layout: &Layout) -> io::Result<FileSet> {
+    let mut images = names(&layout.images(), "")?;
+    images.retain(|name| !name.ends_with(".part"));
+    Ok(FileSet {
+        bases: names(&layout.bases(), "")?,
+        streams: names(&layout.streams(), "")?,
+        layers: names(&layout.layers(), ".qcow2")?,
+        images,
+    })
+}
+
+/// Removes the `candidates` that nothing refers to, and trims the others. `records` were read before and after `state`.
+fn free_unused(
+    engine: &Engine,
+    state: &State,
+    node: NodeId,
+    mut candidates: FileSet,
+    in_flight: &BTreeSet<OperationId>,
+    records: &[BTreeMap<String, VmRecord>; 2],
+    pins: &PinWatch,
+) -> Result<(), SweepError> {
+    let layout = &engine.layout;
+    let forgotten = state.forgotten.as_ref();
+    let kept = kept_blobs(state, node);
+    candidates
+        .images
+        .retain(|name| unhex(name).is_none_or(|sha256| !kept.contains(&sha256)));
+
+    // Files that are complete, and that no running operation has created.
+    let settled = unreferenced(&candidates, &FileSet::default(), in_flight, forgotten).bases;
+
+    let mut free = candidates;
+    for records in records {
+        let referenced = referenced(state, node, records);
+        free = unreferenced(&free, &referenced, in_flight, forgotten);
+    }
+    for name in &free.images {
+        remove_blob(state, pins, layout, name)?;
+    }
+    remove_files(layout, free)?;
+
+    let mut known = known_files(state, node, &records[1]);
+    known.retain(|file| settled.contains(&file.0));
+    if !known.is_empty() {
+        let records = records.iter().flat_map(BTreeMap::values);
+        trim(&engine.bases, known, records, names(&layout.streams(), "")?)?;
+    }
+    Ok(())
+}
+
+/// Removes a file of an image, unless it is pinned, is still arriving, or dates from a period that the state has lost.
+fn remove_blob(state: &State, pins: &PinWatch, layout: &Layout, name: &str) -> io::Result<()> {
+    let path = layout.image(name);
+    if state
+        .forgotten
+        .as_ref()
+        .is_some_and(|forgotten| is_of(forgotten, &path))
+    {
+        return Ok(());
+    }
+    let Some(sha256) = unhex(name) else {
+        return remove_if_there(&path);
+    };
+    let is_arriving = path.is_symlink();
+    if is_arriving && !state.holders_of_blob(&sha256).is_empty() {
+        return Ok(());
+    }
+
+    // Freeing the blocks of a large file takes long. It happens when the file is closed, while no pin waits.
+    let _open = (!is_arriving).then(|| File::open(&path));
+    if pins
+        .unless_pinned(&sha256, || remove_if_there(&path))
+        .transpose()?
+        .is_some()
+    {
+        tracing::debug!(
+            name,
+            "removed a file of an image that this node does not keep"
+        );
+        failpoint::reached("evict.blob-removed");
+    }
+    Ok(())
+}
+
+/// Removes files of snapshots and VMs.
+fn remove_files(layout: &Layout, files: FileSet) -> io::Result<()> {
+    let folders = [
+        (layout.bases(), files.bases, ""),
+        (layout.streams(), files.streams, ""),
+        (layout.layers(), files.layers, ".qcow2"),
+    ];
+    for (folder, names, ending) in folders {
+        for name in names {
+            tracing::debug!(folder = %folder.display(), name, "removing a file that nothing refers to");
+            remove_if_there(&folder.join(format!("{name}{ending}")))?;
+            failpoint::reached("remove.file-removed");
+        }
+    }
+    Ok(())
+}
+
+/// Runs blocking file operations outside the async runtime's threads.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, SweepError> + Send + 'static,
+) -> Result<T, SweepError> {
+    common::blocking::blocking(move || Ok(work())).await?
+}
+
+/// Reads the records of all VMs on this node, by VM id.
+pub(super) fn records(engine: &Engine) -> Result<BTreeMap<String, VmRecord>, SweepError> {
+    // Prevents renames during the listing: a folder that is renamed in between could be missed.
+    let _names_stay = engine.naming.read();
+    let mut records = BTreeMap::new();
+    for name in names(&engine.layout.vms(), "")? {
+        let record = VmRecord::load(&engine.layout.vm(&VmName(name.clone())))?;
+        records.extend(record.map(|record| (name, record)));
+    }
+    Ok(records)
+}
+
+/// True if a file was last written in a period that the state has lost.
+fn is_of(forgotten: &Forgotten, file: &Path) -> bool {
+    let written = fs::metadata(file).and_then(|metadata| metadata.modified());
+    let at = written.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
+    at.is_ok_and(|at| {
+        let at = u64::try_from(at.as_millis()).unwrap_or(u64::MAX);
+        (forgotten.from..=forgotten.to).contains(&at)
+    })
+}
+
+fn names(folder: &Path, ending: &str) -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for entry in fs::read_dir(folder)? {
+        let name = entry?.file_name();
+        if let Some(name) = name.to_str().and_then(|name| name.strip_suffix(ending)) {
+            names.insert(name.to_owned());
+        }
+    }
+    Ok(names)
+}

@@ -1,0 +1,67 @@
+//! The addresses of this node and of its peers that are set by options.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use anyhow::Context as _;
+use common::cluster::peers::Peers;
+use control::node::Node;
+use domain::State;
+use trust::identity::{DataDir, Identity};
+
+/// Applies the addresses of other nodes from the option `--peer`.
+pub(super) fn apply_peer_addresses(
+    peers: &Peers,
+    state: &State,
+    addresses: &[(String, String)],
+) -> anyhow::Result<()> {
+    for (named, address) in addresses {
+        let node = state
+            .nodes
+            .values()
+            .find(|node| node.name == *named || node.id.to_string() == *named);
+        let node = node.with_context(|| {
+            let all: Vec<&str> = state.nodes.values().map(|node| &*node.name).collect();
+            format!(
+                "--peer: there is no node {named:?}; there are {}",
+                all.join(", ")
+            )
+        })?;
+        peers.moved(node.id, address);
+    }
+    Ok(())
+}
+
+/// Saves this node's listen and advertised addresses for later starts, after a test that the node can be reached there.
+pub(super) async fn save_addresses(node: &Node, data: &DataDir) -> anyhow::Result<()> {
+    let current = &node.cluster.identity;
+    if let Some(saved) = data.identity()?
+        && saved.listen == current.listen
+        && saved.advertise == current.advertise
+    {
+        return Ok(());
+    }
+
+    let Identity {
+        node: number,
+        advertise,
+        ..
+    } = &node.cluster.identity;
+    node.cluster.peers
+        .find_at(*number, advertise)
+        .await
+        .with_context(|| {
+            format!(
+                "other nodes would not find this one at {advertise}: give another address with --advertise; nothing \
+                 was changed"
+            )
+        })?;
+    data.save_identity(&node.cluster.identity)?;
+    Ok(())
+}
+
+/// The IP address for published ports: the address on which the node listens. All addresses if `listen` holds a host
+/// name.
+pub(super) fn listen_ip(listen: &str) -> IpAddr {
+    let address = listen.parse::<SocketAddr>();
+    address.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip())
+}

@@ -1,0 +1,572 @@
+//! Builds the node's parts from the options and the data directory.
+
+use std::{path::Path, sync::Arc, time::SystemTime};
+
+use anyhow::Context as _;
+use common::{
+    cluster::{Cluster, clock::Clock, peers::Peers},
+    host::{
+        self, Reserves,
+        density::{self, Density},
+        fitness::HostFitness,
+    },
+    options::{self, Accel, RunOptions},
+    tasks::TaskTracker,
+};
+use control::{
+    builds::{Builds, store::BuildStore, workers::Workers},
+    node::{Node, Settings},
+    operations::{Operations, Services, Turns},
+    space::{Space, use_times::UseTimes},
+};
+use domain::{ClusterId, Published};
+use helpers::{
+    egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess, switch::Switch,
+    volume_server,
+};
+use os::{memory_limit::MemoryLimits, sizing::Sizing};
+use storage::{Storage, lineages, snapshots::Store, transfer::Transfers};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, mpsc, watch},
+};
+use tokio_util::sync::CancellationToken;
+use trust::{
+    audit::Audit,
+    authority::Credentials,
+    identity::{DataDir, Identity, LocalNode},
+    renewal,
+    tls::{
+        client,
+        own::OwnCertificate,
+        server::{ServerTls, TokenLookup},
+        within::Within,
+    },
+};
+use vms::{
+    Vms,
+    attach::Attacher,
+    egress::{Egress, EgressDriver},
+    guest::{self, ports::Ports},
+    launcher::Launcher,
+    network::Networks,
+    pool::{self, Pool},
+    starters::{StarterContext, Starters},
+    volumes::{Folders, Servers, SharedFolder, Slots, Volumes},
+};
+
+use super::{
+    addresses::{apply_peer_addresses, listen_ip},
+    host::{Host as HostSetup, inspect_host},
+    threads::Threads,
+};
+
+/// A node that does not work yet, and what is needed to start it.
+pub(super) struct Assembled {
+    pub(super) node: Arc<Node>,
+    pub(super) tls: ServerTls,
+    /// The node's certificate and its key.
+    pub(super) credentials: Credentials,
+    /// Requests of guests.
+    pub(super) requests: mpsc::Receiver<guest::GuestRequest>,
+    pub(super) egress: EgressDriver,
+}
+
+/// Builds a node, and starts its consensus.
+pub(super) async fn assemble(
+    options: &RunOptions,
+    data: &DataDir,
+    mut local: LocalNode,
+    threads: &Threads,
+    own_calls: Within,
+) -> anyhow::Result<Assembled> {
+    let egress_settings = egress_settings(options)?;
+    let setup = inspect_host(options).await?;
+    renewal::renew_before_start(data, &mut local).context("cannot renew the node's certificate")?;
+    let credentials = local.credentials.clone();
+
+    let cancel = CancellationToken::new();
+    let (cluster, tls) = open_cluster(options, data, local, threads, &cancel).await?;
+    let audit = Audit::open(data.root()).context("cannot open the audit log")?;
+    let store = Store::open(&setup.engine.layout, &setup.engine.host_boot)
+        .context("cannot inspect the files of snapshots")?;
+    let host = open_host(options, setup, &cluster.identity.name).await?;
+    let tasks = TaskTracker::new();
+    let volumes = open_volumes(options, &cluster, &host, &cancel, &tasks)
+        .context("cannot open the folder of volumes")?;
+    let base = Base {
+        options,
+        cluster,
+        host,
+        volumes,
+        wake: Arc::default(),
+        cancel,
+        tasks,
+    };
+
+    let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
+    let services = base.services(store, guest_requests);
+    let (egress, egress_driver) = base.egress(&services.vms, egress_settings);
+    let builds = base.builds(data, own_calls)?;
+    let starters = Arc::new(base.starters(&services)?);
+
+    Ok(Assembled {
+        node: Arc::new(base.into_node(services, egress, builds, starters, audit)),
+        tls,
+        credentials,
+        requests,
+        egress: egress_driver,
+    })
+}
+
+/// The host's users for processes other than VMs. Their ids follow those of the VMs, in this order.
+#[derive(Clone, Copy)]
+enum User {
+    Helper = 1,
+    Switch,
+    EgressProxy,
+    FirstBuild,
+    Volumes = 500,
+}
+
+impl User {
+    fn id(self, options: &RunOptions) -> u32 {
+        options.vm_uid_base + lineages::USERS + self as u32
+    }
+
+    /// The user's id, and the group that may enter the data directory.
+    fn with_shared_group(self, options: &RunOptions) -> (u32, u32) {
+        (self.id(options), options.vm_uid_base)
+    }
+}
+
+/// Starts the consensus. Also returns the TLS settings with which the node serves its peers and users.
+async fn open_cluster(
+    options: &RunOptions,
+    data: &DataDir,
+    local: LocalNode,
+    threads: &Threads,
+    cancel: &CancellationToken,
+) -> anyhow::Result<(Arc<Cluster>, ServerTls)> {
+    let certificate = OwnCertificate::new(&local)?;
+    let clock = Arc::<Clock>::default();
+    let client_tls = client::for_node(Arc::clone(&certificate), Arc::clone(&clock) as _)?;
+    let peers = Arc::new(Peers::new(
+        client_tls,
+        &local.identity,
+        threads.transfers.clone(),
+    ));
+
+    let raft = open_state(options, data, &local.identity, &peers, &threads.calls).await?;
+    peers.follow(raft.published());
+    let state = Arc::clone(&raft.published().borrow().view);
+    apply_peer_addresses(&peers, &state, &options.peer)?;
+
+    // The current time is later than the creation of all members, even if the host's clock is behind.
+    clock.is_past(state.nodes.values().map(|node| node.created_at).max());
+
+    let tokens = Arc::new(StoredTokens {
+        published: raft.published(),
+        clock: Arc::clone(&clock),
+    });
+    let tls = ServerTls::new(
+        &local,
+        Arc::clone(&certificate),
+        tokens,
+        Arc::clone(&clock) as _,
+    )?;
+    let cluster = Cluster::new(
+        local.identity,
+        raft,
+        clock,
+        peers,
+        certificate,
+        local.authority,
+        cancel.clone(),
+    );
+    Ok((Arc::new(cluster), tls))
+}
+
+/// Finds out what the host can run, and applies its limits.
+async fn open_host(
+    options: &RunOptions,
+    setup: HostSetup,
+    name: &str,
+) -> anyhow::Result<Arc<host::Host>> {
+    let engine = Arc::new(setup.engine);
+    let processor = os::processor::describe().context("cannot identify the processor")?;
+    let fitness = HostFitness::new(
+        Arc::clone(&engine),
+        User::Helper.with_shared_group(options),
+        processor,
+        options.accel != Accel::Tcg,
+    )
+    .await;
+    if options.accel == Accel::Kvm {
+        fitness
+            .now()
+            .kvm
+            .context("--accel kvm cannot be met; --accel auto falls back to software emulation")?;
+    }
+
+    let pressure = density::Bounds {
+        some: options.pressure_some.into(),
+        high: options.pressure_high.into(),
+    };
+    Ok(Arc::new(host::Host {
+        name: name.to_owned(),
+        density: Density::new(options.merge_memory, setup.can_merge, pressure),
+        memory_limits: MemoryLimits::find(engine.cgroups.path())
+            .context("cannot find the agent's control groups")?,
+        reserves: Reserves {
+            memory: options.reserve_memory,
+            disk: options.reserve_disk,
+        },
+        engine,
+        fitness,
+        write_tracking: setup.write_tracking,
+    }))
+}
+
+fn open_volumes(
+    options: &RunOptions,
+    cluster: &Arc<Cluster>,
+    host: &host::Host,
+    cancel: &CancellationToken,
+    tasks: &TaskTracker,
+) -> std::io::Result<Arc<Volumes>> {
+    let shared = options
+        .volumes
+        .as_ref()
+        .map(|mount| SharedFolder::new(mount, cluster.id()));
+    let folders = Folders::open(host.engine.layout.root(), shared.transpose()?)?;
+    let helper = HelperProcess::new(
+        volume_server::NAME,
+        host.engine.clone(),
+        cancel.clone(),
+        tasks.clone(),
+    );
+    let servers = Servers::new(
+        cluster.clone(),
+        folders,
+        Slots::new(helper),
+        User::Volumes.id(options),
+        options.reserve_disk,
+    );
+
+    Ok(Arc::new(Volumes {
+        servers: Arc::new(servers),
+        cancel: cancel.clone(),
+        tasks: tasks.clone(),
+    }))
+}
+
+/// The parts from which all others are built.
+struct Base<'a> {
+    options: &'a RunOptions,
+    cluster: Arc<Cluster>,
+    host: Arc<host::Host>,
+    volumes: Arc<Volumes>,
+    /// Wakes the reconciler.
+    wake: Arc<Notify>,
+    cancel: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl Base<'_> {
+    fn services(&self, store: Store, requests: mpsc::Sender<guest::GuestRequest>) -> Services {
+        let options = self.options;
+        let vms = Arc::new(self.vms(requests));
+        let storage = Arc::new(self.storage(store, &vms));
+        let launcher = Launcher::new(&self.cluster, &storage, &vms);
+        let pool = Pool::new(pool::Bounds {
+            unasked: options.ready_forks,
+            spare_zygote: options.waiting_processes > 0,
+            reserve: options.reserve_memory.saturating_mul(2),
+        });
+
+        Services {
+            turns: Turns::new(Sizing::here().turns),
+            starting_guests: Turns::new(Sizing::here().head_starts),
+            cluster: self.cluster.clone(),
+            host: self.host.clone(),
+            networks: Arc::new(self.networks(&vms)),
+            storage,
+            vms,
+            launcher: Arc::new(launcher),
+            pool: Arc::new(pool),
+            tasks: self.tasks.clone(),
+        }
+    }
+
+    fn vms(&self, requests: mpsc::Sender<guest::GuestRequest>) -> Vms {
+        let fence = Fence::new(
+            self.host.engine.clone(),
+            self.cluster.here(),
+            self.cluster.raft.published(),
+            self.cancel.clone(),
+            self.tasks.clone(),
+        );
+        Vms::new(
+            self.host.engine.clone(),
+            Some(self.options.vm_uid_base),
+            self.wake.clone(),
+            requests,
+            Arc::new(fence),
+            self.volumes.clone(),
+        )
+    }
+
+    fn storage(&self, store: Store, vms: &Arc<Vms>) -> Storage {
+        let arriving = Arriving::new(
+            self.host.engine.clone(),
+            self.cancel.clone(),
+            self.tasks.clone(),
+        );
+        Storage::new(
+            self.cluster.clone(),
+            self.host.clone(),
+            Arc::clone(vms) as _,
+            (store, Transfers::new(self.options.transfer_rate, arriving)),
+            self.wake.clone(),
+            (self.cancel.clone(), self.tasks.clone()),
+        )
+    }
+
+    fn networks(&self, vms: &Arc<Vms>) -> Networks {
+        let user = User::Switch.id(self.options);
+        let switch = Switch::new(
+            self.host.engine.clone(),
+            Some((user, user)),
+            self.wake.clone(),
+            self.cancel.clone(),
+            self.tasks.clone(),
+        );
+        Networks {
+            switch,
+            vms: vms.clone(),
+            wake: self.wake.clone(),
+            cancel: self.cancel.clone(),
+            tasks: self.tasks.clone(),
+        }
+    }
+
+    fn egress(
+        &self,
+        vms: &Arc<Vms>,
+        settings: egress::control::Settings,
+    ) -> (Egress, EgressDriver) {
+        let (egress, questions) = Egress::new(vms.clone());
+        let driver = EgressDriver {
+            cluster: self.cluster.clone(),
+            process: HelperProcess::new(
+                egress_proxy::NAME,
+                self.host.engine.clone(),
+                self.cancel.clone(),
+                self.tasks.clone(),
+            ),
+            ids: User::EgressProxy.with_shared_group(self.options),
+            settings,
+            resolv_conf: self.options.resolv_conf.clone(),
+            questions,
+            cancel: self.cancel.clone(),
+            tasks: self.tasks.clone(),
+        };
+        (egress, driver)
+    }
+
+    fn builds(&self, data: &DataDir, own_calls: Within) -> anyhow::Result<Builds> {
+        let options = self.options;
+        let workers = Workers {
+            store: BuildStore::open(data.root()).context("cannot inspect the files of builds")?,
+            cluster: self.cluster.clone(),
+            host: self.host.clone(),
+            calls: own_calls,
+            runtime: Handle::current(),
+            guest: options.guest.clone(),
+            upstream: options.egress_proxy.clone(),
+            first_user: User::FirstBuild.id(options),
+            can_isolate: self.host.engine.confinement.namespace_problem().is_none(),
+            cancel: self.cancel.clone(),
+            slots: Default::default(),
+        };
+
+        Ok(Builds {
+            cluster: self.cluster.clone(),
+            workers,
+            mirrors: options.registry_mirror.clone(),
+            cpu_model: options.template_cpu.model().to_owned(),
+            running: Default::default(),
+        })
+    }
+
+    fn starters(&self, services: &Services) -> anyhow::Result<Starters> {
+        let context = StarterContext {
+            cluster: self.cluster.clone(),
+            host: self.host.clone(),
+            storage: services.storage.clone(),
+            vms: services.vms.clone(),
+            wake: self.wake.clone(),
+            cancel: self.cancel.clone(),
+            tasks: self.tasks.clone(),
+        };
+        Starters::open(context, self.options.starters == options::Switch::On)
+            .context("cannot inspect the starters")
+    }
+
+    fn into_node(
+        self,
+        services: Services,
+        egress: Egress,
+        builds: Builds,
+        starters: Arc<Starters>,
+        audit: Audit,
+    ) -> Node {
+        let Self {
+            options,
+            cluster,
+            host,
+            volumes,
+            wake,
+            cancel,
+            tasks,
+        } = self;
+        let ports = Ports::new(
+            listen_ip(&cluster.identity.listen),
+            host.engine.layout.clone(),
+            tasks.clone(),
+        );
+        let attacher = Attacher {
+            cluster: cluster.clone(),
+            storage: services.storage.clone(),
+            vms: services.vms.clone(),
+            cancel: cancel.clone(),
+            tasks: tasks.clone(),
+        };
+
+        Node {
+            builds: Arc::new(builds),
+            starters: starters.clone(),
+            space: Space {
+                limit: options.evict_above,
+                grace: options.evict_after,
+                use_times: UseTimes::open(host.engine.layout.root()),
+                evicting: Default::default(),
+                measuring: Default::default(),
+            },
+            cluster,
+            host,
+            volumes,
+            storage: services.storage.clone(),
+            vms: services.vms.clone(),
+            launcher: services.launcher.clone(),
+            pool: services.pool.clone(),
+            networks: services.networks.clone(),
+            egress: Arc::new(egress),
+            attacher,
+            operations: Arc::new(Operations::new(
+                services,
+                starters,
+                wake.clone(),
+                cancel.clone(),
+            )),
+            ports: Arc::new(ports),
+            audit: Arc::new(audit),
+            activity: Default::default(),
+            settings: Arc::new(node_settings(options)),
+            reporting: Default::default(),
+            wake,
+            cancel,
+            tasks,
+        }
+    }
+}
+
+fn node_settings(options: &RunOptions) -> Settings {
+    Settings {
+        guest_program: options.guest_program.clone(),
+        guest: options.guest.clone(),
+        qemu_img: options.qemu_img.clone(),
+        gateway: options.gateway.clone(),
+        helper_user: Some(User::Helper.with_shared_group(options)),
+        first_start_timeout: options.first_start_timeout,
+        lost_after: options.lost_after,
+        templates_on_all_nodes: options.templates_on_all_nodes,
+        offers_nested: options.nested == options::Switch::On,
+        has_zygotes: options.zygotes == options::Switch::On,
+        started_at: SystemTime::now(),
+    }
+}
+
+/// The settings of the egress proxy that come from options.
+fn egress_settings(options: &RunOptions) -> anyhow::Result<egress::control::Settings> {
+    let authorities = match &options.egress_ca {
+        Some(path) => read_authorities(path)
+            .with_context(|| format!("cannot use --egress-ca {}", path.display()))?,
+        None => String::new(),
+    };
+
+    Ok(egress::control::Settings {
+        upstream: options.egress_proxy.clone(),
+        authorities,
+        max_connections: options.egress_connections,
+        ..Default::default()
+    })
+}
+
+/// Reads a PEM file, and checks that it has certificates.
+fn read_authorities(path: &Path) -> std::io::Result<String> {
+    let pem = std::fs::read_to_string(path)?;
+    egress::tls::authorities(&pem)?;
+    Ok(pem)
+}
+
+/// Looks up join tokens in the replicated state.
+#[derive(Debug)]
+struct StoredTokens {
+    published: watch::Receiver<Published>,
+    clock: Arc<Clock>,
+}
+
+impl TokenLookup for StoredTokens {
+    fn is_valid(&self, key_hash: &[u8; 32]) -> bool {
+        let now = self.clock.now();
+        let state = &self.published.borrow().view;
+        state
+            .tokens
+            .values()
+            .any(|token| token.key_hash == *key_hash && token.expires_at > now)
+    }
+}
+
+/// Opens the replicated state, and starts the consensus.
+async fn open_state(
+    options: &RunOptions,
+    data: &DataDir,
+    identity: &Identity,
+    peers: &Arc<Peers>,
+    calls: &Handle,
+) -> anyhow::Result<raft::node::Handle> {
+    // If a log existed once, it must still exist: a node that lost its log has also lost its votes.
+    let marker = data.started(identity);
+    let log = data.raft(identity);
+    let create = !marker.exists() && !log.exists();
+    if create {
+        super::founding::mark(data.root(), identity)
+            .context("cannot write to the data directory")?;
+    }
+
+    let cluster = ClusterId(identity.incarnation.0);
+    let config = raft::node::Config {
+        away: options.voter_away,
+        ..raft::node::config(identity.node, cluster, log, create)
+    };
+    let dialer = Arc::clone(peers) as Arc<dyn raft::node::Dialer>;
+    let raft = calls
+        .spawn(raft::node::start(config, dialer))
+        .await?
+        .context("cannot open the replicated state")?;
+
+    std::fs::write(&marker, b"").context("cannot write to the data directory")?;
+    Ok(raft)
+}

@@ -1,0 +1,70 @@
+//! Founds the cluster on its first node, and gives it the defaults that only new clusters get.
+
+use std::{fs, io, path::Path};
+
+use control::node::Node;
+use domain::{EVERYONE, Found, IsolationLimit, SetIsolationLimit, features::ISOLATION};
+use trust::identity::Identity;
+
+/// A file in the data directory that exists from before the founding until the defaults are in the state. An agent that
+/// is stopped in between would otherwise take its cluster for an upgraded one.
+const MARK: &str = "founding";
+
+/// Notes that the cluster is new, if this node founds it. Call this before the node's first log is created.
+pub(super) fn mark(data_dir: &Path, identity: &Identity) -> io::Result<()> {
+    // The first node of a recovered cluster can also begin with an empty log.
+    if identity.is_founder() && identity.incarnation == identity.cluster {
+        fs::write(data_dir.join(MARK), "")?;
+    }
+    Ok(())
+}
+
+/// Proposes the cluster's first command, unless the cluster exists.
+pub(super) async fn found(node: &Node) {
+    if node.cluster.state().cluster.is_some() {
+        return;
+    }
+
+    if let Err(error) = node.cluster.raft.initialize().await {
+        tracing::error!(%error, "cannot found the cluster");
+    }
+    let command = Found {
+        cluster: node.cluster.id(),
+        name: node.cluster.identity.name.clone(),
+        address: node.cluster.identity.advertise.clone(),
+    };
+    node.cluster.report(command.into()).await;
+}
+
+/// Sets the defaults of a new cluster. The first command cannot carry them, because it has the oldest stored format.
+pub(super) async fn set_defaults(node: &Node, data_dir: &Path) {
+    let mark = data_dir.join(MARK);
+    if !mark.exists() {
+        return;
+    }
+
+    node.cluster.catch_up().await;
+    let mut published = node.cluster.raft.published();
+    let enabled = async {
+        let found = published.wait_for(|now| now.view.has_feature(ISOLATION));
+        found.await.is_ok()
+    };
+    if node.cancel.run_until_cancelled(enabled).await != Some(true) {
+        return;
+    }
+
+    if !node.cluster.state().isolation_limits.contains_key(EVERYONE) {
+        let command = SetIsolationLimit {
+            owner: EVERYONE.to_owned(),
+            limit: IsolationLimit::OF_NEW_CLUSTER,
+        };
+        if node.cluster.report(command.into()).await != Some(Ok(())) {
+            return;
+        }
+    }
+    if let Err(error) = fs::remove_file(&mark)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, file = %mark.display(), "cannot delete the mark of a new cluster");
+    }
+}

@@ -1,9 +1,0 @@
-//! Processes beside the agent. Guests depend on them, so they keep running while the agent restarts.
-
-pub(crate) mod egress_proxy;
-pub mod fence;
-pub mod lazy_files;
-pub mod log;
-pub(crate) mod supervisor;
-pub mod switch;
-pub mod volume_server;

@@ -1,0 +1,66 @@
+//! Connects the HTTP gateway to this node.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use api::{
+    access::{Access, Guarded},
+    errors::ApiError,
+};
+use control::node::Node;
+use domain::{Millis, Published};
+use tokio::{sync::watch, time::Instant};
+use tonic::{Status, body::Body, codegen::http, service::Routes};
+use tower::{Layer as _, ServiceExt as _};
+
+/// This node, as the gateway sees it.
+pub(super) struct Backend {
+    node: Arc<Node>,
+    api: Guarded<Routes>,
+}
+
+impl Backend {
+    pub(super) fn new(node: &Arc<Node>, routes: Routes) -> Self {
+        Self {
+            node: Arc::clone(node),
+            api: Access::new(node).layer(routes.prepare()),
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl gateway::Agent for Backend {
+    fn published(&self) -> watch::Receiver<Published> {
+        self.node.cluster.raft.published()
+    }
+
+    fn now(&self) -> Millis {
+        self.node.cluster.now()
+    }
+
+    fn is_offline(&self, node: domain::NodeId) -> bool {
+        self.node.cluster.heartbeats.is_offline(node)
+    }
+
+    fn has_caught_up(&self) -> bool {
+        self.node.cluster.has_caught_up()
+    }
+
+    async fn catch_up(&self, deadline: Instant) -> Result<(), Status> {
+        self.node
+            .cluster
+            .raft
+            .read_barrier(deadline)
+            .await
+            .map_err(ApiError::from)?;
+        Ok(())
+    }
+
+    async fn call(&self, request: http::Request<Body>) -> http::Response<Body> {
+        let Ok(answer) = self.api.clone().oneshot(request).await;
+        answer
+    }
+
+    fn refused(&self, from: SocketAddr, why: &str) {
+        self.node.audit.refused(from, why);
+    }
+}

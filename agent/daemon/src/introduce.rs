@@ -1,0 +1,181 @@
+//! Registers this node with its cluster when the agent starts.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use control::node::Node;
+use domain::{
+    Accelerator, Capacity, CpuFeatures, IssueCertificate, NestedOffer, ReportNode, State, features,
+    version::{NEWEST, THIRD},
+};
+use os::sizing::Sizing;
+use qemu::host;
+use tokio::time::Instant;
+use trust::{
+    authority::{self, load_certificate},
+    identity::DataDir,
+};
+
+use super::founding;
+
+/// Interval between two checks whether the host's capabilities have changed.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Registers the certificate that `fpagent init` created in the replicated state, so that it is listed and can be
+/// revoked. The file may be missing: its owner may have moved it before the first start.
+async fn note_first_admin(node: &Node, certs: &Path) {
+    let file = certs.join("cert.pem");
+    let certificate = match load_certificate(&file) {
+        Ok(certificate) => certificate,
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the first administrator's certificate; it may have been moved");
+            return;
+        }
+    };
+    let authority = node.cluster.authority();
+    let read = authority::user_of(&certificate)
+        .and_then(|user| Ok((user, authority.has_signed(&certificate)?)));
+    match read {
+        // A certificate from a replaced authority was registered earlier, or is no longer valid.
+        Ok((user, true))
+            if !node
+                .cluster
+                .state()
+                .certificates
+                .contains_key(&user.certificate) =>
+        {
+            let command = IssueCertificate {
+                id: user.certificate,
+                name: user.name,
+                owner: user.owner,
+                role: user.role,
+                expires_at: user.expires_at,
+                authority: authority.fingerprint(),
+                replace: false,
+            }
+            .into();
+            node.cluster.report(command).await;
+        }
+        Ok(_) => {}
+        Err(error) => {
+            tracing::warn!(%error, file = %file.display(), "cannot tell whose certificate this is");
+        }
+    }
+}
+
+/// Founds the cluster if this is its first node. Then reports this host's capabilities, now and after each change. Runs
+/// until the agent ends.
+pub(super) async fn introduce(node: Arc<Node>, data: DataDir) {
+    if node.cluster.identity.is_founder() {
+        founding::found(&node).await;
+        note_first_admin(&node, &data.admin_certs()).await;
+    }
+
+    tokio::join!(
+        report_capacity(&node),
+        founding::set_defaults(&node, data.root())
+    );
+}
+
+/// True unless QEMU was upgraded, or KVM or some of its features came or went. Other changes do not justify an entry
+/// in the replicated log.
+fn runs_the_same(one: &Capacity, other: &Capacity) -> bool {
+    one.qemu_version == other.qemu_version
+        && one.accelerators == other.accelerators
+        && one.nested == other.nested
+        && one.cpu_features == other.cpu_features
+}
+
+/// Has its default value while older agents could not read another one.
+fn nested_offer(node: &Node) -> NestedOffer {
+    if !node.cluster.state().has_feature(features::ISOLATION) {
+        NestedOffer::OnRequest
+    } else if !node.host.fitness.now().can_nest {
+        NestedOffer::Unavailable
+    } else if node.settings.offers_nested {
+        NestedOffer::Always
+    } else {
+        NestedOffer::OnRequest
+    }
+}
+
+/// True if this node last reported in stored format 1 or 2, which cannot carry features.
+fn lacks_features(node: &Node, state: &State) -> bool {
+    let own = state
+        .nodes
+        .get(&node.cluster.here())
+        .and_then(|own| own.capacity.as_ref());
+    state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
+}
+
+/// Counts the enabled features of the cluster that add a field to a node's report.
+fn count_reportable(state: &State) -> usize {
+    let adding = [features::ISOLATION, features::CPU_FEATURES];
+    adding
+        .iter()
+        .filter(|feature| state.has_feature(feature))
+        .count()
+}
+
+async fn report_capacity(node: &Node) {
+    let mut reported: Option<Capacity> = None;
+    loop {
+        let reportable = count_reportable(&node.cluster.state());
+        let capacity = capacity(node);
+        if lacks_features(node, &node.cluster.state())
+            || reported
+                .as_ref()
+                .is_none_or(|reported| !runs_the_same(reported, &capacity))
+        {
+            let command = ReportNode {
+                node: node.cluster.here(),
+                address: node.cluster.identity.advertise.clone(),
+                capacity: capacity.clone(),
+            }
+            .into();
+            node.cluster.report(command).await;
+            reported = Some(capacity);
+        }
+
+        let outdated = node
+            .cluster
+            .wait_for(Instant::now() + POLL_INTERVAL, |state| {
+                let can_say_more = count_reportable(state) > reportable;
+                (can_say_more || lacks_features(node, state)).then_some(())
+            });
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            _ = outdated => {}
+        }
+    }
+}
+
+/// The host's current capabilities.
+fn capacity(node: &Node) -> Capacity {
+    let checks = api::doctor::check(node);
+    let fitness = node.host.fitness.now();
+    let accelerators = fitness.accelerators().into_iter();
+    let accelerators = accelerators.map(|accelerator| match accelerator {
+        qemu::hardware::Accelerator::Kvm => Accelerator::Kvm,
+        qemu::hardware::Accelerator::Tcg => Accelerator::Tcg,
+    });
+    Capacity {
+        cpus: Sizing::here().processors as u32,
+        memory_bytes: node
+            .host
+            .memory_budget()
+            .map_or_else(|_| host::memory_bytes(), |budget| budget.total),
+        qemu_version: fitness.qemu_version().to_owned(),
+        accelerators: accelerators.collect(),
+        processor: fitness.processor.to_string(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        newest_version: NEWEST,
+        features: features::supported().clone(),
+        nested: nested_offer(node),
+        cpu_features: if node.cluster.state().has_feature(features::CPU_FEATURES) {
+            CpuFeatures::clone(&fitness.cpu_features)
+        } else {
+            CpuFeatures::default()
+        },
+        problems: api::doctor::problems(&checks),
+    }
+}

@@ -1,0 +1,134 @@
+//! This node's files of images and snapshots, and their transfer between nodes.
+
+pub mod archive;
+pub mod blobs;
+mod damaged;
+pub mod errors;
+pub mod files;
+mod hash;
+pub mod images;
+pub mod lineages;
+pub mod names;
+mod pieces;
+pub mod pins;
+mod seal;
+pub mod snapshots;
+mod sums;
+pub mod transfer;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use common::{cluster::Cluster, host::Host, tasks::TaskTracker};
+use domain::{Blob, ImageId, State};
+use parking_lot::Mutex;
+use qemu::{layout::Layout, names::BaseName};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    damaged::DamagedFiles,
+    lineages::FileUsers,
+    pins::{BlobPin, Pins},
+    snapshots::Store,
+    sums::KnownSums,
+    transfer::Transfers,
+};
+
+/// The files of images and snapshots on this node.
+#[derive(Debug)]
+pub struct Storage {
+    cluster: Arc<Cluster>,
+    host: Arc<Host>,
+    layout: Layout,
+    /// The VMs that use the files.
+    users: Arc<dyn FileUsers>,
+    /// The condition of the snapshots' files.
+    pub store: Store,
+    /// File transfers from and to other nodes.
+    pub transfers: Transfers,
+    known_sums: KnownSums,
+    /// A lock for each base that is being copied from shared memory to disk.
+    saving_bases: Mutex<BTreeMap<BaseName, Arc<tokio::sync::Mutex<()>>>>,
+    /// Images that are being fetched.
+    fetching: Mutex<BTreeSet<ImageId>>,
+    /// Files of images that imports, exports and downloads need.
+    pub pins: Pins,
+    pub damaged: DamagedFiles,
+    /// True while unused files are being collected.
+    collecting: AtomicBool,
+    /// Notified when there may be files that nothing refers to.
+    pub left_over: Notify,
+    /// Wakes the reconciler.
+    wake: Arc<Notify>,
+    cancel: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl Storage {
+    /// Creates the storage. `users` are the VMs that use its files.
+    pub fn new(
+        cluster: Arc<Cluster>,
+        host: Arc<Host>,
+        users: Arc<dyn FileUsers>,
+        (store, transfers): (Store, Transfers),
+        wake: Arc<Notify>,
+        (cancel, tasks): (CancellationToken, TaskTracker),
+    ) -> Self {
+        Self {
+            cluster,
+            layout: host.engine.layout.clone(),
+            host,
+            users,
+            store,
+            transfers,
+            known_sums: KnownSums::default(),
+            saving_bases: Mutex::default(),
+            fetching: Mutex::default(),
+            pins: Pins::default(),
+            damaged: DamagedFiles::default(),
+            collecting: AtomicBool::new(false),
+            left_over: Notify::new(),
+            wake,
+            cancel,
+            tasks,
+        }
+    }
+
+    /// Starts a collection of unused files. `false` while another one runs.
+    pub fn begin_collection(&self) -> bool {
+        !self.collecting.swap(true, Ordering::AcqRel)
+    }
+
+    /// Ends the collection, and wakes the reconciler.
+    pub fn end_collection(&self) {
+        self.collecting.store(false, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    /// Protects files of images from collection until the result is dropped.
+    pub fn pin_blobs<'a>(&self, blobs: impl IntoIterator<Item = &'a Blob>) -> BlobPin {
+        let pin = self.pins.pin();
+        pin.add_all(blobs);
+        pin
+    }
+
+    /// True if all files of an image are on this node.
+    pub fn has_image(&self, state: &State, image: ImageId) -> bool {
+        state.images.get(&image).is_some_and(|image| {
+            image
+                .blobs()
+                .all(|blob| blobs::is_here(&self.layout, &blob.sha256))
+        })
+    }
+
+    /// The images that are being fetched now.
+    pub fn fetching(&self) -> BTreeSet<ImageId> {
+        self.fetching.lock().clone()
+    }
+}

@@ -1,0 +1,198 @@
+//! Fetches the parts of a file in use that cannot wait for their [lane](super::lanes): pages for which a guest waits, and
+//! pages that it [will probably need](super::ahead).
+
+use std::ops::Range;
+
+use client::failure::chain;
+use common::metrics;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use helpers::lazy_files::Served;
+use os::PAGE;
+use parking_lot::Mutex;
+use qemu::{page_set::PageSet, sparse};
+use tokio::time::sleep;
+
+use super::{
+    pack,
+    part::Part,
+    queue::{Queue, Segment, bytes_of},
+    receive::{Fetch, PAUSE},
+    source::Source,
+    window::{Need, Turn, Window},
+};
+
+/// Maximum number of concurrent requests for awaited pages.
+const MAX_AWAITED: usize = 16;
+/// Size in bytes of the blocks in which awaited pages come from a node, which is the capacity of one message.
+const NODE_BLOCK: u64 = pack::PART as u64;
+
+/// Hands out each missing page of a file once.
+struct Unrequested<'a> {
+    served: &'a Served,
+    queue: &'a Mutex<Queue>,
+    requested: Mutex<PageSet>,
+}
+
+impl Unrequested<'_> {
+    /// The ranges within `bytes` that are neither here nor requested.
+    fn within(&self, bytes: Range<u64>) -> Segment {
+        let mut pages = PageSet::of(&pages_of(&self.served.lacking_of(bytes.clone())));
+        let span = pages_of(&[bytes]);
+        pages.remove_all(&self.requested.lock().within(&span));
+
+        let size = self.served.size();
+        pages
+            .within(&span)
+            .iter()
+            .map(|run| sparse::bytes(run.start)..sparse::bytes(run.end).min(size))
+            .collect()
+    }
+
+    /// Like [`Self::within`], and leaves the ranges to the caller. `None` if there are none.
+    fn take(&self, bytes: Range<u64>) -> Option<Segment> {
+        let segment = self.within(bytes.clone());
+        self.requested.lock().extend(&pages_of(&segment));
+        self.queue.lock().leave_out(&bytes);
+        (!segment.is_empty()).then_some(segment)
+    }
+}
+
+fn pages_of(ranges: &[Range<u64>]) -> Vec<Range<u32>> {
+    let page = PAGE as u64;
+    ranges
+        .iter()
+        .map(|bytes| (bytes.start / page) as u32..bytes.end.div_ceil(page) as u32)
+        .collect()
+}
+
+impl Fetch<'_> {
+    /// Fetches awaited and predicted pages, and removes them from `queue`. Runs until dropped.
+    pub(super) async fn first_parts(&self, part: &Part, served: &Served, queue: &Mutex<Queue>) {
+        let unrequested = Unrequested {
+            served,
+            queue,
+            requested: Mutex::default(),
+        };
+        tokio::join!(
+            self.awaited_parts(part, &unrequested),
+            self.predicted_parts(part, &unrequested)
+        );
+    }
+
+    async fn awaited_parts(&self, part: &Part, unrequested: &Unrequested<'_>) {
+        let mut fetching = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                range = unrequested.served.wanted(), if fetching.len() < MAX_AWAITED => {
+                    for segment in self.take_blocks(unrequested, range) {
+                        metrics::fetched_early("awaited");
+                        tracing::trace!(file = self.wanted.file.relative(), ?segment, "a process waits for pages");
+                        fetching.push(self.first_part(part, segment));
+                    }
+                }
+                Some(()) = fetching.next() => {}
+            }
+        }
+    }
+
+    /// Takes whole blocks around the `awaited` bytes, because neighbouring pages are often needed next.
+    fn take_blocks(&self, unrequested: &Unrequested<'_>, awaited: Range<u64>) -> Vec<Segment> {
+        self.note_wait();
+        let size = if self.is_from_bucket() {
+            self.storage.transfers.bucket_reads.awaited_block()
+        } else {
+            NODE_BLOCK
+        };
+
+        unrequested
+            .within(awaited)
+            .iter()
+            .flat_map(|range| range.start / size..range.end.div_ceil(size))
+            .filter_map(|block| unrequested.take(block * size..(block + 1) * size))
+            .collect()
+    }
+
+    async fn predicted_parts(&self, part: &Part, unrequested: &Unrequested<'_>) {
+        let mut fetching = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                range = unrequested.served.predicted() => fetching.push(self.predicted_part(part, unrequested, range)),
+                Some(()) = fetching.next() => {}
+            }
+        }
+    }
+
+    async fn predicted_part(&self, part: &Part, unrequested: &Unrequested<'_>, range: Range<u64>) {
+        // A node answers so quickly that predictions would only delay awaited pages.
+        if !self.is_from_bucket() {
+            return unrequested.queue.lock().prefer(&range);
+        }
+
+        // Take the pages only now: until their turn, a guest that waits for them gets a request of its own.
+        let turn = self
+            .window()
+            .turn(Need::Soon, range.end - range.start)
+            .await;
+        let Some(mut segment) = unrequested.take(range) else {
+            return;
+        };
+        metrics::fetched_early("predicted");
+        self.note_wait();
+
+        // An unreadable file must not keep a turn from other files.
+        if !self.try_sources(part, &mut segment, Some(turn)).await {
+            self.first_part(part, segment).await;
+        }
+    }
+
+    /// Fetches a segment. Retries until it succeeds.
+    async fn first_part(&self, part: &Part, mut segment: Segment) {
+        loop {
+            let turn = if self.is_from_bucket() {
+                Some(self.window().turn(Need::Now, bytes_of(&segment)).await)
+            } else {
+                None
+            };
+            if self.try_sources(part, &mut segment, turn).await {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Asks one source after another for a segment. Returns whether it has arrived; if not, `segment` is the rest.
+    async fn try_sources(
+        &self,
+        part: &Part,
+        segment: &mut Segment,
+        mut turn: Option<Turn<'_>>,
+    ) -> bool {
+        for source in self.sources() {
+            let mut received_to = 0;
+            let fetched = self
+                .segment(source, part, segment, true, turn.take(), &mut received_to)
+                .await;
+            segment.retain_mut(|range| {
+                range.start = range.start.max(received_to);
+                range.start < range.end
+            });
+            match fetched {
+                Ok(()) => return true,
+                Err(error) => tracing::debug!(
+                    file = self.wanted.file.relative(),
+                    error = %chain(&error),
+                    "cannot fetch urgent pages from a source"
+                ),
+            }
+        }
+        false
+    }
+
+    fn window(&self) -> &Window {
+        &self.storage.transfers.bucket_reads.window
+    }
+
+    fn is_from_bucket(&self) -> bool {
+        matches!(self.sources().first(), Some(Source::Bucket(_)))
+    }
+}

@@ -1,0 +1,417 @@
+//! Chooses the machine of a VM on this host: its type, accelerator, CPU model and devices.
+
+use std::path::Path;
+
+use common::host::fitness::Fitness;
+use domain::{
+    Accelerator, Allowance, Content, CpuFeatures, Firmware, GuestAgent, MachineModel, Nested,
+    Network, State, Vm, VmSpec,
+    compatible::{self, Misfit},
+    cpu_model,
+    features::{CPU_FEATURES, DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, VOLUMES},
+};
+use qemu::{
+    hardware::{self, Device, GuestFeatures, Hardware, MachineType, UEFI_FIRMWARE},
+    memory_slots::{self, GuestSize},
+    program::{Program, Wanted},
+};
+
+use super::{Incompatible, image};
+
+/// The machine for a spec on this host.
+pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Incompatible> {
+    let image = image(state, spec)?;
+    let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
+    if hardware.accelerator == hardware::Accelerator::Kvm
+        && hardware.cpu_model == compatible::PORTABLE_CPU
+        && state.has_feature(CPU_FEATURES)
+    {
+        hardware.cpu_model = cpu_model::portable(&fitness.cpu_features);
+    }
+
+    // Also without volumes, because a fork may get some.
+    if image.guest_agent == GuestAgent::ForkyPig && state.has_feature(VOLUMES) {
+        hardware.devices.push(Device::VolumePort);
+    }
+    if image.firmware.is_some() {
+        hardware.devices.push(Device::Generation);
+    }
+    if image.firmware == Some(Firmware::Uefi) {
+        if !Path::new(UEFI_FIRMWARE).exists() {
+            return Err(Incompatible::NoUefi);
+        }
+        hardware.devices.push(Device::Uefi);
+    }
+    // Last, so that network cards keep the addresses, and thus the names, that they had under older agents.
+    if [Device::Disk, Device::Port]
+        .iter()
+        .all(|needed| hardware.devices.contains(needed))
+    {
+        hardware.devices.push(Device::LayerDisk);
+    }
+    if state.has_feature(MEMORY_LAYERS) {
+        hardware.devices.push(Device::Balloon);
+    }
+    if image.firmware == Some(Firmware::Bios) && state.has_feature(DISPLAY_CARD) {
+        hardware.devices.push(if state.has_feature(DISPLAY_MEMORY) {
+            Device::Display
+        } else {
+            Device::SmallDisplay
+        });
+    }
+
+    check_devices(&hardware.machine, &hardware.devices, program(fitness)?)?;
+    Ok(hardware)
+}
+
+/// The machine for the next boot of a VM on this host.
+pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Incompatible> {
+    let mut hardware = hardware(state, &vm.spec, fitness)?;
+
+    // A host can lose KVM after the VM was placed there.
+    if hardware.accelerator == hardware::Accelerator::Tcg
+        && state.emulation_allowance(&vm.ownership.owner) == Allowance::Never
+    {
+        return Err(Incompatible::EmulationForbidden);
+    }
+
+    if vm.group.is_some() {
+        let before_layer_disk = hardware.devices.partition_point(|device| {
+            ![
+                Device::LayerDisk,
+                Device::Balloon,
+                Device::Display,
+                Device::SmallDisplay,
+            ]
+            .contains(device)
+        });
+        hardware
+            .devices
+            .insert(before_layer_disk, Device::GroupNetwork);
+    }
+    Ok(hardware)
+}
+
+/// As [`hardware`], for a known guest agent.
+fn hardware_with(
+    spec: &VmSpec,
+    agent: GuestAgent,
+    fitness: &Fitness,
+) -> Result<Hardware, Incompatible> {
+    let program = program(fitness)?;
+    let accelerator = match (spec.accelerator, &fitness.kvm) {
+        (Accelerator::Kvm, Err(problem)) => return Err(Incompatible::Kvm(problem.clone())),
+        (Accelerator::Kvm | Accelerator::Auto, Ok(())) => hardware::Accelerator::Kvm,
+        (Accelerator::Tcg, _) | (Accelerator::Auto, Err(_)) => hardware::Accelerator::Tcg,
+    };
+
+    let mut devices = Vec::new();
+    if spec.disk_bytes > 0 {
+        devices.push(Device::Disk);
+    }
+    devices.push(Device::Rng);
+    devices.extend(match agent {
+        GuestAgent::ForkyPig => &[Device::Port, Device::FewPorts][..],
+        GuestAgent::Qemu => &[Device::QemuPort, Device::FewPorts],
+        GuestAgent::None => &[],
+    });
+    if spec.network != Network::None {
+        devices.push(Device::Network);
+    }
+
+    let machine = program.machine(match spec.machine {
+        MachineModel::Microvm => Wanted::Microvm,
+        MachineModel::Q35 => Wanted::Q35,
+    });
+    check_nested(spec, accelerator, fitness)?;
+    let model = spec.cpu_model.as_deref().unwrap_or(accelerator.best_cpu());
+    let restricted = cpu_model::restricted(model);
+
+    // Other CPU models may lack features that a kernel needs to run without an interval timer. The model of an imported
+    // snapshot can be restricted already.
+    let knows_its_rates = [accelerator.best_cpu(), "max"]
+        .map(cpu_model::restricted)
+        .contains(&restricted)
+        && (accelerator == hardware::Accelerator::Kvm || fitness.tsc_khz.is_some());
+    if machine == MachineType::Microvm && !knows_its_rates {
+        devices.push(Device::Pit);
+    }
+    if machine == MachineType::Microvm && accelerator == hardware::Accelerator::Kvm {
+        devices.push(Device::Rtc);
+    }
+
+    if spec.maxima.is_some() {
+        devices.push(Device::MemorySlots);
+    }
+    devices.extend(program.substitute(&machine));
+
+    Ok(Hardware {
+        machine,
+        accelerator,
+        cpu_model: match spec.nested {
+            Nested::Off => restricted,
+            Nested::On | Nested::Unstated => model.to_owned(),
+        },
+        cpu_features: GuestFeatures::default(),
+        cpus: spec.max_cpus(),
+        memory_bytes: ram_bytes(spec),
+        devices,
+    })
+}
+
+/// Refuses a VM that has asked for nested virtualization and would not get it.
+fn check_nested(
+    spec: &VmSpec,
+    accelerator: hardware::Accelerator,
+    fitness: &Fitness,
+) -> Result<(), Incompatible> {
+    if spec.nested == Nested::On && accelerator == hardware::Accelerator::Kvm && !fitness.can_nest {
+        return Err(Incompatible::NoNested);
+    }
+    Ok(())
+}
+
+fn ram_bytes(spec: &VmSpec) -> u64 {
+    match spec.maxima {
+        Some(maxima) => memory_slots::ram_bytes(maxima.memory_bytes),
+        None => spec.memory_bytes,
+    }
+}
+
+/// The part of its machine that a guest is to use. `None` without maxima.
+pub fn guest_size(spec: &VmSpec) -> Option<GuestSize> {
+    spec.maxima
+        .map(|_| GuestSize::new(spec.cpus, spec.memory_bytes))
+}
+
+/// The machine with which a snapshot can be restored on this host.
+pub fn snapshot_hardware(
+    spec: &VmSpec,
+    content: &Content,
+    fitness: &Fitness,
+) -> Result<Hardware, Incompatible> {
+    let program = program(fitness)?;
+    let made_by = &content.qemu_version;
+    if !compatible::loads(&program.version, made_by, &content.machine) {
+        return Err(Incompatible::QemuVersion {
+            made_by: made_by.clone(),
+            here: program.version.clone(),
+        });
+    }
+
+    let accelerator = match content.accelerator {
+        Accelerator::Kvm => {
+            fitness.kvm.clone().map_err(Incompatible::Kvm)?;
+            check_processor(content, fitness)?;
+            hardware::Accelerator::Kvm
+        }
+        Accelerator::Tcg => hardware::Accelerator::Tcg,
+        Accelerator::Auto => return Err(Incompatible::Unknown("auto".to_owned())),
+    };
+
+    check_nested(spec, accelerator, fitness)?;
+    let machine = machine_type(&content.machine, program)?;
+
+    let devices: Vec<_> = content
+        .devices
+        .iter()
+        .map(|name| Device::named(name).ok_or_else(|| Incompatible::Unknown(name.clone())))
+        .collect::<Result<_, _>>()?;
+    check_devices(&machine, &devices, program)?;
+
+    Ok(Hardware {
+        machine,
+        accelerator,
+        cpu_model: content.cpu_model.clone(),
+        cpu_features: guest_features(&content.cpu_features, &fitness.cpu_features),
+        cpus: spec.max_cpus(),
+        memory_bytes: ram_bytes(spec),
+        devices,
+    })
+}
+
+fn check_processor(content: &Content, fitness: &Fitness) -> Result<(), Incompatible> {
+    match compatible::processor_misfit(content, &fitness.processor, &fitness.cpu_features) {
+        None => Ok(()),
+        Some(Misfit::Lacks(features)) => Err(Incompatible::CpuFeatures(features)),
+        Some(Misfit::OtherProcessor) => Err(Incompatible::Processor {
+            made_on: content.processor.clone(),
+            here: fitness.processor.to_string(),
+        }),
+    }
+}
+
+/// Gives a guest exactly the features that it had, on a host that may offer more.
+fn guest_features(had: &CpuFeatures, offered: &CpuFeatures) -> GuestFeatures {
+    if had.is_empty() {
+        return GuestFeatures::default();
+    }
+    let hidden = offered.without(had).filter(|name| !name.contains('='));
+    GuestFeatures {
+        present: Vec::from_iter(had.names()).join(","),
+        hidden: Vec::from_iter(hidden).join(","),
+    }
+}
+
+fn check_devices(
+    machine: &MachineType,
+    devices: &[Device],
+    program: &Program,
+) -> Result<(), Incompatible> {
+    match program.missing_driver(machine, devices) {
+        Some(driver) => Err(Incompatible::Device(driver)),
+        None => Ok(()),
+    }
+}
+
+/// This host's QEMU.
+fn program(fitness: &Fitness) -> Result<&Program, Incompatible> {
+    let program = fitness.qemu.as_deref();
+    program.map_err(|problem| Incompatible::Qemu(problem.clone()))
+}
+
+/// Looks up a snapshot's machine type. Fails if this host's QEMU does not have it.
+fn machine_type(name: &str, program: &Program) -> Result<MachineType, Incompatible> {
+    let machine = MachineType::named(name).filter(|machine| program.has(machine));
+    machine.ok_or_else(|| Incompatible::Machine {
+        made_on: name.to_owned(),
+        here: program.version.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::ImageId;
+    use qemu::program::Qemu;
+
+    use super::*;
+
+    #[test]
+    fn the_error_names_a_machine_type_that_qemu_lacks() {
+        let program = Qemu::new("qemu-system-x86_64").program().unwrap();
+        let here = program.machine(Wanted::Q35);
+        assert_eq!(machine_type(here.name(), &program), Ok(here));
+        let microvm = machine_type("microvm", &program);
+        assert_eq!(microvm, Ok(MachineType::Microvm));
+        let refused = machine_type("pc-q35-99.2", &program)
+            .unwrap_err()
+            .to_string();
+        assert!(refused.contains("\"pc-q35-99.2\""), "{refused}");
+        assert!(refused.contains(&program.version), "{refused}");
+    }
+
+    #[test]
+    fn a_guest_gets_no_feature_that_only_its_new_host_has() {
+        let had = CpuFeatures::from_iter(["avx2", "address-bits=46"]);
+        let offered = CpuFeatures::from_iter([
+            "avx2",
+            "rdseed",
+            "new",
+            "address-bits=46",
+            "address-bits=47",
+        ]);
+        assert_eq!(guest_features(&had, &offered).hidden, "rdseed,new");
+        assert_eq!(guest_features(&CpuFeatures::default(), &offered).hidden, "");
+    }
+
+    #[test]
+    fn qemu_knows_the_portable_model_of_each_vendor() {
+        for vendor in ["vendor=GenuineIntel", "vendor=AuthenticAMD"] {
+            let model = cpu_model::portable(&CpuFeatures::from_iter([vendor]));
+            assert!(model != compatible::PORTABLE_CPU && cpu_model::is_restricted(&model));
+
+            let script = "echo quit | qemu-system-x86_64 -M q35 -cpu $0 -nodefaults -display none -S -monitor stdio";
+            let qemu = std::process::Command::new("sh")
+                .args(["-c", script, &model])
+                .output()
+                .unwrap();
+            assert!(qemu.status.success(), "{qemu:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_restricted_vm_loses_features_of_its_model() {
+        let under_kvm = |nested, can_nest| {
+            let spec = VmSpec {
+                nested,
+                ..VmSpec::default()
+            };
+            let fitness = Fitness {
+                qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),
+                kvm: Ok(()),
+                can_nest,
+                tsc_khz: None,
+                processor: "".into(),
+                cpu_features: Default::default(),
+            };
+            hardware_with(&spec, GuestAgent::ForkyPig, &fitness)
+        };
+
+        let restricted = under_kvm(Nested::Off, true).unwrap();
+        assert_eq!(
+            restricted.cpu_model,
+            "host,vmx=off,svm=off,pmu=off,perfctr-core=off"
+        );
+        assert!(!restricted.devices.contains(&Device::Pit));
+
+        assert_eq!(
+            under_kvm(Nested::Unstated, false).unwrap().cpu_model,
+            "host"
+        );
+        assert_eq!(under_kvm(Nested::On, true).unwrap().cpu_model, "host");
+        assert_eq!(under_kvm(Nested::On, false), Err(Incompatible::NoNested));
+    }
+
+    #[test]
+    fn a_microvm_gets_an_interval_timer_only_if_needed() {
+        let has_pit = |machine, cpu_model: Option<&str>, accelerator, tsc_khz| {
+            let spec = VmSpec {
+                image: ImageId(1),
+                memory_bytes: 1 << 28,
+                machine,
+                accelerator,
+                cpu_model: cpu_model.map(str::to_owned),
+                restart: domain::RestartPolicy::Never,
+                ..VmSpec::default()
+            };
+            let fitness = Fitness {
+                qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),
+                kvm: Ok(()),
+                can_nest: true,
+                tsc_khz,
+                processor: "".into(),
+                cpu_features: Default::default(),
+            };
+            let devices = hardware_with(&spec, GuestAgent::ForkyPig, &fitness)
+                .unwrap()
+                .devices;
+            devices.contains(&Device::Pit)
+        };
+        let known = Some(2_000_000);
+        assert!(!has_pit(
+            MachineModel::Microvm,
+            None,
+            Accelerator::Tcg,
+            known
+        ));
+        assert!(has_pit(MachineModel::Microvm, None, Accelerator::Tcg, None));
+        assert!(!has_pit(
+            MachineModel::Microvm,
+            None,
+            Accelerator::Kvm,
+            None
+        ));
+        assert!(has_pit(
+            MachineModel::Microvm,
+            Some("qemu64"),
+            Accelerator::Kvm,
+            known
+        ));
+        assert!(!has_pit(
+            MachineModel::Q35,
+            Some("qemu64"),
+            Accelerator::Tcg,
+            None
+        ));
+    }
+}

@@ -1,0 +1,270 @@
+//! Starts QEMU processes for the children of a snapshot, loads the snapshot into them, and starts their guests.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use common::cluster::Cluster;
+use domain::{Content, VmId};
+use futures::future::{BoxFuture, FutureExt as _, Shared};
+use os::sizing::Sizing;
+use qemu::{
+    checksum::{BadStream, CheckedStream},
+    hardware::Hardware,
+    machine::StartPriority,
+    names::{LayerName, StreamName},
+};
+use storage::{Storage, lineages::NoUser, names};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    VmHandle, Vms,
+    attach::layers,
+    command::{AfterLoad, VmCommand},
+    errors::OperationError,
+    launch::{self, Child},
+    vm_name,
+};
+
+/// Time after which other processes no longer wait for one that is being started or loaded.
+pub const STALL: Duration = Duration::from_secs(2);
+
+/// The lineage and the disk with which a child's process is started. It gets its memory with its stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backing {
+    /// Group id of the lineage. `None` if the agent does not change users.
+    pub lineage: Option<u32>,
+    /// The layers below the child's own overlay.
+    pub layers: Vec<LayerName>,
+}
+
+/// A child's process that is being started. It will wait for its stream.
+#[derive(Debug)]
+pub struct Starting {
+    /// The files that the snapshot was expected to have.
+    pub backing: Backing,
+    /// The size that the disk was expected to have.
+    pub disk_bytes: u64,
+    /// The owner that the child was expected to have, if one was announced.
+    pub owner: Option<String>,
+    /// Ends when the process waits.
+    pub started: AbortOnDropHandle<Result<(), OperationError>>,
+}
+
+impl Starting {
+    /// Waits for the start. Returns whether the process can load the snapshot that was really captured.
+    async fn turns_out_usable(self, child: &Child, captured: &Backing) -> bool {
+        let has_other_owner = self.owner.is_some() && self.owner != child.owner;
+        // The parent may have been resized between the start of the process and the operation.
+        if self.backing != *captured || self.disk_bytes != child.spec.disk_bytes || has_other_owner
+        {
+            tracing::debug!(vm = %child.id, expected = ?self.backing, ?captured, "restarting a child");
+            drop(self.started.await);
+            return false;
+        }
+
+        let started = self.started.await.map_err(OperationError::from).flatten();
+        if let Err(problem) = &started {
+            let problem = problem.reason();
+            tracing::warn!(vm = %child.id, problem, "a child's process did not start; starting another");
+        }
+        started.is_ok()
+    }
+}
+
+/// The verification of a stream, shared by all children that load the stream.
+pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<BadStream>>>>;
+
+/// Makes processes for children: forks, ready forks, and VMs that are reset or move here.
+#[derive(Debug)]
+pub struct Launcher {
+    cluster: Arc<Cluster>,
+    storage: Arc<Storage>,
+    vms: Arc<Vms>,
+    /// Limits how many processes are started or loaded at once. More would only slow each other down.
+    starts: Semaphore,
+}
+
+impl Launcher {
+    pub fn new(cluster: &Arc<Cluster>, storage: &Arc<Storage>, vms: &Arc<Vms>) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            storage: storage.clone(),
+            vms: vms.clone(),
+            starts: Semaphore::new(Sizing::here().starts),
+        }
+    }
+
+    /// The backing of a snapshot whose files are on this node.
+    pub fn backing(&self, content: &Content) -> Result<Backing, NoUser> {
+        Ok(Backing {
+            lineage: self.vms.lineage_of(content)?,
+            layers: content
+                .layers
+                .iter()
+                .copied()
+                .map(names::layer_name)
+                .collect(),
+        })
+    }
+
+    /// Verifies a snapshot's stream. The work starts when the result is first awaited.
+    pub fn check_stream(&self, content: &Content) -> StreamCheck {
+        let engine = self.vms.engine().clone();
+        let storage = self.storage.clone();
+        let stream = names::stream(content);
+        let check = async move {
+            let checked = CheckedStream::check(&engine.bases, stream).await;
+            checked
+                .inspect_err(|error| storage.store.note_bad_stream(error))
+                .map_err(Arc::new)
+        };
+        check.boxed().shared()
+    }
+
+    /// Starts a child's process, which then waits for its stream. `stream` is given if all files of the
+    /// snapshot are on this node.
+    pub async fn start(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+        stream: Option<StreamName>,
+    ) -> Result<(), OperationError> {
+        let priority = StartPriority::Awaited;
+        self.limited(self.spawn(child, hardware, backing, stream, priority))
+            .await
+    }
+
+    /// Like [`Self::start`], but leaves the priority to forks that users wait for.
+    pub async fn start_new(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+    ) -> Result<(), OperationError> {
+        self.spawn(child, hardware, backing, None, StartPriority::Normal)
+            .await
+    }
+
+    /// Loads one child, and starts a process for it if none is waiting. Returns a child that already runs unchanged.
+    pub async fn load(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+        check: StreamCheck,
+        starting: Option<Starting>,
+    ) -> Result<VmHandle, OperationError> {
+        if let Some(handle) = self.vms.get(child.id).filter(VmHandle::has_started) {
+            return Ok(handle);
+        }
+
+        let is_waiting = match starting {
+            Some(starting) => starting.turns_out_usable(child, backing).await,
+            None => false,
+        };
+        let is_damaged = self
+            .vms
+            .get(child.id)
+            .is_some_and(|handle| self.storage.damaged.is_open_in(handle.pid()));
+        let start = async {
+            if !is_waiting || is_damaged {
+                self.storage.fetch_image_disk(child.spec.image).await?;
+                self.start(child, hardware, backing, None).await?;
+            }
+            Ok::<_, OperationError>(())
+        };
+        let (checked, started) = tokio::join!(check, start);
+        started?;
+
+        let loaded = match checked {
+            Ok(stream) => self.load_stream(child.id, stream).await,
+            Err(error) => Err(error.into()),
+        };
+        if loaded.is_err() {
+            self.vms.destroy(child.id).await;
+        }
+        loaded
+    }
+
+    async fn load_stream(
+        &self,
+        child: VmId,
+        stream: CheckedStream,
+    ) -> Result<VmHandle, OperationError> {
+        let handle = self.vms.get(child).ok_or(OperationError::ChildDeleted)?;
+        self.limited(handle.ask(|done| VmCommand::Load { stream, done }))
+            .await??;
+        Ok(handle)
+    }
+
+    /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`AfterLoad::Pause`] the
+    /// guest stays paused. Fails if the VM has been deleted meanwhile.
+    pub async fn resume(
+        &self,
+        handle: &VmHandle,
+        id: VmId,
+        boot: u64,
+        then: AfterLoad,
+    ) -> Result<Instant, OperationError> {
+        if handle.has_started() {
+            // An earlier agent had already started the child.
+            return Ok(Instant::now());
+        }
+
+        let name = vm_name(id);
+        let state = self.cluster.state();
+        let vm = state.vms.get(&id).ok_or(OperationError::VmDeleted)?;
+        handle.set_rates(&state, id);
+        let layers = state.layers_in(vm, boot);
+        let layer_disk = layers::fetch(&self.cluster, &self.storage, &layers).await?;
+        Ok(handle
+            .ask(|done| VmCommand::Go {
+                name,
+                boot,
+                then,
+                layer_disk,
+                done,
+            })
+            .await??)
+    }
+
+    /// Runs a start or a load when few others do. After [`STALL`] it no longer counts, so that it cannot block them.
+    async fn limited<T>(&self, work: impl Future<Output = T>) -> T {
+        // The semaphore is never closed.
+        let permit = self.starts.acquire().await;
+        let mut work = pin!(work);
+        if let Ok(result) = timeout(STALL, &mut work).await {
+            return result;
+        }
+
+        drop(permit);
+        work.await
+    }
+
+    async fn spawn(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+        stream: Option<StreamName>,
+        priority: StartPriority,
+    ) -> Result<(), OperationError> {
+        let handle = self.vms.get_or_create(child.id, backing.lineage)?;
+        let mut launch = Box::new(launch::restore(
+            &self.cluster.state(),
+            child,
+            hardware,
+            handle.place(),
+            &backing.layers,
+        )?);
+        launch.stream = stream;
+        launch.priority = priority;
+        Ok(handle
+            .ask(|done| VmCommand::Prestart { launch, done })
+            .await??)
+    }
+}

@@ -1,0 +1,114 @@
+//! Takes over the VM of an earlier agent, as its record describes it.
+
+use client::failure::chain;
+use qemu::{
+    exits::Cause,
+    machine::{GuestState, Machine, kill_unclaimed},
+    record::{Stage, VmRecord},
+};
+use tokio::time::Instant;
+
+use super::{ASK_AGAIN, Next, VmTask, end::end_now};
+use crate::status::VmPhase;
+
+impl VmTask {
+    /// Connects to the process in the VM's record, if it still exists. Called when the agent starts, and again while
+    /// the process does not answer.
+    pub async fn adopt(&mut self) -> Next {
+        self.reconnect_at = None;
+        let dir = self.engine.layout.vm(&self.name);
+        let record = match VmRecord::load(&dir) {
+            Ok(Some(record)) => record,
+            // The folder is new or partly deleted. In both cases, no process runs under this name, and the VM may never
+            // be requested again.
+            Ok(None) => return self.destroy().await,
+            Err(error) => {
+                // Without a readable record, the VM's process must not be touched.
+                tracing::error!(vm = %self.name, error = %chain(&error), "cannot read a VM's record");
+                self.publish(VmPhase::Unknown);
+                return Next::Stay;
+            }
+        };
+
+        self.seen.send_modify(|seen| {
+            seen.has_run = record.has_run;
+            seen.held = record.held;
+            seen.exits = record.exits.clone();
+        });
+
+        match record.stage {
+            Stage::Preparing => return self.discard_unclaimed(&record).await,
+            Stage::Running => self.reconnect(record).await,
+            Stage::Ended => self.publish_recorded_end(record),
+        }
+        Next::Stay
+    }
+
+    fn publish_recorded_end(&self, record: VmRecord) {
+        // If the last start failed, the record still describes the process before it, so take the later boot.
+        let boot = record.boot.max(record.exits.boot);
+        let end = record
+            .exits
+            .last
+            .unwrap_or_else(|| end_now(Cause::Unseen, "it ended".to_owned()));
+        self.publish(VmPhase::Ended { boot, end });
+    }
+
+    /// Kills a process that never ran its guest. Nothing is lost if it is started again.
+    async fn discard_unclaimed(&mut self, record: &VmRecord) -> Next {
+        if let Err(error) = kill_unclaimed(&self.engine, record).await {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "cannot kill a process that was being started");
+        }
+        self.publish(VmPhase::Absent);
+        if record.has_run {
+            return Next::Stay;
+        }
+
+        // The process may have waited for a fork without ever belonging to a VM. If a VM was intended, the reconciler
+        // starts it again.
+        self.destroy().await
+    }
+
+    async fn reconnect(&mut self, record: VmRecord) {
+        let boot = record.boot;
+        let other_host_boot = record.host_boot != self.engine.host_boot;
+        let line = self.guest.line();
+        let console = self.console.clone();
+
+        let adopted = Machine::adopt(
+            &self.engine,
+            &self.name,
+            record,
+            console,
+            Some(&line),
+            &self.network_link,
+        );
+        match adopted.await {
+            Ok(Some(machine)) => {
+                let state = machine.state().await;
+                self.set_machine(machine);
+                match state {
+                    Ok(GuestState::Running) => self.publish(VmPhase::Running { boot }),
+                    Ok(GuestState::Paused) => self.publish(VmPhase::Paused { boot }),
+                    Ok(GuestState::DiskFull | GuestState::Broken(_)) => {
+                        self.handle_guest_stop().await
+                    }
+                    Err(error) => self.disconnect_if_silent(&error),
+                }
+            }
+            Ok(None) => {
+                let (cause, detail) = if other_host_boot {
+                    (Cause::HostLost, "its host was restarted")
+                } else {
+                    (Cause::Unseen, "QEMU ended while the agent was away")
+                };
+                self.record_end(boot, cause, detail.to_owned());
+            }
+            Err(error) => {
+                tracing::warn!(vm = %self.name, error = %chain(&error), "a VM's process does not answer");
+                self.publish(VmPhase::Unknown);
+                self.reconnect_at = Some(Instant::now() + ASK_AGAIN);
+            }
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! The task that owns one VM's machine. Other tasks never access the machine: they send a [`VmCommand`], and read the
+//! VM's condition from [`VmStatus`].
+
+mod adopt;
+mod boot;
+mod capture;
+mod commands;
+mod devices;
+mod end;
+mod halt;
+mod paging;
+mod rates;
+mod size;
+mod start;
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use common::{cluster::clock, host::fitness::RunsOn};
+use helpers::fence::Fence;
+use os::process::ProcessId;
+use qemu::{
+    console::Wire,
+    machine::{Engine, Machine, MachineError, MachineEvent},
+    names::VmName,
+    network_link::NetworkLink,
+};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::{Instant, sleep_until},
+};
+
+use self::boot::Boot;
+use super::{
+    command::{CommandError, VmCommand},
+    guest::Guest,
+    handle::VmHandle,
+    status::{Paging, Throttle, VmPhase, VmStatus},
+};
+
+/// How long a guest may take to shut down after the power button event.
+const STOP_GRACE: Duration = Duration::from_secs(30);
+/// Pause before a process that did not answer is asked again.
+const ASK_AGAIN: Duration = Duration::from_secs(2);
+
+/// State of the task.
+pub struct VmTask {
+    engine: Arc<Engine>,
+    name: VmName,
+    machine: Option<Machine>,
+    /// Set while the VM boots.
+    boot: Option<Boot>,
+    /// Set after the power button event: the time at which the process is killed.
+    kill_at: Option<Instant>,
+    /// Set if the process exists but did not answer: the time of the next attempt.
+    reconnect_at: Option<Instant>,
+    /// Set if the guest waits for disk space: the time of the next check.
+    check_disk_at: Option<Instant>,
+    /// The condition of the VM, for other tasks.
+    seen: Arc<watch::Sender<VmStatus>>,
+    process: Arc<watch::Sender<Option<ProcessId>>>,
+    console: Wire,
+    network_link: NetworkLink,
+    guest: Guest,
+    fence: Arc<Fence>,
+}
+
+/// Whether the task continues after a command.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Next {
+    /// The VM still exists.
+    Stay,
+    /// Nothing is left of the VM, so the task ends.
+    Leave,
+}
+
+impl VmTask {
+    /// Creates the task of a VM without a process.
+    pub fn new(engine: Arc<Engine>, name: VmName, handle: &VmHandle, fence: Arc<Fence>) -> Self {
+        Self {
+            engine,
+            name,
+            machine: None,
+            boot: None,
+            kill_at: None,
+            reconnect_at: None,
+            check_disk_at: None,
+            seen: Arc::clone(&handle.seen),
+            process: Arc::clone(&handle.process),
+            console: handle.console.clone(),
+            network_link: handle.network_link.clone(),
+            guest: handle.guest.clone(),
+            fence,
+        }
+    }
+
+    /// Runs the task until the VM is destroyed or all handles are dropped. The VM's process outlives the task.
+    ///
+    /// Large futures are boxed, so that a dormant VM takes little memory. The agent's size delays each start of a
+    /// process.
+    pub async fn run(&mut self, mut commands: mpsc::Receiver<VmCommand>) {
+        let mut disk_rates = self.guest.limits().disk();
+        loop {
+            Box::pin(self.update_disk_rates()).await;
+            if let Some(machine) = &mut self.machine {
+                machine.request_merge();
+            }
+
+            // Time in which the guest waits for disk space does not count as boot time.
+            let boot = self.boot.as_ref().filter(|_| self.check_disk_at.is_none());
+            let boot_deadline = boot.map(|boot| boot.deadline);
+
+            let mut next = Next::Stay;
+            tokio::select! {
+                command = commands.recv() => match command {
+                    Some(command) => next = Box::pin(self.carry_out(command)).await,
+                    None => return,
+                },
+                event = next_event(self.machine.as_mut()) => Box::pin(self.handle_event(event)).await,
+                () = booted(self.boot.as_mut()) => Box::pin(self.finish_boot()).await,
+                () = at(boot_deadline) => Box::pin(self.boot_timed_out()).await,
+                () = at(self.kill_at) => {
+                    self.kill("its guest did not end within 30 s after its power button was pressed").await;
+                }
+                Ok(()) = disk_rates.changed() => {}
+                () = at(self.check_disk_at) => self.check_disk_space(),
+                () = at(self.reconnect_at) => next = Box::pin(self.adopt()).await,
+            }
+            if next == Next::Leave {
+                return;
+            }
+        }
+    }
+
+    async fn handle_event(&mut self, event: MachineEvent) {
+        match event {
+            MachineEvent::Ended(ending) => self.handle_end(ending).await,
+            MachineEvent::Merge => self.merge().await,
+            MachineEvent::CopyEarly => self.copy_early().await,
+            MachineEvent::FreeSealed => self.free_sealed_pages().await,
+            MachineEvent::ShareLayer => self.share_layer().await,
+            MachineEvent::GuestStopped => self.handle_guest_stop().await,
+        }
+    }
+
+    /// Takes over a process, and publishes it.
+    fn set_machine(&mut self, machine: Machine) {
+        self.process.send_replace(Some(machine.process()));
+        let runs_on = RunsOn {
+            qemu: machine.qemu_version().to_owned(),
+            machine: machine.record().hardware.machine.name().to_owned(),
+        };
+        let has_group_card = machine.has_group_card();
+        let bypasses_proxy = machine.bypasses_proxy();
+        self.seen.send_modify(|seen| {
+            seen.runs_on = Some(runs_on);
+            seen.paging.bytes_on_disk = machine.paged_out_bytes();
+            seen.has_group_card = has_group_card;
+            seen.bypasses_proxy = bypasses_proxy;
+            seen.is_unconfined = !machine.record().is_confined;
+        });
+        self.machine = Some(machine);
+        self.kill_at = None;
+    }
+
+    /// Forgets the process, without ending it.
+    fn drop_machine(&mut self) {
+        self.check_disk_at = None;
+        self.seen.send_modify(|seen| {
+            seen.disk_full = false;
+            seen.runs_on = None;
+            seen.paging = Paging::default();
+        });
+        self.process.send_replace(None);
+        self.machine = None;
+    }
+
+    fn machine(&mut self) -> Result<&mut Machine, CommandError> {
+        self.machine.as_mut().ok_or(CommandError::NoProcess)
+    }
+
+    /// If the error means that the process does not answer, disconnects and tries again later. Until then, the VM's
+    /// condition is unknown.
+    fn disconnect_if_silent(&mut self, error: &MachineError) {
+        if error.is_unresponsive() {
+            self.drop_machine();
+            self.reconnect_at = Some(Instant::now() + ASK_AGAIN);
+            self.publish(VmPhase::Unknown);
+        }
+    }
+
+    fn publish_running(&self) {
+        let boot = self
+            .machine
+            .as_ref()
+            .map_or(0, |machine| machine.record().boot);
+        self.publish(VmPhase::Running { boot });
+    }
+
+    fn publish(&self, phase: VmPhase) {
+        let has_run = matches!(
+            phase,
+            VmPhase::Running { .. } | VmPhase::Paused { .. } | VmPhase::Booting { .. }
+        );
+        self.seen.send_modify(|seen| {
+            if !matches!(phase, VmPhase::Booting { .. }) {
+                seen.boots_again = None;
+            }
+            seen.phase = phase;
+            seen.paging.throttle = Throttle::Off;
+            seen.busy = false;
+            seen.has_run |= has_run;
+            if has_run {
+                // The machine writes the same to the VM's record.
+                seen.exits.running_since.get_or_insert_with(clock::of_host);
+            }
+        });
+    }
+
+    fn clear_busy(&self) {
+        self.seen.send_modify(|seen| seen.busy = false);
+    }
+}
+
+/// Sends an answer. Does nothing if the caller no longer waits.
+fn answer<T>(done: oneshot::Sender<T>, result: T) {
+    drop(done.send(result));
+}
+
+/// Waits for the next event of the machine.
+async fn next_event(machine: Option<&mut Machine>) -> MachineEvent {
+    match machine {
+        Some(machine) => Box::pin(machine.next_event()).await,
+        None => pending().await,
+    }
+}
+
+/// Waits until the guest has booted.
+async fn booted(boot: Option<&mut Boot>) {
+    match boot {
+        Some(boot) => boot.wait().await,
+        None => pending().await,
+    }
+}
+
+/// Waits for a time, or forever.
+async fn at(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
+    }
+}

@@ -1,0 +1,253 @@
+//! Moves the volumes of a drained node to other nodes, one at a time, while guests use them.
+//!
+//! One command switches a volume, after its copy is complete. Whatever fails or is killed before, the keeper thaws the
+//! original; after it, the keeper deletes the original.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use common::metrics;
+use domain::{Millis, MoveVolume, NodeId, ReportDrainVolumes, State, Volume, VolumeId};
+use os::failpoint;
+use proto::peer::{ImportVolumeRequest, VolumeVersion};
+use storage::Storage;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
+use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use volume::control::Command;
+
+use super::{errors::VolumeError, relay, servers::Servers, slots::Slot};
+
+/// The pause after a volume's first failed move. It doubles with each failure.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// Each attempt may copy the whole volume, and interrupt its guests.
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// The drain reports a volume after this many failures, and keeps trying.
+const TRIES: u32 = 3;
+/// How long the target may accept no data.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the target may take to write the rest of the copy to its disk.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Debug)]
+pub struct Drain {
+    pub servers: Arc<Servers>,
+    /// Limits the rate of all transfers.
+    pub storage: Arc<Storage>,
+}
+
+/// The failed moves of one volume.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    targets: BTreeSet<NodeId>,
+    retry_at: Option<Instant>,
+    problem: String,
+}
+
+impl Drain {
+    /// Runs until it is dropped.
+    pub async fn run(self) {
+        let cluster = &self.servers.cluster;
+        cluster.catch_up().await;
+
+        let mut published = cluster.raft.published();
+        loop {
+            let since = self.requested_at(&published.borrow_and_update().view);
+            let changed = async {
+                published
+                    .wait_for(|new| self.requested_at(&new.view) != since)
+                    .await
+                    .is_ok()
+            };
+            tokio::select! {
+                () = self.move_all(since.unwrap_or_default()), if since.is_some() => {}
+                has_changed = changed => if !has_changed { return },
+            }
+        }
+    }
+
+    /// When the drain of this node was requested, if it has one that empties it.
+    fn requested_at(&self, state: &State) -> Option<Millis> {
+        let own = state
+            .nodes
+            .get(&self.servers.cluster.here())
+            .filter(|own| own.is_leaving())?;
+        Some(own.drain.as_ref()?.since)
+    }
+
+    /// Never returns: a volume may still arrive by a move that began before the drain.
+    async fn move_all(&self, since: Millis) {
+        let cluster = &self.servers.cluster;
+        let mut failures = BTreeMap::<VolumeId, Failures>::new();
+        loop {
+            let volumes: Vec<_> = cluster
+                .state()
+                .volumes_to_move(cluster.here())
+                .cloned()
+                .collect();
+            failures.retain(|id, _| volumes.iter().any(|volume| volume.id == *id));
+            for volume in volumes {
+                let failed = failures.entry(volume.id).or_default();
+                if failed.retry_at.is_none_or(|at| at <= Instant::now()) {
+                    self.attempt(&volume, failed).await;
+                }
+            }
+
+            let staying = failures.values().find(|failed| failed.count >= TRIES);
+            self.report(since, staying.map(|failed| failed.problem.clone()))
+                .await;
+            sleep(FIRST_PAUSE).await;
+        }
+    }
+
+    async fn attempt(&self, volume: &Volume, failed: &mut Failures) {
+        match self.move_away(volume, &mut failed.targets).await {
+            Ok(target) => {
+                tracing::info!(volume = %volume.id, name = volume.name, target, "moved a volume");
+                metrics::volume("moved");
+                *failed = Failures::default();
+            }
+            Err(error) => {
+                tracing::warn!(volume = %volume.id, name = volume.name, %error, "cannot move a volume");
+                metrics::volume("move-failed");
+                let pause = FIRST_PAUSE * 2_u32.saturating_pow(failed.count);
+                failed.retry_at = Some(Instant::now() + pause.min(LONGEST_PAUSE));
+                failed.count += 1;
+                failed.problem = format!("volume {:?}: {error}", volume.name);
+            }
+        }
+    }
+
+    async fn report(&self, since: Millis, problem: Option<String>) {
+        let cluster = &self.servers.cluster;
+        let node = cluster.here();
+        let reported = cluster
+            .state()
+            .nodes
+            .get(&node)
+            .and_then(|own| own.drain.as_ref()?.volumes_stay.clone());
+        if reported != problem {
+            cluster
+                .report(
+                    ReportDrainVolumes {
+                        node,
+                        since,
+                        problem,
+                    }
+                    .into(),
+                )
+                .await;
+        }
+    }
+
+    /// Returns the volume's new node.
+    async fn move_away(
+        &self,
+        volume: &Volume,
+        tried: &mut BTreeSet<NodeId>,
+    ) -> Result<NodeId, VolumeError> {
+        let servers = &*self.servers;
+        let target = self.choose_target(volume, tried)?;
+        tried.insert(target);
+
+        let slot = servers.slots.get(volume.id);
+        let _moving = slot.moving.lock().await;
+        let turn = slot.turn.lock().await;
+        servers.ensure_running(&slot).await?;
+        drop(turn);
+
+        // Each attempt has its own number, so that no late message of an earlier one counts.
+        let moves = servers.cancel_moves(&slot).await?;
+        self.copy(&slot, target, moves).await?;
+        failpoint::reached("volume.copied");
+
+        // A server that takes its export for failed thaws, and the copy is then out of date.
+        if !slot.server.call(&Command::Status).await?.is_frozen {
+            return Err(VolumeError::Moving);
+        }
+        servers
+            .propose(
+                MoveVolume {
+                    volume: volume.id,
+                    from: servers.cluster.here(),
+                    to: target,
+                    moves,
+                }
+                .into(),
+            )
+            .await?;
+        failpoint::reached("volume.switched");
+        Ok(target)
+    }
+
+    /// Prefers a node that was not tried yet.
+    fn choose_target(
+        &self,
+        volume: &Volume,
+        tried: &BTreeSet<NodeId>,
+    ) -> Result<NodeId, VolumeError> {
+        let cluster = &self.servers.cluster;
+        let state = cluster.state();
+        let mut others = cluster.candidates(None);
+        others.retain(|candidate| candidate.node != cluster.here());
+        let any = state.node_for_volume(&others, volume.used_bytes)?;
+
+        others.retain(|candidate| !tried.contains(&candidate.node));
+        Ok(state
+            .node_for_volume(&others, volume.used_bytes)
+            .unwrap_or(any))
+    }
+
+    /// Returns when the target has the volume on its disk. The original is then frozen.
+    async fn copy(&self, slot: &Slot, target: NodeId, moves: u64) -> Result<(), VolumeError> {
+        let cluster = &self.servers.cluster;
+        let failed = |status| VolumeError::of_call(&cluster.state(), target, status);
+
+        let (sender, chunks) = mpsc::channel(4);
+        let version = Some(VolumeVersion {
+            volume: slot.id.to_string(),
+            moves,
+        });
+        let first = tokio_stream::once(ImportVolumeRequest {
+            version,
+            data: Bytes::new(),
+        });
+        let rest = ReceiverStream::new(chunks).map(|data| ImportVolumeRequest {
+            version: None,
+            data,
+        });
+        let mut peer = cluster.peers.volume_transfer_client(target)?;
+        let answer = timeout(STALL_TIMEOUT, peer.import_volume(first.chain(rest))).await?;
+        let mut answer = answer.map_err(failed)?.into_inner();
+
+        let export = async {
+            self.export(slot, sender).await?;
+            sleep(SYNC_TIMEOUT).await;
+            Err(VolumeError::Timeout)
+        };
+        tokio::select! {
+            failure = export => failure,
+            imported = answer.message() => imported.map_err(failed)?.map(drop).ok_or(VolumeError::Timeout),
+        }
+    }
+
+    async fn export(&self, slot: &Slot, sender: mpsc::Sender<Bytes>) -> Result<(), VolumeError> {
+        let export = slot.server.open(&Command::Export).await?;
+        while let Some(chunk) = relay::read(&export).await? {
+            self.storage.transfers.pace(chunk.len()).await;
+            if timeout(STALL_TIMEOUT, sender.send(chunk)).await?.is_err() {
+                // The target's answer says why the call has ended.
+                break;
+            }
+            failpoint::reached("volume.part-sent");
+        }
+        Ok(())
+    }
+}
