@@ -1,6 +1,7 @@
 //! Interfaces of the host system that depend on neither the fork engine nor the cluster: processes, cgroups, KSM, files
 //! and timers.
 
+pub mod backoff;
 pub mod cgroups;
 pub mod compression;
 pub mod environment;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use os::backoff::Backoff;
 use proto::v1::Reason;
 use tonic::{Code, Status};
 use trust::tls::connect::ConnectError;
@@ -12,8 +13,7 @@ use super::failure::reason_of;
 const UNREACHED: Duration = Duration::from_secs(2);
 /// Time limit while agents answer that the cluster has no leader: it elects a new one within 2 s.
 const UNAVAILABLE: Duration = Duration::from_secs(10);
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 
 /// Why a call failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,9 +144,7 @@ impl RetryBudget {
 
     fn pause(&self) -> Duration {
         let rounds = u32::try_from(self.tries / self.agents).unwrap_or(u32::MAX);
-        FIRST_PAUSE
-            .saturating_mul(1 << (rounds.saturating_sub(1)).min(8))
-            .min(MAX_PAUSE)
+        BACKOFF.pause(rounds.saturating_sub(1))
     }
 }
 

@@ -1,11 +1,12 @@
 //! Access to a running member: proposals and linearizable reads from any node, the published state, and the status of
 //! the consensus. Used by [`crate::node`].
 
-use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::pending, sync::Arc};
 
 use bytes::Bytes;
 use domain::{Published, codec::PROPOSAL_LIMIT};
 use openraft::{EmptyNode, error::RaftError};
+use os::backoff::Backoff;
 use proto::peer::raft_service_server::RaftServiceServer;
 use tokio::{
     sync::watch,
@@ -21,8 +22,8 @@ use super::{
     wire::MESSAGE_LIMIT,
 };
 
-/// Delay before the first repeated attempt, and longest delay.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
+/// The pauses between attempts.
+const BACKOFF: Backoff = Backoff::from_millis(10, 100);
 
 /// Result of a proposal. The local state includes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,7 +179,7 @@ impl<A: App> Handle<A> {
         maybe_applied: &mut bool,
         attempt: impl Fn() -> Fut,
     ) -> Result<T, GivenUp> {
-        let mut backoff = BACKOFF.0;
+        let mut pauses = BACKOFF.start();
         let mut status = self.core.status.clone();
         loop {
             let Ok(attempted) = timeout_at(deadline, attempt()).await else {
@@ -207,14 +208,13 @@ impl<A: App> Handle<A> {
             // A new leader ends the pause early.
             let pause = async {
                 tokio::select! {
-                    () = sleep(backoff) => {}
+                    () = sleep(pauses.next_pause()) => {}
                     _ = status.changed() => {}
                 }
             };
             if timeout_at(deadline, pause).await.is_err() {
                 return Err(GivenUp::Deadline);
             }
-            backoff = (backoff * 2).min(BACKOFF.1);
         }
     }
 

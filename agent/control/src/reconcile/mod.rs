@@ -25,7 +25,7 @@ use std::{
 
 use common::{cluster::clock, metrics};
 use domain::{ReportPorts, ReportSteps, State, version::SECOND};
-use os::ticks::next_tick;
+use os::{backoff::Backoff, ticks::next_tick};
 use tokio::time::sleep;
 use vms::{
     guest::{Contact, identity},
@@ -39,11 +39,9 @@ const PACE: Duration = Duration::from_millis(10);
 /// Interval of rounds without news.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Time until the first search for unused files, which finds what a killed agent left. It doubles up to [`SWEEP`],
-/// because the operations of that agent keep their files until they are completed.
-const FIRST_SWEEP: Duration = Duration::from_secs(2);
-/// Interval of the regular search. Deletions start a search at once.
-const SWEEP: Duration = Duration::from_secs(60);
+/// The intervals of the regular search for unused files. The first searches find what a killed agent left, whose
+/// operations keep their files until they are completed. Deletions start a search at once.
+const SWEEPS: Backoff = Backoff::from_secs(2, 60);
 
 /// Each image adds this pause after a search, so that searches take a fixed small share of a processor.
 const SWEEP_PAUSE_PER_IMAGE: Duration = Duration::from_millis(1);
@@ -52,12 +50,12 @@ const SWEEP_PAUSE_PER_SNAPSHOT: Duration = Duration::from_micros(200);
 
 /// Removes unused files after notifications, and from time to time. Runs until the agent ends.
 pub async fn sweep_periodically(node: Arc<Node>) {
-    let mut pause = FIRST_SWEEP;
+    let mut regular_sweeps = 0;
     loop {
         tokio::select! {
             () = node.cancel.cancelled() => return,
             () = node.storage.left_over.notified() => {}
-            () = sleep(pause) => pause = SWEEP.min(pause * 2),
+            () = sleep(SWEEPS.pause(regular_sweeps)) => regular_sweeps += 1,
         }
         if let Err(error) = sweep::sweep_in_turn(&node).await {
             tracing::debug!(error = %client::failure::chain(&error), "cannot remove unused files this time");

@@ -3,12 +3,12 @@
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
 use domain::{Millis, RestartPolicy};
+use os::backoff::Backoff;
 use qemu::exits::{Cause, End};
 
-/// First wait in milliseconds. Doubles with each restart.
-const FIRST_WAIT: Millis = 1_000;
 /// Maximum wait in milliseconds.
 const MAX_WAIT: Millis = 5 * 60 * 1_000;
+const WAITS: Backoff = Backoff::from_millis(1_000, MAX_WAIT);
 
 /// What to do after the end of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,9 +72,7 @@ fn wait(cause: Cause, in_a_row: u32) -> Millis {
         (Cause::Reboot, times) => times - 1,
         (_, times) => times,
     };
-    1u64.checked_shl(doublings)
-        .map_or(MAX_WAIT, |factor| FIRST_WAIT.saturating_mul(factor))
-        .min(MAX_WAIT)
+    WAITS.pause(doublings).as_millis() as Millis
 }
 
 #[cfg(test)]

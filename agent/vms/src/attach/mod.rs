@@ -9,21 +9,20 @@ mod guest;
 pub mod layers;
 pub mod size;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use client::failure::chain;
 use common::{cluster::Cluster, tasks::TaskTracker};
 use domain::{HostDevice, Layers, OperationId, State, Vm, VmId};
+use os::backoff::Backoff;
 use storage::Storage;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{VmHandle, Vms, status::VmPhase};
 
-/// Time until a VM is checked again although the state has not changed. Doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum of that time. A check of layers wakes the guest.
-const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Time until a VM is checked again although the state has not changed. A check of layers wakes the guest.
+const BACKOFF: Backoff = Backoff::from_millis(500, 60_000);
 
 /// What there is to do for a VM.
 #[derive(Debug, PartialEq, Eq)]
@@ -146,7 +145,7 @@ impl Attacher {
 
     /// Works until nothing is left to do, or the VM no longer runs.
     async fn follow(&self, id: VmId, handle: &VmHandle) {
-        let mut pause = FIRST_PAUSE;
+        let mut pauses = BACKOFF.start();
         while let Some(work) = self.work(&self.cluster.state(), id, handle) {
             if let Some(layers) = &work.layers
                 && let Err(error) = layers::apply_and_report(
@@ -162,13 +161,13 @@ impl Attacher {
             }
             devices::attach(&self.cluster, &self.vms, id, None).await;
 
-            let changed = self.cluster.wait_for(Instant::now() + pause, |state| {
+            let deadline = Instant::now() + pauses.next_pause();
+            let changed = self.cluster.wait_for(deadline, |state| {
                 (self.work(state, id, handle).as_ref() != Some(&work)).then_some(())
             });
-            pause = match changed.await {
-                Some(()) => FIRST_PAUSE,
-                None => MAX_PAUSE.min(pause * 2),
-            };
+            if changed.await.is_some() {
+                pauses = BACKOFF.start();
+            }
         }
     }
 }

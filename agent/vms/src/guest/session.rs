@@ -14,6 +14,7 @@ use guest::channel::{
     },
     mux::{Broken, FrameOutcome, Side, Violation},
 };
+use os::backoff::Backoff;
 use prost::Message as _;
 use ring::{
     error::Unspecified,
@@ -29,10 +30,8 @@ use super::{
     introductions::Identities, keys, now_ns, qemu,
 };
 
-/// How long a greeting waits for its answer before it is repeated. Doubles each time.
-const FIRST_TIMEOUT: Duration = Duration::from_millis(50);
-/// Maximum of that time.
-const MAX_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a greeting waits for its answer before it is repeated.
+const GREETING_TIMEOUTS: Backoff = Backoff::from_millis(50, 1000);
 /// If the answer to the greeting takes longer than this, the time in the greeting is outdated, and the guest is told
 /// the time again.
 const STALE_CLOCK: Duration = Duration::from_millis(5);
@@ -274,7 +273,7 @@ async fn session(
 
 /// Repeats the greeting until the guest answers.
 async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welcome, End> {
-    let mut timeout = FIRST_TIMEOUT;
+    let mut timeouts = GREETING_TIMEOUTS.start();
     let mut stale = 0;
     wire.begin_anew();
     let mut greeted = false;
@@ -288,8 +287,7 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
             greeted = true;
         }
 
-        let again = Instant::now() + timeout;
-        timeout = (timeout * 2).min(MAX_TIMEOUT);
+        let again = Instant::now() + timeouts.next_pause();
         loop {
             let next = tokio::select! {
                 next = wire.next(None) => next,

@@ -1,16 +1,15 @@
 //! Waits for conditions inside a guest.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use guest::channel::mux::Broken;
+use os::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Contact, Guest, GuestUnreachable, connect};
 
-/// Pause between two attempts to connect to a port. Doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-/// Maximum of that pause.
-const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// The pauses between attempts to connect to a port.
+const BACKOFF: Backoff = Backoff::from_millis(5, 200);
 
 /// Result of a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +48,7 @@ pub async fn settled(guest: &Guest, deadline: Instant) -> Waited {
 
 /// Waits until a program in the guest accepts connections to `port`.
 pub async fn listens(guest: &Guest, port: u32, deadline: Instant) -> Waited {
-    let mut pause = FIRST_PAUSE;
+    let mut pauses = BACKOFF.start();
     loop {
         match timeout_at(deadline, connect(guest, "", port)).await {
             // The test connection is closed at once.
@@ -70,9 +69,11 @@ pub async fn listens(guest: &Guest, port: u32, deadline: Instant) -> Waited {
             Ok(Err(GuestUnreachable::Broken(other))) => return Waited::Never(other.to_string()),
             Err(_) => return Waited::Open,
         }
-        if timeout_at(deadline, sleep(pause)).await.is_err() {
+        if timeout_at(deadline, sleep(pauses.next_pause()))
+            .await
+            .is_err()
+        {
             return Waited::Open;
         }
-        pause = (pause * 2).min(MAX_PAUSE);
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use common::metrics;
 use domain::{Millis, MoveVolume, NodeId, ReportDrainVolumes, State, Volume, VolumeId};
-use os::failpoint;
+use os::{backoff::Backoff, failpoint};
 use proto::peer::{ImportVolumeRequest, VolumeVersion};
 use storage::Storage;
 use tokio::{
@@ -24,10 +24,8 @@ use volume::control::Command;
 
 use super::{errors::VolumeError, relay, servers::Servers, slots::Slot};
 
-/// The pause after a volume's first failed move. It doubles with each failure.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Each attempt may copy the whole volume, and interrupt its guests.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// The pauses after a volume's failed moves. Each attempt may copy the whole volume, and interrupt its guests.
+const BACKOFF: Backoff = Backoff::from_secs(1, 600);
 /// The drain reports a volume after this many failures, and keeps trying.
 const TRIES: u32 = 3;
 /// How long the target may accept no data.
@@ -103,7 +101,7 @@ impl Drain {
             let staying = failures.values().find(|failed| failed.count >= TRIES);
             self.report(since, staying.map(|failed| failed.problem.clone()))
                 .await;
-            sleep(FIRST_PAUSE).await;
+            sleep(BACKOFF.pause(0)).await;
         }
     }
 
@@ -117,8 +115,7 @@ impl Drain {
             Err(error) => {
                 tracing::warn!(volume = %volume.id, name = volume.name, %error, "cannot move a volume");
                 metrics::volume("move-failed");
-                let pause = FIRST_PAUSE * 2_u32.saturating_pow(failed.count);
-                failed.retry_at = Some(Instant::now() + pause.min(LONGEST_PAUSE));
+                failed.retry_at = Some(Instant::now() + BACKOFF.pause(failed.count));
                 failed.count += 1;
                 failed.problem = format!("volume {:?}: {error}", volume.name);
             }

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use os::backoff::Backoff;
+
 /// Memory is low if less than this is available, percent of all memory. At `VERY_LOW`, the cost of merging is ignored.
 const LOW: u64 = 25;
 const VERY_LOW: u64 = 10;
@@ -18,9 +20,8 @@ const MANY: u32 = 8;
 const TRIAL: Duration = Duration::from_secs(60);
 /// Bytes that a second of processor time must save.
 const WORTH: f64 = (4 << 20) as f64;
-/// First and longest pause after a failed trial.
-const FIRST_REST: Duration = Duration::from_secs(60);
-const MAX_REST: Duration = Duration::from_secs(16 * 60);
+/// The pauses after failed trials.
+const RESTS: Backoff = Backoff::from_secs(60, 16 * 60);
 
 /// Sleep time of the kernel between two scans, milliseconds.
 pub const SLEEP_MS: u32 = 20;
@@ -149,7 +150,7 @@ impl Rule {
 
     /// Pauses after a failed trial, each time for longer.
     fn begin_rest(&mut self, now: Duration) -> Verdict {
-        let rest = MAX_REST.min(FIRST_REST * 2u32.pow(self.rests.min(4)));
+        let rest = RESTS.pause(self.rests);
         self.trial = None;
         self.rests += 1;
         self.rest_until = Some(now + rest);

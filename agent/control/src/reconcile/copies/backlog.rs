@@ -7,15 +7,15 @@ use std::{
 };
 
 use domain::{CopyHints, DrainCopies, Holding, NodeId, State, VmSource};
+use os::backoff::Backoff;
 use tokio::time::Instant;
 
 use super::duty::{Duty, Situation};
 
 /// How long the bucket has for an upload that makes a second copy unnecessary.
 const UPLOAD_TIME: Duration = Duration::from_secs(10);
-/// The pause after a failure. It doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(120);
+/// The pauses after failures.
+const BACKOFF: Backoff = Backoff::from_millis(500, 120_000);
 /// After this many failures, a drain no longer waits for a copy.
 const DRAIN_ATTEMPTS: u32 = 4;
 
@@ -157,7 +157,7 @@ impl Backlog {
         let Some(entry) = self.entries.get_mut(&object) else {
             return;
         };
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(entry.failures));
+        let pause = BACKOFF.pause(entry.failures);
 
         entry.failures += 1;
         if entry.failures == DRAIN_ATTEMPTS {
@@ -167,7 +167,7 @@ impl Backlog {
         if let Some(target) = target {
             *entry.hints.failures.entry(target).or_default() += 1;
         }
-        self.schedule(object, Instant::now() + pause.min(LONGEST_PAUSE));
+        self.schedule(object, Instant::now() + pause);
     }
 
     /// The progress of an evacuation.

@@ -12,6 +12,7 @@ use domain::{
     AbandonUploads, BucketFile, BucketSettings, FinishUploads, Holding, NodeId, SnapshotId, State,
     UploadIds,
 };
+use os::backoff::Backoff;
 use qemu::names::StreamName;
 use tokio::{
     sync::broadcast,
@@ -40,10 +41,10 @@ const PLAN_REST: u32 = 50;
 const TICK: Duration = Duration::from_secs(1);
 /// How long each online holder of an object leaves its upload to the one before.
 const HEAD_START: Duration = Duration::from_secs(5);
-/// The longest pause after errors of the bucket.
-const MAX_BUCKET_PAUSE: Duration = Duration::from_secs(30);
-/// The longest pause after errors of one object. Each attempt may read a large file, and costs log entries.
-const MAX_OBJECT_PAUSE: Duration = Duration::from_secs(600);
+/// The pauses after errors of the bucket.
+const BUCKET_BACKOFF: Backoff = Backoff::from_secs(1, 30);
+/// The pauses after errors of one object. Each attempt may read a large file, and costs log entries.
+const OBJECT_BACKOFF: Backoff = Backoff::from_secs(1, 600);
 /// Maximum number of objects that one log entry marks.
 const MAX_MARKS: usize = 1000;
 
@@ -67,31 +68,31 @@ fn writable(state: &State) -> Option<&Arc<BucketSettings>> {
     Some(&state.bucket.as_ref()?.settings).filter(|settings| !settings.is_read_only)
 }
 
-/// A pause that doubles with each failure.
+/// When a failed upload may be tried again.
 #[derive(Debug, Default)]
-struct Backoff {
-    pause: Duration,
-    until: Option<Instant>,
+struct Retry {
+    failures: u32,
+    due: Option<Instant>,
 }
 
-impl Backoff {
-    fn fail(&mut self, longest: Duration) {
+impl Retry {
+    fn fail(&mut self, backoff: Backoff) {
         // Jobs that ran at the same time count as one failure.
-        if self.is_over() {
-            self.pause = (self.pause * 2).clamp(TICK, longest);
-            self.until = Some(Instant::now() + self.pause);
+        if self.is_due() {
+            self.due = Some(Instant::now() + backoff.pause(self.failures));
+            self.failures += 1;
         }
     }
 
-    fn is_over(&self) -> bool {
-        self.until.is_none_or(|until| until <= Instant::now())
+    fn is_due(&self) -> bool {
+        self.due.is_none_or(|due| due <= Instant::now())
     }
 }
 
 /// An object that this node could upload.
 struct Pending {
     since: Instant,
-    backoff: Backoff,
+    retry: Retry,
 }
 
 struct Running {
@@ -114,7 +115,7 @@ struct Uploader<'a> {
     queues: BTreeMap<Class, VecDeque<Holding>>,
     jobs: JoinSet<Result<(), UploadError>>,
     running: HashMap<task::Id, Running>,
-    bucket_backoff: Backoff,
+    bucket_retry: Retry,
 }
 
 impl<'a> Uploader<'a> {
@@ -137,7 +138,7 @@ impl<'a> Uploader<'a> {
             queues: BTreeMap::new(),
             jobs: JoinSet::new(),
             running: HashMap::new(),
-            bucket_backoff: Backoff::default(),
+            bucket_retry: Retry::default(),
         }
     }
 
@@ -153,7 +154,7 @@ impl<'a> Uploader<'a> {
                 return;
             };
             if self.settings.replace(Arc::clone(settings)).as_ref() != Some(settings) {
-                self.bucket_backoff = Backoff::default();
+                self.bucket_retry = Retry::default();
             }
 
             let begun = Instant::now();
@@ -263,7 +264,7 @@ impl<'a> Uploader<'a> {
 
             let pending = earlier.remove(&object).unwrap_or_else(|| Pending {
                 since: Instant::now(),
-                backoff: Backoff::default(),
+                retry: Retry::default(),
             });
             if pending.since.elapsed() >= HEAD_START * self.holders_ahead(state, object) {
                 self.queues
@@ -339,7 +340,7 @@ impl<'a> Uploader<'a> {
     async fn work_until(&mut self, end: impl Future<Output = ()>) {
         tokio::pin!(end);
         loop {
-            if self.bucket_backoff.is_over() {
+            if self.bucket_retry.is_due() {
                 let state = self.storage.cluster.state();
                 self.start_repair(&state);
                 self.start_uploads(&state);
@@ -376,7 +377,7 @@ impl<'a> Uploader<'a> {
         let is_due = self
             .pending
             .get(&object)
-            .is_some_and(|pending| pending.backoff.is_over());
+            .is_some_and(|pending| pending.retry.is_due());
         let Some(bucket) = state.bucket.as_ref().filter(|_| is_due) else {
             return;
         };
@@ -438,12 +439,8 @@ impl<'a> Uploader<'a> {
 
         let Err(error) = joined.map_or_else(|panic| Err(panic.into()), |(_, outcome)| outcome)
         else {
-            self.bucket_backoff = Backoff::default();
-            if self
-                .pending
-                .values()
-                .all(|pending| pending.backoff.is_over())
-            {
+            self.bucket_retry = Retry::default();
+            if self.pending.values().all(|pending| pending.retry.is_due()) {
                 uploads.status.lock().last_error = None;
             }
             return;
@@ -454,9 +451,9 @@ impl<'a> Uploader<'a> {
             Some(object) if error.is_of_file() => {
                 self.pending
                     .entry(object)
-                    .and_modify(|pending| pending.backoff.fail(MAX_OBJECT_PAUSE));
+                    .and_modify(|pending| pending.retry.fail(OBJECT_BACKOFF));
             }
-            _ => self.bucket_backoff.fail(MAX_BUCKET_PAUSE),
+            _ => self.bucket_retry.fail(BUCKET_BACKOFF),
         }
         uploads.note_failure(chain(&error));
     }

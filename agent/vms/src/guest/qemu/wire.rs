@@ -3,16 +3,15 @@
 use std::{io, time::Duration};
 
 use ::qemu::port::Connection;
+use os::backoff::Backoff;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use ulid::Ulid;
 
 /// Time limit for an answer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit for the first answer before the question is repeated. Doubles with each attempt.
-const FIRST_TIMEOUT: Duration = Duration::from_millis(200);
-/// Maximum of that time limit.
-const MAX_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limits for the first answer, after which the question is repeated.
+const SYNC_TIMEOUTS: Backoff = Backoff::from_millis(200, 5000);
 /// Maximum length of an answer in bytes: more than two encoded outputs of a program at the agent's limit.
 const MAX_ANSWER: u64 = 48 << 20;
 /// The byte before the answer to `guest-sync-delimited`, see the agent's documentation.
@@ -23,7 +22,7 @@ pub(super) type Wire = BufReader<Connection>;
 
 /// Asks until the agent answers the latest question. This discards answers to earlier questions.
 pub(super) async fn synchronize(wire: &mut Wire) -> io::Result<()> {
-    let mut timeout = FIRST_TIMEOUT;
+    let mut timeouts = SYNC_TIMEOUTS.start();
     loop {
         let id = (Ulid::new().0 as u32) >> 1;
         let ask = json!({"execute": "guest-sync-delimited", "arguments": {"id": id}});
@@ -39,9 +38,8 @@ pub(super) async fn synchronize(wire: &mut Wire) -> io::Result<()> {
                 }
             }
         };
-        match tokio::time::timeout(timeout, answered).await {
-            Ok(answered) => return answered,
-            Err(_) => timeout = (timeout * 2).min(MAX_TIMEOUT),
+        if let Ok(answered) = tokio::time::timeout(timeouts.next_pause(), answered).await {
+            return answered;
         }
     }
 }
