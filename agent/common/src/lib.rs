@@ -10,3 +10,4 @@ pub mod host;
 pub mod metrics;
 pub mod options;
 pub mod tasks;
+pub mod turns;

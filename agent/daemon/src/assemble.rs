@@ -1,6 +1,10 @@
 //! Builds the node's parts from the options and the data directory.
 
-use std::{path::Path, sync::Arc, time::SystemTime};
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use anyhow::Context as _;
 use common::{
@@ -12,11 +16,12 @@ use common::{
     },
     options::{self, Accel, RunOptions},
     tasks::TaskTracker,
+    turns::Turns,
 };
 use control::{
     builds::{Builds, store::BuildStore, workers::Workers},
     node::{Node, Settings},
-    operations::{Operations, Services, Turns},
+    operations::{Operations, Services},
     space::{Space, use_times::UseTimes},
 };
 use domain::{ClusterId, Published};
@@ -60,6 +65,9 @@ use super::{
     host::{Host as HostSetup, inspect_host},
     threads::Threads,
 };
+
+/// Time after which the next operation, or the next new guest, no longer waits for an earlier one.
+const LONGEST_TURN: Duration = Duration::from_secs(3);
 
 /// A node that does not work yet, and what is needed to start it.
 pub(super) struct Assembled {
@@ -286,8 +294,8 @@ impl Base<'_> {
         });
 
         Services {
-            turns: Turns::new(Sizing::here().turns),
-            starting_guests: Turns::new(Sizing::here().head_starts),
+            turns: Turns::new(Sizing::here().turns, LONGEST_TURN).with_breaks(),
+            starting_guests: Turns::new(Sizing::here().head_starts, LONGEST_TURN).with_breaks(),
             cluster: self.cluster.clone(),
             host: self.host.clone(),
             networks: Arc::new(self.networks(&vms)),

@@ -1,8 +1,11 @@
 //! Starts QEMU processes for the children of a snapshot, loads the snapshot into them, and starts their guests.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use common::cluster::Cluster;
+use common::{
+    cluster::Cluster,
+    turns::{Turn, Turns},
+};
 use domain::{Content, VmId};
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use os::sizing::Sizing;
@@ -13,10 +16,7 @@ use qemu::{
     names::{LayerName, StreamName},
 };
 use storage::{Storage, lineages::NoUser, names};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
@@ -84,7 +84,7 @@ pub struct Launcher {
     storage: Arc<Storage>,
     vms: Arc<Vms>,
     /// Limits how many processes are started or loaded at once. More would only slow each other down.
-    starts: Semaphore,
+    starts: Turns,
 }
 
 impl Launcher {
@@ -93,7 +93,7 @@ impl Launcher {
             cluster: cluster.clone(),
             storage: storage.clone(),
             vms: vms.clone(),
-            starts: Semaphore::new(Sizing::here().starts),
+            starts: Turns::new(Sizing::here().starts, STALL),
         }
     }
 
@@ -133,8 +133,8 @@ impl Launcher {
         backing: &Backing,
         stream: Option<StreamName>,
     ) -> Result<(), OperationError> {
-        let priority = StartPriority::Awaited;
-        self.limited(self.spawn(child, hardware, backing, stream, priority))
+        let _turn = self.wait_for_turn().await;
+        self.spawn(child, hardware, backing, stream, StartPriority::Awaited)
             .await
     }
 
@@ -196,7 +196,9 @@ impl Launcher {
         stream: CheckedStream,
     ) -> Result<VmHandle, OperationError> {
         let handle = self.vms.get(child).ok_or(OperationError::ChildDeleted)?;
-        self.limited(handle.ask(|done| VmCommand::Load { stream, done }))
+        let _turn = self.wait_for_turn().await;
+        handle
+            .ask(|done| VmCommand::Load { stream, done })
             .await??;
         Ok(handle)
     }
@@ -232,17 +234,9 @@ impl Launcher {
             .await??)
     }
 
-    /// Runs a start or a load when few others do. After [`STALL`] it no longer counts, so that it cannot block them.
-    async fn limited<T>(&self, work: impl Future<Output = T>) -> T {
-        // The semaphore is never closed.
-        let permit = self.starts.acquire().await;
-        let mut work = pin!(work);
-        if let Ok(result) = timeout(STALL, &mut work).await {
-            return result;
-        }
-
-        drop(permit);
-        work.await
+    /// Waits until few other processes are started or loaded. Owners have taken their turns before, with the operation.
+    async fn wait_for_turn(&self) -> Turn {
+        self.starts.take("").await
     }
 
     async fn spawn(

@@ -8,6 +8,7 @@ use common::{
     host::{Host, admission::Need},
     metrics,
     tasks::TaskTracker,
+    turns::{Turn, Turns},
 };
 use domain::{
     CHILD_BYTES, ChildResult, Content, Layers, Operation, OperationId, OperationKind,
@@ -31,10 +32,7 @@ use vms::{
     pool::Pool,
 };
 
-use super::{
-    phases::{Phase, Timeline},
-    turns::{Turn, Turns},
-};
+use super::phases::{Phase, Timeline};
 
 /// The parts of the node that operations use.
 #[derive(Debug)]

@@ -23,12 +23,10 @@ mod resume;
 mod runner;
 mod snapshot;
 mod suspend;
-mod turns;
 
 pub use self::{
     inbox::{Arrival, Delivery},
     job::Services,
     prepare::{ExpectedChildren, Parent},
     runner::Operations,
-    turns::Turns,
 };

@@ -1,4 +1,4 @@
-//! Limits how many operations work on this node at once, so that the first requests of a burst finish early.
+//! Limits how much work of one kind runs on this node at once, so that the first requests of a burst finish early.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -8,9 +8,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
-
-/// Time after which a turn passes on, although its operation continues. A large or stuck guest must not block the node.
-const LONGEST_TURN: Duration = Duration::from_secs(3);
 
 /// After all turns were taken for this long, no new one begins during a [`BREAK`], unless processors are idle.
 const WORK: Duration = Duration::from_millis(1500);
@@ -23,39 +20,50 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Turns {
     count: usize,
+    /// Time after which a turn passes on, although its work continues. A large or stuck guest must not block the node.
+    longest: Duration,
     free: Arc<Semaphore>,
     /// Only the first request of each owner waits for `free`. The others wait here.
     owners: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Since when every request has had to wait, or when the last break ended.
     full_since: Mutex<Option<Instant>>,
-    /// Returns whether threads wait for a processor.
+    /// Returns whether threads wait for a processor. Always false without breaks.
     is_host_busy: fn() -> bool,
 }
 
-/// The right to work, until it is dropped or [`LONGEST_TURN`] has passed.
+/// The right to work, until it is dropped or the longest time of a turn has passed.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub struct Turn {
     _holder: AbortOnDropHandle<()>,
 }
 
 impl Turns {
-    pub fn new(count: usize) -> Self {
+    pub fn new(count: usize, longest: Duration) -> Self {
         Self {
             count,
+            longest,
             free: Arc::new(Semaphore::new(count)),
             owners: Mutex::default(),
             full_since: Mutex::default(),
+            is_host_busy: || false,
+        }
+    }
+
+    /// Adds breaks for guests, for work that has a higher priority than they have.
+    pub fn with_breaks(self) -> Self {
+        Self {
             is_host_busy: || qemu::host::is_busy().unwrap_or(false),
+            ..self
         }
     }
 
     /// The number of turns that can be held at once.
-    pub(super) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.count
     }
 
     /// Waits for a turn. Dropping the future gives up the place in line.
-    pub(super) async fn take(&self, owner: &str) -> Turn {
+    pub async fn take(&self, owner: &str) -> Turn {
         let requested = Instant::now();
         let line = self.line_of(owner);
         let _first_of_owner = line.lock().await;
@@ -63,8 +71,9 @@ impl Turns {
         let permit = Arc::clone(&self.free).acquire_owned().await;
         self.take_break_if_due(requested.elapsed()).await;
 
+        let longest = self.longest;
         let holder = tokio::spawn(async move {
-            sleep(LONGEST_TURN).await;
+            sleep(longest).await;
             drop(permit);
         });
         Turn {
@@ -103,9 +112,11 @@ mod tests {
 
     use super::*;
 
+    const LONGEST_TURN: Duration = Duration::from_secs(3);
+
     #[tokio::test(start_paused = true)]
     async fn owners_alternate_and_each_keeps_its_order() {
-        let turns = Turns::new(1);
+        let turns = Turns::new(1, LONGEST_TURN);
         let served = Mutex::new(Vec::new());
         let _stuck = turns.take("c").await;
         let begun = Instant::now();
@@ -126,7 +137,7 @@ mod tests {
         let seconds_for_a_minute_of_work = async |is_host_busy| {
             let turns = Turns {
                 is_host_busy,
-                ..Turns::new(2)
+                ..Turns::new(2, LONGEST_TURN)
             };
             let begun = Instant::now();
             join_all((0..1200).map(async |_| {
