@@ -1,4 +1,4 @@
-//! Starts the background tasks of a node.
+//! Starts the background tasks of a node. docs/internals/tasks.md lists them, with what wakes each.
 
 use std::{sync::Arc, time::Duration};
 

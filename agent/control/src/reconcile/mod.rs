@@ -166,7 +166,7 @@ pub async fn run(node: Arc<Node>) {
         for action in actions {
             execute::execute(&node, &state, action);
         }
-        tend(&node, &state, &observed).await;
+        pass_on_settings(&node, &state, &observed).await;
 
         // Collect further changes for one round. Otherwise, under many writes, each change would cause its own round.
         if had_news {
@@ -181,13 +181,14 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Does the work of a round that needs no plan: egress rules, identities, attachments, ports and prepared operations.
-async fn tend(node: &Arc<Node>, state: &Arc<State>, observed: &plan::Observed) {
+/// Passes egress rules, rates, identities, attachments and ports to their owners, and discards stale prepared operations.
+/// ARCHITECTURE.md says why these are not actions of the plan.
+async fn pass_on_settings(node: &Arc<Node>, state: &Arc<State>, observed: &plan::Observed) {
     node.egress.changed.notify_one();
     limit_rates(node, state, observed);
     introduce(node, state, observed);
     if observed.caught_up {
-        node.attacher.tend(state);
+        node.attacher.reconcile(state);
     }
     report_steps(node, state, observed);
     if !node.cancel.is_cancelled() {

@@ -71,7 +71,7 @@ pub struct Attacher {
 
 impl Attacher {
     /// Starts a task for each running VM of this node that needs one. The state must have been up to date once.
-    pub fn tend(&self, state: &State) {
+    pub fn reconcile(&self, state: &State) {
         for vm in state.vms.active_of(self.cluster.here()) {
             self.tend_size(state, vm);
             if Work::of(state, vm).is_some()
