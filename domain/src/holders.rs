@@ -46,7 +46,11 @@ impl Content {
             .disk
             .iter()
             .map(|part| (HeldFile::Disk(part.file), part.bytes));
-        let newest = self.layers.first().filter(|_| self.is_flat());
+        let newest = if self.is_flat() {
+            self.layers.first()
+        } else {
+            None
+        };
         memory
             .chain(disk)
             .chain(newest.map(|file| (HeldFile::Disk(*file), self.layer_bytes)))

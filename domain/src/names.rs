@@ -125,9 +125,10 @@ pub fn snapshot_of<'a>(
     of: Option<&str>,
 ) -> Result<&'a Arc<Snapshot>, Rejection> {
     let owner = of.and_then(|of| split_owner(of).0);
-    let owned = owner
-        .filter(|_| !text.contains('/'))
-        .map(|owner| format!("{owner}/{text}"));
+    let owned = match owner {
+        Some(owner) if !text.contains('/') => Some(format!("{owner}/{text}")),
+        _ => None,
+    };
     let found = match owned.map(|owned| find_snapshot(state, by, &owned)) {
         Some(Ok(found)) => found,
         // The snapshot may belong to another owner, or `text` may be an id.

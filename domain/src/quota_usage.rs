@@ -114,7 +114,9 @@ impl State {
         };
         let mut exceeded = quota.exceeded(self.used_by(owner), more);
         // The size of a capture is not known in advance, so captures are accepted until the limit is reached.
-        if let Some(allowed) = quota.snapshot_bytes.filter(|_| more.snapshots > 0) {
+        if more.snapshots > 0
+            && let Some(allowed) = quota.snapshot_bytes
+        {
             let used = self.snapshot_bytes_of(owner);
             exceeded
                 .extend((used >= allowed).then_some(Problem::NoSnapshotSpace { used, allowed }));

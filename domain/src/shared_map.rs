@@ -310,8 +310,8 @@ impl<'a, K: Ord, V: PartialEq> Iterator for Differences<'a, K, V> {
                 (Some((old, _)), Some((new, _))) => old.cmp(new),
             };
 
-            let old = old.filter(|_| order.is_le());
-            let new = new.filter(|_| order.is_ge());
+            let old = if order.is_le() { old } else { None };
+            let new = if order.is_ge() { new } else { None };
             if old.is_some() {
                 before.advance();
             }

@@ -71,7 +71,10 @@ impl Content {
 impl Snapshot {
     /// The content, if any node holds its files.
     fn stored(&self) -> Option<&Content> {
-        self.content.as_ref().filter(|_| !self.is_lost())
+        if self.is_lost() {
+            return None;
+        }
+        self.content.as_ref()
     }
 }
 

@@ -405,7 +405,10 @@ fn key(vm: &Vm) -> Key {
 /// and `1` are different names.
 fn numbered((name, owner): &Key) -> Option<(Key, u32)> {
     let (prefix, number) = name.rsplit_once('-')?;
-    let number = number.parse().ok().filter(|_| !number.starts_with('0'))?;
+    if number.starts_with('0') {
+        return None;
+    }
+    let number = number.parse().ok()?;
     Some(((prefix.into(), Arc::clone(owner)), number))
 }
 

@@ -46,8 +46,11 @@ pub fn find_index(layer: &File) -> io::Result<Option<Range<u64>>> {
     };
     layer.read_exact_at(trailer.as_flattened_mut(), end)?;
     let [length, magic] = trailer;
+    if magic != MAGIC {
+        return Ok(None);
+    }
     let start = end.checked_sub(u64::from_le_bytes(length));
-    Ok(start.filter(|_| magic == MAGIC).map(|start| start..end))
+    Ok(start.map(|start| start..end))
 }
 
 #[cfg(test)]

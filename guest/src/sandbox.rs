@@ -69,10 +69,10 @@ impl Frame {
             return Ok(None);
         };
         let length = u32::from_be_bytes(*length) as usize;
-        let kind = PayloadKind::try_from(i32::from(kind))
-            .ok()
-            .filter(|_| length <= MAX_FRAME);
-        let kind = kind.ok_or(io::ErrorKind::InvalidData)?;
+        let kind = match PayloadKind::try_from(i32::from(kind)) {
+            Ok(kind) if length <= MAX_FRAME => kind,
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        };
         Ok((buffer.len() >= HEADER + length).then(|| {
             buffer.advance(HEADER);
             Self(kind, buffer.split_to(length).freeze())

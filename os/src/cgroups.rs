@@ -71,10 +71,10 @@ fn cpu_max(percent: u32) -> String {
 /// Reads the microseconds from a result of [`cpu_max`].
 fn cpu_quota(value: &str) -> Option<u64> {
     let (quota, period) = value.split_once(' ')?;
-    quota
-        .parse()
-        .ok()
-        .filter(|_| period.parse() == Ok(PERIOD_US))
+    if period.parse() != Ok(PERIOD_US) {
+        return None;
+    }
+    quota.parse().ok()
 }
 
 /// Changes or removes the limit of a group's processor time. Returns false if the group has no controller for that.

@@ -235,10 +235,8 @@ impl Memory {
         });
 
         // Freed pages may be new mappings. One that is created from here on is skipped, and found by the next scan.
-        if let Some(uffd) = self
-            .uffd
-            .as_ref()
-            .filter(|_| !self.is_registered || !freed.is_empty())
+        if (!self.is_registered || !freed.is_empty())
+            && let Some(uffd) = self.uffd.as_ref()
         {
             uffd::register(uffd, self.range())?;
             self.is_registered = true;

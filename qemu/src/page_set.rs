@@ -179,7 +179,9 @@ mod tests {
                     _ => set.subtract(&PageSet::of(runs)),
                 }
                 model.retain(|page| !run.contains(page));
-                model.extend(run.filter(|_| step == 0));
+                if step == 0 {
+                    model.extend(run);
+                }
             }
             let runs = set.runs();
             prop_assert_eq!((set.len(), page_count(&runs)), (model.len(), model.len()));

@@ -140,7 +140,10 @@ impl Crate {
     /// Returns the module that defines the item which `path` names in the module `from`. `None` for other crates, for
     /// modules and for unknown names.
     fn resolve(&self, from: &[String], path: &[String], depth: u8) -> Option<Segments> {
-        let (first, rest) = path.split_first().filter(|_| depth < 32)?;
+        if depth >= 32 {
+            return None;
+        }
+        let (first, rest) = path.split_first()?;
         let (module, child) = (
             self.0.get(from)?,
             [from, std::slice::from_ref(first)].concat(),

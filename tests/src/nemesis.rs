@@ -172,7 +172,10 @@ impl Nemesis {
         let kind = self.random.pick(&mut open);
         self.kinds[kind] += 1;
         // Half of the faults hit the leader, if an agent knows one.
-        let leader = leader_now(cluster).filter(|_| self.random.percent(50));
+        let leader = match leader_now(cluster) {
+            Some(leader) if self.random.percent(50) => Some(leader),
+            _ => None,
+        };
         let node = leader.unwrap_or_else(|| self.node(nodes));
         match kind {
             0 => Fault::Unplugged(node),

@@ -67,8 +67,8 @@ impl EgressNode {
         if handle.bypasses_proxy() {
             return Err(not_enforced(vm, OLD_PROCESS).into());
         }
-        if let Some(certificate) =
-            identity::egress_authority(&state, vm).filter(|_| can_answer(&handle))
+        if can_answer(&handle)
+            && let Some(certificate) = identity::egress_authority(&state, vm)
         {
             trust(&handle, certificate).await.map_err(|cause| {
                 let problem =

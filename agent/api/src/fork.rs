@@ -380,7 +380,10 @@ impl Forker {
         };
         let committed = arrived.elapsed();
         if let Some(secrets) = secrets {
-            let delivered = delivered.filter(|_| id == operation).unwrap_or_default();
+            let delivered = match delivered {
+                Some(delivered) if id == operation => delivered,
+                _ => Default::default(),
+            };
             send_to_remaining_nodes(&self.cluster, &self.vms, id, &delivered, secrets, deadline)
                 .await?;
         }
@@ -469,9 +472,11 @@ impl Forker {
         let children =
             (0..operation.count).map(|number| child_message(&state, by, operation, number, &delay));
         let snapshot = state.snapshots.get(&operation.snapshot);
-        let report = snapshot
-            .and_then(|snapshot| Some(&snapshot.content.as_ref()?.report))
-            .filter(|_| operation.vm.is_some());
+        let report = if operation.vm.is_some() {
+            snapshot.and_then(|snapshot| Some(&snapshot.content.as_ref()?.report))
+        } else {
+            None
+        };
 
         // All forks of one request have the same volumes and programs.
         let any_fork =

@@ -80,11 +80,12 @@ impl Groups {
     pub(super) fn groups(&self, state: Arc<State>, by: Actor) -> Answers<ListGroupsResponse> {
         let mut groups: BTreeMap<(String, String), Vec<Arc<Vm>>> = BTreeMap::new();
         for vm in state.vms.values() {
-            let Some(group) = vm.group.as_ref().filter(|_| by.sees(&vm.ownership.owner)) else {
-                continue;
-            };
-            let key = (group.name.clone(), vm.ownership.owner.clone());
-            groups.entry(key).or_default().push(Arc::clone(vm));
+            if let Some(group) = &vm.group
+                && by.sees(&vm.ownership.owner)
+            {
+                let key = (group.name.clone(), vm.ownership.owner.clone());
+                groups.entry(key).or_default().push(Arc::clone(vm));
+            }
         }
         let mut groups: Vec<Vec<Arc<Vm>>> = groups.into_values().collect();
         for members in &mut groups {

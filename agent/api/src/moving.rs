@@ -32,9 +32,11 @@ pub(super) async fn receive(
         content,
         disk,
         last: request.last,
-        stopped: arrived
-            .checked_sub(stopped)
-            .filter(|_| request.stopped_us > 0),
+        stopped: if stopped.is_zero() {
+            None
+        } else {
+            arrived.checked_sub(stopped)
+        },
         printed: request.printed,
         printed_before: request.printed_before,
     };

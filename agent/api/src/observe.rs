@@ -162,7 +162,9 @@ pub(super) async fn observe_with_guests(
 
     let reports = response.vms.iter_mut().map(|observed| async {
         let handle = observed.id.parse().ok().and_then(|vm| observer.vms.get(vm));
-        if let Some(handle) = handle.filter(|_| observed.pid != 0) {
+        if observed.pid != 0
+            && let Some(handle) = handle
+        {
             let is_paused = observed.state() == VmState::Paused;
             observed.guest = guest::inspect(handle.guest(), is_paused).await;
             let warning = observed.guest.as_ref().and_then(oom_warning);

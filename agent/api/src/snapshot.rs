@@ -56,9 +56,11 @@ impl SnapshotService for SnapshotApi {
     ) -> Result<Response<Snapshot>, Status> {
         let (by, deadline) = asked(&request)?;
         // Older agents cannot store an author, which must not keep users from taking snapshots.
-        let author = Some(author(&request))
-            .filter(|_| self.cluster.state().has_feature(HISTORY))
-            .unwrap_or_default();
+        let author = if self.cluster.state().has_feature(HISTORY) {
+            author(&request)
+        } else {
+            Default::default()
+        };
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         has_room(&self.host)?;

@@ -86,10 +86,13 @@ impl Transitions {
             check_not_stranded(&self.cluster, &state, found)?;
         }
 
-        let source = state
-            .own_source(found)
-            .filter(|_| !found.serving.boots_on_resume())
-            .map(|snapshot| Parent::Snapshot(snapshot.id));
+        let source = if found.serving.boots_on_resume() {
+            None
+        } else {
+            state
+                .own_source(found)
+                .map(|snapshot| Parent::Snapshot(snapshot.id))
+        };
 
         let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
         loop {
@@ -171,7 +174,7 @@ impl Transitions {
         let arrived = Instant::now();
         let operation = command.operation;
         // A boot has no use for a process that waits for memory.
-        let source = source.filter(|_| !command.boots_disk);
+        let source = if command.boots_disk { None } else { source };
         let children = ExpectedChildren {
             numbers: vec![0],
             owner: None,

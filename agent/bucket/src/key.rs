@@ -41,10 +41,12 @@ impl Key {
                     .trim()
             })
             .filter(|line| !line.is_empty());
-        let only_line = lines.next().filter(|_| lines.next().is_none());
+        let (Some(line), None) = (lines.next(), lines.next()) else {
+            return Err(BucketError::BadKey);
+        };
 
-        only_line
-            .and_then(|line| URL_SAFE_NO_PAD.decode(line.strip_prefix(TEXT_PREFIX)?).ok())
+        line.strip_prefix(TEXT_PREFIX)
+            .and_then(|text| URL_SAFE_NO_PAD.decode(text).ok())
             .and_then(|bytes| bytes.try_into().ok())
             .map(Self)
             .ok_or(BucketError::BadKey)

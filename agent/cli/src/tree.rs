@@ -332,7 +332,9 @@ fn reset_targets<'a>(vms: &'a [VmView], snapshots: &'a [SnapshotView]) -> BTreeS
     for vm in vms {
         let mut next = vm.snapshot.as_str();
         let mut left = snapshots.len();
-        while let Some(snapshot) = by_id.get(next).filter(|_| left > 0) {
+        while left > 0
+            && let Some(snapshot) = by_id.get(next)
+        {
             if snapshot.vm == vm.id {
                 own.insert(snapshot.id.as_str());
             }

@@ -86,7 +86,10 @@ fn header<'a>(request: &httparse::Request<'_, 'a>, name: &str) -> Option<&'a [u8
 pub fn name_in(authority: &[u8]) -> Option<String> {
     let authority = str::from_utf8(authority).ok()?;
     let (name, port) = authority.split_once(':').unwrap_or((authority, ""));
-    host_name(name).filter(|_| port.bytes().all(|byte| byte.is_ascii_digit()))
+    if !port.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    host_name(name)
 }
 
 #[cfg(test)]

@@ -108,12 +108,12 @@ async fn connect(
         let target = Target::new(Protocol::Tcp, address);
         let attempt = async {
             require(rights.judge(&target.named(name)))?;
-            upstream::connect(
-                proxy.filter(|_| target.class == AddressClass::Public),
-                target.socket,
-                name,
-            )
-            .await
+            let proxy = if target.class == AddressClass::Public {
+                proxy
+            } else {
+                None
+            };
+            upstream::connect(proxy, target.socket, name).await
         };
         match attempt.await {
             Ok(server) => return Ok(server),

@@ -133,8 +133,10 @@ impl Flow<'_> {
 
     /// The upstream proxy, if this connection must use one.
     fn upstream(&self) -> Option<&UpstreamProxy> {
-        let is_public = self.target().class == AddressClass::Public;
-        self.config.upstream.as_ref().filter(|_| is_public)
+        if self.target().class != AddressClass::Public {
+            return None;
+        }
+        self.config.upstream.as_ref()
     }
 
     async fn decide(&self) -> Decision {
@@ -429,7 +431,9 @@ impl Flow<'_> {
             Ok(server) => {
                 let protocol = server.get_ref().1.alpn_protocol();
                 let is_http2 = protocol == Some(b"h2");
-                let _http2_slot = http2_slot.filter(|_| is_http2);
+                if !is_http2 {
+                    drop(http2_slot);
+                }
                 let guest = tls.accept(guest, &name, protocol).await;
                 let problem = guest
                     .as_ref()

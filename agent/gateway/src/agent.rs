@@ -55,10 +55,12 @@ impl dyn Agent {
         &self,
         search: impl Fn(&State) -> Option<T>,
     ) -> Result<Option<T>, Status> {
-        match search(&self.state()).filter(|_| self.has_caught_up()) {
-            None => Ok(search(&*self.latest().await?)),
-            found => Ok(found),
+        if self.has_caught_up()
+            && let Some(found) = search(&self.state())
+        {
+            return Ok(Some(found));
         }
+        Ok(search(&*self.latest().await?))
     }
 
     /// If a sandbox runs past its time-out, waits briefly until it has ended or is paused. The cluster checks time-outs

@@ -66,8 +66,7 @@ pub async fn answer(request: &Request) -> Answer {
         .strip_prefix("/console/")
         .unwrap_or("index.html");
     let found = ASSETS.iter().find(|asset| asset.name == name);
-    let Some(asset) = found.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))
-    else {
+    let (Some(asset), &Method::GET | &Method::HEAD) = (found, request.method()) else {
         return answer::problem(StatusCode::NOT_FOUND, "the web console is at GET /");
     };
 

@@ -337,11 +337,10 @@ impl EgressDriver {
             vms.get(*id).and_then(|handle| handle.process()) == Some(*process)
         });
 
-        for vm in state
-            .vms
-            .active_of(self.cluster.here())
-            .filter(|_| state.vault.is_some())
-        {
+        if state.vault.is_none() {
+            return;
+        }
+        for vm in state.vms.active_of(self.cluster.here()) {
             if let Some(certificate) = identity::egress_authority(&state, vm)
                 && let Some(handle) = vms.get(vm.id).filter(can_answer)
                 && let Some(process) = handle.process()
@@ -387,7 +386,11 @@ async fn send_grant(
 fn grant(state: &State, vm: &Vm, vault: Option<&OpenVault>) -> Grant {
     let rights = state.egress_rights(vm);
     let owner = &vm.ownership.owner;
-    let vault = vault.filter(|_| rights.policy.secrets_of == *owner);
+    let vault = if rights.policy.secrets_of == *owner {
+        vault
+    } else {
+        None
+    };
     let names = rights.policy.headers.iter().flat_map(|rule| rule.secrets());
     let secrets =
         names.filter_map(|name| Some((name.to_owned(), vault?.secret(state, owner, name)?)));

@@ -152,9 +152,9 @@ fn ready_line(image: &Image, vm: &Vm, start: &Start) -> ReadyLine {
 
 /// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
 pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Incompatible> {
-    let first = vm.first_boot.as_ref();
-    let Some(first) = first.filter(|_| state.boots_from_disk(&vm.spec)) else {
-        return Ok(None);
+    let first = match &vm.first_boot {
+        Some(first) if state.boots_from_disk(&vm.spec) => first,
+        _ => return Ok(None),
     };
     let agent = if first.installs_agent {
         fs::read(program).map_err(|_| Incompatible::NoGuestProgram(program.to_owned()))?

@@ -259,7 +259,7 @@ impl Vms {
         let Some(handle) = self.get(vm.id) else {
             return;
         };
-        let operation = vm.operation.filter(|_| vm.has_secrets);
+        let operation = if vm.has_secrets { vm.operation } else { None };
         let secrets = operation.and_then(|operation| self.secrets.get(operation));
         let image = state.images.get(&vm.spec.image);
         let agent = image.map(|image| image.guest_agent);

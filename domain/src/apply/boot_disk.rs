@@ -45,11 +45,10 @@ fn check_loadable(
     snapshot: &Snapshot,
     candidates: &[Candidate],
 ) -> Result<(), Rejection> {
-    let Some(content) = snapshot
-        .content
-        .as_ref()
-        .filter(|_| state.has_feature(BOOT_DISK))
-    else {
+    if !state.has_feature(BOOT_DISK) {
+        return Ok(());
+    }
+    let Some(content) = &snapshot.content else {
         return Ok(());
     };
 
@@ -98,10 +97,10 @@ impl Node {
 
 /// The snapshot that is forked. `None` if a VM is forked.
 fn forked_snapshot<'a>(state: &'a State, origin: &Origin) -> Option<&'a Arc<Snapshot>> {
-    state
-        .snapshots
-        .get(&origin.snapshot)
-        .filter(|_| origin.captured.is_none())
+    if origin.captured.is_some() {
+        return None;
+    }
+    state.snapshots.get(&origin.snapshot)
 }
 
 /// Chooses the nodes for forks that load their memory. They leave a snapshot's node if only other nodes can load it.

@@ -22,11 +22,10 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 impl State {
     /// The widest policy that the VMs of an owner can have. The default for all owners spares the local owner.
     pub fn egress_limit(&self, owner: &str) -> Option<&Arc<Policy>> {
-        let default = self
-            .egress_limits
-            .get(EVERYONE)
-            .filter(|_| owner != LOCAL_OWNER);
-        self.egress_limits.get(owner).or(default)
+        match self.egress_limits.get(owner) {
+            None if owner != LOCAL_OWNER => self.egress_limits.get(EVERYONE),
+            own => own,
+        }
     }
 
     /// What a VM's guest may reach.

@@ -77,7 +77,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         is_in_bucket: false,
         copies: BTreeSet::new(),
         created_at: now,
-        firmware: firmware.filter(|_| kernel.is_none()),
+        firmware: if kernel.is_none() { *firmware } else { None },
         is_layer: *is_layer,
     };
     state.check_image_space(&image)?;

@@ -80,10 +80,10 @@ fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
 
 /// True if a VM has a saved state from which it can resume without its node.
 fn survives(state: &State, vm: &Vm) -> bool {
-    let Some(source) = state
-        .own_source(vm)
-        .filter(|_| state.has_feature(RESUME_ANYWHERE))
-    else {
+    if !state.has_feature(RESUME_ANYWHERE) {
+        return false;
+    }
+    let Some(source) = state.own_source(vm) else {
         return false;
     };
     let mut images = source.spec.images().filter_map(|id| state.images.get(&id));

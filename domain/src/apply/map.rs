@@ -334,7 +334,7 @@ pub(super) fn finish(state: &mut State, now: Millis, command: &EndMap) -> Outcom
             });
         }
     };
-    let reduced = reduced.as_ref().filter(|_| map.job.reduce.is_some());
+    let reduced = map.job.reduce.as_ref().and(reduced.as_ref());
     let reduced = reduced.map(|one| {
         let room = 2 * MAP_REDUCED_OUTPUT;
         Arc::new(bounded(one, MAP_REDUCED_OUTPUT, room))

@@ -124,9 +124,11 @@ fn place(
     Arc::make_mut(vm).spec.attachments.devices.waits |= rests;
 
     let image = state.images.get(&vm.spec.image);
-    let chosen = match image.filter(|_| rests && vm.power != Power::Suspended) {
-        Some(image) => placement::of_vm(state, &demand, requested_node, &vm.spec, image),
-        None => {
+    let chosen = match image {
+        Some(image) if rests && vm.power != Power::Suspended => {
+            placement::of_vm(state, &demand, requested_node, &vm.spec, image)
+        }
+        _ => {
             let placing =
                 requested_node.map_or(Placing::Spread, |node| Placing::On(node.to_owned()));
             let moment = moment(state, vm);
@@ -208,7 +210,7 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
     let mut moved = Vm {
         node: *node,
         generation: vm.generation + 1,
-        disk: disk.clone().filter(|_| !is_in_snapshot),
+        disk: if is_in_snapshot { None } else { disk.clone() },
         ..(*vm).clone()
     };
     if let Some(content) = content {
@@ -283,7 +285,8 @@ pub(super) fn leave(state: &mut State, now: Millis, vm: &Vm, from: NodeId) {
 /// Never refused: the VM may be gone, or the drain may have ended.
 pub(super) fn stay_on_node(state: &mut State, node: NodeId, vm: VmId, reason: &str) -> Outcome {
     let lives_there = state.vms.get(&vm).is_some_and(|vm| vm.node == node);
-    if let Some(node) = state.nodes.get_mut(&node).filter(|_| lives_there)
+    if lives_there
+        && let Some(node) = state.nodes.get_mut(&node)
         && let Some(drain) = &mut Arc::make_mut(node).drain
     {
         drain.stays.insert(vm, reason.to_owned());

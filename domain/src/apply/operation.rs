@@ -71,7 +71,9 @@ pub(super) fn ready(
     let snapshot = Arc::make_mut(snapshot);
     snapshot.content = Some(content.clone());
     snapshot.nodes = BTreeSet::from([node]);
-    if let Some(vm) = captured.filter(|_| !content.is_flat()) {
+    if !content.is_flat()
+        && let Some(vm) = captured
+    {
         state
             .vms
             .change(&vm, |vm| vm.was_captured(id.snapshot(), content));

@@ -251,13 +251,14 @@ fn of_snapshot(
         .nodes
         .iter()
         .filter(|node| candidates.iter().any(|one| one.node == **node));
-    let suitable = online
-        .clone()
-        .find(|node| takes_forks(state, **node, content));
-    let node = suitable
-        .filter(|_| state.has_feature(SECOND_COPIES))
-        .or(online.next())
-        .or(snapshot.nodes.first());
+    let suitable = if state.has_feature(SECOND_COPIES) {
+        online
+            .clone()
+            .find(|node| takes_forks(state, **node, content))
+    } else {
+        None
+    };
+    let node = suitable.or(online.next()).or(snapshot.nodes.first());
 
     // Use the VM's name only if the user may see the VM.
     let prefix = match (snapshot.vm.is_seen_by(state, by), &snapshot.name) {

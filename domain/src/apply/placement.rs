@@ -206,13 +206,15 @@ fn with_devices(
     let devices = &spec.attachments.devices;
     let mut queue = 0_u32;
     loop {
-        for host in hosts.iter_mut().filter(|_| spec.has_devices()) {
-            let free = enough_for(state.free_on(host.node), &devices.wanted);
-            let all = enough_for(state.released_on(host.node).collect(), &devices.wanted);
-            host.ineligible = host
-                .ineligible
-                .or((all == 0).then_some(Ineligible::NoDevices));
-            host.devices_for = Some(free + all * queue);
+        if spec.has_devices() {
+            for host in &mut hosts {
+                let free = enough_for(state.free_on(host.node), &devices.wanted);
+                let all = enough_for(state.released_on(host.node).collect(), &devices.wanted);
+                host.ineligible = host
+                    .ineligible
+                    .or((all == 0).then_some(Ineligible::NoDevices));
+                host.devices_for = Some(free + all * queue);
+            }
         }
         match places(request, &hosts) {
             Err(_) if devices.waits && queue < request.count => queue = (2 * queue).max(1),
@@ -248,10 +250,10 @@ pub(super) struct SourceSnapshot<'a> {
 
 /// Empty until all nodes know that the portable model runs on other processors.
 pub(super) fn deciding_cpu_model<'a>(state: &State, spec: &'a VmSpec) -> &'a str {
-    spec.cpu_model
-        .as_deref()
-        .filter(|_| state.has_feature(crate::features::HISTORY))
-        .unwrap_or_default()
+    if !state.has_feature(crate::features::HISTORY) {
+        return "";
+    }
+    spec.cpu_model.as_deref().unwrap_or_default()
 }
 
 /// Whether a node can load a snapshot with its QEMU and its processor.

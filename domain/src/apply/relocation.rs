@@ -226,7 +226,10 @@ impl State {
 
     /// The suspension that still has the disk of a VM that was stopped while it was suspended.
     pub fn suspension_with_disk(&self, vm: &Vm) -> Option<&Arc<Snapshot>> {
-        let disk = vm.disk.as_ref().filter(|_| vm.power != Power::Suspended)?;
+        if vm.power == Power::Suspended {
+            return None;
+        }
+        let disk = vm.disk.as_ref()?;
         let source = self.own_source(vm)?;
         (source.content.as_ref()?.layers == *disk).then_some(source)
     }

@@ -482,9 +482,9 @@ fn pick(
     let mut incompatible = Vec::new();
     for node in state.nodes.values() {
         let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
-        match incompatible_with(node, copied.bytes_on(node.id), rooms).filter(|_| !is_there) {
-            Some(reason) => incompatible.push(reason),
-            None => eligible.push(node),
+        match incompatible_with(node, copied.bytes_on(node.id), rooms) {
+            Some(reason) if !is_there => incompatible.push(reason),
+            _ => eligible.push(node),
         }
     }
 

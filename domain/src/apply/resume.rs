@@ -44,8 +44,9 @@ pub(super) fn reassign(state: &mut State, now: Millis, command: &ReassignResume)
         return fail(state, now, &resume, "it was cancelled");
     }
     let vm = resume.vm.and_then(|vm| state.vms.get(&vm)).cloned();
-    let Some(vm) = vm.filter(|_| now <= resume.expires_at) else {
-        return fail(state, now, &resume, &command.reason);
+    let vm = match vm {
+        Some(vm) if now <= resume.expires_at => vm,
+        _ => return fail(state, now, &resume, &command.reason),
     };
 
     resume

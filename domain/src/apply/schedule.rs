@@ -73,8 +73,9 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     new_operation::check_id(state, *operation, 0)?;
     let cluster = Actor::cluster();
     let vm = Arc::clone(names::vm(state, &cluster, &vm.to_string())?);
-    let Some(schedule) = vm.schedule.filter(|_| vm.next_snapshot <= now) else {
-        return Err(preconditions::wrong_state(&vm, Problem::NoSnapshotDue));
+    let schedule = match vm.schedule {
+        Some(schedule) if vm.next_snapshot <= now => schedule,
+        _ => return Err(preconditions::wrong_state(&vm, Problem::NoSnapshotDue)),
     };
     if vm.node != *node {
         return Err(preconditions::wrong_state(&vm, Problem::OnOtherNode));

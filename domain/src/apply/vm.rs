@@ -216,7 +216,7 @@ fn note(vm: &mut Vm, report: &VmReport) {
     }
     // A VM that was stopped in the meantime is not restarted.
     let waits = report.phase == Phase::Restarting && !is_stopped(vm.power);
-    vm.next_start = report.next_start.filter(|_| waits);
+    vm.next_start = if waits { report.next_start } else { None };
     // The guest powered off. The VM stays off until a user starts it.
     if report.phase == Phase::Stopped && !is_stopped(vm.power) {
         vm.power = Power::Stopped { force: false };

@@ -243,7 +243,10 @@ impl Rights {
 
     fn both(&self, judge: impl Fn(&Policy) -> Verdict) -> Verdict {
         let own = judge(&self.policy);
-        match self.limit.as_deref().filter(|_| own.is_allowed).map(judge) {
+        if !own.is_allowed {
+            return own;
+        }
+        match self.limit.as_deref().map(judge) {
             Some(limit) if !limit.is_allowed => {
                 Verdict::refuse(format!("limit of the owner: {}", limit.rule))
             }

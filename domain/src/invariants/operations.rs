@@ -99,7 +99,11 @@ fn check_move(state: &State, operation: &Operation) -> Result<(), Violation> {
         id,
         "the destination of an open move exists",
     )?;
-    let moved = operation.vm.filter(|_| open && operation.to.is_some());
+    let moved = if open && operation.to.is_some() {
+        operation.vm
+    } else {
+        None
+    };
     let moved = moved.and_then(|vm| state.vms.get(&vm));
     require(
         moved.is_none_or(|vm| vm.node == operation.node),
@@ -110,8 +114,11 @@ fn check_move(state: &State, operation: &Operation) -> Result<(), Violation> {
 }
 
 fn check_resume(state: &State, operation: &Operation) -> Result<(), Violation> {
-    let vm = operation.vm.filter(|_| operation.is_tentative());
-    let vm = vm.and_then(|vm| state.vms.get(&vm));
+    if !operation.is_tentative() {
+        return Ok(());
+    }
+
+    let vm = operation.vm.and_then(|vm| state.vms.get(&vm));
     require(
         vm.is_none_or(|vm| vm.node == operation.node && vm.power == crate::Power::Suspended),
         operation.id,

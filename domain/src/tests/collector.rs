@@ -394,7 +394,7 @@ impl Simulation {
     fn decide(&self, collector: &mut Collector, mut bucket: Bucket) -> Step {
         let can_read = !self.world.now.is_multiple_of(5);
         for id in collector.unread(&bucket) {
-            if let Some(state) = self.backups.get(&id).filter(|_| can_read) {
+            if can_read && let Some(state) = self.backups.get(&id) {
                 collector.note_backup(id, state);
             } else if self.flaw == Some(Flaw::SkipsUnreadableBackups) {
                 collector.note_backup(id, &State::new());

@@ -49,7 +49,7 @@ impl Bandwidth {
 
         self.inbound.set(rate);
         self.outbound.set(rate);
-        Ok(file.clone().filter(|_| rate != 0))
+        Ok(if rate == 0 { None } else { file.clone() })
     }
 
     /// Counts against the limits that another process has [shared](Self::share). `None` removes the limits.

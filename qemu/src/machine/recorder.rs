@@ -137,8 +137,9 @@ impl Recorder {
     pub async fn save(&self, vm: &Instance, stream: StreamName) -> Result<(), MachineError> {
         // A guest that has booted has touched all of its memory. The first fork of its snapshot will know better.
         let has_booted = vm.has_starter && !vm.record.held;
-        let Some(mapped) = vm.record.mapped.as_ref().filter(|_| !has_booted) else {
-            return Ok(());
+        let mapped = match &vm.record.mapped {
+            Some(mapped) if !has_booted => mapped,
+            _ => return Ok(()),
         };
         let loaded = mapped.stored_pages();
         let captured = vm.record.captured.as_ref().unwrap_or(mapped).stored_pages();

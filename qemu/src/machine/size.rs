@@ -19,8 +19,10 @@ const QEMU_PERCENT: u32 = 25;
 
 /// Returns the slots and the size, if `launch` boots a kernel on a machine with maxima.
 pub(super) fn at_boot(launch: &Launch) -> Option<(MemorySlots, GuestSize)> {
-    let size = launch.boot_size.filter(|_| launch.start.boots());
-    MemorySlots::of(&launch.hardware).zip(size)
+    if !launch.start.boots() {
+        return None;
+    }
+    MemorySlots::of(&launch.hardware).zip(launch.boot_size)
 }
 
 /// Tells a kernel the size with which it boots.

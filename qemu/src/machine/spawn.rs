@@ -119,7 +119,9 @@ fn start_confined(
     cgroup: Option<&Path>,
 ) -> io::Result<Process> {
     // Confined processes take no locks, so QEMU would not notice a second writer.
-    if let Some(layer) = launch.layers.first().filter(|_| !launch.new_layer) {
+    if !launch.new_layer
+        && let Some(layer) = launch.layers.first()
+    {
         File::open(engine.layout.layer(layer))
             .and_then(|file| ensure_no_writers(&file))
             .map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))?;

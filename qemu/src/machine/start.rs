@@ -264,10 +264,11 @@ async fn create_files(
 /// memory, and a limit would count the pages twice that the guest overwrites after its first capture.
 fn tmpfs_for<'a>(engine: &'a Engine, launch: &Launch) -> Option<&'a Tmpfs> {
     let fits = launch.start.boots() && !engine.merge_memory && launch.limits.memory_bytes.is_none();
-    engine
-        .tmpfs
-        .as_ref()
-        .filter(|_| fits && engine.memory_layers.load(Ordering::Relaxed))
+    if fits && engine.memory_layers.load(Ordering::Relaxed) {
+        engine.tmpfs.as_ref()
+    } else {
+        None
+    }
 }
 
 fn bind_to_numa_node(engine: &Engine, pid: u32, record: &VmRecord) -> Option<Resident> {
@@ -406,15 +407,18 @@ async fn connect_port(
     hardware: &Hardware,
     line: Option<&Line>,
 ) -> Result<Option<Port>, MachineError> {
-    let Some(line) = line.filter(|_| hardware.has_port()) else {
-        return Ok(None);
+    let line = match line {
+        Some(line) if hardware.has_port() => line,
+        _ => return Ok(None),
     };
     let cannot = "cannot open the port to the guest's agent";
     let socket = dir.socket(PORT_SOCKET).map_err(system(cannot))?;
     let port = line.connect_to(socket.path()).await;
     let mut port = port.map_err(system(cannot))?;
 
-    if let Some(line) = line.volumes().filter(|_| hardware.has_volume_port()) {
+    if hardware.has_volume_port()
+        && let Some(line) = line.volumes()
+    {
         let socket = dir.socket(VOLUME_SOCKET).map_err(system(cannot))?;
         let volume_port = line.connect_to(socket.path()).await;
         port.include(volume_port.map_err(system(cannot))?);

@@ -178,8 +178,9 @@ impl Pair {
             return false;
         };
         let half = &mut self.streams[at].halves[side].lanes[lane];
-        let Some(length) = half.piece.filter(|_| half.room.is_rung()) else {
-            return false;
+        let length = match half.piece {
+            Some(length) if half.room.is_rung() => length,
+            _ => return false,
         };
         let key = pattern::key(side as u8, id, lane as u8);
         let piece = Bytes::from_static(pattern::at(key, half.sent, length));

@@ -99,7 +99,11 @@ impl Agent {
             true => &[],
             false => &[WAITING, "0"],
         };
-        let rate = link().filter(|_| !self.options.iter().any(|option| option == RATE));
+        let rate = if self.options.iter().any(|option| option == RATE) {
+            None
+        } else {
+            link()
+        };
         let rate = rate.map(|rate| [RATE.to_owned(), rate]);
         let timeouts = timeouts::AGENT.into_iter().filter(|[name, _]| {
             self.host.is_none() && !self.options.iter().any(|option| option == name)

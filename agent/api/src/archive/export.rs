@@ -118,9 +118,14 @@ impl Exporter {
         &self,
         snapshot: &Arc<Snapshot>,
     ) -> Result<(Arc<Export>, Vec<(Key, u32)>), ApiError> {
-        let content = snapshot.content.clone().filter(|_| !snapshot.is_lost());
-        let content = content
-            .ok_or_else(|| failed(io::Error::other("it is lost, or still being captured")))?;
+        let content = match &snapshot.content {
+            Some(content) if !snapshot.is_lost() => content.clone(),
+            _ => {
+                return Err(failed(io::Error::other(
+                    "it is lost, or still being captured",
+                )));
+            }
+        };
 
         let state = self.cluster.state();
         let storage = Arc::clone(&self.storage);

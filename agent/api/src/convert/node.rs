@@ -171,10 +171,13 @@ pub(super) fn drain(
     };
     let is_copying = drain.copies == DrainCopies::Pending && is_online(node.id);
 
-    let (host_volumes, volumes): (Vec<_>, Vec<_>) = state
-        .volumes_on(node.id)
-        .filter(|_| node.is_leaving())
-        .partition(|volume| volume.is_host_folder());
+    let (host_volumes, volumes): (Vec<_>, Vec<_>) = if node.is_leaving() {
+        state
+            .volumes_on(node.id)
+            .partition(|volume| volume.is_host_folder())
+    } else {
+        Default::default()
+    };
     let volume_problem = match &drain.volumes_stay {
         _ if volumes.is_empty() => "",
         Some(reason) if by.is_admin => reason,

@@ -82,7 +82,7 @@ pub fn snapshot(
     };
     let vm_hidden = !snapshot.vm.is_seen_by(state, by);
     // An imported snapshot has no VM in this cluster.
-    let visible_vm = Some(&snapshot.vm).filter(|_| !vm_hidden && snapshot.imported.is_empty());
+    let visible_vm = (!vm_hidden && snapshot.imported.is_empty()).then_some(&snapshot.vm);
     let in_store = state.is_whole_in_bucket(snapshot);
     let maxima = snapshot.spec.maxima.unwrap_or_default();
 
@@ -220,10 +220,10 @@ pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operat
 
 /// Returns the pause of a moved VM, milliseconds: see [`domain::ChildResult::running_us`]. 0 for other operations.
 pub fn pause_ms(operation: &Operation) -> f64 {
-    let moved = operation
-        .results
-        .get(&0)
-        .filter(|_| operation.kind == OperationKind::Move);
+    if operation.kind != OperationKind::Move {
+        return 0.0;
+    }
+    let moved = operation.results.get(&0);
     moved.map_or(0.0, |result| ms(result.running_us))
 }
 

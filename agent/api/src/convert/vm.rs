@@ -123,12 +123,11 @@ pub fn vm(
         by_guest: vm.by_guest,
         sleep_after_ms: vm.serving.sleep_after.unwrap_or(0),
         exposed: vm.serving.exposed.iter().copied().map(u32::from).collect(),
-        sandbox: vm
-            .serving
-            .sandbox
-            .as_ref()
-            .filter(|_| by.sees(&vm.ownership.owner))
-            .map(gateway::sandbox_message),
+        sandbox: if by.sees(&vm.ownership.owner) {
+            vm.serving.sandbox.as_ref().map(gateway::sandbox_message)
+        } else {
+            None
+        },
         ..spec::message(&vm.spec)
     }
 }

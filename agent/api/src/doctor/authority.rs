@@ -27,10 +27,9 @@ pub fn problems(cluster: &Cluster, state: &State) -> Vec<String> {
     let own = replacement::certificate(cluster.authority().certificate().to_vec());
     let ends = signing.or(own.ok().map(|own| own.expires_at));
     let is_open = known.is_some_and(domain::Replacement::is_open);
-    problems.extend(
-        ends.filter(|_| !is_open)
-            .and_then(|ends| end_nears(ends, cluster.now())),
-    );
+    if !is_open && let Some(ends) = ends {
+        problems.extend(end_nears(ends, cluster.now()));
+    }
     if let Some(replacement) = known.filter(|replacement| replacement.is_open()) {
         problems.push(under_way(replacement, state));
     }

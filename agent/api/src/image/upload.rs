@@ -65,7 +65,10 @@ enum Purpose {
 impl UploadedFiles {
     /// The firmware that starts the image. An image with a kernel needs none.
     pub fn boot_firmware(&self) -> Option<Firmware> {
-        self.firmware.filter(|_| self.kernel.is_none())
+        if self.kernel.is_some() {
+            return None;
+        }
+        self.firmware
     }
 }
 

@@ -228,10 +228,13 @@ async fn work(
         .await?;
 
     let results = results(node, map)?;
-    let all_good = results.iter().all(ItemView::is_good);
-    let Some(command) = map.job.reduce.as_ref().filter(|_| all_good) else {
+    let Some(command) = &map.job.reduce else {
         return Ok(None);
     };
+    if !results.iter().all(ItemView::is_good) {
+        return Ok(None);
+    }
+
     let none = Items::new(vec![None; results.len()], 0, |_| true);
     let job = self::job(map, MAP_REDUCED_OUTPUT);
     let engine = Engine::new(reach, lease, &job, &front, none);

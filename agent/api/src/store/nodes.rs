@@ -182,10 +182,10 @@ impl StoreNodes {
     }
 
     fn client(&self, node: NodeId) -> Result<StoreNodeServiceClient, Status> {
-        let client = self.cluster.peers.store_client(node).ok();
-        client
-            .filter(|_| self.is_online(node))
-            .ok_or_else(|| Status::unavailable("the node is offline"))
+        match self.cluster.peers.store_client(node) {
+            Ok(client) if self.is_online(node) => Ok(client),
+            _ => Err(Status::unavailable("the node is offline")),
+        }
     }
 
     fn is_online(&self, node: NodeId) -> bool {

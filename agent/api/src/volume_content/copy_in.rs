@@ -126,9 +126,10 @@ impl Receiver {
             .skip(1)
             .map(|folder| &folder.entry.place.name)
             .eq(above);
-        let parent = self.folders.last().filter(|_| is_in_order);
-        let parent =
-            parent.ok_or_else(|| invalid("piece", "an entry was announced before its folder"))?;
+        let parent = match self.folders.last() {
+            Some(parent) if is_in_order => parent,
+            _ => return Err(invalid("piece", "an entry was announced before its folder")),
+        };
 
         let place = parent.entry.child(name);
         self.create(place, piece, kind).await

@@ -76,7 +76,11 @@ impl Level {
             let reply = session.call(&self.folder, Operation::List(list)).await;
             let reply = unless(Errno::NOENT, reply)?.unwrap_or_default();
 
-            let last = reply.entries.last().filter(|_| !reply.is_last);
+            let last = if reply.is_last {
+                None
+            } else {
+                reply.entries.last()
+            };
             self.next_page = last.map(|last| List {
                 after: last.name.clone(),
             });

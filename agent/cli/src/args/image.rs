@@ -175,10 +175,10 @@ fn sha256(text: &str) -> Result<[u8; 32], ValueError> {
         .chunks(2)
         .filter_map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
         .collect();
-    let bytes = <[u8; 32]>::try_from(bytes).ok();
-    bytes
-        .filter(|_| digits.len() == 64)
-        .ok_or(ValueError::HashLength(digits.len()))
+    match <[u8; 32]>::try_from(bytes) {
+        Ok(hash) if digits.len() == 64 => Ok(hash),
+        _ => Err(ValueError::HashLength(digits.len())),
+    }
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ async fn get(reach: &Reach) -> Result<AuthorityView, Failure> {
 /// Prints what finishing the replacement would make invalid. Changes nothing.
 async fn preview_finish(context: &Context, reach: &Reach, force: bool) -> Result<(), Failure> {
     let view = get(reach).await?;
-    let Some(old) = view.other.as_ref().filter(|_| view.phase == "renewing") else {
+    let (Some(old), "renewing") = (&view.other, view.phase) else {
         return Err(Failure::refused(
             format!("there is nothing to finish: the phase is {:?}", view.phase),
             "start with `fpagent authority replace`, and see `fpagent authority show`",

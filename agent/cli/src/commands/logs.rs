@@ -72,7 +72,7 @@ struct Printed {
 
 impl Printed {
     fn begins_anew(&mut self) {
-        self.again = Some((Vec::new(), Instant::now())).filter(|_| !self.last.is_empty());
+        self.again = (!self.last.is_empty()).then(|| (Vec::new(), Instant::now()));
     }
 
     fn print(&mut self, chunk: &[u8]) -> io::Result<()> {

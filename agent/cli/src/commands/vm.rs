@@ -195,8 +195,10 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     };
     drop(progress);
 
-    for warning in created.warnings.iter().filter(|_| request.wait) {
-        eprintln!("warning: {}: {warning}", created.name);
+    if request.wait {
+        for warning in &created.warnings {
+            eprintln!("warning: {}: {warning}", created.name);
+        }
     }
     let mut failed = created.failed_steps.iter();
     let failure = failed

@@ -207,11 +207,10 @@ impl Row for SnapshotView {
     fn cells(&self, wide: bool) -> Vec<String> {
         let mut cells = vec![
             self.id.clone(),
-            self.tags
-                .first()
-                .filter(|_| self.name.is_empty())
-                .unwrap_or(&self.name)
-                .clone(),
+            match self.tags.first() {
+                Some(tag) if self.name.is_empty() => tag.clone(),
+                _ => self.name.clone(),
+            },
             self.vm_name.clone(),
             self.state.to_owned(),
             self.safety.to_owned(),

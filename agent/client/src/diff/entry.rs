@@ -28,9 +28,11 @@ pub enum Pair {
 
 impl Entry {
     pub fn parse(record: &[u8]) -> Option<Self> {
-        let mut fields = record
-            .splitn(7, |byte| *byte == b' ')
-            .filter(|_| record.len() <= MAX_BYTES);
+        if record.len() > MAX_BYTES {
+            return None;
+        }
+
+        let mut fields = record.splitn(7, |byte| *byte == b' ');
         let mut number = || str::from_utf8(fields.next()?).ok()?.parse().ok();
         Some(Self {
             mode: number()?,

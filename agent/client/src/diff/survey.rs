@@ -147,12 +147,10 @@ impl Records {
                 ));
             }
 
-            let answer = self
-                .call
-                .1
-                .message()
-                .await?
-                .filter(|_| self.buffer.len() < MAX_RECORD);
+            let answer = self.call.1.message().await?;
+            if self.buffer.len() >= MAX_RECORD {
+                return Err(garbled());
+            }
             match answer.ok_or_else(garbled)?.part {
                 Some(Out::Output(bytes)) => self.buffer.extend_from_slice(&bytes),
                 Some(Out::Errors(bytes)) => {

@@ -153,13 +153,10 @@ impl Cluster {
             .heartbeats
             .online()
             .is_some_and(|online| online.contains(&node));
-        self.queue
-            .reported
-            .lock()
-            .get(&node)
-            .copied()
-            .filter(|_| is_online)
-            .unwrap_or(0)
+        if !is_online {
+            return 0;
+        }
+        self.queue.reported.lock().get(&node).copied().unwrap_or(0)
     }
 
     /// Reconnects to all peers, because this node's certificates have changed. Calls in flight continue.

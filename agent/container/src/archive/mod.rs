@@ -57,8 +57,11 @@ impl<R: BufRead> Read for GzipMembers<R> {
             }
 
             let is_last = matches!(member.get_mut().fill_buf()?, [] | [0, ..]);
-            let finished = self.0.take().filter(|_| !is_last);
-            self.0 = finished.map(|member| GzDecoder::new(member.into_inner()));
+            if let Some(finished) = self.0.take()
+                && !is_last
+            {
+                self.0 = Some(GzDecoder::new(finished.into_inner()));
+            }
         }
         Ok(0)
     }

@@ -154,7 +154,7 @@ fn run(line: &Line, escape: char) -> Result<InstructionKind, Problem> {
 fn transfer(line: &Line, escape: char) -> Result<Transfer, Problem> {
     let (mut options, rest) = Options::split(&line.rest, escape);
     let mut paths = list(rest, escape);
-    let destination = paths.pop().filter(|_| !paths.is_empty());
+    let destination = if paths.len() >= 2 { paths.pop() } else { None };
     let mut documents = line.documents.iter().peekable();
     let sources =
         paths.into_iter().map(

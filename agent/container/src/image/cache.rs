@@ -25,7 +25,10 @@ pub fn file_digest(path: &Path) -> io::Result<String> {
     let status = file.metadata()?;
     let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(status.ctime().unsigned_abs());
     let is_settled = changed.elapsed().is_ok_and(|age| age > TIME_RESOLUTION);
-    let Some(cache) = Cache::of_user("digests").ok().filter(|_| is_settled) else {
+    if !is_settled {
+        return digest::of_reader(file);
+    }
+    let Ok(cache) = Cache::of_user("digests") else {
         return digest::of_reader(file);
     };
 

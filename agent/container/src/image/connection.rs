@@ -82,7 +82,11 @@ impl Challenge {
             return headers.iter().next().map(|_| Self::Basic);
         };
         // The challenge at the root of GitHub's registry names an example.
-        let scope = parameter(bearer, "scope").filter(|_| !answer.url().path().ends_with("/v2/"));
+        let scope = if answer.url().path().ends_with("/v2/") {
+            None
+        } else {
+            parameter(bearer, "scope")
+        };
         let repository = scope.as_deref().and_then(|scope| {
             let first = scope.split(' ').next()?.strip_prefix("repository:")?;
             Some(first.rsplit_once(':')?.0.to_owned())
@@ -175,7 +179,11 @@ impl Connection {
         };
 
         let real_root = greeting.url().clone();
-        let challenge = Challenge::of(&greeting).filter(|_| real_root.origin() == root.origin());
+        let challenge = if real_root.origin() == root.origin() {
+            Challenge::of(&greeting)
+        } else {
+            None
+        };
         let connection = Self {
             image: image.clone(),
             client,
@@ -294,7 +302,10 @@ impl Connection {
         let url = denial.url();
         let server = address(url);
         let is_downgrade = self.root.scheme() == "https" && url.scheme() != "https";
-        let Some(challenge) = Challenge::of(&denial).filter(|_| !is_downgrade) else {
+        if is_downgrade {
+            return Ok(denial);
+        }
+        let Some(challenge) = Challenge::of(&denial) else {
             return Ok(denial);
         };
 

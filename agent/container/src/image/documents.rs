@@ -127,9 +127,10 @@ impl Saved {
             let reference: Reference = tag.parse()?;
             all.retain(|image| image.is_tagged(&reference));
         }
-        all.pop()
-            .filter(|_| all.is_empty())
-            .ok_or(ImageError::Tags(known))
+        match <[Self; 1]>::try_from(all) {
+            Ok([only]) => Ok(only),
+            Err(_) => Err(ImageError::Tags(known)),
+        }
     }
 
     fn tags(&self) -> &[String] {

@@ -62,7 +62,8 @@ impl Registry {
 
         let image: Reference = reference.parse()?;
         let is_on_hub = image.registry() == "docker.io";
-        let mirrors = pull.mirrors.iter().filter(|_| is_on_hub).map(|url| Mirror {
+        let urls = if is_on_hub { &pull.mirrors[..] } else { &[] };
+        let mirrors = urls.iter().map(|url| Mirror {
             url: url.clone(),
             connection: OnceCell::new(),
             is_skipped: AtomicBool::new(false),
@@ -76,7 +77,9 @@ impl Registry {
         };
 
         let key = registry.image.whole();
-        if let Some(top) = registry.cache.document(&key).filter(|_| !pull.refreshes) {
+        if !pull.refreshes
+            && let Some(top) = registry.cache.document(&key)
+        {
             return Ok((registry, top));
         }
         let top = registry

@@ -235,7 +235,10 @@ impl<'a> Fork<'a> {
         let handle = &child.handle;
 
         let mut result = running(child.resume(job).await? - job.begun);
-        let Some(vm) = job.child(child.number).filter(|_| !child.paused) else {
+        if child.paused {
+            return Ok(result);
+        }
+        let Some(vm) = job.child(child.number) else {
             return Ok(result);
         };
 

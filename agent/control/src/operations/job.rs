@@ -139,10 +139,11 @@ impl<'a> Job<'a> {
     /// The disk space for the captured memory, and the memory for the children that do not run yet.
     pub fn need(&self) -> Need {
         let Services { cluster, vms, .. } = self.services;
-        let captured = self
-            .operation
-            .vm
-            .filter(|_| self.operation.node == cluster.here());
+        let captured = if self.operation.node == cluster.here() {
+            self.operation.vm
+        } else {
+            None
+        };
         // Without a process, the capture will fail with a better error message.
         let disk = match captured.map_or(0, |vm| vms.pid_of(vm)) {
             0 => 0,

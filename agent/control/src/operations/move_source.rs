@@ -141,10 +141,11 @@ impl<'a> MoveSource<'a> {
         // The downtime of a running VM began during the capture.
         let downtime =
             Duration::from_micros(content.report.agent_pause_us + content.report.write_us);
-        let stopped = captured
-            .checked_sub(downtime)
-            .filter(|_| self.vm.power == Power::Running)
-            .unwrap_or(captured);
+        let stopped = if self.vm.power == Power::Running {
+            captured.checked_sub(downtime).unwrap_or(captured)
+        } else {
+            captured
+        };
         Ok(Transfer::Last { content, stopped })
     }
 

@@ -76,7 +76,9 @@ impl<'a> Reset<'a> {
             Err(problem) => failed(problem.reason()),
         };
 
-        if let Some(pin) = self.fetched.take().filter(|_| result.error.is_empty()) {
+        if let Some(pin) = self.fetched.take()
+            && result.error.is_empty()
+        {
             pin.keep_downloading();
         }
         self.report(&handle, result).await;

@@ -115,11 +115,12 @@ impl Copier<'_> {
 
     /// `None` beside older agents, and without a leader.
     fn situation(&self, state: &State) -> Option<Situation> {
+        if !state.has_feature(SECOND_COPIES) {
+            return None;
+        }
+
         let cluster = &self.node.cluster;
-        let online = cluster
-            .heartbeats
-            .online()
-            .filter(|_| state.has_feature(SECOND_COPIES))?;
+        let online = cluster.heartbeats.online()?;
         Some(Situation::of(state, cluster.here(), online, |other| {
             let silence = cluster
                 .heartbeats

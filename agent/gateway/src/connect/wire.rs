@@ -195,9 +195,11 @@ struct ErrorInfo {
 impl ErrorDetail {
     fn of(status: &Status, detail: &prost_types::Any) -> Self {
         let kind = detail.type_url.rsplit('/').next().unwrap_or_default();
-        let info = status
-            .get_details_error_info()
-            .filter(|_| kind == "google.rpc.ErrorInfo");
+        let info = if kind == "google.rpc.ErrorInfo" {
+            status.get_details_error_info()
+        } else {
+            None
+        };
         Self {
             r#type: kind.to_owned(),
             value: BASE64_STANDARD_NO_PAD.encode(&detail.value),

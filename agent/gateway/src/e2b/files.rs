@@ -35,8 +35,11 @@ pub async fn download(
 ) -> Result<Answer, Status> {
     let path = query.get("path").ok_or_else(no_path)?;
     // Answers have no validator, so the condition of `If-Range` is never met.
-    let range = byte_range(body::header(headers, "range"))
-        .filter(|_| !headers.contains_key(header::IF_RANGE));
+    let range = if headers.contains_key(header::IF_RANGE) {
+        None
+    } else {
+        byte_range(body::header(headers, "range"))
+    };
     let what = What::Read {
         path: path.to_owned(),
         range: Some(range.unwrap_or(ByteRange::WHOLE)),

@@ -26,7 +26,9 @@ pub async fn admit(
     request: &Request,
 ) -> Result<(Caller, Arc<Vm>), Status> {
     let token = header(request.headers(), "e2b-traffic-access-token");
-    if let Some(id) = vm_of(&address.vm).filter(|_| !token.is_empty()) {
+    if !token.is_empty()
+        && let Some(id) = vm_of(&address.vm)
+    {
         return admit_with_token(visit, id, token).await;
     }
     match key_of(request) {

@@ -229,7 +229,11 @@ impl Filesystem for Folder {
 
     fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let mut files = self.0.files();
-        let named = name.to_str().filter(|_| parent == INodeNo::ROOT);
+        let named = if parent == INodeNo::ROOT {
+            name.to_str()
+        } else {
+            None
+        };
         match named.and_then(|name| files.named(name)) {
             Some(shown) => {
                 reply.entry_with_ttls(&ATTRIBUTES_TTL, &NAME_TTL, &shown.attributes, Generation(0))

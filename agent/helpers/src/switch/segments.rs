@@ -56,7 +56,7 @@ impl<P> Segments<P> {
             .then(|| frame.first_chunk::<6>().copied())
             .flatten();
         let only = to.and_then(guest::group::number_of);
-        let ports = self.0.get(segment).filter(|_| to.is_some());
+        let ports = to.and(self.0.get(segment));
         ports
             .into_iter()
             .flatten()

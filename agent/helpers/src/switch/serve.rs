@@ -174,8 +174,9 @@ fn carry_out(shared: &Arc<Shared>, mut request: Line) -> io::Result<()> {
     } = serde_json::from_slice(&request.text)?;
     let socket = request.files.pop();
     let rate = request.files.pop();
-    let Some(socket) = socket.filter(|_| rate.is_some() == has_rate) else {
-        return Err(io::Error::other("the message came without its descriptors"));
+    let socket = match socket {
+        Some(socket) if rate.is_some() == has_rate => socket,
+        _ => return Err(io::Error::other("the message came without its descriptors")),
     };
 
     let bandwidth = Bandwidth::default();

@@ -134,7 +134,8 @@ impl World {
             // smoltcp does not always repeat a lost FIN. The stack makes up for that, but this guest does not.
             let is_guests_fin =
                 frame[6..12] == MAC.0 && frame.get(47).is_some_and(|flags| flags & 1 != 0);
-            match self.faults.pop().filter(|_| !is_guests_fin) {
+            match self.faults.pop() {
+                _ if is_guests_fin => passed.push(frame),
                 Some(0) => {}
                 Some(1) => passed.extend([frame.clone(), frame]),
                 Some(2) => passed.insert(0, frame),

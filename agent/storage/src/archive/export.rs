@@ -258,11 +258,10 @@ fn describe(image: &Image) -> manifest::Image {
             .iter()
             .map(|layer| blob_key(&layer.blob))
             .collect(),
-        disk_bytes: image
-            .disk
-            .as_ref()
-            .filter(|_| image.is_layered())
-            .map(|disk| disk.virtual_bytes),
+        disk_bytes: match &image.disk {
+            Some(disk) if image.is_layered() => Some(disk.virtual_bytes),
+            _ => None,
+        },
         cmdline: image.cmdline.clone(),
         ready_line: image.ready_line.clone(),
         boot_timeout_ms: image.boot_timeout_ms,

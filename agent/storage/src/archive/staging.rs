@@ -127,7 +127,7 @@ impl Staging {
         parts.retain(|(file, _)| begun.contains(file) || similar.contains_key(file));
 
         let reused = in_parallel(parts, move |(file, index)| {
-            let own = Some(&self.files[&file]).filter(|_| begun.contains(&file));
+            let own = begun.contains(&file).then(|| &self.files[&file]);
             let mut sources = own
                 .into_iter()
                 .chain(similar.get(&file).into_iter().flatten());

@@ -183,12 +183,12 @@ impl Fetch<'_> {
         let is_about_store = problems
             .iter()
             .all(|(source, _)| matches!(source, Source::Bucket(_)));
-        let others = self
-            .candidates()
-            .all()
-            .into_iter()
-            .filter(|_| is_about_store);
-        let others = others.filter_map(|source| match source {
+        let others = if is_about_store {
+            self.candidates().all()
+        } else {
+            Default::default()
+        };
+        let others = others.into_iter().filter_map(|source| match source {
             Source::Node(node) => Some(format!(
                 "node {} has it, but does not answer",
                 state.node_name(node)

@@ -252,10 +252,15 @@ impl Storage {
         early: Option<Arc<Usable>>,
     ) -> Result<(), StorageError> {
         let all = files.into_iter().map(|(file, expected)| {
+            let group = if file.is_starter_base() {
+                None
+            } else {
+                reserved.group()
+            };
             let wanted = Wanted {
                 file,
                 expected,
-                readers: Readers::Lineage(reserved.group().filter(|_| !file.is_starter_base())),
+                readers: Readers::Lineage(group),
                 sources,
                 // The VM cannot start without the stream.
                 urgent: early.is_some() && matches!(file, FileName::Stream(_)),
@@ -284,10 +289,13 @@ impl Storage {
             .snapshots
             .get(&id)
             .and_then(|found| found.content.clone());
-        let Some(content) = content.filter(|_| !self.transfers.snapshots().contains_key(&id))
-        else {
+        let Some(content) = content else {
             return;
         };
+        if self.transfers.snapshots().contains_key(&id) {
+            return;
+        }
+
         // Register the snapshot at once, so that no second download starts.
         let mut files = FileSet::default();
         files.add_content(&content);

@@ -87,9 +87,10 @@ pub async fn attach(
         Ok(_) => tell(&state, vm, &handle, false).await,
         Err(error) => Err(error.into()),
     };
-    *notified = handle
-        .process()
-        .filter(|_| matches!(result, Ok(()) | Err(DeviceError::Guest(_))));
+    *notified = match result {
+        Ok(()) | Err(DeviceError::Guest(_)) => handle.process(),
+        Err(_) => None,
+    };
 
     let warning = result
         .err()

@@ -159,6 +159,10 @@ impl Catalog {
         write_whole(&self.path_of(&record), &serde_json::to_vec_pretty(&record)?)?;
         self.insert(record, SystemTime::now());
 
+        if self.entries.len() <= MAX_STARTERS {
+            return Ok(());
+        }
+
         let surplus = self
             .entries
             .iter()
@@ -168,7 +172,6 @@ impl Catalog {
                     Reverse(entry.last_used),
                 )
             })
-            .filter(|_| self.entries.len() > MAX_STARTERS)
             .map(|entry| entry.key().to_owned());
         self.remove_if(|entry| Some(entry.key()) == surplus.as_deref())
     }

@@ -107,8 +107,10 @@ impl Starters {
         launch: &Launch,
         timeout: Duration,
     ) -> Choice {
-        let profile = Profile::of(state, vm, launch, &self.context.host.fitness.now());
-        let Some(profile) = profile.filter(|_| self.is_enabled) else {
+        if !self.is_enabled {
+            return Choice::Boot;
+        }
+        let Some(profile) = Profile::of(state, vm, launch, &self.context.host.fitness.now()) else {
             return Choice::Boot;
         };
 

@@ -106,8 +106,10 @@ impl VmTask {
             }
 
             // Time in which the guest waits for disk space does not count as boot time.
-            let boot = self.boot.as_ref().filter(|_| self.check_disk_at.is_none());
-            let boot_deadline = boot.map(|boot| boot.deadline);
+            let boot_deadline = match &self.boot {
+                Some(boot) if self.check_disk_at.is_none() => Some(boot.deadline),
+                _ => None,
+            };
 
             let mut next = Next::Stay;
             tokio::select! {

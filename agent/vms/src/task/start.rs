@@ -125,7 +125,9 @@ impl VmTask {
     ) -> Result<Booting, CannotRun> {
         equipment.storage.fetch_image_disk(equipment.image).await?;
 
-        if let Some(starter) = equipment.starter.as_ref().filter(|_| attempt == 1) {
+        if attempt == 1
+            && let Some(starter) = equipment.starter.as_ref()
+        {
             match self
                 .load_starter(starter, launch, &equipment.layer_disk)
                 .await

@@ -69,9 +69,10 @@ pub(super) fn of_session(
     now: Millis,
 ) -> Option<VolumeAccess> {
     let vm = state.vms.get(&session.vm.parse().ok()?)?;
-    state
-        .volume_access(vm, volume)
-        .filter(|_| !has_ended(vm, session.number, now))
+    if has_ended(vm, session.number, now) {
+        return None;
+    }
+    state.volume_access(vm, volume)
 }
 
 /// True if the guest of this incarnation never continues. A suspended guest does, and one on a silent node may.

@@ -194,7 +194,9 @@ pub fn set_attributes(
         Some(mtime) => mtime == Time::NOW,
         None => request.size.is_some(),
     };
-    inode.date(now.filter(|_| is_read_now), now.filter(|_| is_modified_now));
+    let read_at = if is_read_now { now } else { None };
+    let modified_at = if is_modified_now { now } else { None };
+    inode.date(read_at, modified_at);
     Ok(())
 }
 

@@ -82,7 +82,7 @@ pub enum Urgency {
 pub fn reclaim(tree: &Tree, in_use: InUse<'_>, urgency: Urgency) -> io::Result<()> {
     let mut orphans = unused(tree, in_use)?;
     let waits = tree.roots.is_shared || urgency == Urgency::Soon;
-    if let Some(newest) = orphans.first().filter(|_| waits) {
+    if waits && let Some(newest) = orphans.first() {
         thread::sleep(PUBLISHED_AFTER.saturating_sub(newest.age));
         let in_use = in_use()?;
         orphans.retain(|orphan| !in_use.contains(&orphan.id));

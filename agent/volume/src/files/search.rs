@@ -105,12 +105,15 @@ impl Visitor for Search<'_> {
     }
 
     fn enter(&mut self, parent: &File, name: Name<'_>) -> io::Result<bool> {
-        let folder = self
-            .visit(parent, name)?
-            .filter(|_| self.trail.len() < MAX_DEPTH);
-        self.trail
-            .extend(folder.map(|id| (id, name.bytes().to_vec())));
-        Ok(folder.is_some())
+        let Some(id) = self.visit(parent, name)? else {
+            return Ok(false);
+        };
+        if self.trail.len() >= MAX_DEPTH {
+            return Ok(false);
+        }
+
+        self.trail.push((id, name.bytes().to_vec()));
+        Ok(true)
     }
 
     fn leave(&mut self, _parent: Option<&File>, _name: Name<'_>) -> io::Result<()> {

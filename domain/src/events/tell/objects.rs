@@ -160,9 +160,11 @@ impl EventWriter<'_> {
             (None, None) => {}
         }
 
-        for node in now.nodes.difference(&then.nodes).filter(|_| !is_new) {
-            let node = self.node_name(*node);
-            self.snapshot_event_on(EventKind::SnapshotHeld, now, String::new(), node);
+        if !is_new {
+            for node in now.nodes.difference(&then.nodes) {
+                let node = self.node_name(*node);
+                self.snapshot_event_on(EventKind::SnapshotHeld, now, String::new(), node);
+            }
         }
         for node in then.nodes.difference(&now.nodes) {
             let kind = if self.can_evict(*node) && now.lost.is_empty() {

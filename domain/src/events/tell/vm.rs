@@ -162,10 +162,10 @@ impl EventWriter<'_> {
             Phase::Suspended => EventKind::VmSuspended,
             Phase::Restarting => EventKind::VmRestarting,
         };
-        let ended = vm
-            .ending
-            .as_ref()
-            .filter(|_| !matches!(vm.phase, Phase::Running | Phase::Pending));
+        let ended = match vm.phase {
+            Phase::Running | Phase::Pending => None,
+            _ => vm.ending.as_ref(),
+        };
         let why = match (vm.reason.as_str(), ended) {
             ("", Some(ending)) => ending.detail.clone(),
             (reason, _) => reason.to_owned(),

@@ -61,7 +61,7 @@ pub fn run() -> ExitCode {
     }
     let begun = Instant::now();
     // In a starter, the agent completes the boot.
-    let rc = Some(system.rc).filter(|_| !agent::starter::is_waiting());
+    let rc = (!agent::starter::is_waiting()).then_some(system.rc);
     let mut plan = Plan::new(rc.and_then(start::script), agent::is_wanted());
     if system.is_container {
         plan.omit_shell();

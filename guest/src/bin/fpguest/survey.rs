@@ -227,8 +227,8 @@ fn text(content: Box<dyn Read>) -> io::Result<String> {
     let mut bytes = vec![b'='];
     let is_text = content.take(MAX_TEXT + 1).read_to_end(&mut bytes)? as u64 <= MAX_TEXT
         && !bytes.contains(&0);
-    Ok(String::from_utf8(bytes)
-        .ok()
-        .filter(|_| is_text)
-        .unwrap_or_default())
+    if !is_text {
+        return Ok(String::new());
+    }
+    Ok(String::from_utf8(bytes).unwrap_or_default())
 }

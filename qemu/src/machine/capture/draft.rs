@@ -217,10 +217,11 @@ impl Draft {
 
     /// Writes those of `runs` again that are in the new file. The others become pending.
     fn rewrite(&mut self, runs: &[Range<u32>], from: PageReader<'_>) -> io::Result<u64> {
-        let own = self
-            .map
-            .position(&self.target.name)
-            .filter(|_| self.has_file());
+        let own = if self.has_file() {
+            self.map.position(&self.target.name)
+        } else {
+            None
+        };
         let mut placed = Vec::new();
         for extent in runs.iter().flat_map(|run| self.map.within(run.clone())) {
             match extent.source {

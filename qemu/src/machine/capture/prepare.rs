@@ -183,7 +183,7 @@ async fn begin_draft(
         has_layers: needs_layers || vm.engine.memory_layers.load(Ordering::Relaxed),
     };
 
-    let early_map = early_map.filter(|_| target.has_layers);
+    let early_map = if target.has_layers { early_map } else { None };
     let (map, plan) = match early_map.or_else(|| vm.record.builds_on()) {
         Some(map) => (map, MemoryPlan::Copy),
         None if vm.record.has_shared_memory => seal::begin(vm, guest, &target.name).await?,

@@ -124,7 +124,11 @@ impl SnapshotWriter {
         let draft = state.prepared.draft;
         let memory = used_bytes(&draft).map_err(write("memory"))?;
         let new_memory = memory.iter().find(|(name, _)| *name == draft.target.name);
-        let new_layer = layer_sizes.first().filter(|_| state.has_new_layer);
+        let new_layer = if state.has_new_layer {
+            layer_sizes.first()
+        } else {
+            None
+        };
         state.prepared.report.new_base = new_memory.is_some();
 
         let captured = Captured {

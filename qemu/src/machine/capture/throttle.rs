@@ -87,11 +87,11 @@ impl Throttle {
         vm: &Instance,
         took: Duration,
     ) -> Result<bool, MachineError> {
+        if took <= LONG_FLUSH || self.is_disk_limited {
+            return Ok(false);
+        }
         // Without known limits, they could not be restored.
-        let Some(usual) = vm
-            .disk_rates
-            .filter(|_| took > LONG_FLUSH && !self.is_disk_limited)
-        else {
+        let Some(usual) = vm.disk_rates else {
             return Ok(false);
         };
         if (1..=DISK_RATE).contains(&usual.bytes) {

@@ -129,15 +129,13 @@ impl Catalog {
         bucket_contents::read_backup(&self.objects, id)
             .await
             .map_err(|error| {
-                let earlier = self
-                    .backups
-                    .range(..id)
-                    .next_back()
-                    .filter(|_| error.is_damage());
-                let hint = earlier.map(|(earlier, _)| {
-                    format!("restore the one before it with --backup {earlier}")
-                });
-                Failure::refused(error, &hint.unwrap_or_default())
+                let hint = match self.backups.range(..id).next_back() {
+                    Some((earlier, _)) if error.is_damage() => {
+                        format!("restore the one before it with --backup {earlier}")
+                    }
+                    _ => String::new(),
+                };
+                Failure::refused(error, &hint)
             })
     }
 }

@@ -190,7 +190,7 @@ impl Merger {
     fn new(host: &Host, begun: Instant) -> Self {
         let density = &host.density;
         let is_enabled = density.setting != MergeMemory::Off && density.can_merge.is_ok();
-        let ksm = Ksm::of_host().filter(|_| is_enabled);
+        let ksm = if is_enabled { Ksm::of_host() } else { None };
         let host_boot = host.engine.host_boot.clone();
         Self {
             driver: ksm.map(|ksm| Driver::new(ksm, ksm::LOCK_FILE.into(), host_boot)),

@@ -55,9 +55,9 @@ pub fn list(buses: &Path) -> io::Result<Vec<HostDevice>> {
 fn read(folder: &Path) -> Option<HostDevice> {
     let folder = fs::canonicalize(folder).ok()?;
     let mediated_type = link_name(&folder, "mdev_type");
-    let (function, parent) = match folder.parent().filter(|_| !mediated_type.is_empty()) {
-        Some(parent) => (parent, file_name(parent)),
-        None => (&*folder, link_name(&folder, "physfn")),
+    let (function, parent) = match folder.parent() {
+        Some(parent) if !mediated_type.is_empty() => (parent, file_name(parent)),
+        _ => (&*folder, link_name(&folder, "physfn")),
     };
 
     // The parent of a mediated device need not be a PCI device. Its numbers are then 0.

@@ -274,16 +274,12 @@ fn users_of(state: &State, file: BucketFile) -> String {
             .as_ref()
             .is_some_and(|content| content.bucket_files().any(|own| own == file))
         {
-            users.push(
-                match state
-                    .vms
-                    .get(&snapshot.vm.vm)
-                    .filter(|_| !snapshot.is_named())
-                {
-                    Some(vm) => format!("a saved state of VM {}", vm.name_for(&by)),
-                    None => format!("snapshot {}", snapshot.name_for(&by)),
-                },
-            );
+            users.push(match state.vms.get(&snapshot.vm.vm) {
+                Some(vm) if !snapshot.is_named() => {
+                    format!("a saved state of VM {}", vm.name_for(&by))
+                }
+                _ => format!("snapshot {}", snapshot.name_for(&by)),
+            });
         }
     }
 

@@ -58,10 +58,8 @@ impl Backlog {
             let object = Holding::Snapshot(id);
 
             // The nodes with a VM's previous suspension keep its files for the next one.
-            if let Some(deleted) = before
-                .snapshots
-                .get(&id)
-                .filter(|_| !state.snapshots.contains_key(&id))
+            if !state.snapshots.contains_key(&id)
+                && let Some(deleted) = before.snapshots.get(&id)
                 && let Some(VmSource::Snapshot(next)) =
                     state.vms.get(&deleted.vm.vm).map(|vm| vm.source)
             {

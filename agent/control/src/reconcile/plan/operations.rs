@@ -103,12 +103,12 @@ fn plan_open(
     if operation.node != node {
         // The operation's own node decides whether to give it up. This node only creates its share of the children,
         // and reports on them.
-        return start.filter(|_| has_part);
+        return if has_part { start } else { None };
     }
     if operation.is_tentative() {
         // This state may be outdated, and the resume another node's. The operation itself gives up in a safe way.
         if !(running && operation.cancel_requested) {
-            return start.filter(|_| observed.caught_up);
+            return if observed.caught_up { start } else { None };
         }
     } else if may_have_resumed(state, operation, observed) {
         return None;

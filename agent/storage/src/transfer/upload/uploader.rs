@@ -378,9 +378,13 @@ impl<'a> Uploader<'a> {
             .pending
             .get(&object)
             .is_some_and(|pending| pending.retry.is_due());
-        let Some(bucket) = state.bucket.as_ref().filter(|_| is_due) else {
+        if !is_due {
+            return;
+        }
+        let Some(bucket) = &state.bucket else {
             return;
         };
+
         let mut files = missing_files(state, object).unwrap_or_default();
         files.extend(self.working_set(state, object));
         files.retain(|file| {

@@ -92,15 +92,12 @@ fn root(disk_bytes: u64) -> io::Result<()> {
         return Err(unsupported("it is on LVM or an encrypted volume"));
     }
 
-    match device
-        .parent()
-        .filter(|_| device.join("partition").exists())
-    {
-        Some(disk) => {
+    match device.parent() {
+        Some(disk) if device.join("partition").exists() => {
             wait_for_size(disk, disk_bytes)?;
             partition::grow(disk, &device)?;
         }
-        None => wait_for_size(&device, disk_bytes)?,
+        _ => wait_for_size(&device, disk_bytes)?,
     }
 
     let blocks = number(&device, "size")? * SECTOR / mounted.f_bsize.max(SECTOR);

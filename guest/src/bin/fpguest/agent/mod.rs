@@ -307,8 +307,10 @@ fn apply_identity(agent: &Agent, hello: &Hello, identity: &Arc<Identity>, is_fir
     let trusted = trust::install(&agent.root, &identity.egress_authority);
     failed.extend(Failed::of("egress-authority", trusted));
     failed.extend(agent.volumes.apply(identity));
-    failed.extend(me.failed_growth.take().filter(|_| is_first));
-    failed.extend(me.failed_size.take().filter(|_| is_first));
+    let of_size = [me.failed_growth.take(), me.failed_size.take()];
+    if is_first {
+        failed.extend(of_size.into_iter().flatten());
+    }
     me.identity_applied = Some((identity.incarnation.clone(), failed));
     me.settled = false;
 

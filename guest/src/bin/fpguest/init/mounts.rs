@@ -56,7 +56,7 @@ const OF_CONTAINERS: [Mount; 2] = [
 
 /// Mounts the missing file systems, and one in memory at `run`.
 pub fn all(run: &'static str, is_container: bool) {
-    let more = OF_CONTAINERS.into_iter().filter(|_| is_container);
+    let more = is_container.then_some(OF_CONTAINERS).into_iter().flatten();
     let run = of(
         run,
         "tmpfs",

@@ -84,7 +84,11 @@ impl Plan {
         let mut pause: Option<Duration> = None;
         // The agent does not depend on the start script. The script, however, waits for the agent.
         let agent = self.agent.iter().map(|agent| (Service::Agent, agent));
-        let shell = self.shell.as_ref().filter(|_| self.rc.is_none());
+        let shell = if self.rc.is_none() {
+            self.shell.as_ref()
+        } else {
+            None
+        };
         let shell = shell.map(|shell| (Service::Shell, shell));
         for (service, respawn) in agent.chain(shell) {
             match respawn.due(now) {

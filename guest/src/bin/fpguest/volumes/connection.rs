@@ -181,7 +181,10 @@ impl<T> Connection<T> {
     /// Returns the newest request, if it is buffered and no server has seen it.
     pub fn last_buffered(&mut self) -> Option<&mut Request> {
         // Repeated requests are urgent.
-        let call = self.unsent.back_mut().filter(|_| !self.is_urgent)?;
+        if self.is_urgent {
+            return None;
+        }
+        let call = self.unsent.back_mut()?;
         Some(&mut call.request)
     }
 

@@ -173,11 +173,11 @@ impl Arguments<'_> {
     }
 
     pub fn data(&self) -> Bytes {
-        match self.buffer.filter(|_| self.rest.len() >= MIN_SHARED_BYTES) {
-            Some(buffer) => {
+        match self.buffer {
+            Some(buffer) if self.rest.len() >= MIN_SHARED_BYTES => {
                 Bytes::from_owner(SharedBuffer(Arc::clone(buffer))).slice_ref(self.rest)
             }
-            None => Bytes::copy_from_slice(self.rest),
+            _ => Bytes::copy_from_slice(self.rest),
         }
     }
 }

@@ -108,9 +108,10 @@ fn describe(
     }
     for setting in &request.env {
         let mut parts = setting.splitn(2, |byte| *byte == b'=');
-        let key = parts.next().unwrap_or_default();
-        let value = parts.next().filter(|_| !key.is_empty());
-        variables.insert(key, value.ok_or(StartError::Environment)?);
+        match (parts.next(), parts.next()) {
+            (Some(key), Some(value)) if !key.is_empty() => variables.insert(key, value),
+            _ => return Err(StartError::Environment),
+        };
     }
 
     let search_path = variables.get(&b"PATH"[..]).copied().unwrap_or_default();

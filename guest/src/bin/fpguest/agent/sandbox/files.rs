@@ -63,7 +63,9 @@ async fn send(
     let found = file.metadata().await.map_err(at(path))?;
     let mut length = u64::MAX;
     // Files in /proc and /sys occupy no blocks, and their sizes say nothing.
-    if let Some(range) = range.filter(|_| found.blocks() > 0) {
+    if found.blocks() > 0
+        && let Some(range) = range
+    {
         let part = range.of(found.len());
         talk.tell(&json!(part)).await?;
         file.seek(SeekFrom::Start(part.offset))

@@ -54,7 +54,9 @@ impl Follower {
     }
 
     fn end(&self, last: Option<Frame>) {
-        if let Some(last) = last.filter(|_| !self.room.is_closed()) {
+        if !self.room.is_closed()
+            && let Some(last) = last
+        {
             let _has_left = self.frames.send(last);
         }
         self.room.close();

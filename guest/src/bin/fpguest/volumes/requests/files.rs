@@ -26,7 +26,7 @@ pub fn open(volume: &mut Volume, caller: Caller, args: OpenIn) {
         move |volume, reply, _| {
             let must_retry =
                 volume.must_retry(caller, reply.is_moved || reply.errno == libc::ESTALE);
-            let Some(attributes) = reply.attributes.filter(|_| !must_retry) else {
+            let (Some(attributes), false) = (reply.attributes, must_retry) else {
                 count_close(volume, file);
                 return volume.device.finish(
                     caller,

@@ -33,7 +33,8 @@ pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
     }
 
     // Only the server knows the end of the file.
-    let offset = Some(args.offset).filter(|_| args.flags as i32 & libc::O_APPEND == 0);
+    let is_append = args.flags as i32 & libc::O_APPEND != 0;
+    let offset = (!is_append).then_some(args.offset);
     let write = request(file, Operation::Write(Write { offset }));
     let end = args.offset + u64::from(args.size);
     if volume
