@@ -160,7 +160,7 @@ problems! {
     72: ReservedLayerPath { path: String, reserved: String } =>
         "cannot be at {path}: the guest's agent needs {reserved}";
     73: LayerWithoutDisk => "needs a VM with a disk";
-    74: NoLayerAtPath { path: String } => "there is none at {path}";
+    74: NothingAtPath { path: String } => "there is none at {path}";
     75: NestedLayerPaths { path: String, other: String } => "{path} and {other} must not lie inside each other";
     76: TooManyLayerPaths { max: usize } => "a VM can have layers at {max} paths";
     77: LayerWithoutAgent => "the guest agent mounts layers, and this guest has none: use an image with `fpguest`";

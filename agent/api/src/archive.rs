@@ -167,7 +167,7 @@ impl ArchiveApi {
         let _cancels = caller_left.clone().drop_guard();
 
         let transfer = async move {
-            let folder = builds.workers.store.new_work_folder()?;
+            let folder = builds.workers.files.new_work_folder()?;
             let path = folder.path().join("log");
             let result = builds
                 .workers

@@ -4,8 +4,9 @@ use std::{collections::BTreeSet, future::ready, io, path::PathBuf, sync::Arc, ti
 
 use common::{blocking::blocking, cluster::peers::PeerClient, tasks::TaskTracker};
 use control::builds::{
-    Builds, build_message, log,
-    store::{BuildStore, MAX_ARCHIVES},
+    Builds, build_message,
+    files::{BuildFiles, MAX_ARCHIVES},
+    log,
 };
 use domain::{Actor, AdvanceBuild, Build, BuildState, names};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
@@ -78,7 +79,7 @@ impl BuildNode {
     }
 
     fn archive(&self, build: &Build, name: &str) -> Result<PathBuf, ApiError> {
-        let path = self.builds.workers.store.archive(&build.owner, name);
+        let path = self.builds.workers.files.archive(&build.owner, name);
         path.ok_or_else(|| invalid("archive", "must be 1 to 128 letters and digits"))
     }
 
@@ -105,7 +106,7 @@ impl BuildNode {
 
         self.store(&build.owner, parts, path.clone()).await?;
         Ok(Response::new(UploadArchiveResponse {
-            present: BuildStore::touch(&path),
+            present: BuildFiles::touch(&path),
         }))
     }
 
@@ -115,8 +116,8 @@ impl BuildNode {
         mut parts: impl Stream<Item = UploadArchiveRequest> + Unpin,
         path: PathBuf,
     ) -> Result<(), ApiError> {
-        let store = &self.builds.workers.store;
-        let (file, temporary) = store
+        let files = &self.builds.workers.files;
+        let (file, temporary) = files
             .begin_upload(owner)
             .map_err(store_failed)?
             .into_parts();
@@ -130,7 +131,7 @@ impl BuildNode {
             unchecked += part.chunk.len();
             if unchecked > CHECKED_EVERY || part.complete {
                 unchecked = 0;
-                if store.archive_bytes(owner) > MAX_ARCHIVES {
+                if files.archive_bytes(owner) > MAX_ARCHIVES {
                     let limit = units::show_size(MAX_ARCHIVES);
                     return Err(invalid(
                         "archive",
@@ -203,7 +204,7 @@ impl BuildNode {
         for step in &recipe.steps {
             if let Some(Action::Copy(copy)) = &step.action {
                 let path = self.archive(build, &copy.archive)?;
-                if !BuildStore::touch(&path) {
+                if !BuildFiles::touch(&path) {
                     return Err(invalid(
                         "steps",
                         &format!(
@@ -234,7 +235,7 @@ impl BuildNode {
             } else {
                 MAX_LINES
             };
-            let path = self.builds.workers.store.log(build.id);
+            let path = self.builds.workers.files.log(build.id);
             blocking(move || log::read(&path?, request.offset, limit as usize))
                 .await
                 .map_err(|error| error.to_string())

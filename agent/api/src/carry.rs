@@ -79,7 +79,8 @@ pub(super) async fn carry<Q: Send + 'static, A: Send + 'static>(
         }
     }));
     let outputs = outputs.map(move |output| {
-        let _as_long_as_this = &carrying;
+        // The stream owns this closure, and so keeps `carrying` alive.
+        let _guard = &carrying;
         output.map_err(|status| cut(status, &node))
     });
     Ok(outputs.boxed())
@@ -144,7 +145,8 @@ pub(super) fn while_seen<T: Send + 'static>(
     }));
 
     let answers = ReceiverStream::new(receiver).inspect(move |_| {
-        let _as_long_as_this = &passing;
+        // The stream owns this closure, and so keeps `passing` alive.
+        let _guard = &passing;
     });
     answers.boxed()
 }

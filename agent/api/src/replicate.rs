@@ -189,7 +189,7 @@ impl Replicator {
 
     async fn fetch_all(&self, objects: &[Holding]) -> Result<(), StorageError> {
         self.storage
-            .store
+            .snapshots
             .wait_for_io_turn(&mut Shift::begin())
             .await;
         for object in objects {

@@ -75,7 +75,7 @@ impl Resizes {
         };
         if command.size.or(size) != size {
             return Err(ApiError::WorkFailed(format!(
-                "VM {:?} has another size again: its guest or another request undid this one",
+                "the new size of VM {:?} was undone, by its guest or by another request",
                 vm.name
             ))
             .into());

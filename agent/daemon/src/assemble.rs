@@ -19,7 +19,7 @@ use common::{
     turns::Turns,
 };
 use control::{
-    builds::{Builds, store::BuildStore, workers::Workers},
+    builds::{Builds, files::BuildFiles, workers::Workers},
     node::{Node, Settings},
     operations::{Operations, Services},
     space::{Space, use_times::UseTimes},
@@ -30,7 +30,7 @@ use helpers::{
     volume_server,
 };
 use os::{memory_limit::MemoryLimits, sizing::Sizing};
-use storage::{Storage, lineages, snapshots::Store, transfer::Transfers};
+use storage::{Storage, lineages, snapshots::LocalSnapshots, transfer::Transfers};
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, watch},
@@ -96,7 +96,7 @@ pub(super) async fn assemble(
     let cancel = CancellationToken::new();
     let (cluster, tls) = open_cluster(options, data, local, threads, &cancel).await?;
     let audit = Audit::open(data.root()).context("cannot open the audit log")?;
-    let store = Store::open(&setup.engine.layout, &setup.engine.host_boot)
+    let snapshots = LocalSnapshots::open(&setup.engine.layout, &setup.engine.host_boot)
         .context("cannot inspect the files of snapshots")?;
     let host = open_host(options, setup, &cluster.identity.name).await?;
     let tasks = TaskTracker::new();
@@ -113,7 +113,7 @@ pub(super) async fn assemble(
     };
 
     let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
-    let services = base.services(store, guest_requests);
+    let services = base.services(snapshots, guest_requests);
     let (egress, egress_driver) = base.egress(&services.vms, egress_settings);
     let builds = base.builds(data, own_calls)?;
     let starters = Arc::new(base.starters(&services)?);
@@ -282,13 +282,17 @@ struct Base<'a> {
 }
 
 impl Base<'_> {
-    fn services(&self, store: Store, requests: mpsc::Sender<guest::GuestRequest>) -> Services {
+    fn services(
+        &self,
+        snapshots: LocalSnapshots,
+        requests: mpsc::Sender<guest::GuestRequest>,
+    ) -> Services {
         let options = self.options;
         let vms = Arc::new(self.vms(requests));
-        let storage = Arc::new(self.storage(store, &vms));
+        let storage = Arc::new(self.storage(snapshots, &vms));
         let launcher = Launcher::new(&self.cluster, &storage, &vms);
         let pool = Pool::new(pool::Bounds {
-            unasked: options.ready_forks,
+            automatic: options.ready_forks,
             spare_zygote: options.waiting_processes > 0,
             reserve: options.reserve_memory.saturating_mul(2),
         });
@@ -325,7 +329,7 @@ impl Base<'_> {
         )
     }
 
-    fn storage(&self, store: Store, vms: &Arc<Vms>) -> Storage {
+    fn storage(&self, snapshots: LocalSnapshots, vms: &Arc<Vms>) -> Storage {
         let arriving = Arriving::new(
             self.host.engine.clone(),
             self.cancel.clone(),
@@ -335,7 +339,10 @@ impl Base<'_> {
             self.cluster.clone(),
             self.host.clone(),
             Arc::clone(vms) as _,
-            (store, Transfers::new(self.options.transfer_rate, arriving)),
+            (
+                snapshots,
+                Transfers::new(self.options.transfer_rate, arriving),
+            ),
             self.wake.clone(),
             (self.cancel.clone(), self.tasks.clone()),
         )
@@ -386,7 +393,7 @@ impl Base<'_> {
     fn builds(&self, data: &DataDir, own_calls: Within) -> anyhow::Result<Builds> {
         let options = self.options;
         let workers = Workers {
-            store: BuildStore::open(data.root()).context("cannot inspect the files of builds")?,
+            files: BuildFiles::open(data.root()).context("cannot inspect the files of builds")?,
             cluster: self.cluster.clone(),
             host: self.host.clone(),
             calls: own_calls,

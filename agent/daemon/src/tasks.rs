@@ -27,7 +27,7 @@ use vms::{
     guest,
     pager::Pager,
     pool::Refill,
-    volumes::{Drain, Keeper},
+    volumes::{Drain, VolumeReconciler},
 };
 
 use super::{introduce::introduce, spare};
@@ -121,7 +121,7 @@ pub(super) fn work(
         run_uploads(Arc::clone(&node.storage)).boxed(),
         async move { match cluster.queue.serve().await {} }.boxed(),
         sleep::run(Arc::clone(node)).boxed(),
-        Keeper::new(&node.volumes).run().boxed(),
+        VolumeReconciler::new(&node.volumes).run().boxed(),
         drain_volumes(node),
         control::leader::bucket::run(Arc::clone(node)).boxed(),
         devices::report(Arc::clone(&node.cluster), root).boxed(),
@@ -167,12 +167,12 @@ async fn sweep_uploads(node: Arc<Node>) {
     loop {
         tokio::time::sleep(Duration::from_secs(600)).await;
 
-        let store = node.builds.workers.store.clone();
+        let files = node.builds.workers.files.clone();
         let state = node.cluster.state();
         let layout = node.vms.engine().layout.clone();
         if node.cluster.has_caught_up()
             && let Err(error) =
-                blocking(move || store.sweep(&state).and(staging::sweep(&layout))).await
+                blocking(move || files.sweep(&state).and(staging::sweep(&layout))).await
         {
             tracing::warn!(%error, "cannot delete old files of builds and imports");
         }

@@ -52,14 +52,14 @@ pub fn key_in(headers: &HeaderMap) -> Option<&str> {
 
 /// A request whose credentials are not checked yet.
 #[derive(Clone, Copy)]
-pub struct Visit<'a> {
+pub struct Unauthenticated<'a> {
     pub admission: &'a Admission,
     pub from: SocketAddr,
     /// Whether the key of a sign-in link counts.
     pub accepts_link: bool,
 }
 
-impl Visit<'_> {
+impl Unauthenticated<'_> {
     /// Admits a request to an API by its key.
     pub async fn to_api(self, headers: &HeaderMap) -> Result<Caller, Status> {
         let missing = "send an API key from `fpagent key create` as `Authorization: Bearer KEY` or `X-API-Key: KEY`";

@@ -8,7 +8,7 @@ use prost_reflect::{DescriptorError, DescriptorPool};
 use tokio::time::sleep;
 
 use crate::{
-    admission::{Admission, Visit},
+    admission::{Admission, Unauthenticated},
     agent::Agent,
     answer::{self, Answer},
     body::{Request, is_cross_origin},
@@ -64,7 +64,7 @@ impl Gateway {
             );
         }
 
-        let visit = Visit {
+        let unauthenticated = Unauthenticated {
             admission: &self.admission,
             from,
             accepts_link: false,
@@ -72,10 +72,10 @@ impl Gateway {
         // The host name comes first: on a guest's address, every path belongs to the guest.
         match Address::of(&request, &self.domain) {
             Some(address) if address.port == e2b::GUEST_PORT => {
-                e2b::in_guest(visit, Some(&address.vm), request).await
+                e2b::in_guest(unauthenticated, Some(&address.vm), request).await
             }
-            Some(address) => self.ports.answer(visit, &address, request).await,
-            None if path == "/files" => e2b::in_guest(visit, None, request).await,
+            Some(address) => self.ports.answer(unauthenticated, &address, request).await,
+            None if path == "/files" => e2b::in_guest(unauthenticated, None, request).await,
             None if path == "/health" => self.health(),
             None if path == "/openapi.json" => {
                 answer::whole(StatusCode::OK, answer::JSON, self.openapi.clone())
@@ -86,12 +86,12 @@ impl Gateway {
                 "web pages cannot call this API, except the console",
             ),
             None if path.starts_with("/forkypig.") => {
-                connect::answer(visit, &self.api, request).await
+                connect::answer(unauthenticated, &self.api, request).await
             }
             None if path.starts_with(e2b::volume_content::PREFIX) => {
-                e2b::volume_content::answer(visit, request).await
+                e2b::volume_content::answer(unauthenticated, request).await
             }
-            None => e2b::manage(visit, &self.domain, self.has_tls, request).await,
+            None => e2b::manage(unauthenticated, &self.domain, self.has_tls, request).await,
         }
     }
 

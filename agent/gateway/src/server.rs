@@ -165,7 +165,8 @@ impl Client {
                 let answer = Box::pin(gateway.answer(from, request)).await;
                 Ok::<_, Infallible>(answer.map(|body| {
                     body.map_err(move |error| {
-                        let _as_long_as_the_body = &open;
+                        // The stream owns this closure, and so keeps `open` alive.
+                        let _guard = &open;
                         error
                     })
                 }))

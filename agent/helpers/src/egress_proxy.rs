@@ -74,7 +74,7 @@ impl ProxyLink {
         }
     }
 
-    /// Returns when the proxy has ended. It never speaks unasked.
+    /// Returns when the proxy has ended. It sends nothing but answers.
     pub async fn ended(&mut self) {
         let _ended = self.stream.fill_buf().await;
     }

@@ -10,7 +10,7 @@ use std::{
 use os::PAGE;
 use qemu::layout::Layout;
 
-use super::{hash::Sha256, pins::BlobPin, seal};
+use super::{hash::Sha256, pins::BlobPin, stamp};
 
 /// A kernel is an x86 boot image (Documentation/arch/x86/boot.rst: "HdrS" at 0x202) or an ELF file.
 const BZIMAGE_MAGIC: (u64, &[u8]) = (0x202, b"HdrS");
@@ -210,8 +210,8 @@ impl Incoming {
 
         // An intact copy stays, so that old and new VMs share its pages in the host's cache.
         let target = layout.image(&hex(&taken.sha256));
-        if !(seal::is_sealed(&target) && seal::verify(&target, &taken.sha256).unwrap_or(false)) {
-            seal::seal(&self.file)?;
+        if !(stamp::is_stamped(&target) && stamp::verify(&target, &taken.sha256).unwrap_or(false)) {
+            stamp::stamp(&self.file)?;
             layout.share_image(&self.path)?;
             self.file.sync_all()?;
             fs::rename(&self.path, target)?;

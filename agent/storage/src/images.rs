@@ -7,7 +7,7 @@ use domain::{Blob, DiskBlob, Image, ImageId, ReportImage};
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::{Storage, blobs::hex, errors::StorageError, seal, transfer::Usable};
+use super::{Storage, blobs::hex, errors::StorageError, stamp, transfer::Usable};
 
 /// Pause before an image that could not be fetched is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ impl Storage {
     pub fn is_ready(&self, image: &Image, blob: &Blob) -> bool {
         let path = self.layout.image(&hex(&blob.sha256));
         if image.is_layered() {
-            seal::is_sealed(&path)
+            stamp::is_stamped(&path)
         } else {
             path.symlink_metadata().is_ok_and(|file| file.is_file())
         }

@@ -11,8 +11,8 @@ pub mod lineages;
 pub mod names;
 mod pieces;
 pub mod pins;
-mod seal;
 pub mod snapshots;
+mod stamp;
 mod sums;
 pub mod transfer;
 
@@ -35,7 +35,7 @@ use self::{
     damaged::DamagedFiles,
     lineages::FileUsers,
     pins::{BlobPin, Pins},
-    snapshots::Store,
+    snapshots::LocalSnapshots,
     sums::KnownSums,
     transfer::Transfers,
 };
@@ -49,7 +49,7 @@ pub struct Storage {
     /// The VMs that use the files.
     users: Arc<dyn FileUsers>,
     /// The condition of the snapshots' files.
-    pub store: Store,
+    pub snapshots: LocalSnapshots,
     /// File transfers from and to other nodes.
     pub transfers: Transfers,
     known_sums: KnownSums,
@@ -76,7 +76,7 @@ impl Storage {
         cluster: Arc<Cluster>,
         host: Arc<Host>,
         users: Arc<dyn FileUsers>,
-        (store, transfers): (Store, Transfers),
+        (snapshots, transfers): (LocalSnapshots, Transfers),
         wake: Arc<Notify>,
         (cancel, tasks): (CancellationToken, TaskTracker),
     ) -> Self {
@@ -85,7 +85,7 @@ impl Storage {
             layout: host.engine.layout.clone(),
             host,
             users,
-            store,
+            snapshots,
             transfers,
             known_sums: KnownSums::default(),
             saving_bases: Mutex::default(),

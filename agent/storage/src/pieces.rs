@@ -91,10 +91,10 @@ impl Storage {
         let mut work = blocking(begin).await?;
         let mut shift = Shift::begin();
         loop {
-            self.store.wait_for_io_turn(&mut shift).await;
+            self.snapshots.wait_for_io_turn(&mut shift).await;
 
             // The agent has priority over guests. On a small host, it would take most processor time from new forks.
-            let yields_to_forks = self.store.yields_to_forks();
+            let yields_to_forks = self.snapshots.yields_to_forks();
             let (result, rest);
             (work, result, rest) = blocking(move || {
                 let begun = thread_time();

@@ -40,7 +40,7 @@ pub struct VmHandle {
 #[derive(Debug, Default)]
 pub(super) struct Attached {
     /// Locked by the one task that does this in the background.
-    pub tending: Arc<Mutex<()>>,
+    pub reconciling: Arc<Mutex<()>>,
     /// The process whose guest knows that its devices are plugged in. Locked while they are attached or detached.
     pub notified: Mutex<Option<ProcessId>>,
     /// Why the devices could not be attached.

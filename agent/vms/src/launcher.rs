@@ -118,7 +118,7 @@ impl Launcher {
         let check = async move {
             let checked = CheckedStream::check(&engine.bases, stream).await;
             checked
-                .inspect_err(|error| storage.store.note_bad_stream(error))
+                .inspect_err(|error| storage.snapshots.note_bad_stream(error))
                 .map_err(Arc::new)
         };
         check.boxed().shared()

@@ -57,7 +57,7 @@ pub(super) fn changed(
         if layers.is_empty() && !was_there && before.problem.is_empty() {
             return Err(invalid(
                 "layer",
-                Problem::NoLayerAtPath { path: path.clone() },
+                Problem::NothingAtPath { path: path.clone() },
             ));
         }
         guest_paths::check_apart("layer", path, mounts.keys())?;

@@ -92,7 +92,7 @@ pub(super) fn move_tags(
     previous.retain(|id| *id != new.id);
     for old in previous.iter().filter_map(|id| state.snapshots.get(id)) {
         new.warm = new.warm.max(old.warm);
-        // A snapshot of a sandbox may contain secrets, so only the results of builds are shared unasked.
+        // A snapshot of a sandbox may contain secrets, so only the results of builds are shared by default.
         if new.template.build.is_some() {
             new.ownership.everyone |= old.ownership.everyone;
             new.ownership

@@ -85,7 +85,7 @@ pub(super) fn choose(
         if mounts.remove(&request.path).is_none() && request.volume.is_empty() {
             return Err(invalid(
                 "volume",
-                Problem::NoLayerAtPath {
+                Problem::NothingAtPath {
                     path: request.path.clone(),
                 },
             ));

@@ -13,7 +13,7 @@ use qemu::{
 use tokio::sync::mpsc;
 
 use crate::support::{
-    Host, Shape,
+    Host, Topology,
     echo::{Gap, Witness},
     q35,
     random::Random,
@@ -52,9 +52,9 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
     let (line, mut connections) = port::line();
     host.port = Some(line);
     let mut random = Random::new(machine.name())?;
-    let shape = Shape { machine, cpus: 1 };
+    let topology = Topology { machine, cpus: 1 };
     let mut parent = host
-        .boot("parent", shape.clone(), "fp.echo fp.pulse")
+        .boot("parent", topology.clone(), "fp.echo fp.pulse")
         .await?;
     let mut at_parent = Witness::start(newest(&mut connections)?, "parent");
     at_parent.answered(Instant::now()).await?;
@@ -78,7 +78,7 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
         layers: captured.layers.clone(),
         hardware: captured.hardware.clone(),
     };
-    let mut child = host.wait("child", &made_of, shape).await?;
+    let mut child = host.wait("child", &made_of, topology).await?;
     let mut at_child = Witness::start(newest(&mut connections)?, "child");
     let stream = host.checked("held", &captured).await?;
     child.load(&stream).await?;

@@ -21,7 +21,7 @@ use qemu::{
 };
 
 use crate::support::{
-    DISK, Host, Shape,
+    DISK, Host, Topology,
     memory::{compare, compare_firmware},
     merge, q35,
     random::Random,
@@ -63,19 +63,23 @@ fn rounds() -> anyhow::Result<u32> {
 }
 
 impl Lineage {
-    async fn new(shape: Shape, flags: &str, tracked: bool) -> anyhow::Result<Self> {
+    async fn new(topology: Topology, flags: &str, tracked: bool) -> anyhow::Result<Self> {
         let mut host = Host::with_tracking(tracked)?;
         host.disk = DISK + RAW_DISK;
-        let what = format!("{} with {} processors", shape.machine.name(), shape.cpus);
+        let what = format!(
+            "{} with {} processors",
+            topology.machine.name(),
+            topology.cpus
+        );
         let random = Random::new(&what)?;
         let vm = host
             .boot(
                 "vm",
-                shape.clone(),
+                topology.clone(),
                 &format!("fp.pulse=all fp.grow=off {flags}"),
             )
             .await?;
-        records::started(&vm, shape.cpus).await?;
+        records::started(&vm, topology.cpus).await?;
         Ok(Self {
             host,
             random,
@@ -194,12 +198,12 @@ async fn exact(parent: &mut Machine, child: &mut Machine) -> anyhow::Result<()> 
 /// Captures a guest [`rounds`] times, and more often if fewer than `bases` of its captures created a new base: on a
 /// slow host the guest writes less between two captures.
 async fn exact_at_random_moments(
-    shape: Shape,
+    topology: Topology,
     flags: &str,
     tracked: bool,
     bases: u32,
 ) -> anyhow::Result<Lineage> {
-    let mut lineage = Lineage::new(shape, flags, tracked).await?;
+    let mut lineage = Lineage::new(topology, flags, tracked).await?;
     let begun = Instant::now();
     let mut rounds = rounds()?;
     let mut round = 0;
@@ -225,8 +229,8 @@ async fn exact_at_random_moments(
     Ok(lineage)
 }
 
-fn shape(machine: MachineType, cpus: u32) -> Shape {
-    Shape { machine, cpus }
+fn topology(machine: MachineType, cpus: u32) -> Topology {
+    Topology { machine, cpus }
 }
 
 /// The guest writes so little that many captures need no layer.
@@ -236,31 +240,31 @@ const WILD: &str = "fp.churn=48";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_microvm_with_one_processor() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(shape(MachineType::Microvm, 1), CALM, true, 0).await?;
+    let lineage = exact_at_random_moments(topology(MachineType::Microvm, 1), CALM, true, 0).await?;
     lineage.end().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_microvm_with_four_processors_and_new_bases() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(shape(MachineType::Microvm, 4), WILD, true, 2).await?;
+    let lineage = exact_at_random_moments(topology(MachineType::Microvm, 4), WILD, true, 2).await?;
     lineage.end().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_q35_with_one_processor_and_new_bases() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(shape(q35(), 1), WILD, true, 2).await?;
+    let lineage = exact_at_random_moments(topology(q35(), 1), WILD, true, 2).await?;
     lineage.end().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_q35_with_four_processors() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(shape(q35(), 4), CALM, true, 0).await?;
+    let lineage = exact_at_random_moments(topology(q35(), 4), CALM, true, 0).await?;
     lineage.end().await
 }
 
 /// Simulates a host whose kernel cannot track writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_q35_whose_writes_are_not_tracked() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(shape(q35(), 1), CALM, false, 0).await?;
+    let lineage = exact_at_random_moments(topology(q35(), 1), CALM, false, 0).await?;
     lineage.end().await
 }

@@ -21,7 +21,7 @@ use qemu::{
 use test_guest::pages::Page;
 
 use crate::support::{
-    DISK, Host, Shape,
+    DISK, Host, Topology,
     memory::{compare, compare_firmware},
     planted, q35, records,
 };
@@ -41,9 +41,9 @@ impl Captures {
         // The stream of a flat snapshot has all pages that differ from the base.
         let mut host = Host::flat()?;
         host.disk = DISK + (4 << 20);
-        let shape = Shape { machine, cpus: 1 };
+        let topology = Topology { machine, cpus: 1 };
         let mut parent = host
-            .boot("parent", shape, "fp.pulse=all fp.grow=off")
+            .boot("parent", topology, "fp.pulse=all fp.grow=off")
             .await?;
         records::started(&parent, 1).await?;
         host.capture(&mut parent, "first", Mode::Auto, true, AfterCapture::Hold)

@@ -21,7 +21,7 @@ use qemu::{
     stream::{Block, Pages, assemble},
 };
 
-use crate::support::{Host, Shape, q35};
+use crate::support::{Host, Topology, q35};
 
 const PAGE: usize = 4096;
 const MEMORY: u64 = 32 << 20;
@@ -42,7 +42,7 @@ struct Bench {
     captured: Captured,
     devices: Vec<u8>,
     firmware: Vec<(Block, Vec<u8>)>,
-    shape: Shape,
+    topology: Topology,
     loads: u32,
 }
 
@@ -91,8 +91,8 @@ impl Bench {
     async fn new(machine: MachineType) -> anyhow::Result<Self> {
         let mut host = Host::new()?;
         host.memory = MEMORY;
-        let shape = Shape { machine, cpus: 1 };
-        let mut parent = host.start("parent", shape.clone(), "", true).await?;
+        let topology = Topology { machine, cpus: 1 };
+        let mut parent = host.start("parent", topology.clone(), "", true).await?;
         let captured = host
             .capture(
                 &mut parent,
@@ -122,7 +122,7 @@ impl Bench {
             host,
             devices,
             firmware,
-            shape,
+            topology,
             loads: 0,
         })
     }
@@ -141,7 +141,7 @@ impl Bench {
         };
         let pages = pages_of(runs, leave_out);
         let stream = assemble(
-            self.shape.machine.name(),
+            self.topology.machine.name(),
             &main,
             &pages,
             &self.firmware,

@@ -109,7 +109,7 @@ impl ImagePuller {
         lines: &Sender,
     ) -> io::Result<WorkerResult> {
         let workers = &self.builds.workers;
-        let folder = workers.store.new_work_folder()?;
+        let folder = workers.files.new_work_folder()?;
         let path = folder.path().join("log");
         let log = BuildLog::create(&path)?;
 

@@ -66,7 +66,8 @@ pub(super) fn unless_barred(
         user,
     };
     let answers = answers.inspect(move |_| {
-        let _as_long_as_this = &barred;
+        // The stream owns this closure, and so keeps `barred` alive.
+        let _guard = &barred;
     });
     answers.boxed()
 }

@@ -19,7 +19,7 @@ use super::{
     entry::Entry,
     path::{self, LastLink},
     session::{Session, unless},
-    walk::{Visit, Walk},
+    walk::{Walk, WalkEvent},
 };
 use crate::errors::{ApiError, invalid};
 
@@ -61,7 +61,7 @@ impl Sender<'_> {
             while announced.len() < AHEAD
                 && let Some(visit) = walk.next(&self.session).await?
             {
-                if let Visit::Found(entry) = visit
+                if let WalkEvent::Found(entry) = visit
                     && (entry.kind().is_dir() || !is_part(&entry.place.name))
                 {
                     unless(Errno::NOENT, self.announce(&entry, &mut left_out).await)?;

@@ -16,7 +16,7 @@ use super::{
     part::Part,
     path::{self, LastLink, Resolved},
     session::{BLOCK, Session, unless},
-    walk::{Visit, Walk},
+    walk::{Walk, WalkEvent},
 };
 use crate::errors::{ApiError, invalid};
 
@@ -32,7 +32,7 @@ pub async fn list(
     let mut part = ListFolderResponse::default();
     let mut bytes = 0;
     while let Some(visit) = walk.next(&session).await? {
-        if let Visit::Found(entry) = visit
+        if let WalkEvent::Found(entry) = visit
             && let Some(entry) = unless(Errno::NOENT, session.describe(&entry).await)?
         {
             bytes += prost::Message::encoded_len(&entry);
@@ -196,8 +196,8 @@ async fn remove_tree(session: &Session, root: &Entry) -> Result<(), ApiError> {
     let mut walk = Walk::new(root, usize::MAX);
     while let Some(visit) = walk.next(session).await? {
         match visit {
-            Visit::Found(entry) if entry.kind().is_dir() => {}
-            Visit::Found(entry) | Visit::Left(entry) => {
+            WalkEvent::Found(entry) if entry.kind().is_dir() => {}
+            WalkEvent::Found(entry) | WalkEvent::Left(entry) => {
                 unless(Errno::NOENT, session.remove(&entry).await)?;
             }
         }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::errors::ApiError;
 
-pub enum Visit {
+pub enum WalkEvent {
     /// An entry below the root. A folder comes before its content.
     Found(Entry),
     /// A folder, or the root, after its content.
@@ -35,12 +35,12 @@ impl Walk {
         }
     }
 
-    pub async fn next(&mut self, session: &Session) -> Result<Option<Visit>, ApiError> {
+    pub async fn next(&mut self, session: &Session) -> Result<Option<WalkEvent>, ApiError> {
         let Some(level) = self.levels.last_mut() else {
             return Ok(None);
         };
         let Some(entry) = level.next(session).await? else {
-            return Ok(self.levels.pop().map(|level| Visit::Left(level.folder)));
+            return Ok(self.levels.pop().map(|level| WalkEvent::Left(level.folder)));
         };
 
         if self.levels.len() > MAX_DEPTH {
@@ -49,7 +49,7 @@ impl Walk {
         if self.levels.len() < self.depth {
             self.levels.extend(Level::of(&entry));
         }
-        Ok(Some(Visit::Found(entry)))
+        Ok(Some(WalkEvent::Found(entry)))
     }
 }
 

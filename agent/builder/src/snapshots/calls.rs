@@ -98,7 +98,8 @@ impl Import {
 
 async fn send(requests: &mpsc::Sender<ImportSnapshotRequest>, bytes: Bytes) {
     for piece in bytes.chunks(CHUNK) {
-        let _answers_say_why = requests
+        // If the call has ended, its answers carry the reason.
+        let _ended = requests
             .send(ImportSnapshotRequest {
                 chunk: bytes.slice_ref(piece),
                 ..Default::default()

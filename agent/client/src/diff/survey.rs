@@ -118,7 +118,8 @@ impl<'a> Survey<'a> {
             .chunks(64 << 10)
             .map(|piece| In::Input(Bytes::copy_from_slice(piece)));
         for part in pieces.chain([In::InputEnd(true)]) {
-            let _answers_say_why = call.0.send(ExecRequest { part: Some(part) }).await;
+            // If the call has ended, its answers carry the reason.
+            let _ended = call.0.send(ExecRequest { part: Some(part) }).await;
         }
         Ok(Records {
             call,

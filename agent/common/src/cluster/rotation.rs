@@ -52,7 +52,7 @@ enum StepError {
     KeyUnavailable,
 }
 
-struct Keeper {
+struct Rotation {
     data: DataDir,
     cluster: Arc<Cluster>,
     /// The node's own certificate and key.
@@ -71,7 +71,7 @@ pub async fn run(
     cancel: CancellationToken,
 ) {
     let mut published = cluster.raft.published();
-    let mut keeper = Keeper {
+    let mut rotation = Rotation {
         data,
         cluster: Arc::clone(&cluster),
         own,
@@ -83,7 +83,7 @@ pub async fn run(
         // Cancelling is safe: a step that waits for another node has changed nothing yet.
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = keeper.inspect(&state) => {}
+            () = rotation.inspect(&state) => {}
         }
 
         let changed = published.wait_for(|now| now.view.replacement != state.replacement);
@@ -98,7 +98,7 @@ pub async fn run(
     }
 }
 
-impl Keeper {
+impl Rotation {
     async fn inspect(&mut self, state: &State) {
         match self.step(state).await {
             Ok(()) => self.last_error.clear(),

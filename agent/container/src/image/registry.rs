@@ -259,7 +259,7 @@ async fn append(
             None if size == descriptor.size => return Ok(()),
             _ => {
                 return Err(ImageError::Damaged(
-                    "a layer has another size than its manifest says",
+                    "the size of a layer differs from that in its manifest",
                 ));
             }
         }

@@ -1,11 +1,11 @@
 //! Runs the builds of templates that the state assigns to this node. Each gets a [`worker`] with the build engine. This
 //! file keeps the build's lease, and reports the result.
 
+pub mod files;
 pub mod log;
 mod message;
 pub mod placement;
 mod slots;
-pub mod store;
 mod worker;
 pub mod workers;
 
@@ -81,7 +81,7 @@ impl Builds {
         recipe: StartBuildRequest,
         archives: Vec<PathBuf>,
     ) -> io::Result<BuildState> {
-        let log = BuildLog::create(&self.workers.store.log(build.id)?)?;
+        let log = BuildLog::create(&self.workers.files.log(build.id)?)?;
         let job = self.job(build, recipe);
 
         let mut published = self.cluster.raft.published();

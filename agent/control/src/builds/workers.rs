@@ -19,9 +19,9 @@ use trust::{
 use ulid::Ulid;
 
 use super::{
+    files::BuildFiles,
     log::BuildLog,
     slots::Slots,
-    store::BuildStore,
     worker::{WorkerSetup, WorkerSockets},
 };
 
@@ -34,7 +34,7 @@ const CONNECTIONS: usize = 32;
 /// The workers of this node.
 #[derive(Debug)]
 pub struct Workers {
-    pub store: BuildStore,
+    pub files: BuildFiles,
     pub cluster: Arc<Cluster>,
     pub host: Arc<Host>,
     pub calls: Within,
@@ -73,7 +73,7 @@ impl Workers {
             }
         };
 
-        let folder = self.store.new_work_folder()?;
+        let folder = self.files.new_work_folder()?;
         let is_build = matches!(work, Work::Build(_));
         let needs_guest = is_build || matches!(work, Work::PullImage(_));
         let setup = WorkerSetup {

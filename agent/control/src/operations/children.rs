@@ -216,11 +216,11 @@ pub(super) async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
 /// Delays work on files for a moment longer, because clients now send the first requests to the new VMs.
 pub(super) fn expect_requests(job: &Job<'_>) {
     let storage = Arc::clone(&job.services.storage);
-    storage.store.note_forks();
+    storage.snapshots.note_forks();
 
     let cancel = job.cancel.clone();
     job.services.tasks.spawn(async move {
-        let _io = storage.store.pause_background_io();
+        let _io = storage.snapshots.pause_background_io();
         cancel.run_until_cancelled(sleep(FIRST_REQUESTS)).await;
     });
 }

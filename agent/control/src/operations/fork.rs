@@ -16,7 +16,7 @@ use vms::{
 use super::{
     capture::{PendingReport, capture_and_resume},
     children::{self, Batch, Loaded, Loading},
-    job::{ChildResults, Job, Precedence, Services, failed, running},
+    job::{ChildResults, Job, OperationPriority, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
 };
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Fork<'a> {
     pub job: &'a Job<'a>,
     pub prepared: &'a mut Prepared,
-    pub precedence: Precedence<'a>,
+    pub priority: OperationPriority<'a>,
 }
 
 /// What is forked, as seen from this node.
@@ -41,11 +41,11 @@ enum Source<'a> {
 /// A snapshot that children on this node can load.
 struct LocalSnapshot {
     content: Content,
-    custody: Custody,
+    protection: SnapshotProtection,
 }
 
-/// What the fork still has to do for its snapshot.
-enum Custody {
+/// What keeps the snapshot's files from being deleted while the fork runs.
+enum SnapshotProtection {
     /// This node has captured it. The fork must not end before the state has it.
     Captured(PendingReport),
     /// Its files come from another node, and must be protected until a child runs.
@@ -75,7 +75,7 @@ impl<'a> Fork<'a> {
             let batch = self.load(&mut loading).await?;
             let results = self.start(batch, &mut snapshot).await;
             if loading.is_complete() {
-                return self.report(snapshot.custody, results).await;
+                return self.report(snapshot.protection, results).await;
             }
             self.job.report(results).await;
         }
@@ -108,7 +108,7 @@ impl<'a> Fork<'a> {
 
         Ok(LocalSnapshot {
             content,
-            custody: Custody::Captured(PendingReport(report)),
+            protection: SnapshotProtection::Captured(PendingReport(report)),
         })
     }
 
@@ -116,7 +116,7 @@ impl<'a> Fork<'a> {
     /// a while.
     async fn wait_for_peer(&mut self) -> Result<Content, OperationError> {
         let job = self.job;
-        self.precedence.release();
+        self.priority.release();
         job.enter(Phase::Peer);
 
         loop {
@@ -137,26 +137,32 @@ impl<'a> Fork<'a> {
     async fn transfer(&mut self, content: Content) -> Result<LocalSnapshot, OperationError> {
         let job = self.job;
         if job.children().is_empty() {
-            let custody = Custody::Settled;
-            return Ok(LocalSnapshot { content, custody });
+            let protection = SnapshotProtection::Settled;
+            return Ok(LocalSnapshot {
+                content,
+                protection,
+            });
         }
 
         if !job.snapshot.nodes.contains(&job.services.cluster.here()) {
-            self.precedence.release();
+            self.priority.release();
             job.enter(Phase::Transfer);
         }
 
         let pin = job.fetch_snapshot(&content).await?;
-        let custody = pin.map_or(Custody::Settled, Custody::Fetched);
-        Ok(LocalSnapshot { content, custody })
+        let protection = pin.map_or(SnapshotProtection::Settled, SnapshotProtection::Fetched);
+        Ok(LocalSnapshot {
+            content,
+            protection,
+        })
     }
 
     /// Waits for another turn, if the fork gave up its first one while it waited for other nodes.
     async fn queue_again(&mut self) -> Result<(), OperationError> {
         let job = self.job;
-        if matches!(self.precedence, Precedence::Released) {
-            let turn = job.services.precedence(&job.operation.owner, job.timeline);
-            self.precedence = job.unless_cancelled(turn).await?;
+        if matches!(self.priority, OperationPriority::Released) {
+            let turn = job.services.priority(&job.operation.owner, job.timeline);
+            self.priority = job.unless_cancelled(turn).await?;
         }
         Ok(())
     }
@@ -203,7 +209,7 @@ impl<'a> Fork<'a> {
         results.extend(join_all(starts).await);
 
         if results.iter().any(|(_, result)| result.error.is_empty()) {
-            snapshot.custody.pass_files_to_children();
+            snapshot.protection.pass_files_to_children();
         }
         results
     }
@@ -299,12 +305,12 @@ impl<'a> Fork<'a> {
     /// Reports the last batch, which ends this node's part.
     async fn report(
         mut self,
-        custody: Custody,
+        protection: SnapshotProtection,
         results: ChildResults,
     ) -> Result<(), OperationError> {
-        self.precedence.release();
+        self.priority.release();
         self.job.enter(Phase::Report);
-        custody.settle().await?;
+        protection.settle().await?;
         failpoint::reached("operation.children-run");
 
         if !results.is_empty() {
@@ -315,7 +321,7 @@ impl<'a> Fork<'a> {
     }
 }
 
-impl Custody {
+impl SnapshotProtection {
     /// Lets a download continue after the fork, because a running child now protects the files.
     fn pass_files_to_children(&mut self) {
         match std::mem::replace(self, Self::Settled) {

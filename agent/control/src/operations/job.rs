@@ -56,13 +56,13 @@ pub struct Services {
 /// The results of children, each with the child's number.
 pub(super) type ChildResults = Vec<(u32, ChildResult)>;
 
-/// An operation's precedence over other work of the node.
-pub(super) enum Precedence<'a> {
+/// An operation's priority over other work of the node.
+pub(super) enum OperationPriority<'a> {
     Held { _turn: Turn, _io: InForeground<'a> },
     Released,
 }
 
-impl Precedence<'_> {
+impl OperationPriority<'_> {
     /// Lets other work proceed. An operation does this before it waits for something else than processors.
     pub fn release(&mut self) {
         *self = Self::Released;
@@ -71,11 +71,11 @@ impl Precedence<'_> {
 
 impl Services {
     /// Waits for the turn of an operation of `owner`, and pauses background work on files.
-    pub(super) async fn precedence(&self, owner: &str, timeline: &Timeline) -> Precedence<'_> {
+    pub(super) async fn priority(&self, owner: &str, timeline: &Timeline) -> OperationPriority<'_> {
         timeline.enter(Phase::Queue);
-        Precedence::Held {
+        OperationPriority::Held {
             _turn: self.turns.take(owner).await,
-            _io: self.storage.store.pause_background_io(),
+            _io: self.storage.snapshots.pause_background_io(),
         }
     }
 }

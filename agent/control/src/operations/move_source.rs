@@ -23,7 +23,7 @@ use vms::{Vms, command::VmCommand, errors::OperationError, status::VmPhase, vm_n
 
 use super::{
     capture::{capture, file_id},
-    job::{Job, Precedence},
+    job::{Job, OperationPriority},
     phases::Phase,
     prepare::{Prepared, fresh_file},
 };
@@ -74,11 +74,11 @@ impl<'a> MoveSource<'a> {
         })
     }
 
-    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
+    pub async fn run(mut self, mut priority: OperationPriority<'_>) -> Result<(), OperationError> {
         let job = self.job;
         let is_suspended = self.vm.power == Power::Suspended;
         if is_suspended || job.services.vms.pid_of(self.vm.id) == 0 {
-            precedence.release();
+            priority.release();
             job.enter(Phase::Peer);
             return if is_suspended {
                 self.wait_for_fetch().await
@@ -93,14 +93,14 @@ impl<'a> MoveSource<'a> {
         for _ in 0..MAX_ROUNDS {
             let begun = Instant::now();
             let ahead = self.capture_ahead().await?;
-            precedence.release();
+            priority.release();
             self.send_ahead_to_peer(ahead).await?;
             if begun.elapsed() < SHORT_ROUND {
                 break;
             }
         }
 
-        let _io = job.services.storage.store.pause_background_io();
+        let _io = job.services.storage.snapshots.pause_background_io();
         let last = self.capture_and_hold().await?;
         self.hand_over_to_peer(last).await
     }

@@ -184,7 +184,7 @@ impl Prepared {
             return Ok(Self::default());
         }
 
-        services.storage.store.check_usable(id, content)?;
+        services.storage.snapshots.check_usable(id, content)?;
         let template = ChildTemplate {
             operation,
             spec,

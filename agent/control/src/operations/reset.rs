@@ -23,7 +23,7 @@ use vms::{
 
 use super::{
     children,
-    job::{Job, Precedence, Services, failed, running},
+    job::{Job, OperationPriority, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
     resume,
@@ -55,7 +55,7 @@ impl<'a> Reset<'a> {
     }
 
     /// Each step is named after its [`Phase`].
-    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
+    pub async fn run(mut self, mut priority: OperationPriority<'_>) -> Result<(), OperationError> {
         let job = self.job;
         resume::check_due(job)?;
         if self.was_done_by_earlier_agent() {
@@ -63,7 +63,7 @@ impl<'a> Reset<'a> {
             return Ok(());
         }
 
-        let handle = match self.get_ready(&mut precedence).await {
+        let handle = match self.get_ready(&mut priority).await {
             Ok(handle) => handle,
             Err(problem) => return self.abandon(problem).await,
         };
@@ -95,12 +95,12 @@ impl<'a> Reset<'a> {
     /// Does all that can fail without harm to the VM. Returns the process that is to become the VM.
     async fn get_ready(
         &mut self,
-        precedence: &mut Precedence<'_>,
+        priority: &mut OperationPriority<'_>,
     ) -> Result<VmHandle, OperationError> {
         let job = self.job;
         if !job.snapshot.nodes.contains(&job.services.cluster.here()) {
             // A slow source must not hold up the operations that have their files.
-            precedence.release();
+            priority.release();
             self.transfer().await?;
         }
 
@@ -137,7 +137,10 @@ impl<'a> Reset<'a> {
             .content
             .as_ref()
             .ok_or(OperationError::SnapshotNotReady)?;
-        services.storage.store.check_usable(snapshot.id, content)?;
+        services
+            .storage
+            .snapshots
+            .check_usable(snapshot.id, content)?;
 
         if self.prepared.ready.is_none() && self.prepared.starting.is_empty() {
             // The operation was not announced to this node.

@@ -146,7 +146,7 @@ impl Operations {
         let this = Arc::clone(self);
         let work = async move {
             let services = &this.services;
-            let _io = services.storage.store.pause_background_io();
+            let _io = services.storage.snapshots.pause_background_io();
             if services.host.density.is_short() {
                 return Prepared::default();
             }
@@ -215,11 +215,11 @@ impl Operations {
             return false;
         };
 
-        let store = &self.services.storage.store;
+        let snapshots = &self.services.storage.snapshots;
         let snapshot = state.snapshots.get(&operation.snapshot);
         let content = snapshot.and_then(|snapshot| snapshot.content.as_ref());
         !operation.cancel_requested
-            && content.is_none_or(|content| store.inspect(content) != Integrity::Unverified)
+            && content.is_none_or(|content| snapshots.inspect(content) != Integrity::Unverified)
     }
 
     /// Starts prepared operations as soon as they are committed. Runs until the agent ends.
@@ -369,8 +369,8 @@ impl Operations {
         timeline: &Timeline,
         cancel: &CancellationToken,
     ) -> Result<(), OperationError> {
-        let precedence = cancel
-            .run_until_cancelled(self.services.precedence(owner, timeline))
+        let priority = cancel
+            .run_until_cancelled(self.services.priority(owner, timeline))
             .await
             .ok_or(OperationError::Cancelled)?;
 
@@ -391,7 +391,7 @@ impl Operations {
         failpoint::reached("operation.begun");
         if job.operation.boots_disk {
             // Boots take seconds, and must not hold up forks.
-            drop(precedence);
+            drop(priority);
             return DiskBoot::run(job, &self.starters, &self.cancel).await;
         }
 
@@ -402,18 +402,18 @@ impl Operations {
                 let fork = Fork {
                     job,
                     prepared,
-                    precedence,
+                    priority,
                 };
                 fork.run().await
             }
-            OperationKind::Reset => Reset::new(job, prepared)?.run(precedence).await,
-            OperationKind::Suspend => Suspend { job, prepared }.run(precedence).await,
+            OperationKind::Reset => Reset::new(job, prepared)?.run(priority).await,
+            OperationKind::Suspend => Suspend { job, prepared }.run(priority).await,
             OperationKind::Move if job.operation.to == Some(self.services.cluster.here()) => {
                 // The source works first.
-                drop(precedence);
+                drop(priority);
                 MoveTarget::run(job, &self.inboxes, &self.cancel).await
             }
-            OperationKind::Move => MoveSource::new(job, prepared)?.run(precedence).await,
+            OperationKind::Move => MoveSource::new(job, prepared)?.run(priority).await,
         }
     }
 

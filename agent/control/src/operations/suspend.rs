@@ -12,7 +12,7 @@ use vms::{command::VmCommand, errors::OperationError};
 
 use super::{
     capture::capture,
-    job::{Job, Precedence, Services, failed, running},
+    job::{Job, OperationPriority, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
 };
@@ -30,7 +30,7 @@ pub(super) struct Suspend<'a> {
 
 impl Suspend<'_> {
     /// Each step is named after its [`Phase`].
-    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
+    pub async fn run(mut self, mut priority: OperationPriority<'_>) -> Result<(), OperationError> {
         let job = self.job;
         let vm = job.operation.vm.ok_or(OperationError::NoVm)?;
 
@@ -39,7 +39,7 @@ impl Suspend<'_> {
             self.capture(vm).await?;
         }
         failpoint::reached("suspend.reported");
-        precedence.release();
+        priority.release();
 
         let synced = self.sync().await;
         job.check_cancelled()?;
@@ -82,7 +82,7 @@ impl Suspend<'_> {
     async fn sync(&self) -> Result<(), OperationError> {
         self.job.enter(Phase::Sync);
         let storage = &self.job.services.storage;
-        let _hurry = storage.store.hurry();
+        let _hurry = storage.snapshots.hurry();
 
         self.wait_for_source().await?;
 

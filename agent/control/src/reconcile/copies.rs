@@ -220,7 +220,7 @@ impl Attempt {
         let Self { object, target } = self;
         // Users wait for operations, and nobody waits for this copy.
         node.storage
-            .store
+            .snapshots
             .wait_for_io_turn(&mut Shift::begin())
             .await;
 

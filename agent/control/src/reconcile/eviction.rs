@@ -32,7 +32,7 @@ use super::{
     sweep::{SweepError, sweep_in_turn},
 };
 use crate::{
-    builds::store::BuildStore,
+    builds::files::BuildFiles,
     node::Node,
     space::{
         choice::{Goal, choose},
@@ -203,7 +203,7 @@ impl EvictionPlan {
                     !state.is_held_by(*object, node.cluster.here())
                 }
                 Ok(Removal::Starter(key)) => node.starters.remove(key).map(|()| true)?,
-                Ok(Removal::Upload(path)) => BuildStore::remove_unused_since(path, planned_at)?,
+                Ok(Removal::Upload(path)) => BuildFiles::remove_unused_since(path, planned_at)?,
                 Ok(Removal::DeletedFiles(_)) => true,
                 Err(_) => false,
             };

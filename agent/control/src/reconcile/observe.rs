@@ -53,9 +53,9 @@ impl Observer {
             scope,
             vms,
             operations: node.operations.running(),
-            held: node.pool.held(),
+            pinned: node.pool.pinned(),
             fetching: node.storage.fetching(),
-            storing: node.storage.store.storing(),
+            storing: node.storage.snapshots.storing(),
             sizing: *Sizing::here(),
             coming: node.storage.transfers.coming(),
             plugged: node.networks.plugged(&node.cluster.state()),
@@ -169,7 +169,7 @@ fn files(node: &Node, snapshots: Vec<&Arc<Snapshot>>) -> BTreeMap<SnapshotId, Fi
                 .entry(file)
                 .or_insert_with_key(|file| file.path(layout).exists())
         });
-        let files = match node.storage.store.inspect(content) {
+        let files = match node.storage.snapshots.inspect(content) {
             _ if !whole => FilesStatus::Gone,
             Integrity::Good => FilesStatus::Good,
             Integrity::Unverified => FilesStatus::Unverified,

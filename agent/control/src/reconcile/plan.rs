@@ -54,7 +54,7 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
     planner.destroy_deleted_vms();
     planner.fetch_missing();
     planner.run_operations(now.cluster);
-    planner.tend_snapshots();
+    planner.plan_snapshots();
     planner.report_vms();
     planner.collect_deleted();
     planner.actions
@@ -169,7 +169,7 @@ impl Planner<'_> {
         }
     }
 
-    fn tend_snapshots(&mut self) {
+    fn plan_snapshots(&mut self) {
         let awaited = &self.awaited_snapshots;
         let actions = plan_snapshots(self.state, self.node, self.observed, awaited);
         self.actions.extend(actions);
@@ -211,10 +211,10 @@ fn is_in_use(id: ObjectId, observed: &Observed) -> bool {
             observed.vms.contains_key(&vm) || !observed.scope.contains(vm)
         }
         ObjectId::Image(image) => observed.fetching.contains(&image),
-        // `volumes::Keeper` deletes and reports these.
+        // `volumes::VolumeReconciler` deletes and reports these.
         ObjectId::Volume(_) => true,
         ObjectId::Snapshot(snapshot) => {
-            observed.held.contains(&snapshot) || observed.coming.contains(&snapshot)
+            observed.pinned.contains(&snapshot) || observed.coming.contains(&snapshot)
         }
     }
 }

@@ -253,7 +253,7 @@ impl Survey<'_> {
     }
 
     fn add_uploads(&mut self) {
-        for upload in self.node.builds.workers.store.uploads() {
+        for upload in self.node.builds.workers.files.uploads() {
             let used_at = self.cluster_time(upload.used_at);
             let files = BTreeSet::from([self.file(upload.path.clone())]);
             self.items.push(Item {
@@ -361,7 +361,7 @@ pub fn has_whole_copy(node: &Node, state: &State, object: Holding) -> bool {
                 .get(&id)
                 .and_then(|found| found.content.as_ref());
             content.is_some_and(|content| {
-                node.storage.store.inspect(content) == Integrity::Good
+                node.storage.snapshots.inspect(content) == Integrity::Good
                     && files_of(content).all(|file| {
                         file.path(layout)
                             .symlink_metadata()

@@ -91,11 +91,11 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
     });
     in_flight.extend(moves.map(|operation| operation.id));
     // The ready forks of an evicted snapshot end a moment later.
-    for id in node.pool.held() {
+    for id in node.pool.pinned() {
         if let Some(content) = state
             .snapshots
             .get(&id)
-            .and_then(|held| held.content.as_ref())
+            .and_then(|snapshot| snapshot.content.as_ref())
             && !state.is_held_by(Holding::Snapshot(id), node.cluster.here())
         {
             busy.add_content(content);
@@ -108,7 +108,7 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
     blocking(move || {
         // Nothing would verify these files after a restart of the host.
         for content in expected_copies(&state, here)
-            .filter(|content| storage.store.inspect(content) == Integrity::Good)
+            .filter(|content| storage.snapshots.inspect(content) == Integrity::Good)
         {
             busy.add_content(content);
         }

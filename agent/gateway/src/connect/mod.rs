@@ -12,7 +12,7 @@ use tonic::{Status, body::Body};
 
 use self::{call::call, codec::Encoding, wire::Framing};
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     answer::{self, Answer},
     body::{Request, header, media_type},
 };
@@ -20,18 +20,23 @@ use crate::{
 /// The package whose services are offered.
 pub const PACKAGE: &str = "forkypig.v1";
 
-pub async fn answer(mut visit: Visit<'_>, api: &DescriptorPool, request: Request) -> Answer {
-    visit.accepts_link = request.uri().path() == "/forkypig.v1.SessionService/RedeemLink";
+pub async fn answer(
+    mut unauthenticated: Unauthenticated<'_>,
+    api: &DescriptorPool,
+    request: Request,
+) -> Answer {
+    unauthenticated.accepts_link = request.uri().path() == "/forkypig.v1.SessionService/RedeemLink";
     if header(request.headers(), "upgrade").eq_ignore_ascii_case("websocket") {
-        let accepted =
-            async { socket::accept(visit, method(api, request.uri().path())?, request).await };
+        let accepted = async {
+            socket::accept(unauthenticated, method(api, request.uri().path())?, request).await
+        };
         return accepted
             .await
             .unwrap_or_else(|status| wire::failure(&status));
     }
 
     let kind = media_type(request.headers());
-    let admitted = visit.to_api(request.headers()).await;
+    let admitted = unauthenticated.to_api(request.headers()).await;
     let found = admitted.and_then(|caller| Ok((caller, method(api, request.uri().path())?)));
     if matches!(&*kind, "application/grpc" | "application/grpc+proto") {
         return match found {

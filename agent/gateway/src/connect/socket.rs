@@ -27,7 +27,7 @@ use tonic::Status;
 
 use super::{call::call, codec::Encoding, wire};
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     answer::{self, Answer},
     body::{self, Request, invalid},
     caller::Caller,
@@ -46,7 +46,7 @@ const DELIVERY: Duration = Duration::from_secs(5);
 
 /// A page cannot set headers for a WebSocket, so the key comes as a subprotocol.
 pub async fn accept(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     method: MethodDescriptor,
     mut request: Request,
 ) -> Result<Answer, Status> {
@@ -54,9 +54,10 @@ pub async fn accept(
         .split(',')
         .map(str::trim)
         .find(|word| is_credential(word));
-    let key =
-        key.ok_or_else(|| visit.refuse("offer two subprotocols: forkypig.v1, and an API key"))?;
-    let caller = visit.count(visit.with_key(key).await?)?;
+    let key = key.ok_or_else(|| {
+        unauthenticated.refuse("offer two subprotocols: forkypig.v1, and an API key")
+    })?;
+    let caller = unauthenticated.count(unauthenticated.with_key(key).await?)?;
 
     let answer = handshake(body::header(request.headers(), "sec-websocket-key"))?;
     let upgraded = upgrade::on(&mut request);
@@ -114,7 +115,8 @@ async fn carry(caller: Caller, method: MethodDescriptor, upgraded: Upgraded) {
         let ended = loop {
             match frames.try_next().await {
                 Ok(Some(frame)) if frame.is_text() || frame.is_binary() => {
-                    let _answers_say_why = requests.send(Ok(frame.into_data())).await;
+                    // If the call has ended, its answers carry the reason.
+                    let _ended = requests.send(Ok(frame.into_data())).await;
                     delivered = Instant::now() + DELIVERY;
                 }
                 Ok(Some(_)) => {}

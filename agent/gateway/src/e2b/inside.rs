@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 
 use super::{files, guest::Call, metrics, rpc, signed};
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     answer::{self, Answer},
     body::{self, Query, Request},
     sandbox::{Sandbox, vm_of},
@@ -14,13 +14,17 @@ use crate::{
 };
 
 /// Answers a request for commands or files. `id` is missing in signed URLs.
-pub async fn in_guest(visit: Visit<'_>, id: Option<&str>, request: Request) -> Answer {
+pub async fn in_guest(
+    unauthenticated: Unauthenticated<'_>,
+    id: Option<&str>,
+    request: Request,
+) -> Answer {
     let query = Query::of(&request);
     let is_signed = request.uri().path() == "/files" && query.get("signature").is_some();
     let answered = if is_signed && request.method() == Method::OPTIONS {
         Ok(answer::nothing())
     } else {
-        route(visit, id, is_signed, &query, request).await
+        route(unauthenticated, id, is_signed, &query, request).await
     };
 
     let mut answer = answered.unwrap_or_else(|status| match status.code() {
@@ -41,7 +45,7 @@ pub async fn in_guest(visit: Visit<'_>, id: Option<&str>, request: Request) -> A
 }
 
 async fn route(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     id: Option<&str>,
     is_signed: bool,
     query: &Query,
@@ -50,16 +54,23 @@ async fn route(
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let (caller, vm) = match (is_signed, id.and_then(vm_of)) {
-        (true, vm) => signed::admit(visit, vm, &method, query).await?,
+        (true, vm) => signed::admit(unauthenticated, vm, &method, query).await?,
         (false, Some(vm)) => {
             let token = body::header(request.headers(), "x-access-token");
-            (visit.with_token(token, vm.0, Purpose::Guest).await?, vm)
+            (
+                unauthenticated
+                    .with_token(token, vm.0, Purpose::Guest)
+                    .await?,
+                vm,
+            )
         }
         (false, None) => {
-            return Err(visit.refuse("the request has neither a sandbox's id nor a signature"));
+            return Err(
+                unauthenticated.refuse("the request has neither a sandbox's id nor a signature")
+            );
         }
     };
-    let caller = visit.count(caller)?;
+    let caller = unauthenticated.count(caller)?;
 
     if path == "/health" {
         // Clients ask this after a broken stream, to learn whether the sandbox was killed or paused.

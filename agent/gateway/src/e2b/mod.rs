@@ -31,18 +31,23 @@ use tonic::Status;
 use self::team::Team;
 pub use self::{guest::GUEST_PORT, inside::in_guest};
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     answer::{self, Answer},
     body::{self, Query, Request},
 };
 
 /// Answers a request to `E2B_API_URL`.
-pub async fn manage(visit: Visit<'_>, domain: &str, has_tls: bool, request: Request) -> Answer {
+pub async fn manage(
+    unauthenticated: Unauthenticated<'_>,
+    domain: &str,
+    has_tls: bool,
+    request: Request,
+) -> Answer {
     let answered = async {
         if request.uri().path() == templates::uploads::PATH {
-            return templates::uploads::receive(visit, request).await;
+            return templates::uploads::receive(unauthenticated, request).await;
         }
-        let caller = visit.to_api(request.headers()).await?;
+        let caller = unauthenticated.to_api(request.headers()).await?;
         route(&Team::new(caller, domain, has_tls, &request), request).await
     };
     answered

@@ -24,7 +24,7 @@ const KEEPALIVE: Duration = Duration::from_secs(25);
 
 /// What a method sends and receives.
 #[derive(Clone, Copy)]
-enum Shape {
+enum CallKind {
     Unary,
     /// A stream of answers, with this message to keep it open.
     Events(&'static str),
@@ -32,18 +32,20 @@ enum Shape {
     InputStream,
 }
 
-fn shape(service: &str, method: &str) -> Option<Shape> {
+fn call_kind(service: &str, method: &str) -> Option<CallKind> {
     Some(match (service, method) {
-        ("/process.Process", "Start" | "Connect") => Shape::Events(r#"{"event":{"keepalive":{}}}"#),
-        ("/process.Process", "SendInput") => Shape::Input,
-        ("/process.Process", "StreamInput") => Shape::InputStream,
-        ("/filesystem.Filesystem", "WatchDir") => Shape::Events(r#"{"keepalive":{}}"#),
+        ("/process.Process", "Start" | "Connect") => {
+            CallKind::Events(r#"{"event":{"keepalive":{}}}"#)
+        }
+        ("/process.Process", "SendInput") => CallKind::Input,
+        ("/process.Process", "StreamInput") => CallKind::InputStream,
+        ("/filesystem.Filesystem", "WatchDir") => CallKind::Events(r#"{"keepalive":{}}"#),
         ("/process.Process", "List" | "Update" | "SendSignal" | "CloseStdin")
         | (
             "/filesystem.Filesystem",
             "Stat" | "MakeDir" | "Move" | "ListDir" | "Remove" | "CreateWatcher"
             | "GetWatcherEvents" | "RemoveWatcher",
-        ) => Shape::Unary,
+        ) => CallKind::Unary,
         _ => return None,
     })
 }
@@ -55,15 +57,17 @@ pub async fn answer(
 ) -> Result<Answer, Status> {
     let path = request.uri().path().to_owned();
     let (service, method) = path.rsplit_once('/').unwrap_or_default();
-    let shape = shape(service, method)
+    let call_kind = call_kind(service, method)
         .ok_or_else(|| Status::unimplemented(format!("Forky Pig does not support {path}")))?;
 
     let binary = Binary::of(request.headers(), method)?;
-    let (framing, kind) = match (shape, &binary) {
-        (Shape::Unary | Shape::Input, None) => (Framing::Whole, answer::JSON),
-        (Shape::Unary | Shape::Input, Some(_)) => (Framing::Whole, wire::BINARY),
-        (Shape::Events(_) | Shape::InputStream, None) => (Framing::Envelopes, wire::JSON_STREAM),
-        (Shape::Events(_) | Shape::InputStream, Some(_)) => {
+    let (framing, kind) = match (call_kind, &binary) {
+        (CallKind::Unary | CallKind::Input, None) => (Framing::Whole, answer::JSON),
+        (CallKind::Unary | CallKind::Input, Some(_)) => (Framing::Whole, wire::BINARY),
+        (CallKind::Events(_) | CallKind::InputStream, None) => {
+            (Framing::Envelopes, wire::JSON_STREAM)
+        }
+        (CallKind::Events(_) | CallKind::InputStream, Some(_)) => {
             (Framing::Envelopes, wire::BINARY_STREAM)
         }
     };
@@ -73,7 +77,7 @@ pub async fn answer(
         caller,
         sandbox,
         method,
-        shape,
+        call_kind,
         user,
         timeout: wire::timeout(request.headers())?,
     };
@@ -96,7 +100,7 @@ struct Rpc<'a> {
     caller: &'a Caller,
     sandbox: &'a Sandbox,
     method: &'a str,
-    shape: Shape,
+    call_kind: CallKind,
     user: String,
     /// The time limit of a command in milliseconds.
     timeout: Option<u64>,
@@ -116,17 +120,17 @@ impl Rpc<'_> {
             .await?
             .ok_or_else(|| invalid("there is no message"))?;
 
-        let answer = match self.shape {
-            Shape::Events(keepalive) => {
+        let answer = match self.call_kind {
+            CallKind::Events(keepalive) => {
                 let call = self.open(self.method, &first).await?;
                 return Ok(kept_alive(events(call), keepalive));
             }
-            Shape::Unary => self.open(self.method, &first).await?.answer().await,
-            Shape::Input => {
+            CallKind::Unary => self.open(self.method, &first).await?.answer().await,
+            CallKind::Input => {
                 let call = self.open("Input", &first).await?;
                 call.upload(stream::iter([input(&first)])).await
             }
-            Shape::InputStream => {
+            CallKind::InputStream => {
                 let call = self.open("Input", &first["start"]).await?;
                 let data = requests.and_then(|message| ready(input(&message["data"])));
                 call.upload(data).await

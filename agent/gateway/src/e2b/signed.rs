@@ -9,7 +9,7 @@ use tokio::{sync::Semaphore, task::spawn_blocking};
 use tonic::Status;
 
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     body::Query,
     caller::Caller,
     secret::{Purpose, same, sha256, token},
@@ -44,22 +44,24 @@ impl SignedUrl {
 
 /// Finds the key and the sandbox for which a URL was signed.
 pub async fn admit(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     vm: Option<VmId>,
     method: &Method,
     query: &Query,
 ) -> Result<(Caller, VmId), Status> {
-    visit.count_unknown()?;
+    unauthenticated.count_unknown()?;
     let expires = query.parse::<i64>("signature_expiration")?;
-    if expires.is_some_and(|at| i128::from(at) * 1000 < visit.admission.agent.now().into()) {
-        return Err(visit.refuse("signature is already expired"));
+    if expires
+        .is_some_and(|at| i128::from(at) * 1000 < unauthenticated.admission.agent.now().into())
+    {
+        return Err(unauthenticated.refuse("signature is already expired"));
     }
 
     let [path, user, signature] = ["path", "username", "signature"]
         .map(|name| query.get(name).unwrap_or_default().to_owned());
     // With a colon in the user, parts of a signed path could be read as another operation.
     if user.contains(':') || path.len() + user.len() > LONGEST {
-        return Err(visit.refuse("invalid user or path"));
+        return Err(unauthenticated.refuse("invalid user or path"));
     }
     let operation = if method == Method::GET {
         "read"
@@ -74,7 +76,7 @@ pub async fn admit(
         signature,
     };
 
-    let state = visit.admission.agent.latest().await?;
+    let state = unauthenticated.admission.agent.latest().await?;
     let turn = SEARCHES.acquire().await;
     let found = spawn_blocking(move || {
         let _turn = turn;
@@ -84,9 +86,10 @@ pub async fn admit(
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
 
-    let (key, vm) =
-        found.ok_or_else(|| visit.refuse("the signature is wrong, or its sandbox has ended"))?;
-    Ok((visit.admit(|_| Some(key)).await?, vm))
+    let (key, vm) = found.ok_or_else(|| {
+        unauthenticated.refuse("the signature is wrong, or its sandbox has ended")
+    })?;
+    Ok((unauthenticated.admit(|_| Some(key)).await?, vm))
 }
 
 /// With `E2B_SANDBOX_URL`, a signed URL does not name its sandbox. So each sandbox is tried with each key of its owner.

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::{fields::NoOthers, upload};
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     answer::{self, Answer},
     body::{self, Query, Request, invalid},
     secret::Purpose,
@@ -33,18 +33,20 @@ struct ContentProblem {
     message: String,
 }
 
-pub async fn answer(visit: Visit<'_>, request: Request) -> Answer {
-    route(visit, request).await.unwrap_or_else(|status| {
-        let (mut http_status, message) = answer::explain(&status);
-        if status.code() == Code::OutOfRange {
-            http_status = StatusCode::INSUFFICIENT_STORAGE;
-        }
-        let code = answer::meaning(status.code()).0;
-        answer::json(http_status, &ContentProblem { code, message })
-    })
+pub async fn answer(unauthenticated: Unauthenticated<'_>, request: Request) -> Answer {
+    route(unauthenticated, request)
+        .await
+        .unwrap_or_else(|status| {
+            let (mut http_status, message) = answer::explain(&status);
+            if status.code() == Code::OutOfRange {
+                http_status = StatusCode::INSUFFICIENT_STORAGE;
+            }
+            let code = answer::meaning(status.code()).0;
+            answer::json(http_status, &ContentProblem { code, message })
+        })
 }
 
-async fn route(visit: Visit<'_>, request: Request) -> Result<Answer, Status> {
+async fn route(unauthenticated: Unauthenticated<'_>, request: Request) -> Result<Answer, Status> {
     let method = request.method().clone();
     let address = request.uri().path().trim_start_matches(PREFIX).to_owned();
     let (id, resource) = address.split_once('/').unwrap_or((&address, ""));
@@ -53,7 +55,11 @@ async fn route(visit: Visit<'_>, request: Request) -> Result<Answer, Status> {
         .map_err(|_| Status::not_found(format!("volume {id:?} was not found")))?;
 
     let token = body::authorization(request.headers(), "bearer").unwrap_or_default();
-    let caller = visit.count(visit.with_token(token, volume.0, Purpose::Volume).await?)?;
+    let caller = unauthenticated.count(
+        unauthenticated
+            .with_token(token, volume.0, Purpose::Volume)
+            .await?,
+    )?;
 
     let query = Query::of(&request);
     let path = query.get("path").filter(|path| !path.is_empty());

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use super::Address;
 use crate::{
-    admission::{Visit, key_in},
+    admission::{Unauthenticated, key_in},
     body::{Request, basic, header, is_cross_origin},
     caller::Caller,
     sandbox::{Sandbox, is_id, vm_of},
@@ -21,7 +21,7 @@ const NEEDS_TOKEN: &str =
 
 /// Returns the VM of an address, and on whose behalf it is reached.
 pub async fn admit(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     address: &Address,
     request: &Request,
 ) -> Result<(Caller, Arc<Vm>), Status> {
@@ -29,21 +29,21 @@ pub async fn admit(
     if !token.is_empty()
         && let Some(id) = vm_of(&address.vm)
     {
-        return admit_with_token(visit, id, token).await;
+        return admit_with_token(unauthenticated, id, token).await;
     }
     match key_of(request) {
-        Some(key) => admit_with_key(visit, address, &key).await,
-        None => admit_stranger(visit, address, request).await,
+        Some(key) => admit_with_key(unauthenticated, address, &key).await,
+        None => admit_stranger(unauthenticated, address, request).await,
     }
 }
 
 async fn admit_with_token(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     id: VmId,
     token: &str,
 ) -> Result<(Caller, Arc<Vm>), Status> {
-    let agent = &visit.admission.agent;
-    let caller = visit
+    let agent = &unauthenticated.admission.agent;
+    let caller = unauthenticated
         .with_token(token, id.0, Purpose::Ports)
         .await
         .map_err(forbid)?;
@@ -52,18 +52,18 @@ async fn admit_with_token(
 }
 
 async fn admit_with_key(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     address: &Address,
     key: &str,
 ) -> Result<(Caller, Arc<Vm>), Status> {
-    let agent = &visit.admission.agent;
-    let caller = visit.with_key(key).await?;
+    let agent = &unauthenticated.admission.agent;
+    let caller = unauthenticated.with_key(key).await?;
     let by = caller.actor();
     if let Some(vm) = agent.find(|state| visible(state, &by, &address.vm)).await? {
         return Ok((caller, vm));
     }
     if let Some(vm) = public(&agent.state(), address) {
-        return Ok((visitor(visit, &vm), vm));
+        return Ok((visitor(unauthenticated, &vm), vm));
     }
 
     let reason = format!(
@@ -71,7 +71,7 @@ async fn admit_with_key(
         caller.user.name,
         names::shown(&address.vm)
     );
-    agent.refused(visit.from, &reason);
+    agent.refused(unauthenticated.from, &reason);
     Err(Status::not_found(
         "this key gives access to no VM of this name",
     ))
@@ -79,32 +79,35 @@ async fn admit_with_key(
 
 /// Admits a request without credentials if the port is public.
 async fn admit_stranger(
-    visit: Visit<'_>,
+    unauthenticated: Unauthenticated<'_>,
     address: &Address,
     request: &Request,
 ) -> Result<(Caller, Arc<Vm>), Status> {
-    if let Some(vm) = visit.find(|state| public(state, address)).await? {
-        return Ok((visitor(visit, &vm), vm));
+    if let Some(vm) = unauthenticated.find(|state| public(state, address)).await? {
+        return Ok((visitor(unauthenticated, &vm), vm));
     }
 
-    let is_private_sandbox = Sandbox::find(&visit.admission.agent.state(), &address.vm).is_some();
+    let is_private_sandbox =
+        Sandbox::find(&unauthenticated.admission.agent.state(), &address.vm).is_some();
     if !is_private_sandbox && is_id(&address.vm) {
-        return Err(Status::aborted(visit.refuse(NO_SANDBOX).message()));
+        return Err(Status::aborted(
+            unauthenticated.refuse(NO_SANDBOX).message(),
+        ));
     }
 
     // A browser's user can still be asked for a key.
     let is_opened = header(request.headers(), "sec-fetch-mode") == "navigate";
     if is_private_sandbox && !is_opened {
-        return Err(forbid(visit.refuse(NEEDS_TOKEN)));
+        return Err(forbid(unauthenticated.refuse(NEEDS_TOKEN)));
     }
-    Err(visit.refuse(
+    Err(unauthenticated.refuse(
         "this port does not exist or needs an API key: `fpagent vm expose` makes a port public",
     ))
 }
 
-fn visitor(visit: Visit<'_>, vm: &Vm) -> Caller {
-    let agent = Arc::clone(&visit.admission.agent);
-    Caller::visitor(agent, &vm.ownership.owner, visit.from)
+fn visitor(unauthenticated: Unauthenticated<'_>, vm: &Vm) -> Caller {
+    let agent = Arc::clone(&unauthenticated.admission.agent);
+    Caller::visitor(agent, &vm.ownership.owner, unauthenticated.from)
 }
 
 /// Programs for E2B expect the status 403 for a missing or wrong token.

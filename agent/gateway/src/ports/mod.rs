@@ -17,7 +17,7 @@ use tonic::{Code, Status, body::Body};
 pub use self::address::Address;
 use self::pool::Pool;
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     answer::{self, Answer, Problem},
     body::Request,
     sandbox::{is_id, masked_host},
@@ -41,8 +41,13 @@ impl Ports {
         self.pool.tidy();
     }
 
-    pub async fn answer(&self, visit: Visit<'_>, address: &Address, request: Request) -> Answer {
-        self.pass(visit, address, request)
+    pub async fn answer(
+        &self,
+        unauthenticated: Unauthenticated<'_>,
+        address: &Address,
+        request: Request,
+    ) -> Answer {
+        self.pass(unauthenticated, address, request)
             .await
             .unwrap_or_else(|status| {
                 let mut answer = answer::failure(&status);
@@ -63,17 +68,17 @@ impl Ports {
 
     async fn pass(
         &self,
-        visit: Visit<'_>,
+        unauthenticated: Unauthenticated<'_>,
         address: &Address,
         mut request: Request,
     ) -> Result<Answer, Status> {
-        let (caller, vm) = access::admit(visit, address, &request).await?;
+        let (caller, vm) = access::admit(unauthenticated, address, &request).await?;
         let outside = upgrade::on(&mut request);
         let connection = request
             .extensions_mut()
             .remove::<Arc<OwnedSemaphorePermit>>();
 
-        headers::for_guest(&mut request, visit.from.ip(), self.scheme)?;
+        headers::for_guest(&mut request, unauthenticated.from.ip(), self.scheme)?;
         if let Some(mask) = vm
             .serving
             .sandbox

@@ -55,7 +55,7 @@ const NEW_FORKS: Duration = Duration::from_secs(5);
 
 /// The condition of this node's snapshot files.
 #[derive(Debug)]
-pub struct Store {
+pub struct LocalSnapshots {
     path: PathBuf,
     list: Mutex<StoredList>,
     damaged: Mutex<BTreeMap<String, String>>,
@@ -79,7 +79,7 @@ impl Drop for Hurry<'_> {
     }
 }
 
-impl Store {
+impl LocalSnapshots {
     /// Reads the list of unverified files. If the host was rebooted since the last start of the agent, all existing
     /// files become unverified.
     pub fn open(layout: &Layout, host_boot: &str) -> io::Result<Self> {
@@ -104,7 +104,7 @@ impl Store {
             }
         };
 
-        let store = Self {
+        let snapshots = Self {
             path,
             list: Mutex::new(list),
             damaged: Mutex::default(),
@@ -113,8 +113,8 @@ impl Store {
             waiters: watch::Sender::new(0),
             forked_at: Mutex::default(),
         };
-        store.save(&store.list.lock())?;
-        Ok(store)
+        snapshots.save(&snapshots.list.lock())?;
+        Ok(snapshots)
     }
 
     fn save(&self, list: &StoredList) -> io::Result<()> {
@@ -276,14 +276,14 @@ mod tests {
         let later = layout::stream(&StreamName("later".into()));
         fs::write(layout.root().join(&file), "x").unwrap();
         let doubts = |boot: &str, file: &str| {
-            let store = Store::open(&layout, boot).unwrap();
-            store.is_unverified(file)
+            let snapshots = LocalSnapshots::open(&layout, boot).unwrap();
+            snapshots.is_unverified(file)
         };
         // Files that existed before the first list may be older than this boot.
         assert!(doubts("one", &file));
         fs::write(layout.root().join(&later), "x").unwrap();
         assert!(doubts("one", &file) && !doubts("one", &later));
-        Store::open(&layout, "one")
+        LocalSnapshots::open(&layout, "one")
             .unwrap()
             .note_verified(&file)
             .unwrap();

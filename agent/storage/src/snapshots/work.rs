@@ -64,19 +64,19 @@ pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: S
         return;
     };
     let vm = found.vm.vm;
-    if !storage.store.storing.lock().insert(vm) {
+    if !storage.snapshots.storing.lock().insert(vm) {
         return;
     }
 
     let context = Arc::clone(storage);
     let state = Arc::clone(state);
     storage.tasks.spawn(async move {
-        let _hurry = is_awaited(&state, work, snapshot).then(|| context.store.hurry());
+        let _hurry = is_awaited(&state, work, snapshot).then(|| context.snapshots.hurry());
         tokio::select! {
             () = context.cancel.cancelled() => {}
             () = attempt(&context, &state, work, snapshot, &content) => {}
         }
-        context.store.storing.lock().remove(&vm);
+        context.snapshots.storing.lock().remove(&vm);
         context.wake.notify_one();
     });
 }
@@ -304,7 +304,7 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
         .into_iter()
         .chain(layers.zip(sums.layers.iter().copied()))
     {
-        if storage.store.is_unverified(&file) {
+        if storage.snapshots.is_unverified(&file) {
             let path = root.join(&file);
             let found = storage.sum_file(&path).await.map_err(at(&path))?;
             compare(storage, file, written, found)?;
@@ -319,7 +319,7 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
         .map_err(at(&path))?;
 
     if storage
-        .store
+        .snapshots
         .is_unverified(&layout::base(&base_name(content.base)))
     {
         let verified = verify_starter_base(storage, content.base).await;
@@ -354,7 +354,7 @@ pub async fn verify_starter_base(storage: &Storage, base: FileId) -> io::Result<
     };
 
     let name = base_name(base);
-    let _hurry = storage.store.hurry();
+    let _hurry = storage.snapshots.hurry();
     let found = storage.sum_file(&storage.layout.base(&name)).await?;
     compare(storage, layout::base(&name), written, found).map_err(io::Error::other)
 }
@@ -367,13 +367,13 @@ fn compare(
 ) -> Result<(), WorkError> {
     failpoint::reached("verify.summed");
     if found == written {
-        let kept = storage.store.note_verified(&file);
+        let kept = storage.snapshots.note_verified(&file);
         failpoint::reached("verify.noted");
-        return kept.map_err(at(&storage.store.path));
+        return kept.map_err(at(&storage.snapshots.path));
     }
     let reason = format!(
         "the snapshot's file {file} is damaged: its checksum is {found:08x} and was {written:08x} when it was written"
     );
-    storage.store.note_damaged(file, reason);
+    storage.snapshots.note_damaged(file, reason);
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::{
     source::Candidates,
     wanted::{Progress, Readers, Sources, Usable, Wanted},
 };
-use crate::{Storage, errors::StorageError, seal};
+use crate::{Storage, errors::StorageError, stamp};
 
 impl Storage {
     /// Fetches an image's file if it is missing or damaged, and syncs it to disk.
@@ -48,7 +48,7 @@ impl Storage {
     ) -> Result<(), StorageError> {
         let file = FileName::Image(sha256);
         let path = file.path(&self.layout);
-        if seal::is_sealed(&path) {
+        if stamp::is_stamped(&path) {
             return Ok(());
         }
 
@@ -80,11 +80,11 @@ impl Storage {
     }
 
     /// True if a file of a layered image is here, but has changed since it was stored. Files of other images may be from
-    /// a release that set no seals, and reading them all would delay the first VMs after an upgrade.
+    /// a release that set no stamps, and reading them all would delay the first VMs after an upgrade.
     pub async fn is_damaged(&self, sha256: [u8; 32]) -> bool {
         let file = FileName::Image(sha256);
         let path = file.path(&self.layout);
-        if path.is_symlink() || !path.exists() || seal::is_sealed(&path) {
+        if path.is_symlink() || !path.exists() || stamp::is_stamped(&path) {
             return false;
         }
         let state = self.cluster.state();
@@ -96,13 +96,13 @@ impl Storage {
             return false;
         }
 
-        // One task reads the file. Those that wait find it sealed, or removed.
+        // One task reads the file. Those that wait find it stamped, or removed.
         let turn = self.transfers.turn(file);
         let _turn = turn.lock().await;
-        if seal::is_sealed(&path) || !path.exists() {
+        if stamp::is_stamped(&path) || !path.exists() {
             return false;
         }
-        let problem = match blocking(move || seal::verify(&path, &sha256)).await {
+        let problem = match blocking(move || stamp::verify(&path, &sha256)).await {
             Ok(true) => return false,
             Ok(false) => "its checksum is wrong".to_owned(),
             Err(error) => error.to_string(),

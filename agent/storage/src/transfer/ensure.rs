@@ -52,7 +52,7 @@ impl Storage {
         let relative = wanted.file.relative();
         let deadline = Instant::now() + VERIFY_TIMEOUT;
         while self.is_complete(wanted.file, &path) {
-            match self.store.check_file(&relative) {
+            match self.snapshots.check_file(&relative) {
                 Ok(()) => {
                     return give_to(&wanted.readers, &path)
                         .map_err(file_error("give a file to its lineage"));
@@ -67,7 +67,7 @@ impl Storage {
         if let FileName::Base(id) = wanted.file {
             self.known_sums.forget(&base_name(id));
         }
-        self.store
+        self.snapshots
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;
 
@@ -89,7 +89,7 @@ impl Storage {
     /// such a file without any snapshot, so nothing else may ever do that.
     async fn remove_damaged_starter_base(&self, file: FileName) -> io::Result<()> {
         let path = file.path(&self.layout);
-        let is_usable = || self.store.check_file(&file.relative()).is_ok();
+        let is_usable = || self.snapshots.check_file(&file.relative()).is_ok();
 
         if let FileName::Base(id) = file
             && file.is_starter_base()

@@ -132,7 +132,7 @@ impl Storage {
         let state = self.cluster.state();
         let snapshot = state.snapshots.get(&id);
         if snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&self.cluster.here())) {
-            return Ok(self.store.check_usable(id, content).map(|()| None)?);
+            return Ok(self.snapshots.check_usable(id, content).map(|()| None)?);
         }
 
         let mut files = FileSet::default();
@@ -326,7 +326,7 @@ impl Storage {
             .snapshots
             .get(&pin.id)
             .is_some_and(|snapshot| snapshot.copies.contains(&self.cluster.here()));
-        let _hurry = is_requested_copy.then(|| self.store.hurry());
+        let _hurry = is_requested_copy.then(|| self.snapshots.hurry());
 
         for (file, _) in files {
             if let Err(error) = self.to_disk(file).await {

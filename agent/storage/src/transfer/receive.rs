@@ -23,7 +23,7 @@ use super::{
     stored::StoredFile,
     wanted::{Progress, Readers, Wanted},
 };
-use crate::{Storage, seal};
+use crate::{Storage, stamp};
 
 /// Minimum size in bytes of a file that is used before it is complete. Smaller files arrive sooner than they could be
 /// shown.
@@ -202,7 +202,7 @@ impl Fetch<'_> {
                 // Images are not verified after a reboot of the host: a file under its final name counts as complete.
                 // So it must be synced before it gets the name.
                 let file = Arc::clone(&part.file);
-                seal::seal(&file)?;
+                stamp::stamp(&file)?;
                 blocking(move || file.sync_data()).await?;
                 layout.share_image(&part.path)?;
             }

@@ -162,7 +162,7 @@ async fn open(storage: &Arc<Storage>, file: Option<HeldFile>) -> Result<File, St
     let name = file.as_ref().and_then(FileName::of);
     let name = name.ok_or_else(|| Status::invalid_argument("the file name is invalid"))?;
     storage
-        .store
+        .snapshots
         .check_file(&name.relative())
         .map_err(|unusable| Status::not_found(unusable.to_string()))?;
     if let FileName::Image(sha256) = name

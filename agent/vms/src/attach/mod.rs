@@ -73,10 +73,10 @@ impl Attacher {
     /// Starts a task for each running VM of this node that needs one. The state must have been up to date once.
     pub fn reconcile(&self, state: &State) {
         for vm in state.vms.active_of(self.cluster.here()) {
-            self.tend_size(state, vm);
+            self.reconcile_size(state, vm);
             if Work::of(state, vm).is_some()
                 && let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot))
-                && let Ok(turn) = Arc::clone(&handle.attached.tending).try_lock_owned()
+                && let Ok(turn) = Arc::clone(&handle.attached.reconciling).try_lock_owned()
             {
                 let context = self.clone();
                 let id = vm.id;
@@ -93,7 +93,7 @@ impl Attacher {
     }
 
     /// Starts tasks that give a running VM its processors, memory and disk, if it may lack them.
-    fn tend_size(&self, state: &State, vm: &Vm) {
+    fn reconcile_size(&self, state: &State, vm: &Vm) {
         let has_larger_disk = disk::exceeds_snapshot(state, vm);
         if vm.is_going_back || !(has_larger_disk || vm.spec.maxima.is_some()) {
             return;

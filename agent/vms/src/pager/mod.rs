@@ -17,7 +17,7 @@ use qemu::machine::capture::PageOut;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use self::policy::{GuestUse, Outlook, Watermarks};
+use self::policy::{GuestUse, PagingStatus, Watermarks};
 use super::{
     VmHandle, Vms,
     command::VmCommand,
@@ -179,17 +179,17 @@ impl Pager {
     }
 
     fn throttle(&mut self, marks: &Watermarks, available: u64) {
-        let outlook = if !self.guests.values().any(|guest| guest.usage.can_shrink()) {
-            Outlook::Exhausted
+        let paging = if !self.guests.values().any(|guest| guest.usage.can_shrink()) {
+            PagingStatus::Exhausted
         } else if self.is_disk_full {
-            Outlook::DiskFull
+            PagingStatus::DiskFull
         } else {
-            Outlook::Paging
+            PagingStatus::Paging
         };
 
         let count = self.guests.len();
         for guest in self.guests.values_mut() {
-            let throttle = marks.throttle(available, outlook, &guest.usage, count);
+            let throttle = marks.throttle(available, paging, &guest.usage, count);
             guest.was_held = throttle != Throttle::Off || guest.usage.throttle != Throttle::Off;
             if throttle != guest.usage.throttle
                 && matches!(guest.handle.seen().phase, VmPhase::Running { .. })

@@ -25,7 +25,7 @@ pub(super) struct Watermarks {
 
 /// Whether paging out can bring memory back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub(super) enum PagingStatus {
     Paging,
     DiskFull,
     /// No guest has anything to page out, so holding guests would not end the shortage.
@@ -61,7 +61,7 @@ impl Watermarks {
     pub fn throttle(
         &self,
         available: u64,
-        outlook: Outlook,
+        paging: PagingStatus,
         guest: &GuestUse,
         guests: usize,
     ) -> Throttle {
@@ -70,10 +70,12 @@ impl Watermarks {
             Throttle::Off => available < self.hold && guest.private > guest.lowest + share,
             Throttle::WaitsForMemory | Throttle::WaitsForDisk => available < self.release,
         };
-        match outlook {
-            Outlook::Paging if must_wait => Throttle::WaitsForMemory,
-            Outlook::DiskFull if must_wait => Throttle::WaitsForDisk,
-            Outlook::Paging | Outlook::DiskFull | Outlook::Exhausted => Throttle::Off,
+        match paging {
+            PagingStatus::Paging if must_wait => Throttle::WaitsForMemory,
+            PagingStatus::DiskFull if must_wait => Throttle::WaitsForDisk,
+            PagingStatus::Paging | PagingStatus::DiskFull | PagingStatus::Exhausted => {
+                Throttle::Off
+            }
         }
     }
 }
@@ -107,7 +109,7 @@ mod tests {
 
     #[test]
     fn only_growing_guests_are_held_and_only_while_that_helps() {
-        use {Outlook::*, Throttle::*};
+        use {PagingStatus::*, Throttle::*};
         let marks = Watermarks::new(
             &Sizing::default(),
             MemoryBudget {
@@ -117,7 +119,7 @@ mod tests {
             256 * MIB,
         );
 
-        for (available_mib, outlook, guest, expected) in [
+        for (available_mib, paging, guest, expected) in [
             (330, Paging, guest(200, Off), Off),
             (300, Paging, guest(200, Off), WaitsForMemory),
             (300, Paging, guest(101, Off), Off),
@@ -127,7 +129,7 @@ mod tests {
             (10, Exhausted, guest(200, WaitsForMemory), Off),
         ] {
             assert_eq!(
-                marks.throttle(available_mib * MIB, outlook, &guest, 8),
+                marks.throttle(available_mib * MIB, paging, &guest, 8),
                 expected,
                 "{available_mib} {guest:?}"
             );

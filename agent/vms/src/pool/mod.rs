@@ -41,7 +41,7 @@ pub struct ReadyFork {
     pub id: VmId,
     /// Its task.
     pub handle: VmHandle,
-    _hold: Hold,
+    _pin: PoolPin,
 }
 
 impl ReadyFork {
@@ -54,26 +54,26 @@ impl ReadyFork {
 #[derive(Debug)]
 struct Leaving {
     handle: VmHandle,
-    _hold: Hold,
+    _pin: PoolPin,
 }
 
 impl From<ReadyFork> for Leaving {
     fn from(member: ReadyFork) -> Self {
         Self {
             handle: member.handle,
-            _hold: member._hold,
+            _pin: member._pin,
         }
     }
 }
 
-/// Held while a process may have a snapshot's files open: see [`Pool::held`].
-type Hold = Arc<()>;
+/// Exists while a process may have a snapshot's files open: see [`Pool::pinned`].
+type PoolPin = Arc<()>;
 
 /// Limits of a node's pool.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
     /// Maximum number of forks prepared for snapshots that are forked often.
-    pub unasked: u32,
+    pub automatic: u32,
     /// Whether a zygote is kept warm while the node has VMs or snapshots.
     pub spare_zygote: bool,
     /// Memory that must stay free, in bytes.
@@ -87,7 +87,7 @@ pub struct Pool {
     members: Mutex<BTreeMap<SnapshotId, Vec<ReadyFork>>>,
     /// Processes that are being killed.
     leaving: Mutex<Vec<Leaving>>,
-    holds: Mutex<BTreeMap<SnapshotId, Hold>>,
+    pins: Mutex<BTreeMap<SnapshotId, PoolPin>>,
     forked: Mutex<BTreeMap<SnapshotId, Vec<Instant>>>,
     /// Snapshots for which a fork could not be prepared, and when.
     failed: Mutex<BTreeMap<SnapshotId, Instant>>,
@@ -101,7 +101,7 @@ impl Pool {
             bounds,
             members: Mutex::default(),
             leaving: Mutex::default(),
-            holds: Mutex::default(),
+            pins: Mutex::default(),
             forked: Mutex::default(),
             failed: Mutex::default(),
             changed: Notify::new(),
@@ -109,14 +109,14 @@ impl Pool {
     }
 
     /// Snapshots whose files may be open in a process of the pool. These files must not be removed.
-    pub fn held(&self) -> BTreeSet<SnapshotId> {
-        let mut holds = self.holds.lock();
-        holds.retain(|_, hold| Arc::strong_count(hold) > 1);
-        holds.keys().copied().collect()
+    pub fn pinned(&self) -> BTreeSet<SnapshotId> {
+        let mut pins = self.pins.lock();
+        pins.retain(|_, pin| Arc::strong_count(pin) > 1);
+        pins.keys().copied().collect()
     }
 
-    fn hold(&self, snapshot: SnapshotId) -> Hold {
-        Arc::clone(self.holds.lock().entry(snapshot).or_default())
+    fn pin(&self, snapshot: SnapshotId) -> PoolPin {
+        Arc::clone(self.pins.lock().entry(snapshot).or_default())
     }
 
     /// Number of ready forks for each snapshot.
@@ -280,7 +280,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_that_does_not_load_is_left_alone_for_a_while_and_the_others_are_not() {
         let pool = Pool::new(Bounds {
-            unasked: 0,
+            automatic: 0,
             spare_zygote: false,
             reserve: 0,
         });
@@ -293,16 +293,16 @@ mod tests {
     }
 
     #[test]
-    fn files_are_held_until_the_last_that_may_have_them_open_is_gone() {
+    fn files_are_pinned_until_the_last_that_may_have_them_open_is_gone() {
         let pool = Pool::new(Bounds {
-            unasked: 0,
+            automatic: 0,
             spare_zygote: false,
             reserve: 0,
         });
-        let (first, second) = (pool.hold(SnapshotId(1)), pool.hold(SnapshotId(1)));
+        let (first, second) = (pool.pin(SnapshotId(1)), pool.pin(SnapshotId(1)));
         drop(first);
-        assert_eq!(pool.held(), BTreeSet::from([SnapshotId(1)]));
+        assert_eq!(pool.pinned(), BTreeSet::from([SnapshotId(1)]));
         drop(second);
-        assert_eq!(pool.held(), BTreeSet::new());
+        assert_eq!(pool.pinned(), BTreeSet::new());
     }
 }

@@ -28,12 +28,12 @@ fn saturated(count: u64) -> u32 {
 }
 
 /// Number of forks to prepare for each snapshot on this node. `recent` is the number of recent forks of each snapshot,
-/// `unasked` the maximum number of forks prepared without a request, and `room` the number for which there is memory.
+/// `automatic` the maximum number of forks prepared without a request, and `room` the number for which there is memory.
 pub fn wanted(
     state: &State,
     node: NodeId,
     recent: &BTreeMap<SnapshotId, u32>,
-    unasked: u32,
+    automatic: u32,
     room: u32,
 ) -> BTreeMap<SnapshotId, u32> {
     let is_here =
@@ -45,7 +45,7 @@ pub fn wanted(
         allot(&mut counts, snapshot.id, snapshot.warm, &mut room);
     }
 
-    let mut left = unasked.min(room);
+    let mut left = automatic.min(room);
     let recently_forked = recent.keys().filter_map(|id| state.snapshots.get(id));
     for snapshot in recently_forked.filter(is_here) {
         let forked = recent.get(&snapshot.id).copied().unwrap_or_default();
@@ -153,7 +153,7 @@ mod tests {
     fn what_was_asked_for_comes_first() {
         let state = state(&[3, 0]);
         let recent = BTreeMap::from([(id(0), 9), (id(1), 2)]);
-        let plan = |unasked, room| wanted(&state, 1, &recent, unasked, room);
+        let plan = |automatic, room| wanted(&state, 1, &recent, automatic, room);
         assert_eq!(plan(8, 100), BTreeMap::from([(id(0), 4), (id(1), 2)]));
         assert_eq!(plan(0, 100), BTreeMap::from([(id(0), 3)]));
         assert_eq!(plan(8, 2), BTreeMap::from([(id(0), 2)]));
@@ -181,15 +181,15 @@ mod tests {
         fn the_bounds_hold(
             warm in proptest::collection::vec(0..20_u32, 0..6),
             forked in proptest::collection::vec(0..9_u32, 6),
-            unasked in 0..10_u32,
+            automatic in 0..10_u32,
             room in 0..60_u32,
         ) {
             let state = state(&warm);
             let recent = forked.iter().enumerate().map(|(number, count)| (id(number), *count)).collect();
-            let plan = wanted(&state, 1, &recent, unasked, room);
+            let plan = wanted(&state, 1, &recent, automatic, room);
             prop_assert!(plan.values().sum::<u32>() <= room);
             let beyond: u32 = plan.iter().map(|(id, count)| count.saturating_sub(state.snapshots[id].warm)).sum();
-            prop_assert!(beyond <= unasked);
+            prop_assert!(beyond <= automatic);
             prop_assert!(plan.values().all(|count| *count > 0));
             if warm.iter().sum::<u32>() <= room {
                 for snapshot in state.snapshots.values() {

@@ -102,21 +102,21 @@ impl Refill {
             state,
             self.cluster.here(),
             &pool.recent(),
-            pool.bounds.unasked,
+            pool.bounds.automatic,
             room,
         );
 
         let missing = pool.compare(&targets);
-        self.tend_zygote(state, room > 0);
+        self.keep_spare_zygote(state, room > 0);
         if pool.end_leaving().await {
-            // Files that were held may now be removed.
+            // Files that were pinned may now be removed.
             self.wake.notify_one();
         }
         missing
     }
 
     /// Keeps a spare zygote once the cluster has anything to fork, and while memory is not short.
-    fn tend_zygote(&self, state: &State, has_room: bool) {
+    fn keep_spare_zygote(&self, state: &State, has_room: bool) {
         let engine = self.vms.engine();
         let expects_forks = !state.vms.is_empty() || !state.snapshots.is_empty();
 
@@ -151,7 +151,7 @@ impl Refill {
 
     /// Starts and loads a fork of the snapshot.
     async fn make(&self, state: &State, id: SnapshotId) -> Result<ReadyFork, OperationError> {
-        let hold = self.pool.hold(id);
+        let pin = self.pool.pin(id);
 
         let snapshot = state
             .snapshots
@@ -172,7 +172,7 @@ impl Refill {
         };
 
         self.storage.fetch_image(snapshot.spec.image).await?;
-        self.storage.store.check_usable(id, content)?;
+        self.storage.snapshots.check_usable(id, content)?;
         let backing = self.launcher.backing(content)?;
 
         let loaded = async {
@@ -194,14 +194,14 @@ impl Refill {
                 Ok(ReadyFork {
                     id: child.id,
                     handle,
-                    _hold: hold,
+                    _pin: pin,
                 })
             }
             Err(problem) => {
-                let begun = self.vms.get(child.id).map(|handle| Leaving {
-                    handle,
-                    _hold: hold,
-                });
+                let begun = self
+                    .vms
+                    .get(child.id)
+                    .map(|handle| Leaving { handle, _pin: pin });
                 self.pool.leaving.lock().extend(begun);
                 Err(problem)
             }

@@ -110,10 +110,12 @@ impl Maker {
         let base = &starter.stream.base;
         let id = Ulid::from_string(&base.0).map_err(io::Error::other)?;
         verify_starter_base(&self.storage, id.0).await?;
-        self.storage.store.check_file(&layout::base(base))?;
+        self.storage.snapshots.check_file(&layout::base(base))?;
 
         let stream = CheckedStream::check(&self.host.engine.bases, starter.stream.clone()).await?;
-        self.storage.store.forget(&layout::stream(stream.name()))?;
+        self.storage
+            .snapshots
+            .forget(&layout::stream(stream.name()))?;
 
         self.note_verified(profile)
     }

@@ -1,7 +1,7 @@
 //! Moves the volumes of a drained node to other nodes, one at a time, while guests use them.
 //!
-//! One command switches a volume, after its copy is complete. Whatever fails or is killed before, the keeper thaws the
-//! original; after it, the keeper deletes the original.
+//! One command switches a volume, after its copy is complete. Whatever fails or is killed before, the reconciler thaws the
+//! original; after it, the reconciler deletes the original.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! The target's part of a volume's move. The keeper deletes what a failed one leaves.
+//! The target's part of a volume's move. The reconciler deletes what a failed one leaves.
 
 use std::{io, sync::Arc};
 

@@ -12,7 +12,7 @@ use super::{
     errors::VolumeError,
     folders,
     servers::Servers,
-    slots::{Slot, Visit},
+    slots::{RoundResult, Slot},
 };
 
 /// How long the node of a volume may take to confirm its files.
@@ -51,9 +51,9 @@ pub(super) async fn settle_arriving(
     servers: &Servers,
     slot: &Slot,
     volume: &Volume,
-) -> io::Result<Visit> {
+) -> io::Result<RoundResult> {
     if !try_exists(servers.folders.arriving(slot.id)).await? {
-        return Ok(Visit::Settled);
+        return Ok(RoundResult::Settled);
     }
 
     match (servers.folders.arrived(slot.id).await?, &volume.location) {
@@ -63,12 +63,12 @@ pub(super) async fn settle_arriving(
             servers.folders.promote(slot.id).await?;
         }
         (Some(arrived), VolumeLocation::Node { moves, .. }) if *moves > arrived => {}
-        (Some(_), VolumeLocation::Node { .. }) => return Ok(Visit::Active),
+        (Some(_), VolumeLocation::Node { .. }) => return Ok(RoundResult::Active),
         // The source was lost, so this may be the last copy.
-        (Some(_), _) => return Ok(Visit::Settled),
+        (Some(_), _) => return Ok(RoundResult::Settled),
     }
     discard_arriving(servers, slot).await?;
-    Ok(Visit::Settled)
+    Ok(RoundResult::Settled)
 }
 
 /// Decides about a folder that this node has served, while the state has the volume on another node.

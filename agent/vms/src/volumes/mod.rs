@@ -6,8 +6,8 @@ mod drain;
 mod errors;
 mod folders;
 mod import;
-mod keeper;
 mod leftovers;
+mod reconciler;
 mod relay;
 mod routes;
 mod servers;
@@ -21,7 +21,7 @@ pub use self::{
     errors::VolumeError,
     folders::{FOLDER, Folders},
     import::Import,
-    keeper::Keeper,
+    reconciler::VolumeReconciler,
     routes::{Connection, Volumes},
     servers::{HEADROOM, Servers},
     shared::SharedFolder,

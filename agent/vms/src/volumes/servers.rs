@@ -111,7 +111,7 @@ impl Servers {
             return Err(VolumeError::Moving);
         }
 
-        // Hundreds of forks may connect at once. The keeper notices a server that has ended.
+        // Hundreds of forks may connect at once. The reconciler notices a server that has ended.
         let was_running = slot.seen.lock().status.is_some();
         if !was_running && self.observe(slot).await?.is_none() {
             let settings = self.locate(&volume).await?;
@@ -141,7 +141,7 @@ impl Servers {
                 self.unreported.lock().insert(slot.id, status.used);
             }
             None if before.is_some() => {
-                tracing::warn!(volume = %slot.id, "the server of a volume has ended unasked{}", slot.server.log_tail());
+                tracing::warn!(volume = %slot.id, "the server of a volume has ended unexpectedly{}", slot.server.log_tail());
                 metrics::volume("server-failed");
             }
             _ => {}

@@ -79,27 +79,27 @@ impl Slot {
 #[derive(Debug)]
 struct Entry {
     slot: Arc<Slot>,
-    /// When the keeper visits the slot next. `None` during a visit.
+    /// When the reconciler checks the slot next. `None` during a round.
     due: Option<Instant>,
-    /// Why the last visit failed.
+    /// Why the last round failed.
     problem: Option<String>,
-    /// True if anything but the keeper may have used the slot since its last visit began.
+    /// True if anything but the reconciler may have used the slot since its last round began.
     is_touched: bool,
 }
 
-/// How a visit of the keeper has left a volume.
+/// How a round of the reconciler has left a volume.
 #[derive(Debug)]
-pub(super) enum Visit {
+pub(super) enum RoundResult {
     /// No server runs, and nothing is left to do.
     Settled,
     Active,
     Failed(String),
 }
 
-/// Time between two visits.
+/// Time between two rounds.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// All slots, and the schedule of the keeper's visits.
+/// All slots, and the schedule of the reconciler's rounds.
 #[derive(Debug)]
 pub struct Slots {
     helper: HelperProcess,
@@ -118,7 +118,7 @@ impl Slots {
         }
     }
 
-    /// Returns the slot of a volume. The keeper visits it at least once after its use.
+    /// Returns the slot of a volume. The reconciler checks it at least once after its use.
     pub(super) fn get(&self, id: VolumeId) -> Arc<Slot> {
         let mut entries = self.entries.lock();
         let entry = entries.entry(id).or_insert_with(|| self.new_entry(id));
@@ -161,8 +161,8 @@ impl Slots {
         self.entries.lock().is_empty()
     }
 
-    /// Returns the slots that are due or urgent. Each needs its [`Self::end_visit`].
-    pub(super) fn begin_visits(&self, is_urgent: impl Fn(&Slot) -> bool) -> Vec<Arc<Slot>> {
+    /// Returns the slots that are due or urgent. Each needs its [`Self::end_round`].
+    pub(super) fn begin_rounds(&self, is_urgent: impl Fn(&Slot) -> bool) -> Vec<Arc<Slot>> {
         let now = Instant::now();
         let mut slots = Vec::new();
         for entry in self.entries.lock().values_mut() {
@@ -177,17 +177,17 @@ impl Slots {
         slots
     }
 
-    pub(super) fn end_visit(&self, id: VolumeId, visit: Visit) {
+    pub(super) fn end_round(&self, id: VolumeId, result: RoundResult) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&id) else {
             return;
         };
         entry.due = Some(Instant::now() + INTERVAL);
 
-        match visit {
-            Visit::Settled if !entry.is_touched => drop(entries.remove(&id)),
-            Visit::Settled | Visit::Active => entry.problem = None,
-            Visit::Failed(problem) => {
+        match result {
+            RoundResult::Settled if !entry.is_touched => drop(entries.remove(&id)),
+            RoundResult::Settled | RoundResult::Active => entry.problem = None,
+            RoundResult::Failed(problem) => {
                 if entry.problem.as_ref() != Some(&problem) {
                     tracing::warn!(volume = %id, problem, "cannot look after a volume; trying again");
                 }
@@ -223,7 +223,7 @@ impl Slots {
         })
     }
 
-    /// The volumes whose last visit has failed, with the reasons.
+    /// The volumes whose last round has failed, with the reasons.
     pub fn problems(&self) -> Vec<(VolumeId, String)> {
         let entries = self.entries.lock();
         entries

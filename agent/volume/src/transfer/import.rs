@@ -53,7 +53,7 @@ pub fn import(volume: &Volume, stream: &UnixStream) -> io::Result<()> {
 
     walk::clear(&import.incoming)?;
     unlinkat(&tree.roots.own, INCOMING, AtFlags::REMOVEDIR)?;
-    // Devalues a count that began before the last file arrived.
+    // Invalidates a count that began before the last file arrived.
     tree.ledger.adjust(0, 0);
     volume.recount()?;
     Ok(syncfs(&tree.top)?)

@@ -49,12 +49,12 @@ pub const DISK: u64 = 1 << 30;
 
 /// Machine type and number of processors of a test machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shape {
+pub struct Topology {
     pub machine: MachineType,
     pub cpus: u32,
 }
 
-impl From<u32> for Shape {
+impl From<u32> for Topology {
     /// A `microvm` with this number of processors.
     fn from(cpus: u32) -> Self {
         Self {
@@ -201,7 +201,7 @@ impl Host {
         })
     }
 
-    pub fn launch(&self, name: &str, shape: Shape) -> Launch {
+    pub fn launch(&self, name: &str, topology: Topology) -> Launch {
         // Derives a different user id for each VM from its name. This is sufficient for a handful of VMs.
         let uid = GID
             + 1
@@ -209,7 +209,8 @@ impl Host {
                 .bytes()
                 .fold(0u32, |n, b| (n * 31 + u32::from(b)) % 60_000);
         // Uses the same condition as the agent.
-        let has_clock = shape.machine == MachineType::Microvm && *ACCELERATOR == Accelerator::Kvm;
+        let has_clock =
+            topology.machine == MachineType::Microvm && *ACCELERATOR == Accelerator::Kvm;
         Launch {
             boot_size: None,
             vm: VmName(name.into()),
@@ -220,11 +221,11 @@ impl Host {
             owner: Some("test".to_owned()),
             stream: None,
             hardware: Hardware {
-                machine: shape.machine,
+                machine: topology.machine,
                 accelerator: *ACCELERATOR,
                 cpu_model: ACCELERATOR.best_cpu().into(),
                 cpu_features: Default::default(),
-                cpus: shape.cpus,
+                cpus: topology.cpus,
                 memory_bytes: self.memory,
                 devices: [Device::Disk, Device::Rng]
                     .into_iter()
@@ -265,12 +266,14 @@ impl Host {
     pub async fn boot(
         &self,
         name: &str,
-        shape: impl Into<Shape>,
+        topology: impl Into<Topology>,
         flag: &str,
     ) -> anyhow::Result<Machine> {
-        let shape = shape.into();
+        let topology = topology.into();
         for attempt in 1..=3 {
-            let mut machine = self.start(name, shape.clone(), flag, attempt == 1).await?;
+            let mut machine = self
+                .start(name, topology.clone(), flag, attempt == 1)
+                .await?;
             machine.resume().await?;
             let mut ready = machine.ready();
             // A cold boot under TCG occasionally hangs. This is not the subject of these tests, so try again.
@@ -290,11 +293,11 @@ impl Host {
     pub async fn start(
         &self,
         name: &str,
-        shape: Shape,
+        topology: Topology,
         flag: &str,
         new_layer: bool,
     ) -> anyhow::Result<Machine> {
-        let mut launch = self.launch(name, shape);
+        let mut launch = self.launch(name, topology);
         launch.start = Start::Boot {
             kernel: "images/vmlinuz".into(),
             initrd: Some("images/initrd".into()),
@@ -334,11 +337,11 @@ impl Host {
             layers: captured.layers.clone(),
             hardware: captured.hardware.clone(),
         };
-        let shape = Shape {
+        let topology = Topology {
             machine: captured.hardware.machine.clone(),
             cpus: captured.hardware.cpus,
         };
-        let mut child = self.wait(name, &expected, shape).await?;
+        let mut child = self.wait(name, &expected, topology).await?;
         let stream = self.checked(stream, captured).await?;
         child.load(&stream).await?;
         Ok(child)
@@ -378,9 +381,9 @@ impl Host {
         &self,
         name: &str,
         with: &Expected,
-        shape: impl Into<Shape>,
+        topology: impl Into<Topology>,
     ) -> anyhow::Result<Machine> {
-        let mut launch = self.launch(name, shape.into());
+        let mut launch = self.launch(name, topology.into());
         launch.layers = std::iter::once(LayerName(name.into()))
             .chain(with.layers.clone())
             .collect();

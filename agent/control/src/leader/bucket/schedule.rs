@@ -25,18 +25,18 @@ const ROUNDS_PER_LISTING: u64 = 10;
 
 /// Looks after the bucket while this node is the leader. Can be dropped at any point.
 pub async fn run(node: Arc<Node>) {
-    let mut keeper: Option<Keeper> = None;
+    let mut upkeep: Option<Upkeep> = None;
     loop {
         next_tick(TICK).await;
 
         let Some(bucket) = bucket_to_keep(&node.cluster) else {
-            keeper = None;
+            upkeep = None;
             continue;
         };
-        keeper.take_if(|keeper| keeper.settings != bucket.settings);
-        let keeper = keeper.get_or_insert_with(|| Keeper::new(Arc::clone(&bucket.settings)));
+        upkeep.take_if(|upkeep| upkeep.settings != bucket.settings);
+        let upkeep = upkeep.get_or_insert_with(|| Upkeep::new(Arc::clone(&bucket.settings)));
 
-        if let Err(error) = keeper.tick(&node.cluster, &bucket).await {
+        if let Err(error) = upkeep.tick(&node.cluster, &bucket).await {
             tracing::debug!(%error, "cannot record the upkeep of the store yet");
         }
     }
@@ -50,7 +50,7 @@ fn bucket_to_keep(cluster: &Cluster) -> Option<Bucket> {
 }
 
 /// What a leader remembers between rounds. The next leader learns it again from the bucket.
-struct Keeper {
+struct Upkeep {
     settings: Arc<BucketSettings>,
     collector: Collector,
     newest: Option<SavedState>,
@@ -62,7 +62,7 @@ struct Keeper {
     settled_at: Option<u64>,
 }
 
-impl Keeper {
+impl Upkeep {
     fn new(settings: Arc<BucketSettings>) -> Self {
         Self {
             settings,

@@ -26,7 +26,7 @@ pub struct Observed {
     /// Images that are being fetched.
     pub fetching: BTreeSet<ImageId>,
     /// Snapshots whose files may be open in ready forks.
-    pub held: BTreeSet<SnapshotId>,
+    pub pinned: BTreeSet<SnapshotId>,
     /// Condition of snapshots' files. Missing for snapshots that were not checked.
     pub snapshots: BTreeMap<SnapshotId, FilesStatus>,
     /// The VMs of which a snapshot is being synced to disk or verified.

@@ -9,7 +9,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::{
-    admission::Visit,
+    admission::Unauthenticated,
     agent::retry,
     answer::{self, Answer},
     body::{Query, Request, invalid},
@@ -73,20 +73,23 @@ pub async fn link(team: &Team, template: &str, archive: &str) -> Result<Answer, 
     ))
 }
 
-pub async fn receive(visit: Visit<'_>, request: Request) -> Result<Answer, Status> {
+pub async fn receive(
+    unauthenticated: Unauthenticated<'_>,
+    request: Request,
+) -> Result<Answer, Status> {
     let query = Query::of(&request);
     let [build, archive, token] =
         ["build", "archive", "token"].map(|name| query.get(name).unwrap_or_default());
     let build: BuildId = build.parse().map_err(invalid)?;
-    let caller = visit.count(
-        visit
+    let caller = unauthenticated.count(
+        unauthenticated
             .with_token(token, subject(build, archive), Purpose::Upload)
             .await?,
     )?;
     if request.method() != Method::PUT
         || ulid::Ulid(build.0).timestamp_ms() + UPLOAD_TIME < caller.agent.now()
     {
-        return Err(visit.refuse("this URL allows only PUT, and only for two hours"));
+        return Err(unauthenticated.refuse("this URL allows only PUT, and only for two hours"));
     }
 
     let mut client = TemplateServiceClient::new(caller);

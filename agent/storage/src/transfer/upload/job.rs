@@ -134,7 +134,7 @@ impl UploadJob {
             && cluster.state().is_held_by(self.object, cluster.here())
         {
             self.storage
-                .store
+                .snapshots
                 .note_damaged(file.clone(), error.to_string());
             self.storage.wake.notify_one();
         }

@@ -56,7 +56,7 @@ impl<'a> FileUploader<'a> {
         name: FileName,
         expected: Expected,
     ) -> Result<File, UploadError> {
-        self.storage.store.check_file(&name.relative())?;
+        self.storage.snapshots.check_file(&name.relative())?;
         self.yield_to_operations().await;
 
         let path = name.path(&self.storage.layout);
@@ -153,7 +153,7 @@ impl<'a> FileUploader<'a> {
     async fn yield_to_operations(&self) {
         let runs_until = *self.runs_until.lock();
         if Instant::now() >= runs_until
-            && timeout(MAX_PAUSE, self.storage.store.until_idle())
+            && timeout(MAX_PAUSE, self.storage.snapshots.until_idle())
                 .await
                 .is_err()
         {

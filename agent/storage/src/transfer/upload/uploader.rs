@@ -389,7 +389,11 @@ impl<'a> Uploader<'a> {
         files.extend(self.working_set(state, object));
         files.retain(|file| {
             let name = file.name.in_bucket();
-            let is_usable = self.storage.store.check_file(&file.name.relative()).is_ok();
+            let is_usable = self
+                .storage
+                .snapshots
+                .check_file(&file.name.relative())
+                .is_ok();
             is_usable && !bucket.uploads.contains_key(&name) && !self.is_running(&name)
         });
         if files.is_empty() {

@@ -246,9 +246,9 @@ fn files_of_prepared_forks_are_not_collected() {
         created_at: 0,
     };
     state.tombstones.insert(ObjectId::Snapshot(id), tombstone);
-    observed.held.insert(id);
+    observed.pinned.insert(id);
     assert_eq!(plan(&state, NODE, 50, &observed), []);
-    observed.held.clear();
+    observed.pinned.clear();
     let collect = Action::Collect(vec![ObjectId::Snapshot(id)]);
     assert_eq!(plan(&state, NODE, 50, &observed), [collect]);
 }

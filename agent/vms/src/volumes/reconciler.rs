@@ -1,4 +1,4 @@
-//! Brings this node's servers and folders in line with the state. Each volume is visited in a task of its own, so that a
+//! Brings this node's servers and folders in line with the state. Each volume is reconciled in a task of its own, so that a
 //! file system that hangs delays no other volume.
 
 use std::{io, path::Path, sync::Arc, time::Duration};
@@ -20,7 +20,7 @@ use super::{
     leftovers,
     routes::Volumes,
     servers::Servers,
-    slots::{INTERVAL, Slot, Visit},
+    slots::{INTERVAL, RoundResult, Slot},
     trash::Trash,
 };
 
@@ -36,7 +36,7 @@ const SHARED_INTERVAL: Duration = Duration::from_secs(10);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone)]
-pub struct Keeper {
+pub struct VolumeReconciler {
     servers: Arc<Servers>,
     /// Notified when a deletion has failed.
     has_trash: Arc<Notify>,
@@ -44,7 +44,7 @@ pub struct Keeper {
     tasks: TaskTracker,
 }
 
-impl Keeper {
+impl VolumeReconciler {
     pub fn new(volumes: &Volumes) -> Self {
         Self {
             servers: volumes.servers.clone(),
@@ -66,14 +66,14 @@ impl Keeper {
 
         if is_enabled && cluster.has_caught_up() {
             tokio::join!(
-                self.schedule_visits(),
+                self.schedule_rounds(),
                 self.watch_shared_folder(),
                 self.sweep_periodically()
             );
         }
     }
 
-    async fn schedule_visits(&self) {
+    async fn schedule_rounds(&self) {
         let Servers { cluster, slots, .. } = &*self.servers;
         let mut published = cluster.raft.published();
         let mut next_report = Instant::now();
@@ -86,8 +86,8 @@ impl Keeper {
                     slots.get(*id);
                 }
             }
-            for slot in slots.begin_visits(|slot| self.is_urgent(slot, &state)) {
-                self.spawn(self.clone().visit(slot));
+            for slot in slots.begin_rounds(|slot| self.is_urgent(slot, &state)) {
+                self.spawn(self.clone().run_round(slot));
             }
 
             let has_usage = !self.servers.unreported.lock().is_empty();
@@ -124,19 +124,19 @@ impl Keeper {
                 .is_empty()
     }
 
-    async fn visit(self, slot: Arc<Slot>) {
-        let visit = self
+    async fn run_round(self, slot: Arc<Slot>) {
+        let result = self
             .reconcile(&slot)
             .await
-            .unwrap_or_else(|error| Visit::Failed(error.to_string()));
-        self.servers.slots.end_visit(slot.id, visit);
+            .unwrap_or_else(|error| RoundResult::Failed(error.to_string()));
+        self.servers.slots.end_round(slot.id, result);
     }
 
-    async fn reconcile(&self, slot: &Slot) -> Result<Visit, VolumeError> {
+    async fn reconcile(&self, slot: &Slot) -> Result<RoundResult, VolumeError> {
         let servers = &*self.servers;
         let Ok(_moving) = slot.moving.try_lock() else {
-            self.tend_server(slot, |_, _| false).await?;
-            return Ok(Visit::Active);
+            self.check_server(slot, |_, _| false).await?;
+            return Ok(RoundResult::Active);
         };
 
         let state = servers.cluster.state();
@@ -146,11 +146,11 @@ impl Keeper {
             leftovers::purge(servers, slot)
                 .await
                 .inspect_err(|_| self.has_trash.notify_one())?;
-            return Ok(Visit::Settled);
+            return Ok(RoundResult::Settled);
         }
 
         let status = self
-            .tend_server(slot, |volume, status| is_idle(slot, volume, status))
+            .check_server(slot, |volume, status| is_idle(slot, volume, status))
             .await?;
         if status.as_ref().is_some_and(|status| status.is_frozen) {
             servers.cancel_moves(slot).await?;
@@ -170,7 +170,7 @@ impl Keeper {
             servers.reclaim(slot.id).await?;
         }
 
-        let mut arrival = Visit::Settled;
+        let mut arrival = RoundResult::Settled;
         if let Some(volume) = servers.cluster.state().volumes.get(&slot.id).cloned() {
             arrival = leftovers::settle_arriving(servers, slot, &volume).await?;
             if !servers.is_responsible(&volume) {
@@ -178,14 +178,14 @@ impl Keeper {
             }
         }
         Ok(if status.is_some() {
-            Visit::Active
+            RoundResult::Active
         } else {
             arrival
         })
     }
 
     /// Updates the limits and sessions of a server, or stops it. Returns its status if it still runs.
-    async fn tend_server(
+    async fn check_server(
         &self,
         slot: &Slot,
         may_stop: impl FnOnce(&Volume, &Status) -> bool,

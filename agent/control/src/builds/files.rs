@@ -28,23 +28,23 @@ pub struct StoredUpload {
 }
 
 #[derive(Debug, Clone)]
-pub struct BuildStore(PathBuf);
+pub struct BuildFiles(PathBuf);
 
-impl BuildStore {
+impl BuildFiles {
     /// Deletes what the builds of an earlier agent have left. Creates nothing, so it also works on a full disk.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
-        let store = Self(std::path::absolute(data_dir)?.join("builds"));
-        for folder in entries(&store.0.join("work")) {
+        let files = Self(std::path::absolute(data_dir)?.join("builds"));
+        for folder in entries(&files.0.join("work")) {
             // A process of that agent may still be writing. The next start tries again.
             if let Err(error) = fs::remove_dir_all(folder) {
                 tracing::warn!(%error, "cannot delete the files of an interrupted build");
             }
         }
-        store
+        files
             .archives()
             .filter(|file| name_of(file).starts_with(PARTIAL))
             .try_for_each(fs::remove_file)?;
-        Ok(store)
+        Ok(files)
     }
 
     fn folder(&self, relative: &str) -> io::Result<PathBuf> {
