@@ -1,7 +1,7 @@
 //! The server of one volume: a confined process that speaks [`guest::volume`] with guests, and [`control`] with agents.
 //!
 //! Whatever must outlast a connection is in the volume's folder. So a server can be killed at any time, and several
-//! servers can share a folder. docs/internals/volume-server.md describes the folder and gives the reasons.
+//! servers can share a folder. docs/internals/volumes.md describes the folder and gives the reasons.
 
 pub mod client;
 mod confine;
