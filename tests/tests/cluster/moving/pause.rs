@@ -103,14 +103,13 @@ fn pause_by_threads(samples: &[Sample], old: u32) -> anyhow::Result<Duration> {
             })
         })
     };
-    // On an overloaded host, the guest may get no steady run before the move. Its pause then began after the first sample.
-    let last_seen = match ran(from).next_back() {
-        Some(row) => &row[STEADY - 1],
-        None => &samples[0],
-    };
-    let mut later = ran(to).filter(|row| row[0].begun > last_seen.begun);
+    let last = ran(from)
+        .next_back()
+        .context("the old process did not run")?;
+    let stopped = last[STEADY].begun;
+    let mut later = ran(to).filter(|row| row[0].begun >= stopped);
     let first = later.next().context("the new process did not run")?;
-    Ok(first[1].ended - last_seen.begun)
+    Ok(first[1].ended - last[STEADY - 1].begun)
 }
 
 /// Interval at which the guests print a mark on their consoles.
