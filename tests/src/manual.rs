@@ -145,6 +145,9 @@ fn is_broken(page: &Path, link: &str) -> bool {
     if link.contains("://") {
         return false;
     }
+    if link.is_empty() {
+        return true;
+    }
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if file.is_empty() {
         page.to_owned()
@@ -214,5 +217,6 @@ fn wrong_names_and_links_are_noticed() {
 
     let readme = repository().join("README.md");
     assert!(!is_broken(&readme, "docs/limits.md#known-limits"));
+    assert!(is_broken(&readme, ""));
     assert!(is_broken(&readme, "docs/limits.md#none") && is_broken(&readme, "none.md"));
 }

@@ -225,6 +225,12 @@ fn no_files_import_each_other() {
     assert!(cycles.is_empty(), "there are import cycles: {cycles:#?}");
 }
 
+/// True for a line of a manifest such as `api = []`, whose name may also be that of a crate.
+fn is_feature(line: &str) -> bool {
+    line.split_once(" = ")
+        .is_some_and(|(_, value)| value.starts_with('['))
+}
+
 #[test]
 fn crates_use_only_those_above_them_in_the_architecture() {
     let crates = crates();
@@ -237,7 +243,7 @@ fn crates_use_only_those_above_them_in_the_architecture() {
         let uses = |name: &str| {
             manifest
                 .lines()
-                .filter(|line| line.contains("workspace"))
+                .filter(|line| !is_feature(line))
                 .any(|line| line.split(['.', ' ']).next() == Some(name))
         };
         for later in &crates[at + 1..] {
