@@ -193,6 +193,41 @@ fn watchdog(cluster: &Cluster, number: usize) -> anyhow::Result<Option<u32>> {
     Ok(all.into_iter().find(is_it))
 }
 
+/// The returning agent may learn of the restore before it first hears from its watchdog. Its state then has no VM with
+/// high availability on this node, and only the watchdog knows of the stopped instance.
+#[test]
+fn an_agent_that_first_learns_of_the_restore_still_ends_its_instance() -> anyhow::Result<()> {
+    let mut cluster = cluster()?;
+    save(&cluster, "moment")?;
+    let vm = show(&cluster, 1)?;
+    let id = vm["id"].as_str().context("no id")?;
+    let old_folder = cluster.node(1).data.join("vms").join(id);
+    let watchdog = watchdog(&cluster, 1)?.context("no watchdog")?;
+
+    cluster.node_mut(1).kill()?;
+    wait_for("the VM to run on another host", TIMEOUT, || {
+        // There may be no leader.
+        let shown = show(&cluster, 2).unwrap_or_default();
+        Ok((shown["state"] == "running" && shown["node"] != "node1").then_some(()))
+    })?;
+
+    signal(watchdog, Signal::STOP)?;
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_answers()?;
+    cluster.wait_vm(1, "web", "running")?;
+    wait_for("the agent to give up on its watchdog", TIMEOUT, || {
+        let log = cluster.node(1).log_text();
+        Ok(log.contains("the watchdog does not answer").then_some(()))
+    })?;
+    signal(watchdog, Signal::CONT)?;
+
+    wait_for("the old host to delete its instance", TIMEOUT, || {
+        Ok((!old_folder.exists()).then_some(()))
+    })?;
+    assert_eq!(cluster.processes()?.len(), 1);
+    Ok(())
+}
+
 /// A VM that has written nothing for this long stands still. On a slow host, a running guest may pause for a second.
 const STILL: Duration = Duration::from_secs(3);
 

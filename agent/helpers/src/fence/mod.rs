@@ -287,13 +287,20 @@ impl Fence {
         Err(FenceError::Watchdog(format!("{problem}{tail}")))
     }
 
-    /// Connects to the watchdog that an earlier agent started, if it still runs.
-    async fn find(&self) -> io::Result<()> {
+    /// Asks the watchdog that an earlier agent started, if it still runs, which VMs it watches. The state cannot tell:
+    /// a VM that the watchdog has stopped may live on another node by now.
+    async fn find(&self) -> Result<(), FenceError> {
         let mut link = self.link.lock().await;
         if link.is_none() {
-            *link = self.connect().await?;
+            let found = self.connect().await;
+            *link = found.map_err(|error| FenceError::Watchdog(chain(&error)))?;
         }
-        Ok(())
+        if link.is_none() {
+            return Ok(());
+        }
+
+        drop(link);
+        self.send_until().await
     }
 
     /// Connects to the running watchdog, or starts a new one. There must never be two: a VM watched by one must not be
@@ -344,9 +351,13 @@ pub async fn run(
     observe: impl Fn(VmId) -> Option<FencedVm>,
     cancel: CancellationToken,
 ) {
-    if let Err(error) = fence.find().await {
-        tracing::warn!(%error, "cannot connect to the watchdog of an earlier agent");
+    while let Err(error) = fence.find().await {
+        tracing::warn!(%error, "cannot ask the watchdog of an earlier agent");
+        if cancel.run_until_cancelled(sleep(TICK)).await.is_none() {
+            return;
+        }
     }
+
     let mut published = fence.published.clone();
     loop {
         if let Err(error) = compare(&fence, &cluster, &observe).await {
@@ -388,7 +399,7 @@ async fn compare(
         .active_of(fence.node)
         .filter(|vm| vm.ha != Ha::Off);
     let with_ha: Vec<VmId> = here.map(|vm| vm.id).collect();
-    if with_ha.is_empty() && (fence.known.lock().is_empty() || fence.link.lock().await.is_none()) {
+    if with_ha.is_empty() && fence.known.lock().is_empty() {
         // Closes the link: the watchdog ends when no agent is connected and it watches nothing.
         *fence.link.lock().await = None;
         return Ok(());
