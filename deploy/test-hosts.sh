@@ -130,15 +130,14 @@ make_disk() { # NAME
 
 # Boots an emulated host and runs FOLDER/run.sh there. Returns the script's exit code, or 124 after SECONDS.
 #
-# The host has only one processor, because of a bug in QEMU's emulation of AMD's virtualization. It can deliver an
-# interrupt twice if another processor interrupts it while it injects the interrupt into a guest
-# (target/i386/tcg/system/svm_helper.c: exception_index stays set after SVM_EVTINJ_TYPE_INTR). With two processors, a
-# guest resets itself or the host's kernel panics about once a minute.
+# QEMU's emulation of AMD's virtualization repeats and loses interrupts. deploy/host/svm_repairs.c explains and mends that.
 emulate() { # NAME FOLDER SECONDS [QEMU_OPTION...]
     local home=$hosts/$1 log=$work/log status
     rm -f "$work/in.raw"
     mke2fs -q -t ext4 -m 0 -d "$2" "$work/in.raw" 16G >/dev/null
+    cc -O2 -Wall -shared -fPIC -pthread -o "$work/svm_repairs.so" "$repo/deploy/host/svm_repairs.c"
     timeout "$3" qemu-system-x86_64 -M q35 -accel tcg -cpu max,svm=on,la57=off -smp 1 -m 4G "${@:4}" \
+        -plugin "$work/svm_repairs.so" \
         -nodefaults -nographic -no-reboot -serial stdio -kernel "$home/vmlinuz" -initrd "$home/initrd" \
         -append 'console=ttyS0 loglevel=2 panic=-1 nokaslr mitigations=off intel_iommu=on iommu=pt' \
         -drive file="$home/disk.raw",format=raw,if=virtio,snapshot=on -drive file="$work/in.raw",format=raw,if=virtio \
@@ -315,10 +314,9 @@ make_root trixie
 make_disk trixie
 if [ "${1:-}" != --quick ]; then
     # By the real clock, the heartbeats of two agents take all of the emulated processor. This host's clock counts
-    # instructions instead. docs/benchmarks.md explains the plugin and the features.
+    # instructions instead. docs/benchmarks.md explains the features.
     say "testing two agents in an emulated host with KVM"
-    cc -O2 -Wall -shared -fPIC -o "$work/single_injection.so" "$repo/deploy/bench/single_injection.c"
-    emulate trixie "$work/in-two-agents" 2400 -icount 'shift=0,sleep=on' -plugin "$work/single_injection.so" \
+    emulate trixie "$work/in-two-agents" 2400 -icount 'shift=0,sleep=on' \
         -cpu 'max,svm=on,la57=off,erms=off,fsrm=off,fsrs=off'
 fi
 say "testing in an emulated host with KVM"

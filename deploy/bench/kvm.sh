@@ -106,7 +106,7 @@ run_on_host() { # PRODUCT
 }
 
 run_on_emulated_host() { # PRODUCT
-    local options=(-m 10G -plugin "$work/single_injection.so")
+    local options=(-m 10G)
     # Waits for an emulated disk would pass in real time, and so depend on this machine's load. A RAM disk has none.
     cat >"$work/run.sh" <<RUN
 set -e
@@ -117,7 +117,6 @@ cp -a /in/. /srv
 cd /srv
 exec python3 -m kvm.measure . $1
 RUN
-    cc -O2 -Wall -shared -fPIC -o "$work/single_injection.so" "$repo/deploy/bench/single_injection.c"
     # Each repetition of a string instruction counts. With these features, programs would copy and clear single bytes.
     [ "$clock" = real ] || options+=(-icount 'shift=0,sleep=on' -cpu 'max,svm=on,la57=off,erms=off,fsrm=off,fsrs=off')
     "$repo/deploy/test-hosts.sh" run trixie "$work" $pass_timeout "${options[@]}"
