@@ -33,6 +33,14 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// The paths in the data directory `root`, for a reader that creates no files.
+    pub fn at(root: &Path) -> Self {
+        Self {
+            root: root.to_owned(),
+            readers: None,
+        }
+    }
+
     /// Creates missing directories. `root` is the data directory, `readers` the group that may read images.
     pub fn create(root: &Path, readers: Option<u32>) -> io::Result<Self> {
         let layout = Self {

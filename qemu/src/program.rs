@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use self::examine::examine;
 pub use self::features::{OLDEST_QEMU, Program, QemuProblem, Wanted};
+use crate::hardware::MachineType;
 
 /// The name of the binary in most distributions.
 pub const USUAL_NAME: &str = "qemu-system-x86_64";
@@ -29,6 +30,8 @@ const RED_HAT_PATH: &str = "/usr/libexec/qemu-kvm";
 pub struct Qemu {
     name: PathBuf,
     known: Mutex<Option<Known>>,
+    /// Stands in for a file.
+    simulated: Option<Arc<Program>>,
 }
 
 /// Result of examining a file.
@@ -68,12 +71,35 @@ impl Qemu {
         Self {
             name: name.into(),
             known: Mutex::default(),
+            simulated: None,
+        }
+    }
+
+    /// A binary that does not exist, and has QEMU's `microvm` with these devices.
+    pub fn simulated(version: &str, devices: &[&str]) -> Self {
+        let program = Program {
+            path: USUAL_NAME.into(),
+            version: version.to_owned(),
+            machines: [MachineType::Microvm.name().to_owned()].into(),
+            devices: devices.iter().map(|name| (*name).to_owned()).collect(),
+            q35: MachineType::Q35(format!("pc-q35-{version}")),
+            supports: Default::default(),
+            firmware_folders: Vec::new(),
+            emulation_module: None,
+        };
+        Self {
+            simulated: Some(Arc::new(program)),
+            ..Self::new(USUAL_NAME)
         }
     }
 
     /// Returns the current binary. Blocks for 0.2 s if the file is new or was replaced. Otherwise this costs one
     /// `stat`.
     pub fn program(&self) -> Result<Arc<Program>, QemuProblem> {
+        if let Some(program) = &self.simulated {
+            return Ok(Arc::clone(program));
+        }
+
         let id = find(&self.name)
             .and_then(FileId::of)
             .ok_or_else(|| QemuProblem::Missing(self.name.clone()))?;

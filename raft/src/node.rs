@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     consensus::{self, App, AppError, Member, Members, offline},
-    log::Identity,
+    log::{Identity, LogBackend},
 };
 
 pub use crate::consensus::{
@@ -206,6 +206,16 @@ pub fn start(
     dialer: Arc<dyn Dialer>,
 ) -> BoxFuture<'static, Result<Handle, StartError>> {
     Box::pin(async move { consensus::start(config, dialer).await.map(Handle) })
+}
+
+/// Like [`start`], with the log in `backend`.
+pub async fn start_on(
+    config: Config,
+    dialer: Arc<dyn Dialer>,
+    backend: impl LogBackend,
+) -> Result<Handle, StartError> {
+    let started = consensus::start_on(config, dialer, move |_, _| Ok(backend));
+    started.await.map(Handle)
 }
 
 impl Handle {

@@ -8,13 +8,9 @@ use std::{
 
 use anyhow::Context as _;
 use common::{
-    cluster::{Cluster, clock::Clock, peers::Peers},
-    host::{
-        self, Reserves,
-        density::{self, Density},
-        fitness::HostFitness,
-    },
-    options::{self, Accel, RunOptions},
+    cluster::Cluster,
+    host,
+    options::{self, RunOptions},
     tasks::TaskTracker,
     turns::Turns,
 };
@@ -24,35 +20,24 @@ use control::{
     operations::{Operations, Services},
     space::{Space, use_times::UseTimes},
 };
-use domain::{ClusterId, Published};
 use helpers::{
     egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess, switch::Switch,
     volume_server,
 };
-use os::{memory_limit::MemoryLimits, sizing::Sizing};
-use storage::{Storage, lineages, snapshots::LocalSnapshots, transfer::Transfers};
+use os::sizing::Sizing;
+use storage::{Storage, snapshots::LocalSnapshots, transfer::Transfers};
 use tokio::{
     runtime::Handle,
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, mpsc},
 };
 use tokio_util::sync::CancellationToken;
-use trust::{
-    audit::Audit,
-    authority::Credentials,
-    identity::{DataDir, Identity, LocalNode},
-    renewal,
-    tls::{
-        client,
-        own::OwnCertificate,
-        server::{ServerTls, TokenLookup},
-        within::Within,
-    },
-};
+use trust::{audit::Audit, identity::DataDir, tls::within::Within};
 use vms::{
     Vms,
     attach::Attacher,
     egress::{Egress, EgressDriver},
     guest::{self, ports::Ports},
+    hypervisor::Hypervisor,
     launcher::Launcher,
     network::Networks,
     pool::{self, Pool},
@@ -60,45 +45,50 @@ use vms::{
     volumes::{Folders, Servers, SharedFolder, Slots, Volumes},
 };
 
-use super::{
-    addresses::{apply_peer_addresses, listen_ip},
-    host::{Host as HostSetup, inspect_host},
-    threads::Threads,
-};
+use super::{addresses::listen_ip, users::User};
 
 /// Time after which the next operation, or the next new guest, no longer waits for an earlier one.
 const LONGEST_TURN: Duration = Duration::from_secs(3);
 
+/// The parts of a node that reach the world outside the agent. The simulation brings its own.
+#[derive(Debug)]
+pub struct Foundation {
+    pub cluster: Arc<Cluster>,
+    pub host: Arc<host::Host>,
+    pub hypervisor: Arc<dyn Hypervisor>,
+    pub egress: egress::control::Settings,
+    /// Connects the node to its own API.
+    pub own_calls: Within,
+    /// Cancelled when the agent ends.
+    pub cancel: CancellationToken,
+}
+
 /// A node that does not work yet, and what is needed to start it.
-pub(super) struct Assembled {
-    pub(super) node: Arc<Node>,
-    pub(super) tls: ServerTls,
-    /// The node's certificate and its key.
-    pub(super) credentials: Credentials,
+pub struct Assembled {
+    pub node: Arc<Node>,
     /// Requests of guests.
     pub(super) requests: mpsc::Receiver<guest::GuestRequest>,
     pub(super) egress: EgressDriver,
 }
 
-/// Builds a node, and starts its consensus.
-pub(super) async fn assemble(
+/// Builds all other parts of a node.
+pub fn assemble(
     options: &RunOptions,
     data: &DataDir,
-    mut local: LocalNode,
-    threads: &Threads,
-    own_calls: Within,
+    foundation: Foundation,
 ) -> anyhow::Result<Assembled> {
-    let egress_settings = egress_settings(options)?;
-    let setup = inspect_host(options).await?;
-    renewal::renew_before_start(data, &mut local).context("cannot renew the node's certificate")?;
-    let credentials = local.credentials.clone();
+    let Foundation {
+        cluster,
+        host,
+        hypervisor,
+        egress,
+        own_calls,
+        cancel,
+    } = foundation;
 
-    let cancel = CancellationToken::new();
-    let (cluster, tls) = open_cluster(options, data, local, threads, &cancel).await?;
     let audit = Audit::open(data.root()).context("cannot open the audit log")?;
-    let snapshots = LocalSnapshots::open(&setup.engine.layout, &setup.engine.host_boot)
+    let snapshots = LocalSnapshots::open(&host.engine.layout, &host.engine.host_boot)
         .context("cannot inspect the files of snapshots")?;
-    let host = open_host(options, setup, &cluster.identity.name).await?;
     let tasks = TaskTracker::new();
     let volumes = open_volumes(options, &cluster, &host, &cancel, &tasks)
         .context("cannot open the folder of volumes")?;
@@ -106,6 +96,7 @@ pub(super) async fn assemble(
         options,
         cluster,
         host,
+        hypervisor,
         volumes,
         wake: Arc::default(),
         cancel,
@@ -114,126 +105,15 @@ pub(super) async fn assemble(
 
     let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
     let services = base.services(snapshots, guest_requests);
-    let (egress, egress_driver) = base.egress(&services.vms, egress_settings);
+    let (egress, egress_driver) = base.egress(&services.vms, egress);
     let builds = base.builds(data, own_calls)?;
     let starters = Arc::new(base.starters(&services)?);
 
     Ok(Assembled {
         node: Arc::new(base.into_node(services, egress, builds, starters, audit)),
-        tls,
-        credentials,
         requests,
         egress: egress_driver,
     })
-}
-
-/// The host's users for processes other than VMs. Their ids follow those of the VMs, in this order.
-#[derive(Clone, Copy)]
-enum User {
-    Helper = 1,
-    Switch,
-    EgressProxy,
-    FirstBuild,
-    Volumes = 500,
-}
-
-impl User {
-    fn id(self, options: &RunOptions) -> u32 {
-        options.vm_uid_base + lineages::USERS + self as u32
-    }
-
-    /// The user's id, and the group that may enter the data directory.
-    fn with_shared_group(self, options: &RunOptions) -> (u32, u32) {
-        (self.id(options), options.vm_uid_base)
-    }
-}
-
-/// Starts the consensus. Also returns the TLS settings with which the node serves its peers and users.
-async fn open_cluster(
-    options: &RunOptions,
-    data: &DataDir,
-    local: LocalNode,
-    threads: &Threads,
-    cancel: &CancellationToken,
-) -> anyhow::Result<(Arc<Cluster>, ServerTls)> {
-    let certificate = OwnCertificate::new(&local)?;
-    let clock = Arc::<Clock>::default();
-    let client_tls = client::for_node(Arc::clone(&certificate), Arc::clone(&clock) as _)?;
-    let peers = Arc::new(Peers::new(
-        client_tls,
-        &local.identity,
-        threads.transfers.clone(),
-    ));
-
-    let raft = open_state(options, data, &local.identity, &peers, &threads.calls).await?;
-    peers.follow(raft.published());
-    let state = Arc::clone(&raft.published().borrow().view);
-    apply_peer_addresses(&peers, &state, &options.peer)?;
-
-    // The current time is later than the creation of all members, even if the host's clock is behind.
-    clock.is_past(state.nodes.values().map(|node| node.created_at).max());
-
-    let tokens = Arc::new(StoredTokens {
-        published: raft.published(),
-        clock: Arc::clone(&clock),
-    });
-    let tls = ServerTls::new(
-        &local,
-        Arc::clone(&certificate),
-        tokens,
-        Arc::clone(&clock) as _,
-    )?;
-    let cluster = Cluster::new(
-        local.identity,
-        raft,
-        clock,
-        peers,
-        certificate,
-        local.authority,
-        cancel.clone(),
-    );
-    Ok((Arc::new(cluster), tls))
-}
-
-/// Finds out what the host can run, and applies its limits.
-async fn open_host(
-    options: &RunOptions,
-    setup: HostSetup,
-    name: &str,
-) -> anyhow::Result<Arc<host::Host>> {
-    let engine = Arc::new(setup.engine);
-    let processor = os::processor::describe().context("cannot identify the processor")?;
-    let fitness = HostFitness::new(
-        Arc::clone(&engine),
-        User::Helper.with_shared_group(options),
-        processor,
-        options.accel != Accel::Tcg,
-    )
-    .await;
-    if options.accel == Accel::Kvm {
-        fitness
-            .now()
-            .kvm
-            .context("--accel kvm cannot be met; --accel auto falls back to software emulation")?;
-    }
-
-    let pressure = density::Bounds {
-        some: options.pressure_some.into(),
-        high: options.pressure_high.into(),
-    };
-    Ok(Arc::new(host::Host {
-        name: name.to_owned(),
-        density: Density::new(options.merge_memory, setup.can_merge, pressure),
-        memory_limits: MemoryLimits::find(engine.cgroups.path())
-            .context("cannot find the agent's control groups")?,
-        reserves: Reserves {
-            memory: options.reserve_memory,
-            disk: options.reserve_disk,
-        },
-        engine,
-        fitness,
-        write_tracking: setup.write_tracking,
-    }))
 }
 
 fn open_volumes(
@@ -274,6 +154,7 @@ struct Base<'a> {
     options: &'a RunOptions,
     cluster: Arc<Cluster>,
     host: Arc<host::Host>,
+    hypervisor: Arc<dyn Hypervisor>,
     volumes: Arc<Volumes>,
     /// Wakes the reconciler.
     wake: Arc<Notify>,
@@ -321,6 +202,7 @@ impl Base<'_> {
         );
         Vms::new(
             self.host.engine.clone(),
+            self.hypervisor.clone(),
             Some(self.options.vm_uid_base),
             self.wake.clone(),
             requests,
@@ -445,6 +327,7 @@ impl Base<'_> {
             wake,
             cancel,
             tasks,
+            ..
         } = self;
         let ports = Ports::new(
             listen_ip(&cluster.identity.listen),
@@ -514,7 +397,7 @@ fn node_settings(options: &RunOptions) -> Settings {
 }
 
 /// The settings of the egress proxy that come from options.
-fn egress_settings(options: &RunOptions) -> anyhow::Result<egress::control::Settings> {
+pub(super) fn egress_settings(options: &RunOptions) -> anyhow::Result<egress::control::Settings> {
     let authorities = match &options.egress_ca {
         Some(path) => read_authorities(path)
             .with_context(|| format!("cannot use --egress-ca {}", path.display()))?,
@@ -534,54 +417,4 @@ fn read_authorities(path: &Path) -> std::io::Result<String> {
     let pem = std::fs::read_to_string(path)?;
     egress::tls::authorities(&pem)?;
     Ok(pem)
-}
-
-/// Looks up join tokens in the replicated state.
-#[derive(Debug)]
-struct StoredTokens {
-    published: watch::Receiver<Published>,
-    clock: Arc<Clock>,
-}
-
-impl TokenLookup for StoredTokens {
-    fn is_valid(&self, key_hash: &[u8; 32]) -> bool {
-        let now = self.clock.now();
-        let state = &self.published.borrow().view;
-        state
-            .tokens
-            .values()
-            .any(|token| token.key_hash == *key_hash && token.expires_at > now)
-    }
-}
-
-/// Opens the replicated state, and starts the consensus.
-async fn open_state(
-    options: &RunOptions,
-    data: &DataDir,
-    identity: &Identity,
-    peers: &Arc<Peers>,
-    calls: &Handle,
-) -> anyhow::Result<raft::node::Handle> {
-    // If a log existed once, it must still exist: a node that lost its log has also lost its votes.
-    let marker = data.started(identity);
-    let log = data.raft(identity);
-    let create = !marker.exists() && !log.exists();
-    if create {
-        super::founding::mark(data.root(), identity)
-            .context("cannot write to the data directory")?;
-    }
-
-    let cluster = ClusterId(identity.incarnation.0);
-    let config = raft::node::Config {
-        away: options.voter_away,
-        ..raft::node::config(identity.node, cluster, log, create)
-    };
-    let dialer = Arc::clone(peers) as Arc<dyn raft::node::Dialer>;
-    let raft = calls
-        .spawn(raft::node::start(config, dialer))
-        .await?
-        .context("cannot open the replicated state")?;
-
-    std::fs::write(&marker, b"").context("cannot write to the data directory")?;
-    Ok(raft)
 }

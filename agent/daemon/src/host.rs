@@ -9,15 +9,16 @@ use anyhow::Context as _;
 use client::failure::chain;
 use common::{
     host::{
-        NoTracking,
-        density::{MergeMemory, NoMerging},
+        Host, NoTracking, Reserves,
+        density::{self, Density, MergeMemory, NoMerging},
+        fitness::HostFitness,
         group_name,
     },
-    options::{RunOptions, Switch, WriteTracking},
+    options::{Accel, RunOptions, Switch, WriteTracking},
 };
 use control::node::Node;
 use egress::resolver::HostConfig;
-use os::{cgroups::Cgroups, numa::Numa, sys::spawn};
+use os::{cgroups::Cgroups, memory_limit::MemoryLimits, numa::Numa, sys::spawn};
 use parking_lot::RwLock;
 use qemu::{
     bases::Bases,
@@ -35,18 +36,20 @@ use qemu::{
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::users::User;
+
 /// Nice value of the agent, so that it runs before guests: see nice(2).
 const NICE: i32 = -20;
 
 /// The host's capabilities, and the engine that runs its VMs. `Err` holds the reason why a capability is missing.
-pub(super) struct Host {
-    pub(super) write_tracking: Result<Tracking, NoTracking>,
-    pub(super) can_merge: Result<(), NoMerging>,
-    pub(super) engine: Engine,
+pub(super) struct Capabilities {
+    write_tracking: Result<Tracking, NoTracking>,
+    can_merge: Result<(), NoMerging>,
+    engine: Engine,
 }
 
 /// Prepares the data directory, and tests what this host can do.
-pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
+pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Capabilities> {
     let layout = Layout::create(&options.data_dir, Some(options.vm_uid_base))
         .context("cannot create the folders of the data directory")?;
     layout
@@ -125,11 +128,53 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
         naming: RwLock::default(),
         layout,
     };
-    Ok(Host {
+    Ok(Capabilities {
         write_tracking,
         can_merge,
         engine,
     })
+}
+
+/// Finds out what the host can run, and applies its limits.
+pub(super) async fn open_host(
+    options: &RunOptions,
+    setup: Capabilities,
+    name: &str,
+) -> anyhow::Result<Arc<Host>> {
+    let engine = Arc::new(setup.engine);
+    let processor = os::processor::describe().context("cannot identify the processor")?;
+    let fitness = HostFitness::new(
+        Arc::clone(&engine),
+        User::Helper.with_shared_group(options),
+        processor,
+        host::tsc_khz(),
+        options.accel != Accel::Tcg,
+    )
+    .await;
+    if options.accel == Accel::Kvm {
+        fitness
+            .now()
+            .kvm
+            .context("--accel kvm cannot be met; --accel auto falls back to software emulation")?;
+    }
+
+    let pressure = density::Bounds {
+        some: options.pressure_some.into(),
+        high: options.pressure_high.into(),
+    };
+    Ok(Arc::new(Host {
+        name: name.to_owned(),
+        density: Density::new(options.merge_memory, setup.can_merge, pressure),
+        memory_limits: MemoryLimits::find(engine.cgroups.path())
+            .context("cannot find the agent's control groups")?,
+        reserves: Reserves {
+            memory: options.reserve_memory,
+            disk: options.reserve_disk,
+        },
+        engine,
+        fitness,
+        write_tracking: setup.write_tracking,
+    }))
 }
 
 /// Gives the agent priority over guests: it answers their requests and starts them. Failures are only logged.

@@ -1,17 +1,19 @@
 //! The daemon `fpagent run`: start and orderly shutdown.
 
 mod addresses;
-mod assemble;
+pub mod assemble;
 mod founding;
 mod host;
 mod http;
 mod introduce;
 mod logging;
+mod membership;
 mod servers;
 mod spare;
 mod systemd;
-mod tasks;
+pub mod tasks;
 mod threads;
+mod users;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -26,18 +28,22 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 use trust::{
     TrustError,
     identity::{DataDir, DataLock, LocalNode},
+    renewal,
 };
+use vms::task::QemuHypervisor;
 
 use self::{
     addresses::save_addresses,
-    assemble::{Assembled, assemble},
-    host::{end_strays, raise_priority},
+    assemble::{Assembled, Foundation, assemble, egress_settings},
+    host::{end_strays, inspect_host, open_host, raise_priority},
     logging::start_logging,
+    membership::open_cluster,
     servers::Servers,
-    tasks::{Background, work},
+    tasks::Background,
     threads::Threads,
 };
 
@@ -135,22 +141,36 @@ impl Agent {
     async fn start(
         options: &RunOptions,
         data: &DataDir,
-        local: LocalNode,
+        mut local: LocalNode,
         threads: &Threads,
     ) -> anyhow::Result<Self> {
-        let calls = &threads.calls;
+        let egress = egress_settings(options)?;
+        let capabilities = inspect_host(options).await?;
+        renewal::renew_before_start(data, &mut local)
+            .context("cannot renew the node's certificate")?;
+        let credentials = local.credentials.clone();
+
+        let cancel = CancellationToken::new();
+        let (cluster, tls) = open_cluster(options, data, local, threads, &cancel).await?;
         let (own_calls, own_connections) = trust::tls::within::within();
+        let foundation = Foundation {
+            host: open_host(options, capabilities, &cluster.identity.name).await?,
+            cluster,
+            hypervisor: Arc::new(QemuHypervisor),
+            egress,
+            own_calls: own_calls.clone(),
+            cancel,
+        };
         let Assembled {
             node,
-            tls,
-            credentials,
             requests,
             egress,
-        } = assemble(options, data, local, threads, own_calls.clone()).await?;
+        } = assemble(options, data, foundation)?;
 
         // Do this before any other part acts on VMs.
         take_over(&node).await?;
 
+        let calls = &threads.calls;
         let servers = Servers::start(&node, tls, own_connections, options, calls).await?;
         let background = Background::default();
         background.watch(
@@ -158,15 +178,8 @@ impl Agent {
                 .spawn(map_driver::run(Arc::clone(&node), own_calls)),
         );
         save_addresses(&node, data).await?;
-        work(
-            &node,
-            calls,
-            data,
-            credentials,
-            requests,
-            egress,
-            &background,
-        );
+        background.start_control(&node, calls, data, credentials);
+        background.start_host_work(&node, requests, egress);
 
         tracing::info!(listen = node.cluster.identity.listen, socket = %options.socket.display(), "serving");
         Ok(Self {

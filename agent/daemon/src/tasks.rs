@@ -32,9 +32,11 @@ use vms::{
 
 use super::{introduce::introduce, spare};
 
+type Task = BoxFuture<'static, ()>;
+
 /// The background tasks of a node. Some return when their work is done.
 #[derive(Default)]
-pub(super) struct Background(FuturesUnordered<JoinHandle<()>>);
+pub struct Background(FuturesUnordered<JoinHandle<()>>);
 
 impl Background {
     pub fn watch(&self, task: JoinHandle<()>) {
@@ -50,84 +52,108 @@ impl Background {
         }
         std::future::pending().await
     }
-}
 
-/// Starts all background tasks of the node.
-pub(super) fn work(
-    node: &Arc<Node>,
-    calls: &Handle,
-    data: &DataDir,
-    own: Credentials,
-    requests: mpsc::Receiver<guest::GuestRequest>,
-    egress: EgressDriver,
-    background: &Background,
-) {
-    // Work on VMs must not delay these tasks.
-    for task in [
-        api::Heartbeats::from_node(node).send_heartbeats().boxed(),
-        lead(Arc::clone(node)).boxed(),
-        guard(Arc::clone(node)).boxed(),
-        Arc::clone(&node.operations).start_prepared().boxed(),
-    ] {
-        background.watch(node.tasks.spawn_on(task, calls));
+    /// Starts the tasks that follow and change the replicated state. The simulation runs these, too.
+    pub fn start_control(
+        &self,
+        node: &Arc<Node>,
+        calls: &Handle,
+        data: &DataDir,
+        own: Credentials,
+    ) {
+        // Work on VMs must not delay these tasks.
+        for task in [
+            api::Heartbeats::from_node(node).send_heartbeats().boxed(),
+            lead(Arc::clone(node)).boxed(),
+            guard(Arc::clone(node)).boxed(),
+            Arc::clone(&node.operations).start_prepared().boxed(),
+        ] {
+            self.watch(node.tasks.spawn_on(task, calls));
+        }
+
+        let cluster = Arc::clone(&node.cluster);
+        self.start_orderly(
+            node,
+            [
+                newcomers::forget_late(Arc::clone(node)).boxed(),
+                rotation::run(data.clone(), cluster, own, node.cancel.clone()).boxed(),
+                introduce(Arc::clone(node), data.clone()).boxed(),
+                upgrade::run(Arc::clone(node)).boxed(),
+                upkeep::run(Arc::clone(node)).boxed(),
+                reconcile::run(Arc::clone(node)).boxed(),
+                reconcile::sweep_periodically(Arc::clone(node)).boxed(),
+                reconcile_when_caught_up(Arc::clone(node)).boxed(),
+                holdings::run(Arc::clone(node)).boxed(),
+                eviction::run(Arc::clone(node)).boxed(),
+                copies::run(Arc::clone(node)).boxed(),
+                refill_pool(node),
+                draining::run(Arc::clone(node)).boxed(),
+                schedules::run(Arc::clone(node)).boxed(),
+            ],
+        );
+
+        let vms = Arc::clone(&node.vms);
+        let cluster = Arc::clone(&node.cluster);
+        self.start_droppable(
+            node,
+            [
+                async move { vms.secrets.expire().await }.boxed(),
+                run_uploads(Arc::clone(&node.storage)).boxed(),
+                async move { match cluster.queue.serve().await {} }.boxed(),
+                sleep::run(Arc::clone(node)).boxed(),
+                control::leader::bucket::run(Arc::clone(node)).boxed(),
+            ],
+        );
     }
 
-    // These tasks watch for the shutdown themselves, and end in order.
-    let vms = Arc::clone(&node.vms);
-    for task in [
-        newcomers::forget_late(Arc::clone(node)).boxed(),
-        rotation::run(
-            data.clone(),
-            Arc::clone(&node.cluster),
-            own,
-            node.cancel.clone(),
-        )
-        .boxed(),
-        introduce(Arc::clone(node), data.clone()).boxed(),
-        spare::keep(Arc::clone(node)).boxed(),
-        upgrade::run(Arc::clone(node)).boxed(),
-        upkeep::run(Arc::clone(node)).boxed(),
-        egress.run(Arc::clone(&node.egress)).boxed(),
-        reconcile::run(Arc::clone(node)).boxed(),
-        reconcile::sweep_periodically(Arc::clone(node)).boxed(),
-        reconcile_when_caught_up(Arc::clone(node)).boxed(),
-        holdings::run(Arc::clone(node)).boxed(),
-        eviction::run(Arc::clone(node)).boxed(),
-        copies::run(Arc::clone(node)).boxed(),
-        refill_pool(node),
-        draining::run(Arc::clone(node)).boxed(),
-        schedules::run(Arc::clone(node)).boxed(),
-        density::run(
-            Arc::clone(&node.host),
-            move || vms.pids(),
-            node.cancel.clone(),
-        )
-        .boxed(),
-        Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
-            .run(Arc::clone(&node.cluster), node.cancel.clone())
-            .boxed(),
-        api::GuestRequests::from_node(node).run(requests).boxed(),
-    ] {
-        background.watch(node.tasks.spawn(task));
+    /// Starts the tasks that need a real host: its memory, its devices, helper processes, and guests that speak.
+    pub(super) fn start_host_work(
+        &self,
+        node: &Arc<Node>,
+        requests: mpsc::Receiver<guest::GuestRequest>,
+        egress: EgressDriver,
+    ) {
+        let vms = Arc::clone(&node.vms);
+        let pids = move || vms.pids();
+        let pager = Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms));
+        self.start_orderly(
+            node,
+            [
+                spare::keep(Arc::clone(node)).boxed(),
+                egress.run(Arc::clone(&node.egress)).boxed(),
+                density::run(Arc::clone(&node.host), pids, node.cancel.clone()).boxed(),
+                pager
+                    .run(Arc::clone(&node.cluster), node.cancel.clone())
+                    .boxed(),
+                api::GuestRequests::from_node(node).run(requests).boxed(),
+            ],
+        );
+
+        let root = node.vms.engine().layout.root().to_owned();
+        self.start_droppable(
+            node,
+            [
+                sweep_uploads(Arc::clone(node)).boxed(),
+                VolumeReconciler::new(&node.volumes).run().boxed(),
+                drain_volumes(node),
+                devices::report(Arc::clone(&node.cluster), root).boxed(),
+            ],
+        );
     }
 
-    // These tasks can be dropped at any point.
-    let vms = Arc::clone(&node.vms);
-    let cluster = Arc::clone(&node.cluster);
-    let root = node.vms.engine().layout.root().to_owned();
-    for task in [
-        async move { vms.secrets.expire().await }.boxed(),
-        sweep_uploads(Arc::clone(node)).boxed(),
-        run_uploads(Arc::clone(&node.storage)).boxed(),
-        async move { match cluster.queue.serve().await {} }.boxed(),
-        sleep::run(Arc::clone(node)).boxed(),
-        VolumeReconciler::new(&node.volumes).run().boxed(),
-        drain_volumes(node),
-        control::leader::bucket::run(Arc::clone(node)).boxed(),
-        devices::report(Arc::clone(&node.cluster), root).boxed(),
-    ] {
-        let task = node.cancel.clone().run_until_cancelled_owned(task);
-        background.watch(node.tasks.spawn(task.map(drop)));
+    /// Starts tasks that watch for the shutdown themselves, and end in order.
+    fn start_orderly(&self, node: &Node, tasks: impl IntoIterator<Item = Task>) {
+        for task in tasks {
+            self.watch(node.tasks.spawn(task));
+        }
+    }
+
+    /// Starts tasks that can be dropped at any point.
+    fn start_droppable(&self, node: &Node, tasks: impl IntoIterator<Item = Task>) {
+        for task in tasks {
+            let task = node.cancel.clone().run_until_cancelled_owned(task);
+            self.watch(node.tasks.spawn(task.map(drop)));
+        }
     }
 }
 
@@ -136,7 +162,7 @@ async fn reconcile_when_caught_up(node: Arc<Node>) {
     node.wake.notify_one();
 }
 
-fn drain_volumes(node: &Node) -> BoxFuture<'static, ()> {
+fn drain_volumes(node: &Node) -> Task {
     let drain = Drain {
         servers: node.volumes.servers.clone(),
         storage: node.storage.clone(),
@@ -145,7 +171,7 @@ fn drain_volumes(node: &Node) -> BoxFuture<'static, ()> {
 }
 
 /// Replaces used ready forks.
-fn refill_pool(node: &Node) -> BoxFuture<'static, ()> {
+fn refill_pool(node: &Node) -> Task {
     let refill = Refill {
         pool: node.pool.clone(),
         launcher: node.launcher.clone(),
@@ -180,7 +206,7 @@ async fn sweep_uploads(node: Arc<Node>) {
 }
 
 /// Restores the VMs of lost nodes while this node is the leader.
-pub(super) async fn lead(node: Arc<Node>) {
+async fn lead(node: Arc<Node>) {
     let fence = Arc::clone(node.vms.fence());
     let cluster = Arc::clone(&node.cluster);
     let cancel = node.cancel.clone();
@@ -188,7 +214,7 @@ pub(super) async fn lead(node: Arc<Node>) {
 }
 
 /// Keeps this node's VMs with high availability watched.
-pub(super) async fn guard(node: Arc<Node>) {
+async fn guard(node: Arc<Node>) {
     fence::run(
         Arc::clone(node.vms.fence()),
         Arc::clone(&node.cluster),

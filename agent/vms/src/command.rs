@@ -279,7 +279,7 @@ pub enum VmCommand {
 
 impl VmCommand {
     /// True for the reconciler's actions on a VM that stays. They have no answer: the VM is busy until they are done.
-    pub(super) fn is_action(&self) -> bool {
+    pub fn is_action(&self) -> bool {
         matches!(
             self,
             Self::Boot { .. }

@@ -9,6 +9,7 @@ pub mod errors;
 mod first_boot;
 pub mod guest;
 mod handle;
+pub mod hypervisor;
 pub mod launch;
 pub mod launcher;
 pub mod network;
@@ -49,10 +50,10 @@ use tokio::{
 
 use self::{
     guest::{Contact, Guest, GuestRequest, Introduction, PendingIdentities, identity},
+    hypervisor::{Hypervisor, TaskSetup},
     registry::Registry,
     secrets::Secrets,
     status::{Throttle, VmPhase, VmStatus},
-    task::{Next, VmTask},
 };
 use crate::volumes::Volumes;
 
@@ -67,6 +68,7 @@ const ADOPTED_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Vms {
     engine: Arc<Engine>,
+    hypervisor: Arc<dyn Hypervisor>,
     handles: Mutex<Registry>,
     /// The user id before the first one for QEMU processes; `None` if the agent does not change users.
     first_user: Option<u32>,
@@ -91,6 +93,7 @@ impl Vms {
     /// guests go to `asked`. Must be called on the runtime for work on VMs.
     pub fn new(
         engine: Arc<Engine>,
+        hypervisor: Arc<dyn Hypervisor>,
         first_user: Option<u32>,
         changed: Arc<Notify>,
         asked: mpsc::Sender<GuestRequest>,
@@ -99,6 +102,7 @@ impl Vms {
     ) -> Self {
         Self {
             engine,
+            hypervisor,
             handles: Mutex::default(),
             first_user,
             reserved: Arc::default(),
@@ -227,8 +231,7 @@ impl Vms {
             return Ok(handle.clone());
         }
         let user = self.free_user(&handles, lineage)?;
-        let (handle, _) = self.start(&mut handles, vm, user, false);
-        Ok(handle)
+        Ok(self.start(&mut handles, vm, user, None))
     }
 
     /// Re-registers a VM under `to`, when a ready fork gets its VM's id. Returns `false` if `to` exists or `from`
@@ -322,25 +325,25 @@ impl Vms {
                 // the process never runs as root.
                 None => self.free_user(&handles, None).map_err(io::Error::other)?,
             };
-            let (_, adopted) = self.start(&mut handles, vm, user, true);
+            let (adopted, adoption) = oneshot::channel();
+            self.start(&mut handles, vm, user, Some(adopted));
             drop(handles);
-            adoptions.push(adopted);
+            adoptions.push(adoption);
         }
 
         wait_for_adoptions(adoptions).await;
         Ok(())
     }
 
-    /// Registers a VM, and starts its task. With `adopt`, the task first takes over the process from an earlier agent,
-    /// and then notifies the receiver.
+    /// Registers a VM, and starts its task. See [`TaskSetup::adopted`].
     fn start(
         self: &Arc<Self>,
         handles: &mut Registry,
         vm: VmId,
         user: Option<(u32, u32)>,
-        adopt: bool,
-    ) -> (VmHandle, oneshot::Receiver<()>) {
-        let seen = Arc::new(watch::Sender::new(first_status(adopt)));
+        adopted: Option<oneshot::Sender<()>>,
+    ) -> VmHandle {
+        let seen = Arc::new(watch::Sender::new(first_status(adopted.is_some())));
         let process = Arc::new(watch::Sender::new(None));
         let (commands, receiver) = mpsc::channel(COMMANDS);
         let (mut guest, ends) = Guest::new(self.pending_identities.clone());
@@ -363,29 +366,25 @@ impl Vms {
         let speaking = self.tasks.spawn_on(speaking, &self.threads);
         let relay = volume_port::Relay::new(&handle, &self.volumes).run(volume_ports);
         let relay = self.tasks.spawn_on(relay, &self.threads);
-        let engine = Arc::clone(&self.engine);
-        let fence = Arc::clone(&self.fence);
-        let mut task = VmTask::new(engine, vm_name(vm), &handle, fence);
+        let task = self.hypervisor.task(TaskSetup {
+            engine: Arc::clone(&self.engine),
+            name: vm_name(vm),
+            commands: receiver,
+            seen: Arc::clone(&handle.seen),
+            process: Arc::clone(&handle.process),
+            adopted,
+            console: handle.console.clone(),
+            network_link: handle.network_link.clone(),
+            guest: handle.guest.clone(),
+            fence: Arc::clone(&self.fence),
+        });
 
-        let (adopted, done) = oneshot::channel();
         let vms = Arc::clone(self);
         let status = handle.seen.subscribe();
         let contact = handle.guest.watch();
         let supervisor = async move {
-            let work = async {
-                let next = if adopt {
-                    Box::pin(task.adopt()).await
-                } else {
-                    Next::Stay
-                };
-                // The caller may not wait for this.
-                let _nobody_waits = adopted.send(());
-                if next == Next::Stay {
-                    task.run(receiver).await;
-                }
-            };
             tokio::select! {
-                () = work => {}
+                () = task => {}
                 () = vms.forward_changes(&id, status, contact) => {}
             }
 
@@ -395,7 +394,7 @@ impl Vms {
             vms.changed.notify_one();
         };
         self.tasks.spawn_on(supervisor, &self.threads);
-        (handle, done)
+        handle
     }
 
     /// Wakes the reconciler whenever a VM's status, or the contact with its guest, changes.

@@ -79,6 +79,7 @@ pub use self::{
     launch::{Launch, StartPriority},
     rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
+    start::new_record,
 };
 
 /// A machine with a running QEMU process.

@@ -200,7 +200,8 @@ fn explain_failed_start(dir: &VmDir, exit: Exit, error: MachineError) -> Machine
     }
 }
 
-fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> VmRecord {
+/// The record of a machine whose process is about to start. `tmpfs` will provide its memory.
+pub fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> VmRecord {
     VmRecord {
         version: RECORD_VERSION,
         boot: launch.boot,

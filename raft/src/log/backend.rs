@@ -30,6 +30,12 @@ pub trait LogBackend: Send + Sync + 'static {
         Ok(true)
     }
 
+    /// Returns false if the log must use Tokio's blocking threads instead of its own. A simulation decides when those
+    /// run. The mark then follows only votes.
+    fn allows_own_threads(&self) -> bool {
+        true
+    }
+
     /// Appends records atomically.
     fn append(&self, records: &[(u64, Bytes)]) -> Result<(), LogError>;
 

@@ -5,6 +5,7 @@
 
 use std::{
     io::{self, ErrorKind},
+    ops::ControlFlow,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -16,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::{
     Key, LogBackend, LogError, Mark,
@@ -60,6 +61,9 @@ enum Job {
 /// The newest committed index and its encoded form. Older values are overwritten, because only the newest counts.
 type Committed = Arc<Mutex<Option<(u64, Vec<u8>)>>>;
 
+/// What would be the thread, and its queue, if the engine [allows none](LogBackend::allows_own_threads).
+type Pooled = Arc<Mutex<(Thread, Receiver<Job>)>>;
+
 /// Sends jobs to the thread.
 #[derive(Clone)]
 pub(super) struct Writer {
@@ -71,6 +75,7 @@ pub(super) struct Writer {
     durable: Durable,
     /// True while the log is being closed. The thread then no longer waits for a full disk.
     closing: Arc<AtomicBool>,
+    pooled: Option<Pooled>,
 }
 
 impl Writer {
@@ -80,9 +85,18 @@ impl Writer {
         backend: SharedBackend,
         mark: Mark,
         first: u64,
-    ) -> io::Result<(Self, JoinHandle<()>)> {
+    ) -> io::Result<(Self, Option<JoinHandle<()>>)> {
+        let has_threads = backend
+            .read()
+            .as_deref()
+            .is_some_and(LogBackend::allows_own_threads);
+        let marker = if has_threads {
+            Marker::start(Arc::clone(&backend))?
+        } else {
+            Marker::default()
+        };
+
         let end = mark.last.map_or(0, |id| id.index + 1);
-        let marker = Marker::start(Arc::clone(&backend))?;
         let (jobs, queue) = channel();
         let committed = Committed::default();
         let tail = Arc::new(Mutex::new(Tail::new(first..end)));
@@ -101,18 +115,23 @@ impl Writer {
             remove_upto: first.checked_sub(1),
             dirty: false,
         };
-        let thread = thread::Builder::new()
-            .name("raft-log".into())
-            .spawn(move || thread.run(&queue))?;
-
-        let writer = Self {
+        let mut writer = Self {
             jobs,
             committed,
             tail,
             durable,
             closing,
+            pooled: None,
         };
-        Ok((writer, thread))
+
+        if !has_threads {
+            writer.pooled = Some(Arc::new(Mutex::new((thread, queue))));
+            return Ok((writer, None));
+        }
+        let thread = thread::Builder::new()
+            .name("raft-log".into())
+            .spawn(move || thread.run(&queue))?;
+        Ok((writer, Some(thread)))
     }
 
     /// Reports how much of the log is on disk.
@@ -164,7 +183,15 @@ impl Writer {
     }
 
     fn send(&self, job: Job) -> Result<(), LogError> {
-        self.jobs.send(job).map_err(|_| LogError::Closed)
+        self.jobs.send(job).map_err(|_| LogError::Closed)?;
+
+        if let Some(pooled) = self.pooled.clone() {
+            spawn_blocking(move || {
+                let (thread, queue) = &mut *pooled.lock();
+                thread.catch_up(queue);
+            });
+        }
+        Ok(())
     }
 }
 
@@ -246,23 +273,43 @@ impl Thread {
                 self.idle();
                 continue;
             };
-            let mut batch = Batch::default();
-            batch.add(job);
-            while !batch.stop
-                && let Ok(job) = queue.try_recv()
-            {
-                batch.add(job);
-            }
-            if !batch.changes.is_empty() {
-                self.write_all(batch.changes);
-            }
-            self.write_committed();
-            if batch.stop {
+            if self.write_batch(job, queue).is_break() {
                 break;
             }
         }
         if self.dirty {
             self.flush();
+        }
+    }
+
+    /// Does the jobs that are queued now, and a step of the background work.
+    fn catch_up(&mut self, queue: &Receiver<Job>) {
+        if let Ok(job) = queue.try_recv()
+            && self.write_batch(job, queue).is_continue()
+        {
+            self.idle();
+        }
+    }
+
+    /// Does `first` together with all queued jobs. Breaks if one of them ends the thread.
+    fn write_batch(&mut self, first: Job, queue: &Receiver<Job>) -> ControlFlow<()> {
+        let mut batch = Batch::default();
+        batch.add(first);
+        while !batch.stop
+            && let Ok(job) = queue.try_recv()
+        {
+            batch.add(job);
+        }
+
+        if !batch.changes.is_empty() {
+            self.write_all(batch.changes);
+        }
+        self.write_committed();
+
+        if batch.stop {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     }
 

@@ -159,6 +159,9 @@ struct Shared {
 }
 
 /// Writes the mark in a thread. Owned by the log's thread. Dropping it first writes the pending mark.
+///
+/// The default value has no thread, and writes only the marks that a caller waits for.
+#[derive(Default)]
 pub(super) struct Marker {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,

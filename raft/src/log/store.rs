@@ -65,7 +65,7 @@ impl LogStore {
         let guard = LogGuard {
             backend,
             writer,
-            thread: Some(thread),
+            thread,
         };
         Ok((store, guard))
     }

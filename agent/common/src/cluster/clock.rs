@@ -93,23 +93,30 @@ pub struct Clock {
     /// Lower bound of the current time, used until the cluster time is known. Guards against a host clock that is
     /// behind.
     past: AtomicU64,
+    uptime: fn() -> Duration,
 }
 
 impl Default for Clock {
     fn default() -> Self {
-        Self {
-            inner: Mutex::default(),
-            base: watch::Sender::new(None),
-            past: AtomicU64::new(0),
-        }
+        Self::new(uptime)
     }
 }
 
 impl Clock {
+    /// Creates a clock that advances by `uptime` between two answers of the leader.
+    pub fn new(uptime: fn() -> Duration) -> Self {
+        Self {
+            inner: Mutex::default(),
+            base: watch::Sender::new(None),
+            past: AtomicU64::new(0),
+            uptime,
+        }
+    }
+
     /// The cluster time. Until it is known, the host's time, but at least the bound set by [`Clock::is_past`].
     pub fn now(&self) -> Millis {
         match *self.base.borrow() {
-            Some(base) => shown(base, uptime()),
+            Some(base) => shown(base, (self.uptime)()),
             None => of_host().max(self.past.load(Ordering::Relaxed)),
         }
     }
@@ -146,13 +153,13 @@ impl Clock {
     /// How far the host's clock is ahead of the cluster time, in milliseconds. `None` until the cluster time is known.
     pub fn ahead(&self) -> Option<i64> {
         let base = (*self.base.borrow())?;
-        Some(of_host().cast_signed() - shown(base, uptime()).cast_signed())
+        Some(of_host().cast_signed() - shown(base, (self.uptime)()).cast_signed())
     }
 
     /// On the leader: records the clock reading `reading` of `node`, and updates the median of the voters' clocks.
     /// Returns the cluster time, or `None` if it is not known.
     pub fn hear(&self, node: NodeId, reading: Millis, voters: &BTreeSet<NodeId>) -> Option<Millis> {
-        let now = uptime();
+        let now = (self.uptime)();
         let mut inner = self.inner.lock();
         inner.readings.0.insert(node, (now, base(reading, now)));
         let before = *self.base.borrow();
@@ -166,7 +173,7 @@ impl Clock {
 
     /// Applies the leader's answer: the cluster time `reading` at some moment during `took`, the duration of the call.
     pub fn learn(&self, reading: Millis, took: Duration) {
-        let middle = uptime().saturating_sub(took / 2);
+        let middle = (self.uptime)().saturating_sub(took / 2);
         self.set(base(reading, middle), took / 2);
         self.watch();
     }

@@ -4,6 +4,7 @@
 mod bucket;
 pub mod clock;
 pub mod heartbeats;
+pub mod network;
 pub mod peers;
 pub mod queue;
 pub mod rotation;

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, OnceLock,
+        OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -23,7 +23,6 @@ use proto::{
     v1::Reason,
 };
 use raft::node::{DialError, Dialer};
-use rustls::ClientConfig;
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -37,12 +36,10 @@ use tonic::{
 };
 use trust::{
     identity::Identity,
-    tls::{
-        client::for_bulk,
-        connect::{ConnectError, STREAMS, Target, WINDOWS, Windows, channel, channel_with, probe},
-        node_server_name,
-    },
+    tls::connect::{ConnectError, STREAMS, WINDOWS, Windows},
 };
+
+use super::network::Network;
 
 /// Metadata key of calls between nodes: the caller's incarnation of the cluster, see [`Identity::incarnation`].
 pub const INCARNATION: &str = "forkypig-incarnation";
@@ -71,7 +68,7 @@ pub enum PeerError {
 
 /// Channels to the other nodes. A channel is created on first use, and again after the node's address changes.
 pub struct Peers {
-    config: Arc<ClientConfig>,
+    network: Box<dyn Network>,
     /// The threads for connections that carry much data.
     transfers: Handle,
     /// Counts the clients for files, which use their node's connections in rotation.
@@ -145,10 +142,9 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Creates the channels' configuration. `config` is this node's TLS configuration; `identity` holds the members
-    /// known when this node joined. Connections that carry much data run on `transfers`.
+    /// `identity` holds the members known when this node joined. Connections that carry much data run on `transfers`.
     #[allow(clippy::expect_used)] // A ULID is always valid metadata.
-    pub fn new(config: Arc<ClientConfig>, identity: &Identity, transfers: Handle) -> Self {
+    pub fn new(network: Box<dyn Network>, identity: &Identity, transfers: Handle) -> Self {
         let incarnation = identity.incarnation.to_string();
         let incarnation = incarnation.parse().expect("a ULID is letters and digits");
         let members = identity
@@ -157,7 +153,7 @@ impl Peers {
             .map(|member| (member.id, member.address.clone()))
             .collect();
         Self {
-            config,
+            network,
             transfers,
             file_clients: AtomicUsize::new(0),
             incarnation: SayIncarnation(incarnation),
@@ -302,7 +298,7 @@ impl Peers {
         }
 
         let made = match purpose {
-            Purpose::Calls => channel(self.target(node, address.clone())),
+            Purpose::Calls => self.network.channel(node, address.clone()),
             Purpose::Files(_) => self.bulk_channel(node, address.clone(), WINDOWS),
             Purpose::Streams => self.bulk_channel(node, address.clone(), STREAMS),
             Purpose::Volumes => self.bulk_channel(node, address.clone(), VOLUME_WINDOWS),
@@ -313,13 +309,8 @@ impl Peers {
 
     /// Creates a channel whose data passes no thread of the consensus, on either node.
     fn bulk_channel(&self, node: NodeId, address: String, windows: Windows) -> Channel {
-        let target = Target::Tls {
-            address,
-            server_name: node_server_name(node),
-            config: for_bulk(&self.config),
-        };
         let _on_transfer_threads = self.transfers.enter();
-        channel_with(target, windows)
+        self.network.bulk_channel(node, address, windows)
     }
 
     fn file_channel(&self, node: NodeId) -> Result<Channel, PeerError> {
@@ -335,21 +326,13 @@ impl Peers {
         &self.transfers
     }
 
-    fn target(&self, node: NodeId, address: String) -> Target {
-        Target::Tls {
-            address,
-            server_name: node_server_name(node),
-            config: Arc::clone(&self.config),
-        }
-    }
-
     /// Connects to `address`, and checks that `node` answers there.
     ///
     /// # Errors
     ///
     /// Nothing answers at the address, or another node does.
     pub async fn find_at(&self, node: NodeId, address: &str) -> Result<(), ConnectError> {
-        probe(&self.target(node, address.to_owned())).await
+        self.network.probe(node, address.to_owned()).await
     }
 
     /// True if `node` proves its identity on a new connection within the time `within`.
@@ -357,8 +340,8 @@ impl Peers {
         let Some(address) = self.address(node) else {
             return false;
         };
-        let target = self.target(node, address);
-        matches!(timeout(within, probe(&target)).await, Ok(Ok(())))
+        let probe = self.network.probe(node, address);
+        matches!(timeout(within, probe).await, Ok(Ok(())))
     }
 
     /// Returns a client for streams of users' requests.
@@ -421,7 +404,7 @@ impl Dialer for Peers {
             node,
             source: Box::new(PeerError::Unknown(node)),
         })?;
-        Ok(channel(self.target(node, address)))
+        Ok(self.network.channel(node, address))
     }
 
     fn refused(&self, node: NodeId, status: &Status) {

@@ -101,11 +101,12 @@ struct PassedTrial {
 }
 
 impl HostFitness {
-    /// Creates the checker, and tests KVM as `user`. Takes half a second.
+    /// Creates the checker, and tests KVM as `user`. Takes half a second. See [`Fitness`] for `processor` and `tsc_khz`.
     pub async fn new(
         engine: Arc<Engine>,
         user: (u32, u32),
         processor: String,
+        tsc_khz: Option<u32>,
         may_use_kvm: bool,
     ) -> Self {
         let fitness = Self {
@@ -114,7 +115,7 @@ impl HostFitness {
             may_use_kvm,
             kvm: RwLock::new(Err(KvmProblem::NoDevice)),
             can_nest: AtomicBool::new(true),
-            tsc_khz: qemu::host::tsc_khz(),
+            tsc_khz,
             processor: processor.into(),
             cpu_features: Mutex::default(),
             passed_trial: Default::default(),

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     SnapshotPin,
     file::{self, Expected, FileName},
+    receive::EARLY,
     wanted::{Readers, Sources, Usable, Wanted},
 };
 use crate::{Storage, errors::StorageError, files::FileSet, lineages::Reserved, names::base_name};
@@ -147,7 +148,8 @@ impl Storage {
         })?;
 
         // The page server starts while the first requests are on their way.
-        if until == Until::Usable && snapshot.is_some_and(|snapshot| snapshot.is_in_bucket) {
+        let is_in_bucket = snapshot.is_some_and(|snapshot| snapshot.is_in_bucket);
+        if until == Until::Usable && is_in_bucket && content.base_bytes >= EARLY {
             let storage = Arc::clone(self);
             self.tasks
                 .spawn(async move { storage.transfers.arriving.start_ahead().await });

@@ -181,7 +181,8 @@ pub async fn probe(target: &Target) -> Result<(), ConnectError> {
     }
 }
 
-pub(super) fn endpoint(windows: Windows) -> Endpoint {
+/// The settings of all channels. Add a connector to get a channel.
+pub fn endpoint(windows: Windows) -> Endpoint {
     // The connector knows the real address. This name only fills the `:authority` of requests.
     Endpoint::from_static("http://agent.forkypig")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

@@ -14,7 +14,7 @@ use crate::status::VmPhase;
 impl VmTask {
     /// Connects to the process in the VM's record, if it still exists. Called when the agent starts, and again while
     /// the process does not answer.
-    pub async fn adopt(&mut self) -> Next {
+    pub(super) async fn adopt(&mut self) -> Next {
         self.reconnect_at = None;
         let dir = self.engine.layout.vm(&self.name);
         let record = match VmRecord::load(&dir) {

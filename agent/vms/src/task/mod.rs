@@ -16,6 +16,7 @@ mod start;
 use std::{future::pending, sync::Arc, time::Duration};
 
 use common::{cluster::clock, host::fitness::RunsOn};
+use futures::future::BoxFuture;
 use helpers::fence::Fence;
 use os::process::ProcessId;
 use qemu::{
@@ -33,7 +34,7 @@ use self::boot::Boot;
 use super::{
     command::{CommandError, VmCommand},
     guest::Guest,
-    handle::VmHandle,
+    hypervisor::{Hypervisor, TaskSetup},
     status::{Paging, Throttle, VmPhase, VmStatus},
 };
 
@@ -42,8 +43,33 @@ const STOP_GRACE: Duration = Duration::from_secs(30);
 /// Pause before a process that did not answer is asked again.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
+/// Runs VMs in QEMU processes.
+#[derive(Debug)]
+pub struct QemuHypervisor;
+
+impl Hypervisor for QemuHypervisor {
+    fn task(&self, setup: TaskSetup) -> BoxFuture<'static, ()> {
+        let task = VmTask {
+            engine: setup.engine,
+            name: setup.name,
+            machine: None,
+            boot: None,
+            kill_at: None,
+            reconnect_at: None,
+            check_disk_at: None,
+            seen: setup.seen,
+            process: setup.process,
+            console: setup.console,
+            network_link: setup.network_link,
+            guest: setup.guest,
+            fence: setup.fence,
+        };
+        Box::pin(task.run(setup.commands, setup.adopted))
+    }
+}
+
 /// State of the task.
-pub struct VmTask {
+struct VmTask {
     engine: Arc<Engine>,
     name: VmName,
     machine: Option<Machine>,
@@ -66,7 +92,7 @@ pub struct VmTask {
 
 /// Whether the task continues after a command.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next {
+enum Next {
     /// The VM still exists.
     Stay,
     /// Nothing is left of the VM, so the task ends.
@@ -74,30 +100,21 @@ pub enum Next {
 }
 
 impl VmTask {
-    /// Creates the task of a VM without a process.
-    pub fn new(engine: Arc<Engine>, name: VmName, handle: &VmHandle, fence: Arc<Fence>) -> Self {
-        Self {
-            engine,
-            name,
-            machine: None,
-            boot: None,
-            kill_at: None,
-            reconnect_at: None,
-            check_disk_at: None,
-            seen: Arc::clone(&handle.seen),
-            process: Arc::clone(&handle.process),
-            console: handle.console.clone(),
-            network_link: handle.network_link.clone(),
-            guest: handle.guest.clone(),
-            fence,
-        }
-    }
-
-    /// Runs the task until the VM is destroyed or all handles are dropped. The VM's process outlives the task.
-    ///
     /// Large futures are boxed, so that a dormant VM takes little memory. The agent's size delays each start of a
     /// process.
-    pub async fn run(&mut self, mut commands: mpsc::Receiver<VmCommand>) {
+    async fn run(
+        mut self,
+        mut commands: mpsc::Receiver<VmCommand>,
+        adopted: Option<oneshot::Sender<()>>,
+    ) {
+        if let Some(adopted) = adopted {
+            let next = Box::pin(self.adopt()).await;
+            answer(adopted, ());
+            if next == Next::Leave {
+                return;
+            }
+        }
+
         let mut disk_rates = self.guest.limits().disk();
         loop {
             Box::pin(self.update_disk_rates()).await;

@@ -1,16 +1,19 @@
 //! Verifies one local file, and writes its objects to the bucket.
 
-use std::{fs::File, io, os::unix::fs::OpenOptionsExt as _, pin::pin, thread, time::Duration};
+use std::{
+    fs::File, io, os::unix::fs::OpenOptionsExt as _, panic::resume_unwind, pin::pin, thread,
+    time::Duration,
+};
 
 use bucket::{BucketError, Objects};
-use common::metrics;
+use common::{blocking::blocking, metrics};
 use domain::UploadId;
 use futures::{StreamExt as _, TryStreamExt as _};
 use os::{failpoint, sys::spawn::GUEST_NICE};
 use parking_lot::Mutex;
 use rustix::{fs::OFlags, process::setpriority_process, thread::gettid};
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -206,17 +209,21 @@ fn pack(
     writer.finish()
 }
 
-/// Runs `work` on a new thread that has no more priority than a guest. The end of the agent does not wait for it.
+/// Runs `work` on a new thread that has no more priority than a guest. A thread of the pool only waits for it, because it
+/// might not be allowed to raise its priority again.
 async fn at_low_priority<T: Send + 'static, E: From<io::Error> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
-    let (sender, result) = oneshot::channel();
-    thread::Builder::new()
-        .name("upload".to_owned())
-        .spawn(move || {
-            // Fails only if the agent's priority is even lower.
-            let _lowered = setpriority_process(Some(gettid()), GUEST_NICE);
-            let _cancelled = sender.send(work());
-        })?;
-    result.await.map_err(io::Error::other)?
+    let lowered = move || {
+        // Fails only if the agent's priority is even lower.
+        let _lowered = setpriority_process(Some(gettid()), GUEST_NICE);
+        work()
+    };
+    blocking(move || {
+        let thread = thread::Builder::new()
+            .name("upload".to_owned())
+            .spawn(lowered)?;
+        Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+    .await?
 }

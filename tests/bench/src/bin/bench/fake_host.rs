@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use common::cluster::peers::Peers;
+use common::cluster::{network::TlsNetwork, peers::Peers};
 use domain::{
     Accelerator, Actor, Capacity, ClusterId, Command, NodeId, Outcome, Proposal, ReportNode,
 };
@@ -50,11 +50,10 @@ impl FakeHost {
         let data = DataDir::new(data);
         let local = data.load()?;
         let own = OwnCertificate::new(&local)?;
+        let time = Arc::new(rustls::time_provider::DefaultTimeProvider);
+        let network = TlsNetwork(client::for_node(Arc::clone(&own), time)?);
         let peers = Arc::new(Peers::new(
-            client::for_node(
-                Arc::clone(&own),
-                Arc::new(rustls::time_provider::DefaultTimeProvider),
-            )?,
+            Box::new(network),
             &local.identity,
             tokio::runtime::Handle::current(),
         ));
