@@ -81,6 +81,10 @@ inventory::submit!(Feature(COPY_OWNERS));
 /// Nodes and snapshots list the features of their processors. Under KVM, `portable` is a model of the host's vendor.
 pub const CPU_FEATURES: &str = "cpu-features";
 
+/// A deleted snapshot that its VM still needs no longer has to be on the nodes that were chosen for its copies.
+pub const RELEASED_COPIES: &str = "released-copies";
+inventory::submit!(Feature(RELEASED_COPIES));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

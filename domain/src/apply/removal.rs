@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use crate::{
+    features::RELEASED_COPIES,
     ids::{ImageId, NodeId, SnapshotId, VolumeId},
     kind::ObjectKind,
     model::{
@@ -266,6 +267,8 @@ pub(super) fn delete_snapshot(
         state.version < SECOND || vm.id != snapshot.vm.vm
     });
     refuse_dependents(ObjectKind::Snapshot, &name, others)?;
+
+    let releases_copies = state.has_feature(RELEASED_COPIES);
     if let Some(kept) = state.snapshots.get_mut(&snapshot.id) {
         let kept = Arc::make_mut(kept);
         kept.clear_names();
@@ -273,6 +276,9 @@ pub(super) fn delete_snapshot(
         kept.life = Life::Unbounded;
         kept.warm = 0;
         kept.replicas = 0;
+        if releases_copies {
+            kept.copies.clear();
+        }
     }
     release_resized(state, now, snapshot.id);
     collect(state, now, Some(snapshot.id));

@@ -197,3 +197,20 @@ fn a_lost_copy_is_replaced_and_what_comes_back_changes_nothing() {
     world.ok(place(&[1, 2, 4], &[]));
     assert_eq!(world.copies(operation), BTreeSet::from([1, 2]));
 }
+
+#[test]
+fn a_deleted_snapshot_that_its_vm_still_needs_has_no_chosen_copies() {
+    let (mut world, operation) = world(3);
+    let feature = features::RELEASED_COPIES.to_owned();
+    world.state.features.insert(feature);
+    world.ok(replicate(2, 1..=3));
+    let reset = world.reset_command("a", Some("gold"));
+    let reset = world.begun(reset);
+    world.children(reset, &[(0, "")]);
+
+    world.ok(DeleteSnapshot {
+        snapshot: "gold".into(),
+    });
+
+    assert_eq!(world.copies(operation), BTreeSet::new());
+}
