@@ -1,0 +1,155 @@
+//! What must hold after every step, and what must hold once the faults have ended. The models of guests check more: see
+//! `Processes::run` and `Machine`.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use domain::{NodeId, OperationState, Phase, Power, Safety, Snapshot, State, VmId};
+use qemu::{layout::Layout, record::VmRecord};
+use storage::{files::FileSet, snapshots::files_of};
+
+use crate::{
+    host::Host,
+    model::{
+        disk::FILE_FOLDERS,
+        processes::{Process, Processes},
+    },
+    runtime::{time, trace},
+};
+
+/// Interval between two checks of files. A missing file stays missing for longer.
+const FILE_CHECKS: Duration = Duration::from_millis(200);
+
+pub fn check_state(state: &State) {
+    if let Err(violation) = domain::check(state) {
+        trace::violate(violation);
+    }
+}
+
+pub fn check_hosts(state: &State, hosts: &[Host], processes: &Processes) {
+    processes.for_each(|_, process| {
+        if process.is_running {
+            check_place(state, process);
+        }
+    });
+
+    if !time::now()
+        .as_millis()
+        .is_multiple_of(FILE_CHECKS.as_millis())
+    {
+        return;
+    }
+    processes.for_each(|_, process| {
+        let is_wanted = id_of(process).is_some_and(|id| state.vms.contains_key(&id));
+        if process.is_running && is_wanted {
+            check_files_of_process(hosts[process.host as usize - 1].disk.root(), process);
+        }
+    });
+    for snapshot in state.snapshots.values() {
+        check_holders(snapshot, hosts);
+    }
+}
+
+fn id_of(process: &Process) -> Option<VmId> {
+    process.name.0.parse().ok()
+}
+
+/// A VM runs only on the node that the state names.
+fn check_place(state: &State, process: &Process) {
+    if let Some(vm) = id_of(process).and_then(|id| state.vms.get(&id))
+        && vm.node != process.host
+    {
+        let Process { name, host, .. } = process;
+        let home = vm.node;
+        trace::violate(format!("{name} of node{home} runs on node{host}"));
+    }
+}
+
+/// A running guest keeps the pages that it maps, and the files that its next capture will name.
+fn check_files_of_process(data: &Path, process: &Process) {
+    let name = &process.name;
+    if let Some(Err(problem)) = process.guest.as_ref().map(|guest| guest.check_memory()) {
+        trace::violate(format!("the memory of {name} was damaged: {problem}"));
+    }
+
+    let layout = Layout::at(data);
+    let Ok(Some(record)) = VmRecord::load(&layout.vm(name)) else {
+        return trace::violate(format!("{name} runs without a record"));
+    };
+    let mut files = FileSet::default();
+    files.add_record(&record);
+    let bases = files.bases.iter().map(|base| layout.bases().join(base));
+    let layers = record.layers.iter().map(|layer| layout.layer(layer));
+    if let Some(missing) = bases.chain(layers).find(|file| !file.exists()) {
+        trace::violate(format!("{name} has lost {}", missing.display()));
+    }
+}
+
+/// A node that the state lists as a holder has the files of a snapshot that is on disk.
+fn check_holders(snapshot: &Snapshot, hosts: &[Host]) {
+    let Some(content) = &snapshot.content else {
+        return;
+    };
+    if content.safety == Safety::Memory {
+        return;
+    }
+
+    for holder in &snapshot.nodes {
+        let layout = Layout::at(hosts[*holder as usize - 1].disk.root());
+        let mut paths = files_of(content).map(|file| file.path(&layout));
+        if let Some(missing) = paths.find(|path| !path.exists()) {
+            let id = snapshot.id;
+            trace::violate(format!("snapshot {id} has lost {}", missing.display()));
+        }
+    }
+}
+
+/// Describes something that a cluster without clients and faults still has to do. `None` once it is at rest.
+pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
+    let mut operations = state.operations.values();
+    if let Some(open) = operations.find(|operation| operation.state == OperationState::Open) {
+        return Some(format!("an operation is open: {open:?}"));
+    }
+    if let Some((object, tombstone)) = state.tombstones.iter().next() {
+        return Some(format!("{object:?} is not collected: {tombstone:?}"));
+    }
+
+    let mut running = BTreeMap::<VmId, NodeId>::new();
+    processes.for_each(|_, process| {
+        if process.is_running {
+            running.extend(id_of(process).map(|id| (id, process.host)));
+        }
+    });
+    if let Some((id, host)) = running.iter().find(|(id, _)| !state.vms.contains_key(id)) {
+        return Some(format!("{id} runs on node{host}, but is not in the state"));
+    }
+
+    state.vms.values().find_map(|vm| {
+        let runs = running.contains_key(&vm.id);
+        let is_settled = match (vm.phase, vm.power) {
+            (Phase::Running, Power::Running) => runs,
+            (Phase::Paused, Power::Paused)
+            | (Phase::Suspended, Power::Suspended)
+            | (Phase::Stopped | Phase::Failed, _) => !runs,
+            _ => false,
+        };
+        (!is_settled).then(|| format!("a VM whose guest runs ({runs}) is not settled: {vm:?}"))
+    })
+}
+
+/// Describes something that is left after all VMs and snapshots were deleted. `None` if nothing is.
+pub fn leftover(hosts: &[Host], processes: &Processes) -> anyhow::Result<Option<String>> {
+    let mut left = None;
+    processes.for_each(|pid, process| {
+        let Process { name, host, .. } = process;
+        left = Some(format!("process {pid} of {name} is left on node{host}"));
+    });
+
+    for host in hosts {
+        for folder in FILE_FOLDERS.into_iter().chain(["vms"]) {
+            if let Some(name) = host.disk.list(folder)?.first() {
+                left.get_or_insert(format!("{folder}/{name} is left on node{}", host.id));
+            }
+        }
+    }
+    Ok(left)
+}

@@ -1,0 +1,350 @@
+//! Chooses what clients ask for. They pay no attention to each other, so their requests collide.
+
+use std::sync::Arc;
+
+use domain::{OperationState, Power, State, Vm};
+use proto::v1::{self, PowerAction};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    model::store,
+    requests::{Request, Sender},
+    runtime::chance,
+    world::{IMAGE, Latest},
+};
+
+/// With this many VMs, clients create no further ones.
+const MAX_VMS: usize = 10;
+const MAX_SNAPSHOTS: usize = 12;
+const MIB: u64 = 1 << 20;
+
+/// Returns a request, or `None` if the state has nothing that it could be about.
+type Action = fn(&State) -> Option<Request>;
+
+const ACTIONS: [(u64, Action); 17] = [
+    (4, create),
+    (10, fork_vm),
+    (8, fork_snapshot),
+    (5, snapshot),
+    (6, suspend),
+    (8, resume),
+    (4, set_power),
+    (4, reset),
+    (8, move_vm),
+    (2, resize),
+    (9, delete),
+    (4, delete_snapshot),
+    (2, replicate),
+    (3, cancel),
+    (1, drain),
+    (3, uncordon),
+    (3, prune),
+];
+
+/// The requests of one run.
+#[derive(Clone)]
+pub struct Workload(Vec<(u64, Action)>);
+
+impl Workload {
+    /// Each run has its own mix.
+    pub fn new() -> Self {
+        let weights = ACTIONS.map(|(weight, action)| (weight * chance::number(1..=4), action));
+        Self(weights.to_vec())
+    }
+
+    /// Sends one request after the other until `stop`.
+    pub async fn run_client(self, sender: Sender, latest: Latest, stop: CancellationToken) {
+        while !stop.is_cancelled() {
+            let state = Arc::clone(&latest.lock().view);
+            if let Some(request) = chance::weighted(&self.0).and_then(|action| action(&state)) {
+                // Any request may fail.
+                let _outcome = sender.send(request).await;
+            }
+            sleep(chance::millis(2..=300)).await;
+        }
+    }
+}
+
+fn unique(prefix: &str) -> String {
+    format!("{prefix}{}", chance::number(100_000_000..=999_999_999))
+}
+
+fn request_id() -> String {
+    unique("r")
+}
+
+fn any_vm(state: &State) -> Option<&Arc<Vm>> {
+    chance::pick(state.vms.values())
+}
+
+fn any_vm_that(state: &State, power: Power) -> Option<String> {
+    let fitting = state.vms.values().filter(|vm| vm.power == power);
+    let vm = chance::pick(fitting).or_else(|| any_vm(state))?;
+    Some(vm.id.to_string())
+}
+
+fn any_snapshot(state: &State) -> Option<String> {
+    chance::pick(state.snapshots.keys()).map(|id| format!("@{id}"))
+}
+
+fn any_node(state: &State) -> Option<String> {
+    chance::pick(state.nodes.values()).map(|node| node.name.clone())
+}
+
+/// Leaves the choice to the cluster half of the time.
+fn maybe_node(state: &State) -> String {
+    if chance::one_in(2) {
+        return String::new();
+    }
+    any_node(state).unwrap_or_default()
+}
+
+fn create(state: &State) -> Option<Request> {
+    if state.vms.len() >= MAX_VMS {
+        return None;
+    }
+
+    let restart = chance::pick([v1::RestartPolicy::Never, v1::RestartPolicy::Always])?;
+    let request = v1::CreateVmRequest {
+        name: unique("vm"),
+        image: IMAGE.to_owned(),
+        node: maybe_node(state),
+        restart: restart.into(),
+        network: Some(v1::Network {
+            kind: v1::NetworkKind::None.into(),
+            ..Default::default()
+        }),
+        wait: true,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+fn fork(state: &State, source: String) -> Option<Request> {
+    if state.vms.len() >= MAX_VMS {
+        return None;
+    }
+
+    let node = maybe_node(state);
+    let request = v1::ForkRequest {
+        source,
+        count: chance::number(1..=3) as u32,
+        name: unique("fork"),
+        paused: chance::one_in(6),
+        spread: node.is_empty() && chance::one_in(2),
+        node,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+fn fork_vm(state: &State) -> Option<Request> {
+    fork(state, any_vm_that(state, Power::Running)?)
+}
+
+fn fork_snapshot(state: &State) -> Option<Request> {
+    fork(state, any_snapshot(state)?)
+}
+
+fn snapshot(state: &State) -> Option<Request> {
+    let named = state.snapshots.values().filter(|one| one.name.is_some());
+    if named.count() >= MAX_SNAPSHOTS {
+        return None;
+    }
+
+    let request = v1::CreateSnapshotRequest {
+        vm: any_vm_that(state, Power::Running)?,
+        name: unique("snapshot"),
+        wait: chance::one_in(2),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+fn suspend(state: &State) -> Option<Request> {
+    let request = v1::SuspendVmRequest {
+        vm: any_vm_that(state, Power::Running)?,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+fn power(vm: String, action: PowerAction) -> Request {
+    let request = v1::SetVmPowerRequest {
+        vm,
+        action: action.into(),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    request.into()
+}
+
+fn resume(state: &State) -> Option<Request> {
+    let vm = any_vm_that(state, Power::Suspended)?;
+    Some(power(vm, PowerAction::Resume))
+}
+
+fn set_power(state: &State) -> Option<Request> {
+    let action = chance::pick([
+        PowerAction::Start,
+        PowerAction::Start,
+        PowerAction::Stop,
+        PowerAction::Pause,
+        PowerAction::Resume,
+        PowerAction::Restart,
+    ])?;
+    Some(power(any_vm(state)?.id.to_string(), action))
+}
+
+fn reset(state: &State) -> Option<Request> {
+    let vm = any_vm(state)?;
+    let snapshots = state.snapshots.values();
+    let snapshot = chance::pick(snapshots.filter(|snapshot| snapshot.lineage == vm.lineage))?;
+
+    let request = v1::ResetVmRequest {
+        vm: vm.id.to_string(),
+        snapshot: format!("@{}", snapshot.id),
+        paused: chance::one_in(6),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+fn move_vm(state: &State) -> Option<Request> {
+    let request = v1::MoveVmRequest {
+        vm: any_vm(state)?.id.to_string(),
+        node: maybe_node(state),
+        request_id: request_id(),
+    };
+    Some(request.into())
+}
+
+fn resize(state: &State) -> Option<Request> {
+    let vm = any_vm(state)?;
+    let mut request = v1::ResizeVmRequest {
+        vm: vm.id.to_string(),
+        request_id: request_id(),
+        ..Default::default()
+    };
+
+    // Without an agent, a guest gets another size of memory only at its next boot.
+    if matches!(vm.power, Power::Stopped { .. }) {
+        request.memory_bytes = chance::number(1..=4) * 256 * MIB;
+    } else {
+        request.disk_bytes = vm.spec.disk_bytes + 64 * MIB;
+    }
+    Some(request.into())
+}
+
+fn deletion(vm: &Vm) -> Request {
+    let request = v1::DeleteVmRequest {
+        vm: vm.id.to_string(),
+        force: true,
+        request_id: request_id(),
+    };
+    request.into()
+}
+
+/// Prefers the youngest VM, whose operation may still be open.
+fn delete(state: &State) -> Option<Request> {
+    let youngest = state.vms.values().max_by_key(|vm| vm.created_at)?;
+    let vm = chance::pick([youngest, any_vm(state)?])?;
+    (state.vms.len() > 2).then(|| deletion(vm))
+}
+
+fn delete_snapshot(state: &State) -> Option<Request> {
+    let request = v1::DeleteSnapshotRequest {
+        snapshot: any_snapshot(state)?,
+        request_id: request_id(),
+    };
+    Some(request.into())
+}
+
+fn replicate(state: &State) -> Option<Request> {
+    let request = v1::ReplicateSnapshotRequest {
+        snapshot: any_snapshot(state)?,
+        replicas: chance::number(1..=3) as u32,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+fn cancel(state: &State) -> Option<Request> {
+    let operations = state.operations.values();
+    let open = operations.filter(|operation| operation.state == OperationState::Open);
+    let request = v1::CancelOperationRequest {
+        operation: chance::pick(open)?.id.to_string(),
+        request_id: request_id(),
+    };
+    Some(request.into())
+}
+
+fn drain(state: &State) -> Option<Request> {
+    if state.nodes.values().any(|node| !node.schedulable) {
+        return None;
+    }
+
+    let request = v1::DrainNodeRequest {
+        node: any_node(state)?,
+        suspend: chance::one_in(3),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+/// Also ends the node's drain.
+pub fn uncordon(state: &State) -> Option<Request> {
+    let cordoned = state.nodes.values().filter(|node| !node.schedulable);
+    let request = v1::CordonNodeRequest {
+        node: chance::pick(cordoned)?.name.clone(),
+        schedulable: true,
+        request_id: request_id(),
+    };
+    Some(request.into())
+}
+
+fn prune(state: &State) -> Option<Request> {
+    let request = v1::PruneRequest {
+        node: any_node(state)?,
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+/// The next request of a client that deletes everything. `None` once nothing is left.
+pub fn clean_up(state: &State) -> Option<Request> {
+    let of_vm = any_vm(state).map(|vm| deletion(vm));
+    of_vm.or_else(|| delete_snapshot(state))
+}
+
+pub fn set_store() -> Request {
+    let request = v1::SetStoreRequest {
+        location: Some(v1::StoreLocation {
+            url: store::FOLDER.to_owned(),
+            ..Default::default()
+        }),
+        secrets: Some(v1::StoreSecrets {
+            key: format!("fpstore1-{}", "A".repeat(43)),
+            ..Default::default()
+        }),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    request.into()
+}
+
+pub fn copy_everything() -> Request {
+    let request = v1::SetSecondCopiesRequest {
+        second_copies: v1::SecondCopies::All.into(),
+        request_id: request_id(),
+    };
+    request.into()
+}

@@ -1,0 +1,42 @@
+//! Runs fixed seeds of the simulation.
+
+use std::process::Command;
+
+/// Returns what a run that passes has printed.
+fn simulate(seed: u64, arguments: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_simulation"))
+        .arg(seed.to_string())
+        .args(arguments)
+        .output()?;
+
+    let printed = String::from_utf8(output.stdout)?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let end = Vec::from_iter(printed.lines().rev().take(2)).join("\n");
+    anyhow::ensure!(output.status.success(), "{end}\n{errors}");
+    Ok(printed)
+}
+
+#[test]
+fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
+    let arguments = ["--span=6s", "--trace"];
+    let trace = simulate(1, &arguments)?;
+    assert!(trace.contains("FAULT") && trace.contains("has succeeded"));
+
+    let again = simulate(1, &arguments)?;
+    let mut lines = trace.lines().zip(again.lines());
+    assert_eq!(lines.find(|(first, second)| first != second), None);
+    assert_ne!(simulate(2, &arguments)?, trace);
+    Ok(())
+}
+
+#[test]
+fn five_nodes_keep_the_invariants() -> anyhow::Result<()> {
+    assert!(simulate(4, &["--span=20s"])?.contains("5 nodes"));
+    Ok(())
+}
+
+#[test]
+fn three_nodes_keep_the_invariants() -> anyhow::Result<()> {
+    assert!(simulate(8, &["--span=20s"])?.contains("3 nodes"));
+    Ok(())
+}
