@@ -22,7 +22,7 @@ use harness::{
 };
 use serde_json::Value;
 
-use self::pause::observe_pause;
+use self::pause::{observe_guest, observe_pause};
 
 /// Starts three nodes and the VM `web` on the first. Its guest writes records.
 fn cluster_with_web() -> anyhow::Result<Cluster> {
@@ -88,9 +88,10 @@ fn a_running_vm_is_moved_with_its_state() -> anyhow::Result<()> {
         "echo moved >/dev/shm/note; (while :; do :; done) >/dev/null 2>&1 &",
     )?;
     let old = before["pid"].as_u64().context("no pid")? as u32;
+    let samples = observe_guest(&cluster, old)?;
     let done = AtomicBool::new(false);
     let (moved, observed) = thread::scope(|scope| {
-        let sampling = scope.spawn(|| observe_pause(&cluster, old, &done));
+        let sampling = scope.spawn(|| observe_pause(&cluster, samples, old, &done));
         // Move through node 3, which is neither the source nor the target.
         let moved = cluster
             .node(3)

@@ -28,27 +28,64 @@ struct Sample {
     ended: Instant,
 }
 
-/// Samples the threads of all QEMU processes every 2 ms, until `done` is set and the guest was seen in its new process.
+/// The samples so far.
+pub(super) struct Samples(Vec<Sample>);
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
+
+fn sample(cluster: &Cluster) -> anyhow::Result<Sample> {
+    Ok(Sample {
+        begun: Instant::now(),
+        times: thread_times(&cluster.processes()?),
+        ended: Instant::now(),
+    })
+}
+
+/// Samples until the guest in the process `pid` has been seen running. On a busy host, a move may end before that.
+pub(super) fn observe_guest(cluster: &Cluster, pid: u32) -> anyhow::Result<Samples> {
+    let begun = Instant::now();
+    let mut samples = Vec::new();
+    while begun.elapsed() < SEEN_WITHIN {
+        samples.push(sample(cluster)?);
+        if let Some(row) = samples.last_chunk::<{ STEADY + 1 }>() {
+            let mut threads = row[0].times.keys().filter(|thread| thread.0 == pid);
+            if threads.any(|thread| runs_steadily(row, thread)) {
+                return Ok(Samples(samples));
+            }
+        }
+        thread::sleep(SAMPLE_INTERVAL);
+    }
+    anyhow::bail!("the guest was not seen running before its move")
+}
+
+/// True if a thread has run between all successive samples.
+fn runs_steadily(row: &[Sample], thread: &(u32, String)) -> bool {
+    row.windows(2).all(
+        |pair| match (pair[0].times.get(thread), pair[1].times.get(thread)) {
+            (Some(before), Some(now)) => *now > before + 1_000_000,
+            _ => false,
+        },
+    )
+}
+
+/// Goes on sampling the threads of all QEMU processes, until `done` is set and the guest was seen in its new process.
 /// Returns [`pause_by_threads`].
 pub(super) fn observe_pause(
     cluster: &Cluster,
+    Samples(mut samples): Samples,
     old: u32,
     done: &AtomicBool,
 ) -> anyhow::Result<Duration> {
-    let (mut samples, mut done_at) = (Vec::new(), None);
+    let mut done_at = None;
     loop {
-        samples.push(Sample {
-            begun: Instant::now(),
-            times: thread_times(&cluster.processes()?),
-            ended: Instant::now(),
-        });
+        samples.push(sample(cluster)?);
         if done.load(Ordering::Acquire) {
             let pause = pause_by_threads(&samples, old);
             if pause.is_ok() || done_at.get_or_insert_with(Instant::now).elapsed() > SEEN_WITHIN {
                 return pause;
             }
         }
-        thread::sleep(Duration::from_millis(2));
+        thread::sleep(SAMPLE_INTERVAL);
     }
 }
 
@@ -94,14 +131,8 @@ fn pause_by_threads(samples: &[Sample], old: u32) -> anyhow::Result<Duration> {
     // QEMU also uses these threads for a few milliseconds while it saves or loads the guest's state. The busy guest uses
     // them all the time.
     let ran = |thread| {
-        samples.windows(STEADY + 1).filter(move |row| {
-            row.windows(2).all(|pair| {
-                match (pair[0].times.get(thread), pair[1].times.get(thread)) {
-                    (Some(before), Some(now)) => *now > before + 1_000_000,
-                    _ => false,
-                }
-            })
-        })
+        let rows = samples.windows(STEADY + 1);
+        rows.filter(move |row| runs_steadily(row, thread))
     };
     let last = ran(from)
         .next_back()
