@@ -201,8 +201,8 @@ fn a_lost_copy_is_replaced_and_what_comes_back_changes_nothing() {
 #[test]
 fn a_deleted_snapshot_that_its_vm_still_needs_has_no_chosen_copies() {
     let (mut world, operation) = world(3);
-    let feature = features::RELEASED_COPIES.to_owned();
-    world.state.features.insert(feature);
+    world.state.version = version::THIRD;
+    world.state.features = features::supported().clone();
     world.ok(replicate(2, 1..=3));
     let reset = world.reset_command("a", Some("gold"));
     let reset = world.begun(reset);

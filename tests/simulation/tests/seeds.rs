@@ -31,12 +31,12 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
 
 #[test]
 fn five_nodes_keep_the_invariants() -> anyhow::Result<()> {
-    assert!(simulate(4, &["--span=20s"])?.contains("5 nodes"));
+    assert!(simulate(4, &["--span=12s"])?.contains("5 nodes"));
     Ok(())
 }
 
 #[test]
 fn three_nodes_keep_the_invariants() -> anyhow::Result<()> {
-    assert!(simulate(8, &["--span=20s"])?.contains("3 nodes"));
+    assert!(simulate(8, &["--span=12s"])?.contains("3 nodes"));
     Ok(())
 }
