@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use common::cluster::queue::{LIMIT, OWNER_LIMIT};
 use domain::{BadPosition, NodeId, OperationId, Rejection};
+use guest::files::protocol::Violation;
 use raft::node::{ProposeError, ReadError};
 use vms::{guest::GuestUnreachable, secrets::BadSecrets};
 
@@ -140,6 +141,12 @@ pub enum ApiError {
     /// An internal error, which should not happen.
     #[error("{0}")]
     Internal(String),
+}
+
+impl From<Violation> for ApiError {
+    fn from(violation: Violation) -> Self {
+        invalid("part", &violation.to_string())
+    }
 }
 
 /// Refuses the value of a request's field.

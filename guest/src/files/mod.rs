@@ -15,7 +15,8 @@
 //! Holes of files are skipped if the receiver supports this ([`Wanted::holes`]): content continues
 //! at a later offset. Empty content precedes a hole at the beginning.
 //!
-//! This is blocking code on two channels ([`Ends`]) and needs its own thread. [`wire`] connects the
+//! [`protocol`] has both sides, for any place that has files. [`send`] and [`receive`] run them for this machine's
+//! files. These two block on two channels ([`Ends`]) and need their own thread. [`wire`] connects the
 //! channels to a stream of the guest's channel; `fpagent` connects them to a gRPC call.
 
 #[cfg(feature = "api")]
@@ -23,6 +24,7 @@ pub mod api;
 pub mod check;
 mod holes;
 mod part;
+pub mod protocol;
 mod read;
 mod walk;
 pub mod wire;
@@ -39,6 +41,7 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use self::protocol::{Peer, Violation};
 pub use crate::channel::message::{
     Done, Have, Piece, PieceKind, TreeEnd, Wanted, from_receiver::What as Reply,
 };
@@ -46,8 +49,9 @@ use crate::channel::mux::Broken;
 
 pub use self::{
     part::{PART_ENDING, is_part, part_name},
+    protocol::Limits,
     read::{From, send},
-    write::{Limits, To, receive},
+    write::{To, receive},
 };
 
 /// Maximum number of entries that the sender announces before the first file among them is
@@ -129,9 +133,11 @@ fn ends<Out, In>(unheard: usize) -> (Ends<Out, In>, Mover<Out, In>) {
     (Ends { to, from }, Mover { said, heard })
 }
 
-impl<Out, In> Ends<Out, In> {
-    fn say(&mut self, what: Out) -> Result<(), CopyError> {
-        if self.to.blocking_send(what).is_ok() {
+impl<Out, In> Peer<Out, In> for Ends<Out, In> {
+    type Error = CopyError;
+
+    async fn send(&mut self, message: Out) -> Result<(), CopyError> {
+        if self.to.blocking_send(message).is_ok() {
             return Ok(());
         }
         // The reason is the last message in the queue.
@@ -143,7 +149,7 @@ impl<Out, In> Ends<Out, In> {
         Err(Broken::Cancelled.into())
     }
 
-    fn hear(&mut self) -> Result<In, CopyError> {
+    async fn receive(&mut self) -> Result<In, CopyError> {
         let heard = self.from.blocking_recv();
         Ok(heard.unwrap_or(Err(Broken::Cancelled))?)
     }
@@ -165,7 +171,7 @@ pub enum CopyError {
     #[error("the reader of the output has gone")]
     NoReader,
     #[error("the other side violated the copy protocol: {0}")]
-    Unsound(String),
+    Violation(#[from] Violation),
 }
 
 impl CopyError {
@@ -185,10 +191,6 @@ impl CopyError {
             _ => error.to_string(),
         };
         Self::at(path, problem)
-    }
-
-    fn unsound(what: impl ToString) -> Self {
-        Self::Unsound(what.to_string())
     }
 
     /// Returns whether the copy was only interrupted. Partial files are then kept, so that a later

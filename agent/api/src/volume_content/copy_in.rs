@@ -1,9 +1,12 @@
-//! The receiver of the [copy protocol](guest::files), for files in a volume. It follows no link inside the tree.
+//! A volume as the destination of a [copy](guest::files).
 
-use std::collections::VecDeque;
+use std::time::Duration;
 
 use guest::{
-    files::{AHEAD, Content, Done, Piece, PieceKind, Reply, Wanted, api, check},
+    files::{
+        CHUNK, Content, Have, Limits, Meter, Piece, PieceKind, Reply, SenderMessage, Wanted, api,
+        protocol::{self, Destination, Peer, Root},
+    },
     volume::SetAttributes,
 };
 use proto::v1::{
@@ -18,12 +21,14 @@ use tonic::Streaming;
 use super::{
     answers::AnswerSender,
     entry::{Entry, Place, modified_at, permissions},
-    incoming::Incoming,
     part::Part,
     path::{self, LastLink, Resolved},
     session::Session,
 };
 use crate::errors::{ApiError, invalid};
+
+/// Time that the call of an interrupted copy may need to notice.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn receive(
     session: Session,
@@ -36,28 +41,63 @@ pub async fn receive(
         uid: start.uid,
         gid: start.gid,
     }))?;
-    let mut receiver = Receiver {
+    let mut tree = VolumeTree {
         session,
-        answers,
+        answers: &answers,
         owner,
-        start: Some(start),
+        start,
         root: None,
-        folders: Vec::new(),
-        waiting: VecDeque::new(),
     };
-    let outcome = receiver.run(inputs).await;
+    let mut caller = Caller {
+        inputs,
+        answers: &answers,
+    };
 
-    if let Some(Waiting::File(incoming)) = receiver.waiting.front()
-        && let Some(part) = &incoming.part
-    {
-        match &outcome {
-            Err(ApiError::Cancelled | ApiError::VolumeUnavailable(_)) => {
-                part.abandon(&receiver.session).await
-            }
-            _ => part.discard(&receiver.session).await,
-        }
+    let meter = Meter::default();
+    let done = protocol::receive(&mut tree, Limits::OF_HOSTS, &mut caller, &meter).await?;
+    if let Some(root) = &tree.root {
+        tree.session.sync_name(root).await?;
     }
-    outcome
+    caller.send(Reply::Done(done)).await
+}
+
+struct Caller<'a> {
+    inputs: Streaming<CopyInRequest>,
+    answers: &'a AnswerSender<CopyInResponse>,
+}
+
+impl Peer<Reply, SenderMessage> for Caller<'_> {
+    type Error = ApiError;
+
+    async fn send(&mut self, reply: Reply) -> Result<(), ApiError> {
+        let part = Some(api::copy_in_reply(reply));
+        self.answers.send(CopyInResponse { part }).await
+    }
+
+    async fn receive(&mut self) -> Result<SenderMessage, ApiError> {
+        while let Ok(Some(request)) = self.inputs.message().await {
+            return match request.part {
+                Some(Message::Piece(piece)) => Ok(SenderMessage::Piece(api::piece(piece))),
+                Some(Message::Content(chunk)) => Ok(SenderMessage::Content(api::content(chunk))),
+                Some(Message::End(end)) => Ok(SenderMessage::End(api::end(end))),
+                Some(Message::Failed(reason)) => Err(ApiError::WorkFailed(reason)),
+                Some(Message::Start(_)) => Err(invalid("start", "a call can start only one copy")),
+                // Only newer clients know this message.
+                None => continue,
+            };
+        }
+        Err(ApiError::Cancelled)
+    }
+}
+
+struct VolumeTree<'a> {
+    session: Session,
+    answers: &'a AnswerSender<CopyInResponse>,
+    /// The user and the group that the call has named, if any.
+    owner: SetAttributes,
+    start: CopyInStart,
+    /// The place of the tree's root. Absent for a destination that only gets the source's content.
+    root: Option<Place>,
 }
 
 struct Folder {
@@ -66,124 +106,159 @@ struct Folder {
     modified_ns: Option<i64>,
 }
 
-/// Work that must wait until all earlier entries are complete.
-enum Waiting {
-    File(Box<Incoming>),
-    Folder(Box<Folder>),
+struct Incoming {
+    place: Place,
+    /// The attributes of the complete file.
+    attributes: SetAttributes,
+    /// What an earlier copy has left.
+    adopted: Option<Part>,
+    /// Present once content has arrived.
+    part: Option<Part>,
 }
 
-struct Receiver {
-    session: Session,
-    answers: AnswerSender<CopyInResponse>,
-    /// The user and the group that the call has named, if any.
-    owner: SetAttributes,
-    /// Present until the tree's root is announced.
-    start: Option<CopyInStart>,
-    /// The place of the tree's root. Absent for a destination that only gets the source's content.
-    root: Option<Place>,
-    /// The folders that contain the last entry, from the tree's root down.
-    folders: Vec<Folder>,
-    waiting: VecDeque<Waiting>,
-}
-
-impl Receiver {
-    async fn run(&mut self, mut inputs: Streaming<CopyInRequest>) -> Result<(), ApiError> {
-        while let Ok(Some(request)) = inputs.message().await {
-            match request.part {
-                Some(Message::Piece(piece)) => self.handle_piece(api::piece(piece)).await?,
-                Some(Message::Content(content)) => {
-                    self.handle_content(api::content(content)).await?
-                }
-                Some(Message::End(_)) => return self.finish().await,
-                Some(Message::Failed(reason)) => return Err(ApiError::WorkFailed(reason)),
-                Some(Message::Start(_)) => {
-                    return Err(invalid("start", "a call can start only one copy"));
-                }
-                // Only newer clients know this message.
-                None => {}
-            }
-        }
-        Err(ApiError::Cancelled)
-    }
-
-    async fn handle_piece(&mut self, piece: Piece) -> Result<(), ApiError> {
-        let kind =
-            check::piece(&piece).map_err(|malformed| invalid("piece", &malformed.to_string()))?;
-        if self.waiting.len() > AHEAD + check::MAX_DEPTH + 1 {
-            return Err(invalid(
-                "piece",
-                "too many entries were announced before their content",
-            ));
-        }
-        let Some((name, above)) = piece.path.split_last() else {
-            return self.handle_root(piece, kind).await;
-        };
-
-        self.leave_folders(piece.path.len()).await?;
-        let is_in_order = self
-            .folders
-            .iter()
-            .skip(1)
-            .map(|folder| &folder.entry.place.name)
-            .eq(above);
-        let parent = match self.folders.last() {
-            Some(parent) if is_in_order => parent,
-            _ => return Err(invalid("piece", "an entry was announced before its folder")),
-        };
-
-        let place = parent.entry.child(name);
-        self.create(place, piece, kind).await
-    }
+impl Destination for VolumeTree<'_> {
+    type Error = ApiError;
+    type Place = Place;
+    type Folder = Folder;
+    type File = Incoming;
 
     /// Finds the destination as `cp` does.
-    async fn handle_root(&mut self, piece: Piece, kind: PieceKind) -> Result<(), ApiError> {
-        let start = self
-            .start
-            .take()
-            .ok_or_else(|| invalid("piece", "the tree has two roots"))?;
+    async fn root(&mut self, kind: PieceKind) -> Result<Root<Place, Folder>, ApiError> {
+        let CopyInStart { path, name, .. } = &self.start;
         let is_file = kind == PieceKind::File;
 
-        let place = match path::resolve(&self.session, &start.path, LastLink::Target, None).await? {
-            Resolved::Free(place) if is_file && start.path.ends_with(b"/") => {
+        let place = match path::resolve(&self.session, path, LastLink::Target, None).await? {
+            Resolved::Free(place) if is_file && path.ends_with(b"/") => {
                 return Err(place.error(Errno::NOENT));
             }
             Resolved::Free(place) => place,
             Resolved::Existing(entry) if !entry.kind().is_dir() => entry.place,
-            Resolved::Existing(entry) if !start.name.is_empty() => entry.child(&start.name),
+            Resolved::Existing(entry) if !name.is_empty() => entry.child(name),
             Resolved::Existing(entry) if is_file => return Err(entry.place.error(Errno::ISDIR)),
             Resolved::Existing(entry) => {
-                self.folders.push(Folder {
-                    entry,
-                    modified_ns: None,
-                });
-                return Ok(());
+                let modified_ns = None;
+                return Ok(Root::Into(Folder { entry, modified_ns }));
             }
         };
         self.root = Some(place.clone());
-        self.create(place, piece, kind).await
+        Ok(Root::At(place))
     }
 
-    async fn create(
+    fn place_in(folder: &Folder, name: &[u8]) -> Place {
+        folder.entry.child(name)
+    }
+
+    async fn enter_folder(&mut self, place: Place, piece: &Piece) -> Result<Folder, ApiError> {
+        let permissions = self.permissions_for(piece, None);
+        Ok(Folder {
+            entry: self.session.ensure_folder(&place, permissions).await?,
+            modified_ns: Some(piece.modified_ns),
+        })
+    }
+
+    async fn close_folder(&mut self, folder: Folder) -> Result<(), ApiError> {
+        if let Some(time) = folder.modified_ns {
+            let change = SetAttributes {
+                mtime: modified_at(time).mtime,
+                ..self.owner
+            };
+            self.session.change(&folder.entry, change).await?;
+        }
+        self.session.sync(&folder.entry).await
+    }
+
+    async fn create_link(&mut self, place: Place, piece: &Piece) -> Result<(), ApiError> {
+        let replaced = self.replaced(&place).await?;
+        let change = SetAttributes {
+            mode: None,
+            mtime: modified_at(piece.modified_ns).mtime,
+            ..self.permissions_for(piece, replaced.as_ref())
+        };
+
+        let target = piece.target.clone();
+        let mut link = Part::private(&self.session, &place, FileType::Symlink, target).await?;
+        link.complete(&self.session, change).await?;
+        link.install(&self.session, RenameFlags::empty()).await
+    }
+
+    async fn expect_file(
         &mut self,
         place: Place,
-        piece: Piece,
-        kind: PieceKind,
-    ) -> Result<(), ApiError> {
-        match kind {
-            PieceKind::File => self.request_content(place, piece).await,
-            PieceKind::Link => self.create_link(&place, piece).await,
-            PieceKind::Folder => {
-                let permissions = self.permissions_for(&piece, None);
-                let entry = self.session.ensure_folder(&place, permissions).await?;
-                self.folders.push(Folder {
-                    entry,
-                    modified_ns: Some(piece.modified_ns),
-                });
-                Ok(())
+        piece: &Piece,
+    ) -> Result<Option<(Incoming, Wanted)>, ApiError> {
+        let replaced = self.replaced(&place).await?;
+        let permissions = self.permissions_for(piece, replaced.as_ref());
+        if let Some(old) = replaced
+            && old.kind().is_file()
+            && piece.bytes == Some(old.attributes.size)
+            && piece.modified_ns == old.modified_ns()
+        {
+            if old.permissions() != permissions {
+                self.session.change(&old, permissions).await?;
+                self.session.sync(&old).await?;
             }
+            return Ok(None);
         }
+
+        let adopting = self.adopt(&place, piece.bytes.unwrap_or(0));
+        let (adopted, have) = self.answers.while_open(adopting).await?.unzip();
+        let incoming = Incoming {
+            place,
+            attributes: SetAttributes {
+                mtime: modified_at(piece.modified_ns).mtime,
+                ..permissions
+            },
+            adopted,
+            part: None,
+        };
+        let wanted = Wanted {
+            same: false,
+            have,
+            holes: piece.bytes.is_some(),
+        };
+        Ok(Some((incoming, wanted)))
     }
 
+    async fn write(&mut self, file: &mut Incoming, content: &Content) -> Result<(), ApiError> {
+        let session = &self.session;
+        if content.gone {
+            if let Some(part) = file.adopted.take() {
+                part.discard(session).await;
+            }
+            return Ok(());
+        }
+
+        let part = match file.part.take() {
+            Some(part) => part,
+            None => self.begin(file, content).await?,
+        };
+        let part = file.part.insert(part);
+        part.write(session, content.offset, &content.bytes).await?;
+
+        if content.last {
+            let change = SetAttributes {
+                // No write follows a hole at the end.
+                size: content.bytes.is_empty().then_some(content.offset),
+                ..file.attributes
+            };
+            part.complete(session, change).await?;
+            part.install(session, RenameFlags::empty()).await?;
+        }
+        Ok(())
+    }
+
+    async fn abandon(&mut self, file: Incoming, error: &ApiError) {
+        match (file.part, error) {
+            (Some(part), ApiError::Cancelled | ApiError::VolumeUnavailable(_)) => {
+                part.abandon(&self.session).await;
+            }
+            (Some(part), _) => part.discard(&self.session).await,
+            (None, _) => {}
+        }
+    }
+}
+
+impl VolumeTree<'_> {
     /// Returns the file or link that a new one would replace. Fails for other types.
     async fn replaced(&self, place: &Place) -> Result<Option<Entry>, ApiError> {
         let existing = self.session.look_up(place).await?;
@@ -205,102 +280,32 @@ impl Receiver {
         }
     }
 
-    async fn create_link(&self, place: &Place, piece: Piece) -> Result<(), ApiError> {
-        let replaced = self.replaced(place).await?;
-        let change = SetAttributes {
-            mode: None,
-            mtime: modified_at(piece.modified_ns).mtime,
-            ..self.permissions_for(&piece, replaced.as_ref())
+    /// Takes over what an earlier copy has left of a file with `size` bytes. A single chunk leaves nothing.
+    async fn adopt(&self, place: &Place, size: u64) -> Result<Option<(Part, Have)>, ApiError> {
+        if size <= CHUNK as u64 {
+            return Ok(None);
+        }
+        let Some(part) = Part::adopt(&self.session, place, LOCK_TIMEOUT).await? else {
+            return Ok(None);
         };
 
-        let mut link = Part::private(&self.session, place, FileType::Symlink, piece.target).await?;
-        link.complete(&self.session, change).await?;
-        link.install(&self.session, RenameFlags::empty()).await
+        let bytes = part.file.attributes.size.min(size);
+        let crc32 = self.session.checksum(&part.file, bytes).await?;
+        Ok(Some((part, Have { bytes, crc32 })))
     }
 
-    async fn request_content(&mut self, place: Place, piece: Piece) -> Result<(), ApiError> {
-        let replaced = self.replaced(&place).await?;
-        let permissions = self.permissions_for(&piece, replaced.as_ref());
-        if let Some(old) = replaced
-            && old.kind().is_file()
-            && piece.bytes == Some(old.attributes.size)
-            && piece.modified_ns == old.modified_ns()
-        {
-            if old.permissions() != permissions {
-                self.session.change(&old, permissions).await?;
-                self.session.sync(&old).await?;
+    /// Returns the partial file for content that begins with the chunk `first`.
+    async fn begin(&self, file: &mut Incoming, first: &Content) -> Result<Part, ApiError> {
+        let session = &self.session;
+        match file.adopted.take() {
+            Some(mut part) => {
+                part.truncate(session, first.offset).await?;
+                Ok(part)
             }
-            return self
-                .reply(Reply::Wanted(Wanted {
-                    same: true,
-                    ..Wanted::default()
-                }))
-                .await;
-        }
-
-        let incoming = self
-            .answers
-            .while_open(Incoming::new(&self.session, place, piece, permissions))
-            .await?;
-        let wanted = incoming.wanted;
-        self.waiting.push_back(Waiting::File(Box::new(incoming)));
-        self.reply(Reply::Wanted(wanted)).await
-    }
-
-    async fn handle_content(&mut self, content: Content) -> Result<(), ApiError> {
-        let Some(Waiting::File(incoming)) = self.waiting.front_mut() else {
-            return Err(invalid("content", "no file needs it"));
-        };
-        incoming.write(&self.session, &content).await?;
-
-        if content.last || content.gone {
-            self.waiting.pop_front();
-            self.close_folders().await?;
-        }
-        Ok(())
-    }
-
-    async fn finish(&mut self) -> Result<(), ApiError> {
-        self.leave_folders(0).await?;
-        if self.start.is_some() || !self.waiting.is_empty() {
-            return Err(invalid("end", "the tree ends before all content was sent"));
-        }
-
-        if let Some(root) = &self.root {
-            self.session.sync_name(root).await?;
-        }
-        self.reply(Reply::Done(Done::default())).await
-    }
-
-    /// Leaves all but the outermost `depth` folders.
-    async fn leave_folders(&mut self, depth: usize) -> Result<(), ApiError> {
-        let left = self.folders.split_off(depth.min(self.folders.len()));
-        self.waiting
-            .extend(left.into_iter().rev().map(Box::new).map(Waiting::Folder));
-        self.close_folders().await
-    }
-
-    /// Sets the times and owners of the folders whose content is complete, and syncs them.
-    async fn close_folders(&mut self) -> Result<(), ApiError> {
-        while let Some(Waiting::Folder(folder)) = self.waiting.front() {
-            if let Some(time) = folder.modified_ns {
-                let change = SetAttributes {
-                    mtime: modified_at(time).mtime,
-                    ..self.owner
-                };
-                self.session.change(&folder.entry, change).await?;
+            None if first.last => {
+                Part::private(session, &file.place, FileType::RegularFile, Vec::new()).await
             }
-            self.session.sync(&folder.entry).await?;
-            self.waiting.pop_front();
+            None => Part::resumable(session, &file.place).await,
         }
-        Ok(())
-    }
-
-    async fn reply(&self, reply: Reply) -> Result<(), ApiError> {
-        self.answers
-            .send(CopyInResponse {
-                part: Some(api::copy_in_reply(reply)),
-            })
-            .await
     }
 }

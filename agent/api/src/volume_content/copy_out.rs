@@ -1,12 +1,11 @@
-//! The sender of the [copy protocol](guest::files), for files in a volume.
-
-use std::collections::VecDeque;
+//! A volume as the source of a [copy](guest::files).
 
 use bytes::Bytes;
 use guest::{
     files::{
-        AHEAD, CHUNK, Content, NAMED, Piece, PieceKind, SenderMessage, TreeEnd, Wanted, api, check,
+        CHUNK, Meter, NAMED, Piece, PieceKind, Reply, SenderMessage, TreeEnd, Wanted, api, check,
         is_part,
+        protocol::{self, Peer, Source},
     },
     volume::Operation,
 };
@@ -36,66 +35,165 @@ pub async fn send(
         root.check_file()?;
     }
 
-    let sender = Sender {
+    let mut tree = VolumeTree {
         session,
-        answers: &answers,
-        root,
+        root_length: root.place.path.len(),
+        walk: Walk::new(&root, usize::MAX),
+        root: Some(root),
+        left_out: TreeEnd::default(),
     };
-    answers.while_open(sender.run(inputs)).await
+    let mut caller = Caller {
+        inputs,
+        answers: &answers,
+    };
+    answers
+        .while_open(protocol::send(&mut tree, &mut caller, &Meter::default()))
+        .await
 }
 
-struct Sender<'a> {
-    session: Session,
+struct Caller<'a> {
+    inputs: Streaming<CopyOutRequest>,
     answers: &'a AnswerSender<CopyOutResponse>,
-    root: Entry,
 }
 
-impl Sender<'_> {
-    async fn run(&self, mut inputs: Streaming<CopyOutRequest>) -> Result<(), ApiError> {
-        let mut left_out = TreeEnd::default();
-        self.announce(&self.root, &mut left_out).await?;
-        let mut announced = VecDeque::from([self.root.clone()]);
-        let mut walk = Walk::new(&self.root, usize::MAX);
+impl Peer<SenderMessage, Reply> for Caller<'_> {
+    type Error = ApiError;
 
-        loop {
-            while announced.len() < AHEAD
-                && let Some(visit) = walk.next(&self.session).await?
-            {
-                if let WalkEvent::Found(entry) = visit
-                    && (entry.kind().is_dir() || !is_part(&entry.place.name))
-                {
-                    unless(Errno::NOENT, self.announce(&entry, &mut left_out).await)?;
-                    announced.push_back(entry);
-                }
-            }
-
-            let Some(entry) = announced.pop_front() else {
-                break;
-            };
-            if entry.kind().is_file() {
-                let Part::Wanted(wanted) = receive(&mut inputs).await? else {
-                    return Err(invalid("wanted", "each announced file needs an answer"));
-                };
-                self.send_file(&entry, api::wanted(wanted)).await?;
-            }
-        }
-
-        self.say(SenderMessage::End(left_out)).await?;
-        receive(&mut inputs).await.map(drop)
+    async fn send(&mut self, message: SenderMessage) -> Result<(), ApiError> {
+        let part = Some(api::copy_out(message));
+        self.answers.send(CopyOutResponse { part }).await
     }
 
-    async fn announce(&self, entry: &Entry, left_out: &mut TreeEnd) -> Result<(), ApiError> {
-        let below_root = &entry.place.path[self.root.place.path.len()..];
+    async fn receive(&mut self) -> Result<Reply, ApiError> {
+        while let Ok(Some(request)) = self.inputs.message().await {
+            return match request.part {
+                Some(Part::Wanted(wanted)) => Ok(Reply::Wanted(api::wanted(wanted))),
+                Some(Part::Done(done)) => Ok(Reply::Done(api::done(done))),
+                Some(Part::Start(_)) => Err(invalid("start", "a call can start only one copy")),
+                // Only newer clients know this message.
+                None => continue,
+            };
+        }
+        Err(ApiError::Cancelled)
+    }
+}
+
+struct VolumeTree {
+    session: Session,
+    /// Present until it is announced.
+    root: Option<Entry>,
+    /// The length of the root's path.
+    root_length: usize,
+    walk: Walk,
+    left_out: TreeEnd,
+}
+
+struct OpenFile {
+    entry: Entry,
+    /// Content that was read and not yet sent.
+    block: Bytes,
+    /// The server does not report holes, so a chunk of zeros in a sparse file counts as one.
+    skips_zeros: bool,
+}
+
+impl Source for VolumeTree {
+    type Error = ApiError;
+    type Found = Entry;
+    type Open = OpenFile;
+
+    async fn next_entry(&mut self) -> Result<Option<(Piece, Option<Entry>)>, ApiError> {
+        while let Some(entry) = self.next_found().await? {
+            // A guest may have removed a link meanwhile.
+            if let Some(piece) = unless(Errno::NOENT, self.describe(&entry).await)?.flatten() {
+                return Ok(Some((piece, entry.kind().is_file().then_some(entry))));
+            }
+        }
+        Ok(None)
+    }
+
+    fn left_out(&mut self) -> TreeEnd {
+        std::mem::take(&mut self.left_out)
+    }
+
+    async fn open(
+        &mut self,
+        entry: Entry,
+        wanted: Wanted,
+    ) -> Result<Option<(OpenFile, u64)>, ApiError> {
+        let opened = self.session.call(&entry, Operation::Open(())).await;
+        if unless(Errno::NOENT, opened)?.is_none() {
+            return Ok(None);
+        }
+
+        let size = entry.attributes.size;
+        let mut start = 0;
+        if let Some(have) = wanted.have.filter(|have| have.bytes <= size)
+            && self.session.checksum(&entry, have.bytes).await? == have.crc32
+        {
+            start = have.bytes;
+        }
+
+        let file = OpenFile {
+            skips_zeros: wanted.holes && stored_bytes(&entry) < size,
+            block: Bytes::new(),
+            entry,
+        };
+        Ok(Some((file, start)))
+    }
+
+    async fn read(
+        &mut self,
+        file: &mut OpenFile,
+        mut offset: u64,
+    ) -> Result<(u64, Bytes), ApiError> {
+        let size = file.entry.attributes.size;
+        loop {
+            if file.block.is_empty() && offset < size {
+                file.block = self.session.read(&file.entry, offset, size).await?;
+            }
+            let chunk = file.block.split_to(file.block.len().min(CHUNK));
+            if !file.skips_zeros || chunk != ZEROS[..] {
+                return Ok((offset, chunk));
+            }
+            offset += CHUNK as u64;
+        }
+    }
+
+    async fn close(&mut self, file: OpenFile) -> Result<(), ApiError> {
+        let closed = self.session.call(&file.entry, Operation::Close(())).await;
+        closed.map(drop)
+    }
+}
+
+impl VolumeTree {
+    /// Partial files of other copies do not belong to the tree.
+    async fn next_found(&mut self) -> Result<Option<Entry>, ApiError> {
+        if let Some(root) = self.root.take() {
+            return Ok(Some(root));
+        }
+        while let Some(event) = self.walk.next(&self.session).await? {
+            if let WalkEvent::Found(entry) = event
+                && (entry.kind().is_dir() || !is_part(&entry.place.name))
+            {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns `None` for an entry that cannot be copied.
+    async fn describe(&mut self, entry: &Entry) -> Result<Option<Piece>, ApiError> {
+        let below_root = &entry.place.path[self.root_length..];
         let path: Vec<_> = path::names(below_root).map(<[u8]>::to_vec).collect();
         let kind = match entry.kind() {
             FileType::RegularFile => PieceKind::File,
             FileType::Directory => PieceKind::Folder,
             FileType::Symlink => PieceKind::Link,
             _ => {
-                left_out.left_out += 1;
-                left_out.paths.push(path.join(&b'/'));
-                left_out.paths.truncate(NAMED);
-                return Ok(());
+                self.left_out.left_out += 1;
+                self.left_out.paths.push(path.join(&b'/'));
+                self.left_out.paths.truncate(NAMED);
+                return Ok(None);
             }
         };
 
@@ -110,96 +208,10 @@ impl Sender<'_> {
             stored_bytes: is_file.then_some(stored_bytes(entry)),
         };
         check::piece(&piece).map_err(|malformed| invalid("path", &malformed.to_string()))?;
-        self.say(SenderMessage::Piece(piece)).await
-    }
-
-    async fn send_file(&self, file: &Entry, wanted: Wanted) -> Result<(), ApiError> {
-        if wanted.same {
-            return Ok(());
-        }
-        if unless(
-            Errno::NOENT,
-            self.session.call(file, Operation::Open(())).await,
-        )?
-        .is_none()
-        {
-            let gone = Content {
-                last: true,
-                gone: true,
-                ..Content::empty(0)
-            };
-            return self.say(SenderMessage::Content(gone)).await;
-        }
-
-        let size = file.attributes.size;
-        let mut start = 0;
-        if let Some(have) = wanted.have.filter(|have| have.bytes <= size)
-            && self.session.checksum(file, have.bytes).await? == have.crc32
-        {
-            start = have.bytes;
-        }
-
-        self.send_content(file, start, wanted.holes && stored_bytes(file) < size)
-            .await?;
-        self.session
-            .call(file, Operation::Close(()))
-            .await
-            .map(drop)
-    }
-
-    async fn send_content(
-        &self,
-        file: &Entry,
-        start: u64,
-        skips_zeros: bool,
-    ) -> Result<(), ApiError> {
-        let size = file.attributes.size;
-        let mut offset = start;
-        let mut block = Bytes::new();
-        loop {
-            if block.is_empty() && offset < size {
-                block = self.session.read(file, offset, size).await?;
-            }
-            let bytes = block.split_to(block.len().min(CHUNK));
-            let end = offset + bytes.len() as u64;
-            let last = end == size;
-
-            // The first and the last chunk tell the receiver where the content begins and ends.
-            if !skips_zeros || offset == start || last || bytes != ZEROS[..] {
-                self.say(SenderMessage::Content(Content {
-                    offset,
-                    bytes,
-                    last,
-                    gone: false,
-                }))
-                .await?;
-            }
-            if last {
-                return Ok(());
-            }
-            offset = end;
-        }
-    }
-
-    async fn say(&self, message: SenderMessage) -> Result<(), ApiError> {
-        self.answers
-            .send(CopyOutResponse {
-                part: Some(api::copy_out(message)),
-            })
-            .await
+        Ok(Some(piece))
     }
 }
 
 fn stored_bytes(file: &Entry) -> u64 {
     file.attributes.blocks.saturating_mul(512)
-}
-
-/// Skips the messages that only newer clients know.
-async fn receive(inputs: &mut Streaming<CopyOutRequest>) -> Result<Part, ApiError> {
-    while let Ok(Some(request)) = inputs.message().await {
-        if let Some(part) = request.part {
-            return Ok(part);
-        }
-    }
-    Err(ApiError::Cancelled)
 }

@@ -7,7 +7,6 @@ mod copy_in;
 mod copy_out;
 mod entry;
 mod files;
-mod incoming;
 mod part;
 mod path;
 mod session;

@@ -9,20 +9,19 @@ use std::{
 
 use rustix::fs::{CWD, Mode, OFlags, openat};
 
-use super::place::Place;
-use crate::files::{CopyError, PieceKind, check, shown};
-
-/// The destination of a tree's root.
-pub(super) enum Root {
-    /// An entry with this name in this folder.
-    In(Place),
-    /// The existing folder itself, with its path for display. Only the content of the source folder
-    /// is copied, and the folder's attributes do not change.
-    Itself(OwnedFd, Vec<u8>),
-}
+use super::place::{Folder, Place};
+use crate::files::{
+    CopyError, PieceKind, check,
+    protocol::{Root, Violation},
+    shown,
+};
 
 /// Resolves the destination as `cp` does. Follows links that are part of the user's path.
-pub(super) fn resolve(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root, CopyError> {
+pub(super) fn resolve(
+    path: &Path,
+    name: &[u8],
+    kind: PieceKind,
+) -> Result<Root<Place, Folder>, CopyError> {
     let bytes = path.as_os_str().as_bytes();
     let real;
     let path = match fs::metadata(path) {
@@ -43,7 +42,7 @@ pub(super) fn resolve(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root,
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(CopyError::at(bytes, "there is no such file or folder"));
     };
-    Ok(Root::In(Place {
+    Ok(Root::At(Place {
         folder: Rc::new(open_folder(folder)?),
         name: name.as_bytes().to_vec(),
         path: bytes.to_vec(),
@@ -51,12 +50,21 @@ pub(super) fn resolve(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root,
 }
 
 /// Resolves a destination that is an existing folder.
-fn resolve_in_folder(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root, CopyError> {
+fn resolve_in_folder(
+    path: &Path,
+    name: &[u8],
+    kind: PieceKind,
+) -> Result<Root<Place, Folder>, CopyError> {
     let bytes = path.as_os_str().as_bytes();
     let folder = open_folder(path)?;
     if name.is_empty() {
         return match kind {
-            PieceKind::Folder => Ok(Root::Itself(folder, bytes.to_vec())),
+            PieceKind::Folder => Ok(Root::Into(Folder {
+                path: bytes.to_vec(),
+                folder: Rc::new(folder),
+                final_attributes: None,
+                is_new: false,
+            })),
             _ => Err(CopyError::at(
                 bytes,
                 "this is a folder, and the source has no name; append a file name",
@@ -65,9 +73,9 @@ fn resolve_in_folder(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root, 
     }
 
     if !check::is_name(name) {
-        return Err(CopyError::unsound("the name of the source is invalid"));
+        return Err(Violation::SourceName.into());
     }
-    Ok(Root::In(Place {
+    Ok(Root::At(Place {
         folder: Rc::new(folder),
         name: name.to_vec(),
         path: shown(bytes, &[name.to_vec()]),

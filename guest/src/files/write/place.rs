@@ -98,9 +98,9 @@ impl Place {
     }
 
     /// Opens the folder of this name. Creates the folder if it does not exist.
-    pub(super) fn enter_folder(&self, piece: &Piece, mode: u32) -> Result<Folder, CopyError> {
+    pub(super) fn enter_folder(&self, piece: &Piece) -> Result<Folder, CopyError> {
         // Keep the folder accessible to its owner until its content is complete.
-        let open_mode = Mode::from_raw_mode((mode | 0o700) as RawMode);
+        let open_mode = Mode::from_raw_mode((piece.mode | 0o700) as RawMode);
         let is_new = match mkdirat(&*self.folder, &self.name[..], open_mode) {
             Ok(()) => true,
             Err(Errno::EXIST) => false,
@@ -121,10 +121,9 @@ impl Place {
             fchmod(&folder, open_mode).map_err(|error| self.failed(error))?;
         }
         Ok(Folder {
-            name: self.name.clone(),
             path: self.path.clone(),
             folder: Rc::new(folder),
-            final_attributes: Some((mode, piece.modified_ns)),
+            final_attributes: Some((piece.mode, piece.modified_ns)),
             is_new,
         })
     }
@@ -162,7 +161,6 @@ impl Place {
 
 /// An open folder of the tree.
 pub(super) struct Folder {
-    pub(super) name: Vec<u8>,
     /// The path for display.
     pub(super) path: Vec<u8>,
     pub(super) folder: Rc<OwnedFd>,
