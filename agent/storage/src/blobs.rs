@@ -10,7 +10,7 @@ use std::{
 use os::PAGE;
 use qemu::layout::Layout;
 
-use super::{hash::Sha256, pins::BlobPin, stamp};
+use super::{hash::Sha256, pins::FilePin, stamp};
 
 /// A kernel is an x86 boot image (Documentation/arch/x86/boot.rst: "HdrS" at 0x202) or an ELF file.
 const BZIMAGE_MAGIC: (u64, &[u8]) = (0x202, b"HdrS");
@@ -197,7 +197,7 @@ impl Incoming {
     }
 
     /// Moves the file among the images, under its hash, and pins it. The file is synced to disk when this returns.
-    pub fn keep(mut self, layout: &Layout, pin: &BlobPin) -> io::Result<Taken> {
+    pub fn keep(mut self, layout: &Layout, pin: &FilePin) -> io::Result<Taken> {
         let taken = Taken {
             sha256: if self.is_hash_of_file {
                 self.hash.value()
@@ -206,7 +206,7 @@ impl Incoming {
             },
             bytes: self.file.metadata()?.len(),
         };
-        pin.add(taken.sha256);
+        pin.add_blob(taken.sha256);
 
         // An intact copy stays, so that old and new VMs share its pages in the host's cache.
         let target = layout.image(&hex(&taken.sha256));

@@ -19,6 +19,20 @@ pub struct FileSet {
 }
 
 impl FileSet {
+    /// The files of a snapshot.
+    pub fn of_content(content: &Content) -> Self {
+        let mut files = Self::default();
+        files.add_content(content);
+        files
+    }
+
+    /// A set of disk layers.
+    pub fn of_layers(layers: &[FileId]) -> Self {
+        let mut files = Self::default();
+        files.add_layers(layers);
+        files
+    }
+
     /// Adds the files of a snapshot.
     pub fn add_content(&mut self, content: &Content) {
         self.bases
@@ -48,10 +62,25 @@ impl FileSet {
     }
 
     /// True if the set contains the file with this path relative to the data directory.
-    pub fn holds(&self, path: &str) -> bool {
-        let mut all = self.clone();
-        all.of(path)
-            .is_some_and(|(files, name)| files.contains(name))
+    pub fn contains(&self, path: &str) -> bool {
+        let mut file = Self::default();
+        file.add_file(path);
+        !file.is_disjoint(self)
+    }
+
+    /// The paths of all files, relative to the data directory.
+    pub fn paths(&self) -> impl Iterator<Item = String> {
+        let folders = [
+            ("images", &self.images, ""),
+            ("bases", &self.bases, ""),
+            ("streams", &self.streams, ""),
+            ("layers", &self.layers, ".qcow2"),
+        ];
+        folders.into_iter().flat_map(|(folder, names, ending)| {
+            names
+                .iter()
+                .map(move |name| format!("{folder}/{name}{ending}"))
+        })
     }
 
     fn of<'a>(&mut self, path: &'a str) -> Option<(&mut BTreeSet<String>, &'a str)> {

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use self::{
     damaged::DamagedFiles,
     lineages::FileUsers,
-    pins::{BlobPin, Pins},
+    pins::{FilePin, Pins},
     snapshots::LocalSnapshots,
     sums::KnownSums,
     transfer::Transfers,
@@ -57,7 +57,7 @@ pub struct Storage {
     saving_bases: Mutex<BTreeMap<BaseName, Arc<tokio::sync::Mutex<()>>>>,
     /// Images that are being fetched.
     fetching: Mutex<BTreeSet<ImageId>>,
-    /// Files of images that imports, exports and downloads need.
+    /// Protects files that the state does not refer to here.
     pub pins: Pins,
     pub damaged: DamagedFiles,
     /// True while unused files are being collected.
@@ -112,9 +112,9 @@ impl Storage {
     }
 
     /// Protects files of images from collection until the result is dropped.
-    pub fn pin_blobs<'a>(&self, blobs: impl IntoIterator<Item = &'a Blob>) -> BlobPin {
+    pub fn pin_blobs<'a>(&self, blobs: impl IntoIterator<Item = &'a Blob>) -> FilePin {
         let pin = self.pins.pin();
-        pin.add_all(blobs);
+        pin.add_blobs(blobs);
         pin
     }
 

@@ -1,26 +1,23 @@
 //! One starter, as the task of a VM uses it. [`super::starters`] makes and keeps them.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use qemu::checksum::StreamRef;
-use storage::files::FileSet;
+use storage::pins::FilePin;
 
 /// The snapshot of a guest that waits for its disk. Its files stay while this value exists.
 #[derive(Debug)]
 pub struct Starter {
     pub(super) stream: StreamRef,
-    pub(super) files: Arc<FileSet>,
+    pub(super) pin: FilePin,
     is_faulty: AtomicBool,
 }
 
 impl Starter {
-    pub(super) fn new(stream: StreamRef, files: Arc<FileSet>) -> Self {
+    pub(super) fn new(stream: StreamRef, pin: FilePin) -> Self {
         Self {
             stream,
-            files,
+            pin,
             is_faulty: AtomicBool::new(false),
         }
     }

@@ -215,7 +215,7 @@ impl World {
         let pin = node.storage.pins.pin();
         let blob = |content: &str| {
             let sha256: [u8; 32] = Sha256::digest(content).into();
-            pin.add(sha256);
+            pin.add_blob(sha256);
             fs::write(folder.join(hex(&sha256)), content)?;
             anyhow::Ok(Blob {
                 sha256,

@@ -142,7 +142,7 @@ impl Exporter {
             .collect();
         let blob_pin = storage.pins.pin();
         for image in images {
-            blob_pin.add_all(image.blobs());
+            blob_pin.add_blobs(image.blobs());
             storage.fetch_image(image.id).await.map_err(failed)?;
         }
 

@@ -10,7 +10,7 @@ use storage::{
     Storage,
     archive::staging::Staging,
     blobs::{Incoming, unhex},
-    pins::BlobPin,
+    pins::FilePin,
     transfer::FileName,
 };
 
@@ -48,7 +48,7 @@ impl ImageFiles {
         &self,
         by: &Actor,
         manifest: &Manifest,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> BTreeMap<Key, DiskBlob> {
         let mut fetches = Vec::new();
         for (key, purpose) in purposes(manifest) {
@@ -65,7 +65,7 @@ impl ImageFiles {
         by: &Actor,
         purpose: Purpose,
         sha256: [u8; 32],
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Option<DiskBlob> {
         let state = self.cluster.state();
         let (image, file) = state
@@ -75,7 +75,7 @@ impl ImageFiles {
             .find_map(|image| Some((image, find_file(image, purpose, sha256)?)))?;
 
         // If all copies are lost or damaged, the archive must deliver the file.
-        pin.add(sha256);
+        pin.add_blob(sha256);
         self.storage
             .ensure_blob(image, &file.blob, None)
             .await
@@ -88,7 +88,7 @@ impl ImageFiles {
         &self,
         blobs: &mut BTreeMap<Key, DiskBlob>,
         staging: &Staging,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<(), ApiError> {
         for (key, purpose) in purposes(&staging.manifest) {
             if !staging.has(key) {
@@ -131,7 +131,7 @@ impl ImageFiles {
         &self,
         staging: &Staging,
         mut disk: DiskBlob,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<DiskBlob, ApiError> {
         for key in staging.manifest.disk.iter().rev() {
             let top = self
@@ -152,7 +152,7 @@ impl ImageFiles {
         mut files: Vec<File>,
         below: Option<DiskBlob>,
         virtual_bytes: u64,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<DiskBlob, ApiError> {
         for blob in below.iter().flat_map(DiskBlob::files) {
             files.push(

@@ -25,7 +25,7 @@ use proto::v1::{ImportSnapshotRequest, ImportSnapshotResponse};
 use storage::{
     Storage,
     archive::{keys::key_of, staging::Staging},
-    pins::BlobPin,
+    pins::FilePin,
     snapshots::files_of,
     transfer::{FileName, Until},
 };
@@ -415,7 +415,7 @@ impl SnapshotImporter {
         by: &Actor,
         draft: &Draft,
         staging: &Staging,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<ImportSnapshotResponse, ApiError> {
         let manifest = &staging.manifest;
         let mut command = ImportImage {

@@ -16,7 +16,7 @@ use storage::{
     blobs::{Incoming, hex},
     errors::StorageError,
     names::layer_name,
-    pins::BlobPin,
+    pins::FilePin,
 };
 use tokio::time::Instant;
 use trust::audit;
@@ -105,7 +105,7 @@ impl Committer {
         snapshot: &Snapshot,
         content: &Content,
         image: &Image,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<Vec<Blob>, ApiError> {
         if !image.is_layered() || image.disk_layers().len() + content.layers.len() > MAX_DISK_LAYERS
         {

@@ -12,7 +12,7 @@ use std::{
 use client::failure::chain;
 use domain::{Blob, BucketFile, DiskLayer, Image, ObjectKind, Rejection, State};
 use proto::v1::{FindImageFilesRequest, FindImageFilesResponse, ImportImageHeader};
-use storage::{Storage, blobs::hex, pins::BlobPin, transfer::FileName};
+use storage::{Storage, blobs::hex, pins::FilePin, transfer::FileName};
 
 use super::upload::{UploadedFiles, Uploads, parse_hash};
 use crate::{
@@ -129,7 +129,7 @@ impl KnownFiles {
         state: &State,
         owner: &str,
         header: &ImportImageHeader,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<UploadedFiles, ApiError> {
         let images = images_of(state, owner);
         let mut files = UploadedFiles::default();
@@ -170,7 +170,7 @@ impl KnownFiles {
         images: &[&Image],
         field: fn(&Image) -> &Option<Blob>,
         sha256: [u8; 32],
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<Blob, ApiError> {
         for image in images {
             if let Some(blob) = field(image)
@@ -184,8 +184,8 @@ impl KnownFiles {
     }
 
     /// A file that cannot be fetched counts as unknown, so that the client sends it.
-    async fn fetch(&self, image: &Image, blob: &Blob, pin: &BlobPin) -> Result<(), ApiError> {
-        pin.add(blob.sha256);
+    async fn fetch(&self, image: &Image, blob: &Blob, pin: &FilePin) -> Result<(), ApiError> {
+        pin.add_blob(blob.sha256);
         let download = self.storage.ensure_blob(image, blob, None);
         self.uploads
             .while_there_is_room(download)

@@ -16,7 +16,7 @@ use qemu::disk::{
 };
 use storage::{
     blobs::{Incoming, Taken, unhex},
-    pins::BlobPin,
+    pins::FilePin,
 };
 use tokio::{
     task::spawn_blocking,
@@ -113,7 +113,7 @@ impl Uploads {
         &self,
         parts: &mut Streaming<ImportImageRequest>,
         mut files: UploadedFiles,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<UploadedFiles, ApiError> {
         let mut current: Option<(Purpose, Incoming)> = None;
         let mut since_check = 0;
@@ -187,7 +187,7 @@ impl Uploads {
         &self,
         files: &mut UploadedFiles,
         current: Option<(Purpose, Incoming)>,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<(), ApiError> {
         let Some((purpose, incoming)) = current else {
             return Ok(());
@@ -221,7 +221,7 @@ impl Uploads {
         files: &mut UploadedFiles,
         kind: ImageFileKind,
         mut incoming: Incoming,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<(), ApiError> {
         let is_first = files.kernel.is_none()
             && files.initrd.is_none()
@@ -292,7 +292,7 @@ impl Uploads {
     pub async fn keep_disk_layer(
         &self,
         incoming: Incoming,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<DiskBlob, ApiError> {
         let mut file = File::open(incoming.path()).map_err(write_failed)?;
         check_layer(&mut file).map_err(|problem| disk_failed(problem.into()))?;
@@ -311,7 +311,7 @@ impl Uploads {
     async fn keep_layer(
         &self,
         mut incoming: Incoming,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<DiskBlob, ApiError> {
         let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
         if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
@@ -331,7 +331,7 @@ impl Uploads {
     async fn keep_disk(
         &self,
         incoming: Incoming,
-        pin: &BlobPin,
+        pin: &FilePin,
     ) -> Result<(DiskBlob, Option<Firmware>), ApiError> {
         let importer = self.importer();
         let path = incoming.path().to_owned();
@@ -393,7 +393,7 @@ impl Uploads {
         }
     }
 
-    pub async fn keep(&self, incoming: Incoming, pin: &BlobPin) -> Result<Blob, ApiError> {
+    pub async fn keep(&self, incoming: Incoming, pin: &FilePin) -> Result<Blob, ApiError> {
         if self.host.free_bytes().map_err(write_failed)? < self.host.reserves.disk {
             has_room(&self.host)?;
         }

@@ -53,7 +53,7 @@ impl Observer {
             scope,
             vms,
             operations: node.operations.running(),
-            pinned: node.pool.pinned(),
+            pinned: node.storage.pins.snapshots(),
             fetching: node.storage.fetching(),
             storing: node.storage.snapshots.storing(),
             sizing: *Sizing::here(),

@@ -213,9 +213,7 @@ fn is_in_use(id: ObjectId, observed: &Observed) -> bool {
         ObjectId::Image(image) => observed.fetching.contains(&image),
         // `volumes::VolumeReconciler` deletes and reports these.
         ObjectId::Volume(_) => true,
-        ObjectId::Snapshot(snapshot) => {
-            observed.pinned.contains(&snapshot) || observed.coming.contains(&snapshot)
-        }
+        ObjectId::Snapshot(snapshot) => observed.pinned.contains(&snapshot),
     }
 }
 

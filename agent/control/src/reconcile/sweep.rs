@@ -9,7 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use domain::{Forgotten, Holding, NodeId, OperationId, OperationKind, OperationState, State};
+use domain::{Forgotten, NodeId, OperationId, OperationKind, OperationState, State};
 use os::failpoint;
 use qemu::{
     layout::{Layout, remove_if_there},
@@ -75,11 +75,9 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
     let (present, earlier_records) =
         blocking(move || Ok((list_files(&engine.layout)?, records(&engine)?))).await?;
 
-    // Read these before the state: a finished download or import is in the state before its files are released.
-    let pins = node.storage.pins.watch();
-    let mut busy = node.storage.transfers.wanted();
+    // Begin before the state is read: a finished download or import is in the state before its pin ends.
     node.starters.expire();
-    busy.add(&node.starters.files());
+    let pins = node.storage.pins.watch();
     let mut in_flight = node.operations.in_flight();
     let deadline = Instant::now() + Duration::from_secs(5);
     node.cluster.raft.read_barrier(deadline).await?;
@@ -90,35 +88,25 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
         operation.kind == OperationKind::Move && operation.state == OperationState::Open
     });
     in_flight.extend(moves.map(|operation| operation.id));
-    // The ready forks of an evicted snapshot end a moment later.
-    for id in node.pool.pinned() {
-        if let Some(content) = state
-            .snapshots
-            .get(&id)
-            .and_then(|snapshot| snapshot.content.as_ref())
-            && !state.is_held_by(Holding::Snapshot(id), node.cluster.here())
-        {
-            busy.add_content(content);
-        }
-    }
 
     let engine = Arc::clone(node.vms.engine());
     let here = node.cluster.here();
     let storage = Arc::clone(&node.storage);
     blocking(move || {
+        let mut kept = pins.seen();
         // Nothing would verify these files after a restart of the host.
         for content in expected_copies(&state, here)
             .filter(|content| storage.snapshots.inspect(content) == Integrity::Good)
         {
-            busy.add_content(content);
+            kept.add_content(content);
         }
 
-        let candidates = present.without(&busy);
+        let candidates = present.without(&kept);
         let records = [earlier_records, records(&engine)?];
         free_unused(
             &engine, &state, here, candidates, &in_flight, &records, &pins,
         )?;
-        Ok(engine.working_sets.remove_orphans(&busy.streams)?)
+        Ok(engine.working_sets.remove_orphans(&kept.streams)?)
     })
     .await
 }
@@ -159,67 +147,51 @@ fn free_unused(
         let referenced = referenced(state, node, records);
         free = unreferenced(&free, &referenced, in_flight, forgotten);
     }
-    for name in &free.images {
-        remove_blob(state, pins, layout, name)?;
+    free.images
+        .retain(|name| is_disposable(state, layout, name));
+    for path in free.paths() {
+        remove(pins, layout, &path)?;
     }
-    remove_files(layout, free)?;
 
     let mut known = known_files(state, node, &records[1]);
     known.retain(|file| settled.contains(&file.0));
     if !known.is_empty() {
         let records = records.iter().flat_map(BTreeMap::values);
-        trim(&engine.bases, known, records, names(&layout.streams(), "")?)?;
+        let streams = names(&layout.streams(), "")?;
+        trim(&engine.bases, pins, known, records, streams)?;
     }
     Ok(())
 }
 
-/// Removes a file of an image, unless it is pinned, is still arriving, or dates from a period that the state has lost.
-fn remove_blob(state: &State, pins: &PinWatch, layout: &Layout, name: &str) -> io::Result<()> {
+/// False for a file of an image that is still arriving, or that dates from a period that the state has lost.
+fn is_disposable(state: &State, layout: &Layout, name: &str) -> bool {
     let path = layout.image(name);
-    if state
+    let is_forgotten = state
         .forgotten
         .as_ref()
-        .is_some_and(|forgotten| is_of(forgotten, &path))
-    {
-        return Ok(());
-    }
-    let Some(sha256) = unhex(name) else {
-        return remove_if_there(&path);
-    };
-    let is_arriving = path.is_symlink();
-    if is_arriving && !state.holders_of_blob(&sha256).is_empty() {
-        return Ok(());
-    }
-
-    // Freeing the blocks of a large file takes long. It happens when the file is closed, while no pin waits.
-    let _open = (!is_arriving).then(|| File::open(&path));
-    if pins
-        .unless_pinned(&sha256, || remove_if_there(&path))
-        .transpose()?
-        .is_some()
-    {
-        tracing::debug!(
-            name,
-            "removed a file of an image that this node does not keep"
-        );
-        failpoint::reached("evict.blob-removed");
-    }
-    Ok(())
+        .is_some_and(|forgotten| is_of(forgotten, &path));
+    let is_arriving = path.is_symlink()
+        && unhex(name).is_some_and(|sha256| !state.holders_of_blob(&sha256).is_empty());
+    !is_forgotten && !is_arriving
 }
 
-/// Removes files of snapshots and VMs.
-fn remove_files(layout: &Layout, files: FileSet) -> io::Result<()> {
-    let folders = [
-        (layout.bases(), files.bases, ""),
-        (layout.streams(), files.streams, ""),
-        (layout.layers(), files.layers, ".qcow2"),
-    ];
-    for (folder, names, ending) in folders {
-        for name in names {
-            tracing::debug!(folder = %folder.display(), name, "removing a file that nothing refers to");
-            remove_if_there(&folder.join(format!("{name}{ending}")))?;
-            failpoint::reached("remove.file-removed");
-        }
+/// Removes the file at a `relative` path, unless it is pinned.
+fn remove(pins: &PinWatch, layout: &Layout, relative: &str) -> io::Result<()> {
+    let path = layout.root().join(relative);
+
+    // Freeing the blocks of a large file takes long. It happens when the file is closed, while no pin waits. A link
+    // leads to the page server, which may not answer.
+    let _open = (!path.is_symlink()).then(|| File::open(&path));
+    let Some(removed) = pins.unless_pinned(relative, || remove_if_there(&path)) else {
+        return Ok(());
+    };
+    removed?;
+
+    tracing::debug!(file = relative, "removed a file that nothing refers to");
+    if path.starts_with(layout.images()) {
+        failpoint::reached("evict.blob-removed");
+    } else {
+        failpoint::reached("remove.file-removed");
     }
     Ok(())
 }

@@ -12,12 +12,13 @@ use std::{
 use domain::{FileId, NodeId, OperationKind, OperationState, State, VmId, VmSource};
 use qemu::{
     bases::Bases,
+    layout,
     memory_map::MemoryMap,
     names::{BaseName, StreamName},
     page_set::PageSet,
     record::VmRecord,
 };
-use storage::names::base_name;
+use storage::{names::base_name, pins::PinWatch};
 
 /// The files of memory whose uses `node` knows completely: it holds every snapshot that has them, and each VM on
 /// another node needs no more of them than one of these snapshots. `records` are those of the node's VMs, by id.
@@ -85,6 +86,7 @@ fn shared_layers(record: &VmRecord) -> impl Iterator<Item = FileId> {
 /// that the state has lost. `streams` must have been listed after `files` existed and `records` were read.
 pub(super) fn trim<'a>(
     bases: &Bases,
+    pins: &PinWatch,
     files: BTreeSet<BaseName>,
     records: impl Iterator<Item = &'a VmRecord>,
     streams: BTreeSet<String>,
@@ -114,8 +116,11 @@ pub(super) fn trim<'a>(
     }
 
     // A file that no map has is deleted as a whole when nothing refers to it.
-    let mut used = needed.iter().filter(|(_, pages)| !pages.is_empty());
-    used.try_for_each(|(file, pages)| bases.trim(file, pages))
+    for (file, pages) in needed.iter().filter(|(_, pages)| !pages.is_empty()) {
+        pins.unless_pinned(&layout::base(file), || bases.trim(file, pages))
+            .transpose()?;
+    }
+    Ok(())
 }
 
 /// The memory map of a stream. `None` if it has none, or if the stream can never be loaded.

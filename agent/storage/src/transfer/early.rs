@@ -24,7 +24,7 @@ impl Storage {
         let unwanted = files
             .iter()
             .map(|(file, _)| *file)
-            .filter(|file| !wanted.holds(&file.relative()));
+            .filter(|file| !wanted.contains(&file.relative()));
         self.discard(&Vec::from_iter(unwanted), problem).await;
     }
 

@@ -54,8 +54,7 @@ use super::{Storage, errors::StorageError, files::FileSet};
 
 pub use self::registry::Transfers;
 
-/// Protects a snapshot's files on this node, although the state does not refer to them here yet. See
-/// [`Storage::obtain`].
+/// A task's share of the [pin](crate::pins) of a snapshot that is being fetched. See [`Storage::obtain`].
 #[derive(Debug)]
 pub struct SnapshotPin {
     storage: Arc<Storage>,
@@ -73,14 +72,23 @@ impl SnapshotPin {
         }
     }
 
-    fn begin(storage: &Arc<Storage>, id: SnapshotId, files: &FileSet) -> Self {
+    /// Pins `files`. What this node has of them no longer changes when this returns.
+    async fn new(storage: &Arc<Storage>, id: SnapshotId, files: &FileSet) -> Self {
+        let share = Self::announce(storage, id, files);
+        let pin = storage.transfers.snapshots()[&id].pin.clone();
+        pin.until_unchanged().await;
+        share
+    }
+
+    /// Like [`Self::new`], for a task that does not look at the files before it takes another share.
+    fn announce(storage: &Arc<Storage>, id: SnapshotId, files: &FileSet) -> Self {
         let mut snapshots = storage.transfers.snapshots();
         let download = snapshots.entry(id).or_insert_with(|| Download {
-            files: FileSet::default(),
+            pin: storage.pins.pin_for(id),
             progress: Arc::default(),
             wanted_by: 0,
         });
-        download.files.add(files);
+        download.pin.announce(files);
         download.wanted_by += 1;
         let progress = Arc::clone(&download.progress);
         drop(snapshots);

@@ -74,15 +74,13 @@ impl Storage {
         moved: MovedFiles<'_>,
         from: NodeId,
     ) -> Result<(), StorageError> {
-        let mut files = FileSet::default();
-        match moved.content() {
-            Some(content) => files.add_content(content),
-            None => files.add_layers(moved.layers()),
-        }
-        let pin = SnapshotPin::begin(self, id, &files);
+        let files = match moved.content() {
+            Some(content) => FileSet::of_content(content),
+            None => FileSet::of_layers(moved.layers()),
+        };
+        let pin = SnapshotPin::new(self, id, &files).await;
         let state = self.cluster.state();
         let reserved = self.reserve_lineage(&state, lineage)?;
-        self.until_collected().await;
 
         if let Some(content) = moved.content() {
             self.host.admit(Need {

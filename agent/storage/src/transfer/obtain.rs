@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{Storage, errors::StorageError, files::FileSet, lineages::Reserved, names::base_name};
 
-/// Interval between two checks whether a collection of unused files is running.
-const COLLECTION_PAUSE: Duration = Duration::from_millis(5);
+/// Interval between two checks whether a deleted snapshot is still pinned.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How much of a snapshot must be on this node before [`Storage::obtain`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,12 +136,10 @@ impl Storage {
             return Ok(self.snapshots.check_usable(id, content).map(|()| None)?);
         }
 
-        let mut files = FileSet::default();
-        files.add_content(content);
-        let mut pin = SnapshotPin::begin(self, id, &files);
+        let files = FileSet::of_content(content);
+        let mut pin = SnapshotPin::new(self, id, &files).await;
         let lineage = snapshot.ok_or(StorageError::SnapshotGone)?.lineage;
         let reserved = self.reserve_lineage(&state, lineage)?;
-        self.until_collected().await;
         self.host.admit(Need {
             memory: 0,
             disk: self.missing_memory(content),
@@ -158,7 +156,7 @@ impl Storage {
         let usable = Arc::<Usable>::default();
         let download = SnapshotDownload {
             storage: Arc::clone(self),
-            pin: SnapshotPin::begin(self, id, &files),
+            pin: SnapshotPin::announce(self, id, &files),
             stream: content.stream,
             files: file::of_snapshot(content),
             reserved,
@@ -189,11 +187,8 @@ impl Storage {
         snapshot: &Snapshot,
         content: &Content,
     ) -> Result<(SnapshotPin, Reserved), StorageError> {
-        let mut files = FileSet::default();
-        files.add_layers(&content.layers);
-        let pin = SnapshotPin::begin(self, snapshot.id, &files);
+        let pin = SnapshotPin::new(self, snapshot.id, &FileSet::of_layers(&content.layers)).await;
         let reserved = self.reserve_lineage(&self.cluster.state(), snapshot.lineage)?;
-        self.until_collected().await;
 
         let mut layers = file::of_snapshot(content);
         layers.retain(|(file, _)| matches!(file, FileName::Layer(_)));
@@ -218,29 +213,17 @@ impl Storage {
 
     /// Keeps what this node has of a snapshot's files, even if it evicts the snapshot.
     pub async fn pin_snapshot(self: &Arc<Self>, id: SnapshotId, content: &Content) -> SnapshotPin {
-        let mut files = FileSet::default();
-        files.add_content(content);
-        let pin = SnapshotPin::begin(self, id, &files);
-        self.until_collected().await;
-        pin
+        SnapshotPin::new(self, id, &FileSet::of_content(content)).await
     }
 
-    /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody
+    /// If a snapshot was deleted, waits until no operation pins its files. Pinned files are not given up, and nobody
     /// would fetch them again.
     async fn until_unpinned(&self, id: SnapshotId) {
         while !self.cluster.state().snapshots.contains_key(&id)
             && self.transfers.snapshots().contains_key(&id)
             && !self.cancel.is_cancelled()
         {
-            sleep(COLLECTION_PAUSE).await;
-        }
-    }
-
-    /// Waits until no collection of unused files is running: a collection that listed the files earlier could remove
-    /// those that are wanted now.
-    pub(super) async fn until_collected(&self) {
-        while self.collecting.load(Ordering::Acquire) {
-            sleep(COLLECTION_PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -299,9 +282,7 @@ impl Storage {
         }
 
         // Register the snapshot at once, so that no second download starts.
-        let mut files = FileSet::default();
-        files.add_content(&content);
-        let pin = SnapshotPin::begin(self, id, &files);
+        let pin = SnapshotPin::announce(self, id, &FileSet::of_content(&content));
         let storage = Arc::clone(self);
         self.tasks.spawn(async move {
             let _pin = pin;

@@ -16,7 +16,7 @@ use super::{
     bucket_reads::BucketReads, file::FileName, pace::Pace, quiet::Quiet, upload::Uploads,
     wanted::Progress,
 };
-use crate::files::FileSet;
+use crate::{files::FileSet, pins::FilePin};
 
 /// File transfers of this node.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub struct Transfers {
 /// A snapshot that is being fetched.
 #[derive(Debug)]
 pub(super) struct Download {
-    pub(super) files: FileSet,
+    pub(super) pin: FilePin,
     pub(super) progress: Arc<Progress>,
     /// Number of tasks that want the snapshot.
     pub(super) wanted_by: usize,
@@ -71,12 +71,11 @@ impl Transfers {
         self.snapshots.lock()
     }
 
-    /// Files of snapshots that are being fetched, or have arrived but were not reported yet. The state does not refer
-    /// to these files on this node yet, so file collection must spare them.
-    pub fn wanted(&self) -> FileSet {
+    /// Files of snapshots that are being fetched, or have arrived but were not reported yet.
+    pub(super) fn wanted(&self) -> FileSet {
         let mut files = FileSet::default();
         for coming in self.snapshots().values() {
-            files.add(&coming.files);
+            files.add(&coming.pin.files());
         }
         files
     }

@@ -9,7 +9,6 @@ mod refill;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -18,6 +17,7 @@ use domain::{SnapshotId, VmId};
 use futures::future::join_all;
 use os::failpoint;
 use parking_lot::Mutex;
+use storage::pins::FilePin;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -41,7 +41,7 @@ pub struct ReadyFork {
     pub id: VmId,
     /// Its task.
     pub handle: VmHandle,
-    _pin: PoolPin,
+    _pin: FilePin,
 }
 
 impl ReadyFork {
@@ -54,7 +54,7 @@ impl ReadyFork {
 #[derive(Debug)]
 struct Leaving {
     handle: VmHandle,
-    _pin: PoolPin,
+    _pin: FilePin,
 }
 
 impl From<ReadyFork> for Leaving {
@@ -65,9 +65,6 @@ impl From<ReadyFork> for Leaving {
         }
     }
 }
-
-/// Exists while a process may have a snapshot's files open: see [`Pool::pinned`].
-type PoolPin = Arc<()>;
 
 /// Limits of a node's pool.
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +84,6 @@ pub struct Pool {
     members: Mutex<BTreeMap<SnapshotId, Vec<ReadyFork>>>,
     /// Processes that are being killed.
     leaving: Mutex<Vec<Leaving>>,
-    pins: Mutex<BTreeMap<SnapshotId, PoolPin>>,
     forked: Mutex<BTreeMap<SnapshotId, Vec<Instant>>>,
     /// Snapshots for which a fork could not be prepared, and when.
     failed: Mutex<BTreeMap<SnapshotId, Instant>>,
@@ -101,22 +97,10 @@ impl Pool {
             bounds,
             members: Mutex::default(),
             leaving: Mutex::default(),
-            pins: Mutex::default(),
             forked: Mutex::default(),
             failed: Mutex::default(),
             changed: Notify::new(),
         }
-    }
-
-    /// Snapshots whose files may be open in a process of the pool. These files must not be removed.
-    pub fn pinned(&self) -> BTreeSet<SnapshotId> {
-        let mut pins = self.pins.lock();
-        pins.retain(|_, pin| Arc::strong_count(pin) > 1);
-        pins.keys().copied().collect()
-    }
-
-    fn pin(&self, snapshot: SnapshotId) -> PoolPin {
-        Arc::clone(self.pins.lock().entry(snapshot).or_default())
     }
 
     /// Number of ready forks for each snapshot.
@@ -290,19 +274,5 @@ mod tests {
         assert_eq!(pool.compare(&targets), [good]);
         tokio::time::advance(AFTER_FAILURE).await;
         assert_eq!(pool.compare(&targets), [bad, bad, good]);
-    }
-
-    #[test]
-    fn files_are_pinned_until_the_last_that_may_have_them_open_is_gone() {
-        let pool = Pool::new(Bounds {
-            automatic: 0,
-            spare_zygote: false,
-            reserve: 0,
-        });
-        let (first, second) = (pool.pin(SnapshotId(1)), pool.pin(SnapshotId(1)));
-        drop(first);
-        assert_eq!(pool.pinned(), BTreeSet::from([SnapshotId(1)]));
-        drop(second);
-        assert_eq!(pool.pinned(), BTreeSet::new());
     }
 }

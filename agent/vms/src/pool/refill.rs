@@ -6,7 +6,7 @@ use common::{cluster::Cluster, host::Host};
 use domain::{SnapshotId, State, VmId};
 use futures::future::join_all;
 use os::{failpoint, sizing::Sizing, ticks::next_tick};
-use storage::Storage;
+use storage::{Storage, files::FileSet, names::stream_name};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until},
@@ -151,8 +151,6 @@ impl Refill {
 
     /// Starts and loads a fork of the snapshot.
     async fn make(&self, state: &State, id: SnapshotId) -> Result<ReadyFork, OperationError> {
-        let pin = self.pool.pin(id);
-
         let snapshot = state
             .snapshots
             .get(&id)
@@ -161,6 +159,14 @@ impl Refill {
             .content
             .as_ref()
             .ok_or(OperationError::SnapshotGone)?;
+
+        // The process's record protects its memory and its disk. Pinned memory could not be trimmed.
+        let pin = self.storage.pins.pin_for(id);
+        pin.add(&FileSet {
+            streams: [stream_name(content.stream).0].into(),
+            ..FileSet::default()
+        });
+
         let hardware =
             launch::snapshot_hardware(&snapshot.spec, content, &self.host.fitness.now())?;
         let child = Child {

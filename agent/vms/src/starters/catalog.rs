@@ -7,7 +7,7 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::Arc,
     time::SystemTime,
 };
 
@@ -18,7 +18,10 @@ use qemu::{
     sparse::allocated_bytes,
 };
 use serde::{Deserialize, Serialize};
-use storage::files::FileSet;
+use storage::{
+    files::FileSet,
+    pins::{FilePin, Pins},
+};
 
 use super::profile::Profile;
 use crate::starter::Starter;
@@ -96,7 +99,7 @@ impl Entry {
             owner: self.profile.owner.clone(),
             cpus: self.profile.cpus(),
             memory_bytes: self.profile.memory_bytes(),
-            files: FileSet::clone(&self.starter.files),
+            files: self.starter.pin.files(),
             bytes: files.map(|file| allocated_bytes(&file)).sum(),
             last_used: self.last_used,
         }
@@ -107,17 +110,16 @@ impl Entry {
 pub(super) struct Catalog {
     layout: Layout,
     entries: Vec<Entry>,
-    /// The files of all entries, of starters that are being made, and of removed ones that a VM still loads.
-    pins: Vec<Weak<FileSet>>,
+    pins: Pins,
 }
 
 impl Catalog {
     /// Reads the records, and deletes those that are incomplete.
-    pub fn open(layout: Layout) -> io::Result<Self> {
+    pub fn open(layout: Layout, pins: Pins) -> io::Result<Self> {
         let mut catalog = Self {
             layout,
             entries: Vec::new(),
-            pins: Vec::new(),
+            pins,
         };
         fs::create_dir_all(catalog.folder())?;
 
@@ -184,7 +186,7 @@ impl Catalog {
     }
 
     fn insert(&mut self, record: StarterRecord, last_used: SystemTime) {
-        let files = self.pin(&record.base, &record.stream);
+        let pin = self.pin(&record.base, &record.stream);
         let stream = StreamRef {
             name: record.stream.clone(),
             checksum: record.stream_checksum,
@@ -198,7 +200,7 @@ impl Catalog {
                 self.layout.stream(&record.stream),
             ],
             profile: record.profile,
-            starter: Arc::new(Starter::new(stream, files)),
+            starter: Arc::new(Starter::new(stream, pin)),
             last_used,
             verified: None,
         });
@@ -211,29 +213,15 @@ impl Catalog {
             .try_for_each(|entry| remove_if_there(&entry.record))
     }
 
-    /// Protects a base and a stream from the collection until the result is dropped.
-    pub fn pin(&mut self, base: &BaseName, stream: &StreamName) -> Arc<FileSet> {
-        self.pin_files(FileSet {
+    /// Protects a base and a stream from the sweep until the result is dropped.
+    pub fn pin(&self, base: &BaseName, stream: &StreamName) -> FilePin {
+        let pin = self.pins.pin();
+        pin.add(&FileSet {
             bases: [base.0.clone()].into(),
             streams: [stream.0.clone()].into(),
             ..FileSet::default()
-        })
-    }
-
-    /// As [`Self::pin`], for any files.
-    pub fn pin_files(&mut self, files: FileSet) -> Arc<FileSet> {
-        let files = Arc::new(files);
-        self.pins.retain(|pin| pin.strong_count() > 0);
-        self.pins.push(Arc::downgrade(&files));
-        files
-    }
-
-    pub fn pinned_files(&self) -> FileSet {
-        let mut files = FileSet::default();
-        for pin in self.pins.iter().filter_map(Weak::upgrade) {
-            files.add(&pin);
-        }
-        files
+        });
+        pin
     }
 }
 

@@ -75,7 +75,8 @@ impl Maker {
         })?;
 
         let stream = names::stream_name(Ulid::new().0);
-        let _of_capture = self.catalog.lock().pin_files(FileSet {
+        let capture_pin = self.storage.pins.pin();
+        capture_pin.add(&FileSet {
             bases: [stream.0.clone()].into(),
             streams: [stream.0.clone()].into(),
             layers: [stream.0.clone()].into(),
@@ -92,7 +93,7 @@ impl Maker {
         let captured = captured?;
 
         let base = names::base_name(captured.base);
-        let _renamed = self.catalog.lock().pin(&base, &stream);
+        let _pin = self.catalog.lock().pin(&base, &stream);
         let stream_checksum = captured.install(&self.host.engine.bases)?;
         self.catalog.lock().add(StarterRecord {
             profile: profile.clone(),

@@ -12,7 +12,7 @@ use common::{cluster::Cluster, host::Host, metrics, tasks::TaskTracker};
 use domain::{Power, State, Vm, VmId};
 use parking_lot::Mutex;
 use qemu::{machine::Launch, spec::Start};
-use storage::{Storage, files::FileSet};
+use storage::Storage;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -79,7 +79,10 @@ pub struct Starters {
 impl Starters {
     /// Finds the starters of earlier agents. Drops them unless `is_enabled`.
     pub fn open(context: StarterContext, is_enabled: bool) -> io::Result<Self> {
-        let mut catalog = Catalog::open(context.host.engine.layout.clone())?;
+        let mut catalog = Catalog::open(
+            context.host.engine.layout.clone(),
+            context.storage.pins.clone(),
+        )?;
         catalog.remove_if(|_| !is_enabled)?;
         let catalog = Arc::new(Mutex::new(catalog));
 
@@ -273,10 +276,5 @@ impl Starters {
         self.catalog.lock().remove_if(|entry| entry.key() == key)?;
         self.context.storage.left_over.notify_one();
         Ok(())
-    }
-
-    /// The files that the collection must spare. Read them before the records of VMs, which take a base over.
-    pub fn files(&self) -> FileSet {
-        self.catalog.lock().pinned_files()
     }
 }

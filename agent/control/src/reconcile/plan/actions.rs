@@ -25,7 +25,7 @@ pub struct Observed {
     pub images: BTreeSet<ImageId>,
     /// Images that are being fetched.
     pub fetching: BTreeSet<ImageId>,
-    /// Snapshots whose files may be open in ready forks.
+    /// Snapshots whose files a ready fork or a transfer has pinned.
     pub pinned: BTreeSet<SnapshotId>,
     /// Condition of snapshots' files. Missing for snapshots that were not checked.
     pub snapshots: BTreeMap<SnapshotId, FilesStatus>,
