@@ -11,6 +11,7 @@ pub mod codec;
 mod collector;
 mod command;
 pub mod compatible;
+mod copies;
 pub mod cpu_model;
 mod devices;
 pub mod egress;
@@ -57,12 +58,13 @@ mod vms;
 pub use self::estimates::{CHILD_BYTES, QEMU_BYTES, memory_of_boot, memory_of_fork};
 pub use self::kind::ObjectKind;
 pub use apply::{
-    BUILD_LEASE, CopyHints, PlacementRequest, UPLOAD_TIME, apply, dependents_of_image,
-    dependents_of_snapshot, find_device, places_of_boots, places_of_fork,
+    BUILD_LEASE, PlacementRequest, UPLOAD_TIME, apply, dependents_of_image, dependents_of_snapshot,
+    find_device, places_of_boots, places_of_fork,
 };
 pub use authority::*;
 pub use collector::{BucketIds, Collector};
 pub use command::*;
+pub use copies::CopyHints;
 pub use events::{Audience, BadPosition, Event, EventKind, Events, KEPT_EVENTS, Subject};
 pub use holders::{Held, HeldFile};
 pub use ids::*;

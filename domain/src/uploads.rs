@@ -2,9 +2,16 @@
 
 use std::{collections::BTreeSet, iter};
 
-use crate::{BucketFile, Holding, NodeId, Snapshot, State, VmSource, holders::HeldFile};
+use crate::{Bucket, BucketFile, Holding, NodeId, Snapshot, State, VmSource, holders::HeldFile};
 
 impl State {
+    /// The cluster's bucket, unless it may only be read.
+    pub fn writable_bucket(&self) -> Option<&Bucket> {
+        self.bucket
+            .as_ref()
+            .filter(|bucket| !bucket.settings.is_read_only)
+    }
+
     /// True for named and scheduled snapshots, and for each VM's latest suspension.
     pub fn belongs_in_bucket(&self, snapshot: &Snapshot) -> bool {
         let is_suspension = self
@@ -65,11 +72,7 @@ impl State {
     /// The objects that nodes hold and have yet to upload. Visits all images and snapshots.
     pub fn awaiting_upload(&self) -> impl Iterator<Item = Holding> {
         let mut lacking = BTreeSet::new();
-        if self
-            .bucket
-            .as_ref()
-            .is_some_and(|bucket| !bucket.settings.is_read_only)
-        {
+        if self.writable_bucket().is_some() {
             let images = self.images.keys().copied().map(Holding::Image);
             let snapshots = self.snapshots.keys().copied().map(Holding::Snapshot);
             lacking.extend(

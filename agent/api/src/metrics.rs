@@ -139,10 +139,7 @@ fn update_copies(node: &Node) {
 fn update_backlog(node: &Node) {
     let state = node.cluster.state();
     let here = node.cluster.here();
-    let has_store = state
-        .bucket
-        .as_ref()
-        .is_some_and(|bucket| !bucket.settings.is_read_only);
+    let has_store = state.writable_bucket().is_some();
 
     let set_age = |work, is_waiting: &dyn Fn(&Snapshot) -> bool| {
         let waiting = state

@@ -300,7 +300,11 @@ impl PeerService for PeerApi {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<FetchImageResponse>, Status> {
-        self.replicator.fetch_image_here(request).await
+        let fetched = self
+            .replicator
+            .fetch_image_here(request.into_inner())
+            .await?;
+        Ok(Response::new(fetched))
     }
 
     type DescribeFileStream = transfer::Parts<DescribeFileResponse>;

@@ -16,7 +16,7 @@ use proto::{
 use storage::{Storage, errors::StorageError, transfer::Until};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status};
+use tonic::Code;
 use trust::audit;
 
 use super::cluster_access::ClusterAccess;
@@ -55,11 +55,16 @@ impl Replicator {
         let image = names::image(&state, by, &request.image)?;
         image.check_ruled_by(by)?;
 
-        let targets = self.targets(&state, &image.nodes, &request)?;
+        let mut nodes = self.requested_copies(&state, image, &request)?;
+        let targets = &nodes - &image.nodes;
+        // Named nodes are added to the earlier ones, and a number replaces those.
+        if !request.nodes.is_empty() {
+            nodes.extend(&image.copies);
+        }
         if state.has_feature(EVICTION) {
             let command = SetImageCopies {
                 image: image.id.to_string(),
-                nodes: requested_copies(&state, image, &targets, &request)?,
+                nodes,
             };
             self.cluster
                 .change_repeatable(by, command.into(), deadline)
@@ -77,57 +82,36 @@ impl Replicator {
         Ok(convert::image(&state, by, image))
     }
 
-    /// Returns the nodes to copy an image to: the named ones that do not hold it, or as many as `replicas` needs, those
-    /// with the most free disk space first.
-    fn targets(
+    /// The nodes that must hold the image.
+    fn requested_copies(
         &self,
         state: &State,
-        holders: &BTreeSet<NodeId>,
+        image: &domain::Image,
         request: &ReplicateImageRequest,
-    ) -> Result<Vec<NodeId>, ApiError> {
-        if !request.nodes.is_empty() {
-            let named = request
-                .nodes
-                .iter()
-                .map(|node| Ok(names::node(state, node)?.id));
-            let named: Result<BTreeSet<NodeId>, ApiError> = named.collect();
-            return Ok(named?.difference(holders).copied().collect());
+    ) -> Result<BTreeSet<NodeId>, ApiError> {
+        if request.nodes.is_empty() {
+            let candidates = self.cluster.candidates(self.host.room());
+            let nodes = state.nodes_for_image(image, request.replicas, &candidates);
+            if nodes.len() < request.replicas as usize {
+                let problem = format!(
+                    "{} nodes are to hold it, and only {} can: start or uncordon more nodes",
+                    request.replicas,
+                    nodes.len()
+                );
+                return Err(invalid("replicas", &problem));
+            }
+            return Ok(nodes);
         }
 
-        let mut others: Vec<_> = self
-            .cluster
-            .candidates(self.host.room())
-            .into_iter()
-            .filter(|candidate| {
-                !holders.contains(&candidate.node) && is_schedulable(state, candidate.node)
-            })
-            .collect();
-        others.sort_by_key(|candidate| {
-            std::cmp::Reverse(candidate.room.map_or(0, |room| room.disk_mib))
-        });
-
-        // Copies on cordoned or draining nodes do not count: these nodes may leave.
-        let copies = holders
-            .iter()
-            .filter(|node| is_schedulable(state, **node))
-            .count();
-        let missing = (request.replicas as usize).saturating_sub(copies);
-        if missing > others.len() {
-            let problem = format!(
-                "{} nodes are to hold it, and only {} can: start or uncordon more nodes",
-                request.replicas,
-                copies + others.len()
-            );
-            return Err(ApiError::InvalidField {
-                field: "replicas",
-                problem,
-            });
+        let mut nodes = BTreeSet::new();
+        for name in &request.nodes {
+            nodes.insert(names::node(state, name)?.id);
         }
-        Ok(others
-            .iter()
-            .take(missing)
-            .map(|candidate| candidate.node)
-            .collect())
+        // New copies are meant in addition to one that exists.
+        if !nodes.is_subset(&image.nodes) {
+            nodes.extend(state.nodes_for_image(image, 1, &[]));
+        }
+        Ok(nodes)
     }
 
     async fn copy_to(
@@ -168,7 +152,27 @@ impl Replicator {
         let objects = objects.ok_or_else(|| invalid("objects", "must be images or snapshots"))?;
         self.cluster.read(Instant::now() + READ_TIMEOUT).await?;
 
-        // A task of its own: the download continues if the caller disconnects.
+        self.storage
+            .snapshots
+            .wait_for_io_turn(&mut Shift::begin())
+            .await;
+        self.fetch_detached(objects).await?;
+        Ok(copies)
+    }
+
+    /// Handles `PeerService.FetchImage`, for which a user waits.
+    pub(super) async fn fetch_image_here(
+        &self,
+        request: FetchImageRequest,
+    ) -> Result<FetchImageResponse, ApiError> {
+        let image = request.image.parse();
+        let image = image.map_err(|_| invalid("image", "must be an image's id"))?;
+        self.fetch_detached(vec![Holding::Image(image)]).await?;
+        Ok(FetchImageResponse {})
+    }
+
+    /// Fetches in a task of its own, so that the download continues if the caller disconnects.
+    async fn fetch_detached(&self, objects: Vec<Holding>) -> Result<(), ApiError> {
         let node = self.clone();
         let fetch = async move {
             let fetched = node
@@ -177,21 +181,17 @@ impl Replicator {
                 .await;
             fetched.unwrap_or(Err(StorageError::AgentEnds))
         };
+
         let fetching = self
             .tasks
             .spawn_on(fetch, self.cluster.peers.transfer_threads());
         let fetched = fetching
             .await
             .map_err(|panic| ApiError::Internal(panic.to_string()))?;
-        fetched.map_err(|error| ApiError::WorkFailed(chain(&error)))?;
-        Ok(copies)
+        fetched.map_err(|error| ApiError::WorkFailed(chain(&error)))
     }
 
     async fn fetch_all(&self, objects: &[Holding]) -> Result<(), StorageError> {
-        self.storage
-            .snapshots
-            .wait_for_io_turn(&mut Shift::begin())
-            .await;
         for object in objects {
             match *object {
                 Holding::Image(id) => self.storage.fetch_image(id).await?,
@@ -222,68 +222,6 @@ impl Replicator {
         }
         Ok(())
     }
-
-    /// Handles `PeerService.FetchImage`.
-    pub(super) async fn fetch_image_here(
-        &self,
-        request: Request<FetchImageRequest>,
-    ) -> Result<Response<FetchImageResponse>, Status> {
-        let image: ImageId = request
-            .into_inner()
-            .image
-            .parse()
-            .map_err(|_| Status::invalid_argument("not an image's id"))?;
-        // A task of its own: the download continues if the caller disconnects.
-        let node = self.clone();
-        let fetch = async move {
-            tokio::select! {
-                () = node.cancel.cancelled() => Err(StorageError::AgentEnds),
-                fetched = node.storage.fetch_image(image) => fetched,
-            }
-        };
-        let fetching = self
-            .tasks
-            .spawn_on(fetch, self.cluster.peers.transfer_threads());
-        match fetching.await {
-            Ok(Ok(())) => Ok(Response::new(FetchImageResponse {})),
-            Ok(Err(error)) => Err(ApiError::WorkFailed(chain(&error)).into()),
-            Err(panic) => Err(ApiError::Internal(panic.to_string()).into()),
-        }
-    }
-}
-
-/// The nodes that must not evict the image. Named nodes are added to the earlier ones, and a number replaces those.
-fn requested_copies(
-    state: &State,
-    image: &domain::Image,
-    targets: &[NodeId],
-    request: &ReplicateImageRequest,
-) -> Result<BTreeSet<NodeId>, ApiError> {
-    let mut holders = Vec::from_iter(image.nodes.iter().copied());
-    holders.retain(|node| is_schedulable(state, *node));
-    holders.sort_by_key(|node| !image.copies.contains(node));
-    if request.nodes.is_empty() {
-        return Ok(holders
-            .iter()
-            .chain(targets)
-            .copied()
-            .take(request.replicas as usize)
-            .collect());
-    }
-
-    let mut nodes = image.copies.clone();
-    // The new copies are meant in addition to the one that exists.
-    if !targets.is_empty() {
-        nodes.extend(holders.first());
-    }
-    for name in &request.nodes {
-        nodes.insert(names::node(state, name)?.id);
-    }
-    Ok(nodes)
-}
-
-fn is_schedulable(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.schedulable)
 }
 
 fn not_copied(node: &str, why: &str) -> ApiError {

@@ -9,13 +9,14 @@ use common::{
     host::{density, devices},
 };
 use control::{
+    copies,
     leader::{newcomers, upgrade, upkeep},
     node::Node,
-    reconcile::{self, copies, draining, eviction, holdings, schedules, sleep},
+    reconcile::{self, draining, eviction, holdings, schedules, sleep},
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use helpers::fence;
-use storage::{archive::staging, transfer::run_uploads};
+use storage::archive::staging;
 use tokio::{
     runtime::Handle,
     sync::mpsc,
@@ -85,7 +86,6 @@ impl Background {
                 reconcile_when_caught_up(Arc::clone(node)).boxed(),
                 holdings::run(Arc::clone(node)).boxed(),
                 eviction::run(Arc::clone(node)).boxed(),
-                copies::run(Arc::clone(node)).boxed(),
                 refill_pool(node),
                 draining::run(Arc::clone(node)).boxed(),
                 schedules::run(Arc::clone(node)).boxed(),
@@ -98,7 +98,8 @@ impl Background {
             node,
             [
                 async move { vms.secrets.expire().await }.boxed(),
-                run_uploads(Arc::clone(&node.storage)).boxed(),
+                copies::run(Arc::clone(node)).boxed(),
+                Arc::clone(&node.storage).repair_uploads().boxed(),
                 async move { match cluster.queue.serve().await {} }.boxed(),
                 sleep::run(Arc::clone(node)).boxed(),
                 control::leader::bucket::run(Arc::clone(node)).boxed(),

@@ -81,7 +81,6 @@ pub use fork::places_of_fork;
 pub(super) use membership::add_node;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
-pub use replicas::CopyHints;
 
 /// Maximum length of a request id.
 const MAX_REQUEST_ID: usize = 64;

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{placement, preconditions, replicas};
+use super::{placement, preconditions};
 use crate::{
     CpuFeatures, Nested,
     command::{Candidate, ForkSource, Placing},
+    copies,
     cpu_model::restricted_features,
     features::SECOND_COPIES,
     ids::{NodeId, OperationId, SnapshotId, VmId},
@@ -284,6 +285,6 @@ fn of_snapshot(
 
 fn takes_forks(state: &State, node: NodeId, content: &Content) -> bool {
     state.nodes.get(&node).is_some_and(|node| {
-        node.schedulable && replicas::could_run(state.version, node, Some(content))
+        node.schedulable && copies::could_run(state.version, node, Some(content))
     })
 }

@@ -2,7 +2,6 @@
 //! level-triggered: each round compares states, not changes, so missed changes do no harm.
 
 pub mod collect;
-pub mod copies;
 pub mod draining;
 pub mod eviction;
 mod execute;

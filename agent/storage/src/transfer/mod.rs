@@ -40,7 +40,7 @@ pub use self::{
     obtain::Until,
     send::{Parts, describe, read},
     stored::{Depth, StoredError, check_upload},
-    upload::{UploadStatus, run_uploads},
+    upload::{UploadStatus, Uploads},
     wanted::{Progress, Usable},
 };
 

@@ -5,7 +5,6 @@ use std::io;
 use bucket::BucketError;
 use domain::Rejection;
 use raft::node::ProposeError;
-use tokio::task::JoinError;
 
 use crate::{errors::Unusable, transfer::stored::StoredError};
 
@@ -29,8 +28,6 @@ pub(super) enum UploadError {
     Propose(#[from] ProposeError),
     #[error("the cluster refuses the upload")]
     Refused(#[from] Rejection),
-    #[error("a task failed")]
-    Task(#[from] JoinError),
 }
 
 impl UploadError {

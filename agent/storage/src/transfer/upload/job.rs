@@ -14,7 +14,7 @@ use ulid::Ulid;
 
 use super::{
     errors::UploadError,
-    plan::{LocalFile, content_of},
+    files::{LocalFile, content_of},
     put::{FileUploader, retry},
 };
 use crate::{
@@ -30,10 +30,20 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two checks of the bucket's owner during an upload.
 const OWNER_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Its files are [running](super::Uploads::is_running) until it is dropped.
 pub(super) struct UploadJob {
     pub storage: Arc<Storage>,
     pub object: Holding,
     pub files: Vec<LocalFile>,
+}
+
+impl Drop for UploadJob {
+    fn drop(&mut self) {
+        let mut running = self.storage.transfers.uploads.running.lock();
+        for file in &self.files {
+            running.remove(&file.name.in_bucket());
+        }
+    }
 }
 
 impl UploadJob {
@@ -166,7 +176,7 @@ impl UploadJob {
 
 /// Makes the state forget an upload if it is really damaged. A node with the file then uploads it again.
 pub(super) async fn repair(
-    storage: Arc<Storage>,
+    storage: &Storage,
     file: FileName,
     upload: UploadId,
 ) -> Result<(), UploadError> {

@@ -1,14 +1,10 @@
-//! Uploads this node's images and snapshots to the bucket, in the background.
+//! Uploads images and snapshots to the bucket. `control::copies` decides which, and when.
 
-mod backlog;
 mod errors;
+mod files;
 mod job;
-mod plan;
 mod put;
 mod status;
 mod uploader;
 
-pub use self::{
-    status::{UploadStatus, Uploads},
-    uploader::run_uploads,
-};
+pub use self::status::{UploadStatus, Uploads};

@@ -9,7 +9,7 @@ use bucket::{BucketError, Objects};
 use common::{blocking::blocking, metrics};
 use domain::UploadId;
 use futures::{StreamExt as _, TryStreamExt as _};
-use os::{failpoint, sys::spawn::GUEST_NICE};
+use os::{backoff::Backoff, failpoint, sys::spawn::GUEST_NICE};
 use parking_lot::Mutex;
 use rustix::{fs::OFlags, process::setpriority_process, thread::gettid};
 use tokio::{
@@ -33,8 +33,9 @@ use crate::{
 const PUTS: usize = 3;
 /// Smaller objects, such as most indexes, do not wait behind chunks.
 const SMALL_OBJECT: u64 = 256 << 10;
-/// Seconds between the attempts of a request. A short outage must not restart the upload of a large file.
-const RETRY_PAUSES: [u64; 6] = [1, 2, 4, 8, 15, 30];
+/// The pauses between the attempts of a request. A short outage must not restart the upload of a large file.
+const BACKOFF: Backoff = Backoff::from_secs(1, 30);
+const RETRIES: u32 = 6;
 /// The longest wait for operations to end. The work then continues for as long, so that a busy node uploads, too.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
@@ -138,7 +139,6 @@ impl<'a> FileUploader<'a> {
                 .transfers
                 .uploads
                 .window
-                .0
                 .turn(need, bytes)
                 .await;
             let objects = self.storage.cluster.bucket()?;
@@ -170,7 +170,7 @@ pub(super) async fn retry<T, E: Into<StoredError>, Answer: Future<Output = Resul
     storage: &Storage,
     request: impl Fn() -> Answer,
 ) -> Result<T, StoredError> {
-    for pause in RETRY_PAUSES {
+    for failures in 0..RETRIES {
         match request().await.map_err(Into::into) {
             Err(StoredError::Bucket(
                 error @ (BucketError::Failed(_)
@@ -182,7 +182,7 @@ pub(super) async fn retry<T, E: Into<StoredError>, Answer: Future<Output = Resul
             }
             answer => return answer,
         }
-        sleep(Duration::from_secs(pause)).await;
+        sleep(BACKOFF.pause(failures)).await;
     }
     request().await.map_err(Into::into)
 }

@@ -6,13 +6,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use domain::{BucketFile, Holding, NodeId, State};
 
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(super) struct Lacking {
     seen: Arc<State>,
     /// The objects for which the bucket lacks something, on all nodes.
     incomplete: BTreeSet<Holding>,
 }
 
-impl Backlog {
+impl Lacking {
     /// Returns the objects that belong in the bucket and are not there.
     pub fn update(&mut self, state: &Arc<State>) -> BTreeSet<Holding> {
         self.add_changes(state);

@@ -26,10 +26,17 @@ pub(super) enum Class {
     LargeSnapshot,
     SmallImage,
     LargeImage,
-    Repair,
 }
 
 impl Class {
+    /// The number of jobs of each class that run at once.
+    pub const SLOTS: [(Self, usize); 4] = [
+        (Self::SmallSnapshot, 4),
+        (Self::LargeSnapshot, 2),
+        (Self::SmallImage, 1),
+        (Self::LargeImage, 1),
+    ];
+
     pub fn of(object: Holding, files: &[LocalFile]) -> Self {
         let is_large = files.iter().map(|file| file.bytes).sum::<u64>() > LARGE;
         match object {
@@ -37,15 +44,6 @@ impl Class {
             Holding::Snapshot(_) => Self::SmallSnapshot,
             Holding::Image(_) if is_large => Self::LargeImage,
             Holding::Image(_) => Self::SmallImage,
-        }
-    }
-
-    /// The number of jobs that run at once.
-    pub fn slots(self) -> usize {
-        match self {
-            Self::SmallSnapshot => 4,
-            Self::LargeSnapshot => 2,
-            Self::SmallImage | Self::LargeImage | Self::Repair => 1,
         }
     }
 }
