@@ -15,9 +15,9 @@ pub const MAP_JOB: u64 = 512 << 10;
 /// Maximum number of maps of an owner, including ended ones.
 pub const MAPS_OF_OWNER: u64 = 100;
 /// Maximum size of an owner's maps, in bytes.
-pub const MAPS_HELD_OF_OWNER: u64 = 32 << 20;
+pub const MAPS_BYTES_OF_OWNER: u64 = 32 << 20;
 /// Maximum size of all maps together, in bytes.
-pub const MAPS_HELD: u64 = 64 << 20;
+pub const MAPS_BYTES: u64 = 64 << 20;
 
 /// Estimated overhead of a map or result record, in bytes.
 const RECORD: u64 = 256;
@@ -34,7 +34,7 @@ pub(super) fn most_of(job: &MapJob) -> u64 {
 
 impl Map {
     /// The map's size in bytes. For a running map, the largest size that it can reach.
-    pub fn held_bytes(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         if self.is_running() {
             return most_of(&self.job);
         }

@@ -39,7 +39,7 @@ pub enum Users {
 
 impl Forgotten {
     /// True if the ULID was created in the period that the state knows nothing about.
-    pub fn holds(&self, id: u128) -> bool {
+    pub fn contains(&self, id: u128) -> bool {
         (self.from..=self.to).contains(&made_at(id))
     }
 

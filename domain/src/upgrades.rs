@@ -53,7 +53,7 @@ impl State {
 
     /// The nodes that keep the cluster from enabling a feature: those that lack it, or else those that have not
     /// reported.
-    pub fn holding_back(&self, feature: &str) -> Vec<&Node> {
+    pub fn nodes_without(&self, feature: &str) -> Vec<&Node> {
         let mut nodes: Vec<&Node> = self.lacking(feature).collect();
         if nodes.is_empty() {
             let all = self.nodes.values().map(|node| &**node);
@@ -69,7 +69,7 @@ impl State {
             return Some(RaiseVersion { to }.into());
         }
         let pending = self.pending_features().into_iter();
-        let common = pending.filter(|feature| self.holding_back(feature).is_empty());
+        let common = pending.filter(|feature| self.nodes_without(feature).is_empty());
         let features: BTreeSet<String> = common.map(str::to_owned).collect();
         (!features.is_empty()).then(|| EnableFeatures { features }.into())
     }

@@ -34,7 +34,7 @@ _Static_assert(!(HAS_FILE & (FREED | NEWLY_FREED)), "the flags of a block overla
 struct pre_fault { uint64_t address, size, flags, padding[5]; };
 #define PRE_FAULT_MEMORY _IOWR(0xae, 0xd5, struct pre_fault)
 
-/* Followed by `extents` extents. For LEND, their bytes are the paths of the files. For HOLD_CLOCK, the first two words
+/* Followed by `extents` extents. For LEND, their bytes are the paths of the files. For FREEZE_CLOCK, the first two words
  * are the low and the high half of the clock. */
 struct request { uint32_t operation, extents; };
 struct extent { uint32_t page, pages, file, file_page; };
@@ -303,8 +303,8 @@ static void carry_out(int agent, const struct request *request, const struct ext
         memcpy(answer + 1, &limit, length - sizeof *answer);
     } else if (request->operation == LEND) {
         answer->error = replace_loans((const char *)extents, request->extents * sizeof *extents, files, file_count);
-    } else if (request->operation == HOLD_CLOCK && request->extents == 1) {
-        hold_clock((uint64_t)extents->pages << 32 | extents->page);
+    } else if (request->operation == FREEZE_CLOCK && request->extents == 1) {
+        freeze_clock((uint64_t)extents->pages << 32 | extents->page);
     } else if (request->operation == SEAL && file_count == 1) {
         aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
         answer->error = seal(extents, request->extents, files[0], aside);

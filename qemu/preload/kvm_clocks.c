@@ -20,7 +20,7 @@ static atomic_flag has_loaded_tsc = ATOMIC_FLAG_INIT;
 
 /* QEMU gives a loaded kvmclock to KVM only when the guest runs. If it saves the guest before that, it replaces the
  * loaded value by KVM's, which is the age of the process (hw/i386/kvm/clock.c, kvmclock_pre_save). */
-void hold_clock(uint64_t nanoseconds)
+void freeze_clock(uint64_t nanoseconds)
 {
     held_clock = nanoseconds;
 }

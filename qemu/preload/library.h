@@ -23,7 +23,7 @@ int start_thread(void *(*run)(void *));
 void note_guest_runs(void);
 
 /* kvm_clocks.c: makes QEMU read this kvmclock until the guest runs. */
-void hold_clock(uint64_t nanoseconds);
+void freeze_clock(uint64_t nanoseconds);
 
 /* loans.c: replaces the lent files. `names` has a text for each of them. Returns an error number. */
 int replace_loans(const char *names, size_t length, const int *files, size_t count);

@@ -27,7 +27,7 @@ use self::format::NotADisk;
 use crate::{
     confinement::ensure_no_writers,
     layout::{self, Layout},
-    names::LayerName,
+    names::DiskLayerName,
     spec::DiskNode,
 };
 
@@ -164,7 +164,7 @@ impl Overlays {
     /// Creates an overlay. Only `user` (user id and group id) can read and write the file.
     pub fn create(
         &self,
-        name: &LayerName,
+        name: &DiskLayerName,
         bytes: u64,
         user: Option<(u32, u32)>,
     ) -> Result<(), DiskError> {
@@ -189,7 +189,7 @@ impl Overlays {
     /// True if nothing was written to the overlay since it was created. The guest must be stopped and the disk flushed.
     /// A new overlay ends with its L1 table, and every write allocates at least an L2 table behind that.
     /// Growing an overlay can move its L1 table behind the written data, so a moved table counts as a write.
-    pub fn is_untouched(&self, name: &LayerName) -> io::Result<bool> {
+    pub fn is_untouched(&self, name: &DiskLayerName) -> io::Result<bool> {
         let file = File::open(self.layout.layer(name))?;
         // `l1_size` and `l1_table_offset` in the header (docs/interop/qcow2.rst in QEMU).
         let mut entries = [0; 4];
@@ -203,7 +203,7 @@ impl Overlays {
 
     /// Makes the agent the owner of a layer and the layer read-only. Fails if a process can still write to it. Freezing
     /// a frozen layer has no effect. Blocks.
-    pub fn freeze(&self, name: &LayerName) -> io::Result<()> {
+    pub fn freeze(&self, name: &DiskLayerName) -> io::Result<()> {
         let path = self.layout.layer(name);
         let ours = rustix::process::geteuid().as_raw();
         let now = fs::metadata(&path)?;
@@ -220,14 +220,18 @@ impl Overlays {
 /// Returns the length that a QEMU process may give its files, if its disk has `disk_bytes` and its writable layer is
 /// `layer`. The margin is for the tables of qcow2, for clusters that an earlier process has leaked, and for the state of
 /// the devices.
-pub(crate) fn max_file_bytes(layout: &Layout, layer: Option<&LayerName>, disk_bytes: u64) -> u64 {
+pub(crate) fn max_file_bytes(
+    layout: &Layout,
+    layer: Option<&DiskLayerName>,
+    disk_bytes: u64,
+) -> u64 {
     let file = layer.and_then(|layer| fs::metadata(layout.layer(layer)).ok());
     disk_bytes.max(file.map_or(0, |file| file.len())) + disk_bytes / 256 + (64 << 20)
 }
 
 /// Returns the block nodes of a disk, topmost first: its layers (the writable one first), then the image's files.
 pub fn chain(
-    layers: &[LayerName],
+    layers: &[DiskLayerName],
     image_disk: Option<&str>,
     image_layers: &[String],
 ) -> Vec<DiskNode> {
@@ -251,7 +255,7 @@ pub fn chain(
 }
 
 /// Returns the block nodes of layers, in the given order.
-pub fn layer_nodes(layers: &[LayerName]) -> Vec<DiskNode> {
+pub fn layer_nodes(layers: &[DiskLayerName]) -> Vec<DiskNode> {
     layers.iter().map(layer_node).collect()
 }
 
@@ -267,7 +271,7 @@ pub fn image_node(image_disk: Option<&str>) -> Option<DiskNode> {
 }
 
 /// Returns the block node of one layer.
-pub fn layer_node(name: &LayerName) -> DiskNode {
+pub fn layer_node(name: &DiskLayerName) -> DiskNode {
     DiskNode {
         node: format!("{NODE_PREFIX}{name}"),
         path: layout::layer(name),
@@ -283,7 +287,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::create(dir.path(), None).unwrap();
         let overlays = Overlays::new(layout.clone(), "qemu-img".into());
-        let (bytes, name) = (64 << 20, LayerName("A".into()));
+        let (bytes, name) = (64 << 20, DiskLayerName("A".into()));
         overlays.prepare(bytes).await.unwrap();
         overlays.create(&name, bytes, None).unwrap();
         let path = layout.layer(&name);
@@ -300,7 +304,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::create(dir.path(), None).unwrap();
         let overlays = Overlays::new(layout.clone(), "qemu-img".into());
-        let name = LayerName("A".into());
+        let name = DiskLayerName("A".into());
         let path = layout.layer(&name);
         // Running VMs may have overlays without subclusters, which an older agent created.
         for options in [SUBCLUSTERS, "extended_l2=off"] {
@@ -327,7 +331,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::create(dir.path(), None).unwrap();
         let overlays = Overlays::new(layout.clone(), "qemu-img".into());
-        let (bytes, name) = (64 << 20, LayerName("A".into()));
+        let (bytes, name) = (64 << 20, DiskLayerName("A".into()));
         overlays.prepare(bytes).await.unwrap();
         overlays.create(&name, bytes, None).unwrap();
         for command in ["write 0 4k", "truncate 2G"] {
@@ -344,7 +348,7 @@ mod tests {
 
     #[test]
     fn a_chain_ends_with_the_image() {
-        let layers = [LayerName("B".into()), LayerName("A".into())];
+        let layers = [DiskLayerName("B".into()), DiskLayerName("A".into())];
         let nodes: Vec<_> = chain(&layers, Some("abc"), &["def".into()])
             .into_iter()
             .map(|node| node.node)

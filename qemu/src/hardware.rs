@@ -179,7 +179,7 @@ pub enum Device {
     Generation,
     /// The disk for application layers: see [`crate::layer_disk`].
     #[serde(rename = "shelf")]
-    LayerDisk,
+    AppLayerDisk,
     /// Lets the guest report free memory, which then returns to the host. The balloon is never inflated.
     Balloon,
     /// The processors and the memory are maxima, of which the guest uses a part: see [`crate::memory_slots`].
@@ -215,7 +215,7 @@ impl Device {
             Self::Rtc,
             Self::Uefi,
             Self::Generation,
-            Self::LayerDisk,
+            Self::AppLayerDisk,
             Self::Balloon,
             Self::MemorySlots,
             Self::Display,
@@ -240,7 +240,7 @@ impl Device {
             Self::Rtc => "mc146818rtc",
             Self::Uefi => "ovmf",
             Self::Generation => "vmgenid",
-            Self::LayerDisk => "virtio-blk-shelf",
+            Self::AppLayerDisk => "virtio-blk-shelf",
             Self::Balloon => "virtio-balloon",
             Self::MemorySlots => "memory-slots",
             Self::Display => "vga-16m",
@@ -253,7 +253,7 @@ impl Device {
     pub(crate) fn drivers(self, machine: &MachineType) -> Vec<String> {
         let virtio = |kind: &str| format!("virtio-{kind}-{}", machine.virtio_bus());
         match self {
-            Self::Disk | Self::LayerDisk => vec![virtio("blk")],
+            Self::Disk | Self::AppLayerDisk => vec![virtio("blk")],
             Self::Rng => vec![virtio("rng")],
             Self::Port | Self::QemuPort | Self::VolumePort => {
                 vec![virtio("serial"), "virtserialport".to_owned()]

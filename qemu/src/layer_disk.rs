@@ -23,7 +23,7 @@ pub const WINDOW_BYTES: u64 = 16 << 20;
 pub(crate) const EMPTY: &str = "shelf.empty";
 
 /// SHA-256 of the file in each used slot.
-pub type LayerDisk = BTreeMap<u32, String>;
+pub type AppLayerDisk = BTreeMap<u32, String>;
 
 /// Options of the block node with which every process starts.
 pub(crate) fn empty_node() -> Value {
@@ -33,7 +33,7 @@ pub(crate) fn empty_node() -> Value {
 
 /// Returns the descriptor for a file in a VM's folder. Extents of the type `FLAT` are raw: QEMU does not interpret
 /// them.
-pub(crate) fn descriptor(layer_disk: &LayerDisk) -> String {
+pub(crate) fn descriptor(layer_disk: &AppLayerDisk) -> String {
     let mut text =
         "version=1\nCID=0\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n".to_owned();
     let slots: Vec<_> = (0..SLOTS).map(|slot| layer_disk.get(&slot)).collect();
@@ -49,7 +49,7 @@ pub(crate) fn descriptor(layer_disk: &LayerDisk) -> String {
 }
 
 /// Returns the files that the [`descriptor`] names, relative to its folder.
-pub(crate) fn files(layer_disk: &LayerDisk) -> impl Iterator<Item = String> {
+pub(crate) fn files(layer_disk: &AppLayerDisk) -> impl Iterator<Item = String> {
     let layers = layer_disk.values().map(|hash| layer_file(hash));
     layers.chain([EMPTY.to_owned()])
 }

@@ -9,9 +9,9 @@ use crate::names::BaseName;
 
 /// The layers whose writers wait for their first use.
 #[derive(Debug, Default)]
-pub struct LayerUse(Mutex<BTreeMap<BaseName, oneshot::Sender<()>>>);
+pub struct MemoryLayerUse(Mutex<BTreeMap<BaseName, oneshot::Sender<()>>>);
 
-impl LayerUse {
+impl MemoryLayerUse {
     /// Subscribes to the first use of a layer.
     pub(crate) fn watch(&self, layer: BaseName) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();

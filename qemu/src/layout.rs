@@ -21,7 +21,7 @@ use std::{
 
 use rustix::fs::Mode;
 
-use crate::names::{BaseName, LayerName, StreamName, VmName};
+use crate::names::{BaseName, DiskLayerName, StreamName, VmName};
 
 /// Paths in the data directory of one node.
 #[derive(Debug, Clone)]
@@ -74,7 +74,7 @@ impl Layout {
     }
 
     /// Path of a disk layer.
-    pub fn layer(&self, name: &LayerName) -> PathBuf {
+    pub fn layer(&self, name: &DiskLayerName) -> PathBuf {
         self.root.join(layer(name))
     }
 
@@ -197,7 +197,7 @@ pub fn image(sha256: &str) -> String {
 pub(crate) const LAYER_DISK: &str = "shelf.vmdk";
 
 /// Path of a layer, relative to the data directory.
-pub fn layer(name: &LayerName) -> String {
+pub fn layer(name: &DiskLayerName) -> String {
     format!("layers/{}.qcow2", name.0)
 }
 

@@ -23,7 +23,7 @@ names! {
     /// Name of a VM's directory: the VM's id.
     VmName,
     /// Name of a disk layer: the id of the VM it was created for, or of the snapshot after which it was created.
-    LayerName,
+    DiskLayerName,
     /// Name of a base or a memory layer: the name of the stream of the capture that created it.
     BaseName,
     /// Name of a stream: the id of its snapshot.

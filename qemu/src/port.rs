@@ -76,7 +76,7 @@ impl Line {
 /// The state that a connection shares with its [`Port`].
 #[derive(Debug, Default)]
 struct Gate {
-    is_held: bool,
+    is_blocked: bool,
     /// The tasks that wait to read or write.
     waiting: Vec<Waker>,
 }
@@ -86,7 +86,7 @@ fn lock(gate: &Mutex<Gate>) -> MutexGuard<'_, Gate> {
     gate.lock()
 }
 
-/// A connection to a port. While its [`Port`] is held, reads and writes wait.
+/// A connection to a port. While its [`Port`] is blocked, reads and writes wait.
 #[derive(Debug)]
 pub struct Connection {
     stream: Arc<UnixStream>,
@@ -103,14 +103,14 @@ impl From<UnixStream> for Connection {
 }
 
 impl Connection {
-    /// Calls `act`, unless the port is held. The port cannot be held during the call.
-    fn unless_held<T>(
+    /// Calls `act`, unless the port is blocked. The port cannot be blocked during the call.
+    fn unless_blocked<T>(
         &self,
         cx: &Context<'_>,
         act: impl FnOnce(&UnixStream) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
         let mut gate = lock(&self.gate);
-        if gate.is_held {
+        if gate.is_blocked {
             if !gate.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
                 gate.waiting.push(cx.waker().clone());
             }
@@ -133,7 +133,7 @@ impl AsyncRead for Connection {
         loop {
             ready!(self.stream.poll_read_ready(cx))?;
             let space = buffer.initialize_unfilled();
-            let read = ready!(self.unless_held(cx, |stream| stream.try_read(space)));
+            let read = ready!(self.unless_blocked(cx, |stream| stream.try_read(space)));
             if !would_block(&read) {
                 buffer.advance(read?);
                 return Poll::Ready(Ok(()));
@@ -150,7 +150,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(cx))?;
-            let written = ready!(self.unless_held(cx, |stream| stream.try_write(bytes)));
+            let written = ready!(self.unless_blocked(cx, |stream| stream.try_write(bytes)));
             if !would_block(&written) {
                 return Poll::Ready(written);
             }
@@ -166,7 +166,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Holds a connection during a capture.
+/// Blocks a connection during a capture.
 ///
 /// QEMU moves data between the port's socket and the guest's memory also while the guest is paused. This would change
 /// the memory between the moments at which the memory and the devices are read, and the snapshot could not be loaded.
@@ -176,14 +176,14 @@ pub struct Port {
     gates: Vec<Arc<Mutex<Gate>>>,
 }
 
-/// The connection is held until this is dropped.
-pub(crate) struct PortHold(Vec<Arc<Mutex<Gate>>>);
+/// The connection is blocked until this is dropped.
+pub(crate) struct PortBlock(Vec<Arc<Mutex<Gate>>>);
 
-impl Drop for PortHold {
+impl Drop for PortBlock {
     fn drop(&mut self) {
         for gate in &self.0 {
             let mut gate = lock(gate);
-            gate.is_held = false;
+            gate.is_blocked = false;
             for waker in gate.waiting.drain(..) {
                 waker.wake();
             }
@@ -192,21 +192,21 @@ impl Drop for PortHold {
 }
 
 impl Port {
-    /// From now on, the connection of `other` is held together with this one.
+    /// From now on, the connection of `other` is blocked together with this one.
     pub(crate) fn include(&mut self, other: Self) {
         self.streams.extend(other.streams);
         self.gates.extend(other.gates);
     }
 
     /// Stops all reads and writes of the connection.
-    pub(crate) fn hold(&self) -> PortHold {
+    pub(crate) fn block(&self) -> PortBlock {
         for gate in &self.gates {
-            lock(gate).is_held = true;
+            lock(gate).is_blocked = true;
         }
-        PortHold(self.gates.clone())
+        PortBlock(self.gates.clone())
     }
 
-    /// Returns the number of bytes on the way to the guest and from it. While the connection is held, the numbers
+    /// Returns the number of bytes on the way to the guest and from it. While the connection is blocked, the numbers
     /// change until QEMU has moved all it can.
     pub(crate) fn on_the_way(&self) -> io::Result<(u64, u64)> {
         let mut to_guest = 0;
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_held_connection_waits() {
+    async fn a_blocked_connection_waits() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("port");
         let listener = UnixListener::bind(&path).unwrap();
@@ -241,7 +241,7 @@ mod tests {
         let (mut guest, _) = listener.accept().await.unwrap();
         let mut connection = connections.recv().await.unwrap();
 
-        let held = port.hold();
+        let blocked = port.block();
         guest.write_all(b"from").await.unwrap();
         let mut heard = [0; 4];
         let short = Duration::from_millis(20);
@@ -257,7 +257,7 @@ mod tests {
             (connection, heard)
         });
         tokio::task::yield_now().await;
-        drop(held);
+        drop(blocked);
         let (connection, heard) = reader.await.unwrap();
         assert_eq!(&heard, b"from");
         assert!(port.on_the_way().unwrap().0 > 0);

@@ -55,7 +55,7 @@ enum Operation {
     SetLimit = protocol::SET_LIMIT,
     LoadLimit = protocol::LOAD_LIMIT,
     Lend = protocol::LEND,
-    HoldClock = protocol::HOLD_CLOCK,
+    FreezeClock = protocol::FREEZE_CLOCK,
 }
 
 /// What a guest will do with a page.
@@ -222,9 +222,9 @@ impl Library {
     }
 
     /// Makes captures save this kvmclock, until the guest runs. Call this only before it first does.
-    pub fn hold_clock(&self, nanoseconds: u64) -> io::Result<()> {
+    pub fn freeze_clock(&self, nanoseconds: u64) -> io::Result<()> {
         let request = [nanoseconds as u32, (nanoseconds >> 32) as u32, 0, 0];
-        self.call(Operation::HoldClock, vec![request], &[])
+        self.call(Operation::FreezeClock, vec![request], &[])
             .map(drop)
     }
 

@@ -11,7 +11,7 @@ use crate::{
     hardware::Hardware,
     layout::{VmDir, remove_if_there, write_whole},
     memory_map::MemoryMap,
-    names::{BaseName, LayerName},
+    names::{BaseName, DiskLayerName},
 };
 
 /// Progress of a VM's process.
@@ -71,10 +71,10 @@ pub struct VmRecord {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared: Vec<MemoryMap>,
     /// Layers of the disk, the writable one first; the image's disk lies below. Empty without a disk.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
     /// A layer that is being added on top of the disk. Only QEMU knows whether the layer is already in use. An unused
     /// layer is empty, so a chain that includes it is correct in both cases.
-    pub next_layer: Option<LayerName>,
+    pub next_layer: Option<DiskLayerName>,
     /// SHA-256 of the image's disk.
     pub image_disk: Option<String>,
     /// SHA-256 of the image's files below `image_disk`, topmost first.
@@ -86,11 +86,11 @@ pub struct VmRecord {
     /// Layers that were merged away but may belong to a snapshot that is not in the replicated state yet. Their files
     /// must stay.
     #[serde(default)]
-    pub replaced: Vec<LayerName>,
+    pub replaced: Vec<DiskLayerName>,
     /// Whether the guest was stopped in order to move to another node or to be suspended. It may only continue here
     /// once it is certain that this did not happen.
-    #[serde(default)]
-    pub held: bool,
+    #[serde(default, rename = "held")]
+    pub stays_paused: bool,
     /// Whether the disk with the settings for the first boot is attached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_seed: bool,
@@ -117,9 +117,9 @@ pub struct VmRecord {
 #[serde(rename_all = "camelCase")]
 pub struct Merge {
     /// The layer that is being created. Until it is in the disk chain, nothing refers to it.
-    pub into: LayerName,
+    pub into: DiskLayerName,
     /// The layers that it will replace, newest first.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
 }
 
 impl Merge {
@@ -240,7 +240,7 @@ impl VmRecord {
     }
 
     /// Returns all layers whose files must not be deleted.
-    pub fn layer_files(&self) -> impl Iterator<Item = LayerName> {
+    pub fn layer_files(&self) -> impl Iterator<Item = DiskLayerName> {
         let merge = self.merge.iter().map(|merge| merge.into.clone());
         self.layers_with_next()
             .into_iter()
@@ -249,12 +249,12 @@ impl VmRecord {
     }
 
     /// Returns all layers of the disk except the writable one.
-    pub(crate) fn frozen_layers(&self) -> &[LayerName] {
+    pub(crate) fn frozen_layers(&self) -> &[DiskLayerName] {
         self.layers.get(1..).unwrap_or_default()
     }
 
     /// Returns the layers as they are if [`Self::next_layer`] is in use.
-    pub fn layers_with_next(&self) -> Vec<LayerName> {
+    pub fn layers_with_next(&self) -> Vec<DiskLayerName> {
         self.next_layer
             .iter()
             .chain(&self.layers)
@@ -310,7 +310,7 @@ mod tests {
             image_layers: Vec::new(),
             merge: None,
             replaced: Vec::new(),
-            held: false,
+            stays_paused: false,
             has_seed: false,
             merge_memory: false,
             exits: ExitHistory::default(),

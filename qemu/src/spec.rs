@@ -252,7 +252,7 @@ impl Arguments {
             let node = json!({"driver": "raw", "node-name": SEED, "read-only": true, "file": file});
             self.push("blockdev", node.to_string());
         }
-        if line.hardware.devices.contains(&Device::LayerDisk) {
+        if line.hardware.devices.contains(&Device::AppLayerDisk) {
             self.push("blockdev", layer_disk::empty_node().to_string());
         }
     }
@@ -323,7 +323,7 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
     for device in &hardware.devices {
         match device {
             Device::Disk => devices.extend(line.disk.first().map(|top| root_disk(line, top))),
-            Device::LayerDisk => devices.push(disk_for_layers(hardware)),
+            Device::AppLayerDisk => devices.push(disk_for_layers(hardware)),
             Device::Balloon => devices.push(balloon(hardware)),
             // QEMU's default, with which distributions test. Streams contain only the pages that the guest has drawn on.
             Device::Display => devices.push(display(16)),

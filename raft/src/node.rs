@@ -99,7 +99,7 @@ pub enum ProposeError {
     /// The proposal was not sent, because it uses a feature that the cluster has not enabled.
     #[error(
         "this needs the feature {feature:?}, which the cluster has not enabled: {}",
-        held_back_by(nodes)
+        upgrade_blockers(nodes)
     )]
     Feature {
         feature: &'static str,
@@ -109,7 +109,7 @@ pub enum ProposeError {
 }
 
 /// Says which nodes keep the cluster from an upgrade. `nodes` are their names.
-pub fn held_back_by(nodes: &[String]) -> String {
+pub fn upgrade_blockers(nodes: &[String]) -> String {
     match nodes {
         [] => "the leader has yet to enable it".to_owned(),
         [node] => format!("node {node} holds it back"),
@@ -125,7 +125,7 @@ fn encode(proposal: &Proposal, state: &State) -> Result<Vec<u8>, ProposeError> {
     let Some(feature) = features.into_iter().find(|one| !state.has_feature(one)) else {
         return Ok(record);
     };
-    let nodes = state.holding_back(feature).into_iter();
+    let nodes = state.nodes_without(feature).into_iter();
     let nodes = nodes.map(|node| node.name.clone()).collect();
     Err(ProposeError::Feature { feature, nodes })
 }

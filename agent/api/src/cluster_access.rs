@@ -6,7 +6,7 @@ use std::{ops::Deref, sync::Arc, time::Duration};
 use common::cluster::{Cluster, peers::PeerClient};
 use control::node::Node;
 use domain::{Actor, Command, NodeId, RequestKey, Response, State, Vm, VmId};
-use raft::node::held_back_by;
+use raft::node::upgrade_blockers;
 use tokio::time::Instant;
 use trust::audit;
 use vms::guest::GuestUnreachable;
@@ -145,8 +145,8 @@ impl ClusterAccess {
     ) -> Result<(), ApiError> {
         // A new cluster starts with an older version, and raises it within moments.
         self.wait_for(deadline, |state| {
-            let is_held_back = state.common_version().is_some_and(|all| all < needed);
-            (state.version >= needed || is_held_back).then_some(())
+            let is_blocked = state.common_version().is_some_and(|all| all < needed);
+            (state.version >= needed || is_blocked).then_some(())
         })
         .await;
         let state = self.state();
@@ -159,7 +159,7 @@ impl ClusterAccess {
         let older: Vec<String> = older.map(|node| node.name.clone()).collect();
         Err(ApiError::Unsupported(format!(
             "{what} before all agents of the cluster are upgraded: {}",
-            held_back_by(&older)
+            upgrade_blockers(&older)
         )))
     }
 }

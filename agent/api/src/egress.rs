@@ -186,7 +186,7 @@ impl EgressService for EgressApi {
         } = request;
         let sealed = vault::open(&self.cluster, deadline)
             .await?
-            .seal(&by.owner, &name, &value);
+            .encrypt(&by.owner, &name, &value);
         let command = PutSecret {
             name: name.clone(),
             sealed: sealed.map_err(|error| ApiError::Internal(error.to_string()))?,

@@ -246,7 +246,7 @@ impl Backend {
                 }
             },
             Kind::Folder { store, threads } => {
-                let call = holding_thread(Arc::clone(threads), send(Arc::clone(store), path));
+                let call = occupying_thread(Arc::clone(threads), send(Arc::clone(store), path));
                 let answer = timeout(limit, call)
                     .await
                     .map_err(|_| BucketError::Silent)?;
@@ -261,7 +261,7 @@ fn join(prefix: &Path, name: &str) -> Path {
 }
 
 /// A call of the file system cannot be cancelled, so it keeps its permit after the caller has given up.
-async fn holding_thread<T: Send + 'static>(
+async fn occupying_thread<T: Send + 'static>(
     threads: Arc<Semaphore>,
     call: impl Future<Output = object_store::Result<T>> + Send + 'static,
 ) -> object_store::Result<T> {

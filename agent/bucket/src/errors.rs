@@ -34,7 +34,7 @@ pub enum BucketError {
     #[error("the cluster has no store; set one with `fpagent store set`")]
     NotSet,
     #[error("the store's settings cannot be decrypted; run `fpagent store set` again")]
-    Sealed,
+    SecretsUnreadable,
     #[error("the object {0} is missing in the store")]
     Missing(String),
     #[error("the object {0} is damaged in the store")]

@@ -1,7 +1,7 @@
 //! The administrator's key, and the encryption of objects with AES-256-GCM.
 //!
-//! Each object has a key of its own, derived from its name. A sealed piece is a random nonce, the encrypted bytes, and a
-//! tag that also covers the piece's offset. So a piece opens only at the place for which it was sealed.
+//! Each object has a key of its own, derived from its name. An encrypted piece is a random nonce, the ciphertext, and a
+//! tag that also covers the piece's offset. So a piece opens only at the place for which it was encrypted.
 
 use std::fmt;
 
@@ -18,8 +18,8 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::errors::BucketError;
 
-/// Bytes by which a sealed piece is longer than its content.
-pub const SEAL_OVERHEAD: usize = NONCE_LEN + MAX_TAG_LEN;
+/// Bytes by which an encrypted piece is longer than its content.
+pub const ENCRYPTION_OVERHEAD: usize = NONCE_LEN + MAX_TAG_LEN;
 const TEXT_PREFIX: &str = "fpstore1-";
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ impl Key {
             .collect()
     }
 
-    pub(crate) fn seal(
+    pub(crate) fn encrypt(
         &self,
         object: &str,
         offset: u64,
@@ -76,26 +76,26 @@ impl Key {
     ) -> Result<Vec<u8>, Unspecified> {
         let nonce: [u8; NONCE_LEN] = generate(&SystemRandom::new())?.expose();
 
-        let mut sealed = Vec::with_capacity(content.len() + SEAL_OVERHEAD);
-        sealed.extend_from_slice(&nonce);
-        sealed.extend_from_slice(content);
+        let mut encrypted = Vec::with_capacity(content.len() + ENCRYPTION_OVERHEAD);
+        encrypted.extend_from_slice(&nonce);
+        encrypted.extend_from_slice(content);
 
         let tag = self.of_object(object)?.seal_in_place_separate_tag(
             Nonce::assume_unique_for_key(nonce),
             Aad::from(offset.to_be_bytes()),
-            &mut sealed[NONCE_LEN..],
+            &mut encrypted[NONCE_LEN..],
         )?;
-        sealed.extend_from_slice(tag.as_ref());
-        Ok(sealed)
+        encrypted.extend_from_slice(tag.as_ref());
+        Ok(encrypted)
     }
 
     pub(crate) fn open(
         &self,
         object: &str,
         offset: u64,
-        sealed: &[u8],
+        encrypted: &[u8],
     ) -> Result<Vec<u8>, Unspecified> {
-        let (nonce, rest) = sealed.split_first_chunk().ok_or(Unspecified)?;
+        let (nonce, rest) = encrypted.split_first_chunk().ok_or(Unspecified)?;
         let mut content = rest.to_vec();
 
         self.of_object(object)?.open_in_place(
@@ -103,7 +103,7 @@ impl Key {
             Aad::from(offset.to_be_bytes()),
             &mut content,
         )?;
-        content.truncate(sealed.len() - SEAL_OVERHEAD);
+        content.truncate(encrypted.len() - ENCRYPTION_OVERHEAD);
         Ok(content)
     }
 

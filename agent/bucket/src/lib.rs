@@ -17,7 +17,7 @@ pub use self::{
     backend::{Listed, check_location, clusters},
     credentials::Credentials,
     errors::BucketError,
-    key::{Key, SEAL_OVERHEAD},
+    key::{ENCRYPTION_OVERHEAD, Key},
     objects::Objects,
     secrets::Secrets,
 };

@@ -43,38 +43,43 @@ impl Objects {
     }
 
     /// Encrypts a piece that will be at `offset` in the object `name`.
-    pub fn seal(&self, name: &str, offset: u64, content: &[u8]) -> Result<Vec<u8>, BucketError> {
+    pub fn encrypt(&self, name: &str, offset: u64, content: &[u8]) -> Result<Vec<u8>, BucketError> {
         self.key
-            .seal(&self.full_name(name), offset, content)
+            .encrypt(&self.full_name(name), offset, content)
             .map_err(|_| BucketError::NoRandomness)
     }
 
     /// Checks and decrypts a piece that was read at `offset` in the object `name`.
-    pub fn unseal(&self, name: &str, offset: u64, sealed: &[u8]) -> Result<Vec<u8>, BucketError> {
+    pub fn decrypt(
+        &self,
+        name: &str,
+        offset: u64,
+        encrypted: &[u8],
+    ) -> Result<Vec<u8>, BucketError> {
         self.key
-            .open(&self.full_name(name), offset, sealed)
+            .open(&self.full_name(name), offset, encrypted)
             .map_err(|_| BucketError::Damaged(name.to_owned()))
     }
 
     /// Writes an object of one piece.
     pub async fn put(&self, name: &str, content: &[u8]) -> Result<(), BucketError> {
-        self.put_sealed(name, self.seal(name, 0, content)?.into())
+        self.put_encrypted(name, self.encrypt(name, 0, content)?.into())
             .await
     }
 
     /// Reads an object of one piece.
     pub async fn get(&self, name: &str) -> Result<Vec<u8>, BucketError> {
-        self.unseal(name, 0, &self.backend.get(name, None).await?)
+        self.decrypt(name, 0, &self.backend.get(name, None).await?)
     }
 
-    /// Writes an object of sealed pieces. It appears whole or not at all, and is durable when this returns.
-    pub async fn put_sealed(&self, name: &str, pieces: Bytes) -> Result<(), BucketError> {
+    /// Writes an object of encrypted pieces. It appears whole or not at all, and is durable when this returns.
+    pub async fn put_encrypted(&self, name: &str, pieces: Bytes) -> Result<(), BucketError> {
         self.check_writable()?;
         self.backend.put(name, pieces).await
     }
 
     /// Reads exactly `range` of an object, without decrypting it.
-    pub async fn get_sealed(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
+    pub async fn get_encrypted(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         let length = range.end - range.start;
         let pieces = self.backend.get(name, Some(range)).await?;
 

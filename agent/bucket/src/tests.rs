@@ -73,7 +73,7 @@ async fn a_short_object_is_damaged() {
 
     for range in [0..100, 50..100] {
         assert_eq!(
-            objects.get_sealed("short", range).await,
+            objects.get_encrypted("short", range).await,
             Err(BucketError::Damaged("short".into()))
         );
     }
@@ -141,14 +141,14 @@ proptest! {
     #[test]
     fn a_piece_opens_only_unchanged_and_in_its_place(content: Vec<u8>, offset: u64, place: prop::sample::Index) {
         let key = Key::parse(KEY).unwrap();
-        let mut sealed = key.seal("a", offset, &content).unwrap();
+        let mut encrypted = key.encrypt("a", offset, &content).unwrap();
 
-        prop_assert_eq!(key.open("a", offset, &sealed).unwrap(), content);
-        prop_assert!(key.open("b", offset, &sealed).is_err());
-        prop_assert!(key.open("a", offset ^ 1, &sealed).is_err());
-        prop_assert!(key.open("a", offset, &sealed[..place.index(sealed.len())]).is_err());
+        prop_assert_eq!(key.open("a", offset, &encrypted).unwrap(), content);
+        prop_assert!(key.open("b", offset, &encrypted).is_err());
+        prop_assert!(key.open("a", offset ^ 1, &encrypted).is_err());
+        prop_assert!(key.open("a", offset, &encrypted[..place.index(encrypted.len())]).is_err());
 
-        *place.get_mut(&mut sealed) ^= 1;
-        prop_assert!(key.open("a", offset, &sealed).is_err());
+        *place.get_mut(&mut encrypted) ^= 1;
+        prop_assert!(key.open("a", offset, &encrypted).is_err());
     }
 }

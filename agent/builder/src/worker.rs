@@ -58,7 +58,7 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
                     &push.snapshot,
                     &push.reference,
                     &job_login(push.login),
-                    registry::MAX_LAYERS,
+                    registry::MAX_MANIFEST_LAYERS,
                 )
                 .await?,
             )

@@ -90,17 +90,17 @@ pub async fn write_backup(
     id: BackupId,
     backup: Backup,
 ) -> Result<u64, StoredBackupError> {
-    let sealer = Arc::clone(objects);
-    let sealed = blocking(move || Ok(seal_backup(&sealer, id, &backup))).await??;
+    let encrypter = Arc::clone(objects);
+    let encrypted = blocking(move || Ok(encrypt_backup(&encrypter, id, &backup))).await??;
 
-    let bytes = sealed.len() as u64;
+    let bytes = encrypted.len() as u64;
     objects
-        .put_sealed(&backup_object(id), sealed.into())
+        .put_encrypted(&backup_object(id), encrypted.into())
         .await?;
     Ok(bytes)
 }
 
-fn seal_backup(
+fn encrypt_backup(
     objects: &Objects,
     id: BackupId,
     backup: &Backup,
@@ -109,7 +109,7 @@ fn seal_backup(
     domain::check(&backup.state).map_err(StoredBackupError::Inconsistent)?;
 
     let compressed = zstd::bulk::compress(&backup.to_bytes(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
-    Ok(objects.seal(&backup_object(id), 0, &compressed)?)
+    Ok(objects.encrypt(&backup_object(id), 0, &compressed)?)
 }
 
 pub async fn folder_bytes(objects: &Objects, folder: String) -> Result<u64, BucketError> {

@@ -159,7 +159,7 @@ impl Flow<'_> {
         };
 
         payload.shrink_to_fit();
-        if let Some(_memory) = self.vm.hold_packet(length)
+        if let Some(_memory) = self.vm.reserve_packet(length)
             && self.route(kind, from, false).await.is_some()
         {
             self.deliver(kind, from, &payload).await;

@@ -38,7 +38,7 @@ impl Packet {
         Some(Self {
             kind: datagram.kind,
             to: datagram.destination,
-            _memory: vm.hold_packet(datagram.payload().len())?,
+            _memory: vm.reserve_packet(datagram.payload().len())?,
             content: Content::Link(datagram),
         })
     }
@@ -125,7 +125,7 @@ fn try_receive(socket: &UnixStream, vm: &Vm) -> io::Result<Option<Packet>> {
         Some((Kind::Ping, to, payload)) => (DatagramKind::Ping, to, payload),
         _ => return Err(io::ErrorKind::UnexpectedEof.into()),
     };
-    Ok(vm.hold_packet(payload.len()).map(|memory| Packet {
+    Ok(vm.reserve_packet(payload.len()).map(|memory| Packet {
         kind,
         to,
         content: Content::Library(payload.to_vec()),

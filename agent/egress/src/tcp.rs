@@ -73,9 +73,9 @@ pub async fn serve(
 async fn serve_dns(vm: &Vm, config: &Config, mut guest: GuestStream) -> io::Result<()> {
     guest.accept().await?;
     while let Ok(query) = read_message(&mut guest).await
-        && let Some(_query_memory) = vm.hold_packet(query.len())
+        && let Some(_query_memory) = vm.reserve_packet(query.len())
         && let Some(answer) = dns::answer(vm, config, &query, Transport::Tcp).await
-        && let Some(_answer_memory) = vm.hold_packet(answer.len())
+        && let Some(_answer_memory) = vm.reserve_packet(answer.len())
     {
         vm.bandwidth.outbound.acquire(query.len()).await;
         vm.bandwidth.inbound.acquire(answer.len()).await;

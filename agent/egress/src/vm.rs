@@ -94,7 +94,7 @@ impl Vm {
     }
 
     /// Takes the memory for a packet that waits in the proxy. `None` if the packet must be dropped.
-    pub fn hold_packet(&self, length: usize) -> Option<OwnedSemaphorePermit> {
+    pub fn reserve_packet(&self, length: usize) -> Option<OwnedSemaphorePermit> {
         let cost = u32::try_from(length + PACKET_COST).ok()?;
         let memory = Arc::clone(&self.packet_memory);
         memory.try_acquire_many_owned(cost).ok()

@@ -3,12 +3,12 @@
 use domain::{Content, FileId, VmId};
 use qemu::{
     checksum::StreamRef,
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
 };
 
 /// Name of a layer's file.
-pub fn layer_name(layer: FileId) -> LayerName {
-    LayerName(VmId(layer).to_string())
+pub fn layer_name(layer: FileId) -> DiskLayerName {
+    DiskLayerName(VmId(layer).to_string())
 }
 
 /// Name of the file of a base or a memory layer.

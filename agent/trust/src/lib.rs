@@ -5,12 +5,12 @@
 
 pub mod audit;
 pub mod authority;
+pub mod encryption;
 pub mod files;
 pub mod identity;
 pub mod names;
 pub mod renewal;
 pub mod replacement;
-pub mod sealing;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 pub mod tls;

@@ -8,13 +8,13 @@ use helpers::fence::FenceError;
 use os::{priority::RaisedPriority, process::ProcessId};
 use qemu::{
     checksum::{CheckedStream, StreamRef},
-    layer_disk::LayerDisk,
+    layer_disk::AppLayerDisk,
     machine::{
         Launch, MachineError,
         capture::{AfterCapture, CaptureError, Captured, Expected, Mode, PageOut, Ticket},
     },
     memory_slots::Grant,
-    names::{LayerName, StreamName, VmName},
+    names::{DiskLayerName, StreamName, VmName},
 };
 use storage::Storage;
 use tokio::{sync::oneshot, time::Instant};
@@ -31,7 +31,7 @@ pub struct BootAttachments {
     /// What the VM loads instead of booting its kernel.
     pub starter: Option<Arc<Starter>>,
     /// The files of its layers.
-    pub layer_disk: LayerDisk,
+    pub layer_disk: AppLayerDisk,
     /// Its devices. The firmware reserves addresses only for devices that it finds.
     pub devices: Vec<HostDevice>,
     /// Installs the guest agent on its disk.
@@ -110,7 +110,7 @@ pub enum VmCommand {
         /// The snapshot's stream.
         stream: StreamRef,
         /// The files of the VM's layers.
-        layer_disk: LayerDisk,
+        layer_disk: AppLayerDisk,
         /// True if the VM stays paused after the start.
         paused: bool,
     },
@@ -146,11 +146,11 @@ pub enum VmCommand {
     /// Freeze the layers of the disk of a VM without a process. The VM must not be started in the meantime.
     FreezeDisk {
         /// Name of the new layer for later writes. Must never have been used.
-        layer: LayerName,
+        layer: DiskLayerName,
         /// Size of the disk in bytes.
         disk_bytes: u64,
         /// Answered with the frozen layers, the newest first. `None` if the VM has never run here.
-        done: oneshot::Sender<Result<Option<Vec<LayerName>>, CommandError>>,
+        done: oneshot::Sender<Result<Option<Vec<DiskLayerName>>, CommandError>>,
     },
     /// Hold a running guest because memory is short, or let it continue.
     Throttle(Throttle),
@@ -186,7 +186,7 @@ pub enum VmCommand {
     /// Change the files of the VM's layers.
     SetLayerDisk {
         /// All files.
-        layer_disk: LayerDisk,
+        layer_disk: AppLayerDisk,
         /// Answered when the guest can read them.
         done: oneshot::Sender<Result<(), CommandError>>,
     },
@@ -232,7 +232,7 @@ pub enum VmCommand {
         /// What the guest does next.
         then: AfterLoad,
         /// The files of the VM's layers.
-        layer_disk: LayerDisk,
+        layer_disk: AppLayerDisk,
         /// Answered with the time at which the guest started.
         done: oneshot::Sender<Result<Instant, CommandError>>,
     },
@@ -250,7 +250,7 @@ pub enum VmCommand {
     Prepare {
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.
-        layer: LayerName,
+        layer: DiskLayerName,
         /// Mode of the capture.
         mode: Mode,
     },
@@ -263,7 +263,7 @@ pub enum VmCommand {
     Capture {
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.
-        layer: LayerName,
+        layer: DiskLayerName,
         /// Size of the VM's disk in bytes.
         disk_bytes: u64,
         /// Mode of the capture.

@@ -16,7 +16,7 @@ use tokio::task::JoinError;
 
 use super::{
     Gone,
-    attach::{devices::DeviceError, layers::LayerError},
+    attach::{devices::DeviceError, layers::AppLayerError},
     command::CommandError,
     launch::Incompatible,
     size_status::SizeError,
@@ -101,7 +101,7 @@ pub enum OperationError {
     Devices(#[from] DeviceError),
     /// A fork does not have the requested layers.
     #[error("{mark} layers", mark = Cause::NotMounted)]
-    Layers(#[from] LayerError),
+    AppLayers(#[from] AppLayerError),
     /// A fork does not have the requested volumes. Contains the guest's reason.
     #[error("{mark} volumes: {0}", mark = Cause::NotMounted)]
     Volumes(String),

@@ -7,16 +7,16 @@ mod machine;
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use common::host::fitness::Fitness;
-use domain::{FileId, Image, Layers, State, Vm, VmId, VmSpec};
+use domain::{AppLayers, FileId, Image, State, Vm, VmId, VmSpec};
 use os::cgroups::Limits;
 use qemu::{
     console::{LOGIN, ReadyLine},
     exits::ExitHistory,
     hardware::{Accelerator, Hardware},
-    layer_disk::LayerDisk,
+    layer_disk::AppLayerDisk,
     layout,
     machine::{Launch, Rescue, StartPriority},
-    names::LayerName,
+    names::DiskLayerName,
     spec::{self, NetworkLine, Start},
 };
 use storage::{blobs::hex, names};
@@ -68,7 +68,7 @@ pub fn boot(
     vm: &Vm,
     fitness: &Fitness,
     wiring: VmWiring,
-    layers: Option<Vec<LayerName>>,
+    layers: Option<Vec<DiskLayerName>>,
     has_run: bool,
 ) -> Result<Launch, Incompatible> {
     let image = image(state, &vm.spec)?;
@@ -246,7 +246,7 @@ pub fn restore(
     child: &Child,
     hardware: Hardware,
     wiring: VmWiring,
-    below: &[LayerName],
+    below: &[DiskLayerName],
 ) -> Result<Launch, Incompatible> {
     let image = image(state, &child.spec)?;
     // For a VM that is reset to its own snapshot, the first overlay is already one of the lower layers.
@@ -265,7 +265,7 @@ pub fn restore(
 }
 
 /// The files of a VM's layers. A layer that was deleted since `layers` was read is no longer in use, and is left out.
-pub fn layer_disk(state: &State, layers: &Layers) -> LayerDisk {
+pub fn layer_disk(state: &State, layers: &AppLayers) -> AppLayerDisk {
     layers
         .slots
         .iter()

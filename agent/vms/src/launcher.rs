@@ -13,7 +13,7 @@ use qemu::{
     checksum::{BadStream, CheckedStream},
     hardware::Hardware,
     machine::StartPriority,
-    names::{LayerName, StreamName},
+    names::{DiskLayerName, StreamName},
 };
 use storage::{Storage, lineages::NoUser, names};
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ pub struct Backing {
     /// Group id of the lineage. `None` if the agent does not change users.
     pub lineage: Option<u32>,
     /// The layers below the child's own overlay.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
 }
 
 /// A child's process that is being started. It will wait for its stream.

@@ -440,7 +440,7 @@ fn first_status(is_adopted: bool) -> VmStatus {
     VmStatus {
         busy: is_adopted,
         has_run: false,
-        held: false,
+        stays_paused: false,
         disk_full: false,
         paging: Default::default(),
         boots_again: None,

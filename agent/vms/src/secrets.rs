@@ -89,7 +89,7 @@ pub fn message(secrets: &ForkSecrets) -> BTreeMap<String, Bytes> {
 /// The secrets that this node keeps for forks.
 #[derive(Default)]
 pub struct Secrets {
-    held: Mutex<BTreeMap<OperationId, StoredSecrets>>,
+    kept: Mutex<BTreeMap<OperationId, StoredSecrets>>,
     /// Notified when secrets were added.
     more: Notify,
 }
@@ -102,7 +102,7 @@ struct StoredSecrets {
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secrets")
-            .field("operations", &self.held.lock().len())
+            .field("operations", &self.kept.lock().len())
             .finish()
     }
 }
@@ -112,18 +112,18 @@ impl Secrets {
     /// that all children get the same secrets.
     pub fn put(&self, operation: OperationId, secrets: Arc<ForkSecrets>) {
         let until = Instant::now() + KEPT;
-        self.held
+        self.kept
             .lock()
             .entry(operation)
-            .and_modify(|held| held.until = until)
+            .and_modify(|kept| kept.until = until)
             .or_insert(StoredSecrets { secrets, until });
         self.more.notify_one();
     }
 
     /// Returns an operation's secrets, or `None` if there are none or they have expired.
     pub fn get(&self, operation: OperationId) -> Option<Arc<ForkSecrets>> {
-        let held = self.held.lock();
-        let found = held.get(&operation)?;
+        let kept = self.kept.lock();
+        let found = kept.get(&operation)?;
         (found.until > Instant::now()).then(|| Arc::clone(&found.secrets))
     }
 
@@ -140,9 +140,9 @@ impl Secrets {
     /// Deletes expired secrets. Returns the time at which the next secrets expire.
     fn sweep(&self) -> Option<Instant> {
         let now = Instant::now();
-        let mut held = self.held.lock();
-        held.retain(|_, held| held.until > now);
-        held.values().map(|held| held.until).min()
+        let mut kept = self.kept.lock();
+        kept.retain(|_, kept| kept.until > now);
+        kept.values().map(|kept| kept.until).min()
     }
 }
 

@@ -12,7 +12,7 @@ pub struct VmStatus {
     /// True if the guest ever ran on this node.
     pub has_run: bool,
     /// True if the guest was stopped to continue on another node, or later.
-    pub held: bool,
+    pub stays_paused: bool,
     /// True if QEMU stopped the guest because the host's disk is full.
     pub disk_full: bool,
     /// What a shortage of the host's memory has done to the process.

@@ -13,7 +13,7 @@ use std::{
 use async_trait::async_trait;
 use client::failure::chain;
 use domain::{Content, VmId};
-use qemu::{names::LayerName, record::VmRecord, starter_base};
+use qemu::{names::DiskLayerName, record::VmRecord, starter_base};
 use storage::{
     files::FileSet,
     lineages::{FileUsers, NoUser, Reserved, USERS},
@@ -64,7 +64,7 @@ impl Vms {
         // The stream comes last, because a VM that moves sends its other files ahead.
         let file = own_memory
             .map(FileName::Base)
-            .chain(content.layers.iter().copied().map(FileName::Layer))
+            .chain(content.layers.iter().copied().map(FileName::DiskLayer))
             .next()
             .unwrap_or(FileName::Stream(content.stream));
 
@@ -74,7 +74,7 @@ impl Vms {
     }
 
     /// As [`Vms::lineage_of`], for a disk layer.
-    pub fn lineage_of_layer(&self, layer: &LayerName) -> Result<Option<u32>, NoUser> {
+    pub fn lineage_of_layer(&self, layer: &DiskLayerName) -> Result<Option<u32>, NoUser> {
         let file = self.engine.layout.layer(layer);
         self.lineage_of_file(&file, || format!("layer {layer}"))
     }

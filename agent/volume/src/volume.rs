@@ -16,7 +16,7 @@ use crate::{
     sessions::{
         leases::Leases,
         locks::{self, Locks},
-        ranges::Holder,
+        ranges::SessionRef,
         registry::{self, Registry},
     },
 };
@@ -104,7 +104,7 @@ impl Volume {
     }
 
     /// Frees what ended sessions held.
-    pub(crate) fn clean_up_after(&self, ended: &[Holder]) -> io::Result<()> {
+    pub(crate) fn clean_up_after(&self, ended: &[SessionRef]) -> io::Result<()> {
         for holder in ended {
             self.sessions.unload(holder);
             self.locks.on_host.release_all(holder);

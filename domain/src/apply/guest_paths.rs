@@ -2,7 +2,7 @@
 
 use super::fields::{check_line, invalid};
 use crate::{
-    model::{Layers, VolumeMounts},
+    model::{AppLayers, VolumeMounts},
     problem::Problem,
     response::Rejection,
 };
@@ -46,7 +46,10 @@ pub(super) fn check_apart<'a>(
 }
 
 /// Refuses layers and volumes that would hide each other.
-pub(super) fn check_layers_apart(layers: &Layers, volumes: &VolumeMounts) -> Result<(), Rejection> {
+pub(super) fn check_layers_apart(
+    layers: &AppLayers,
+    volumes: &VolumeMounts,
+) -> Result<(), Rejection> {
     volumes
         .keys()
         .try_for_each(|path| check_apart("volume", path, layers.mounts.keys()))

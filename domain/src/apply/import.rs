@@ -13,7 +13,9 @@ use crate::{
     compatible::{self, Misfit},
     history::MAX_IMPORTED_STEPS,
     kind::ObjectKind,
-    model::{Accelerator, Capacity, Content, Life, MAX_LAYERS, Millis, Snapshot, State, VmSpec},
+    model::{
+        Accelerator, Capacity, Content, Life, MAX_APP_LAYERS, Millis, Snapshot, State, VmSpec,
+    },
     names,
     owners::{Actor, Captured, Ownership},
     problem::Problem,
@@ -195,11 +197,11 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
     let are_slots_valid = layers
         .slots
         .keys()
-        .all(|slot| (1..=MAX_LAYERS).contains(slot));
+        .all(|slot| (1..=MAX_APP_LAYERS).contains(slot));
     if !are_slots_valid || layers.mounts.values().any(|mount| mount.layers.is_empty()) {
         let problem = Problem::OutOfRange {
             min: 1,
-            max: MAX_LAYERS,
+            max: MAX_APP_LAYERS,
         };
         return Err(invalid("layer", problem));
     }

@@ -9,7 +9,7 @@ use crate::{
     command::{MountRequest, ReportLayers},
     ids::ImageId,
     kind::ObjectKind,
-    model::{GuestAgent, Layers, MAX_LAYERS, Mount, Phase, State, VmSpec},
+    model::{AppLayers, GuestAgent, MAX_APP_LAYERS, Mount, Phase, State, VmSpec},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -32,7 +32,7 @@ pub(super) fn changed(
     by: &Actor,
     spec: &VmSpec,
     requests: &[MountRequest],
-) -> Result<Layers, Rejection> {
+) -> Result<AppLayers, Rejection> {
     let before = &spec.attachments.layers;
     if requests.is_empty() {
         return Ok(before.clone());
@@ -85,7 +85,12 @@ pub(super) fn no_agent() -> Rejection {
 }
 
 pub(super) fn too_many() -> Rejection {
-    invalid("layer", Problem::TooManyLayers { max: MAX_LAYERS })
+    invalid(
+        "layer",
+        Problem::TooManyLayers {
+            max: MAX_APP_LAYERS,
+        },
+    )
 }
 
 /// Finds the layers of one path.

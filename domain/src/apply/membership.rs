@@ -125,7 +125,7 @@ pub(super) fn issue_certificate(
     let is_taken = state
         .certificates
         .values()
-        .any(|other| holds_name(other, name, now));
+        .any(|other| occupies_name(other, name, now));
     if !replace && is_taken {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Certificate,
@@ -137,7 +137,7 @@ pub(super) fn issue_certificate(
     while let Some((&before, _)) = state
         .certificates
         .iter()
-        .find(|(_, other)| holds_name(other, name, now))
+        .find(|(_, other)| occupies_name(other, name, now))
     {
         revoke(state, now, before);
     }
@@ -162,7 +162,7 @@ pub(super) fn issue_certificate(
 }
 
 /// True if a certificate has this name and is still valid.
-fn holds_name(certificate: &Certificate, name: &str, now: Millis) -> bool {
+fn occupies_name(certificate: &Certificate, name: &str, now: Millis) -> bool {
     certificate.name == name && certificate.revoked_at.is_none() && certificate.expires_at > now
 }
 
@@ -349,7 +349,7 @@ pub(super) fn enable_features(state: &mut State, features: &BTreeSet<String>) ->
         ));
     }
     for feature in features.difference(&state.features) {
-        if let Some(node) = state.holding_back(feature).first() {
+        if let Some(node) = state.nodes_without(feature).first() {
             let feature = feature.clone();
             return Err(wrong_state(&node.name, Problem::LacksFeature { feature }));
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     completion::{self, was_moved},
     removal, schedule,
-    vm::{self, hold_if_unready},
+    vm::{self, pause_if_unready},
 };
 use crate::{
     KEPT_OPERATIONS,
@@ -164,7 +164,7 @@ fn note_result(child: &mut Vm, result: &ChildResult) {
     };
     child.reason.clone_from(&result.error);
     child.failed_steps.clone_from(&result.failed_steps);
-    hold_if_unready(child);
+    pause_if_unready(child);
 }
 
 /// Completes an operation when its snapshot is ready and all results are known. The operations of a group fork complete

@@ -20,7 +20,7 @@ use crate::{
     ids::VmId,
     kind::ObjectKind,
     model::{
-        CaptureMode, DrainHow, Layers, Millis, OperationKind, Phase, Power, Snapshot, State, Vm,
+        AppLayers, CaptureMode, DrainHow, Millis, OperationKind, Phase, Power, Snapshot, State, Vm,
         VmSource, VmSpec,
     },
     names,
@@ -148,7 +148,7 @@ impl State {
     }
 
     /// The layers of a VM in a boot. During a reset, the guest of the next boot runs before the VM has its new layers.
-    pub fn layers_in(&self, vm: &Vm, boot: u64) -> Layers {
+    pub fn layers_in(&self, vm: &Vm, boot: u64) -> AppLayers {
         let next = (boot > vm.boot)
             .then(|| self.spec_after_reset(vm))
             .flatten();

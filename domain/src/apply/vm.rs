@@ -233,14 +233,14 @@ pub(super) fn report_steps(state: &mut State, vm: VmId, boot: u64, failed: &[Str
     if is_news {
         state.vms.change(&vm, |vm| {
             vm.failed_steps = failed.to_vec();
-            hold_if_unready(vm);
+            pause_if_unready(vm);
         });
     }
     Ok(Response::Done)
 }
 
 /// Pauses a VM with failed setup steps if its specification says so.
-pub(super) fn hold_if_unready(vm: &mut Vm) {
+pub(super) fn pause_if_unready(vm: &mut Vm) {
     let holds = vm.spec.unready == Unready::Hold && !vm.failed_steps.is_empty();
     if holds && vm.power == Power::Running {
         vm.power = Power::Paused;

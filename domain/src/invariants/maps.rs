@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::rule::{Violation, check_names, check_ownership, require};
 use crate::{
-    MAP_OUTPUT, MAPS_HELD,
+    MAP_OUTPUT, MAPS_BYTES,
     model::{Map, MapState, State},
 };
 
@@ -49,8 +49,8 @@ pub(super) fn maps(state: &State) -> Result<(), Violation> {
         check_results(map)?;
     }
 
-    let held: u64 = state.maps.values().map(|map| map.held_bytes()).sum();
-    require(held <= MAPS_HELD, held, "the size of all maps is bounded")
+    let held: u64 = state.maps.values().map(|map| map.reserved_bytes()).sum();
+    require(held <= MAPS_BYTES, held, "the size of all maps is bounded")
 }
 
 fn check_results(map: &Map) -> Result<(), Violation> {

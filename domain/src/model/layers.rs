@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use crate::{ids::ImageId, layout::layouts};
 
 /// Number of layers that a VM can have at one time.
-pub const MAX_LAYERS: u32 = 31;
+pub const MAX_APP_LAYERS: u32 = 31;
 /// Largest layer, bytes.
-pub const MAX_LAYER_BYTES: u64 = 64 << 30;
+pub const MAX_APP_LAYER_BYTES: u64 = 64 << 30;
 
 /// The layers of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Layers {
+pub struct AppLayers {
     /// What the guest shall mount, by path.
     pub mounts: BTreeMap<String, Mount>,
     /// All layers that the guest can read, by their place on its disk for layers, from 1. A replaced layer stays here
@@ -32,7 +32,7 @@ pub struct Mount {
     pub is_read_only: bool,
 }
 
-impl Layers {
+impl AppLayers {
     pub fn slot_of(&self, layer: ImageId) -> Option<u32> {
         let mut slots = self.slots.iter();
         slots.find_map(|(slot, there)| (*there == layer).then_some(*slot))
@@ -55,7 +55,7 @@ impl Layers {
         let mut changed = self.clone();
         for layer in mounts.values().flat_map(|mount| &mount.layers) {
             if changed.slot_of(*layer).is_none() {
-                let free = (1..=MAX_LAYERS).find(|slot| !changed.slots.contains_key(slot))?;
+                let free = (1..=MAX_APP_LAYERS).find(|slot| !changed.slots.contains_key(slot))?;
                 changed.slots.insert(free, *layer);
             }
         }
@@ -76,6 +76,6 @@ impl Layers {
 }
 
 layouts! {
-    struct Layers { mounts, slots, is_changing, problem }
+    struct AppLayers { mounts, slots, is_changing, problem }
     struct Mount { layers, is_read_only }
 }

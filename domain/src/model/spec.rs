@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{DeviceRequest, Layers, Nested, Rates, Size, VolumeMounts};
+use super::{AppLayers, DeviceRequest, Nested, Rates, Size, VolumeMounts};
 use crate::{
     egress::{Policy, Scope},
     estimates::{memory_of_boot, memory_of_fork},
@@ -190,7 +190,7 @@ impl VmSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attachments {
     /// Application layers.
-    pub layers: Layers,
+    pub layers: AppLayers,
     /// Devices of the host.
     pub devices: DeviceRequest,
     /// The volumes that the guest mounts. [`crate::State::volume_access`] says whether it may still use them.

@@ -6,7 +6,7 @@ use super::*;
 fn world() -> World {
     let mut world = World::new();
     world.state.version = 2;
-    for number in 0..=MAX_LAYERS {
+    for number in 0..=MAX_APP_LAYERS {
         let mut import = world.image(&format!("v{number}"));
         import.is_layer = true;
         world.ok(import);
@@ -68,7 +68,7 @@ fn a_replaced_layer_stays_until_the_guest_has_given_it_up() {
 #[test]
 fn slots_are_limited_and_used_again() {
     let mut world = world();
-    for number in 1..=MAX_LAYERS {
+    for number in 1..=MAX_APP_LAYERS {
         world.ok(mount("/app", &format!("v{number}")));
     }
     world.invalid(mount("/app", "v0"));

@@ -72,7 +72,7 @@ fn what_was_made_since_is_known_by_its_id() {
     ] {
         let id = made(at);
         assert_eq!(
-            (forgotten.holds(id), forgotten.is_older(id)),
+            (forgotten.contains(id), forgotten.is_older(id)),
             (since, older)
         );
     }
@@ -81,7 +81,7 @@ fn what_was_made_since_is_known_by_its_id() {
     world.running("b");
     world.state.restore_backup(9 * HOUR, Users::Keep);
     let both = world.state.forgotten.clone().unwrap();
-    assert!(both.holds(made(6 * HOUR)) && both.holds(made(9 * HOUR)));
+    assert!(both.contains(made(6 * HOUR)) && both.contains(made(9 * HOUR)));
 }
 
 #[test]

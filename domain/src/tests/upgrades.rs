@@ -31,8 +31,8 @@ impl World {
         }
     }
 
-    fn holding_back(&self, feature: &str) -> Vec<&str> {
-        let nodes = self.state.holding_back(feature).into_iter();
+    fn nodes_without(&self, feature: &str) -> Vec<&str> {
+        let nodes = self.state.nodes_without(feature).into_iter();
         nodes.map(|node| node.name.as_str()).collect()
     }
 
@@ -60,7 +60,7 @@ fn a_feature_is_enabled_once_all_nodes_support_it() {
     world.install(1, &["a", "b"]);
     world.upgrade();
     assert_eq!(
-        (world.state.version, world.holding_back("a")),
+        (world.state.version, world.nodes_without("a")),
         (1, vec!["n2"])
     );
     let enable = |features| EnableFeatures {
@@ -72,7 +72,7 @@ fn a_feature_is_enabled_once_all_nodes_support_it() {
     world.install(2, &[]);
     world.upgrade();
     assert_eq!(
-        (world.state.version, world.holding_back("a")),
+        (world.state.version, world.nodes_without("a")),
         (THIRD, vec!["n2"])
     );
     assert_eq!(world.state.lacking("a").count(), 0);
@@ -82,7 +82,7 @@ fn a_feature_is_enabled_once_all_nodes_support_it() {
     assert_eq!(problem, "does not support the feature \"b\"");
     world.upgrade();
     assert_eq!(
-        (&world.state.features, world.holding_back("b")),
+        (&world.state.features, world.nodes_without("b")),
         (&set(&["a"]), vec!["n2"])
     );
 

@@ -19,12 +19,12 @@ fn device() -> HostDevice {
     }
 }
 
-fn layers() -> Layers {
+fn layers() -> AppLayers {
     let mount = Mount {
         layers: vec![ImageId(8)],
         is_read_only: true,
     };
-    Layers {
+    AppLayers {
         mounts: [("/srv".into(), mount)].into(),
         slots: [(2, ImageId(8))].into(),
         is_changing: false,

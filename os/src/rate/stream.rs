@@ -63,7 +63,7 @@ pub struct Throttled<T> {
     reads: Allowance,
     writes: Allowance,
     /// Bytes that were read, and wait for their turn.
-    held: Vec<u8>,
+    buffered: Vec<u8>,
 }
 
 impl<T> Throttled<T> {
@@ -72,7 +72,7 @@ impl<T> Throttled<T> {
             inner,
             reads: Allowance::new(reads),
             writes: Allowance::new(writes),
-            held: Vec::new(),
+            buffered: Vec::new(),
         }
     }
 
@@ -88,21 +88,21 @@ impl<T: AsyncRead + Unpin> AsyncRead for Throttled<T> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.held.is_empty() {
+        if this.buffered.is_empty() {
             let start = buffer.filled().len();
             ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
             if this.reads.is_unlimited() || buffer.filled().len() == start {
                 return Poll::Ready(Ok(()));
             }
 
-            this.held = buffer.filled()[start..].to_vec();
+            this.buffered = buffer.filled()[start..].to_vec();
             buffer.set_filled(start);
         }
 
-        let allowed = ready!(this.reads.poll_acquire(context, this.held.len()))?;
+        let allowed = ready!(this.reads.poll_acquire(context, this.buffered.len()))?;
         let count = allowed.min(buffer.remaining());
-        buffer.put_slice(&this.held[..count]);
-        this.held = this.held.split_off(count);
+        buffer.put_slice(&this.buffered[..count]);
+        this.buffered = this.buffered.split_off(count);
         this.reads.unused -= count;
         Poll::Ready(Ok(()))
     }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     disk,
     loan::{Loan, Mode},
-    names::LayerName,
+    names::DiskLayerName,
     qmp::{BlockResize, BlockdevAdd, BlockdevSnapshot, QueryBlock},
     record::VmRecord,
     spec::overlay_node,
@@ -23,7 +23,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct DiskChain {
     /// An overlay that is open in QEMU but not in use yet.
-    spare: Option<LayerName>,
+    spare: Option<DiskLayerName>,
     /// Size of the disk, bytes, once it is known.
     known_size: Option<u64>,
 }
@@ -109,7 +109,7 @@ impl DiskChain {
     pub async fn open_next_overlay(
         &mut self,
         vm: &mut Instance,
-        name: &LayerName,
+        name: &DiskLayerName,
     ) -> Result<(), MachineError> {
         if vm.record.layers.is_empty() || self.spare.is_some() {
             return Ok(());
@@ -143,7 +143,7 @@ impl DiskChain {
     }
 
     /// Lets QEMU write to the next overlay instead of `top`. [`Self::note_switch`] must follow.
-    pub async fn switch(&self, vm: &Instance, top: &LayerName) -> Result<(), MachineError> {
+    pub async fn switch(&self, vm: &Instance, top: &DiskLayerName) -> Result<(), MachineError> {
         let next = self.spare.as_ref().ok_or(NotReady::NoNextOverlay)?;
         let snapshot = BlockdevSnapshot {
             node: disk::layer_node(top).node,

@@ -51,11 +51,11 @@ pub(super) async fn claim_and_resume(vm: &mut Instance) -> Result<Instant, Machi
         "started the guest"
     );
 
-    let was_held = std::mem::take(&mut vm.record.held);
+    let stayed_paused = std::mem::take(&mut vm.record.stays_paused);
     if let Some(claim) = claim {
         record_claim(vm, &claim)?;
         failpoint::reached("restore.recorded");
-    } else if was_held {
+    } else if stayed_paused {
         vm.save_record()?;
     }
     Ok(started_at)
@@ -67,7 +67,7 @@ pub(super) async fn claim(vm: &mut Instance) -> Result<(), MachineError> {
     if let Some(clock) = vm.loaded_clock.take() {
         let library = vm.library();
         in_thread("cannot keep the guest's clock", move || {
-            library.hold_clock(clock)
+            library.freeze_clock(clock)
         })
         .await?;
     }

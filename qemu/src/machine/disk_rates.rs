@@ -13,7 +13,8 @@ pub(super) async fn set(vm: &Instance, rates: DiskRates) -> Result<(), MachineEr
     let has_root = vm.has_device(Device::Disk) && !vm.record.layers.is_empty();
     let disks = [
         has_root.then_some(ROOT_DISK),
-        vm.has_device(Device::LayerDisk).then_some(layer_disk::ID),
+        vm.has_device(Device::AppLayerDisk)
+            .then_some(layer_disk::ID),
     ];
 
     for disk in disks.into_iter().flatten() {

@@ -20,7 +20,7 @@ use crate::{
     bases::Bases,
     confinement::Confinement,
     disk::Overlays,
-    layer_use::LayerUse,
+    layer_use::MemoryLayerUse,
     layout::Layout,
     memory::Tracking,
     program::{Program, Qemu},
@@ -43,7 +43,7 @@ pub struct Engine {
     /// What the guests of snapshots touch first.
     pub working_sets: WorkingSets,
     /// Which memory layers have forks.
-    pub layer_use: LayerUse,
+    pub layer_use: MemoryLayerUse,
     /// Whether snapshots may have memory layers. False while other nodes could not load them; never false again.
     pub memory_layers: AtomicBool,
     /// Provides the memory of booted guests. `None` if they get anonymous memory.

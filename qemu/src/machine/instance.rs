@@ -28,7 +28,7 @@ use crate::{
     loan::Loan,
     memory_slots::Grant,
     network_link::Card,
-    port::{Port, PortHold},
+    port::{Port, PortBlock},
     preload::Library,
     program::features::Supports,
     qmp::{
@@ -286,11 +286,11 @@ impl Instance {
 
     /// Stops the traffic between the host and the agent in the guest until the result is dropped. Returns once QEMU no
     /// longer writes to the guest's memory because of it.
-    pub async fn hold_port(&self) -> Result<Option<PortHold>, MachineError> {
+    pub async fn block_port(&self) -> Result<Option<PortBlock>, MachineError> {
         let Some(port) = &self.port else {
             return Ok(None);
         };
-        let held = port.hold();
+        let block = port.block();
 
         let failure = "cannot read a port's state";
         let deadline = Instant::now() + PORT_TIMEOUT;
@@ -306,7 +306,7 @@ impl Instance {
             }
             before = now;
         }
-        Ok(Some(held))
+        Ok(Some(block))
     }
 
     /// Returns the next QMP event. Fails when the process ends or the deadline passes.

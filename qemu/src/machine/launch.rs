@@ -9,7 +9,7 @@ use crate::{
     exits::ExitHistory,
     hardware::Hardware,
     memory_slots::GuestSize,
-    names::{LayerName, StreamName, VmName},
+    names::{DiskLayerName, StreamName, VmName},
     network_link::NetworkLink,
     port::Line,
     spec::{NetworkLine, Start},
@@ -45,7 +45,7 @@ pub struct Launch {
     /// The priority of the process until its guest runs.
     pub priority: StartPriority,
     /// Layers of the disk, the writable one first. Empty without a disk.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
     /// Size of the disk, bytes.
     pub disk_bytes: u64,
     /// Whether the first layer is new. If so, [`Machine::launch`] creates it.

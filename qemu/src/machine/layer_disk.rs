@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     hardware::Device,
-    layer_disk::{self, EMPTY, ID, LayerDisk, WINDOW_BYTES},
+    layer_disk::{self, AppLayerDisk, EMPTY, ID, WINDOW_BYTES},
     layout::{LAYER_DISK, share, write_whole},
     loan::{Loan, Mode},
     qmp::{BlockdevAdd, BlockdevDel, QomSet},
@@ -26,14 +26,14 @@ const NODES: [&str; 2] = ["shelf-a", "shelf-b"];
 
 /// The files on a machine's layer disk.
 #[derive(Debug)]
-pub(super) struct LayerFiles {
+pub(super) struct AppLayerFiles {
     /// Unknown if an earlier agent has set them, or a change has failed.
-    current: Option<LayerDisk>,
+    current: Option<AppLayerDisk>,
     has_window: bool,
 }
 
-impl LayerFiles {
-    pub fn new(current: Option<LayerDisk>) -> Self {
+impl AppLayerFiles {
+    pub fn new(current: Option<AppLayerDisk>) -> Self {
         Self {
             current,
             has_window: false,
@@ -41,8 +41,8 @@ impl LayerFiles {
     }
 
     /// Does nothing in a machine from an older agent, which has no layer disk. Its guest reports that.
-    pub async fn set(&mut self, vm: &Instance, files: &LayerDisk) -> Result<(), MachineError> {
-        if self.current.as_ref() == Some(files) || !vm.has_device(Device::LayerDisk) {
+    pub async fn set(&mut self, vm: &Instance, files: &AppLayerDisk) -> Result<(), MachineError> {
+        if self.current.as_ref() == Some(files) || !vm.has_device(Device::AppLayerDisk) {
             return Ok(());
         }
 
@@ -69,13 +69,13 @@ impl LayerFiles {
 
     /// Returns the file that the guest reads in slot 0, or `None` without a layer disk.
     pub async fn open_window(&mut self, vm: &Instance) -> Result<Option<File>, MachineError> {
-        if !vm.has_device(Device::LayerDisk) {
+        if !vm.has_device(Device::AppLayerDisk) {
             return Ok(None);
         }
 
         self.has_window = true;
         if remove_unused_nodes(vm).await?.is_none() {
-            let node = open_node(vm, None, &LayerDisk::default()).await?;
+            let node = open_node(vm, None, &AppLayerDisk::default()).await?;
             switch_to(vm, node).await?;
         }
         window_file(vm)
@@ -126,7 +126,7 @@ fn create_window(vm: &Instance) -> io::Result<()> {
     fchown(window, vm.record.user.map(|(uid, _)| uid), None)
 }
 
-fn write_descriptor(vm: &Instance, files: &LayerDisk) -> io::Result<()> {
+fn write_descriptor(vm: &Instance, files: &AppLayerDisk) -> io::Result<()> {
     let path = vm.dir.path().join(LAYER_DISK);
     write_whole(&path, layer_disk::descriptor(files).as_bytes())?;
     share(&path, vm.record.lineage())
@@ -136,7 +136,7 @@ fn write_descriptor(vm: &Instance, files: &LayerDisk) -> io::Result<()> {
 async fn open_node(
     vm: &Instance,
     old: Option<&str>,
-    files: &LayerDisk,
+    files: &AppLayerDisk,
 ) -> Result<&'static str, MachineError> {
     let cannot = "cannot describe the disk for layers";
     // A process keeps its window, and never sees that of an earlier one.

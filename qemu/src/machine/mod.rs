@@ -48,7 +48,7 @@ use self::{
     chain::DiskChain,
     errors::system,
     instance::Instance,
-    layer_disk::LayerFiles,
+    layer_disk::AppLayerFiles,
     load::Loader,
     merge::Merger,
     prefault::Scope,
@@ -58,10 +58,10 @@ use crate::{
     checksum::CheckedStream,
     console::Wire,
     hardware::Device,
-    layer_disk::LayerDisk,
+    layer_disk::AppLayerDisk,
     memory::MainMemory,
     memory_slots::Grant,
-    names::{BaseName, LayerName, StreamName, VmName},
+    names::{BaseName, DiskLayerName, StreamName, VmName},
     network_link::NetworkLink,
     page_set::page_count,
     port::Line,
@@ -90,7 +90,7 @@ pub struct Machine {
     recorder: Recorder,
     capturer: Capturer,
     merger: Merger,
-    layer_files: LayerFiles,
+    layer_files: AppLayerFiles,
     /// Whether the guest's kernel is known to have started, or needs nothing from QEMU to start.
     kernel_ran: bool,
 }
@@ -123,7 +123,7 @@ impl Machine {
             recorder: Recorder::default(),
             capturer: Capturer::new(&vm, &launch.start),
             merger: Merger::default(),
-            layer_files: LayerFiles::new(Some(LayerDisk::default())),
+            layer_files: AppLayerFiles::new(Some(AppLayerDisk::default())),
             kernel_ran: !matches!(launch.start, Start::Boot { .. }),
             vm,
         })
@@ -149,7 +149,7 @@ impl Machine {
             recorder: Recorder::default(),
             capturer: Capturer::adopt(&vm),
             merger: Merger::adopt(&mut vm).await?,
-            layer_files: LayerFiles::new(None),
+            layer_files: AppLayerFiles::new(None),
             // A snapshot is only created when the kernel runs.
             kernel_ran: vm.record.base.is_some(),
             vm,
@@ -356,7 +356,7 @@ impl Machine {
     pub async fn prepare(
         &mut self,
         stream: &StreamName,
-        layer: &LayerName,
+        layer: &DiskLayerName,
         mode: Mode,
     ) -> Result<(), CaptureError> {
         self.capturer
@@ -487,12 +487,12 @@ impl Machine {
 
     /// Performs the next step of a merge: starts the job, or puts the merged layer into the chain. `name` is the name
     /// for a new layer, and must never have been used. After a failure the machine continues with the old chain.
-    pub async fn continue_merge(&mut self, name: LayerName) -> Result<(), MachineError> {
+    pub async fn continue_merge(&mut self, name: DiskLayerName) -> Result<(), MachineError> {
         self.merger.step(&mut self.vm, &mut self.disk, name).await
     }
 
     /// Puts files on the layer disk. A guest that has mounted layers needs them before it continues.
-    pub async fn set_layer_disk(&mut self, files: &LayerDisk) -> Result<(), MachineError> {
+    pub async fn set_layer_disk(&mut self, files: &AppLayerDisk) -> Result<(), MachineError> {
         self.layer_files.set(&self.vm, files).await
     }
 

@@ -136,7 +136,7 @@ impl Recorder {
     /// Stores the set for `stream`, which is the machine's latest capture.
     pub async fn save(&self, vm: &Instance, stream: StreamName) -> Result<(), MachineError> {
         // A guest that has booted has touched all of its memory. The first fork of its snapshot will know better.
-        let has_booted = vm.has_starter && !vm.record.held;
+        let has_booted = vm.has_starter && !vm.record.stays_paused;
         let mapped = match &vm.record.mapped {
             Some(mapped) if !has_booted => mapped,
             _ => return Ok(()),

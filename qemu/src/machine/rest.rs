@@ -5,7 +5,7 @@ use super::{
     errors::{MachineError, system},
 };
 use crate::{
-    names::{LayerName, VmName},
+    names::{DiskLayerName, VmName},
     record::VmRecord,
 };
 
@@ -16,9 +16,9 @@ use crate::{
 pub async fn freeze_disk(
     engine: &Engine,
     vm: &VmName,
-    next: &LayerName,
+    next: &DiskLayerName,
     disk_bytes: u64,
-) -> Result<Option<Vec<LayerName>>, MachineError> {
+) -> Result<Option<Vec<DiskLayerName>>, MachineError> {
     let dir = engine.layout.vm(vm);
     let Some(mut record) = VmRecord::load(&dir)?.filter(|record| record.has_run) else {
         return Ok(None);

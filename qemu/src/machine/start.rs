@@ -225,7 +225,7 @@ pub fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> Vm
         image_layers: launch.image_layers.clone(),
         merge: None,
         replaced: Vec::new(),
-        held: false,
+        stays_paused: false,
         has_seed: launch.seed.is_some(),
         has_devices: false,
         uses_proxy: true,

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     bases::{Bases, Saving},
     checksum::{self, Checksum, Sparse},
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
     sparse, starter_base,
     stream::map_trailer,
 };
@@ -121,10 +121,10 @@ async fn boot_and_capture(
     machine.pause().await?;
     let request = CaptureRequest {
         stream: stream.clone(),
-        layer: LayerName(stream.0.clone()),
+        layer: DiskLayerName(stream.0.clone()),
         disk_bytes: 0,
         mode: Mode::Auto,
-        after_capture: AfterCapture::Hold,
+        after_capture: AfterCapture::StayPaused,
         ticket: None,
     };
     machine.capture(request, false).await?;

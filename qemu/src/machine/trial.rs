@@ -22,7 +22,7 @@ use crate::{
     exits::ExitHistory,
     hardware::{Accelerator, Device, Hardware},
     layout::Layout,
-    names::{BaseName, LayerName, StreamName, VmName},
+    names::{BaseName, DiskLayerName, StreamName, VmName},
     network_link::NetworkLink,
     program::{Program, Qemu, Wanted},
     qmp::HumanMonitorCommand,
@@ -135,7 +135,7 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
             Device::Port,
             Device::Network,
             Device::GroupNetwork,
-            Device::LayerDisk,
+            Device::AppLayerDisk,
             Device::Balloon,
             Device::Display,
         ],
@@ -161,7 +161,7 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
         stream: None,
         seed: None,
         priority: StartPriority::Normal,
-        layers: vec![LayerName(PARENT.to_owned())],
+        layers: vec![DiskLayerName(PARENT.to_owned())],
         disk_bytes: DISK_BYTES,
         new_layer: true,
         image_disk: None,
@@ -186,7 +186,9 @@ async fn boot_and_fork(engine: &Arc<Engine>, launch: Launch) -> Result<(), Trial
     let launch = Launch {
         vm: VmName(FORK.to_owned()),
         start: Start::Incoming,
-        layers: [FORK, PARENT].map(|name| LayerName(name.to_owned())).into(),
+        layers: [FORK, PARENT]
+            .map(|name| DiskLayerName(name.to_owned()))
+            .into(),
         ..launch
     };
     let mut fork = Machine::launch(engine, launch).await?;
@@ -199,7 +201,7 @@ async fn run_and_capture(parent: &mut Machine) -> Result<StreamRef, TrialError> 
     parent.vm.cont().await?;
     sleep(RUN_TIME).await;
 
-    let node = disk::layer_node(&LayerName(PARENT.to_owned())).node;
+    let node = disk::layer_node(&DiskLayerName(PARENT.to_owned())).node;
     for request in DISK_REQUESTS {
         let command_line = format!("qemu-io {node} \"{request}\"");
         let answer = parent
@@ -213,7 +215,7 @@ async fn run_and_capture(parent: &mut Machine) -> Result<StreamRef, TrialError> 
 
     let request = CaptureRequest {
         stream: StreamName(PARENT.to_owned()),
-        layer: LayerName("trial-next".to_owned()),
+        layer: DiskLayerName("trial-next".to_owned()),
         disk_bytes: DISK_BYTES,
         mode: Mode::Auto,
         after_capture: AfterCapture::Resume,

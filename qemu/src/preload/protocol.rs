@@ -35,7 +35,7 @@ pub const LOAD_LIMIT: u32 = 9;
 /// Since version 6.
 pub const LEND: u32 = 10;
 /// Since version 7.
-pub const HOLD_CLOCK: u32 = 11;
+pub const FREEZE_CLOCK: u32 = 11;
 
 // The byte before each path of a [`LEND`] request.
 pub const SINGLE_USE: u8 = 1;

@@ -18,7 +18,7 @@ use qemu::{
         capture::{AfterCapture, Captured, Mode},
         merge::{INHERITED_LIMIT, OWN_LIMIT},
     },
-    names::{LayerName, StreamName, VmName},
+    names::{DiskLayerName, StreamName, VmName},
     record::VmRecord,
     spec::{self, Start},
 };
@@ -30,13 +30,16 @@ use tokio::time::Instant;
 const IMAGE: &str = "disk.qcow2";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn names(names: &[&str]) -> Vec<LayerName> {
-    names.iter().map(|name| LayerName((*name).into())).collect()
+fn names(names: &[&str]) -> Vec<DiskLayerName> {
+    names
+        .iter()
+        .map(|name| DiskLayerName((*name).into()))
+        .collect()
 }
 
 /// Returns a chain in the form that `qemu-img` accepts. It is read-only, and has no node names, since `qemu-img
 /// compare` opens two chains that share layers.
-fn source(layers: &[LayerName]) -> String {
+fn source(layers: &[DiskLayerName]) -> String {
     let mut chain = spec::disk_chain(&disk::chain(layers, Some(IMAGE), &[]));
     let mut node = &mut chain;
     while let Some(options) = node.as_object_mut() {
@@ -48,7 +51,7 @@ fn source(layers: &[LayerName]) -> String {
 }
 
 /// Checks that two chains have the same content. No process may be writing to them.
-fn same(host: &Host, one: &[LayerName], other: &[LayerName]) -> anyhow::Result<()> {
+fn same(host: &Host, one: &[DiskLayerName], other: &[DiskLayerName]) -> anyhow::Result<()> {
     let output = Command::new("qemu-img")
         .args(["compare", "-U", &source(one), &source(other)])
         .current_dir(host.engine.layout.root())
@@ -68,17 +71,17 @@ async fn begin(machine: &mut Machine, into: &str) -> anyhow::Result<()> {
     ensure!(machine.is_merging(), "the chain is too short to merge");
     // The guest may be stopped meanwhile because its disk is full.
     while !matches!(machine.next_event().await, MachineEvent::Merge) {}
-    machine.continue_merge(LayerName(into.into())).await?;
+    machine.continue_merge(DiskLayerName(into.into())).await?;
     ensure!(machine.record().merge.is_some());
     Ok(())
 }
 
 /// Captures a guest that writes to its disk until its chain is too long. Returns the chain.
-async fn long_chain(host: &Host, machine: &mut Machine) -> anyhow::Result<Vec<LayerName>> {
+async fn long_chain(host: &Host, machine: &mut Machine) -> anyhow::Result<Vec<DiskLayerName>> {
     let mut all = names(&[&machine.record().layers[0].0]);
     for number in 0..=OWN_LIMIT {
         capture(host, machine, &format!("s{number}")).await?;
-        all.insert(0, LayerName(format!("after-s{number}")));
+        all.insert(0, DiskLayerName(format!("after-s{number}")));
     }
     ensure!(machine.record().layers == all);
     Ok(all)
@@ -138,7 +141,7 @@ async fn forty_captures_of_a_busy_guest_leave_a_short_chain_that_means_the_same(
         captured.push((all.clone(), one.layers.clone()));
         longest = longest.max(one.layers.len());
         if one.layer_bytes > 0 {
-            all.insert(0, LayerName(format!("after-{name}")));
+            all.insert(0, DiskLayerName(format!("after-{name}")));
         }
         let until = Instant::now() + Duration::from_millis(150);
         steps += merge(&mut vm, &mut number, Some(until)).await?;
@@ -171,13 +174,13 @@ async fn captures_come_between_a_merge_and_a_fork_of_them_runs() -> anyhow::Resu
     for name in ["between1", "between2"] {
         let captured = capture(&host, &mut vm, name).await?;
         assert_eq!(captured.layers, all, "the chain is unchanged");
-        all.insert(0, LayerName(format!("after-{name}")));
+        all.insert(0, DiskLayerName(format!("after-{name}")));
     }
     let mut number = 0;
     // Merging must not change the chain while a capture is prepared, since forks may wait for it.
     vm.prepare(
         &StreamName("held".into()),
-        &LayerName("after-held".into()),
+        &DiskLayerName("after-held".into()),
         Mode::Auto,
     )
     .await?;
@@ -192,11 +195,11 @@ async fn captures_come_between_a_merge_and_a_fork_of_them_runs() -> anyhow::Resu
     merge(&mut vm, &mut number, None).await?;
     let chain = vm.record().layers.clone();
     assert!(chain.len() <= OWN_LIMIT + 1, "{chain:?}");
-    assert!(chain.contains(&LayerName("m1".into())));
+    assert!(chain.contains(&DiskLayerName("m1".into())));
     // The replaced layers may belong to a snapshot that is not in the replicated state yet. They must stay until
     // `release`.
-    let held: Vec<LayerName> = vm.record().replaced.clone();
-    assert!(held.contains(&LayerName("after-s0".into())), "{held:?}");
+    let held: Vec<DiskLayerName> = vm.record().replaced.clone();
+    assert!(held.contains(&DiskLayerName("after-s0".into())), "{held:?}");
     for stream in (0..=OWN_LIMIT)
         .map(|number| format!("s{number}"))
         .chain(["between1".into(), "between2".into()])
@@ -204,11 +207,11 @@ async fn captures_come_between_a_merge_and_a_fork_of_them_runs() -> anyhow::Resu
         vm.release(&StreamName(stream))?;
     }
     assert!(vm.record().replaced.is_empty());
-    let merged = fs::metadata(host.engine.layout.layer(&LayerName("m1".into())))?;
+    let merged = fs::metadata(host.engine.layout.layer(&DiskLayerName("m1".into())))?;
     assert_eq!((merged.uid(), merged.mode() & 0o777), (0, 0o440));
 
     let captured = host
-        .capture(&mut vm, "last", Mode::Auto, true, AfterCapture::Hold)
+        .capture(&mut vm, "last", Mode::Auto, true, AfterCapture::StayPaused)
         .await?;
     let mut child = host.load("child", &captured, "last").await?;
     assert_eq!(compare(&mut vm, &mut child).await?, Vec::<u32>::new());
@@ -236,14 +239,14 @@ async fn an_agent_that_was_away_takes_a_merge_up_again() -> anyhow::Result<()> {
     merge(&mut vm, &mut 0, None).await?;
     let chain = vm.record().layers.clone();
     assert!(
-        chain.contains(&LayerName("m1".into())),
+        chain.contains(&DiskLayerName("m1".into())),
         "the merge was not completed: {chain:?}"
     );
     only_the_chain_is_open(&vm)?;
 
     // A merge that is in the record but was never started is removed, together with its file.
     let layout = &host.engine.layout;
-    let unborn = LayerName("m2".into());
+    let unborn = DiskLayerName("m2".into());
     vm.update_record(|record| {
         record.merge = Some(qemu::record::Merge {
             into: unborn.clone(),
@@ -350,7 +353,13 @@ async fn a_full_disk_fails_the_merge_and_nothing_else() -> anyhow::Result<()> {
     let error = merge(&mut vm, &mut 0, None).await.unwrap_err();
     assert!(error.to_string().contains("No space left"), "{error}");
     assert_eq!((&vm.record().merge, &vm.record().layers), (&None, &all));
-    assert!(!host.engine.layout.layer(&LayerName("m1".into())).exists());
+    assert!(
+        !host
+            .engine
+            .layout
+            .layer(&DiskLayerName("m1".into()))
+            .exists()
+    );
     only_the_chain_is_open(&vm)?;
     // A failed merge is not repeated as long as the chain is the same.
     vm.request_merge();
@@ -363,7 +372,7 @@ async fn a_full_disk_fails_the_merge_and_nothing_else() -> anyhow::Result<()> {
     assert!(vm.record().layers.len() <= OWN_LIMIT + 1);
     vm.kill().await?;
     let mut whole = all;
-    whole.insert(0, LayerName("after-room".into()));
+    whole.insert(0, DiskLayerName("after-room".into()));
     same(&host, &whole, &vm.record().layers)?;
     drop(small);
     Ok(())
@@ -387,9 +396,9 @@ async fn zeros_and_discards_hide_what_is_below() -> anyhow::Result<()> {
     ];
     assert!(commands.len() > INHERITED_LIMIT);
     host.engine.overlays.prepare(DISK).await?;
-    let mut layers: Vec<LayerName> = Vec::new();
+    let mut layers: Vec<DiskLayerName> = Vec::new();
     for (number, command) in commands.iter().enumerate() {
-        let name = LayerName(format!("l{number}"));
+        let name = DiskLayerName(format!("l{number}"));
         host.engine.overlays.create(&name, DISK, None)?;
         layers.insert(0, name.clone());
         let chain = spec::disk_chain(&disk::chain(&layers, Some(IMAGE), &[]));

@@ -71,7 +71,13 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
     }
 
     let captured = host
-        .capture(&mut parent, "held", Mode::Auto, true, AfterCapture::Hold)
+        .capture(
+            &mut parent,
+            "held",
+            Mode::Auto,
+            true,
+            AfterCapture::StayPaused,
+        )
         .await?;
     let held = Instant::now();
     let made_of = Expected {

@@ -17,7 +17,7 @@ use qemu::{
         Machine,
         capture::{AfterCapture, Mode},
     },
-    names::{LayerName, StreamName},
+    names::{DiskLayerName, StreamName},
 };
 
 use crate::support::{
@@ -108,13 +108,19 @@ impl Lineage {
             // Prepares another capture, which the next preparation replaces. This happens when a machine is captured
             // for several clients at once.
             let other = StreamName(format!("other{round}"));
-            let layer = LayerName(format!("after-other{round}"));
+            let layer = DiskLayerName(format!("after-other{round}"));
             self.vm.prepare(&other, &layer, Mode::Auto).await?;
             self.random.moment(Duration::from_millis(50)).await;
         }
         let captured = self
             .host
-            .capture(&mut self.vm, &snapshot, mode, true, AfterCapture::Hold)
+            .capture(
+                &mut self.vm,
+                &snapshot,
+                mode,
+                true,
+                AfterCapture::StayPaused,
+            )
             .await?;
         self.new_bases += u32::from(captured.report.new_base);
         let mut child = self.host.load(&child_name, &captured, &snapshot).await?;

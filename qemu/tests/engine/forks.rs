@@ -8,7 +8,7 @@ use qemu::{
         MachineEvent,
         capture::{AfterCapture, Captured, Mode},
     },
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
 };
 
 use crate::support::{Host, memory::compare, records};
@@ -21,7 +21,13 @@ async fn exact_under_churn(cpus: u32) -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let name = format!("snap{round}");
         let captured = host
-            .capture(&mut parent, &name, Mode::Auto, true, AfterCapture::Hold)
+            .capture(
+                &mut parent,
+                &name,
+                Mode::Auto,
+                true,
+                AfterCapture::StayPaused,
+            )
             .await?;
         eprintln!("{cpus} vCPUs, capture {round}: {:?}", captured.report);
         let mut child = host
@@ -62,7 +68,13 @@ async fn a_child_of_a_guest_that_just_started_boots() -> anyhow::Result<()> {
     parent.resume().await?;
     parent.wait_for_kernel().await?;
     let captured = host
-        .capture(&mut parent, "early", Mode::Auto, true, AfterCapture::Hold)
+        .capture(
+            &mut parent,
+            "early",
+            Mode::Auto,
+            true,
+            AfterCapture::StayPaused,
+        )
         .await?;
     parent.kill().await?;
     let mut child = host.load("child", &captured, "early").await?;
@@ -84,7 +96,7 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let name = format!("depth{depth}");
         let captured = host
-            .capture(&mut vm, &name, Mode::Auto, true, AfterCapture::Hold)
+            .capture(&mut vm, &name, Mode::Auto, true, AfterCapture::StayPaused)
             .await?;
         let mut child = host.load(&format!("vm{depth}"), &captured, &name).await?;
         assert_eq!(
@@ -151,7 +163,7 @@ async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Resul
     };
     tokio::time::timeout(Duration::from_secs(60), copied).await??;
     let captured = host
-        .capture(&mut vm, "s", Mode::Auto, true, AfterCapture::Hold)
+        .capture(&mut vm, "s", Mode::Auto, true, AfterCapture::StayPaused)
         .await?;
     assert_eq!(captured.memory[0].0.0, "early");
     assert!(captured.new_memory_bytes < captured.memory[0].1 / 2);
@@ -205,11 +217,17 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
     let mut child = host.wait("child", &expected, 1).await?;
     for (stream, layer) in [(&one, "after-one"), (&other, "after-other")] {
         parent
-            .prepare(stream, &LayerName(layer.into()), Mode::Auto)
+            .prepare(stream, &DiskLayerName(layer.into()), Mode::Auto)
             .await?;
     }
     let captured = host
-        .capture(&mut parent, "one", Mode::Auto, true, AfterCapture::Hold)
+        .capture(
+            &mut parent,
+            "one",
+            Mode::Auto,
+            true,
+            AfterCapture::StayPaused,
+        )
         .await?;
     assert_eq!(captured.layers, expected.layers);
     let stream = host.checked("one", &captured).await?;
@@ -248,7 +266,13 @@ async fn an_adopted_guest_is_captured_exactly() -> anyhow::Result<()> {
     assert_eq!(parent.process(), pid);
     assert!(parent.is_running().await?);
     let captured = host
-        .capture(&mut parent, "after", Mode::Auto, true, AfterCapture::Hold)
+        .capture(
+            &mut parent,
+            "after",
+            Mode::Auto,
+            true,
+            AfterCapture::StayPaused,
+        )
         .await?;
     eprintln!("after adoption: {:?}", captured.report);
     assert_eq!(
@@ -279,7 +303,13 @@ async fn without_write_tracking_captures_are_paused_and_exact() -> anyhow::Resul
     );
     for name in ["first", "second"] {
         let captured = host
-            .capture(&mut parent, name, Mode::Auto, true, AfterCapture::Hold)
+            .capture(
+                &mut parent,
+                name,
+                Mode::Auto,
+                true,
+                AfterCapture::StayPaused,
+            )
             .await?;
         assert!(!captured.report.live);
         let mut child = host.load(&format!("child-{name}"), &captured, name).await?;

@@ -24,7 +24,7 @@ const MIB: u64 = 1 << 20;
 /// Captures a machine, and checks that a fork has the same memory. Returns the fork. Both are paused.
 async fn fork(host: &Host, vm: &mut Machine, name: &str) -> anyhow::Result<(Captured, Machine)> {
     let captured = host
-        .capture(vm, name, Mode::Auto, true, AfterCapture::Hold)
+        .capture(vm, name, Mode::Auto, true, AfterCapture::StayPaused)
         .await?;
     let mut child = host.load(&format!("of-{name}"), &captured, name).await?;
     let wrong = compare(vm, &mut child).await?;

@@ -99,7 +99,7 @@ async fn exact_and_small(zero_pages: bool, tracked: bool) -> anyhow::Result<()> 
         let mode = [Mode::Auto, Mode::Paused][round % 2];
         let name = format!("s{round}");
         let captured = host
-            .capture(&mut vm, &name, mode, true, AfterCapture::Hold)
+            .capture(&mut vm, &name, mode, true, AfterCapture::StayPaused)
             .await?;
         eprintln!(
             "round {round}, {mode:?}: {} MiB merged, {} KiB in the stream, new base {}, {:?} ahead, {:?} pause",

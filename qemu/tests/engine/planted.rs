@@ -46,8 +46,14 @@ impl Captures {
             .boot("parent", topology, "fp.pulse=all fp.grow=off")
             .await?;
         records::started(&parent, 1).await?;
-        host.capture(&mut parent, "first", Mode::Auto, true, AfterCapture::Hold)
-            .await?;
+        host.capture(
+            &mut parent,
+            "first",
+            Mode::Auto,
+            true,
+            AfterCapture::StayPaused,
+        )
+        .await?;
         // Let the guest write several records, so that the base is more than one record behind.
         for _ in 0..4 {
             let moment = records::in_memory(&parent.main_memory().await?)?;
@@ -56,7 +62,13 @@ impl Captures {
         }
         parent.resume().await?;
         let captured = host
-            .capture(&mut parent, "second", Mode::Auto, true, AfterCapture::Hold)
+            .capture(
+                &mut parent,
+                "second",
+                Mode::Auto,
+                true,
+                AfterCapture::StayPaused,
+            )
             .await?;
         assert!(
             !captured.report.new_base,

@@ -10,7 +10,7 @@ use qemu::{
         Machine, MachineEvent,
         capture::{AfterCapture, Mode, ShareStep},
     },
-    names::{LayerName, StreamName},
+    names::{DiskLayerName, StreamName},
     page_set::{PageSet, page_count},
     sparse::bytes,
 };
@@ -64,7 +64,7 @@ impl Spare {
 /// Captures a machine, and checks that a fork has the same memory. The fork runs for a moment, and the parent continues.
 async fn fork(host: &Host, vm: &mut Machine, name: &str) -> anyhow::Result<()> {
     let captured = host
-        .capture(vm, name, Mode::Auto, true, AfterCapture::Hold)
+        .capture(vm, name, Mode::Auto, true, AfterCapture::StayPaused)
         .await?;
     let mut child = host.load(&format!("of-{name}"), &captured, name).await?;
     let wrong = compare(vm, &mut child).await?;
@@ -119,7 +119,7 @@ async fn a_parent_maps_its_layer_and_loses_no_write() -> anyhow::Result<()> {
         .await?;
     spare.write(1..2, 4)?;
     let dropped = StreamName("dropped".into());
-    vm.prepare(&dropped, &LayerName("after-dropped".into()), Mode::Auto)
+    vm.prepare(&dropped, &DiskLayerName("after-dropped".into()), Mode::Auto)
         .await?;
     vm.release(&dropped)?;
     spare.write(2..3, 5)?;
@@ -154,7 +154,7 @@ async fn a_fork_maps_pages_ahead_only_under_kvm_and_stays_exact() -> anyhow::Res
     let host = Host::new()?;
     let mut vm = host.boot("vm", 1, "fp.churn=8").await?;
     let captured = host
-        .capture(&mut vm, "s", Mode::Auto, true, AfterCapture::Hold)
+        .capture(&mut vm, "s", Mode::Auto, true, AfterCapture::StayPaused)
         .await?;
 
     let mut first = host.load("first", &captured, "s").await?;

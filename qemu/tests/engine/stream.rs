@@ -99,7 +99,7 @@ impl Bench {
                 "parent",
                 Mode::Paused,
                 false,
-                AfterCapture::Hold,
+                AfterCapture::StayPaused,
             )
             .await?;
         let layout = &host.engine.layout;

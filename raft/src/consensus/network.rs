@@ -76,7 +76,10 @@ impl Network {
     /// Removes the committed index from a message if it is not on this node's disk yet, because openraft counts an
     /// entry as stored here as soon as it is appended. If the leader's disk has stalled, sends no message at all, so
     /// that another leader is elected.
-    async fn hold_back(&self, rpc: &mut AppendEntriesRequest<TypeConfig>) -> Result<(), LogError> {
+    async fn hide_unsynced_commit(
+        &self,
+        rpc: &mut AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), LogError> {
         if self.durable.stands_still() {
             self.durable.all().await?;
         }
@@ -117,7 +120,7 @@ impl RaftNetwork<TypeConfig> for Network {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
-        self.hold_back(&mut rpc)
+        self.hide_unsynced_commit(&mut rpc)
             .await
             .map_err(|e| Unreachable::new(&e))?;
         let payload = codec::encode(&wire::Append::from(rpc));

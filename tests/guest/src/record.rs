@@ -53,7 +53,7 @@ impl Record {
             salt,
             crc: 0,
         }
-        .sealed(seed(run))
+        .with_crc(seed(run))
     }
 
     /// Creates the record that follows this one.
@@ -66,12 +66,12 @@ impl Record {
             salt,
             crc: 0,
         }
-        .sealed(self.crc)
+        .with_crc(self.crc)
     }
 
     /// Returns whether the checksum is valid if the previous record has the checksum `before`.
     pub fn follows(&self, before: u32) -> bool {
-        self.sealed(before).crc == self.crc
+        self.with_crc(before).crc == self.crc
     }
 
     pub fn encode(&self) -> [u8; RECORD_SIZE] {
@@ -124,7 +124,7 @@ impl Record {
         Some(record)
     }
 
-    fn sealed(mut self, before: u32) -> Self {
+    fn with_crc(mut self, before: u32) -> Self {
         self.crc = crc32(&[&before.to_le_bytes(), &self.encode()[..RECORD_SIZE - 4]]);
         self
     }

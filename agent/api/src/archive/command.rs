@@ -251,7 +251,7 @@ fn content(manifest: &Manifest) -> Content {
         disk: manifest
             .disk
             .iter()
-            .map(|key| new_file(manifest, FileName::Layer, *key))
+            .map(|key| new_file(manifest, FileName::DiskLayer, *key))
             .collect(),
         added_bytes: manifest
             .snapshot_files()

@@ -58,7 +58,7 @@ pub(super) fn problems(
     problems.extend(paused.map(|vm| format!("VM {} stands still: {}", vm.name_for(by), vm.reason)));
 
     problems.extend(doctor::authority::problems(cluster, &state));
-    problems.extend(upgrade::held_back_by(&state));
+    problems.extend(upgrade::upgrade_blockers(&state));
     problems.extend(host.density.problems());
     if by.is_admin {
         problems.extend(store_problems(&state, host, storage));

@@ -1,6 +1,6 @@
 //! Converts layers and devices.
 
-use domain::{Actor, Attach, HostDevice, Layers, MountRequest, NodeId, Owned as _, State};
+use domain::{Actor, AppLayers, Attach, HostDevice, MountRequest, NodeId, Owned as _, State};
 use proto::v1;
 
 use super::image_name;
@@ -28,7 +28,7 @@ pub fn mounts(layers: &[v1::LayerMount]) -> Vec<MountRequest> {
 }
 
 /// Converts the layers of a VM to messages for `by`.
-pub fn layers(state: &State, by: &Actor, layers: &Layers) -> Vec<v1::LayerMount> {
+pub fn layers(state: &State, by: &Actor, layers: &AppLayers) -> Vec<v1::LayerMount> {
     let messages = layers.mounts.iter().map(|(path, mount)| v1::LayerMount {
         path: path.clone(),
         layers: mount

@@ -45,7 +45,9 @@ impl StoreError {
             Self::Bucket(BucketError::Unclaimed | BucketError::Damaged(_)) => {
                 "if only the object `owner` is missing or damaged, `fpagent store set` writes it again"
             }
-            Self::Bucket(BucketError::NotSet | BucketError::Sealed) => "see docs/guides/store.md",
+            Self::Bucket(BucketError::NotSet | BucketError::SecretsUnreadable) => {
+                "see docs/guides/store.md"
+            }
             Self::Bucket(_) => {
                 "check the location, --endpoint and --region, and the network of the nodes"
             }

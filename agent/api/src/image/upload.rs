@@ -5,7 +5,9 @@ use std::{fs::File, future::Future, io, sync::Arc, time::Duration};
 use client::failure::chain;
 use common::host::Host;
 use control::node::Settings;
-use domain::{Blob, DiskBlob, DiskLayer, Firmware, LayerOrigin, MAX_DISK_LAYERS, MAX_LAYER_BYTES};
+use domain::{
+    Blob, DiskBlob, DiskLayer, Firmware, LayerOrigin, MAX_APP_LAYER_BYTES, MAX_DISK_LAYERS,
+};
 use os::failpoint;
 use proto::v1::{ImageFileKind, ImportImageRequest, import_image_request::Part};
 use qemu::disk::{
@@ -314,8 +316,8 @@ impl Uploads {
         pin: &FilePin,
     ) -> Result<DiskBlob, ApiError> {
         let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
-        if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
-            let limit = units::show_size(MAX_LAYER_BYTES);
+        if virtual_bytes > MAX_APP_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
+            let limit = units::show_size(MAX_APP_LAYER_BYTES);
             return Err(ApiError::BadImage(format!(
                 "a layer must be an EROFS file system of at most {limit}"
             )));

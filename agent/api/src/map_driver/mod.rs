@@ -138,7 +138,7 @@ async fn resume(node: &Arc<Node>, calls: &Within, map: &Map) {
     tracing::info!(map = %map.id, drive = map.drives, done = map.results.len(), of = map.job.count, "running a map");
     let reach = Reach::within(calls.channel(asker(map)), CALL_TIMEOUT);
     let ttl = Duration::from_millis(map.job.lease_ttl);
-    let lease = Lease::held(&reach, id.to_string(), map.ownership.owner.clone(), ttl);
+    let lease = Lease::existing(&reach, id.to_string(), map.ownership.owner.clone(), ttl);
     let reports = Reports::new(node, map);
 
     let ended = tokio::select! {

@@ -218,7 +218,7 @@ impl StoreNodes {
 
         let secrets = OpenVault::open(&self.cluster.state(), &self.cluster.authority())
             .and_then(|vault| vault.bucket_secrets(settings))
-            .ok_or(BucketError::Sealed)?;
+            .ok_or(BucketError::SecretsUnreadable)?;
         Ok(Objects::open(self.cluster.id(), settings, &secrets)?)
     }
 

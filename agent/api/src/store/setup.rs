@@ -47,7 +47,7 @@ impl StoreSetup {
         self.require_feature(deadline).await?;
         let sealed_secrets = vault::open(&self.cluster, deadline)
             .await?
-            .seal_bucket_secrets(&change.secrets)
+            .encrypt_bucket_secrets(&change.secrets)
             .map_err(|error| ApiError::Internal(error.to_string()))?;
 
         let state = self.cluster.read(deadline).await?;
@@ -80,7 +80,7 @@ impl StoreSetup {
         let nodes = self
             .cluster
             .state()
-            .holding_back(BUCKET)
+            .nodes_without(BUCKET)
             .into_iter()
             .map(|node| node.name.clone())
             .collect();

@@ -86,7 +86,7 @@ impl Importer<'_> {
         };
 
         let lock = Lock::new(self.reach, &self.header.owner).await?;
-        lock.hold(async {
+        lock.while_locked(async {
             let known = self.wait_for_turn(&lock, name).await?;
             self.convert_and_send(&known, self.plan(&known)).await
         })

@@ -30,7 +30,7 @@ impl<'a> Lock<'a> {
         )?;
         Ok(Self {
             reach,
-            lease: Lease::held(reach, lease.id, lease.owner, TTL),
+            lease: Lease::existing(reach, lease.id, lease.owner, TTL),
         })
     }
 
@@ -48,7 +48,7 @@ impl<'a> Lock<'a> {
     }
 
     /// Renews the lease during `work`, and ends it afterwards.
-    pub async fn hold<T>(
+    pub async fn while_locked<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {

@@ -30,7 +30,7 @@ use crate::{
 const AT_ONCE: usize = 4;
 /// Default limit for the layers of one manifest. With the configuration, they are the 500 blobs that Amazon's ECR
 /// takes.
-pub const MAX_LAYERS: NonZeroUsize = NonZeroUsize::new(499).unwrap();
+pub const MAX_MANIFEST_LAYERS: NonZeroUsize = NonZeroUsize::new(499).unwrap();
 /// Number of tags in which a push looks for its layers.
 const SEARCHED_TAGS: usize = 20;
 

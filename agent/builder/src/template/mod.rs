@@ -22,7 +22,7 @@ pub async fn build(reach: &Reach, job: &BuildJob, step: &mut String) -> Result<S
     let request = job.recipe.clone().unwrap_or_default();
 
     // The agent renews and ends the lease.
-    let lease = Lease::held(reach, build.id.clone(), build.owner.clone(), Duration::MAX);
+    let lease = Lease::existing(reach, build.id.clone(), build.owner.clone(), Duration::MAX);
     let cluster = Cluster {
         reach,
         lease: &lease,

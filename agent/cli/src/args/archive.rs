@@ -2,7 +2,7 @@
 
 use std::{num::NonZeroUsize, path::PathBuf};
 
-use builder::snapshots::registry::MAX_LAYERS;
+use builder::snapshots::registry::MAX_MANIFEST_LAYERS;
 use clap::Args;
 
 pub const EXPORT_EXAMPLES: &str = "\
@@ -72,7 +72,7 @@ pub struct PushArgs {
     #[arg(value_name = "REGISTRY/NAME:TAG")]
     pub reference: String,
     /// Layers that the registry takes in one manifest. A snapshot with more is stored as an index of several manifests.
-    #[arg(long, value_name = "N", default_value_t = MAX_LAYERS)]
+    #[arg(long, value_name = "N", default_value_t = MAX_MANIFEST_LAYERS)]
     pub max_layers: NonZeroUsize,
 }
 

@@ -32,11 +32,11 @@ impl<'a> Lease<'a> {
             ..CreateLeaseRequest::default()
         };
         let taken = change!(reach, leases.create_lease, request)?;
-        Ok(Self::held(reach, taken.id, taken.owner, ttl))
+        Ok(Self::existing(reach, taken.id, taken.owner, ttl))
     }
 
     /// Uses an existing lease.
-    pub fn held(reach: &'a Reach, id: String, owner: String, ttl: Duration) -> Self {
+    pub fn existing(reach: &'a Reach, id: String, owner: String, ttl: Duration) -> Self {
         Self {
             reach,
             id,

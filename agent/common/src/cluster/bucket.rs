@@ -38,7 +38,7 @@ impl BucketClient {
 
         let secrets = OpenVault::open(state, authority)
             .and_then(|vault| vault.bucket_secrets(settings))
-            .ok_or(BucketError::Sealed)?;
+            .ok_or(BucketError::SecretsUnreadable)?;
         let objects = Arc::new(Objects::open(cluster, settings, &secrets)?);
 
         *opened = Some(Opened {

@@ -7,7 +7,7 @@ use domain::{BucketSettings, CreateVault, State, Vault};
 use egress::control::{Hidden, SignerKeys};
 use trust::{
     authority::Authority,
-    sealing::{SealingError, SealingKey},
+    encryption::{EncryptionError, EncryptionKey},
 };
 use zeroize::Zeroizing;
 
@@ -20,20 +20,20 @@ const BUCKET: &str = "bucket";
 #[derive(Debug)]
 pub struct OpenVault {
     vault: Arc<Vault>,
-    key: SealingKey,
+    key: EncryptionKey,
 }
 
 /// Returns the command that gives a cluster its vault.
-pub fn create(authority: &Authority) -> Result<CreateVault, SealingError> {
-    let key = Zeroizing::new(SealingKey::generate()?);
-    let signer = egress::tls::create_signer().map_err(|_| SealingError)?;
+pub fn create(authority: &Authority) -> Result<CreateVault, EncryptionError> {
+    let key = Zeroizing::new(EncryptionKey::generate()?);
+    let signer = egress::tls::create_signer().map_err(|_| EncryptionError)?;
     let vault = Vault {
         keys: [(
             authority.fingerprint(),
-            SealingKey::of(authority)?.seal(KEY, &*key)?,
+            EncryptionKey::of(authority)?.encrypt(KEY, &*key)?,
         )]
         .into(),
-        signing_key: SealingKey::new(&*key)?.seal(SIGNER, signer.key.0.as_bytes())?,
+        signing_key: EncryptionKey::new(&*key)?.encrypt(SIGNER, signer.key.0.as_bytes())?,
         certificate: signer.certificate,
     };
     Ok(CreateVault {
@@ -43,15 +43,21 @@ pub fn create(authority: &Authority) -> Result<CreateVault, SealingError> {
 }
 
 /// Returns the vault's key, encrypted for the authority `new`. Empty if `old` opens no vault.
-pub fn key_for(state: &State, old: &Authority, new: &Authority) -> Result<Vec<u8>, SealingError> {
-    key(state, old).map_or(Ok(Vec::new()), |key| SealingKey::of(new)?.seal(KEY, &key))
+pub fn key_for(
+    state: &State,
+    old: &Authority,
+    new: &Authority,
+) -> Result<Vec<u8>, EncryptionError> {
+    key(state, old).map_or(Ok(Vec::new()), |key| {
+        EncryptionKey::of(new)?.encrypt(KEY, &key)
+    })
 }
 
 fn key(state: &State, authority: &Authority) -> Option<Zeroizing<Vec<u8>>> {
-    let sealed = state.vault.as_ref()?.keys.get(&authority.fingerprint())?;
-    SealingKey::of(authority)
+    let encrypted = state.vault.as_ref()?.keys.get(&authority.fingerprint())?;
+    EncryptionKey::of(authority)
         .ok()?
-        .open(KEY, sealed)
+        .open(KEY, encrypted)
         .ok()
         .map(Zeroizing::new)
 }
@@ -59,15 +65,21 @@ fn key(state: &State, authority: &Authority) -> Option<Zeroizing<Vec<u8>>> {
 impl OpenVault {
     /// Returns `None` if there is no vault, or if it was restored from a backup that is older than the authority.
     pub fn open(state: &State, authority: &Authority) -> Option<Self> {
-        let key = SealingKey::new(&key(state, authority)?).ok()?;
+        let key = EncryptionKey::new(&key(state, authority)?).ok()?;
         Some(Self {
             vault: state.vault.clone()?,
             key,
         })
     }
 
-    pub fn seal(&self, owner: &str, name: &str, value: &str) -> Result<Vec<u8>, SealingError> {
-        self.key.seal(&format!("{owner}/{name}"), value.as_bytes())
+    pub fn encrypt(
+        &self,
+        owner: &str,
+        name: &str,
+        value: &str,
+    ) -> Result<Vec<u8>, EncryptionError> {
+        self.key
+            .encrypt(&format!("{owner}/{name}"), value.as_bytes())
     }
 
     /// The value of a secret. `None` if there is none.
@@ -79,9 +91,9 @@ impl OpenVault {
     }
 
     /// Returns the value for [`BucketSettings::sealed_secrets`].
-    pub fn seal_bucket_secrets(&self, secrets: &Secrets) -> Result<Vec<u8>, SealingError> {
-        let json = Zeroizing::new(serde_json::to_vec(secrets).map_err(|_| SealingError)?);
-        self.key.seal(BUCKET, &json)
+    pub fn encrypt_bucket_secrets(&self, secrets: &Secrets) -> Result<Vec<u8>, EncryptionError> {
+        let json = Zeroizing::new(serde_json::to_vec(secrets).map_err(|_| EncryptionError)?);
+        self.key.encrypt(BUCKET, &json)
     }
 
     pub fn bucket_secrets(&self, settings: &BucketSettings) -> Option<Secrets> {
@@ -97,8 +109,8 @@ impl OpenVault {
         })
     }
 
-    fn text(&self, place: &str, sealed: &[u8]) -> Option<Hidden> {
-        String::from_utf8(self.key.open(place, sealed).ok()?)
+    fn text(&self, place: &str, encrypted: &[u8]) -> Option<Hidden> {
+        String::from_utf8(self.key.open(place, encrypted).ok()?)
             .ok()
             .map(Hidden)
     }

@@ -11,7 +11,7 @@ use crate::node::Node;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Describes each node whose older agent keeps the cluster from a newer version or a feature, one sentence for each.
-pub fn held_back_by(state: &State) -> Vec<String> {
+pub fn upgrade_blockers(state: &State) -> Vec<String> {
     let versions = state
         .nodes
         .values()
@@ -125,13 +125,13 @@ mod tests {
 
     #[test]
     fn who_is_older_is_told() {
-        assert!(held_back_by(&state(1, &[version(1), version(1)])).is_empty());
+        assert!(upgrade_blockers(&state(1, &[version(1), version(1)])).is_empty());
         assert!(
-            held_back_by(&state(1, &[version(1), None])).is_empty(),
+            upgrade_blockers(&state(1, &[version(1), None])).is_empty(),
             "a node that has not reported does not count"
         );
-        assert!(held_back_by(&state(2, &[version(2), version(2)])).is_empty());
-        let old = held_back_by(&state(1, &[version(2), version(1), version(2)]));
+        assert!(upgrade_blockers(&state(2, &[version(2), version(2)])).is_empty());
+        let old = upgrade_blockers(&state(1, &[version(2), version(1), version(2)]));
         assert_eq!(old.len(), 1);
         assert!(
             old[0].contains("node n2") && old[0].contains("0.1.0"),
@@ -146,7 +146,7 @@ mod tests {
             Some((3, &["a"][..])),
             version(3),
         ];
-        let reported = held_back_by(&state(3, &reports));
+        let reported = upgrade_blockers(&state(3, &reports));
         assert_eq!(reported.len(), 1, "n3 has yet to report: {reported:?}");
         assert!(
             reported[0].starts_with("node n2") && reported[0].ends_with("features: b"),

@@ -213,7 +213,7 @@ impl<'a> DiskBoot<'a> {
         let additional = vms.iter().filter(|vm| local.pid_of(vm.id) == 0);
         let layers = self.content.files.disk.iter();
         let missing = layers.filter(|layer| {
-            !FileName::Layer(layer.file)
+            !FileName::DiskLayer(layer.file)
                 .path(&local.engine().layout)
                 .exists()
         });

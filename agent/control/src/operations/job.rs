@@ -11,7 +11,7 @@ use common::{
     turns::{Turn, Turns},
 };
 use domain::{
-    CHILD_BYTES, ChildResult, Content, Layers, Operation, OperationId, OperationKind,
+    AppLayers, CHILD_BYTES, ChildResult, Content, Operation, OperationId, OperationKind,
     OperationState, ReportChildren, Snapshot, State, Vm,
 };
 use os::failpoint;
@@ -58,7 +58,7 @@ pub(super) type ChildResults = Vec<(u32, ChildResult)>;
 
 /// An operation's priority over other work of the node.
 pub(super) enum OperationPriority<'a> {
-    Held { _turn: Turn, _io: InForeground<'a> },
+    Taken { _turn: Turn, _io: InForeground<'a> },
     Released,
 }
 
@@ -73,7 +73,7 @@ impl Services {
     /// Waits for the turn of an operation of `owner`, and pauses background work on files.
     pub(super) async fn priority(&self, owner: &str, timeline: &Timeline) -> OperationPriority<'_> {
         timeline.enter(Phase::Queue);
-        OperationPriority::Held {
+        OperationPriority::Taken {
             _turn: self.turns.take(owner).await,
             _io: self.storage.snapshots.pause_background_io(),
         }
@@ -199,7 +199,7 @@ impl<'a> Job<'a> {
     }
 
     /// Fetches the files of application layers.
-    pub async fn fetch_layers(&self, app_layers: &Layers) -> Result<(), OperationError> {
+    pub async fn fetch_layers(&self, app_layers: &AppLayers) -> Result<(), OperationError> {
         let fetched = layers::fetch(&self.services.cluster, &self.services.storage, app_layers);
         self.unless_cancelled(fetched).await??;
         Ok(())

@@ -11,7 +11,7 @@ use proto::peer::ReceiveVmRequest;
 use qemu::{
     console::{Mark, read_log_since},
     machine::capture::AfterCapture,
-    names::LayerName,
+    names::DiskLayerName,
 };
 use storage::names;
 use tokio::{
@@ -101,7 +101,7 @@ impl<'a> MoveSource<'a> {
         }
 
         let _io = job.services.storage.snapshots.pause_background_io();
-        let last = self.capture_and_hold().await?;
+        let last = self.capture_and_stay_paused().await?;
         self.hand_over_to_peer(last).await
     }
 
@@ -132,8 +132,8 @@ impl<'a> MoveSource<'a> {
     }
 
     /// Captures the VM for the last time, and leaves it stopped.
-    async fn capture_and_hold(&mut self) -> Result<Transfer, OperationError> {
-        let content = capture(self.job, self.prepared, AfterCapture::Hold, None).await?;
+    async fn capture_and_stay_paused(&mut self) -> Result<Transfer, OperationError> {
+        let content = capture(self.job, self.prepared, AfterCapture::StayPaused, None).await?;
         let captured = Instant::now();
         failpoint::reached("move.stopped");
         tracing::debug!(snapshot = %self.job.snapshot.id, bytes = content.stream_bytes, "a VM is stopped to be moved");
@@ -334,7 +334,7 @@ impl ConsoleOutput {
     }
 }
 
-fn ids(layers: &[LayerName]) -> Result<Vec<FileId>, OperationError> {
+fn ids(layers: &[DiskLayerName]) -> Result<Vec<FileId>, OperationError> {
     let ids: Option<_> = layers.iter().map(|layer| file_id(&layer.0)).collect();
     ids.ok_or(OperationError::InvalidLayerName)
 }

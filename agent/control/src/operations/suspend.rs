@@ -67,7 +67,7 @@ impl Suspend<'_> {
         }
         job.admit()?;
 
-        let content = capture(job, self.prepared, AfterCapture::Hold, None).await?;
+        let content = capture(job, self.prepared, AfterCapture::StayPaused, None).await?;
         failpoint::reached("suspend.captured");
 
         let ready = SnapshotReady {

@@ -87,5 +87,5 @@ fn belongs_to(name: &str, operations: &BTreeSet<OperationId>) -> bool {
 /// True if a file dates from a period that the state has lost.
 fn is_forgotten(name: &str, forgotten: Option<&Forgotten>) -> bool {
     let id = name.parse::<VmId>();
-    forgotten.is_some_and(|forgotten| id.is_ok_and(|id| forgotten.holds(id.0)))
+    forgotten.is_some_and(|forgotten| id.is_ok_and(|id| forgotten.contains(id.0)))
 }

@@ -80,7 +80,7 @@ pub async fn run(node: Arc<Node>) {
                 &state,
                 here,
                 at_once(&state, here, node.cluster.now(), Sizing::here().drain_steps),
-                |vm| is_held(&node, vm),
+                |vm| stays_paused(&node, vm),
                 &refused,
                 Instant::now(),
             );
@@ -107,11 +107,11 @@ fn member(state: &State, node: NodeId) -> Option<&Arc<Member>> {
 
 /// True if a failed move has left the guest stopped, and the reconciler is about to resume it. Another move would take
 /// the VM from the reconciler, and fail too.
-fn is_held(node: &Node, vm: &Vm) -> bool {
+fn stays_paused(node: &Node, vm: &Vm) -> bool {
     let seen = node.vms.get(vm.id).map(|handle| handle.seen());
     vm.power == Power::Running
         && seen.is_some_and(|seen| {
-            seen.held && !seen.disk_full && matches!(seen.phase, VmPhase::Paused { .. })
+            seen.stays_paused && !seen.disk_full && matches!(seen.phase, VmPhase::Paused { .. })
         })
 }
 
@@ -214,12 +214,12 @@ fn at_once(state: &State, node: NodeId, now: Millis, most: usize) -> usize {
     allowed.min(most)
 }
 
-/// Returns the next steps of the drain. A VM for which `is_held` is true waits.
+/// Returns the next steps of the drain. A VM for which `stays_paused` is true waits.
 fn next(
     state: &State,
     node: NodeId,
     at_once: usize,
-    is_held: impl Fn(&Vm) -> bool,
+    stays_paused: impl Fn(&Vm) -> bool,
     refused: &BTreeMap<VmId, Refused>,
     now: Instant,
 ) -> Vec<Step> {
@@ -254,7 +254,7 @@ fn next(
             steps.push(Step::Stay(vm, reason_of(last)));
         } else if let Some(reason) = refused.get(&vm).and_then(|one| gives_up(one, now)) {
             steps.push(Step::Stay(vm, reason));
-        } else if room > 0 && !is_held(one) {
+        } else if room > 0 && !stays_paused(one) {
             room -= 1;
             steps.push(match drain.how {
                 DrainHow::Move => Step::Move(vm),

@@ -78,7 +78,7 @@ impl Planner<'_> {
     /// Plans the next step of a VM. `now` is the host's time.
     fn advance_vm(&mut self, vm: &Vm, now: Millis) {
         let status = self.observed.vms.get(&vm.id);
-        if !self.observed.caught_up && status.is_none_or(|status| status.held) {
+        if !self.observed.caught_up && status.is_none_or(|status| status.stays_paused) {
             // The VM may live on another node by now.
             return;
         }

@@ -13,7 +13,7 @@ use domain::{
     Snapshot, State, Volume,
 };
 use proto::v1::SpaceKind;
-use qemu::names::LayerName;
+use qemu::names::DiskLayerName;
 use storage::{
     files::FileSet,
     snapshots::{Integrity, files_of},
@@ -323,7 +323,7 @@ impl Survey<'_> {
         let layers = set
             .layers
             .iter()
-            .map(|name| layout.layer(&LayerName(name.clone())));
+            .map(|name| layout.layer(&DiskLayerName(name.clone())));
         bases
             .chain(streams)
             .chain(layers)

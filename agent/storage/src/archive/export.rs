@@ -181,7 +181,7 @@ fn file_entry(
             entry.size -= map.map_or(0, |map| map_trailer(map).len() as u64);
         }
         FileName::Image(hash) => entry.sha256 = Some(hex(&hash)),
-        FileName::Base(_) | FileName::Layer(_) | FileName::WorkingSet(_) => {}
+        FileName::Base(_) | FileName::DiskLayer(_) | FileName::WorkingSet(_) => {}
     }
     Ok(entry)
 }
@@ -198,7 +198,10 @@ fn outline(
         let id = name.0.parse().map_or(0, |id: VmId| id.0);
         BaseName(key_of(FileName::Base(id)).to_string())
     });
-    let disk = content.layers.iter().map(|id| key_of(FileName::Layer(*id)));
+    let disk = content
+        .layers
+        .iter()
+        .map(|id| key_of(FileName::DiskLayer(*id)));
 
     let layers = &snapshot.spec.attachments.layers;
     let layer_disks = images[1..].iter().filter_map(|layer| describe(layer).disk);

@@ -12,7 +12,7 @@ const MASK: u128 = (1 << KEY_BITS) - 1;
 pub fn key_of(file: FileName) -> Key {
     let number = match file {
         FileName::Base(id)
-        | FileName::Layer(id)
+        | FileName::DiskLayer(id)
         | FileName::Stream(id)
         | FileName::WorkingSet(id) => id,
         FileName::Image(hash) => hash
@@ -32,7 +32,7 @@ fn offset(file: FileName) -> u128 {
     let kind = match file {
         FileName::Image(_) => 0,
         FileName::Base(_) => 1,
-        FileName::Layer(_) => 2,
+        FileName::DiskLayer(_) => 2,
         // Archives have no working sets.
         FileName::Stream(_) | FileName::WorkingSet(_) => 3,
     };

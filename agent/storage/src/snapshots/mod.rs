@@ -247,7 +247,7 @@ pub fn files_of(content: &Content) -> impl Iterator<Item = FileName> {
     let memory = content.memory().map(|used| FileName::Base(used.file));
     memory
         .chain([FileName::Stream(content.stream)])
-        .chain(content.layers.iter().copied().map(FileName::Layer))
+        .chain(content.layers.iter().copied().map(FileName::DiskLayer))
 }
 
 fn all_files(layout: &Layout) -> io::Result<BTreeSet<String>> {

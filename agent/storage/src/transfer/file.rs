@@ -22,8 +22,7 @@ use crate::{
 pub enum FileName {
     /// A base or a memory layer, which snapshots share.
     Base(FileId),
-    /// A disk layer.
-    Layer(FileId),
+    DiskLayer(FileId),
     /// A snapshot's stream.
     Stream(FileId),
     /// A file of an image, by the SHA-256 of its content.
@@ -56,7 +55,7 @@ impl FileName {
     pub fn of(message: &HeldFile) -> Option<Self> {
         Some(match message.file.as_ref()? {
             held_file::File::Base(name) => Self::Base(parse_id(name)?),
-            held_file::File::Layer(name) => Self::Layer(parse_id(name)?),
+            held_file::File::Layer(name) => Self::DiskLayer(parse_id(name)?),
             held_file::File::Stream(name) => Self::Stream(parse_id(name)?),
             held_file::File::Image(name) => Self::Image(unhex(name)?),
             held_file::File::WorkingSet(name) => Self::WorkingSet(parse_id(name)?),
@@ -72,7 +71,7 @@ impl FileName {
     pub fn message(self) -> HeldFile {
         let file = match self {
             Self::Base(id) => held_file::File::Base(VmId(id).to_string()),
-            Self::Layer(id) => held_file::File::Layer(VmId(id).to_string()),
+            Self::DiskLayer(id) => held_file::File::Layer(VmId(id).to_string()),
             Self::Stream(id) => held_file::File::Stream(VmId(id).to_string()),
             Self::Image(sha256) => held_file::File::Image(hex(&sha256)),
             Self::WorkingSet(id) => held_file::File::WorkingSet(VmId(id).to_string()),
@@ -84,7 +83,7 @@ impl FileName {
     pub fn in_bucket(self) -> BucketFile {
         match self {
             Self::Base(id) => BucketFile::Base(id),
-            Self::Layer(id) => BucketFile::Layer(id),
+            Self::DiskLayer(id) => BucketFile::Layer(id),
             Self::Stream(id) => BucketFile::Stream(id),
             Self::Image(sha256) => BucketFile::Image(sha256),
             Self::WorkingSet(id) => BucketFile::WorkingSet(id),
@@ -95,7 +94,7 @@ impl FileName {
     pub fn shown(self) -> String {
         match self {
             Self::Base(id) => format!("base-{}", VmId(id)),
-            Self::Layer(id) => format!("layer-{}", VmId(id)),
+            Self::DiskLayer(id) => format!("layer-{}", VmId(id)),
             Self::Stream(id) => format!("stream-{}", VmId(id)),
             Self::Image(sha256) => format!("image-{}", hex(&sha256)),
             Self::WorkingSet(id) => format!("hot-{}", VmId(id)),
@@ -107,7 +106,7 @@ impl FileName {
         let (kind, name) = shown.split_once('-')?;
         match kind {
             "base" => parse_id(name).map(Self::Base),
-            "layer" => parse_id(name).map(Self::Layer),
+            "layer" => parse_id(name).map(Self::DiskLayer),
             "stream" => parse_id(name).map(Self::Stream),
             "image" => unhex(name).map(Self::Image),
             "hot" => parse_id(name).map(Self::WorkingSet),
@@ -119,7 +118,7 @@ impl FileName {
     pub fn relative(self) -> String {
         match self {
             Self::Base(id) => layout::base(&base_name(id)),
-            Self::Layer(id) => layout::layer(&layer_name(id)),
+            Self::DiskLayer(id) => layout::layer(&layer_name(id)),
             Self::Stream(id) => layout::stream(&stream_name(id)),
             Self::Image(sha256) => layout::image(&hex(&sha256)),
             Self::WorkingSet(id) => layout::working_set(&stream_name(id)),
@@ -179,7 +178,7 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
     let layers = content.layers.iter().enumerate().map(|(place, layer)| {
         let known = sums.and_then(|sums| sums.layers.get(place).copied());
         let expected = known.map_or(Expected::Parts, Expected::Sparse);
-        (FileName::Layer(*layer), expected)
+        (FileName::DiskLayer(*layer), expected)
     });
     let memory = content.memory().enumerate().map(|(place, used)| {
         let expected = match sums.and_then(|sums| sums.memory.get(place)) {
@@ -212,7 +211,7 @@ mod tests {
     fn names_go_to_another_node_and_back() {
         for name in [
             FileName::Base(7),
-            FileName::Layer(u128::MAX >> 3),
+            FileName::DiskLayer(u128::MAX >> 3),
             FileName::Stream(0),
             FileName::WorkingSet(3),
             FileName::Image([0xa5; 32]),

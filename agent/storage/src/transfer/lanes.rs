@@ -36,7 +36,10 @@ impl Fetch<'_> {
                 .await;
         };
 
-        if matches!(self.wanted.file, FileName::Image(_) | FileName::Layer(_)) {
+        if matches!(
+            self.wanted.file,
+            FileName::Image(_) | FileName::DiskLayer(_)
+        ) {
             self.storage
                 .transfers
                 .arriving

@@ -37,7 +37,7 @@ impl MovedFiles<'_> {
                 files
             }
             Self::Disk(layers) => {
-                let layers = layers.iter().copied().map(FileName::Layer);
+                let layers = layers.iter().copied().map(FileName::DiskLayer);
                 layers.map(|layer| (layer, Expected::Parts)).collect()
             }
         }
@@ -99,7 +99,7 @@ impl Storage {
     /// Syncs disk layers to disk, so that the VM survives a crash of this host.
     pub async fn layers_on_disk(&self, moved: MovedFiles<'_>) -> Result<(), StorageError> {
         let layout = self.layout.clone();
-        let files = moved.layers().iter().copied().map(FileName::Layer);
+        let files = moved.layers().iter().copied().map(FileName::DiskLayer);
         let files: Vec<_> = files.map(|file| file.path(&layout)).collect();
         let synced = blocking(move || {
             for file in files {

@@ -191,7 +191,7 @@ impl Storage {
         let reserved = self.reserve_lineage(&self.cluster.state(), snapshot.lineage)?;
 
         let mut layers = file::of_snapshot(content);
-        layers.retain(|(file, _)| matches!(file, FileName::Layer(_)));
+        layers.retain(|(file, _)| matches!(file, FileName::DiskLayer(_)));
         let sources = Sources::HoldersOfSnapshot(snapshot.id);
         tokio::select! {
             fetched = self.ensure_files(layers, &reserved, sources, &pin, None) => fetched?,
@@ -370,7 +370,7 @@ impl Storage {
         let mut files = contents
             .flat_map(file::of_snapshot)
             .map(|(file, _)| file)
-            .chain(disks.map(FileName::Layer))
+            .chain(disks.map(FileName::DiskLayer))
             .map(|file| file.path(layout));
         let reserved =
             self.users

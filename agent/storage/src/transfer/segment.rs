@@ -163,14 +163,14 @@ impl Fetch<'_> {
         segment: Segment,
     ) -> Result<u64, FetchError> {
         let objects = self.storage.cluster.bucket()?;
-        let sealed = stored.get(&objects, &run).await?;
-        metrics::downloaded(sealed.len());
-        self.note_moved(sealed.len());
+        let encrypted = stored.get(&objects, &run).await?;
+        metrics::downloaded(encrypted.len());
+        self.note_moved(encrypted.len());
 
         let end = run.end;
         let write =
             move |ranges: &[ByteRange], data: &[u8]| pack::write(&file, ranges, data, &segment);
-        blocking(move || Ok(stored.unpack(&objects, &run, sealed, write))).await??;
+        blocking(move || Ok(stored.unpack(&objects, &run, encrypted, write))).await??;
         Ok(end)
     }
 

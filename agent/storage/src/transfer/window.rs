@@ -13,8 +13,8 @@ const MIN_BUDGET: u64 = 512 << 10;
 const MAX_BUDGET: u64 = 96 << 20;
 /// After this time without requests, the budget begins anew: the link may have changed.
 const IDLE: Duration = Duration::from_secs(10);
-/// On a full link, requests in the background hold back for this long after a guest has waited.
-const HOLD_BACK: Duration = Duration::from_secs(1);
+/// On a full link, requests in the background yield for this long after a guest has waited.
+const YIELD_TIME: Duration = Duration::from_secs(1);
 
 /// How urgent a request is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl State {
     /// Each need may have one request, so that none starves.
     fn admits(&self, need: Need, bytes: u64) -> bool {
         let is_awaited = self.running[Need::Now as usize] > 0
-            || self.awaited_at.is_some_and(|at| at.elapsed() < HOLD_BACK);
+            || self.awaited_at.is_some_and(|at| at.elapsed() < YIELD_TIME);
         let limit = match need {
             Need::Now => return true,
             Need::Soon if !self.is_full => MAX_BUDGET,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use common::cluster::Cluster;
-use domain::{Layers, MAX_LAYER_BYTES, MAX_LAYERS, ReportLayers, VmId};
+use domain::{AppLayers, MAX_APP_LAYER_BYTES, MAX_APP_LAYERS, ReportLayers, VmId};
 use guest::channel::{
     message::{Mounted, Mounts, request::What},
     mux::Broken,
 };
-use qemu::layer_disk::{LayerDisk, SLOT_BYTES, SLOTS};
+use qemu::layer_disk::{AppLayerDisk, SLOT_BYTES, SLOTS};
 use storage::{Storage, errors::StorageError};
 
 use super::guest::{MAX_PROBLEM, ask};
@@ -22,12 +22,14 @@ use crate::{
 
 // The state, the engine and the guest do not depend on each other, but must agree.
 const _: () = assert!(
-    MAX_LAYERS < SLOTS && MAX_LAYER_BYTES == SLOT_BYTES && SLOT_BYTES == guest::layers::SLOT_BYTES
+    MAX_APP_LAYERS < SLOTS
+        && MAX_APP_LAYER_BYTES == SLOT_BYTES
+        && SLOT_BYTES == guest::layers::SLOT_BYTES
 );
 
 /// Why a guest does not have its layers.
 #[derive(Debug, thiserror::Error)]
-pub enum LayerError {
+pub enum AppLayerError {
     /// A file cannot be fetched.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -49,8 +51,8 @@ pub enum LayerError {
 pub async fn fetch(
     cluster: &Cluster,
     storage: &Arc<Storage>,
-    layers: &Layers,
-) -> Result<LayerDisk, StorageError> {
+    layers: &AppLayers,
+) -> Result<AppLayerDisk, StorageError> {
     for layer in layers.slots.values() {
         storage.fetch_image(*layer).await?;
     }
@@ -58,18 +60,18 @@ pub async fn fetch(
 }
 
 /// Fails unless a new fork has mounted the layers in which it differs from its snapshot.
-pub async fn confirm(handle: &VmHandle, id: VmId, layers: &Layers) -> Result<(), LayerError> {
+pub async fn confirm(handle: &VmHandle, id: VmId, layers: &AppLayers) -> Result<(), AppLayerError> {
     match mount(handle, (id, 1), layers).await?.error {
         error if error.is_empty() => Ok(()),
-        error => Err(LayerError::Guest(shown(&error, MAX_PROBLEM))),
+        error => Err(AppLayerError::Guest(shown(&error, MAX_PROBLEM))),
     }
 }
 
 async fn mount(
     handle: &VmHandle,
     (id, boot): (VmId, u64),
-    layers: &Layers,
-) -> Result<Mounted, LayerError> {
+    layers: &AppLayers,
+) -> Result<Mounted, AppLayerError> {
     let mounts = Mounts {
         incarnation: identity::incarnation(id, boot),
         all: identity::mounts(layers),
@@ -77,15 +79,15 @@ async fn mount(
     handle.guest().remember(&mounts);
     ask(handle.guest(), What::Mounts(mounts))
         .await
-        .map_err(LayerError::GuestUnreachable)
+        .map_err(AppLayerError::GuestUnreachable)
 }
 
 async fn set_layer_disk(
     cluster: &Cluster,
     storage: &Arc<Storage>,
     handle: &VmHandle,
-    layers: &Layers,
-) -> Result<(), LayerError> {
+    layers: &AppLayers,
+) -> Result<(), AppLayerError> {
     let layer_disk = fetch(cluster, storage, layers).await?;
     Ok(handle
         .ask(|done| VmCommand::SetLayerDisk { layer_disk, done })
@@ -98,12 +100,12 @@ pub(super) async fn apply_and_report(
     storage: &Arc<Storage>,
     (vm, boot): (VmId, u64),
     handle: &VmHandle,
-    layers: &Layers,
-) -> Result<(), LayerError> {
+    layers: &AppLayers,
+) -> Result<(), AppLayerError> {
     set_layer_disk(cluster, storage, handle, layers).await?;
 
     let Mounted { error, mut used } = match mount(handle, (vm, boot), layers).await {
-        Err(error @ LayerError::GuestUnreachable(GuestUnreachable::Broken(Broken::Lost(_)))) => {
+        Err(error @ AppLayerError::GuestUnreachable(GuestUnreachable::Broken(Broken::Lost(_)))) => {
             return Err(error);
         }
         Err(error) if layers.is_changing && handle.seen().phase == (VmPhase::Running { boot }) => {
@@ -117,7 +119,7 @@ pub(super) async fn apply_and_report(
 
     used.truncate(SLOTS as usize);
     let problem = shown(&error, MAX_PROBLEM);
-    let mut after = Layers {
+    let mut after = AppLayers {
         is_changing: false,
         problem: problem.clone(),
         ..layers.clone()

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use client::failure::chain;
 use common::{cluster::Cluster, tasks::TaskTracker};
-use domain::{HostDevice, Layers, OperationId, State, Vm, VmId};
+use domain::{AppLayers, HostDevice, OperationId, State, Vm, VmId};
 use os::backoff::Backoff;
 use storage::Storage;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ const BACKOFF: Backoff = Backoff::from_millis(500, 60_000);
 struct Work {
     boot: u64,
     /// Set if the guest has not confirmed its layers, or has not given up replaced ones.
-    layers: Option<Layers>,
+    layers: Option<AppLayers>,
     devices: Vec<HostDevice>,
     unplugging: Vec<OperationId>,
 }

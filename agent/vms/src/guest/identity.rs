@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use domain as model;
 use domain::{
-    InGroup, Layers, Response, State, Vm, VmId, VmSource, VolumeId,
+    AppLayers, InGroup, Response, State, Vm, VmId, VmSource, VolumeId,
     egress::{HOST, NAME_SERVER},
 };
 use guest::{
@@ -103,7 +103,7 @@ fn container_settings(vm: &Vm) -> Option<ContainerSettings> {
 }
 
 /// Describes layers to a guest.
-pub fn mounts(layers: &Layers) -> Vec<Mount> {
+pub fn mounts(layers: &AppLayers) -> Vec<Mount> {
     layers
         .mounts
         .iter()
@@ -111,7 +111,7 @@ pub fn mounts(layers: &Layers) -> Vec<Mount> {
         .collect()
 }
 
-fn describe_mount(layers: &Layers, path: &str, mount: &model::Mount) -> Mount {
+fn describe_mount(layers: &AppLayers, path: &str, mount: &model::Mount) -> Mount {
     let ids = mount.layers.iter().map(|layer| layer.0.to_be_bytes());
     let hash = ids.fold(Sha256::new().chain_update(path), Sha256::chain_update);
     Mount {

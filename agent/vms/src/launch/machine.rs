@@ -47,7 +47,7 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         .iter()
         .all(|needed| hardware.devices.contains(needed))
     {
-        hardware.devices.push(Device::LayerDisk);
+        hardware.devices.push(Device::AppLayerDisk);
     }
     if state.has_feature(MEMORY_LAYERS) {
         hardware.devices.push(Device::Balloon);
@@ -78,7 +78,7 @@ pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware
     if vm.group.is_some() {
         let before_layer_disk = hardware.devices.partition_point(|device| {
             ![
-                Device::LayerDisk,
+                Device::AppLayerDisk,
                 Device::Balloon,
                 Device::Display,
                 Device::SmallDisplay,

@@ -1,4 +1,4 @@
-//! Keeps the host's reserve of memory free when guests grow together: pages out their memory, and holds those that
+//! Keeps the host's reserve of memory free when guests grow together: pages out their memory, and throttles those that
 //! write faster than the disk. The daemon starts this task.
 
 mod policy;
@@ -52,8 +52,8 @@ struct Watched {
     /// The process's processor time, and when it was read.
     cpu: (Duration, Instant),
     step: Step,
-    /// True if the guest was held at the last check, or was told to be.
-    was_held: bool,
+    /// True if the guest was throttled at the last check, or was told to be.
+    was_throttled: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -76,14 +76,14 @@ impl Pager {
     /// Watches the host's memory until `cancel`.
     pub async fn run(mut self, cluster: Arc<Cluster>, cancel: CancellationToken) {
         cancel.run_until_cancelled(self.watch()).await;
-        if let Err(error) = self.release_held(&cluster.state()).await {
+        if let Err(error) = self.release_throttled(&cluster.state()).await {
             tracing::warn!(%error, "cannot read the free memory; held guests wait for the next agent");
         }
     }
 
-    /// Lets held guests continue if the host has memory for all that they can still write. Without an agent, nobody
-    /// would hold them again, and the kernel would kill a process.
-    async fn release_held(self, state: &State) -> io::Result<()> {
+    /// Lets throttled guests continue if the host has memory for all that they can still write. Without an agent, nobody
+    /// would throttle them again, and the kernel would kill a process.
+    async fn release_throttled(self, state: &State) -> io::Result<()> {
         drop(self.steps);
 
         let growth = |guest: &Watched| {
@@ -93,15 +93,15 @@ impl Pager {
                 .map_or(0, |vm| vm.spec.memory_bytes);
             size.saturating_sub(guest.usage.private)
         };
-        let mut held: Vec<_> = self
+        let mut throttled: Vec<_> = self
             .guests
             .values()
-            .filter(|guest| guest.was_held)
+            .filter(|guest| guest.was_throttled)
             .collect();
-        held.sort_by_key(|guest| growth(guest));
+        throttled.sort_by_key(|guest| growth(guest));
 
         let mut available = self.host.memory_budget()?.available;
-        for guest in held {
+        for guest in throttled {
             if let Some(left) = available.checked_sub(growth(guest)) {
                 available = left;
                 let _deleted = guest.handle.tell(VmCommand::Throttle(Throttle::Off)).await;
@@ -135,21 +135,21 @@ impl Pager {
         }
     }
 
-    /// Acts on the available memory. Returns how many bytes the guests can take before any of them must be held.
+    /// Acts on the available memory. Returns how many bytes the guests can take before any of them must be throttled.
     fn check(&mut self) -> io::Result<u64> {
         let budget = self.host.memory_budget()?;
         let marks = Watermarks::new(Sizing::here(), budget, self.host.reserves.memory);
-        let headroom = budget.available.saturating_sub(marks.hold);
+        let headroom = budget.available.saturating_sub(marks.throttle);
 
         // Guests are watched a little early, to know which of them are idle.
-        let is_plentiful = headroom > 3 * (marks.page_out - marks.hold);
+        let is_plentiful = headroom > 3 * (marks.page_out - marks.throttle);
         if is_plentiful && self.steps.is_empty() && self.vms.count_throttled() == 0 {
             self.guests.clear();
             self.is_disk_full = false;
             return Ok(headroom);
         }
 
-        self.measure(budget.available < marks.hold);
+        self.measure(budget.available < marks.throttle);
         self.throttle(&marks, budget.available);
         if budget.available < marks.page_out {
             self.begin_steps();
@@ -190,7 +190,8 @@ impl Pager {
         let count = self.guests.len();
         for guest in self.guests.values_mut() {
             let throttle = marks.throttle(available, paging, &guest.usage, count);
-            guest.was_held = throttle != Throttle::Off || guest.usage.throttle != Throttle::Off;
+            guest.was_throttled =
+                throttle != Throttle::Off || guest.usage.throttle != Throttle::Off;
             if throttle != guest.usage.throttle
                 && matches!(guest.handle.seen().phase, VmPhase::Running { .. })
             {
@@ -262,7 +263,7 @@ impl Watched {
             },
             cpu: (cpu, now),
             step: Step::NotBefore(now),
-            was_held: false,
+            was_throttled: false,
         }
     }
 

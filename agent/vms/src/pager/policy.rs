@@ -1,4 +1,4 @@
-//! Decides which guests are paged out, and which are held meanwhile. Pure.
+//! Decides which guests are paged out, and which are throttled meanwhile. Pure.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
 use std::cmp::Reverse;
@@ -16,10 +16,10 @@ const REGROWTH: u64 = 8 * MIB;
 pub(super) struct Watermarks {
     /// Below this, guests are paged out.
     pub page_out: u64,
-    /// Above this, held guests continue.
+    /// Above this, throttled guests continue.
     pub release: u64,
-    /// Below this, guests that grow are held.
-    pub hold: u64,
+    /// Below this, guests that grow are throttled.
+    pub throttle: u64,
     reserve: u64,
 }
 
@@ -51,13 +51,13 @@ impl Watermarks {
         Self {
             page_out: reserve.saturating_add(margin),
             release: reserve.saturating_add(margin * 3 / 4),
-            hold: reserve.saturating_add(margin / 2),
+            throttle: reserve.saturating_add(margin / 2),
             reserve,
         }
     }
 
-    /// Decides whether one of `guests` guests is held. Each may grow by an equal share of what is left above the
-    /// reserve, so the fastest writers are held first.
+    /// Decides whether one of `guests` guests is throttled. Each may grow by an equal share of what is left above the
+    /// reserve, so the fastest writers are throttled first.
     pub fn throttle(
         &self,
         available: u64,
@@ -65,9 +65,9 @@ impl Watermarks {
         guest: &GuestUse,
         guests: usize,
     ) -> Throttle {
-        let share = (self.hold - self.reserve) / guests as u64;
+        let share = (self.throttle - self.reserve) / guests as u64;
         let must_wait = match guest.throttle {
-            Throttle::Off => available < self.hold && guest.private > guest.lowest + share,
+            Throttle::Off => available < self.throttle && guest.private > guest.lowest + share,
             Throttle::WaitsForMemory | Throttle::WaitsForDisk => available < self.release,
         };
         match paging {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_growing_guests_are_held_and_only_while_that_helps() {
+    fn only_growing_guests_are_throttled_and_only_while_that_helps() {
         use {PagingStatus::*, Throttle::*};
         let marks = Watermarks::new(
             &Sizing::default(),

@@ -32,7 +32,7 @@ impl VmTask {
 
         self.seen.send_modify(|seen| {
             seen.has_run = record.has_run;
-            seen.held = record.held;
+            seen.stays_paused = record.stays_paused;
             seen.exits = record.exits.clone();
         });
 

@@ -9,7 +9,7 @@ use qemu::{
             AfterCapture, CaptureError, CaptureRequest, Captured, Expected, Mode, ShareStep,
         },
     },
-    names::{LayerName, StreamName},
+    names::{DiskLayerName, StreamName},
 };
 use storage::names;
 use ulid::Ulid;
@@ -33,7 +33,7 @@ impl VmTask {
     }
 
     /// Prepares a capture that may still be cancelled. If this fails, the capture tries again.
-    pub(super) async fn prepare(&mut self, stream: &StreamName, layer: &LayerName, mode: Mode) {
+    pub(super) async fn prepare(&mut self, stream: &StreamName, layer: &DiskLayerName, mode: Mode) {
         let preparing = async {
             let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
             let _priority = make_capturable(machine).await?;
@@ -54,8 +54,8 @@ impl VmTask {
         let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
         let _priority = make_capturable(machine).await?;
 
-        if after_capture == AfterCapture::Hold {
-            self.seen.send_modify(|seen| seen.held = true);
+        if after_capture == AfterCapture::StayPaused {
+            self.seen.send_modify(|seen| seen.stays_paused = true);
         }
         let result = machine.capture(request, running).await;
 
@@ -63,7 +63,7 @@ impl VmTask {
         if running && after_capture == AfterCapture::Resume {
             self.guest.send_time();
         }
-        if after_capture == AfterCapture::Hold && result.is_ok() {
+        if after_capture == AfterCapture::StayPaused && result.is_ok() {
             self.publish(VmPhase::Paused { boot });
         }
         if let Err(CaptureError::Machine(error)) = &result {

@@ -6,9 +6,9 @@ use client::failure::chain;
 use qemu::{
     checksum::CheckedStream,
     exits::Cause,
-    layer_disk::LayerDisk,
+    layer_disk::AppLayerDisk,
     machine::{MachineError, capture::CaptureRequest, freeze_disk},
-    names::LayerName,
+    names::DiskLayerName,
 };
 use tokio::time::Instant;
 
@@ -166,15 +166,15 @@ impl VmTask {
         Ok(self.machine()?.open_window().await?)
     }
 
-    async fn set_layer_disk(&mut self, files: &LayerDisk) -> Result<(), CommandError> {
+    async fn set_layer_disk(&mut self, files: &AppLayerDisk) -> Result<(), CommandError> {
         Ok(self.machine()?.set_layer_disk(files).await?)
     }
 
     async fn freeze_disk(
         &self,
-        next: &LayerName,
+        next: &DiskLayerName,
         disk_bytes: u64,
-    ) -> Result<Option<Vec<LayerName>>, CommandError> {
+    ) -> Result<Option<Vec<DiskLayerName>>, CommandError> {
         if self.machine.is_some() {
             return Err(CommandError::HasProcess);
         }
@@ -213,7 +213,7 @@ impl VmTask {
 
         machine.resume().await?;
         self.guest.send_time();
-        self.seen.send_modify(|seen| seen.held = false);
+        self.seen.send_modify(|seen| seen.stays_paused = false);
 
         match &mut self.boot {
             // The guest had stopped for lack of disk space during its boot.

@@ -9,7 +9,7 @@ use qemu::{
     console,
     exits::{Cause, End},
     machine::{Ending, Machine, MachineError},
-    names::LayerName,
+    names::DiskLayerName,
     record::{Stage, VmRecord},
 };
 use tokio::sync::oneshot;
@@ -156,7 +156,7 @@ impl VmTask {
     }
 
     /// The overlay of a process whose guest never ran. Nothing else can refer to this overlay.
-    pub(super) fn unused_layer(&self) -> Option<LayerName> {
+    pub(super) fn unused_layer(&self) -> Option<DiskLayerName> {
         let record = self.machine.as_ref()?.record();
         (!record.has_run)
             .then(|| record.layers.first().cloned())

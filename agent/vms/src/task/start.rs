@@ -10,7 +10,7 @@ use qemu::{
     checksum::{CheckedStream, StreamRef},
     console,
     exits::Cause,
-    layer_disk::LayerDisk,
+    layer_disk::AppLayerDisk,
     machine::{Launch, LoadProblem, Machine, MachineError, Rescue, RescueOutcome, StartPriority},
     names::VmName,
     record::Stage,
@@ -156,7 +156,7 @@ impl VmTask {
         &self,
         starter: &Starter,
         launch: &Launch,
-        layer_disk: &LayerDisk,
+        layer_disk: &AppLayerDisk,
     ) -> Result<Machine, MachineError> {
         let stream = CheckedStream::check(&self.engine.bases, starter.stream.clone())
             .await
@@ -309,7 +309,7 @@ impl VmTask {
         &mut self,
         launch: Launch,
         stream: StreamRef,
-        layer_disk: &LayerDisk,
+        layer_disk: &AppLayerDisk,
         paused: bool,
     ) {
         let boot = launch.boot;
@@ -332,7 +332,7 @@ impl VmTask {
         &self,
         launch: Launch,
         stream: StreamRef,
-        layer_disk: &LayerDisk,
+        layer_disk: &AppLayerDisk,
         paused: bool,
     ) -> Result<Machine, CannotRun> {
         let (checked, launched) = tokio::join!(
@@ -379,7 +379,7 @@ impl VmTask {
         &mut self,
         name: VmName,
         boot: u64,
-        layer_disk: &LayerDisk,
+        layer_disk: &AppLayerDisk,
         then: AfterLoad,
     ) -> Result<Instant, CommandError> {
         let machine = self.machine.as_mut().ok_or(CommandError::NoProcess)?;

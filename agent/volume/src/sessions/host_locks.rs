@@ -10,7 +10,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::ranges::{Holder, LockKey};
+use super::ranges::{LockKey, SessionRef};
 use crate::files::{inode::Access, search::find, tree::Tree};
 
 /// The file through which each owner holds its locks.
@@ -64,7 +64,7 @@ impl HostLocks {
         self.0.lock().remove(key);
     }
 
-    pub fn release_all(&self, holder: &Holder) {
+    pub fn release_all(&self, holder: &SessionRef) {
         self.0.lock().retain(|key, _| key.holder != *holder);
     }
 

@@ -8,7 +8,7 @@ use rustix::{fs::Mode, io::Errno};
 
 use super::{
     host_locks::HostLocks,
-    ranges::{self, HeldLock, Holder, LockKey},
+    ranges::{self, GrantedLock, LockKey, SessionRef},
     registry::Registry,
 };
 use crate::{
@@ -30,11 +30,11 @@ pub struct Locks {
 /// A checked request for a lock.
 pub struct LockRequest<'a> {
     lock: &'a Lock,
-    entry: HeldLock,
+    entry: GrantedLock,
 }
 
 impl<'a> LockRequest<'a> {
-    pub fn new(holder: &Holder, file: FileId, lock: &'a Lock) -> io::Result<Self> {
+    pub fn new(holder: &SessionRef, file: FileId, lock: &'a Lock) -> io::Result<Self> {
         let kind = LockKind::try_from(lock.kind).map_err(|_| Errno::INVAL)?;
         let (start, end) = if lock.is_flock {
             (0, END_OF_FILE)
@@ -51,7 +51,7 @@ impl<'a> LockRequest<'a> {
             owner: lock.owner,
             holder: holder.clone(),
         };
-        let entry = HeldLock {
+        let entry = GrantedLock {
             key,
             is_exclusive: kind == LockKind::Exclusive,
             start,
@@ -70,7 +70,7 @@ impl Locks {
         })
     }
 
-    fn table_of(&self, lock: &HeldLock) -> io::Result<StateFile> {
+    fn table_of(&self, lock: &GrantedLock) -> io::Result<StateFile> {
         StateFile::lock(&self.folder, &(lock.key.file % TABLES).to_string())
     }
 
@@ -82,7 +82,7 @@ impl Locks {
         request: &LockRequest<'_>,
     ) -> io::Result<()> {
         let mut file = self.table_of(&request.entry)?;
-        let before: Vec<HeldLock> = file.read()?;
+        let before: Vec<GrantedLock> = file.read()?;
 
         let mut table = before.clone();
         let result = self.apply(tree, sessions, &mut table, request);
@@ -107,7 +107,7 @@ impl Locks {
         &self,
         tree: &Tree,
         sessions: &Registry,
-        table: &mut Vec<HeldLock>,
+        table: &mut Vec<GrantedLock>,
         request: &LockRequest<'_>,
     ) -> io::Result<()> {
         let LockRequest { lock, entry } = request;
@@ -168,11 +168,14 @@ impl Locks {
     }
 
     /// Removes the locks of sessions that end. Returns the holder of each removed lock.
-    pub fn release_where(&self, has_ended: &dyn Fn(&Holder) -> bool) -> io::Result<Vec<Holder>> {
+    pub fn release_where(
+        &self,
+        has_ended: &dyn Fn(&SessionRef) -> bool,
+    ) -> io::Result<Vec<SessionRef>> {
         let mut holders = Vec::new();
         for name in beneath::own_names(&self.folder)? {
             let mut file = StateFile::lock(&self.folder, &name)?;
-            let mut table: Vec<HeldLock> = file.read()?;
+            let mut table: Vec<GrantedLock> = file.read()?;
             let length = table.len();
             holders.extend(
                 table
@@ -190,9 +193,9 @@ impl Locks {
 /// Drops the locks of ended sessions that it comes across.
 fn living_conflict(
     sessions: &Registry,
-    table: &mut Vec<HeldLock>,
-    lock: &HeldLock,
-) -> io::Result<Option<HeldLock>> {
+    table: &mut Vec<GrantedLock>,
+    lock: &GrantedLock,
+) -> io::Result<Option<GrantedLock>> {
     while let Some(conflict) = table.iter().find(|held| held.conflicts_with(lock)).cloned() {
         if sessions.is_alive(&conflict.key.holder)? {
             return Ok(Some(conflict));

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// A session, as other servers can look it up.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Holder {
+pub struct SessionRef {
     pub epoch: u64,
     /// The name of a VM's session files. A call of the API has none.
     pub name: Option<String>,
@@ -17,12 +17,12 @@ pub struct LockKey {
     pub file: FileId,
     pub is_flock: bool,
     pub owner: u64,
-    pub holder: Holder,
+    pub holder: SessionRef,
 }
 
 /// A lock on the bytes `start..=end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldLock {
+pub struct GrantedLock {
     pub key: LockKey,
     pub is_exclusive: bool,
     pub start: u64,
@@ -30,7 +30,7 @@ pub struct HeldLock {
     pub pid: u32,
 }
 
-impl HeldLock {
+impl GrantedLock {
     fn overlaps(&self, other: &Self) -> bool {
         self.start <= other.end && other.start <= self.end
     }
@@ -45,19 +45,19 @@ impl HeldLock {
 }
 
 /// Takes the bytes of `range` out of its owner's locks.
-pub fn release(table: &mut Vec<HeldLock>, range: &HeldLock) {
+pub fn release(table: &mut Vec<GrantedLock>, range: &GrantedLock) {
     let cut: Vec<_> = table
         .extract_if(.., |held| held.key == range.key && held.overlaps(range))
         .collect();
     for held in cut {
         if held.start < range.start {
-            table.push(HeldLock {
+            table.push(GrantedLock {
                 end: range.start - 1,
                 ..held.clone()
             });
         }
         if held.end > range.end {
-            table.push(HeldLock {
+            table.push(GrantedLock {
                 start: range.end + 1,
                 ..held
             });
@@ -66,7 +66,7 @@ pub fn release(table: &mut Vec<HeldLock>, range: &HeldLock) {
 }
 
 /// Adds a lock that has no conflict.
-pub fn acquire(table: &mut Vec<HeldLock>, lock: &HeldLock) {
+pub fn acquire(table: &mut Vec<GrantedLock>, lock: &GrantedLock) {
     release(table, lock);
 
     let mut merged = lock.clone();

@@ -19,7 +19,7 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{open_files::OpenFiles, ranges::Holder, replies::Replies};
+use super::{open_files::OpenFiles, ranges::SessionRef, replies::Replies};
 use crate::{
     control::Incarnation,
     disk::{
@@ -42,7 +42,7 @@ struct Stored {
 }
 
 pub struct Session {
-    pub holder: Holder,
+    pub holder: SessionRef,
     pub open: Mutex<OpenFiles>,
     /// Holds the lock of a call.
     _presence: Option<File>,
@@ -52,7 +52,7 @@ pub struct Resumed {
     pub session: Arc<Session>,
     pub replies: Replies,
     /// The mount's earlier session, if the guest has lost its state.
-    pub replaced: Option<Holder>,
+    pub replaced: Option<SessionRef>,
 }
 
 pub struct Registry {
@@ -87,7 +87,7 @@ impl Registry {
         let mut stored: Stored = file.read()?;
         let mut replaced = None;
         if stored.epoch == 0 || stored.instance != hello.instance {
-            replaced = (stored.epoch != 0).then(|| Holder {
+            replaced = (stored.epoch != 0).then(|| SessionRef {
                 epoch: stored.epoch,
                 name: Some(name.clone()),
             });
@@ -102,7 +102,7 @@ impl Registry {
         drop(file);
 
         let session = self.connect(
-            Holder {
+            SessionRef {
                 epoch: stored.epoch,
                 name: Some(name),
             },
@@ -120,10 +120,15 @@ impl Registry {
         let epoch = unique_number()?;
         let calls = self.calls()?;
         presence(epoch).set(&calls)?;
-        Ok(self.connect(Holder { epoch, name: None }, Some(calls), Vec::new()))
+        Ok(self.connect(SessionRef { epoch, name: None }, Some(calls), Vec::new()))
     }
 
-    fn connect(&self, holder: Holder, presence: Option<File>, open: Vec<FileId>) -> Arc<Session> {
+    fn connect(
+        &self,
+        holder: SessionRef,
+        presence: Option<File>,
+        open: Vec<FileId>,
+    ) -> Arc<Session> {
         let new = Session {
             holder,
             open: Mutex::default(),
@@ -148,7 +153,7 @@ impl Registry {
             .map_or(Ok(Stored::default()), |file| file.read())
     }
 
-    pub fn is_alive(&self, holder: &Holder) -> io::Result<bool> {
+    pub fn is_alive(&self, holder: &SessionRef) -> io::Result<bool> {
         match &holder.name {
             Some(name) => Ok(self.stored(name)?.epoch == holder.epoch),
             None => Ok(presence(holder.epoch).conflict(&self.calls()?)?.is_some()),
@@ -168,18 +173,18 @@ impl Registry {
     }
 
     /// Ends the session of a mount for all servers.
-    pub fn end(&self, name: String) -> io::Result<Holder> {
+    pub fn end(&self, name: String) -> io::Result<SessionRef> {
         let epoch = self.stored(&name)?.epoch;
         beneath::remove_file(&self.replies, &name)?;
         beneath::remove_file(&self.sessions, &name)?;
-        Ok(Holder {
+        Ok(SessionRef {
             epoch,
             name: Some(name),
         })
     }
 
     /// Drops what this server has of a session in memory.
-    pub fn unload(&self, holder: &Holder) {
+    pub fn unload(&self, holder: &SessionRef) {
         self.local.lock().remove(&holder.epoch);
     }
 

@@ -8,7 +8,7 @@ use crate::{
     },
     egress::Policy,
     kind::ObjectKind,
-    limits::{MAP_ITEMS, MAP_JOB, MAPS_HELD, MAPS_HELD_OF_OWNER, MAPS_OF_OWNER, most_of},
+    limits::{MAP_ITEMS, MAP_JOB, MAPS_BYTES, MAPS_BYTES_OF_OWNER, MAPS_OF_OWNER, most_of},
     model::{MapJob, Millis, Serving, State},
     names,
     owners::Actor,
@@ -76,22 +76,22 @@ fn check_room(state: &State, by: &Actor, job: &MapJob) -> Result<(), Rejection> 
     let mut held = most_of(job);
     for map in own {
         maps += 1;
-        held += map.held_bytes();
+        held += map.reserved_bytes();
     }
-    let all: u64 = state.maps.values().map(|map| map.held_bytes()).sum();
+    let all: u64 = state.maps.values().map(|map| map.reserved_bytes()).sum();
 
     let mut exceeded = Vec::new();
     if maps > MAPS_OF_OWNER {
         exceeded.push(Problem::TooManyMaps { max: MAPS_OF_OWNER });
     }
-    if held > MAPS_HELD_OF_OWNER {
+    if held > MAPS_BYTES_OF_OWNER {
         exceeded.push(Problem::OwnerMapsTooLarge {
             mib: mib(held),
-            max_mib: mib(MAPS_HELD_OF_OWNER),
+            max_mib: mib(MAPS_BYTES_OF_OWNER),
         });
-    } else if all.saturating_add(most_of(job)) > MAPS_HELD {
+    } else if all.saturating_add(most_of(job)) > MAPS_BYTES {
         exceeded.push(Problem::AllMapsTooLarge {
-            max_mib: mib(MAPS_HELD),
+            max_mib: mib(MAPS_BYTES),
         });
     }
     if !exceeded.is_empty() {

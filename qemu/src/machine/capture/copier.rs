@@ -8,7 +8,7 @@ use super::{
     breaks::Breaks,
     errors::{CaptureError, memory, write},
     page_copy::PageReader,
-    prepared::{MAX_HELD_PAGES, Prepared, Round},
+    prepared::{MAX_BUFFERED_PAGES, Prepared, Round},
     seal::MemoryPlan,
     tasks::blocking,
 };
@@ -136,11 +136,12 @@ impl Copier<'_> {
         let begun = Instant::now();
         if !self.prepared.report.live {
             self.prepared.report.paused_bytes = self.store_delta()?;
-        } else if page_count(&changes.written) > MAX_HELD_PAGES {
+        } else if page_count(&changes.written) > MAX_BUFFERED_PAGES {
             self.prepared.report.paused_bytes = self.store(changes, self.guest.is_merged())?;
         } else {
-            let held = self.prepared.draft.hold(self.guest, &changes);
-            self.prepared.report.paused_bytes = held.map_err(memory("read the guest's memory"))?;
+            let buffered = self.prepared.draft.buffer(self.guest, &changes);
+            self.prepared.report.paused_bytes =
+                buffered.map_err(memory("read the guest's memory"))?;
             self.prepared.unsifted = changes.written;
         }
         self.prepared.report.copy = begun.elapsed();

@@ -133,16 +133,16 @@ impl Draft {
     }
 
     /// Takes in the changes of a guest without writing to a file, which is faster. Returns the number of bytes copied.
-    pub(super) fn hold(&mut self, guest: &Memory, changes: &Changes) -> io::Result<u64> {
+    pub(super) fn buffer(&mut self, guest: &Memory, changes: &Changes) -> io::Result<u64> {
         self.zero(&changes.freed);
         self.pending.extend(&changes.written);
         guest.read_into(&mut self.pages, &changes.written)
     }
 
     /// Removes pages from the stream, among `runs`, that equal the map.
-    pub(super) fn sift_held(&mut self, runs: &[Range<u32>]) -> io::Result<()> {
+    pub(super) fn sift_buffered(&mut self, runs: &[Range<u32>]) -> io::Result<()> {
         let pages = std::mem::take(&mut self.pages);
-        let compared = self.compare(runs, PageReader::Held(&pages));
+        let compared = self.compare(runs, PageReader::Buffered(&pages));
         self.pages = pages;
         self.settle(&compared?.equal);
         Ok(())
@@ -167,7 +167,7 @@ impl Draft {
         }
 
         if self.pending.len() > STREAM_PAGES {
-            self.move_held_pages_to_file()?;
+            self.move_buffered_pages_to_file()?;
         }
         if let Some(NewFile::Base(file)) = &self.file {
             self.map
@@ -181,13 +181,13 @@ impl Draft {
     }
 
     /// Leaves only those pages in the stream that the file cannot take without reading the guest again.
-    fn move_held_pages_to_file(&mut self) -> io::Result<()> {
+    fn move_buffered_pages_to_file(&mut self) -> io::Result<()> {
         let pages = std::mem::take(&mut self.pages);
         let runs = std::mem::take(&mut self.pending).runs();
 
-        self.rewrite(&runs, PageReader::Held(&pages))?;
+        self.rewrite(&runs, PageReader::Buffered(&pages))?;
         let long_runs = plan::plan_long_runs(&self.map, &self.pending.runs());
-        self.add(&long_runs, PageReader::Held(&pages))?;
+        self.add(&long_runs, PageReader::Buffered(&pages))?;
 
         for (page, place) in self.pages.places_for(&self.pending.runs()) {
             pages.read(page, place)?;
@@ -205,11 +205,11 @@ impl Draft {
 
     /// Records that pages equal the map.
     fn settle(&mut self, runs: &[Range<u32>]) {
-        let held = self.pages.numbers().filter(|page| {
+        let buffered = self.pages.numbers().filter(|page| {
             let next = runs.partition_point(|run| run.end <= *page);
             runs.get(next).is_some_and(|run| run.contains(page))
         });
-        for page in held.collect::<Vec<_>>() {
+        for page in buffered.collect::<Vec<_>>() {
             self.pages.remove(page);
         }
         self.pending.remove_all(runs);

@@ -165,7 +165,7 @@ pub(super) async fn while_paused<T>(
 ) -> Result<T, CaptureError> {
     let _priority = vm.raise_priority();
     let was_running = vm.is_running().await?;
-    let _port = vm.hold_port().await?;
+    let _port = vm.block_port().await?;
 
     vm.pause().await?;
     let result = work.await;

@@ -48,7 +48,7 @@ use self::{
 };
 use super::{chain::DiskChain, engine::Engine, errors::NotReady, instance::Instance};
 use crate::{
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
     record::VmRecord,
     spec::Start,
 };
@@ -126,8 +126,8 @@ impl Capturer {
         wait_for_others(request.ticket.as_ref(), Stage::Prepared).await?;
 
         let prepared = self.prepared.take().ok_or(NotReady::PreparationDiscarded)?;
-        if request.after_capture == AfterCapture::Hold {
-            vm.update_record(|record| record.held = true)?;
+        if request.after_capture == AfterCapture::StayPaused {
+            vm.update_record(|record| record.stays_paused = true)?;
         }
         let pause = Pause {
             ticket: request.ticket,
@@ -178,7 +178,7 @@ impl Capturer {
         vm: &mut Instance,
         disk: &mut DiskChain,
         stream: &StreamName,
-        layer: &LayerName,
+        layer: &DiskLayerName,
         mode: Mode,
     ) -> Result<(), CaptureError> {
         if matches!(&self.prepared, Some(prepared) if prepared.stream == *stream) {
@@ -220,7 +220,7 @@ impl Capturer {
         loop {
             let is_copying = self.early_base.is_copying() && !self.is_prepared();
             let can_free = record.sealed_as.is_some() && !self.is_prepared();
-            let can_share = !record.held && !self.is_prepared();
+            let can_share = !record.stays_paused && !self.is_prepared();
 
             tokio::select! {
                 () = self.early_base.next_check() => return MemoryWork::CheckEarlyBase,

@@ -22,7 +22,7 @@ pub(super) enum PageReader<'a> {
     /// A guest that needs a processor during a long copy.
     Running(&'a Memory, &'a Breaks),
     /// Copies from the instant of the capture, for a guest that has continued.
-    Held(&'a Pages),
+    Buffered(&'a Pages),
 }
 
 impl PageReader<'_> {
@@ -34,7 +34,7 @@ impl PageReader<'_> {
                 breaks.take_if_due()?;
                 guest.read(first, content)
             }
-            Self::Held(pages) => pages.read(first, content),
+            Self::Buffered(pages) => pages.read(first, content),
         }
     }
 }

@@ -22,8 +22,8 @@ use super::{
 use crate::{
     machine::{chain::DiskChain, errors::MachineError, instance::Instance},
     memory::Memory,
-    names::LayerName,
-    port::PortHold,
+    names::DiskLayerName,
+    port::PortBlock,
     qmp::{Event, SaveDevicesState, Stop},
     stream::Block,
 };
@@ -50,7 +50,7 @@ pub(super) struct PausedState {
     /// The other RAM blocks.
     pub firmware: Vec<(Block, Vec<u8>)>,
     /// Layers of the snapshot, newest first.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
     /// Whether the guest wrote the first of `layers` until now.
     pub has_new_layer: bool,
 }
@@ -77,7 +77,7 @@ impl Pause {
         disk: &mut DiskChain,
         guest: &GuestMemory,
         prepared: Prepared,
-        port: Option<PortHold>,
+        port: Option<PortBlock>,
     ) -> Result<PausedState, CaptureError> {
         // The events of an earlier pause must not be taken for those of this one.
         vm.drain_events();

@@ -26,9 +26,9 @@ use crate::{
     machine::{chain::DiskChain, instance::Instance},
     memory::Changes,
     memory_map::MemoryMap,
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
     page_set::page_count,
-    port::PortHold,
+    port::PortBlock,
 };
 
 /// Does the work that can be done long before the pause. `early_map` describes an early base that is still unused.
@@ -38,7 +38,7 @@ pub(super) async fn begin(
     guest: &mut GuestMemory,
     early_map: Option<MemoryMap>,
     stream: &StreamName,
-    layer: &LayerName,
+    layer: &DiskLayerName,
     mode: Mode,
 ) -> Result<Prepared, CaptureError> {
     let begun = Instant::now();
@@ -77,14 +77,14 @@ pub(super) async fn begin(
 }
 
 /// Does the work immediately before the pause, and repeats it until the other machines of a joint capture are ready.
-/// Also returns the hold on the guest's port, which must last until memory and devices are read.
+/// Also returns the block of the guest's port, which must last until memory and devices are read.
 pub(super) async fn catch_up_with_group(
     vm: &mut Instance,
     guest: &GuestMemory,
     mut prepared: Prepared,
     throttle: &mut Throttle,
     ticket: Option<&Ticket>,
-) -> Result<(Prepared, Option<PortHold>), CaptureError> {
+) -> Result<(Prepared, Option<PortBlock>), CaptureError> {
     lend_files_for_pause(vm).await?;
 
     let mut others = pin!(wait_for_others(ticket, Stage::Ready));
@@ -103,14 +103,14 @@ async fn catch_up(
     guest: &GuestMemory,
     mut prepared: Prepared,
     throttle: &mut Throttle,
-) -> Result<(Prepared, Option<PortHold>), CaptureError> {
+) -> Result<(Prepared, Option<PortBlock>), CaptureError> {
     let begun = Instant::now();
     loop {
         if prepared.copies_ahead() {
             prepared.unread = prepared.unread.then(guest.remove_many_marks(vm).await?);
         }
 
-        let (flushed, port) = tokio::join!(flush(vm, throttle), vm.hold_port());
+        let (flushed, port) = tokio::join!(flush(vm, throttle), vm.block_port());
         flushed?;
         let port = port?;
 

@@ -8,7 +8,7 @@ use crate::{memory::Changes, names::StreamName};
 /// The longest that a guest should stand still for the copy of its memory.
 pub(super) const LONGEST_COPY: Duration = Duration::from_millis(20);
 /// The most pages that the pause reads into the agent's memory: 32 MiB. More go to the file, which takes longer.
-pub(super) const MAX_HELD_PAGES: usize = 8192;
+pub(super) const MAX_BUFFERED_PAGES: usize = 8192;
 /// A round with fewer pages is long only because the host is busy. Slowing the guest down would not help.
 const FEWEST_PAGES_OF_LONG_ROUND: usize = 1024;
 
@@ -23,7 +23,7 @@ pub(super) struct Round {
 impl Round {
     /// Whether the guest may have written too much for the pause meanwhile.
     pub fn is_long(self) -> bool {
-        self.pages > MAX_HELD_PAGES
+        self.pages > MAX_BUFFERED_PAGES
             || self.pages > FEWEST_PAGES_OF_LONG_ROUND && self.took > LONGEST_COPY
     }
 }

@@ -4,7 +4,7 @@ use super::{report::Report, together::Ticket};
 use crate::{
     checksum::Checksum,
     hardware::Hardware,
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
 };
 
 /// Parameters of a capture.
@@ -13,7 +13,7 @@ pub struct CaptureRequest {
     /// Name of the snapshot.
     pub stream: StreamName,
     /// Name of the overlay that the disk uses after the capture. Must never have been used.
-    pub layer: LayerName,
+    pub layer: DiskLayerName,
     /// Disk size of the snapshot, bytes. A smaller disk grows first.
     pub disk_bytes: u64,
     pub mode: Mode,
@@ -39,7 +39,7 @@ pub enum AfterCapture {
     /// The guest continues if it ran before.
     Resume,
     /// The guest stays paused until [`Machine::resume`].
-    Hold,
+    StayPaused,
 }
 
 /// The expected result of a capture. Forks may be started with it before the capture. Afterwards it must be compared
@@ -47,7 +47,7 @@ pub enum AfterCapture {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expected {
     /// Layers of the disk, newest first.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
 }
@@ -60,7 +60,7 @@ pub struct Captured {
     /// Whether the memory is one flat base, and the stream has no memory map.
     pub is_flat: bool,
     /// Layers of the disk, newest first.
-    pub layers: Vec<LayerName>,
+    pub layers: Vec<DiskLayerName>,
     /// Disk space of each of `layers`, bytes.
     pub layer_sizes: Vec<u64>,
     /// Machine type, processors, memory and devices.

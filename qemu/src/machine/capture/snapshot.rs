@@ -25,7 +25,7 @@ use crate::{
     layout::{remove_if_there, share},
     machine::{engine::Engine, errors::MachineError, instance::Instance},
     memory::{Delta, Memory},
-    names::{BaseName, LayerName, StreamName},
+    names::{BaseName, DiskLayerName, StreamName},
     page_set::page_count,
     sparse::{self, allocated_bytes},
     stream::{self, Block},
@@ -111,7 +111,7 @@ impl SnapshotWriter {
         let draft = &mut state.prepared.draft;
         if self.is_merged {
             draft
-                .sift_held(&state.prepared.unsifted)
+                .sift_buffered(&state.prepared.unsifted)
                 .map_err(memory("compare the guest's memory with its files"))?;
         }
         draft.finish().map_err(write("memory"))?;
@@ -174,7 +174,7 @@ impl SnapshotWriter {
 
     /// Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that is not frozen
     /// yet. Returns the disk space of each, bytes.
-    fn freeze_layers(&self, layers: &[LayerName]) -> io::Result<Vec<u64>> {
+    fn freeze_layers(&self, layers: &[DiskLayerName]) -> io::Result<Vec<u64>> {
         let mut sizes = Vec::new();
         for layer in layers {
             self.engine.overlays.freeze(layer)?;

@@ -12,7 +12,7 @@ use crate::{
         instance::Instance,
         nodes::{remove_nodes, reopen},
     },
-    names::LayerName,
+    names::DiskLayerName,
     qmp::{
         BlockStream, BlockdevAdd, Job, JobDismiss, JobFinalize, JobStatus, Qmp, QmpError, QueryJobs,
     },
@@ -27,7 +27,7 @@ const SPEED: u64 = 64 << 20;
 pub(super) async fn start(
     vm: &mut Instance,
     range: Range<usize>,
-    name: LayerName,
+    name: DiskLayerName,
     disk_bytes: u64,
 ) -> Result<(), MachineError> {
     let frozen = vm.record.frozen_layers();
@@ -126,14 +126,14 @@ pub(super) async fn insert_layer(
 }
 
 /// Returns the block node of `layer`, or at the end of the chain that of the image's disk.
-fn layer_or_image(record: &VmRecord, layer: Option<&LayerName>) -> Option<DiskNode> {
+fn layer_or_image(record: &VmRecord, layer: Option<&DiskLayerName>) -> Option<DiskNode> {
     layer
         .map(disk::layer_node)
         .or_else(|| disk::image_node(record.image_disk.as_deref()))
 }
 
 /// Writes a merged layer to disk and makes it read-only.
-async fn freeze_layer(vm: &Instance, name: &LayerName) -> Result<(), MachineError> {
+async fn freeze_layer(vm: &Instance, name: &DiskLayerName) -> Result<(), MachineError> {
     let overlays = vm.engine.overlays.clone();
     let name = name.clone();
     let path = vm.engine.layout.layer(&name);
@@ -145,7 +145,7 @@ async fn freeze_layer(vm: &Instance, name: &LayerName) -> Result<(), MachineErro
 }
 
 /// Returns the position of the adjacent layers `run` in the chain.
-pub(super) fn position(layers: &[LayerName], run: &[LayerName]) -> Option<usize> {
+pub(super) fn position(layers: &[DiskLayerName], run: &[DiskLayerName]) -> Option<usize> {
     layers
         .windows(run.len().max(1))
         .position(|part| part == run)

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     disk,
-    names::{LayerName, StreamName},
+    names::{DiskLayerName, StreamName},
     qmp::JobStatus,
     record::{Stage, VmRecord},
     sparse::allocated_bytes,
@@ -50,7 +50,7 @@ pub(super) struct Merger {
     /// Whether a capture has added a layer to the chain, so that this machine itself makes the chain longer.
     has_own_layers: bool,
     /// The chain whose merge failed. The next attempt waits until the chain has changed.
-    failed_chain: Vec<LayerName>,
+    failed_chain: Vec<DiskLayerName>,
     /// Captures whose snapshots are not in the replicated state yet.
     pinned: BTreeSet<StreamName>,
     replaced: Vec<Replaced>,
@@ -69,7 +69,7 @@ enum Phase {
 /// Layers that were merged, but may belong to snapshots that are not in the replicated state yet.
 #[derive(Debug)]
 struct Replaced {
-    layers: Vec<LayerName>,
+    layers: Vec<DiskLayerName>,
     pinned_by: BTreeSet<StreamName>,
 }
 
@@ -123,7 +123,7 @@ impl Merger {
         &mut self,
         vm: &mut Instance,
         disk: &mut DiskChain,
-        name: LayerName,
+        name: DiskLayerName,
     ) -> Result<(), MachineError> {
         let next = if vm.reported.merge_job_ended {
             self.finish(vm).await
@@ -162,7 +162,7 @@ impl Merger {
         &self,
         vm: &mut Instance,
         disk: &mut DiskChain,
-        name: LayerName,
+        name: DiskLayerName,
     ) -> Result<Phase, MachineError> {
         let Some(range) = self.choose_layers(vm)? else {
             return Ok(Phase::Idle);
@@ -257,7 +257,7 @@ impl Merger {
         Ok(())
     }
 
-    fn replaced_layers(&self) -> Vec<LayerName> {
+    fn replaced_layers(&self) -> Vec<DiskLayerName> {
         self.replaced
             .iter()
             .flat_map(|replaced| &replaced.layers)

@@ -32,7 +32,7 @@ use qemu::{
         capture::{AfterCapture, CaptureRequest, Captured, EarlyBases, Expected, Mode},
     },
     memory::Tracking,
-    names::{BaseName, LayerName, StreamName, VmName},
+    names::{BaseName, DiskLayerName, StreamName, VmName},
     port::Line,
     program::{Program, Qemu, Wanted},
     record::{HOST_BOOT, VmRecord, host_boot},
@@ -245,7 +245,7 @@ impl Host {
             },
             limits: Limits::default(),
             start: Start::Incoming,
-            layers: vec![LayerName(name.into())],
+            layers: vec![DiskLayerName(name.into())],
             disk_bytes: self.disk,
             new_layer: true,
             image_disk: Some("disk.qcow2".into()),
@@ -318,7 +318,7 @@ impl Host {
     ) -> Result<Captured, qemu::machine::capture::CaptureError> {
         let request = CaptureRequest {
             stream: StreamName(name.into()),
-            layer: LayerName(format!("after-{name}")),
+            layer: DiskLayerName(format!("after-{name}")),
             disk_bytes: self.disk,
             mode,
             after_capture,
@@ -384,7 +384,7 @@ impl Host {
         topology: impl Into<Topology>,
     ) -> anyhow::Result<Machine> {
         let mut launch = self.launch(name, topology.into());
-        launch.layers = std::iter::once(LayerName(name.into()))
+        launch.layers = std::iter::once(DiskLayerName(name.into()))
             .chain(with.layers.clone())
             .collect();
         Ok(Machine::launch(&self.engine, launch).await?)
@@ -454,7 +454,7 @@ pub async fn merge(
                 *name += 1;
                 steps += 1;
                 machine
-                    .continue_merge(LayerName(format!("merged{name}")))
+                    .continue_merge(DiskLayerName(format!("merged{name}")))
                     .await?;
             }
             Ok(MachineEvent::CopyEarly) => {

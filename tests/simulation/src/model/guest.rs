@@ -14,7 +14,7 @@ use os::PAGE;
 use qemu::{
     layout::Layout,
     memory_map::MemoryMap,
-    names::{BaseName, LayerName},
+    names::{BaseName, DiskLayerName},
     stream::map_trailer,
 };
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,7 @@ impl Guest {
     }
 
     /// Writes a block into the top layer of the disk, and syncs it. Changes nothing if the host's disk is full.
-    pub fn write_block(&mut self, layout: &Layout, top: &LayerName) -> io::Result<()> {
+    pub fn write_block(&mut self, layout: &Layout, top: &DiskLayerName) -> io::Result<()> {
         let block = chance::number(0..=BLOCKS - 1);
         let value = new_value();
         let mut blocks = read_layer(layout, top)?;
@@ -136,7 +136,7 @@ impl Guest {
     }
 
     /// Fails unless the layers contain what the guest has written.
-    pub fn check_disk(&self, layout: &Layout, layers: &[LayerName]) -> io::Result<()> {
+    pub fn check_disk(&self, layout: &Layout, layers: &[DiskLayerName]) -> io::Result<()> {
         if read_disk(layout, layers)? != self.moment.disk {
             return Err(io::Error::other(format!("the disk {layers:?} is wrong")));
         }
@@ -172,20 +172,20 @@ impl Guest {
 }
 
 /// Creates an empty layer.
-pub fn create_layer(layout: &Layout, name: &LayerName) -> io::Result<()> {
+pub fn create_layer(layout: &Layout, name: &DiskLayerName) -> io::Result<()> {
     let path = layout.layer(name);
     fs::write(&path, "{}")?;
     File::open(path)?.sync_data()
 }
 
-pub fn read_layer(layout: &Layout, name: &LayerName) -> io::Result<Blocks> {
+pub fn read_layer(layout: &Layout, name: &DiskLayerName) -> io::Result<Blocks> {
     let text = fs::read(layout.layer(name))
         .map_err(|error| io::Error::new(error.kind(), format!("layer {name}: {error}")))?;
     Ok(serde_json::from_slice(&text)?)
 }
 
 /// Reads the disk that consists of `layers`, the newest first.
-pub fn read_disk(layout: &Layout, layers: &[LayerName]) -> io::Result<Blocks> {
+pub fn read_disk(layout: &Layout, layers: &[DiskLayerName]) -> io::Result<Blocks> {
     let mut blocks = Blocks::new();
     for layer in layers.iter().rev() {
         blocks.extend(read_layer(layout, layer)?);

@@ -13,7 +13,7 @@ use qemu::{
         capture::{AfterCapture, Captured, Expected, Report},
         new_record,
     },
-    names::{BaseName, LayerName, StreamName, VmName},
+    names::{BaseName, DiskLayerName, StreamName, VmName},
     record::{Stage, VmRecord},
 };
 use tokio::time::sleep;
@@ -61,7 +61,7 @@ fn gone() -> io::Error {
 }
 
 /// Creates an empty layer for a lineage.
-fn create_layer(engine: &Engine, name: &LayerName, lineage: Option<u32>) -> io::Result<()> {
+fn create_layer(engine: &Engine, name: &DiskLayerName, lineage: Option<u32>) -> io::Result<()> {
     guest::create_layer(&engine.layout, name)?;
     layout::share(&engine.layout.layer(name), lineage)
 }
@@ -71,7 +71,7 @@ pub fn add_layer(
     engine: &Engine,
     dir: &VmDir,
     record: &mut VmRecord,
-    name: &LayerName,
+    name: &DiskLayerName,
 ) -> Result<(), MachineError> {
     create_layer(engine, name, record.lineage()).map_err(failed)?;
 
@@ -243,8 +243,8 @@ impl Machine {
         take(0..=4).await;
         self.run();
 
-        if self.record.held {
-            self.update_record(|record| record.held = false)?;
+        if self.record.stays_paused {
+            self.update_record(|record| record.stays_paused = false)?;
         }
         Ok(())
     }
@@ -289,12 +289,12 @@ impl Machine {
     pub async fn capture(
         &mut self,
         stream: &StreamName,
-        layer: &LayerName,
+        layer: &DiskLayerName,
         after: AfterCapture,
     ) -> Result<Captured, MachineError> {
         take(0..=30).await;
-        if after == AfterCapture::Hold {
-            self.update_record(|record| record.held = true)?;
+        if after == AfterCapture::StayPaused {
+            self.update_record(|record| record.stays_paused = true)?;
         }
 
         let was_running = self.is_running();
@@ -310,7 +310,11 @@ impl Machine {
     }
 
     /// Writes the files of a snapshot. Leaves none after a failure.
-    fn save(&mut self, stream: &StreamName, layer: &LayerName) -> Result<Captured, MachineError> {
+    fn save(
+        &mut self,
+        stream: &StreamName,
+        layer: &DiskLayerName,
+    ) -> Result<Captured, MachineError> {
         let engine = Arc::clone(&self.site.engine);
         if !self.is_top_untouched().map_err(failed)? {
             add_layer(&engine, &self.dir(), &mut self.record, layer)?;

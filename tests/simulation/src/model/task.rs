@@ -14,7 +14,7 @@ use qemu::{
         Launch, MachineError, NotReady,
         capture::{AfterCapture, CaptureError, Captured},
     },
-    names::{LayerName, StreamName, VmName},
+    names::{DiskLayerName, StreamName, VmName},
     record::{Stage, VmRecord},
 };
 use tokio::{
@@ -229,7 +229,7 @@ impl Task {
         };
         self.seen.send_modify(|seen| {
             seen.has_run = record.has_run;
-            seen.held = record.held;
+            seen.stays_paused = record.stays_paused;
             seen.exits = record.exits.clone();
         });
 
@@ -372,7 +372,7 @@ impl Task {
         if let Some(machine) = &mut self.machine
             && machine.resume().await.is_ok()
         {
-            self.seen.send_modify(|seen| seen.held = false);
+            self.seen.send_modify(|seen| seen.stays_paused = false);
             self.publish_guest();
         }
     }
@@ -380,22 +380,25 @@ impl Task {
     async fn capture(
         &mut self,
         stream: &StreamName,
-        layer: &LayerName,
+        layer: &DiskLayerName,
         after: AfterCapture,
     ) -> Result<Captured, MachineError> {
-        let is_held = after == AfterCapture::Hold;
-        if is_held && self.machine.is_some() {
-            self.seen.send_modify(|seen| seen.held = true);
+        let stays_paused = after == AfterCapture::StayPaused;
+        if stays_paused && self.machine.is_some() {
+            self.seen.send_modify(|seen| seen.stays_paused = true);
         }
 
         let captured = self.machine()?.capture(stream, layer, after).await?;
-        if is_held {
+        if stays_paused {
             self.publish_guest();
         }
         Ok(captured)
     }
 
-    fn freeze_disk(&self, next: &LayerName) -> Result<Option<Vec<LayerName>>, CommandError> {
+    fn freeze_disk(
+        &self,
+        next: &DiskLayerName,
+    ) -> Result<Option<Vec<DiskLayerName>>, CommandError> {
         if self.machine.is_some() {
             return Err(CommandError::HasProcess);
         }

@@ -67,7 +67,9 @@ impl ToolsImport<'_> {
         }
 
         let downloads = Lock::new(reach, lease.owner()).await?;
-        downloads.hold(Box::pin(self.import(&downloads))).await
+        downloads
+            .while_locked(Box::pin(self.import(&downloads)))
+            .await
     }
 
     /// Which paths the tools take is known only after their installation. If a higher layer collides with them, a
@@ -93,7 +95,7 @@ impl ToolsImport<'_> {
 
             let installation = Lock::new(self.cluster.reach, self.cluster.lease.owner()).await?;
             let attempt = Box::pin(self.install_once(&installation, &prefix, position));
-            match installation.hold(attempt).await? {
+            match installation.while_locked(attempt).await? {
                 Attempt::Succeeded => installed = position,
                 Attempt::Failed => failed = position,
                 Attempt::Unsupported => return Ok(unshared("the node's guest image is too old")),

@@ -88,7 +88,8 @@ async fn restore(
 
     let id = args.backup.map_or_else(|| catalog.newest(), Ok)?;
     let mut backup = catalog.read(id).await?;
-    let authority = offline::authority_of(&backup)?.ok_or_else(|| refused(BucketError::Sealed))?;
+    let authority =
+        offline::authority_of(&backup)?.ok_or_else(|| refused(BucketError::SecretsUnreadable))?;
     if args.yes && !args.force {
         refuse_living_cluster(&backup).await?;
     }
@@ -195,13 +196,13 @@ fn replace_settings(
     authority: &Authority,
     is_trial: bool,
 ) -> Result<BucketSettings, BucketError> {
-    let vault = OpenVault::open(state, authority).ok_or(BucketError::Sealed)?;
+    let vault = OpenVault::open(state, authority).ok_or(BucketError::SecretsUnreadable)?;
     let bucket = state.bucket.as_mut().ok_or(BucketError::NotSet)?;
 
     let settings = Arc::make_mut(&mut bucket.settings);
     settings.location = access.location.clone();
     settings.sealed_secrets = vault
-        .seal_bucket_secrets(&access.secrets)
+        .encrypt_bucket_secrets(&access.secrets)
         .map_err(|_| BucketError::NoRandomness)?;
     settings.is_read_only = is_trial;
     if !is_trial {

@@ -139,7 +139,7 @@ fn set_phase(observed: &mut Observed, vm: VmId, phase: VmPhase) {
         VmStatus {
             busy: false,
             has_run: true,
-            held: false,
+            stays_paused: false,
             disk_full: false,
             paging: Default::default(),
             boots_again: None,

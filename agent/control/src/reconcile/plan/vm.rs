@@ -113,7 +113,7 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
     let absent = VmStatus {
         busy: false,
         has_run: false,
-        held: false,
+        stays_paused: false,
         disk_full: false,
         paging: Default::default(),
         boots_again: None,

@@ -73,6 +73,6 @@ async fn check_content(
     file: Arc<StoredFile>,
     chunk: Run,
 ) -> Result<(), StoredError> {
-    let sealed = file.get(&objects, &chunk).await?;
-    blocking(move || Ok(file.unpack(&objects, &chunk, sealed, |_, _| Ok(())))).await?
+    let encrypted = file.get(&objects, &chunk).await?;
+    blocking(move || Ok(file.unpack(&objects, &chunk, encrypted, |_, _| Ok(())))).await?
 }

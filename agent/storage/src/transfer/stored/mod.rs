@@ -1,4 +1,4 @@
-//! The format of a file in the bucket: a sealed [part](super::pack) for each block with data, in chunks of a few MiB,
+//! The format of a file in the bucket: an encrypted [part](super::pack) for each block with data, in chunks of a few MiB,
 //! and an index. `docs/internals/bucket.md` describes it.
 
 mod check;

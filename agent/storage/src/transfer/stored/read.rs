@@ -2,7 +2,7 @@
 
 use std::{io, iter, ops::Range, slice};
 
-use bucket::{BucketError, Objects, SEAL_OVERHEAD};
+use bucket::{BucketError, ENCRYPTION_OVERHEAD, Objects};
 use bytes::Bytes;
 use domain::UploadId;
 use prost::Message as _;
@@ -58,7 +58,7 @@ impl StoredFile {
         Ok(Self {
             upload,
             size: index.size,
-            index_bytes: (bytes.len() + SEAL_OVERHEAD) as u64,
+            index_bytes: (bytes.len() + ENCRYPTION_OVERHEAD) as u64,
             block_bytes: index.block_bytes,
             places: places(&index).ok_or_else(|| StoredError::damaged(&name))?,
             inline: index.inline,
@@ -110,7 +110,7 @@ impl StoredFile {
         !self.inline.is_empty() || self.places.is_empty()
     }
 
-    /// Returns the sealed parts of a run.
+    /// Returns the encrypted parts of a run.
     pub async fn get(&self, objects: &Objects, run: &Run) -> Result<Bytes, StoredError> {
         if self.is_inline() {
             return Ok(self
@@ -118,7 +118,11 @@ impl StoredFile {
                 .slice(run.bytes.start as usize..run.bytes.end as usize));
         }
         let name = chunk_name(self.upload, run.chunk);
-        confirm(objects, objects.get_sealed(&name, run.bytes.clone()).await).await
+        confirm(
+            objects,
+            objects.get_encrypted(&name, run.bytes.clone()).await,
+        )
+        .await
     }
 
     /// Checks what [`Self::get`] has returned, and passes the ranges and the data of each part to `write`. Blocks.
@@ -126,15 +130,15 @@ impl StoredFile {
         &self,
         objects: &Objects,
         run: &Run,
-        mut sealed: Bytes,
+        mut encrypted: Bytes,
         mut write: impl FnMut(&[ByteRange], &[u8]) -> io::Result<()>,
     ) -> Result<(), StoredError> {
         let name = chunk_name(self.upload, run.chunk);
         for place in &self.places[run.places.clone()] {
-            let encoded = objects.unseal(
+            let encoded = objects.decrypt(
                 &name,
                 place.bytes.start.into(),
-                &sealed.split_to(place.bytes.len()),
+                &encrypted.split_to(place.bytes.len()),
             )?;
             let part = ReadFileResponse::decode(Bytes::from(encoded))
                 .map_err(|_| StoredError::damaged(&name))?;

@@ -83,10 +83,10 @@ impl Folder {
         let mut all: Vec<_> = std::iter::from_fn(|| writer.next_chunk().unwrap()).collect();
         all.push(writer.finish().unwrap());
         for object in &all {
-            fs::write(self.path(&object.name), &object.sealed).unwrap();
+            fs::write(self.path(&object.name), &object.encrypted).unwrap();
         }
         all.iter()
-            .map(|object| object.sealed.len() as u64)
+            .map(|object| object.encrypted.len() as u64)
             .collect()
     }
 
@@ -95,9 +95,9 @@ impl Folder {
         assert_eq!(stored.size, SIZE);
         let file = sparse(&[]);
         for run in stored.runs(ranges) {
-            let sealed = stored.get(&self.objects, &run).await.unwrap();
+            let encrypted = stored.get(&self.objects, &run).await.unwrap();
             stored
-                .unpack(&self.objects, &run, sealed, |at, data| {
+                .unpack(&self.objects, &run, encrypted, |at, data| {
                     pack::write(&file, at, data, ranges)
                 })
                 .unwrap();

@@ -35,7 +35,7 @@ impl Limits {
 #[derive(Debug)]
 pub struct Object {
     pub name: String,
-    pub sealed: Bytes,
+    pub encrypted: Bytes,
 }
 
 pub struct Writer<'a> {
@@ -78,29 +78,29 @@ impl<'a> Writer<'a> {
     pub fn next_chunk(&mut self) -> Result<Option<Object>, StoredError> {
         let name = chunk_name(self.upload, self.index.chunks.len());
         let mut chunk = Chunk::default();
-        let mut sealed = Vec::new();
-        while sealed.len() < self.limits.chunk
+        let mut encrypted = Vec::new();
+        while encrypted.len() < self.limits.chunk
             && let Some((block, part)) = self.next_part()?
         {
-            let piece = self.objects.seal(&name, sealed.len() as u64, &part)?;
+            let piece = self.objects.encrypt(&name, encrypted.len() as u64, &part)?;
             chunk
                 .gaps
                 .push(block - mem::replace(&mut self.next_block, block + 1));
             chunk.lengths.push(piece.len() as u32);
-            sealed.extend_from_slice(&piece);
+            encrypted.extend_from_slice(&piece);
         }
-        if sealed.is_empty() {
+        if encrypted.is_empty() {
             return Ok(None);
         }
 
         self.index.chunks.push(chunk);
-        if self.index.chunks.len() == 1 && sealed.len() < self.limits.inline {
-            self.index.inline = sealed.into();
+        if self.index.chunks.len() == 1 && encrypted.len() < self.limits.inline {
+            self.index.inline = encrypted.into();
             return Ok(None);
         }
         Ok(Some(Object {
             name,
-            sealed: sealed.into(),
+            encrypted: encrypted.into(),
         }))
     }
 
@@ -124,7 +124,10 @@ impl<'a> Writer<'a> {
     /// Returns the index. Call this after the last chunk.
     pub fn finish(self) -> Result<Object, StoredError> {
         let name = index_name(self.upload);
-        let sealed = self.objects.seal(&name, 0, &self.index.to_bytes())?.into();
-        Ok(Object { name, sealed })
+        let encrypted = self
+            .objects
+            .encrypt(&name, 0, &self.index.to_bytes())?
+            .into();
+        Ok(Object { name, encrypted })
     }
 }

@@ -105,7 +105,7 @@ fn of_snapshot(content: &Content) -> Vec<LocalFile> {
 fn used_bytes(content: &Content, name: FileName) -> u64 {
     let used = match name {
         FileName::Base(id) => content.memory().find(|used| used.file == id),
-        FileName::Layer(id) => content
+        FileName::DiskLayer(id) => content
             .files
             .disk
             .iter()

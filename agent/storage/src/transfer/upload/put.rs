@@ -127,7 +127,7 @@ impl<'a> FileUploader<'a> {
     async fn put(&self, object: Object) -> Result<u64, StoredError> {
         self.yield_to_operations().await;
 
-        let bytes = object.sealed.len() as u64;
+        let bytes = object.encrypted.len() as u64;
         let need = if bytes < SMALL_OBJECT {
             Need::Soon
         } else {
@@ -143,13 +143,13 @@ impl<'a> FileUploader<'a> {
                 .await;
             let objects = self.storage.cluster.bucket()?;
             objects
-                .put_sealed(&object.name, object.sealed.clone())
+                .put_encrypted(&object.name, object.encrypted.clone())
                 .await?;
             turn.finish(bytes);
             Ok::<_, BucketError>(())
         })
         .await?;
-        metrics::uploaded(object.sealed.len());
+        metrics::uploaded(object.encrypted.len());
         Ok(bytes)
     }
 

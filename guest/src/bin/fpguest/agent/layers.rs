@@ -8,7 +8,7 @@ use std::{fs, io};
 use fp_guest::channel::message::{Mount, Mounted, Mounts};
 use prost::Message as _;
 
-use self::layer_disk::LayerDisk;
+use self::layer_disk::AppLayerDisk;
 pub use self::stack::load_module;
 
 /// Lists the mounts for an agent that is restarted.
@@ -16,7 +16,7 @@ const RECORD: &str = "/run/forkypig/mounts";
 
 /// Why layers are not as they should be.
 #[derive(Debug, thiserror::Error)]
-pub enum LayerError {
+pub enum AppLayerError {
     #[error("the guest was booted without a disk for layers: restart it")]
     NoLayerDisk,
     #[error("{0}: {1}")]
@@ -27,13 +27,13 @@ pub enum LayerError {
 
 /// The mounted layers.
 #[derive(Debug, Default)]
-pub struct Layers {
+pub struct AppLayers {
     mounted: Mounts,
     /// Opened for the first layer.
-    layer_disk: Option<LayerDisk>,
+    layer_disk: Option<AppLayerDisk>,
 }
 
-impl Layers {
+impl AppLayers {
     /// Returns the layers that an earlier agent has mounted in this boot.
     pub fn remembered() -> Self {
         let record = fs::read(RECORD).unwrap_or_default();
@@ -45,7 +45,7 @@ impl Layers {
 
     /// Mounts and unmounts layers. Makes no system call if nothing has changed. A failure at one path does not affect
     /// others.
-    pub fn apply(&mut self, desired: &[Mount]) -> Result<(), LayerError> {
+    pub fn apply(&mut self, desired: &[Mount]) -> Result<(), AppLayerError> {
         let before = self.mounted.all.clone();
         let removed = before
             .iter()
@@ -59,10 +59,10 @@ impl Layers {
     }
 
     /// Applies the host's request, and finds the slots that are still in use.
-    pub fn answer(&mut self, desired: &[Mount]) -> Result<Mounted, LayerError> {
+    pub fn answer(&mut self, desired: &[Mount]) -> Result<Mounted, AppLayerError> {
         let error = self.apply(desired).err();
         let used = match self.layer_disk() {
-            Err(LayerError::NoLayerDisk) => Vec::new(),
+            Err(AppLayerError::NoLayerDisk) => Vec::new(),
             layer_disk => layer_disk?.close_unused()?,
         };
         Ok(Mounted {
@@ -71,23 +71,23 @@ impl Layers {
         })
     }
 
-    fn change(&mut self, path: &str, to: Option<&Mount>) -> Result<(), LayerError> {
+    fn change(&mut self, path: &str, to: Option<&Mount>) -> Result<(), AppLayerError> {
         let replaces = self.mounted.all.iter().any(|old| old.path == path);
         let changed = match to {
             Some(mount) => stack::mount(self.layer_disk()?, mount, replaces),
             None => stack::unmount(path),
         };
-        changed.map_err(|error| LayerError::At(path.to_owned(), error))?;
+        changed.map_err(|error| AppLayerError::At(path.to_owned(), error))?;
         self.mounted.all.retain(|old| old.path != path);
         self.mounted.all.extend(to.cloned());
         Ok(fs::write(RECORD, self.mounted.encode_to_vec())?)
     }
 
-    fn layer_disk(&mut self) -> Result<&LayerDisk, LayerError> {
+    fn layer_disk(&mut self) -> Result<&AppLayerDisk, AppLayerError> {
         if self.layer_disk.is_none() {
             stack::load_modules()?;
-            self.layer_disk = LayerDisk::find()?;
+            self.layer_disk = AppLayerDisk::find()?;
         }
-        self.layer_disk.as_ref().ok_or(LayerError::NoLayerDisk)
+        self.layer_disk.as_ref().ok_or(AppLayerError::NoLayerDisk)
     }
 }

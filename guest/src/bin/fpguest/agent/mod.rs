@@ -87,7 +87,7 @@ pub fn run() -> io::Result<()> {
         let agent = Arc::new(Agent::new(Root::default()));
         agent.me().failed_growth = failed_growth;
         agent.me().failed_size = size::at_boot();
-        agent.me().layers = layers::Layers::remembered();
+        agent.me().layers = layers::AppLayers::remembered();
         local::listen(&agent)?;
         let port = find_port().await?;
         let starter = starter::is_waiting().then(|| prepare_starter(&agent));

@@ -91,7 +91,7 @@ impl Image {
 pub(super) struct IdentityState {
     /// Open files for applying an identity.
     pub(super) tools: Tools,
-    pub(super) layers: layers::Layers,
+    pub(super) layers: layers::AppLayers,
     /// The applied incarnation and its failed steps.
     pub(super) identity_applied: Option<(String, Vec<Failed>)>,
     /// Set if the root file system could not grow at boot. Reported with the first identity only.

@@ -22,7 +22,7 @@ pub fn leave_parent(volume: &mut Volume) {
     for file in writable.map(|open| open.file).collect::<BTreeSet<_>>() {
         let node = volume.nodes.get(file);
         let known = node.reported;
-        node.dirty_pages = DirtyPages::Hold;
+        node.dirty_pages = DirtyPages::Delay;
 
         let then = move |volume: &mut Volume, reply: Reply, _: &[u8]| {
             if reply.attributes.is_some_and(|now| Stamp::of(&now) == known) {

@@ -45,7 +45,7 @@ pub enum DirtyPages {
     #[default]
     Write,
     /// They come from before a fork, and wait until it is known whether the file has changed since.
-    Hold,
+    Delay,
     Discard,
 }
 

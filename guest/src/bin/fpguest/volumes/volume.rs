@@ -13,8 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 use super::{
     connection::{Call, Connection, Origin},
     device::{Caller, Device},
-    holders::Holders,
     nodes::{Nodes, Stamp},
+    owned_locks::LockTable,
 };
 
 /// After a failed write, none is buffered for this long. Many programs ignore an error of close(2).
@@ -86,7 +86,7 @@ pub struct Volume {
     pub device: Arc<Device>,
     pub connection: Connection<Self>,
     pub nodes: Nodes,
-    pub holders: Holders,
+    pub lock_table: LockTable,
     /// By handle.
     pub files: BTreeMap<u64, OpenFile>,
     /// By handle.
@@ -153,7 +153,7 @@ impl Volume {
             device,
             connection: Connection::new(key, instance),
             nodes: Nodes::new(),
-            holders: Holders::default(),
+            lock_table: LockTable::default(),
             files: BTreeMap::new(),
             listings: BTreeMap::new(),
             lock_waits: BTreeMap::new(),
@@ -191,7 +191,7 @@ impl Volume {
         data: Bytes,
         then: impl FnOnce(&mut Self, Reply, &[u8]) + Send + 'static,
     ) {
-        if self.holders.is_fenced(&request, origin) {
+        if self.lock_table.is_fenced(&request, origin) {
             return then(self, failure(libc::EIO), &[]);
         }
         self.changes += u64::from(request.operation.as_ref().is_some_and(Operation::is_change));
@@ -243,7 +243,7 @@ impl Volume {
     pub fn can_buffer(&self, origin: Origin, request: &Request) -> bool {
         self.connection.can_buffer()
             && self.failed_at.is_none_or(|at| at.elapsed() > CAUTION)
-            && !self.holders.is_fenced(request, origin)
+            && !self.lock_table.is_fenced(request, origin)
     }
 
     /// Sends a change of an open file with the next batch. The file's next write, sync or close reports an error.
@@ -294,10 +294,10 @@ impl Volume {
 
     /// Marks all locks as lost, and fails the requests that rely on them.
     pub fn lose_locks(&mut self) {
-        self.holders.lose_all();
+        self.lock_table.lose_all();
         for then in self
             .connection
-            .abandon(|call| self.holders.is_fenced(&call.request, call.origin))
+            .abandon(|call| self.lock_table.is_fenced(&call.request, call.origin))
         {
             then(self, failure(libc::EIO), &[]);
         }

@@ -15,7 +15,7 @@ fn vm_being_moved() -> (State, Observed, OperationId) {
     state.operations.insert(id, Arc::new(under_way));
     observed.operations.insert(id);
     set_phase(&mut observed, VmId(1), VmPhase::Paused { boot: 1 });
-    observed.vms.get_mut(&VmId(1)).unwrap().held = true;
+    observed.vms.get_mut(&VmId(1)).unwrap().stays_paused = true;
     (state, observed, id)
 }
 
@@ -50,7 +50,7 @@ fn a_vm_stopped_for_a_move_resumes_if_the_move_fails() {
     observed.caught_up = true;
     assert_eq!(plan(&state, NODE, 50, &observed), [Action::Resume(VmId(1))]);
     // A VM that was not stopped for a move can continue without an up-to-date state.
-    observed.vms.get_mut(&VmId(1)).unwrap().held = false;
+    observed.vms.get_mut(&VmId(1)).unwrap().stays_paused = false;
     observed.caught_up = false;
     assert_eq!(plan(&state, NODE, 50, &observed), [Action::Resume(VmId(1))]);
 }

@@ -115,7 +115,7 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
                     has_run,
                     runs_on: None,
                     has_group_card: false,
-                    held: false,
+                    stays_paused: false,
                     disk_full: false,
                     boots_again: None,
                     exits,
@@ -199,7 +199,7 @@ fn crashed_vm(source: VmSource, has_run: bool) -> (State, Observed) {
     let seen = VmStatus {
         busy: false,
         has_run,
-        held: false,
+        stays_paused: false,
         disk_full: false,
         boots_again: None,
         exits: exits(&phase),

@@ -34,12 +34,12 @@ struct Change<'a> {
 
 /// The open disk.
 #[derive(Debug)]
-pub struct LayerDisk {
+pub struct AppLayerDisk {
     name: String,
     disk: File,
 }
 
-impl LayerDisk {
+impl AppLayerDisk {
     /// Returns `None` if the VM has no such disk.
     pub fn find() -> io::Result<Option<Self>> {
         let Some(name) = find_disk()? else {

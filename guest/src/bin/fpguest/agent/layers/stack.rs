@@ -14,7 +14,7 @@ use rustix::{
     mount::{self, MountFlags, UnmountFlags},
 };
 
-use super::layer_disk::LayerDisk;
+use super::layer_disk::AppLayerDisk;
 
 /// Layers are mounted here until they are in their place.
 const STAGE: &str = "/run/forkypig/layers";
@@ -74,7 +74,7 @@ pub fn load_module(module: &str) -> io::Result<()> {
 }
 
 /// Mounts layers. With `replaces`, the earlier mount at the path is removed once the new one is ready.
-pub fn mount(layer_disk: &LayerDisk, spec: &Mount, replaces: bool) -> io::Result<()> {
+pub fn mount(layer_disk: &AppLayerDisk, spec: &Mount, replaces: bool) -> io::Result<()> {
     let mut layers = Vec::new();
     for slot in spec.slots.iter().rev() {
         let device = layer_disk.open(*slot)?;

@@ -31,7 +31,7 @@ use super::{
 use crate::agent::runner::{self, Control, Exit, InputPipe, Offload, OutputPipe, Process};
 
 const KILLED: &str = "the command was killed at its time limit";
-const HELD_OPEN: &str =
+const KEPT_OPEN: &str =
     "a background process kept the command's output open until the time limit: redirect its output";
 
 /// The running commands, by process id.
@@ -141,7 +141,7 @@ impl Commands {
         if !timed_out && command.control.terminal.is_none() {
             timeout(limit.saturating_sub(begun.elapsed()), ended.closed())
                 .await
-                .map_err(|_| Failure::TimedOut(HELD_OPEN.to_owned()))?;
+                .map_err(|_| Failure::TimedOut(KEPT_OPEN.to_owned()))?;
         }
 
         match exit {

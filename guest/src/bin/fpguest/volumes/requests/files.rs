@@ -7,8 +7,8 @@ use fuse_backend_rs::abi::fuse_abi::{FlushIn, OpenIn, OpenOptions, OpenOut, Read
 use super::locks;
 use crate::volumes::{
     device::Caller,
-    holders::LockOwner,
     nodes::Stamp,
+    owned_locks::LockOwner,
     volume::{OpenFile, Volume, origin, request},
 };
 
@@ -119,7 +119,7 @@ pub fn flush(volume: &mut Volume, caller: Caller, args: FlushIn) {
         owner: args.lock_owner,
         is_flock: false,
     };
-    if volume.holders.all.contains_key(&owner) {
+    if volume.lock_table.all.contains_key(&owner) {
         locks::release_all(volume, caller, owner, finish);
     } else if volume.nodes.get(file).buffered > 0 {
         volume.after_earlier_calls(finish);
@@ -133,11 +133,11 @@ pub fn release(volume: &mut Volume, caller: Caller, args: ReleaseIn) {
     let file = caller.nodeid;
     record_content(volume, args.fh);
 
-    let holders = volume
-        .holders
+    let lock_table = volume
+        .lock_table
         .of(file)
-        .filter(|(_, holder)| holder.handle == args.fh);
-    for owner in holders.map(|(owner, _)| *owner).collect::<Vec<_>>() {
+        .filter(|(_, owned)| owned.handle == args.fh);
+    for owner in lock_table.map(|(owner, _)| *owner).collect::<Vec<_>>() {
         locks::release_all(volume, caller, owner, |_| ());
     }
 

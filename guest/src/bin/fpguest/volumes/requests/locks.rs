@@ -10,8 +10,8 @@ use fuse_backend_rs::abi::fuse_abi::{FileLock, InterruptIn, LK_FLOCK, LkIn, LkOu
 
 use crate::volumes::{
     device::Caller,
-    holders::{Holder, LockOwner},
     nodes::Stamp,
+    owned_locks::{LockOwner, OwnedLocks},
     volume::{LockWait, Stale, Volume, origin, request},
 };
 
@@ -72,10 +72,10 @@ pub fn set(volume: &mut Volume, caller: Caller, args: LkIn) {
 
     // Pages that were changed through a mapping must reach the server while the lock protects them.
     let is_exclusive = volume
-        .holders
+        .lock_table
         .all
         .get(&LockOwner::of(file, &lock))
-        .is_some_and(Holder::is_exclusive);
+        .is_some_and(OwnedLocks::is_exclusive);
     if is_exclusive && lock.kind() != LockKind::Exclusive {
         volume.purge(Stale::content(file), move |volume| attempt(volume, wait));
     } else {
@@ -91,7 +91,7 @@ fn attempt(volume: &mut Volume, wait: LockWait) {
         ..
     } = wait;
     let owner = LockOwner::of(caller.nodeid, &lock);
-    volume.holders.all.entry(owner).or_default().handle = handle;
+    volume.lock_table.all.entry(owner).or_default().handle = handle;
 
     let request = request(owner.file, Operation::Lock(lock));
     volume.call(
@@ -101,12 +101,12 @@ fn attempt(volume: &mut Volume, wait: LockWait) {
         move |volume, reply, _| {
             let is_unlock = lock.kind() == LockKind::Unlock;
             if reply.errno == 0 || is_unlock {
-                let holder = volume.holders.all.entry(owner).or_default();
-                holder.handle = handle;
-                holder.apply(lock);
+                let owned = volume.lock_table.all.entry(owner).or_default();
+                owned.handle = handle;
+                owned.apply(lock);
             } else if lock.is_flock && reply.errno == libc::EAGAIN {
                 // As in Linux, a refused conversion has released the old lock.
-                volume.holders.all.remove(&owner);
+                volume.lock_table.all.remove(&owner);
             }
             if is_unlock {
                 retry(volume, |wait| wait.caller.nodeid == owner.file);
@@ -192,7 +192,7 @@ pub fn release_all(
     owner: LockOwner,
     then: impl FnOnce(&mut Volume) + Send + 'static,
 ) {
-    volume.holders.all.entry(owner).or_default().is_closing = true;
+    volume.lock_table.all.entry(owner).or_default().is_closing = true;
 
     let unlock = Lock {
         owner: owner.owner,
@@ -207,7 +207,7 @@ pub fn release_all(
         request,
         Bytes::new(),
         move |volume, _, _| {
-            volume.holders.all.remove(&owner);
+            volume.lock_table.all.remove(&owner);
             retry(volume, |wait| wait.caller.nodeid == owner.file);
             then(volume);
         },

@@ -142,7 +142,7 @@ fn write_pages(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) 
     match volume.nodes.get(caller.nodeid).dirty_pages {
         DirtyPages::Discard => answer(volume, caller, args),
         // The reply that decides comes before this one.
-        DirtyPages::Hold => {
+        DirtyPages::Delay => {
             volume.ask(caller, Operation::GetAttributes(()), move |volume, _, _| {
                 write_pages(volume, caller, args, data);
             })

@@ -6,7 +6,7 @@ use fp_guest::volume::{FileId, Lock, LockKind, Operation, Request};
 
 use super::{connection::Origin, process};
 
-/// Names a [`Holder`].
+/// Names a [`OwnedLocks`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockOwner {
     pub file: FileId,
@@ -26,14 +26,14 @@ impl LockOwner {
 
 /// An owner that has asked for a lock on a file. After a time-out, the server may have granted more than `locks`.
 #[derive(Debug, Default)]
-pub struct Holder {
+pub struct OwnedLocks {
     pub handle: u64,
     is_lost: bool,
     pub is_closing: bool,
     locks: Vec<Lock>,
 }
 
-impl Holder {
+impl OwnedLocks {
     pub fn is_exclusive(&self) -> bool {
         self.locks
             .iter()
@@ -88,21 +88,21 @@ impl Holder {
 }
 
 #[derive(Debug, Default)]
-pub struct Holders {
-    pub all: BTreeMap<LockOwner, Holder>,
+pub struct LockTable {
+    pub all: BTreeMap<LockOwner, OwnedLocks>,
     has_losses: bool,
 }
 
-impl Holders {
+impl LockTable {
     pub fn lose_all(&mut self) {
-        for holder in self.all.values_mut() {
-            holder.is_lost = !holder.locks.is_empty();
-            self.has_losses |= holder.is_lost;
+        for owned in self.all.values_mut() {
+            owned.is_lost = !owned.locks.is_empty();
+            self.has_losses |= owned.is_lost;
         }
     }
 
     /// Returns the holders of one file.
-    pub fn of(&self, file: FileId) -> impl Iterator<Item = (&LockOwner, &Holder)> {
+    pub fn of(&self, file: FileId) -> impl Iterator<Item = (&LockOwner, &OwnedLocks)> {
         let first = LockOwner {
             file,
             owner: 0,
@@ -115,11 +115,11 @@ impl Holders {
 
     /// Whether a request relies on a lost lock.
     pub fn is_fenced(&self, request: &Request, origin: Origin) -> bool {
-        let mut lost = self.all.iter().filter(|(_, holder)| holder.is_lost);
+        let mut lost = self.all.iter().filter(|(_, owned)| owned.is_lost);
         self.has_losses
-            && lost.any(|(owner, holder)| {
-                holder.covers(owner.file, request, origin)
-                    || self.shares_flock(*owner, holder, request, origin)
+            && lost.any(|(owner, owned)| {
+                owned.covers(owner.file, request, origin)
+                    || self.shares_flock(*owner, owned, request, origin)
             })
     }
 
@@ -127,13 +127,13 @@ impl Holders {
     fn shares_flock(
         &self,
         owner: LockOwner,
-        lost: &Holder,
+        lost: &OwnedLocks,
         request: &Request,
         origin: Origin,
     ) -> bool {
         let is_taken_again = self
             .of(owner.file)
-            .any(|(_, holder)| !holder.is_lost && holder.is_exclusive());
+            .any(|(_, owned)| !owned.is_lost && owned.is_exclusive());
         owner.is_flock
             && lost.is_exclusive()
             && !lost.is_closing
@@ -162,13 +162,13 @@ mod tests {
     fn a_lost_lock_stops_the_changes_of_child_processes_until_all_of_it_is_released() {
         let held = lock(LockKind::Exclusive, 10, 19);
         let owner = LockOwner::of(5, &held);
-        let mut holders = Holders::default();
-        holders
+        let mut lock_table = LockTable::default();
+        lock_table
             .all
             .entry(owner)
-            .or_insert(Holder {
+            .or_insert(OwnedLocks {
                 handle: 1,
-                ..Holder::default()
+                ..OwnedLocks::default()
             })
             .apply(held);
 
@@ -184,11 +184,11 @@ mod tests {
             thread: std::process::id(),
             ..Origin::default()
         };
-        assert!(!holders.is_fenced(&unlink, child));
+        assert!(!lock_table.is_fenced(&unlink, child));
 
-        holders.lose_all();
-        assert!(!holders.is_fenced(&lookup, child));
-        assert!(!holders.is_fenced(
+        lock_table.lose_all();
+        assert!(!lock_table.is_fenced(&lookup, child));
+        assert!(!lock_table.is_fenced(
             &unlink,
             Origin {
                 thread: u32::MAX,
@@ -196,13 +196,13 @@ mod tests {
             }
         ));
         for (start, end) in [(12, 15), (0, 11), (17, 30), (16, 16)] {
-            assert!(holders.is_fenced(&unlink, child));
-            holders
+            assert!(lock_table.is_fenced(&unlink, child));
+            lock_table
                 .all
                 .get_mut(&owner)
                 .unwrap()
                 .apply(lock(LockKind::Unlock, start, end));
         }
-        assert!(!holders.is_fenced(&unlink, child));
+        assert!(!lock_table.is_fenced(&unlink, child));
     }
 }

@@ -11,24 +11,24 @@ use crate::authority::Authority;
 /// A value cannot be encrypted or decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a key does not fit, or the host has no random numbers")]
-pub struct SealingError;
+pub struct EncryptionError;
 
-impl From<ring::error::Unspecified> for SealingError {
+impl From<ring::error::Unspecified> for EncryptionError {
     fn from(_: ring::error::Unspecified) -> Self {
         Self
     }
 }
 
 #[derive(Debug)]
-pub struct SealingKey(LessSafeKey);
+pub struct EncryptionKey(LessSafeKey);
 
-impl SealingKey {
+impl EncryptionKey {
     /// Returns the bytes of a new key.
-    pub fn generate() -> Result<[u8; 32], SealingError> {
+    pub fn generate() -> Result<[u8; 32], EncryptionError> {
         Ok(generate(&SystemRandom::new())?.expose())
     }
 
-    pub fn new(bytes: &[u8]) -> Result<Self, SealingError> {
+    pub fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
         Ok(Self(LessSafeKey::new(UnboundKey::new(
             &AES_256_GCM,
             bytes,
@@ -36,7 +36,7 @@ impl SealingKey {
     }
 
     /// Derives a key from an authority's private key, which every node has on its disk.
-    pub fn of(authority: &Authority) -> Result<Self, SealingError> {
+    pub fn of(authority: &Authority) -> Result<Self, EncryptionError> {
         let secret = Salt::new(HKDF_SHA256, b"forkypig sealing").extract(&authority.key_der());
         Ok(Self(LessSafeKey::new(
             secret.expand(&[], &AES_256_GCM)?.into(),
@@ -44,19 +44,19 @@ impl SealingKey {
     }
 
     /// Encrypts a value. It can only be opened with the same `place`, so that it cannot be moved to another record.
-    pub fn seal(&self, place: &str, value: &[u8]) -> Result<Vec<u8>, SealingError> {
+    pub fn encrypt(&self, place: &str, value: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         let nonce: [u8; NONCE_LEN] = generate(&SystemRandom::new())?.expose();
-        let mut sealed = value.to_vec();
+        let mut encrypted = value.to_vec();
         self.0.seal_in_place_append_tag(
             Nonce::assume_unique_for_key(nonce),
             Aad::from(place),
-            &mut sealed,
+            &mut encrypted,
         )?;
-        Ok([&nonce[..], &sealed].concat())
+        Ok([&nonce[..], &encrypted].concat())
     }
 
-    pub fn open(&self, place: &str, sealed: &[u8]) -> Result<Vec<u8>, SealingError> {
-        let (nonce, rest) = sealed.split_first_chunk().ok_or(SealingError)?;
+    pub fn open(&self, place: &str, encrypted: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        let (nonce, rest) = encrypted.split_first_chunk().ok_or(EncryptionError)?;
         let mut rest = rest.to_vec();
         Ok(self
             .0
@@ -76,19 +76,19 @@ mod tests {
     #[test]
     fn a_value_opens_only_with_its_authority_and_in_its_place() {
         let authority = Authority::create(ulid::Ulid::nil()).unwrap();
-        let sealed = SealingKey::of(&authority)
+        let encrypted = EncryptionKey::of(&authority)
             .unwrap()
-            .seal("ann/a", b"token")
+            .encrypt("ann/a", b"token")
             .unwrap();
         let on_another_node = Authority::from_der(
             authority.cluster(),
             authority.certificate(),
             &authority.key_der(),
         );
-        let key = SealingKey::of(&on_another_node.unwrap()).unwrap();
-        assert_eq!(key.open("ann/a", &sealed).unwrap(), b"token");
-        assert_eq!(key.open("bob/a", &sealed), Err(SealingError));
-        let other = SealingKey::of(&authority.successor().unwrap().0).unwrap();
-        assert_eq!(other.open("ann/a", &sealed), Err(SealingError));
+        let key = EncryptionKey::of(&on_another_node.unwrap()).unwrap();
+        assert_eq!(key.open("ann/a", &encrypted).unwrap(), b"token");
+        assert_eq!(key.open("bob/a", &encrypted), Err(EncryptionError));
+        let other = EncryptionKey::of(&authority.successor().unwrap().0).unwrap();
+        assert_eq!(other.open("ann/a", &encrypted), Err(EncryptionError));
     }
 }
