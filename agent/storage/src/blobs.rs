@@ -1,7 +1,6 @@
 //! Content-addressed files of images: import, checks, and removal of partial files.
 
 use std::{
-    fmt::Write as _,
     fs::{self, File},
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
@@ -10,6 +9,7 @@ use std::{
 use os::PAGE;
 use qemu::layout::Layout;
 
+pub use super::hexadecimal::{hex, unhex};
 use super::{hash::Sha256, pins::FilePin, stamp};
 
 /// A kernel is an x86 boot image (Documentation/arch/x86/boot.rst: "HdrS" at 0x202) or an ELF file.
@@ -28,35 +28,6 @@ const INITRD_MAGICS: [&[u8]; 9] = [
     b"\x5d\0\0",
     b"\x89LZO",
 ];
-
-/// Formats bytes as lowercase hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string does not fail.
-        let _ok = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-/// Parses 32 bytes from lowercase hexadecimal.
-pub fn unhex(text: &str) -> Option<[u8; 32]> {
-    let digits: Vec<u8> = text.bytes().map(hex_digit).collect::<Option<_>>()?;
-    let bytes: Vec<u8> = digits
-        .chunks_exact(2)
-        .map(|pair| pair[0] << 4 | pair[1])
-        .collect();
-    (digits.len() == 64)
-        .then(|| bytes.try_into().ok())
-        .flatten()
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    }
-}
 
 /// A file that is being imported. Dropping it removes the file unless [`Incoming::keep`] succeeded.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ mod damaged;
 pub mod errors;
 pub mod files;
 mod hash;
+mod hexadecimal;
 pub mod images;
 pub mod lineages;
 pub mod names;

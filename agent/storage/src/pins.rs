@@ -12,7 +12,7 @@ use domain::{Blob, SnapshotId};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use crate::{blobs::hex, files::FileSet};
+use crate::{files::FileSet, hexadecimal::hex};
 
 /// The pins of a node.
 #[derive(Debug, Clone, Default)]

@@ -22,6 +22,8 @@
 #[cfg(feature = "api")]
 pub mod api;
 pub mod check;
+mod ends;
+mod error;
 mod holes;
 mod part;
 pub mod protocol;
@@ -30,24 +32,20 @@ mod walk;
 pub mod wire;
 mod write;
 
-use std::{
-    io,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+use std::sync::{
+    Mutex, PoisonError,
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
 
-use self::protocol::{Peer, Violation};
 pub use crate::channel::message::{
     Done, Have, Piece, PieceKind, TreeEnd, Wanted, from_receiver::What as Reply,
 };
-use crate::channel::mux::Broken;
 
 pub use self::{
+    ends::{Ends, Mover, receiver, sender},
+    error::CopyError,
     part::{PART_ENDING, is_part, part_name},
     protocol::Limits,
     read::{From, send},
@@ -59,8 +57,6 @@ pub use self::{
 pub const AHEAD: usize = 128;
 /// The largest chunk of content in bytes.
 pub const CHUNK: usize = 64 << 10;
-/// Capacity of the message queues between the thread and the task that moves the messages.
-const QUEUE: usize = 4;
 /// Maximum number of left out entries whose paths are reported.
 pub const NAMED: usize = 10;
 
@@ -96,110 +92,6 @@ impl Content {
             last: false,
             gone: false,
         }
-    }
-}
-
-/// The blocking end of a conversation, for the thread that copies.
-#[derive(Debug)]
-pub struct Ends<Out, In> {
-    to: mpsc::Sender<Out>,
-    from: mpsc::Receiver<Result<In, Broken>>,
-}
-
-/// The asynchronous end of a conversation, for the task that moves the messages.
-#[derive(Debug)]
-pub struct Mover<Out, In> {
-    /// Messages from the thread. Closes when the thread ends.
-    pub said: mpsc::Receiver<Out>,
-    /// Messages to the thread. An error ends the thread.
-    pub heard: mpsc::Sender<Result<In, Broken>>,
-}
-
-/// Creates the two ends of a sender's conversation. The sender announces up to [`AHEAD`] files
-/// before it reads the first answer, so the queue must hold all of these answers. Otherwise both
-/// sides could wait for each other.
-pub fn sender() -> (Ends<SenderMessage, Reply>, Mover<SenderMessage, Reply>) {
-    ends(AHEAD + 1)
-}
-
-/// Creates the two ends of a receiver's conversation.
-pub fn receiver() -> (Ends<Reply, SenderMessage>, Mover<Reply, SenderMessage>) {
-    ends(QUEUE)
-}
-
-fn ends<Out, In>(unheard: usize) -> (Ends<Out, In>, Mover<Out, In>) {
-    let (to, said) = mpsc::channel(QUEUE);
-    let (heard, from) = mpsc::channel(unheard);
-    (Ends { to, from }, Mover { said, heard })
-}
-
-impl<Out, In> Peer<Out, In> for Ends<Out, In> {
-    type Error = CopyError;
-
-    async fn send(&mut self, message: Out) -> Result<(), CopyError> {
-        if self.to.blocking_send(message).is_ok() {
-            return Ok(());
-        }
-        // The reason is the last message in the queue.
-        while let Ok(heard) = self.from.try_recv() {
-            if let Err(broken) = heard {
-                return Err(broken.into());
-            }
-        }
-        Err(Broken::Cancelled.into())
-    }
-
-    async fn receive(&mut self) -> Result<In, CopyError> {
-        let heard = self.from.blocking_recv();
-        Ok(heard.unwrap_or(Err(Broken::Cancelled))?)
-    }
-}
-
-/// Why files could not be copied.
-#[derive(Debug, thiserror::Error)]
-pub enum CopyError {
-    /// The conversation was interrupted, or the other side failed.
-    #[error(transparent)]
-    Broken(#[from] Broken),
-    /// An operation on a local file failed.
-    #[error("{path}: {problem}")]
-    At {
-        /// The file's path.
-        path: String,
-        problem: String,
-    },
-    #[error("the reader of the output has gone")]
-    NoReader,
-    #[error("the other side violated the copy protocol: {0}")]
-    Violation(#[from] Violation),
-}
-
-impl CopyError {
-    fn at(path: impl AsRef<[u8]>, problem: impl ToString) -> Self {
-        Self::At {
-            path: String::from_utf8_lossy(path.as_ref()).into_owned(),
-            problem: problem.to_string(),
-        }
-    }
-
-    fn io(path: impl AsRef<[u8]>, error: impl Into<io::Error>) -> Self {
-        let error: io::Error = error.into();
-        let problem = match error.kind() {
-            io::ErrorKind::NotFound => "there is no such file or folder".to_owned(),
-            io::ErrorKind::StorageFull => "no space is left on its disk".to_owned(),
-            io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-            _ => error.to_string(),
-        };
-        Self::at(path, problem)
-    }
-
-    /// Returns whether the copy was only interrupted. Partial files are then kept, so that a later
-    /// copy can resume. [`Broken::Forked`] does not count: the parent continues with the copy.
-    pub fn is_interruption(&self) -> bool {
-        matches!(
-            self,
-            Self::Broken(Broken::Cancelled | Broken::Closed | Broken::Lost(_))
-        )
     }
 }
 

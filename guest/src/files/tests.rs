@@ -8,14 +8,17 @@ mod untrusted_sender;
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     thread,
 };
 
+use tokio::sync::mpsc;
+
 use super::*;
+use crate::channel::mux::Broken;
 
 /// The results of both sides of a copy.
 struct Outcome {

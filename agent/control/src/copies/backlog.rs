@@ -1,10 +1,16 @@
 //! The objects that one kind of holder lacks, and when this node tries to copy each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use domain::{CopyHints, Holding, NodeId};
 use os::backoff::Backoff;
 use tokio::time::Instant;
+
+/// The time after which an object that has not failed is looked at again.
+pub const RECHECK: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Backlog {
@@ -106,7 +112,7 @@ impl Backlog {
     /// Schedules another attempt, unless the state shows until then that this one was enough.
     pub fn note_success(&mut self, object: Holding) {
         self.running.remove(&object);
-        self.schedule(object, Instant::now() + super::TICK);
+        self.schedule(object, Instant::now() + RECHECK);
     }
 
     /// Schedules another attempt after a pause. `target` is the node that has failed, if any.
@@ -128,8 +134,6 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use domain::ImageId;
     use tokio::time::advance;
 
@@ -169,7 +173,7 @@ mod tests {
         assert_eq!(backlog.take_due(), None);
 
         backlog.note_success(OBJECT);
-        advance(crate::copies::TICK).await;
+        advance(RECHECK).await;
         assert_eq!(backlog.take_due(), Some(OBJECT));
     }
 }

@@ -4,6 +4,7 @@
 //! lacks. Nothing is stored about a copy until it is complete: the next agent finds in the state what is still missing.
 //! Copies that a user has requested need no sender, because the state names their nodes, whose reconcilers fetch them.
 
+mod attempt;
 mod backlog;
 mod duty;
 mod lacking;
@@ -12,14 +13,17 @@ mod to_nodes;
 
 use std::{panic::resume_unwind, sync::Arc, time::Duration};
 
-use domain::{Holding, NodeId};
 use os::ticks::next_tick;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
 
-use self::{to_bucket::ToBucket, to_nodes::ToNodes};
+use self::{
+    attempt::{Attempt, Holder, Outcome},
+    to_bucket::ToBucket,
+    to_nodes::ToNodes,
+};
 use crate::node::Node;
 
 /// Interval between two rounds, for the changes that the state does not show.
@@ -28,23 +32,6 @@ const TICK: Duration = Duration::from_secs(1);
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// After a round, the next one waits this many times as long as it took. A large backlog so costs little.
 const ROUND_REST: u32 = 50;
-
-/// Who gets a copy.
-#[derive(Debug, Clone, Copy)]
-enum Holder {
-    Node(NodeId),
-    Bucket,
-}
-
-/// One attempt to copy an object.
-#[derive(Debug, Clone, Copy)]
-struct Attempt {
-    object: Holding,
-    holder: Holder,
-}
-
-/// The error says why the object must wait before its next attempt.
-type Outcome = Result<(), String>;
 
 struct Planner<'a> {
     node: &'a Arc<Node>,
@@ -121,16 +108,14 @@ impl Planner<'_> {
         for attempt in due {
             let node = Arc::clone(self.node);
             self.attempts
-                .spawn(async move { (attempt, attempt.run(&node).await) });
+                .spawn(async move { (attempt, copy(&node, attempt).await) });
         }
     }
 }
 
-impl Attempt {
-    async fn run(self, node: &Node) -> Outcome {
-        match self.holder {
-            Holder::Node(target) => to_nodes::copy(node, self.object, target).await,
-            Holder::Bucket => node.storage.upload(self.object).await,
-        }
+async fn copy(node: &Node, Attempt { object, holder }: Attempt) -> Outcome {
+    match holder {
+        Holder::Node(target) => to_nodes::copy(node, object, target).await,
+        Holder::Bucket => node.storage.upload(object).await,
     }
 }

@@ -17,8 +17,8 @@ use storage::{names::stream_name, transfer::Uploads};
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    Attempt, Holder, Outcome, TICK,
-    backlog::Backlog,
+    attempt::{Attempt, Holder, Outcome},
+    backlog::{Backlog, RECHECK},
     lacking::{Lacking, donors},
 };
 use crate::node::Node;
@@ -173,7 +173,7 @@ impl<'a> ToBucket<'a> {
         while let Some(object) = self.backlog.take_due() {
             let waited = self.backlog.entries()[&object].added.elapsed();
             if waited < HEAD_START * self.holders_ahead(state, object) {
-                self.backlog.schedule(object, Instant::now() + TICK);
+                self.backlog.schedule(object, Instant::now() + RECHECK);
                 continue;
             }
 

@@ -14,7 +14,7 @@ use proto::peer::Copies;
 use tokio::time::Instant;
 
 use super::{
-    Attempt, Holder, Outcome,
+    attempt::{Attempt, Holder, Outcome},
     backlog::Backlog,
     duty::{Duty, Situation},
 };

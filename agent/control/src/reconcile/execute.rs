@@ -112,13 +112,12 @@ fn report_lost(node: &Arc<Node>, state: &State, snapshot: SnapshotId, reason: St
             return;
         }
         if context.cluster.state().snapshots.get(&snapshot) == planned_for.as_ref() {
-            let node = context.cluster.here();
-            report(
-                &context,
-                LostSnapshot { snapshot,
-                    node,
-                    reason, }.into(),
-            );
+            let lost = LostSnapshot {
+                snapshot,
+                node: context.cluster.here(),
+                reason,
+            };
+            report(&context, lost.into());
         }
     });
 }

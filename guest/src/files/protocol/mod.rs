@@ -1,7 +1,7 @@
 //! The two sides of the [copy protocol](super), for any place that has files: this machine's file system, a stream,
 //! or a volume. They keep the order of the messages and check it. A [`Source`] or a [`Destination`] touches the files.
 //!
-//! The functions are asynchronous, because a volume is reached over a connection. Local files and [`Ends`] block
+//! The functions are asynchronous, because a volume is reached over a connection. Local files and [`Ends`](super::Ends) block
 //! instead, so that [`run_blocking`] needs no runtime.
 #![expect(
     async_fn_in_trait,
@@ -20,8 +20,6 @@ pub use self::{
     receiving::{Destination, Limits, Root, receive},
     sending::{Source, send},
 };
-#[cfg(doc)]
-use super::Ends;
 use super::check::Malformed;
 
 /// The other side of a copy.
