@@ -11,7 +11,6 @@ use std::{
     io::{BufRead as _, BufReader},
     path::Path,
     process::{Child, Stdio},
-    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -286,10 +285,12 @@ fn forks_of_an_interrupted_map_are_deleted() -> anyhow::Result<()> {
     wait_cleaned_up(&cluster, 1)?;
 
     let mut killed = start_long_map(&cluster)?;
-    // Longer than the lease: the client must renew it while it runs.
-    std::thread::sleep(Duration::from_secs(12));
-    let leases = cluster.node(1).json(&["lease", "ls"])?;
-    assert!(leases["items"][0]["vms"].as_u64() >= Some(2), "{leases}");
+    let lease = || anyhow::Ok(cluster.node(1).json(&["lease", "ls"])?["items"][0].take());
+    let first = lease()?;
+    let renewed = wait_for("the client to renew its lease", TIMEOUT, || {
+        Ok(Some(lease()?).filter(|now| now["expiresAt"] != first["expiresAt"]))
+    })?;
+    assert!(renewed["vms"].as_u64() >= Some(2), "{renewed}");
     killed.kill()?;
     killed.wait()?;
     wait_cleaned_up(&cluster, 1)
