@@ -273,6 +273,12 @@ impl Handle {
         Arc::clone(&self.0.view().borrow().view)
     }
 
+    /// Replaces the state before the next entry is applied, without a record in the log. Only for the simulation, which
+    /// gives all members one large state at the same index.
+    pub fn substitute(&self, state: Arc<State>) {
+        *self.0.substitute.lock() = Some(Replicated(state));
+    }
+
     /// Confirms with a majority that this node is the leader. Returns `None` if it is not, or if the majority does not
     /// answer in time.
     pub fn confirm_leading(&self) -> BoxFuture<'_, Option<Leading>> {

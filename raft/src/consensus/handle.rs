@@ -18,6 +18,7 @@ use super::{
     core::{Attempt, Core, Unreadable},
     errors::{InitializeError, ProposeError, ReadError},
     health::Status,
+    machine::Substitute,
     service::Service,
     wire::MESSAGE_LIMIT,
 };
@@ -49,6 +50,7 @@ pub struct Leading {
 pub struct Handle<A: App> {
     pub(super) core: Arc<Core>,
     pub(super) published: watch::Receiver<Published<A::View>>,
+    pub(crate) substitute: Substitute<A>,
 }
 
 impl<A: App> Clone for Handle<A> {
@@ -56,6 +58,7 @@ impl<A: App> Clone for Handle<A> {
         Self {
             core: Arc::clone(&self.core),
             published: self.published.clone(),
+            substitute: Arc::clone(&self.substitute),
         }
     }
 }

@@ -13,6 +13,7 @@ use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
     storage::RaftStateMachine,
 };
+use parking_lot::Mutex;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 use super::{
@@ -38,11 +39,16 @@ pub struct Outlets<A: App> {
     pub applied: watch::Receiver<u64>,
     /// The nodes that belong to the cluster, according to the state.
     pub members: watch::Receiver<Members>,
+    pub substitute: Substitute<A>,
 }
+
+/// A state that replaces the present one before the next entry is applied.
+pub type Substitute<A> = Arc<Mutex<Option<A>>>;
 
 /// The state machine, as used by openraft.
 pub struct StateMachine<A: App> {
     app: A,
+    substitute: Substitute<A>,
     last: Option<LogId>,
     membership: StoredMembership,
     snapshots: Arc<Snapshots>,
@@ -75,6 +81,7 @@ impl<A: App> StateMachine<A> {
 
         let machine = Self {
             app,
+            substitute: Arc::default(),
             last,
             membership,
             snapshots,
@@ -87,6 +94,7 @@ impl<A: App> StateMachine<A> {
             published: published_rx,
             applied: applied_rx,
             members: members_rx,
+            substitute: Arc::clone(&machine.substitute),
         };
         Ok((machine, outlets))
     }
@@ -154,6 +162,10 @@ impl<A: App> RaftStateMachine<TypeConfig> for StateMachine<A> {
                 .await
                 .map_err(|e| StorageIOError::write_logs(AnyError::new(&e)))?;
         }
+        if let Some(app) = self.substitute.lock().take() {
+            self.app = app;
+        }
+
         let outcomes = entries
             .into_iter()
             .map(|entry| self.apply_entry(entry))

@@ -263,6 +263,7 @@ fn assemble<A: App>(
         published,
         applied,
         members,
+        substitute,
     } = outlets;
     let membership = Membership {
         raft: raft.clone(),
@@ -310,5 +311,6 @@ fn assemble<A: App>(
     Handle {
         core: Arc::new(core),
         published,
+        substitute,
     }
 }

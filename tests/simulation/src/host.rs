@@ -15,7 +15,7 @@ use crate::{
     runtime::{
         chance,
         executor::Executor,
-        time,
+        meters, time,
         trace::{self, event},
     },
 };
@@ -129,11 +129,13 @@ impl Host {
         let _in_host = tracing::error_span!("node", id = self.id).entered();
         time::set_clock_error(self.clock_error);
 
-        executor.step();
-        let has_stalled = time::now() < self.disk_stalls_until;
-        if executor.has_blocking_calls() && !has_stalled && !chance::one_in(3) {
-            executor.make_blocking_calls();
-        }
+        meters::time(self.id, || {
+            executor.step();
+            let has_stalled = time::now() < self.disk_stalls_until;
+            if executor.has_blocking_calls() && !has_stalled && !chance::one_in(3) {
+                executor.make_blocking_calls();
+            }
+        });
         time::set_clock_error(0);
     }
 }

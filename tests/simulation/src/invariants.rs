@@ -26,18 +26,24 @@ pub fn check_state(state: &State) {
 }
 
 pub fn check_hosts(state: &State, hosts: &[Host], processes: &Processes) {
+    check_places(state, processes);
+    if time::now()
+        .as_millis()
+        .is_multiple_of(FILE_CHECKS.as_millis())
+    {
+        check_files(state, hosts, processes);
+    }
+}
+
+pub fn check_places(state: &State, processes: &Processes) {
     processes.for_each(|_, process| {
         if process.is_running {
             check_place(state, process);
         }
     });
+}
 
-    if !time::now()
-        .as_millis()
-        .is_multiple_of(FILE_CHECKS.as_millis())
-    {
-        return;
-    }
+pub fn check_files(state: &State, hosts: &[Host], processes: &Processes) {
     processes.for_each(|_, process| {
         let is_wanted = id_of(process).is_some_and(|id| state.vms.contains_key(&id));
         if process.is_running && is_wanted {

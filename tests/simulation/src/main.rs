@@ -7,6 +7,7 @@ mod model;
 mod node;
 mod requests;
 mod runtime;
+mod scale;
 mod scenario;
 mod search;
 mod workload;
@@ -28,7 +29,8 @@ use self::runtime::{chance, isolation, sys, time, trace};
 #[command(after_help = "Examples:
   simulation 7
   simulation 7 --trace --log agent=debug
-  simulation 1000 --search 1h")]
+  simulation 1000 --search 1h
+  simulation 1 --nodes 100 --sandboxes 50000 --span 10s")]
 struct Options {
     /// Decides all that happens in the run
     seed: u64,
@@ -38,6 +40,12 @@ struct Options {
     /// Also run the following seeds, for this real time
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration, conflicts_with_all = ["trace", "log"])]
     search: Option<Duration>,
+    /// Measure a cluster of this many nodes instead, without faults
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2..=1000), conflicts_with = "search")]
+    nodes: Option<u64>,
+    /// The number of sandboxes in the measured cluster
+    #[arg(long, value_name = "N", default_value_t = 1000, requires = "nodes")]
+    sandboxes: u32,
     /// Print requests, faults, and what happens to guests
     #[arg(long)]
     trace: bool,
@@ -56,7 +64,10 @@ fn main() -> anyhow::Result<ExitCode> {
     let program = env::current_exe()?;
     begin(&options)?;
     let seed = options.seed;
-    let outcome = scenario::run(options.span);
+    let outcome = match options.nodes {
+        Some(nodes) => scale::run(nodes, options.sandboxes, options.span),
+        None => scenario::run(options.span),
+    };
     let seconds = time::now().as_secs_f64();
     match &outcome {
         Ok(world) => println!(
@@ -68,8 +79,11 @@ fn main() -> anyhow::Result<ExitCode> {
         ),
         Err(error) => {
             println!("seed {seed} FAILED after {seconds:.3} s: {error:#}");
+            let size = options.nodes.map_or_else(String::new, |nodes| {
+                format!(" --nodes={nodes} --sandboxes={}", options.sandboxes)
+            });
             println!(
-                "repeat it with: {} {seed} {span} --trace",
+                "repeat it with: {} {seed} {span}{size} --trace",
                 program.display()
             );
         }

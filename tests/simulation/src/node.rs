@@ -31,7 +31,8 @@ use qemu::{
 use tokio::runtime::Handle;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
+use tonic::{body::Body, codegen::http::Request, transport::Server};
+use tower::util::MapRequestLayer;
 use trust::{
     identity::{DataDir, LocalNode},
     tls::{own::OwnCertificate, within::within},
@@ -42,7 +43,7 @@ use crate::{
         log::Log, machine::VERSION, network::Network, processes::Processes,
         task::SimulatedHypervisor,
     },
-    runtime::{time, trace},
+    runtime::{meters, time, trace},
 };
 
 /// The devices of the simulated QEMU.
@@ -56,7 +57,7 @@ const DEVICES: [&str; 7] = [
     "virtserialport",
 ];
 
-/// Far fewer entries than in production lie between two snapshots of the state, so that short runs transfer some.
+/// The entries between two snapshots of the state, and those kept after one, in a short log.
 const SNAPSHOT_EVERY: u64 = 200;
 const KEPT_ENTRIES: u64 = 20;
 
@@ -73,6 +74,7 @@ pub struct Surroundings {
     pub processes: Processes,
     /// Unused, because no QEMU starts. Creating one takes long.
     pub confinement: Arc<Confinement>,
+    pub has_short_log: bool,
     /// Further options of `fpagent run`.
     pub options: Vec<String>,
 }
@@ -186,11 +188,12 @@ impl Start {
         let folder = data.raft(identity);
         let is_new = !folder.exists();
         std::fs::create_dir_all(&folder)?;
-        let config = raft::node::Config {
-            snapshot_every: SNAPSHOT_EVERY,
-            keep_entries: KEPT_ENTRIES,
-            ..raft::node::config(self.id, ClusterId(identity.incarnation.0), folder, is_new)
-        };
+        let mut config =
+            raft::node::config(self.id, ClusterId(identity.incarnation.0), folder, is_new);
+        if self.surroundings.has_short_log {
+            config.snapshot_every = SNAPSHOT_EVERY;
+            config.keep_entries = KEPT_ENTRIES;
+        }
         let raft = raft::node::start_on(config, peers.clone(), self.log.clone()).await?;
         peers.follow(raft.published());
 
@@ -226,6 +229,7 @@ impl Start {
         let accepted = self.surroundings.network.listen(self.id);
         let connections = UnboundedReceiverStream::new(accepted).map(std::io::Result::Ok);
         let server = Server::builder()
+            .layer(MapRequestLayer::new(count_call))
             .layer(Access::new(node))
             .add_routes(api::routes(node, node.cluster.raft.service())?)
             .serve_with_incoming(connections);
@@ -237,6 +241,11 @@ impl Start {
         });
         Ok(())
     }
+}
+
+fn count_call(request: Request<Body>) -> Request<Body> {
+    meters::note_call(request.uri().path());
+    request
 }
 
 async fn watch_consensus(node: Arc<Node>) {

@@ -13,7 +13,7 @@ use crate::{
     requests::{Request, Sender},
     runtime::{chance, time, trace::event},
     workload::{self, Workload},
-    world::World,
+    world::{Size, World},
 };
 
 /// How long the cluster may take to come to rest. The longest regular wait is a minute, for the next search for files.
@@ -21,7 +21,7 @@ const REST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The seed chooses all else: the number of nodes, their options, the clients' requests and the faults.
 pub fn run(span: Duration) -> anyhow::Result<World> {
-    let mut world = World::found(chance::number(3..=5), options())?;
+    let mut world = World::found(chance::number(3..=5), Size::Small, options())?;
     let sender = Sender {
         port: world.network.port(CLIENTS),
         nodes: world.hosts.len() as u64,
@@ -82,7 +82,7 @@ fn stress(world: &mut World, sender: &Sender, span: Duration) -> anyhow::Result<
 }
 
 /// Runs until a request is answered.
-fn send(
+pub fn send(
     world: &mut World,
     sender: &Sender,
     request: Request,
@@ -119,7 +119,7 @@ fn send_all(
     Ok(())
 }
 
-fn wait_for_rest(world: &mut World) -> anyhow::Result<()> {
+pub fn wait_for_rest(world: &mut World) -> anyhow::Result<()> {
     wait_until_none(world, |world| {
         Ok(invariants::unfinished_work(
             &world.state(),

@@ -166,15 +166,19 @@ fn snapshot(state: &State) -> Option<Request> {
 }
 
 fn suspend(state: &State) -> Option<Request> {
+    any_vm_that(state, Power::Running).map(suspension)
+}
+
+pub fn suspension(vm: String) -> Request {
     let request = v1::SuspendVmRequest {
-        vm: any_vm_that(state, Power::Running)?,
+        vm,
         request_id: request_id(),
         ..Default::default()
     };
-    Some(request.into())
+    request.into()
 }
 
-fn power(vm: String, action: PowerAction) -> Request {
+pub fn power(vm: String, action: PowerAction) -> Request {
     let request = v1::SetVmPowerRequest {
         vm,
         action: action.into(),

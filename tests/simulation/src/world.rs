@@ -40,7 +40,16 @@ const HOUR_MS: u64 = 3_600_000;
 /// The newest state that any node has applied. Clients choose from it what to ask for.
 pub type Latest = Arc<Mutex<Published>>;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Size {
+    /// The invariants are checked after each step, and the log is short, so that short runs transfer whole states.
+    Small,
+    /// The invariants are checked on request, and the log is as long as in production.
+    Large,
+}
+
 pub struct World {
+    size: Size,
     /// In the order of their numbers, which begin with 1.
     pub hosts: Vec<Host>,
     pub network: Network,
@@ -52,8 +61,9 @@ pub struct World {
 
 impl World {
     /// Founds a cluster of `nodes`, and imports an image. `options` are those of all agents.
-    pub fn found(nodes: u64, options: Vec<String>) -> anyhow::Result<Self> {
+    pub fn found(nodes: u64, size: Size, options: Vec<String>) -> anyhow::Result<Self> {
         let mut world = Self {
+            size,
             hosts: Vec::new(),
             network: Network::default(),
             processes: Processes::default(),
@@ -70,6 +80,7 @@ impl World {
             network: world.network.clone(),
             processes: world.processes.clone(),
             confinement: Arc::new(Confinement::new(&unused, Vec::new())?),
+            has_short_log: size == Size::Small,
             options,
         };
         let authority = Authority::create(Ulid::new())?;
@@ -101,14 +112,29 @@ impl World {
             host.step();
         }
 
-        if self.follow_state() {
-            invariants::check_state(&self.state());
+        let is_new = self.follow_state();
+        if self.size == Size::Small {
+            if is_new {
+                invariants::check_state(&self.state());
+            }
+            invariants::check_hosts(&self.state(), &self.hosts, &self.processes);
         }
-        invariants::check_hosts(&self.state(), &self.hosts, &self.processes);
         match trace::violation() {
             Some(violation) => bail!(violation),
             None => Ok(()),
         }
+    }
+
+    /// The next step fails if an invariant is violated.
+    pub fn check_invariants(&self) {
+        let state = self.state();
+        invariants::check_state(&state);
+        invariants::check_places(&state, &self.processes);
+        invariants::check_files(&state, &self.hosts, &self.processes);
+    }
+
+    pub fn leader(&self) -> Option<NodeId> {
+        self.hosts.first()?.node()?.cluster.raft.status().leader
     }
 
     /// Returns whether any node has a newer state than before.

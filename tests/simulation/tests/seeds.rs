@@ -40,3 +40,11 @@ fn three_nodes_keep_the_invariants() -> anyhow::Result<()> {
     assert!(simulate(8, &["--span=12s"])?.contains("3 nodes"));
     Ok(())
 }
+
+#[test]
+fn a_cluster_with_paused_sandboxes_is_measured() -> anyhow::Result<()> {
+    let printed = simulate(1, &["--nodes=3", "--sandboxes=300", "--span=1s"])?;
+    assert!(printed.contains("of which 60 run"), "{printed}");
+    assert!(printed.contains("sent by the leader"), "{printed}");
+    Ok(())
+}

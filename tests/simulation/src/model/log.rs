@@ -13,6 +13,8 @@ pub struct Log(Arc<Mutex<Device>>);
 struct Device {
     written: Contents,
     synced: Contents,
+    /// The lowest index at which a record was added or cut off since the last sync.
+    changed_from: Option<u64>,
     mark: Vec<u8>,
 }
 
@@ -20,6 +22,30 @@ struct Device {
 struct Contents {
     records: BTreeMap<u64, Bytes>,
     values: BTreeMap<u8, Vec<u8>>,
+}
+
+impl Device {
+    fn note_change(&mut self, index: u64) {
+        self.changed_from = Some(self.changed_from.map_or(index, |from| from.min(index)));
+    }
+
+    /// Copies only what has changed, because a log is long.
+    fn sync(&mut self) {
+        let Self {
+            written, synced, ..
+        } = self;
+        if let Some(from) = self.changed_from.take() {
+            synced.records.split_off(&from);
+            let changed = written.records.range(from..);
+            synced
+                .records
+                .extend(changed.map(|(index, record)| (*index, record.clone())));
+        }
+
+        let first = written.records.keys().next().copied().unwrap_or(u64::MAX);
+        synced.records = synced.records.split_off(&first);
+        synced.values.clone_from(&written.values);
+    }
 }
 
 impl Log {
@@ -36,7 +62,10 @@ impl LogBackend for Log {
 
     fn append(&self, records: &[(u64, Bytes)]) -> Result<(), LogError> {
         let mut device = self.0.lock();
-        device.written.records.extend(records.iter().cloned());
+        for (index, record) in records {
+            device.note_change(*index);
+            device.written.records.insert(*index, record.clone());
+        }
         Ok(())
     }
 
@@ -54,7 +83,9 @@ impl LogBackend for Log {
     }
 
     fn truncate(&self, from: u64) -> Result<(), LogError> {
-        self.0.lock().written.records.split_off(&from);
+        let mut device = self.0.lock();
+        device.note_change(from);
+        device.written.records.split_off(&from);
         Ok(())
     }
 
@@ -79,8 +110,7 @@ impl LogBackend for Log {
     }
 
     fn sync(&self) -> Result<(), LogError> {
-        let mut device = self.0.lock();
-        device.synced = device.written.clone();
+        self.0.lock().sync();
         Ok(())
     }
 

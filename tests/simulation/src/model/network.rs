@@ -28,7 +28,7 @@ use trust::tls::{
     server::PeerRole,
 };
 
-use crate::runtime::{chance, time, trace};
+use crate::runtime::{chance, meters, time, trace};
 
 /// The number of the clients' host. Nodes are numbered from 1.
 pub const CLIENTS: NodeId = 0;
@@ -321,8 +321,9 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         if !data.is_empty() {
             trace::count("segments");
-            let segment = Segment::Data(Bytes::copy_from_slice(data));
-            self.outgoing.lock().send(segment);
+            let mut pipe = self.outgoing.lock();
+            meters::note_segment(pipe.from, data.len());
+            pipe.send(Segment::Data(Bytes::copy_from_slice(data)));
         }
         Poll::Ready(Ok(data.len()))
     }

@@ -3,6 +3,7 @@
 pub mod chance;
 pub mod executor;
 pub mod isolation;
+pub mod meters;
 pub mod sys;
 pub mod time;
 pub mod trace;
