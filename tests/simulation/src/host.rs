@@ -62,6 +62,10 @@ impl Host {
         self.agent.as_ref()?.node.get()
     }
 
+    pub fn has_lost_power(&self) -> bool {
+        self.boot > 1
+    }
+
     /// Runs a task in the agent, if there is one.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(agent) = &self.agent {

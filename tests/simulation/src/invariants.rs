@@ -1,11 +1,11 @@
 //! What must hold after every step, and what must hold once the faults have ended. The models of guests check more: see
 //! `Processes::run` and `Machine`.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, fs, io::IoSlice, path::Path, time::Duration};
 
 use domain::{NodeId, OperationState, Phase, Power, Safety, Snapshot, State, VmId};
-use qemu::{layout::Layout, record::VmRecord};
-use storage::{files::FileSet, snapshots::files_of};
+use qemu::{checksum, layout::Layout, record::VmRecord};
+use storage::{files::FileSet, names::stream_name, snapshots::files_of};
 
 use crate::{
     host::Host,
@@ -22,6 +22,24 @@ const FILE_CHECKS: Duration = Duration::from_millis(200);
 pub fn check_state(state: &State) {
     if let Err(violation) = domain::check(state) {
         trace::violate(violation);
+    }
+}
+
+/// No fault of the simulation destroys a synced file, and only a power failure destroys others.
+pub fn check_losses(before: &State, state: &State, hosts: &[Host]) {
+    for (id, then, now) in state.snapshots.differences(&before.snapshots) {
+        let Some((then, now)) = then.zip(now) else {
+            continue;
+        };
+        let Some(content) = &then.content else {
+            continue;
+        };
+
+        let mut holders = then.nodes.iter().map(|node| &hosts[*node as usize - 1]);
+        let is_excused = content.safety == Safety::Memory && holders.any(Host::has_lost_power);
+        if now.is_lost() && !then.is_lost() && !is_excused {
+            trace::violate(format!("snapshot {id} is lost: {}", now.lost));
+        }
     }
 }
 
@@ -99,12 +117,17 @@ fn check_holders(snapshot: &Snapshot, hosts: &[Host]) {
         return;
     }
 
+    let id = snapshot.id;
     for holder in &snapshot.nodes {
         let layout = Layout::at(hosts[*holder as usize - 1].disk.root());
         let mut paths = files_of(content).map(|file| file.path(&layout));
         if let Some(missing) = paths.find(|path| !path.exists()) {
-            let id = snapshot.id;
-            trace::violate(format!("snapshot {id} has lost {}", missing.display()));
+            return trace::violate(format!("snapshot {id} has lost {}", missing.display()));
+        }
+
+        let stream = fs::read(layout.stream(&stream_name(content.stream))).unwrap_or_default();
+        if checksum::of_parts(&[IoSlice::new(&stream)]) != content.stream_checksum {
+            trace::violate(format!("snapshot {id} has another stream on node{holder}"));
         }
     }
 }

@@ -112,10 +112,12 @@ impl World {
             host.step();
         }
 
+        let before = self.state();
         let is_new = self.follow_state();
         if self.size == Size::Small {
             if is_new {
                 invariants::check_state(&self.state());
+                invariants::check_losses(&before, &self.state(), &self.hosts);
             }
             invariants::check_hosts(&self.state(), &self.hosts, &self.processes);
         }
