@@ -197,7 +197,14 @@ impl Fetch<'_> {
     async fn install(&self, part: &mut Part) -> io::Result<()> {
         let layout = &self.storage.layout;
         match self.wanted.readers {
-            Readers::Lineage(group) => layout::share(&part.path, group)?,
+            Readers::Lineage(group) => {
+                // A fork boots from its disk after a reboot of the host, and nothing verifies the layers then.
+                if let FileName::DiskLayer(_) = self.wanted.file {
+                    let file = Arc::clone(&part.file);
+                    blocking(move || file.sync_data()).await?;
+                }
+                layout::share(&part.path, group)?;
+            }
             Readers::All => {
                 // Images are not verified after a reboot of the host: a file under its final name counts as complete.
                 // So it must be synced before it gets the name.
