@@ -15,6 +15,7 @@ mod world;
 
 use std::{
     env, fmt,
+    hash::RandomState,
     process::{self, ExitCode},
     time::Duration,
 };
@@ -97,6 +98,11 @@ fn main() -> anyhow::Result<ExitCode> {
 fn begin(options: &Options) -> anyhow::Result<()> {
     isolation::enter()?;
     qemu::layout::be_private();
+    chance::seed(options.seed);
+    sys::begin_simulation();
+    // A thread's first hash map takes random bytes. Logging must not change which.
+    let _seeded = RandomState::new();
+
     if options.trace {
         trace::print();
     }
@@ -112,7 +118,5 @@ fn begin(options: &Options) -> anyhow::Result<()> {
 
     // Tokio would catch the panic of a task.
     std::panic::set_hook(Box::new(|panic| trace::violate(panic)));
-    chance::seed(options.seed);
-    sys::begin_simulation();
     Ok(())
 }

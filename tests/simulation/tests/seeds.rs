@@ -22,8 +22,12 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
     let trace = simulate(1, &arguments)?;
     assert!(trace.contains("FAULT") && trace.contains("has succeeded"));
 
-    let again = simulate(1, &arguments)?;
-    let mut lines = trace.lines().zip(again.lines());
+    // Logging changes nothing.
+    let again = simulate(1, &[&arguments[..], &["--log=agent_common=info"]].concat())?;
+    let events = again
+        .lines()
+        .filter(|line| !line.contains(" agent_common::"));
+    let mut lines = trace.lines().zip(events);
     assert_eq!(lines.find(|(first, second)| first != second), None);
     assert_ne!(simulate(2, &arguments)?, trace);
     Ok(())
