@@ -65,7 +65,7 @@ impl Vms {
     }
 
     /// The underlying map by id, for copies and comparisons.
-    pub(super) fn all(&self) -> &SharedMap<VmId, Arc<Vm>> {
+    pub fn all(&self) -> &SharedMap<VmId, Arc<Vm>> {
         &self.all
     }
 

@@ -19,6 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use super::peers::Peers;
 use crate::{log::Durable, types::LogId};
 
 /// Interval at which the time since the last contact is checked.
@@ -152,6 +153,7 @@ pub(super) fn status(metrics: &RaftMetrics<u64, EmptyNode>, quorum_ok: bool) -> 
 pub(super) struct Observer {
     pub(super) metrics: Metrics,
     pub(super) health: Arc<Health>,
+    pub(super) peers: Arc<Peers>,
     pub(super) status: watch::Sender<Status>,
     pub(super) fatal: watch::Sender<Option<Arc<str>>>,
     /// Reports to [`super::alone::Alone`].
@@ -242,7 +244,9 @@ impl Observer {
             );
         }
         if published.as_ref() != Some(&now) {
-            self.status.send_replace(status(&metrics, now.quorum_ok));
+            let status = status(&metrics, now.quorum_ok);
+            self.peers.learners.lock().clone_from(&status.learners);
+            self.status.send_replace(status);
             *published = Some(now);
         }
         None

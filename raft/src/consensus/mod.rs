@@ -14,6 +14,7 @@ mod membership;
 mod network;
 mod node;
 pub mod offline;
+mod pace;
 mod peers;
 mod proposals;
 mod reads;

@@ -14,9 +14,13 @@ use openraft::{
     },
 };
 use proto::peer::SnapshotChunk;
-use tokio::{sync::Notify, time::timeout};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
 
 use super::{
+    pace::Pace,
     peers::{CallError, Peers},
     wire,
 };
@@ -60,6 +64,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             target,
             peers: Arc::clone(&self.peers),
             durable: self.durable.clone(),
+            pace: Pace::default(),
         }
     }
 }
@@ -70,6 +75,7 @@ pub(super) struct Network {
     target: u64,
     peers: Arc<Peers>,
     durable: Durable,
+    pace: Pace,
 }
 
 impl Network {
@@ -91,6 +97,20 @@ impl Network {
             }
         }
         Ok(())
+    }
+
+    /// Delays the next message if the member is a learner that gets many.
+    async fn keep_pace(&mut self) {
+        let learners = {
+            let learners = self.peers.learners.lock();
+            learners.contains(&self.target).then_some(learners.len())
+        };
+        if let Some(learners) = learners {
+            let pause = self.pace.pause_after_message(Instant::now(), learners);
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+        }
     }
 
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<u64> {
@@ -133,6 +153,8 @@ impl RaftNetwork<TypeConfig> for Network {
                 |mut client, message| async move { client.append_entries(message).await },
             )
             .await;
+
+        self.keep_pace().await;
         reply
             .map(Into::into)
             .map_err(|e| self.failed(RPCTypes::AppendEntries, &e))

@@ -238,6 +238,7 @@ fn assemble<A: App>(
     let observer = Observer {
         metrics: raft.metrics(),
         health: Arc::clone(&health),
+        peers: Arc::clone(&peers),
         status: status_tx,
         fatal: fatal_tx,
         alone: alone_tx,

@@ -1,7 +1,12 @@
 //! Calls to other members. Connections are created when needed and kept while the member answers. If it does not, the
 //! [`Dialer`] creates a new connection, because the node may have a new address.
 
-use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -88,6 +93,8 @@ pub(super) struct Peers {
     tasks: TaskTracker,
     stop: CancellationToken,
     peers: Mutex<BTreeMap<u64, Peer>>,
+    /// The members without a vote.
+    pub(super) learners: Mutex<BTreeSet<u64>>,
 }
 
 impl Peers {
@@ -102,6 +109,7 @@ impl Peers {
             dialer,
             tasks,
             stop,
+            learners: Mutex::default(),
             peers: Mutex::default(),
         }
     }

@@ -1,6 +1,6 @@
 //! Cluster upgrades: the leader raises the format version and enables features once every node's agent supports them.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::State;
 use tokio::time::sleep;
@@ -51,8 +51,15 @@ pub fn upgrade_blockers(state: &State) -> Vec<String> {
 pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
     let upgrade = async {
+        // Only a change of the nodes makes an upgrade possible, and comparing their features takes long.
+        let mut settled = BTreeMap::new();
         while published
-            .wait_for(|now| now.view.next_upgrade().is_some())
+            .wait_for(|now| {
+                if now.view.nodes != settled && now.view.next_upgrade().is_none() {
+                    settled.clone_from(&now.view.nodes);
+                }
+                now.view.nodes != settled
+            })
             .await
             .is_ok()
         {

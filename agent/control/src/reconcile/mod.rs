@@ -6,6 +6,7 @@ pub mod draining;
 pub mod eviction;
 mod execute;
 pub mod holdings;
+mod news;
 mod observe;
 pub mod plan;
 pub mod removal;
@@ -148,12 +149,10 @@ fn report_ports(node: &Arc<Node>, state: &State) {
 
 /// Reconciles until the agent ends.
 pub async fn run(node: Arc<Node>) {
-    let mut published = node.cluster.raft.published();
     let mut had_news = true;
     let mut observer = observe::Observer::new();
     loop {
         let begun = Instant::now();
-        published.mark_unchanged();
         let (state, observed) = observer.observe(&node);
         let now = plan::Now {
             cluster: node.cluster.now(),
@@ -173,10 +172,26 @@ pub async fn run(node: Arc<Node>) {
         }
         had_news = tokio::select! {
             () = node.cancel.cancelled() => return,
-            changed = published.changed() => if changed.is_ok() { true } else { return },
+            () = until_news(&node, state) => true,
             () = node.wake.notified() => true,
             () = next_tick(TICK) => false,
         };
+    }
+}
+
+/// Returns when a change since `seen` concerns this node.
+async fn until_news(node: &Node, mut seen: Arc<State>) {
+    let mut published = node.cluster.raft.published();
+    loop {
+        let state = Arc::clone(&published.borrow_and_update().view);
+        if news::concerns(node.cluster.here(), &seen, &state) {
+            return;
+        }
+        seen = state;
+
+        if published.changed().await.is_err() {
+            return std::future::pending().await;
+        }
     }
 }
 
