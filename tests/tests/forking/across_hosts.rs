@@ -276,7 +276,9 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
     })?;
     // With node 1 down, node 3 fetches the snapshot from node 2.
     cluster.node_mut(1).kill()?;
-    missed(&cluster, "node1")?;
+    // Each node places forks by what it has heard, and one may be a heartbeat behind the other.
+    missed(&cluster, 2, "node1")?;
+    missed(&cluster, 3, "node1")?;
     let third = fork(
         &cluster,
         2,
@@ -313,10 +315,10 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
     agree(&cluster)
 }
 
-/// Waits until node 2 reports the node `name` as offline.
-fn missed(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+/// Waits until the node `observer` reports the node `name` as offline.
+fn missed(cluster: &Cluster, observer: usize, name: &str) -> anyhow::Result<()> {
     wait_for(&format!("{name} to be reported offline"), TIMEOUT, || {
-        let list = cluster.node(2).json(&["node", "ls"])?;
+        let list = cluster.node(observer).json(&["node", "ls"])?;
         let mut nodes = list["items"].as_array().into_iter().flatten();
         let is_away = nodes.any(|node| node["name"] == name && node["state"] == "offline");
         Ok(is_away.then_some(()))
