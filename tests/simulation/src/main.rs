@@ -15,8 +15,9 @@ mod world;
 
 use std::{
     env, fmt,
-    hash::RandomState,
+    panic::resume_unwind,
     process::{self, ExitCode},
+    thread,
     time::Duration,
 };
 
@@ -98,25 +99,29 @@ fn main() -> anyhow::Result<ExitCode> {
 fn begin(options: &Options) -> anyhow::Result<()> {
     isolation::enter()?;
     qemu::layout::be_private();
-    chance::seed(options.seed);
-    sys::begin_simulation();
-    // A thread's first hash map takes random bytes. Logging must not change which.
-    let _seeded = RandomState::new();
-
     if options.trace {
         trace::print();
     }
-    if let Some(filter) = &options.log {
-        let timer: fn(&mut Writer<'_>) -> fmt::Result =
-            |line| write!(line, "{:8.3}", time::now().as_secs_f64());
-        tracing_subscriber::fmt()
-            .with_env_filter(EnvFilter::try_new(format!("simulation=error,{filter}"))?)
-            .with_timer(timer)
-            .with_ansi(false)
-            .init();
+    if let Some(filter) = options.log.clone() {
+        // Each new hash map changes the keys of its thread's next one, from which Tokio derives its random choices.
+        let logging = thread::spawn(move || print_logs(&filter)).join();
+        logging.unwrap_or_else(|panic| resume_unwind(panic))?;
     }
 
     // Tokio would catch the panic of a task.
     std::panic::set_hook(Box::new(|panic| trace::violate(panic)));
+    chance::seed(options.seed);
+    sys::begin_simulation();
+    Ok(())
+}
+
+fn print_logs(filter: &str) -> anyhow::Result<()> {
+    let timer: fn(&mut Writer<'_>) -> fmt::Result =
+        |line| write!(line, "{:8.3}", time::now().as_secs_f64());
+    tracing_subscriber::fmt()
+        .with_env_filter(EnvFilter::try_new(format!("simulation=error,{filter}"))?)
+        .with_timer(timer)
+        .with_ansi(false)
+        .init();
     Ok(())
 }
