@@ -143,3 +143,10 @@ impl Host {
         time::set_clock_error(0);
     }
 }
+
+impl Drop for Host {
+    /// The agent's runtime would wait for a blocking call that never gets its turn, and a failed run would not end.
+    fn drop(&mut self) {
+        self.kill_agent();
+    }
+}

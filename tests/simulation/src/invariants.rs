@@ -119,12 +119,17 @@ fn check_holders(snapshot: &Snapshot, hosts: &[Host]) {
 
     let id = snapshot.id;
     for holder in &snapshot.nodes {
-        let layout = Layout::at(hosts[*holder as usize - 1].disk.root());
+        let host = &hosts[*holder as usize - 1];
+        let layout = Layout::at(host.disk.root());
         let mut paths = files_of(content).map(|file| file.path(&layout));
         if let Some(missing) = paths.find(|path| !path.exists()) {
             return trace::violate(format!("snapshot {id} has lost {}", missing.display()));
         }
 
+        // Another node may have synced the snapshot before the one that captured it. That one verifies it after a reboot.
+        if host.has_lost_power() {
+            continue;
+        }
         let stream = fs::read(layout.stream(&stream_name(content.stream))).unwrap_or_default();
         if checksum::of_parts(&[IoSlice::new(&stream)]) != content.stream_checksum {
             trace::violate(format!("snapshot {id} has another stream on node{holder}"));
