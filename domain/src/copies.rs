@@ -228,8 +228,13 @@ impl State {
         let mut holders = image.nodes.clone();
         holders.retain(|node| self.nodes.get(node).is_some_and(|node| node.schedulable));
 
+        // Load and free space change all the time. They must not decide which of the existing copies may be evicted.
+        let mut kept = Vec::from_iter(holders.iter().copied());
+        kept.sort_by_key(|node| !image.copies.contains(node));
+        kept.truncate(count as usize);
+
         let copied = Copied {
-            first: &(&image.copies & &holders),
+            first: &BTreeSet::from_iter(kept),
             holders: &holders,
             content: None,
             affinity: None,

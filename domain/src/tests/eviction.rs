@@ -219,3 +219,28 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn free_space_does_not_decide_which_copy_of_an_image_stays_requested() {
+    let held = Held::named("gold");
+    let state = &held.world.state;
+    let mut image = state.images.values().last().unwrap().as_ref().clone();
+    image.nodes = [1, 2].into();
+
+    for requested in [[1, 2].into(), [].into()] {
+        image.copies = requested;
+        for disks_mib in [[10, 20], [20, 10]] {
+            let candidates = [1, 2].map(|node| Candidate {
+                node,
+                room: Some(Room {
+                    memory_mib: 0,
+                    disk_mib: disks_mib[node as usize - 1],
+                }),
+            });
+            assert_eq!(state.nodes_for_image(&image, 1, &candidates), [1].into());
+        }
+    }
+
+    image.copies = [2].into();
+    assert_eq!(state.nodes_for_image(&image, 1, &[]), [2].into());
+}
