@@ -16,7 +16,7 @@ use domain::{ImageId, Millis, NodeId, ObjectId, OperationState, SnapshotId, Stat
 use vms::status::{VmPhase, VmStatus};
 
 use self::{
-    operations::{plan_operations, taken_by_operations},
+    operations::{plan_operations, taken_by_operations, with_unreported_capture},
     snapshots::{Missing, is_elsewhere, missing_copies, plan_snapshots},
     vm::plan_vm,
 };
@@ -126,8 +126,9 @@ impl Planner<'_> {
     /// Destroys only VMs with a tombstone: a VM that the state does not contain may be newer than a restored state.
     fn destroy_deleted_vms(&mut self) {
         let tombstones = &self.state.tombstones;
+        let captured = with_unreported_capture(self.state, self.node);
         for (id, status) in &self.observed.vms {
-            if status.busy || status.phase == VmPhase::Unknown {
+            if status.busy || status.phase == VmPhase::Unknown || captured.contains(id) {
                 continue;
             }
             let has_left = tombstones

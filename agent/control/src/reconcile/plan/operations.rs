@@ -25,6 +25,22 @@ pub(super) fn taken_by_operations(state: &State, node: NodeId) -> BTreeSet<VmId>
         .collect()
 }
 
+/// Returns the VMs whose capture may still reach the state. Until then, only a VM's record refers to the older layers
+/// that the snapshot shares with it, so the record must outlive the VM's deletion.
+pub(super) fn with_unreported_capture(state: &State, node: NodeId) -> BTreeSet<VmId> {
+    let open = state.operations.values().filter(|operation| {
+        operation.node == node
+            && operation.state == OperationState::Open
+            && operation.kind != OperationKind::Move
+    });
+    open.filter(|operation| {
+        let snapshot = state.snapshots.get(&operation.snapshot);
+        snapshot.is_some_and(|snapshot| snapshot.content.is_none())
+    })
+    .filter_map(|operation| operation.vm)
+    .collect()
+}
+
 /// True if an operation can no longer be given up. For a reset: the VM's old process is gone, and its replacement
 /// exists or must be started. For a move: the VM already lives on this node.
 fn must_be_completed(state: &State, operation: &Operation, observed: &Observed) -> bool {

@@ -254,6 +254,32 @@ fn files_of_prepared_forks_are_not_collected() {
 }
 
 #[test]
+fn a_deleted_vm_stays_until_its_capture_is_reported() {
+    let (id, deleted) = (OperationId(1 << 20), VmId(1));
+    let (mut state, mut observed) = (State::new(), idle_node());
+    set_phase(&mut observed, deleted, VmPhase::Running { boot: 1 });
+    let tombstone = Tombstone {
+        nodes: [NODE].into(),
+        name: "gone".into(),
+        created_at: 0,
+    };
+    state.tombstones.insert(ObjectId::Vm(deleted), tombstone);
+    state.operations.insert(id, Arc::new(operation(id, 100)));
+    observed.operations.insert(id);
+
+    let reported = snapshot(id.snapshot().0, on_disk());
+    let unreported = Snapshot {
+        content: None,
+        ..reported.clone()
+    };
+    state.snapshots.insert(id.snapshot(), Arc::new(unreported));
+    assert_eq!(plan(&state, NODE, 50, &observed), []);
+
+    state.snapshots.insert(id.snapshot(), Arc::new(reported));
+    assert!(plan(&state, NODE, 50, &observed).contains(&Action::Destroy(deleted)));
+}
+
+#[test]
 fn a_node_trims_only_files_of_which_it_knows_all_uses() {
     let layered = |id, files: &[u128], node| {
         let mut snapshot = snapshot(id, on_disk());
