@@ -1,6 +1,7 @@
 //! Tests of planning. A simulated node carries out the planned actions.
 
 mod moves;
+mod news;
 mod operations;
 mod snapshots;
 mod vm;
