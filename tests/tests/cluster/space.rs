@@ -91,7 +91,9 @@ fn above_its_limit_a_node_evicts_the_least_recently_used() -> anyhow::Result<()>
     for name in ["b", "c", "a"] {
         add_spare_copy(&cluster, name)?;
     }
+    // A VM that is deleted before its node has heard of it uses nothing. This one fails there: `b` has no real kernel.
     json(&cluster, "vm create user --image b --node node2")?;
+    cluster.wait_vm(1, "user", "failed")?;
     json(&cluster, "vm rm --force user")?;
 
     // The order of use is known only from before the restart.

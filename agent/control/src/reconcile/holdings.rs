@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use common::blocking::blocking;
-use domain::{Holding, Retention};
+use domain::{Holding, Retention, State};
 use os::ticks::next_tick;
 
 use super::survey::has_whole_copy;
@@ -12,14 +12,34 @@ use crate::node::Node;
 /// Interval at which changed times of use are written.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Finds uses in the states that the reconciler sees. A task of its own could miss a short-lived VM that the reconciler
+/// has started, because it gets only the latest state.
+#[derive(Debug, Default)]
+pub(super) struct Uses {
+    /// `None` until the state is up to date: entries that are applied again after a start are no new uses.
+    seen: Option<Arc<State>>,
+}
+
+impl Uses {
+    /// Notes what was used since the last call.
+    pub fn note(&mut self, node: &Node, state: &Arc<State>) {
+        let Some(seen) = &mut self.seen else {
+            self.seen = node.cluster.has_caught_up().then(|| node.cluster.state());
+            return;
+        };
+
+        for object in state.used_since(seen, node.cluster.here()) {
+            node.space.use_times.note(object, node.cluster.now());
+        }
+        *seen = Arc::clone(state);
+    }
+}
+
 /// Runs until the agent ends.
 pub async fn run(node: Arc<Node>) {
-    // Entries that are applied again after a start are no new uses.
     node.cluster.catch_up().await;
-    tokio::join!(node.cancel.run_until_cancelled(note_uses(&node)), async {
-        complete_images(&node);
-        save_uses(&node).await;
-    });
+    complete_images(&node);
+    save_uses(&node).await;
 }
 
 /// Continues with the needed images that an earlier agent has fetched, wholly or in part, without reporting them.
@@ -35,18 +55,6 @@ fn complete_images(node: &Node) {
         {
             node.storage.begin_fetch(image.id);
         }
-    }
-}
-
-async fn note_uses(node: &Node) {
-    let mut published = node.cluster.raft.published();
-    let mut before = Arc::clone(&published.borrow_and_update().view);
-    while published.changed().await.is_ok() {
-        let state = Arc::clone(&published.borrow_and_update().view);
-        for object in state.used_since(&before, node.cluster.here()) {
-            node.space.use_times.note(object, node.cluster.now());
-        }
-        before = state;
     }
 }
 

@@ -151,6 +151,7 @@ fn report_ports(node: &Arc<Node>, state: &State) {
 pub async fn run(node: Arc<Node>) {
     let mut had_news = true;
     let mut observer = observe::Observer::new();
+    let mut uses = holdings::Uses::default();
     loop {
         let begun = Instant::now();
         let (state, observed) = observer.observe(&node);
@@ -161,6 +162,7 @@ pub async fn run(node: Arc<Node>) {
         let actions = plan::plan(&state, node.cluster.here(), now, &observed);
         metrics::planned(begun.elapsed());
 
+        uses.note(&node, &state);
         for action in actions {
             execute::execute(&node, &state, action);
         }
@@ -172,7 +174,7 @@ pub async fn run(node: Arc<Node>) {
         }
         had_news = tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = until_news(&node, state) => true,
+            () = until_news(&node, state, &mut uses) => true,
             () = node.wake.notified() => true,
             () = next_tick(TICK) => false,
         };
@@ -180,10 +182,11 @@ pub async fn run(node: Arc<Node>) {
 }
 
 /// Returns when a change since `seen` concerns this node.
-async fn until_news(node: &Node, mut seen: Arc<State>) {
+async fn until_news(node: &Node, mut seen: Arc<State>, uses: &mut holdings::Uses) {
     let mut published = node.cluster.raft.published();
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
+        uses.note(node, &state);
         if news::concerns(node.cluster.here(), &seen, &state) {
             return;
         }
