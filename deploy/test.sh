@@ -51,7 +51,7 @@ These environment variables say how much the tests do:
   FP_DRAIN                  4      50  VMs on a node that is drained
   FP_HA_ROUNDS              3      20  hosts that fail, one after the other
   FP_PAUSED                 6      50  paused Debian sandboxes whose hosts are destroyed
-  FP_SUSPENSIONS           30     200  suspensions of one VM, with random faults in between
+  FP_SUSPENSIONS            8     200  suspensions of one VM, with random faults in between
   FP_SELF_FORKS             2       3  children of each guest that forks itself, three levels deep
   FP_CLOUD_DISKS            -    uefi  further disks of deploy/build-cloud-disk.sh that are booted
   FP_EXEC_MIB              32    1024  MiB that are sent through a program in a guest and back

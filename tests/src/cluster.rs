@@ -14,12 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use self::agent::link;
-use crate::{
-    fpagent::{self, Answer},
-    image::Image,
-    network::Network,
-    panics, processes, wait_for,
-};
+use crate::{image::Image, network::Network, panics, processes, wait_for};
 
 pub use self::{agent::Agent, members::free_port};
 pub use crate::{
@@ -179,38 +174,6 @@ impl Cluster {
             }
             Ok(None)
         })
-    }
-
-    /// Sends a request to a node, kills the node's agent after `delay`, and restarts it. The client retries the
-    /// request; its answer is returned. Waits until all operations have ended.
-    pub fn kill_during(
-        &mut self,
-        number: usize,
-        delay: Duration,
-        args: &[&str],
-    ) -> anyhow::Result<Answer> {
-        let address = self.node(number).address();
-        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        let request = std::thread::spawn(move || {
-            let args: Vec<&str> = args.iter().map(String::as_str).collect();
-            fpagent::run(Some(&address), &args)
-        });
-        // A fixed delay, because the test interrupts the request at different moments.
-        std::thread::sleep(delay);
-        let agent = self.node_mut(number);
-        agent.kill()?;
-        agent.start()?;
-        agent.wait_answers()?;
-        let answer = request
-            .join()
-            .map_err(|_| anyhow::anyhow!("the client panicked"))??;
-        wait_for("all operations to end", TIMEOUT, || {
-            let list = self.node(number).json(&["op", "ls"])?;
-            let all = list["items"].as_array().context("no items")?;
-            let open = all.iter().any(|operation| operation["state"] == "open");
-            Ok((!open).then_some(()))
-        })?;
-        Ok(answer)
     }
 
     /// Returns the data directory of a node. `node` is the node's name, from the output of a command.

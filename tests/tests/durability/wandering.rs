@@ -191,8 +191,13 @@ impl Journey {
 fn a_vm_keeps_its_data_and_leaves_nothing_behind() -> anyhow::Result<()> {
     let mut journey = Journey::begin()?;
 
-    for round in 1..=amount("FP_SUSPENSIONS", 30) {
-        let event = journey.random.pick(&mut EVENTS.to_vec());
+    // Each event comes once before any comes again. The simulation tries other orders.
+    let mut events = Vec::new();
+    for round in 1..=amount("FP_SUSPENSIONS", EVENTS.len()) {
+        if events.is_empty() {
+            events.extend(EVENTS);
+        }
+        let event = journey.random.pick(&mut events);
         println!("round {round}: {event:?}");
 
         journey.write(round)?;

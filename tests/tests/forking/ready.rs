@@ -1,7 +1,7 @@
 //! Ready forks: the agent loads children of a snapshot in advance. Requests use them first, they are exact copies, and
 //! nothing is left of them.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use harness::{
@@ -180,43 +180,4 @@ fn ready_forks_end_with_the_agent_or_when_memory_is_short() -> anyhow::Result<()
         0
     );
     Ok(())
-}
-
-/// Kills the agent at various moments while ready forks are taken. Each fork must exist once or not at all, run, and
-/// leave nothing over.
-#[test]
-fn ready_forks_survive_an_agent_kill_while_taken() -> anyhow::Result<()> {
-    let mut cluster = cluster(1)?;
-    for (round, delay) in [0, 2, 4, 6, 8, 10, 12, 15, 20, 30].into_iter().enumerate() {
-        warm(&cluster, 2)?;
-        let name = format!("k{round}");
-        let args = ["fork", "@s", "-n", "3", "--name", &name];
-        // The client lost its agent and repeated the request, so it may report success or an error. The VMs must agree
-        // with a success.
-        let answer = cluster.kill_during(1, Duration::from_millis(5 + delay), &args)?;
-        let list = cluster.node(1).json(&["vm", "ls"])?;
-        let made: Vec<String> = list["items"]
-            .as_array()
-            .context("no items")?
-            .iter()
-            .filter_map(|vm| Some(vm["name"].as_str()?.to_owned()))
-            .filter(|vm| vm.starts_with(&name))
-            .collect();
-        assert!(
-            made.len() == 3 || (made.is_empty() && answer.code != 0),
-            "{made:?}"
-        );
-        for vm in &made {
-            cluster.wait_vm(1, vm, "running")?;
-            cluster.wait_pulses(vm, 1)?;
-        }
-        wait_ready(&cluster, 2)?;
-        wait_nothing_else(&cluster, 2)?;
-        if !made.is_empty() {
-            let made: Vec<&str> = made.iter().map(String::as_str).collect();
-            let remove = [&["vm", "rm", "--force"], &made[..]].concat();
-            cluster.node(1).fp(&remove)?.success()?;
-        }
-    }
-    cluster.wait_pulses("parent", 2)
 }

@@ -131,43 +131,6 @@ fn a_vm_is_reset_to_a_snapshot() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_reset_survives_an_agent_kill() -> anyhow::Result<()> {
-    let mut cluster = cluster(1, &[])?;
-    create(&cluster, "a", &[])?;
-    cluster
-        .node(1)
-        .fp(&["snapshot", "create", "a", "s"])?
-        .success()?;
-    for (round, delay) in [3, 10, 20, 30, 40, 50, 60, 80].into_iter().enumerate() {
-        let to_paused = round % 2 == 0;
-        let mut args = vec!["vm", "reset", "a", "--to", "s", "--timeout", "30s"];
-        args.extend(to_paused.then_some("--paused"));
-        let answer = cluster.kill_during(1, Duration::from_millis(delay), &args)?;
-        let vm = cluster.vm(1, "a")?;
-        let state = if answer.code == 0 && to_paused {
-            "paused"
-        } else {
-            "running"
-        };
-        assert!(
-            vm["state"] == state || (answer.code != 0 && to_paused && vm["state"] == "paused"),
-            "after {delay} ms: {vm}, {answer:?}"
-        );
-        wait_for("the former process to end", TIMEOUT, || {
-            Ok((cluster.processes()? == [pid(&vm)?]).then_some(()))
-        })
-        .with_context(|| format!("after {delay} ms: {:?}, {vm}", cluster.processes()))?;
-        if vm["state"] == "paused" {
-            cluster.node(1).fp(&["vm", "resume", "a"])?.success()?;
-        }
-        cluster.wait_pulses("a", 1)?;
-    }
-    wait_layers(&cluster, 1, 2)?;
-    histories(&cluster, &["a".to_owned()])?;
-    Ok(())
-}
-
-#[test]
 fn a_suspended_vm_resumes_after_a_host_restart() -> anyhow::Result<()> {
     let boot = tempfile::NamedTempFile::new()?;
     fs::write(&boot, "first\n")?;
@@ -274,25 +237,10 @@ fn drained_vms_resume_after_a_host_restart() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_suspend_survives_an_agent_kill() -> anyhow::Result<()> {
-    let mut cluster = cluster(1, &[])?;
+fn a_failed_vm_cannot_be_suspended() -> anyhow::Result<()> {
+    let cluster = cluster(1, &[])?;
     create(&cluster, "a", &[])?;
-    for delay in [5, 20, 50, 100, 200, 400] {
-        let args = ["vm", "suspend", "a", "--timeout", "30s"];
-        let answer = cluster.kill_during(1, Duration::from_millis(delay), &args)?;
-        let vm = wait_for("the VM to be running or suspended", TIMEOUT, || {
-            let vm = cluster.vm(1, "a")?;
-            let settled = vm["state"] == "running" || vm["state"] == "suspended";
-            Ok(settled.then_some(vm))
-        })?;
-        if answer.code == 0 || vm["state"] == "suspended" {
-            assert_eq!(vm["state"], "suspended", "after {delay} ms: {vm}");
-            assert_eq!(cluster.processes()?, Vec::<u32>::new());
-            cluster.node(1).fp(&["vm", "resume", "a"])?.success()?;
-        }
-        cluster.wait_pulses("a", 1)?;
-    }
-    // A VM whose process was killed has failed and cannot be suspended.
+
     let vm = cluster.vm(1, "a")?;
     signal(pid(&vm)?, Signal::KILL)?;
     cluster.wait_vm(1, "a", "failed")?;
