@@ -108,7 +108,8 @@ impl Storage {
 
     /// Ends the collection, and wakes the reconciler.
     pub fn end_collection(&self) {
-        self.collecting.store(false, Ordering::Release);
+        let was_collecting = self.collecting.swap(false, Ordering::AcqRel);
+        debug_assert!(was_collecting, "a collection has ended twice");
         self.wake.notify_one();
     }
 

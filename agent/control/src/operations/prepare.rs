@@ -8,7 +8,9 @@ use std::{
     },
 };
 
-use domain::{CaptureMode, FileId, OperationId, SnapshotId, State, VmId, VmSpec};
+use domain::{
+    CaptureMode, DERIVED_IDS, FileId, MAX_CHILDREN, OperationId, SnapshotId, State, VmId, VmSpec,
+};
 use os::{failpoint, priority::RaisedPriority};
 use qemu::{hardware::Hardware, machine::capture::Mode, names::StreamName};
 use storage::names;
@@ -267,8 +269,11 @@ impl Prepared {
 pub(super) fn fresh_file(operation: OperationId) -> FileId {
     // Start at a random number, because an earlier agent may have used ids for the same operation.
     static COUNT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(Ulid::new().0 as u16));
-    // The ids above those of the snapshot and all children.
-    let place = 0x4000 | (COUNT.fetch_add(1, Ordering::Relaxed) & 0x3fff);
+    // Files take as many ids as they skip. The skipped ones are those of the operation, its snapshot and its children.
+    const FIRST: u16 = 0x4000;
+    const _: () = assert!(2 + MAX_CHILDREN <= FIRST as u32 && 2 * FIRST as u128 <= DERIVED_IDS);
+
+    let place = FIRST + COUNT.fetch_add(1, Ordering::Relaxed) % FIRST;
     operation.0 + u128::from(place)
 }
 

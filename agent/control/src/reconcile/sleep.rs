@@ -25,6 +25,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a guest to write its cached data. Shorter than [`RETRY_PAUSE`], so that attempts do not overlap.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+const _: () = assert!(FLUSH_TIMEOUT.as_millis() < RETRY_PAUSE.as_millis());
 /// Time limit for a suspension, in milliseconds.
 const SUSPEND_TIMEOUT: Millis = 120_000;
 
