@@ -249,9 +249,9 @@ pub fn restore(
     below: &[DiskLayerName],
 ) -> Result<Launch, Incompatible> {
     let image = image(state, &child.spec)?;
-    // For a VM that is reset to its own snapshot, the first overlay is already one of the lower layers.
-    let own = Some(names::layer_name(child.id.0)).filter(|own| !below.contains(own));
-    let own = own.unwrap_or_else(|| names::layer_name(Ulid::new().0));
+    // Not named after the child, for which several nodes may prepare a process. The overlay of the one that runs becomes
+    // a layer of snapshots, and may be fetched by a node that still has its unused one.
+    let own = names::layer_name(Ulid::new().0);
     let layers = if child.spec.disk_bytes > 0 {
         std::iter::once(own).chain(below.iter().cloned()).collect()
     } else {
