@@ -16,7 +16,7 @@ use domain::{ImageId, Millis, NodeId, ObjectId, OperationState, SnapshotId, Stat
 use vms::status::{VmPhase, VmStatus};
 
 use self::{
-    operations::{plan_operations, taken_by_operations, with_unreported_capture},
+    operations::{belongs_to_fork, plan_operations, taken_by_operations, with_unreported_capture},
     snapshots::{Missing, is_elsewhere, missing_copies, plan_snapshots},
     vm::plan_vm,
 };
@@ -47,7 +47,7 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
 
     let taken = taken_by_operations(state, node);
     for vm in observed.scope.vms_of(state, node) {
-        if !taken.contains(&vm.id) {
+        if !taken.contains(&vm.id) && !belongs_to_fork(state, vm) {
             planner.advance_vm(vm, now.host);
         }
     }

@@ -30,6 +30,7 @@ impl VmTask {
                 timeout,
                 equipment,
             } => {
+                self.end_prestarted().await;
                 let launch = self.note_start(*launch);
                 self.begin_boot(launch, equipment, timeout, 1).await;
             }
@@ -39,6 +40,7 @@ impl VmTask {
                 layer_disk,
                 paused,
             } => {
+                self.end_prestarted().await;
                 let launch = self.note_start(*launch);
                 self.restore(launch, stream, &layer_disk, paused).await;
             }

@@ -360,13 +360,20 @@ impl VmTask {
         Ok(machine)
     }
 
+    /// Ends a process whose guest never ran. An operation may have started one ahead, and then not used it.
+    pub(super) async fn end_prestarted(&mut self) {
+        if let Some(machine) = &self.machine
+            && machine.record().stage != Stage::Running
+        {
+            self.end_process().await;
+        }
+    }
+
     /// Starts a process that waits for a stream, in place of an earlier one whose guest never ran.
     pub(super) async fn prestart(&mut self, launch: Launch) -> Result<(), CommandError> {
-        if let Some(machine) = &self.machine {
-            if machine.record().stage == Stage::Running {
-                return Err(CommandError::Runs);
-            }
-            self.end_process().await;
+        self.end_prestarted().await;
+        if self.machine.is_some() {
+            return Err(CommandError::Runs);
         }
 
         let machine = Machine::launch(&self.engine, launch).await?;

@@ -272,6 +272,7 @@ impl Task {
 
     async fn boot(&mut self, mut launch: Launch, equipment: &BootAttachments) {
         let boot = launch.boot;
+        self.end_prestarted().await;
         self.note_start(&mut launch);
         self.publish(VmPhase::Booting { boot });
 
@@ -290,6 +291,7 @@ impl Task {
     }
 
     async fn restore(&mut self, mut launch: Launch, stream: StreamRef, paused: bool) {
+        self.end_prestarted().await;
         self.note_start(&mut launch);
 
         let restoring = async {
@@ -319,12 +321,18 @@ impl Task {
         }
     }
 
-    async fn prestart(&mut self, launch: &Launch) -> Result<(), CommandError> {
-        if let Some(machine) = &self.machine {
-            if machine.record.stage == Stage::Running {
-                return Err(CommandError::Runs);
-            }
+    async fn end_prestarted(&mut self) {
+        if let Some(machine) = &self.machine
+            && machine.record.stage != Stage::Running
+        {
             self.end_process().await;
+        }
+    }
+
+    async fn prestart(&mut self, launch: &Launch) -> Result<(), CommandError> {
+        self.end_prestarted().await;
+        if self.machine.is_some() {
+            return Err(CommandError::Runs);
         }
 
         self.set_machine(Machine::launch(&self.site, launch).await?);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use domain::{Millis, NodeId, Operation, OperationKind, OperationState, Power, State, VmId};
+use domain::{Millis, NodeId, Operation, OperationKind, OperationState, Power, State, Vm, VmId};
 use vms::status::VmPhase;
 
 use super::{Action, Observed};
@@ -23,6 +23,15 @@ pub(super) fn taken_by_operations(state: &State, node: NodeId) -> BTreeSet<VmId>
         })
         .filter_map(|operation| operation.vm)
         .collect()
+}
+
+/// True until the fork that creates a VM has reported its result, even if a user has restarted the VM since.
+pub(super) fn belongs_to_fork(state: &State, vm: &Vm) -> bool {
+    let fork = vm.operation.and_then(|id| state.operations.get(&id));
+    fork.is_some_and(|fork| {
+        let number = (vm.id.0 - fork.id.child(0).0) as u32;
+        fork.state == OperationState::Open && !fork.results.contains_key(&number)
+    })
 }
 
 /// Returns the VMs whose capture may still reach the state. Until then, only a VM's record refers to the older layers

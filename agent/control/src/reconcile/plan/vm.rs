@@ -1,9 +1,6 @@
 //! Plans the next step of one VM: compares its desired state with the observed one.
 
-use domain::{
-    EndCause, Ending, Millis, OperationState, Phase, Power, SnapshotId, State, Vm, VmReport,
-    VmSource,
-};
+use domain::{EndCause, Ending, Millis, Phase, Power, SnapshotId, State, Vm, VmReport, VmSource};
 use qemu::exits::{Cause, End, ExitHistory};
 use vms::status::{Paging, Throttle, VmPhase, VmStatus};
 
@@ -132,17 +129,6 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
         && matches!(vm.power, Power::Running | Power::Paused);
     let status = status.unwrap_or(&absent);
     if status.busy || status.phase == VmPhase::Unknown {
-        return Step::default();
-    }
-
-    // A child of an open fork belongs to the operation until its result is known.
-    let being_forked = vm
-        .operation
-        .and_then(|id| state.operations.get(&id))
-        .is_some_and(|operation| {
-            operation.state == OperationState::Open && vm.phase == Phase::Pending && vm.boot == 1
-        });
-    if being_forked {
         return Step::default();
     }
 

@@ -85,4 +85,7 @@ fn a_child_belongs_to_its_fork_while_the_fork_is_open() {
     child.operation = Some(id);
     state.vms.insert(child.id, Arc::new(child));
     assert_eq!(plan(&state, NODE, 50, &observed), []);
+
+    state.vms.change(&id.child(0), |child| child.boot = 2);
+    assert_eq!(plan(&state, NODE, 50, &observed), [], "it was restarted");
 }
