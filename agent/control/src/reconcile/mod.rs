@@ -150,7 +150,7 @@ fn report_ports(node: &Arc<Node>, state: &State) {
 /// Reconciles until the agent ends.
 pub async fn run(node: Arc<Node>) {
     let mut had_news = true;
-    let mut observer = observe::Observer::new();
+    let mut observer = observe::Observer::new(&node);
     let mut uses = holdings::Uses::default();
     loop {
         let begun = Instant::now();

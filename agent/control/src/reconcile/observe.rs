@@ -10,7 +10,8 @@ use std::{
 };
 
 use domain::{
-    Holding, ImageId, ObjectId, OperationState, Safety, Snapshot, SnapshotId, State, VmId, VmSource,
+    Holding, ImageId, Millis, ObjectId, OperationState, Safety, Snapshot, SnapshotId, State, VmId,
+    VmSource,
 };
 use os::sizing::Sizing;
 use storage::snapshots::{Integrity, files_of};
@@ -22,18 +23,23 @@ use crate::node::Node;
 const FULL_ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// Each VM and snapshot of the node adds this time, so that full rounds take a fixed small share of a processor.
 const PAUSE_PER_OBJECT: Duration = Duration::from_millis(3);
+/// Linux writes dirty pages within about half a minute. An earlier agent's older snapshots therefore need no sync.
+const WRITE_BACK: Millis = 60_000;
 
 /// What the reconciler remembers between its rounds.
 pub struct Observer {
     next_full_round: Instant,
+    /// This agent syncs the snapshots from this time on, even if the state says that they are on disk.
+    syncs_since: Millis,
     /// Snapshots whose files were not usable in the last round.
     unusable: Vec<SnapshotId>,
 }
 
 impl Observer {
-    pub fn new() -> Self {
+    pub fn new(node: &Node) -> Self {
         Self {
             next_full_round: Instant::now(),
+            syncs_since: node.cluster.now().saturating_sub(WRITE_BACK),
             unusable: Vec::new(),
         }
     }
@@ -67,7 +73,9 @@ impl Observer {
         // look like work that was never requested.
         let state = node.cluster.state();
         observed.images = images(node, &state, &observed.scope);
-        observed.snapshots = files(node, self.snapshots_in(node, &state, &observed.scope));
+        let snapshots = self.snapshots_in(node, &state, &observed.scope);
+        observed.unsynced = self.unsynced(node, &snapshots);
+        observed.snapshots = files(node, snapshots);
 
         let unusable = observed
             .snapshots
@@ -80,6 +88,16 @@ impl Observer {
                 Instant::now() + FULL_ROUND_PAUSE + PAUSE_PER_OBJECT * objects as u32;
         }
         (state, observed)
+    }
+
+    fn unsynced(&self, node: &Node, snapshots: &[&Arc<Snapshot>]) -> BTreeSet<SnapshotId> {
+        snapshots
+            .iter()
+            .filter(|snapshot| snapshot.nodes.contains(&node.cluster.here()))
+            .filter(|snapshot| snapshot.created_at >= self.syncs_since)
+            .map(|snapshot| snapshot.id)
+            .filter(|id| !node.storage.snapshots.has_synced(*id))
+            .collect()
     }
 
     /// The snapshots to check: all, or those that are needed now or need work.

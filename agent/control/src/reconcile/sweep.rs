@@ -82,6 +82,7 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
     let deadline = Instant::now() + Duration::from_secs(5);
     node.cluster.raft.read_barrier(deadline).await?;
     let state = node.cluster.state();
+    node.storage.snapshots.forget_deleted(&state);
 
     // Files that a VM's new node receives are kept until it is known where the VM lives, even if an agent dies.
     let moves = state.operations.values().filter(|operation| {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use common::foreground::{Foreground, InForeground, Shift};
-use domain::{Content, SnapshotId, VmId};
+use domain::{Content, SnapshotId, State, VmId};
 use parking_lot::Mutex;
 use qemu::{
     checksum::BadStream,
@@ -59,6 +59,8 @@ pub struct LocalSnapshots {
     path: PathBuf,
     list: Mutex<StoredList>,
     damaged: Mutex<BTreeMap<String, String>>,
+    /// The snapshots that this agent has synced. The state only says that some holder has.
+    synced: Mutex<BTreeSet<SnapshotId>>,
     /// The VMs of which a snapshot is being synced to disk or verified.
     storing: Mutex<BTreeSet<VmId>>,
     /// The running operations. Work on files yields to them.
@@ -108,6 +110,7 @@ impl LocalSnapshots {
             path,
             list: Mutex::new(list),
             damaged: Mutex::default(),
+            synced: Mutex::default(),
             storing: Mutex::default(),
             operations: Foreground::new(GRACE),
             waiters: watch::Sender::new(0),
@@ -192,6 +195,21 @@ impl LocalSnapshots {
         if let BadStream::Damaged { name, .. } = incompatible {
             self.note_damaged(layout::stream(name), incompatible.to_string());
         }
+    }
+
+    /// True if this agent has synced the snapshot's files to this node's disk.
+    pub fn has_synced(&self, snapshot: SnapshotId) -> bool {
+        self.synced.lock().contains(&snapshot)
+    }
+
+    pub(crate) fn note_synced(&self, snapshot: SnapshotId) {
+        self.synced.lock().insert(snapshot);
+    }
+
+    /// Forgets the synced snapshots that have been deleted.
+    pub fn forget_deleted(&self, state: &State) {
+        let mut synced = self.synced.lock();
+        synced.retain(|snapshot| state.snapshots.contains_key(snapshot));
     }
 
     /// The VMs of which a snapshot is being synced to disk or verified.

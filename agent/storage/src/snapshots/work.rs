@@ -13,7 +13,7 @@ use std::{
 use client::failure::chain;
 use common::blocking::blocking;
 use domain::{
-    Checksums, Content, FileId, NodeId, OperationState, Safety, SecureSnapshot, SnapshotId, State,
+    Checksums, Content, FileId, OperationState, Safety, SecureSnapshot, SnapshotId, State,
 };
 use os::{failpoint, write_back::sync_folder};
 use qemu::{
@@ -24,9 +24,11 @@ use qemu::{
 };
 use tokio::time::sleep;
 
+use super::files_of;
 use crate::{
     Storage,
     names::{base_name, layer_name, stream_name},
+    transfer::FileName,
 };
 
 /// Pause after a failure, before the work is planned again.
@@ -148,24 +150,18 @@ async fn secure(
     content: &Content,
 ) -> Result<(), WorkError> {
     let layout = &storage.layout;
-    let known = Known::of(state, snapshot, storage.cluster.here());
+    let known = Known::of(storage, state, snapshot);
 
     let mut base = 0;
     if content.is_flat() {
-        base = match known.bases.get(&content.base) {
-            Some(known) => *known,
-            None => sync_and_sum(storage, &layout.base(&base_name(content.base))).await?,
-        };
+        base = sync_and_sum(storage, FileName::Base(content.base), &known).await?;
     }
     let memory = secure_memory(storage, content, &known).await?;
     failpoint::reached("secure.base-kept");
 
     let mut layers = Vec::new();
     for layer in &content.layers {
-        layers.push(match known.layers.get(layer) {
-            Some(known) => *known,
-            None => sync_and_sum(storage, &layout.layer(&layer_name(*layer))).await?,
-        });
+        layers.push(sync_and_sum(storage, FileName::DiskLayer(*layer), &known).await?);
         failpoint::reached("secure.layer-kept");
     }
 
@@ -179,7 +175,11 @@ async fn secure(
             .await
             .map_err(at(&folder))?;
     }
+    storage.snapshots.note_synced(snapshot);
     failpoint::reached("secure.folders-synced");
+    if content.safety != Safety::Memory {
+        return Ok(());
+    }
 
     let checksums = Checksums {
         base,
@@ -207,7 +207,7 @@ async fn secure_memory(
     let mut sums = Vec::new();
     for (used, (name, pages)) in content.files.memory.iter().zip(files) {
         let path = storage.layout.base(&name);
-        let is_new = !known.memory.contains(&used.file);
+        let is_new = !known.synced.contains(&FileName::Base(used.file));
         if is_new {
             storage.sync_memory(&name).await.map_err(at(&path))?;
         }
@@ -223,19 +223,18 @@ async fn secure_memory(
     Ok(sums)
 }
 
-/// Checksums of files that are already on this node's disk as parts of other snapshots.
+/// What is known about a snapshot's files, because other snapshots have them too.
 #[derive(Debug, Default)]
 struct Known {
-    /// Flat bases.
-    bases: BTreeMap<FileId, Checksum>,
-    /// All files of memory. Their checksums differ between snapshots.
-    memory: BTreeSet<FileId>,
-    layers: BTreeMap<FileId, Checksum>,
+    /// The files that are on this node's disk.
+    synced: BTreeSet<FileName>,
+    /// Of flat bases and disk layers. The checksums of other files of memory differ between snapshots.
+    checksums: BTreeMap<FileName, Checksum>,
 }
 
 impl Known {
     /// Looks at the snapshots that can share files with `snapshot`: its ancestors, and the other captures of its VM.
-    fn of(state: &State, snapshot: SnapshotId, node: NodeId) -> Self {
+    fn of(storage: &Storage, state: &State, snapshot: SnapshotId) -> Self {
         let snapshot = state.snapshots.get(&snapshot);
         let ancestors = iter::successors(snapshot, |child| state.snapshots.get(&child.parent?));
         let captures = snapshot
@@ -245,25 +244,48 @@ impl Known {
         let mut known = Self::default();
         let ours = ancestors
             .chain(captures)
-            .filter(|snapshot| snapshot.nodes.contains(&node));
-        for content in ours.filter_map(|snapshot| snapshot.content.as_ref()) {
+            .filter(|snapshot| snapshot.nodes.contains(&storage.cluster.here()));
+        for snapshot in ours {
+            let Some(content) = &snapshot.content else {
+                continue;
+            };
+            if storage.snapshots.has_synced(snapshot.id) {
+                known.synced.extend(files_of(content));
+            }
             if let Safety::Disk(sums) = &content.safety {
-                known
-                    .bases
-                    .extend(content.is_flat().then_some((content.base, sums.base)));
-                known.memory.extend(content.memory().map(|used| used.file));
-                let layers = content.layers.iter().copied();
-                known.layers.extend(layers.zip(sums.layers.iter().copied()));
+                known.add_checksums(content, sums);
             }
         }
         known
     }
+
+    fn add_checksums(&mut self, content: &Content, sums: &Checksums) {
+        if content.is_flat() {
+            self.checksums
+                .insert(FileName::Base(content.base), sums.base);
+        }
+
+        let layers = content.layers.iter().copied().map(FileName::DiskLayer);
+        self.checksums
+            .extend(layers.zip(sums.layers.iter().copied()));
+    }
 }
 
-/// Syncs a file to disk, and returns its checksum.
-async fn sync_and_sum(storage: &Storage, path: &Path) -> Result<Checksum, WorkError> {
-    storage.sync_file(path).await.map_err(at(path))?;
-    storage.sum_file(path).await.map_err(at(path))
+/// Syncs a flat base or a disk layer to disk, and returns its checksum.
+async fn sync_and_sum(
+    storage: &Storage,
+    file: FileName,
+    known: &Known,
+) -> Result<Checksum, WorkError> {
+    let path = file.path(&storage.layout);
+    if !known.synced.contains(&file) {
+        storage.sync_file(&path).await.map_err(at(&path))?;
+    }
+
+    match known.checksums.get(&file) {
+        Some(checksum) => Ok(*checksum),
+        None => storage.sum_file(&path).await.map_err(at(&path)),
+    }
 }
 
 /// Returns the files of a snapshot's memory with the pages that it uses. Empty for a flat snapshot.

@@ -321,6 +321,7 @@ impl Storage {
                 return;
             }
         }
+        self.snapshots.note_synced(pin.id);
         failpoint::reached("transfer.on-disk");
 
         let report = HoldSnapshot {

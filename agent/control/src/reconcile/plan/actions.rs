@@ -29,6 +29,8 @@ pub struct Observed {
     pub pinned: BTreeSet<SnapshotId>,
     /// Condition of snapshots' files. Missing for snapshots that were not checked.
     pub snapshots: BTreeMap<SnapshotId, FilesStatus>,
+    /// Recent snapshots among those that this agent has not synced. Another holder may have been faster.
+    pub unsynced: BTreeSet<SnapshotId>,
     /// The VMs of which a snapshot is being synced to disk or verified.
     pub storing: BTreeSet<VmId>,
     /// How much the node does at once.

@@ -79,6 +79,9 @@ pub(super) fn plan_snapshots(
         let id = snapshot.id;
 
         match (observed.snapshots.get(&id), &content.safety) {
+            (Some(FilesStatus::Good), Safety::Disk(_)) if observed.unsynced.contains(&id) => {
+                secure.push(snapshot);
+            }
             (None, _) | (Some(FilesStatus::Good), Safety::Disk(_)) => {}
             (Some(FilesStatus::Gone), _) => {
                 actions.push(lost(id, "its files are gone from its node"))

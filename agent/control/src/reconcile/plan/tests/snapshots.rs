@@ -254,6 +254,18 @@ fn files_of_prepared_forks_are_not_collected() {
 }
 
 #[test]
+fn a_holder_syncs_its_copy_although_another_was_faster() {
+    let (mut state, mut observed) = (State::new(), idle_node());
+    let held = snapshot(1, on_disk());
+    observed.snapshots.insert(held.id, FilesStatus::Good);
+    state.snapshots.insert(held.id, Arc::new(held.clone()));
+    assert_eq!(plan(&state, NODE, 50, &observed), []);
+
+    observed.unsynced.insert(held.id);
+    assert_eq!(plan(&state, NODE, 50, &observed), [Action::Secure(held.id)]);
+}
+
+#[test]
 fn a_deleted_vm_stays_until_its_capture_is_reported() {
     let (id, deleted) = (OperationId(1 << 20), VmId(1));
     let (mut state, mut observed) = (State::new(), idle_node());
