@@ -10,17 +10,21 @@ use std::{
     time::Duration,
 };
 
+use qemu::layout::remove_if_there;
 use tokio::time::{Instant, sleep};
 
 use super::{
     errors::FetchFailure,
-    file::FileName,
+    file::{Expected, FileName},
     file_error,
     receive::fetch,
     wanted::{Progress, Readers, Wanted},
 };
 use crate::{
-    Storage, errors::StorageError, names::base_name, snapshots::work::verify_starter_base,
+    Storage,
+    errors::StorageError,
+    names::base_name,
+    snapshots::{files_of, work::verify_starter_base},
 };
 
 /// How long to wait for the verification of local files after a reboot of the host.
@@ -48,6 +52,9 @@ impl Storage {
         self.remove_damaged_starter_base(wanted.file)
             .await
             .map_err(file_error("verify the base of a starter"))?;
+        self.verify_or_remove_leftover(wanted)
+            .await
+            .map_err(file_error("verify a file from before a reboot"))?;
 
         let relative = wanted.file.relative();
         let deadline = Instant::now() + VERIFY_TIMEOUT;
@@ -102,6 +109,42 @@ impl Storage {
             }
         }
         Ok(())
+    }
+
+    /// Deals with an unverified or damaged file that belongs to no snapshot of this node, such as one whose download a
+    /// reboot has interrupted. Nothing else verifies it, and the pin of this fetch keeps it from the sweep.
+    async fn verify_or_remove_leftover(&self, wanted: &Wanted) -> io::Result<()> {
+        let path = wanted.file.path(&self.layout);
+        let relative = wanted.file.relative();
+        if self.snapshots.check_file(&relative).is_ok()
+            || !self.is_complete(wanted.file, &path)
+            || !self.cluster.has_caught_up()
+            || self.is_in_held_snapshot(wanted.file)
+        {
+            return Ok(());
+        }
+
+        // A stopped VM may need a disk layer, so only a damaged one goes. Memory and streams are of no use to it.
+        if let FileName::DiskLayer(_) = wanted.file {
+            let Expected::Sparse(written) = wanted.expected else {
+                return Ok(());
+            };
+            let _hurry = self.snapshots.hurry();
+            if self.sum_file(&path).await? == written {
+                return self.snapshots.forget(&relative);
+            }
+        }
+        remove_if_there(&path)
+    }
+
+    fn is_in_held_snapshot(&self, file: FileName) -> bool {
+        let state = self.cluster.state();
+        state
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.nodes.contains(&self.cluster.here()))
+            .filter_map(|snapshot| snapshot.content.as_ref())
+            .any(|content| files_of(content).any(|held| held == file))
     }
 
     /// True if all of `file` is at `path`. A link means that it is incomplete, unless it leads to shared memory.
