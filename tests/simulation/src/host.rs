@@ -27,6 +27,8 @@ pub struct Host {
     pub clock_error: i64,
     /// Until then, the agent's blocking calls do not return.
     pub disk_stalls_until: Duration,
+    /// When it last lost its power.
+    pub power_failure: Option<Duration>,
     surroundings: Surroundings,
     log: Log,
     boot: u64,
@@ -50,6 +52,7 @@ impl Host {
             disk,
             clock_error: 0,
             disk_stalls_until: Duration::ZERO,
+            power_failure: None,
             surroundings,
             log: Log::default(),
             boot: 1,
@@ -60,10 +63,6 @@ impl Host {
     /// Returns `None` unless an agent serves calls.
     pub fn node(&self) -> Option<&Arc<Node>> {
         self.agent.as_ref()?.node.get()
-    }
-
-    pub fn has_lost_power(&self) -> bool {
-        self.boot > 1
     }
 
     /// Runs a task in the agent, if there is one.
@@ -122,6 +121,7 @@ impl Host {
         self.log.lose_power();
         self.disk.lose_power()?;
         self.boot += 1;
+        self.power_failure = Some(time::now());
         Ok(())
     }
 

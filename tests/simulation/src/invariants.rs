@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fs, io::IoSlice, path::Path, time::Duration};
 
-use domain::{NodeId, OperationState, Phase, Power, Safety, Snapshot, State, VmId};
+use domain::{NodeId, OperationState, Phase, Power, Safety, Snapshot, SnapshotId, State, VmId};
 use qemu::{checksum, layout::Layout, record::VmRecord};
 use storage::{files::FileSet, names::stream_name, snapshots::files_of};
 
@@ -25,9 +25,14 @@ pub fn check_state(state: &State) {
     }
 }
 
-/// No fault of the simulation destroys a synced file, and only a power failure destroys others.
-pub fn check_losses(before: &State, state: &State, hosts: &[Host]) {
+/// When each snapshot has appeared in the state.
+#[derive(Default)]
+pub struct Births(BTreeMap<SnapshotId, Duration>);
+
+/// No fault of the simulation destroys a synced file. Only a power failure destroys others, if they exist by then.
+pub fn check_losses(before: &State, state: &State, hosts: &[Host], births: &mut Births) {
     for (id, then, now) in state.snapshots.differences(&before.snapshots) {
+        let born = *births.0.entry(*id).or_insert_with(time::now);
         let Some((then, now)) = then.zip(now) else {
             continue;
         };
@@ -35,8 +40,8 @@ pub fn check_losses(before: &State, state: &State, hosts: &[Host]) {
             continue;
         };
 
-        let mut holders = then.nodes.iter().map(|node| &hosts[*node as usize - 1]);
-        let is_excused = content.safety == Safety::Memory && holders.any(Host::has_lost_power);
+        let has_lost_power = |node: &NodeId| hosts[*node as usize - 1].power_failure >= Some(born);
+        let is_excused = content.safety == Safety::Memory && then.nodes.iter().any(has_lost_power);
         if now.is_lost() && !then.is_lost() && !is_excused {
             trace::violate(format!("snapshot {id} is lost: {}", now.lost));
         }
@@ -127,7 +132,7 @@ fn check_holders(snapshot: &Snapshot, hosts: &[Host]) {
         }
 
         // Another node may have synced the snapshot before the one that captured it. That one verifies it after a reboot.
-        if host.has_lost_power() {
+        if host.power_failure.is_some() {
             continue;
         }
         let stream = fs::read(layout.stream(&stream_name(content.stream))).unwrap_or_default();

@@ -57,6 +57,7 @@ pub struct World {
     pub store: Store,
     pub clients: Executor,
     pub latest: Latest,
+    births: invariants::Births,
 }
 
 impl World {
@@ -65,6 +66,7 @@ impl World {
         let mut world = Self {
             size,
             hosts: Vec::new(),
+            births: invariants::Births::default(),
             network: Network::default(),
             processes: Processes::default(),
             store: Store::mount()?,
@@ -117,7 +119,7 @@ impl World {
         if self.size == Size::Small {
             if is_new {
                 invariants::check_state(&self.state());
-                invariants::check_losses(&before, &self.state(), &self.hosts);
+                invariants::check_losses(&before, &self.state(), &self.hosts, &mut self.births);
             }
             invariants::check_hosts(&self.state(), &self.hosts, &self.processes);
         }

@@ -12,6 +12,7 @@ use harness::{
     cluster::{Cluster, TIMEOUT, signal},
     fpagent::with_failpoints,
     requests::Request,
+    space::json,
     wait_for,
 };
 use os::failpoint::KILL;
@@ -241,4 +242,33 @@ fn a_host_with_too_little_memory_or_disk_refuses_new_work() -> anyhow::Result<()
     node.fp(&["fork", "a"])?.refused(&["disk", "free room"])?;
     assert_eq!(cluster.vm(1, "a")?["state"], "running");
     Ok(())
+}
+
+#[test]
+fn vms_from_before_a_host_restart_can_be_captured_and_moved() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(2)?;
+    cluster.import_minimal("fp.pulse")?;
+    let boot = cluster.folder().join("boot");
+    fs::write(&boot, "first\n")?;
+    let option = boot.display().to_string();
+    cluster
+        .node_mut(1)
+        .restart_with(&["--host-boot-file", &option])?;
+    cluster.wait_online(2)?;
+    for name in ["captured", "moved"] {
+        let create = format!("vm create {name} --image minimal --node node1 --wait");
+        json(&cluster, &create)?;
+        json(&cluster, &format!("vm stop --force {name}"))?;
+    }
+
+    go_down(&mut cluster, &boot, "second\n")?;
+    start(&mut cluster)?;
+    cluster.wait_online(2)?;
+
+    // No snapshot has the layers of these disks, so there are no checksums with which to verify them.
+    json(&cluster, "vm start captured")?;
+    json(&cluster, "snapshot create captured after --wait")?;
+    json(&cluster, "fork @after --node node2")?;
+    json(&cluster, "vm move moved --node node2")?;
+    json(&cluster, "vm start moved").map(drop)
 }

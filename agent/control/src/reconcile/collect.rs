@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use domain::{Content, DERIVED_IDS, Forgotten, NodeId, OperationId, Retention, State, VmId};
+use domain::{
+    Content, DERIVED_IDS, Forgotten, NodeId, OperationId, Retention, Safety, State, VmId,
+};
 use qemu::record::VmRecord;
 use storage::files::FileSet;
 
@@ -33,6 +35,30 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
         files.add_record(record);
     }
     files
+}
+
+/// The layers of VMs' disks that belong to no snapshot on this node's disk. Nothing can verify them after a reboot.
+pub fn layers_without_checksums(
+    state: &State,
+    node: NodeId,
+    records: &BTreeMap<String, VmRecord>,
+) -> FileSet {
+    let mut own = FileSet::default();
+    for record in records.values() {
+        own.layers.extend(record.layer_files().map(|layer| layer.0));
+    }
+
+    let mut with_checksums = FileSet::default();
+    let held = state
+        .snapshots
+        .values()
+        .filter(|snapshot| snapshot.nodes.contains(&node));
+    for content in held.filter_map(|snapshot| snapshot.content.as_ref()) {
+        if content.safety != Safety::Memory {
+            with_checksums.add_layers(&content.layers);
+        }
+    }
+    own.without(&with_checksums)
 }
 
 /// The snapshots whose second copy may come to `node`. It keeps what it has of their files, so that a VM's next

@@ -190,6 +190,10 @@ fn files(node: &Node, snapshots: Vec<&Arc<Snapshot>>) -> BTreeMap<SnapshotId, Fi
         let files = match node.storage.snapshots.inspect(content) {
             _ if !whole => FilesStatus::Gone,
             Integrity::Good => FilesStatus::Good,
+            Integrity::Unverified if node.storage.snapshots.was_lost_in_reboot(content) => {
+                let reason = "its node's host was restarted before its files were on disk";
+                FilesStatus::Damaged(reason.to_owned())
+            }
             Integrity::Unverified => FilesStatus::Unverified,
             Integrity::Damaged(reason) => FilesStatus::Damaged(reason),
         };

@@ -21,7 +21,7 @@ use storage::{blobs::unhex, files::FileSet, pins::PinWatch, snapshots::Integrity
 use tokio::time::{Instant, sleep};
 
 use super::{
-    collect::{expected_copies, kept_blobs, referenced, unreferenced},
+    collect::{expected_copies, kept_blobs, layers_without_checksums, referenced, unreferenced},
     suspended::remove_evicted_records,
     trim::{known_files, trim},
 };
@@ -104,6 +104,9 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
 
         let candidates = present.without(&kept);
         let records = [earlier_records, records(&engine)?];
+        let own_layers = layers_without_checksums(&state, here, &records[1]);
+        storage.snapshots.accept(own_layers.paths())?;
+
         free_unused(
             &engine, &state, here, candidates, &in_flight, &records, &pins,
         )?;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use common::foreground::{Foreground, InForeground, Shift};
-use domain::{Content, SnapshotId, State, VmId};
+use domain::{Content, Safety, SnapshotId, State, VmId};
 use parking_lot::Mutex;
 use qemu::{
     checksum::BadStream,
@@ -143,6 +143,12 @@ impl LocalSnapshots {
         }
     }
 
+    /// True if a snapshot was only in memory when the host went down. Its stream tells, because only that is always new.
+    pub fn was_lost_in_reboot(&self, content: &Content) -> bool {
+        content.safety == Safety::Memory
+            && self.is_unverified(&FileName::Stream(content.stream).relative())
+    }
+
     /// Returns an error if a snapshot's files are damaged or not verified yet.
     pub fn check_usable(&self, snapshot: SnapshotId, content: &Content) -> Result<(), Unusable> {
         match self.inspect(content) {
@@ -168,6 +174,20 @@ impl LocalSnapshots {
     pub fn forget(&self, file: &str) -> io::Result<()> {
         self.damaged.lock().remove(file);
         self.note_verified(file)
+    }
+
+    /// Takes files as they are, because there are no checksums to verify them with.
+    pub fn accept(&self, files: impl Iterator<Item = String>) -> io::Result<()> {
+        let mut list = self.list.lock();
+        let before = list.unverified.len();
+        for file in files {
+            list.unverified.remove(&file);
+        }
+
+        if list.unverified.len() < before {
+            self.save(&list)?;
+        }
+        Ok(())
     }
 
     fn is_unverified(&self, file: &str) -> bool {

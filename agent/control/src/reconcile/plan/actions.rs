@@ -78,7 +78,7 @@ pub enum FilesStatus {
     Good,
     /// The host was rebooted since the files were written, so they must be verified with their checksums first.
     Unverified,
-    /// A file's content is wrong.
+    /// A file's content is wrong, or was not on disk when the host went down.
     Damaged(String),
     /// A file is missing.
     Gone,

@@ -87,14 +87,13 @@ pub(super) fn plan_snapshots(
                 actions.push(lost(id, "its files are gone from its node"))
             }
             (Some(FilesStatus::Damaged(reason)), _) => actions.push(lost(id, reason)),
-            (Some(FilesStatus::Unverified), Safety::Memory) => {
-                let reason = "its node's host was restarted before its files were on disk";
-                actions.push(lost(id, reason));
-            }
             (Some(FilesStatus::Unverified), Safety::Disk(_)) => verify.push(snapshot),
             // A suspension syncs its snapshot itself.
-            (Some(FilesStatus::Good), Safety::Memory) if is_being_suspended(state, snapshot) => {}
-            (Some(FilesStatus::Good), Safety::Memory) => secure.push(snapshot),
+            (Some(_), Safety::Memory) if is_being_suspended(state, snapshot) => {}
+            // A new snapshot with older, unverified layers needs its checksums before it can be verified.
+            (Some(FilesStatus::Good | FilesStatus::Unverified), Safety::Memory) => {
+                secure.push(snapshot);
+            }
         }
     }
 

@@ -147,9 +147,10 @@ proptest! {
             let found = &state.snapshots[&SnapshotId(id)];
             let safe = found.content.as_ref().unwrap().safety != Safety::Memory;
             match files {
-                Some(FilesStatus::Good) => prop_assert!(safe && !found.nodes.is_empty()),
-                // A snapshot that was only in memory when the host went down is lost, even if its files look intact.
-                Some(FilesStatus::Unverified) => prop_assert_eq!(found.nodes.is_empty(), !secured),
+                Some(FilesStatus::Good | FilesStatus::Unverified) => {
+                    prop_assert!(safe && !found.nodes.is_empty());
+                    prop_assert_eq!(&observed.snapshots[&found.id], &FilesStatus::Good);
+                }
                 Some(FilesStatus::Damaged(_) | FilesStatus::Gone) => prop_assert!(found.nodes.is_empty()),
                 None => prop_assert_eq!(safe, secured, "unchecked snapshots stay as they are"),
             }
