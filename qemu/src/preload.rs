@@ -346,7 +346,7 @@ fn explain_silence(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(
             io::ErrorKind::TimedOut,
-            "the library that is preloaded into QEMU does not answer",
+            "QEMU did not answer a request to its preloaded library",
         ),
         _ => error,
     }
