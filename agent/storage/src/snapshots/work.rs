@@ -123,7 +123,7 @@ fn is_awaited(state: &State, work: Work, snapshot: SnapshotId) -> bool {
     }
 }
 
-/// Syncs a snapshot beside the background work. Tries again until the snapshot is on disk or deleted.
+/// Syncs a snapshot beside the background work. Tries again until the snapshot is on disk, lost or deleted.
 pub async fn secure_now(storage: &Arc<Storage>, snapshot: SnapshotId) {
     loop {
         let state = storage.cluster.state();
@@ -134,6 +134,10 @@ pub async fn secure_now(storage: &Arc<Storage>, snapshot: SnapshotId) {
         let Some(content) = content.filter(|content| content.safety == Safety::Memory) else {
             return;
         };
+        // Checksums of what a reboot has left would declare damaged files intact. The reconciler reports the loss.
+        if storage.snapshots.was_lost_in_reboot(content) {
+            return;
+        }
 
         let Err(error) = secure(storage, &state, snapshot, content).await else {
             return;
@@ -149,6 +153,7 @@ async fn secure(
     snapshot: SnapshotId,
     content: &Content,
 ) -> Result<(), WorkError> {
+    debug_assert!(!storage.snapshots.was_lost_in_reboot(content));
     let layout = &storage.layout;
     let known = Known::of(storage, state, snapshot);
 
