@@ -40,7 +40,7 @@ pub fn timeout(image: &Image) -> Duration {
 /// The VM, or future VM, for which a process is started.
 #[derive(Debug, Clone)]
 pub struct Child {
-    /// Id of the VM, which is also the name of its first overlay.
+    /// Id of the VM.
     pub id: VmId,
     /// Number of the boot.
     pub boot: u64,

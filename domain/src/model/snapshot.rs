@@ -220,8 +220,8 @@ impl Content {
     }
 }
 
-/// A file's name: the id of the VM whose first overlay the file was, or an id derived from the operation that created
-/// the file. Names are never reused, not even when an operation is restarted: reports about the first attempt may still
+/// A file's name: the id of the VM whose first boot created it, an id derived from the operation that created it, or
+/// a new id. Names are never reused, not even when an operation is restarted: reports about the first attempt may still
 /// be on their way into the state.
 pub type FileId = u128;
 

@@ -25,7 +25,7 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
 
     for vm in state.vms.of(node) {
         let id = vm.id.to_string();
-        // Without a record on this node, only the first overlay and the disk in the state are known.
+        // Without a record on this node, only the overlay of a first boot and the disk in the state are known.
         if !records.contains_key(&id) && !state.rests_in_bucket(vm) {
             files.layers.insert(id);
             files.add_layers(vm.disk.as_deref().unwrap_or_default());

@@ -143,7 +143,8 @@ impl LocalSnapshots {
         }
     }
 
-    /// True if a snapshot was only in memory when the host went down. Its stream tells, because only that is always new.
+    /// True if a snapshot was only in memory when the host went down. Looks only at the stream: a later snapshot may
+    /// share its other files with earlier ones.
     pub fn was_lost_in_reboot(&self, content: &Content) -> bool {
         content.safety == Safety::Memory
             && self.is_unverified(&FileName::Stream(content.stream).relative())

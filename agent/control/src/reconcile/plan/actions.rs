@@ -29,7 +29,8 @@ pub struct Observed {
     pub pinned: BTreeSet<SnapshotId>,
     /// Condition of snapshots' files. Missing for snapshots that were not checked.
     pub snapshots: BTreeMap<SnapshotId, FilesStatus>,
-    /// Recent snapshots among those that this agent has not synced. Another holder may have been faster.
+    /// Recent snapshots that this node holds and has not synced. The state may say that they are on disk, because
+    /// another holder was faster.
     pub unsynced: BTreeSet<SnapshotId>,
     /// The VMs of which a snapshot is being synced to disk or verified.
     pub storing: BTreeSet<VmId>,
