@@ -1,5 +1,6 @@
 //! Compiles the `.proto` files with protox, so that no system `protoc` is needed.
 
+mod printed;
 mod services;
 
 use std::{env, error::Error, fs, path::PathBuf};
@@ -39,43 +40,16 @@ const FILES: &[&str] = &[
     "forkypig/peer/v1/volume.proto",
 ];
 
-/// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.
-const PRINTED: [&str; 20] = [
-    "DeleteNodeResponse",
-    "Difference",
-    "EndLeaseResponse",
-    "LayerMount",
-    "Limits",
-    "MemoryMerging",
-    "MemoryUse",
-    "NodeAuthority",
-    "NodeRoom",
-    "PublishedPort",
-    "Quota",
-    "Rates",
-    "Sharing",
-    "StayingVm",
-    "StoreCheck",
-    "StoreNode",
-    "SuspendedCopies",
-    "Transfer",
-    "Usage",
-    "VolumeMount",
-];
-
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
+    fs::write(out.join("words.rs"), printed::words(&descriptors))?;
+
     let mut config = prost_build::Config::new();
-    for message in PRINTED {
-        config.message_attribute(
-            format!(".forkypig.v1.{message}"),
-            r#"#[derive(serde::Serialize)] #[serde(rename_all = "camelCase")]"#,
-        );
-    }
+    printed::derive_serialize(&mut config, &descriptors);
 
     // Generate `Bytes` for `bytes` fields, so that chunks of images and snapshots are forwarded without a copy.
     // Generate ordered maps, because requests are identified by the hash of their encoding. Omit `Debug` for messages

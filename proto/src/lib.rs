@@ -7,6 +7,7 @@ pub use cause::Cause;
 pub use forkypig::{peer::v1 as peer, v1};
 
 mod cause;
+mod printed;
 pub mod rpc;
 mod secret;
 
@@ -15,6 +16,7 @@ mod secret;
 mod forkypig {
     pub mod v1 {
         tonic::include_proto!("forkypig.v1");
+        include!(concat!(env!("OUT_DIR"), "/words.rs"));
     }
     pub mod peer {
         pub mod v1 {

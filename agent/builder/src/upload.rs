@@ -18,7 +18,7 @@ use tonic::Status;
 
 use self::source::{Piece, UploadSource};
 
-pub use self::source::{LocalFile, file_kind_word};
+pub use self::source::LocalFile;
 
 /// Imports an image, and shows the progress.
 pub async fn send(

@@ -106,7 +106,7 @@ impl LocalFile {
 
 /// Opens a regular file that is not empty, and returns its size.
 fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
-    let word = file_kind_word(kind);
+    let word = kind.word();
     let metadata = fs::metadata(path).map_err(|error| unreadable(kind, path, &error))?;
     let what = match metadata.file_type() {
         kind if kind.is_file() => None,
@@ -133,7 +133,7 @@ fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
 }
 
 fn unreadable(kind: ImageFileKind, path: &Path, error: &io::Error) -> Failure {
-    let word = file_kind_word(kind);
+    let word = kind.word();
     let hint = if kind == ImageFileKind::Disk && path.to_string_lossy().contains(':') {
         "check the path, or name a container image as docker://NAME:TAG"
     } else {
@@ -397,17 +397,5 @@ fn piece(data: Bytes) -> Piece {
         Piece::Zeros(data.len() as u64)
     } else {
         Piece::Data(data)
-    }
-}
-
-/// Returns the word for the kind of a file.
-pub fn file_kind_word(kind: ImageFileKind) -> &'static str {
-    match kind {
-        ImageFileKind::Unspecified => "unknown",
-        ImageFileKind::Kernel => "kernel",
-        ImageFileKind::Initrd => "initrd",
-        ImageFileKind::Disk => "disk",
-        ImageFileKind::Layer => "layer",
-        ImageFileKind::Outline => "outline",
     }
 }

@@ -2,17 +2,14 @@
 
 use proto::v1::{
     FinishAuthorityRequest, GetAuthorityRequest, ListCertificatesRequest, ListKeysRequest,
-    ListTokensRequest, ReplaceAuthorityRequest,
+    ListTokensRequest, ReplaceAuthorityRequest, Token,
 };
 use tonic::{Code, Response};
 
 use crate::{
     args::cluster::AuthorityCommand,
     context::Context,
-    views::{
-        authority::AuthorityView,
-        cluster::{CertificateView, TokenView},
-    },
+    views::{authority::AuthorityView, cluster::CertificateView},
 };
 use client::{ask, change, failure::Failure, reach::Reach};
 
@@ -129,11 +126,10 @@ async fn certificates_of(
         .collect())
 }
 
-async fn tokens_of(reach: &Reach, fingerprint: &str) -> Result<Vec<TokenView>, Failure> {
+async fn tokens_of(reach: &Reach, fingerprint: &str) -> Result<Vec<Token>, Failure> {
     let tokens = ask!(reach, cluster.list_tokens, ListTokensRequest {})?.tokens;
     Ok(tokens
         .into_iter()
-        .map(TokenView::from)
         .filter(|token| token.authority == fingerprint)
         .collect())
 }
@@ -141,7 +137,7 @@ async fn tokens_of(reach: &Reach, fingerprint: &str) -> Result<Vec<TokenView>, F
 fn say_what_ends(
     context: &Context,
     certificates: &[CertificateView],
-    tokens: &[TokenView],
+    tokens: &[Token],
     nodes: &[&str],
     force: bool,
 ) -> Result<(), Failure> {

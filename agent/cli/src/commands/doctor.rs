@@ -19,7 +19,7 @@ use client::{
     progress::Progress,
     reach::{Address, Reach},
 };
-use proto::v1::CheckHostRequest;
+use proto::v1::{CheckHostRequest, HostCheck, HostCheckResult};
 use qemu::program::Qemu;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
@@ -27,7 +27,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{args::DoctorArgs, context::Context, views::cluster::CheckView};
+use crate::{args::DoctorArgs, context::Context};
 
 /// Time limit for a running agent to answer. After that, the test starts its own agent.
 const IS_THERE: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failu
     context.list(&checks)?;
     match checks
         .iter()
-        .filter(|check| check.result == "failed")
+        .filter(|check| check.result() == HostCheckResult::Failed)
         .count()
     {
         0 => Ok(()),
@@ -65,18 +65,18 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failu
 }
 
 /// Returns the agent's own checks of its host.
-async fn host(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
+async fn host(reach: &Reach) -> Result<Vec<HostCheck>, Failure> {
     let answer = ask!(reach, cluster.check_host, CheckHostRequest::default())?;
-    Ok(answer.checks.into_iter().map(CheckView::from).collect())
+    Ok(answer.checks)
 }
 
 /// Asks what another QEMU could not load.
-async fn other_qemu(reach: &Reach, qemu: &str) -> Result<Vec<CheckView>, Failure> {
+async fn other_qemu(reach: &Reach, qemu: &str) -> Result<Vec<HostCheck>, Failure> {
     special_checks(reach, describe_qemu(qemu)?, "another QEMU").await
 }
 
 /// Asks what is open to guests that nobody trusts.
-async fn untrusted(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
+async fn untrusted(reach: &Reach) -> Result<Vec<HostCheck>, Failure> {
     let request = CheckHostRequest {
         untrusted: true,
         ..CheckHostRequest::default()
@@ -89,7 +89,7 @@ async fn special_checks(
     reach: &Reach,
     request: CheckHostRequest,
     subject: &str,
-) -> Result<Vec<CheckView>, Failure> {
+) -> Result<Vec<HostCheck>, Failure> {
     let answer = ask!(reach, cluster.check_host, request.clone())?;
 
     // An older agent ignores the question, and checks its host.
@@ -99,7 +99,7 @@ async fn special_checks(
             "upgrade the agent",
         ));
     }
-    Ok(answer.checks.into_iter().map(CheckView::from).collect())
+    Ok(answer.checks)
 }
 
 /// Examines a program here, as the caller: an agent must not run what a client names.
@@ -126,7 +126,7 @@ fn describe_qemu(qemu: &str) -> Result<CheckHostRequest, Failure> {
     })
 }
 
-async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Failure> {
+async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<HostCheck>, Failure> {
     let guest = Tiny::read(guest)?;
     let _progress = Progress::spinner("booting and forking a small guest");
     if let Ok(mut checks) = host(&context.reach_for(IS_THERE)?).await {
@@ -146,7 +146,7 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Fa
 }
 
 /// Runs the steps until one fails, and deletes what they created.
-async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<CheckView> {
+async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<HostCheck> {
     let name = format!("doctor-{}", std::process::id());
     let fork = format!("{name}-fork");
 
@@ -182,7 +182,7 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<CheckView> {
     let mut checks = Vec::new();
     for (what, words) in steps {
         let check = fpagent.step(what, words).await;
-        let has_failed = check.result == "failed";
+        let has_failed = check.result() == HostCheckResult::Failed;
         checks.push(check);
         if has_failed {
             break;
@@ -267,20 +267,24 @@ impl Fpagent {
     }
 
     /// Runs a command as one check: whether it succeeded, and how long it took.
-    async fn step(&self, name: &str, words: &[&str]) -> CheckView {
+    async fn step(&self, name: &str, words: &[&str]) -> HostCheck {
         let begun = Instant::now();
         let result = self.call(words).await;
         let (result, found, hint) = match result {
-            Ok(()) => ("ok", format!("{:.3} s", begun.elapsed().as_secs_f64()), ""),
+            Ok(()) => (
+                HostCheckResult::Ok,
+                format!("{:.3} s", begun.elapsed().as_secs_f64()),
+                "",
+            ),
             Err(problem) => (
-                "failed",
+                HostCheckResult::Failed,
                 problem.to_string(),
                 "see the agent's log; `fpagent doctor` names what the host lacks",
             ),
         };
-        CheckView {
+        HostCheck {
             name: name.to_owned(),
-            result,
+            result: result.into(),
             found,
             hint: hint.to_owned(),
             objects: Vec::new(),

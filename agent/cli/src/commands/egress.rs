@@ -10,7 +10,7 @@ use tonic::Request;
 use crate::{
     args::egress::{ConnectionsArgs, LimitCommand, SetEgressArgs},
     context::Context,
-    views::egress::{ConnectionView, NamedPolicyView},
+    views::egress::{NamedPolicyView, connection_text, connections_header},
 };
 
 pub(super) async fn policy(context: &Context, args: SetEgressArgs) -> Result<(), Failure> {
@@ -47,13 +47,10 @@ pub(super) async fn connections(context: &Context, args: ConnectionsArgs) -> Res
     });
     let mut parts = begun.await?;
     if context.for_people() {
-        context.say(ConnectionView::header())?;
+        context.say(connections_header())?;
     }
     while let Some(part) = parts.message().await? {
-        context.stream(
-            part.connections.into_iter().map(ConnectionView::from),
-            ConnectionView::text,
-        )?;
+        context.stream(part.connections.into_iter(), connection_text)?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use tonic::Request;
 use crate::{
     args::{Format, event::EventsArgs},
     context::Context,
-    views::event::EventView,
+    views::event,
 };
 use client::{failure::Failure, retry::classify};
 
@@ -26,7 +26,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
     };
     let reach = context.reach()?;
     if context.for_people() {
-        context.say(EventView::header(context.format() == Format::Wide))?;
+        context.say(event::header(context.format() == Format::Wide))?;
     }
 
     loop {
@@ -46,9 +46,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
             match parts.message().await {
                 Ok(Some(part)) => {
                     let wide = context.format() == Format::Wide;
-                    context.stream(part.events.into_iter().map(EventView::from), |event| {
-                        event.text(wide)
-                    })?;
+                    context.stream(part.events.into_iter(), |one| event::text(one, wide))?;
                     request.since = part.position;
                 }
                 Ok(None) => return Ok(()),

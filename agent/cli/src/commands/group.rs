@@ -1,13 +1,13 @@
 //! `fpagent group`: forks, shows and deletes groups.
 
-use proto::v1::{CaptureMode, DeleteGroupRequest, ForkGroupRequest, GetGroupRequest};
+use proto::v1::{CaptureMode, DeleteGroupRequest, ForkGroupRequest, GetGroupRequest, Group};
 use serde::Serialize;
 
 use super::fork::all_succeeded;
 use crate::{
     args::group::{GroupCommand, GroupForkArgs},
     context::Context,
-    views::group::{GroupForkView, GroupView},
+    views::group::GroupForkView,
 };
 use client::{ask, change, failure::Failure, progress::Progress};
 
@@ -16,14 +16,13 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> Result<(), 
         GroupCommand::Fork(args) => fork(context, *args).await,
         GroupCommand::Ls => {
             let reach = context.reach()?;
-            let listed = reach.call(async |attempt| attempt.list_groups::<GroupView>().await);
+            let listed = reach.call(async |attempt| attempt.list_groups::<Group>().await);
             context.list(&listed.await?)
         }
         GroupCommand::Show { group } => {
             let request = GetGroupRequest { group };
             let reach = context.reach()?;
-            let shown = ask!(reach, vms.get_group, request.clone())?;
-            let group = GroupView::from(shown);
+            let group = ask!(reach, vms.get_group, request.clone())?;
             if context.for_people() {
                 context.say(format_args!(
                     "{} of {} on node {}",

@@ -4,11 +4,7 @@ use client::{ask, failure::Failure, progress::Progress};
 use proto::v1::{DiffRequest, GetHistoryRequest};
 use serde_json::json;
 
-use crate::{
-    args::history::DiffArgs,
-    context::Context,
-    views::history::{HistoryStepView, difference_text},
-};
+use crate::{args::history::DiffArgs, context::Context, views::history::difference_text};
 
 pub(super) async fn log(context: &Context, source: String) -> Result<(), Failure> {
     let history = ask!(
@@ -18,15 +14,10 @@ pub(super) async fn log(context: &Context, source: String) -> Result<(), Failure
             source: source.clone()
         }
     )?;
-    let steps: Vec<_> = history
-        .steps
-        .into_iter()
-        .map(HistoryStepView::from)
-        .collect();
     if !context.for_people() {
-        return context.data(&json!({"items": steps, "image": history.image}));
+        return context.data(&json!({"items": history.steps, "image": history.image}));
     }
-    context.list(&steps)?;
+    context.list(&history.steps)?;
     match &*history.image {
         "" => Ok(()),
         image => context.say(format_args!("from the image {image}")),

@@ -3,9 +3,7 @@
 use client::{ask, change, failure::Failure};
 use proto::v1::{Allowance, ListIsolationLimitsRequest, SetIsolationLimitRequest};
 
-use crate::{
-    args::isolation::IsolationArgs, context::Context, views::isolation::IsolationLimitView,
-};
+use crate::{args::isolation::IsolationArgs, context::Context};
 
 pub(super) async fn limit(context: &Context, args: IsolationArgs) -> Result<(), Failure> {
     let Some(owner) = args.owner else {
@@ -26,7 +24,7 @@ pub(super) async fn limit(context: &Context, args: IsolationArgs) -> Result<(), 
     };
     let reach = context.reach()?;
     let limit = change!(reach, owners.set_isolation_limit, request)?;
-    context.one(IsolationLimitView::from(limit))
+    context.one(limit)
 }
 
 /// Lists all limits for an administrator, and the caller's own for others.
@@ -41,10 +39,5 @@ async fn list(context: &Context) -> Result<(), Failure> {
         listed.limits.extend(listed.own);
     }
 
-    let limits: Vec<_> = listed
-        .limits
-        .into_iter()
-        .map(IsolationLimitView::from)
-        .collect();
-    context.list(&limits)
+    context.list(&listed.limits)
 }

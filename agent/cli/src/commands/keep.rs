@@ -10,10 +10,7 @@ use units::millis;
 use crate::{
     args::keep::{KeepCommand, KeepKind, LeaseCommand},
     context::Context,
-    views::{
-        KeptView,
-        lease::{LeaseView, ended_text},
-    },
+    views::{kept_text, lease::ended_text},
 };
 
 pub(crate) async fn keep(context: &Context, args: KeepCommand) -> Result<(), Failure> {
@@ -28,11 +25,10 @@ pub(crate) async fn keep(context: &Context, args: KeepCommand) -> Result<(), Fai
     };
     let reach = context.reach()?;
     let kept = change!(reach, leases.set_keep, request)?;
-    let view = KeptView::from(kept);
     if context.for_people() {
-        return context.say(format_args!("{name}: {}", view.text()));
+        return context.say(format_args!("{name}: {}", kept_text(&kept)));
     }
-    context.data(&view)
+    context.data(&kept)
 }
 
 pub(crate) async fn lease(context: &Context, command: LeaseCommand) -> Result<(), Failure> {
@@ -45,19 +41,16 @@ pub(crate) async fn lease(context: &Context, command: LeaseCommand) -> Result<()
                 request_id: change.id(),
             };
             let created = change!(reach, leases.create_lease, request)?;
-            context.one(LeaseView::from(created))
+            context.one(created)
         }
         LeaseCommand::Ls => {
-            let leases = ask!(reach, leases.list_leases, ListLeasesRequest {})?
-                .leases
-                .into_iter()
-                .map(LeaseView::from);
-            context.list(&leases.collect::<Vec<_>>())
+            let listed = ask!(reach, leases.list_leases, ListLeasesRequest {})?;
+            context.list(&listed.leases)
         }
         LeaseCommand::Renew { lease } => {
             let request = RenewLeaseRequest { lease };
             let renewed = ask!(reach, leases.renew_lease, request.clone())?;
-            context.one(LeaseView::from(renewed))
+            context.one(renewed)
         }
         LeaseCommand::End { lease, change } => {
             let request = EndLeaseRequest {

@@ -10,7 +10,7 @@ use client::{ask, change, failure::Failure};
 use proto::v1::{CreateSecretRequest, DeleteSecretRequest, ListSecretsRequest};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::{args::egress::SecretCommand, context::Context, text, views::egress::SecretView};
+use crate::{args::egress::SecretCommand, context::Context, text};
 
 /// More than the longest secret takes in UTF-16.
 const MAX_INPUT: u64 = 64 << 10;
@@ -38,18 +38,12 @@ pub(super) async fn run(context: &Context, command: SecretCommand) -> Result<(),
                 request_id: change.id(),
             };
             let created = change!(reach, egress.create_secret, request)?;
-            context.one(SecretView::from(created))
+            context.one(created)
         }
         SecretCommand::Ls { owner } => {
             let request = ListSecretsRequest { owner: owner.owner };
             let listed = ask!(reach, egress.list_secrets, request.clone())?;
-            context.list(
-                &listed
-                    .secrets
-                    .into_iter()
-                    .map(SecretView::from)
-                    .collect::<Vec<_>>(),
-            )
+            context.list(&listed.secrets)
         }
         SecretCommand::Rm {
             name,

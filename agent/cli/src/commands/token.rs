@@ -2,11 +2,7 @@
 
 use proto::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest};
 
-use crate::{
-    args::cluster::TokenCommand,
-    context::Context,
-    views::cluster::{NewTokenView, TokenView},
-};
+use crate::{args::cluster::TokenCommand, context::Context};
 use client::{ask, change, failure::Failure};
 
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), Failure> {
@@ -20,18 +16,16 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
             };
 
             let created = change!(reach, cluster.create_token, request)?;
-            let token = NewTokenView::from(created);
             // Print only the token, so that scripts can use the output directly.
             if context.for_people() {
-                context.say(&token.token)
+                context.say(&created.token)
             } else {
-                context.data(&token)
+                context.data(&created)
             }
         }
         TokenCommand::Ls => {
             let listed = ask!(reach, cluster.list_tokens, ListTokensRequest {})?;
-            let tokens: Vec<_> = listed.tokens.into_iter().map(TokenView::from).collect();
-            context.list(&tokens)
+            context.list(&listed.tokens)
         }
         TokenCommand::Revoke { id, change } => {
             let request = RevokeTokenRequest {

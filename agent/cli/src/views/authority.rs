@@ -56,13 +56,7 @@ fn short(fingerprint: &str) -> &str {
 
 impl From<v1::Authority> for AuthorityView {
     fn from(authority: v1::Authority) -> Self {
-        let phase = match authority.phase() {
-            v1::AuthorityPhase::Unspecified => "unknown",
-            v1::AuthorityPhase::First => "first",
-            v1::AuthorityPhase::Spreading => "spreading",
-            v1::AuthorityPhase::Renewing => "renewing",
-            v1::AuthorityPhase::Finished => "finished",
-        };
+        let phase = authority.phase().word();
 
         Self {
             signing: authority.signing.map(AuthorityCertificateView::from),

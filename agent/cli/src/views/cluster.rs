@@ -138,38 +138,7 @@ impl StatusView {
     }
 }
 
-/// The result of one check of a host.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct CheckView {
-    pub name: String,
-    pub result: &'static str,
-    pub found: String,
-    pub hint: String,
-    /// The snapshots or VMs that the check is about.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub objects: Vec<String>,
-}
-
-impl From<v1::HostCheck> for CheckView {
-    fn from(check: v1::HostCheck) -> Self {
-        let result = match check.result() {
-            v1::HostCheckResult::Unspecified => "unknown",
-            v1::HostCheckResult::Ok => "ok",
-            v1::HostCheckResult::Warning => "warning",
-            v1::HostCheckResult::Failed => "failed",
-        };
-        Self {
-            name: check.name,
-            result,
-            found: check.found,
-            hint: check.hint,
-            objects: check.objects,
-        }
-    }
-}
-
-impl Row for CheckView {
+impl Row for v1::HostCheck {
     fn header(_wide: bool) -> Vec<&'static str> {
         vec!["CHECK", "RESULT", "FOUND", "HINT"]
     }
@@ -177,35 +146,14 @@ impl Row for CheckView {
     fn cells(&self, _wide: bool) -> Vec<String> {
         vec![
             self.name.clone(),
-            self.result.to_owned(),
+            self.result().word().to_owned(),
             self.found.clone(),
             self.hint.clone(),
         ]
     }
 }
 
-/// A join token, without its secret text.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TokenView {
-    pub id: String,
-    pub created_at: Option<TimeView>,
-    pub expires_at: Option<TimeView>,
-    pub authority: String,
-}
-
-impl From<v1::Token> for TokenView {
-    fn from(token: v1::Token) -> Self {
-        Self {
-            id: token.id,
-            created_at: time(token.created_at),
-            expires_at: time(token.expires_at),
-            authority: token.authority,
-        }
-    }
-}
-
-impl Row for TokenView {
+impl Row for v1::Token {
     fn header(_wide: bool) -> Vec<&'static str> {
         vec!["ID", "AGE", "EXPIRES"]
     }
@@ -235,12 +183,7 @@ pub struct CertificateView {
 
 impl From<v1::Certificate> for CertificateView {
     fn from(certificate: v1::Certificate) -> Self {
-        let role = match certificate.role() {
-            v1::Role::Unspecified => "unknown",
-            v1::Role::Viewer => "viewer",
-            v1::Role::Operator => "operator",
-            v1::Role::Admin => "admin",
-        };
+        let role = certificate.role().word();
         Self {
             id: certificate.id,
             name: certificate.name,
@@ -282,24 +225,5 @@ impl Row for CertificateView {
             // The first 16 characters, as in `authority show`.
             self.authority.chars().take(16).collect(),
         ]
-    }
-}
-
-/// A new join token, with its secret text.
-#[derive(Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct NewTokenView {
-    pub token: String,
-    pub id: String,
-    pub expires_at: Option<TimeView>,
-}
-
-impl From<v1::CreateTokenResponse> for NewTokenView {
-    fn from(created: v1::CreateTokenResponse) -> Self {
-        Self {
-            token: created.token,
-            id: created.id,
-            expires_at: time(created.expires_at),
-        }
     }
 }

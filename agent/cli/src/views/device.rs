@@ -1,6 +1,6 @@
 //! Devices of hosts, as they are printed.
 
-use proto::v1::{self, DeviceState};
+use proto::v1;
 use serde::Serialize;
 
 use crate::output::Row;
@@ -28,13 +28,7 @@ pub struct DeviceView {
 impl From<v1::Device> for DeviceView {
     fn from(device: v1::Device) -> Self {
         Self {
-            state: match device.state() {
-                DeviceState::Unspecified => "unknown",
-                DeviceState::Host => "host",
-                DeviceState::Unready => "unready",
-                DeviceState::Free => "free",
-                DeviceState::Used => "used",
-            },
+            state: device.state().word(),
             node: device.node,
             address: device.address,
             kind: device.kind,

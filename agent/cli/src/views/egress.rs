@@ -1,11 +1,9 @@
 //! Egress policies, limits, connections and secrets.
 
-use std::collections::BTreeMap;
-
-use proto::v1::{self, EgressScope};
+use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, time, time_text};
+use super::{age, time_text};
 use crate::output::Row;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -20,11 +18,7 @@ pub struct PolicyView {
 impl From<v1::EgressPolicy> for PolicyView {
     fn from(policy: v1::EgressPolicy) -> Self {
         Self {
-            scope: match policy.scope() {
-                EgressScope::All => "all",
-                EgressScope::Public => "public",
-                EgressScope::None | EgressScope::Unspecified => "none",
-            },
+            scope: policy.scope().word(),
             inject: policy
                 .headers
                 .iter()
@@ -90,94 +84,41 @@ impl Row for NamedPolicyView {
     }
 }
 
-#[derive(Debug, Serialize)]
-pub struct ConnectionView {
-    pub at: Option<TimeView>,
-    pub protocol: String,
-    pub address: String,
-    pub port: u32,
-    pub name: String,
-    pub allowed: bool,
-    pub rule: String,
-    pub problem: String,
+/// Returns the titles above the connections. Lines are printed as they come, so their columns have fixed widths.
+pub fn connections_header() -> String {
+    line(["TIME", "PROTO", "DESTINATION", "RESULT", "RULE"])
 }
 
-impl From<v1::Connection> for ConnectionView {
-    fn from(entry: v1::Connection) -> Self {
-        Self {
-            at: time(entry.at),
-            protocol: entry.protocol,
-            address: entry.address,
-            port: entry.port,
-            name: entry.name,
-            allowed: entry.allowed,
-            rule: entry.rule,
-            problem: entry.problem,
-        }
-    }
-}
-
-/// Lines are printed as they come, so their columns have fixed widths.
-impl ConnectionView {
-    pub fn header() -> String {
-        line(["TIME", "PROTO", "DESTINATION", "RESULT", "RULE"])
-    }
-
-    pub fn text(&self) -> String {
-        let Self {
-            protocol,
-            address,
-            port,
-            name,
-            rule,
-            problem,
-            ..
-        } = self;
-        let destination = match (protocol.as_str(), name.as_str()) {
-            ("dns", _) => name.clone(),
-            ("ping", _) => address.clone(),
-            (_, "") => format!("{address}:{port}"),
-            _ => format!("{name}:{port} ({address})"),
-        };
-        let (result, rule) = match (self.allowed, problem.is_empty()) {
-            (false, _) => ("refused", rule.clone()),
-            (true, true) => ("allowed", rule.clone()),
-            (true, false) => ("failed", format!("{rule}; {problem}")),
-        };
-        let at = time_text(self.at);
-        line([&format!("{at:.19}Z"), protocol, &destination, result, &rule])
-    }
+pub fn connection_text(connection: &v1::Connection) -> String {
+    let v1::Connection {
+        protocol,
+        address,
+        port,
+        name,
+        rule,
+        problem,
+        ..
+    } = connection;
+    let destination = match (protocol.as_str(), name.as_str()) {
+        ("dns", _) => name.clone(),
+        ("ping", _) => address.clone(),
+        (_, "") => format!("{address}:{port}"),
+        _ => format!("{name}:{port} ({address})"),
+    };
+    let (result, rule) = match (connection.allowed, problem.is_empty()) {
+        (false, _) => ("refused", rule.clone()),
+        (true, true) => ("allowed", rule.clone()),
+        (true, false) => ("failed", format!("{rule}; {problem}")),
+    };
+    let at = time_text(connection.at);
+    line([&format!("{at:.19}Z"), protocol, &destination, result, &rule])
 }
 
 fn line([at, protocol, destination, result, rule]: [&str; 5]) -> String {
     format!("{at:20}  {protocol:5}  {destination:40}  {result:7}  {rule}")
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct SecretView {
-    pub name: String,
-    pub owner: String,
-    pub labels: BTreeMap<String, String>,
-    pub version: u64,
-    pub created_at: Option<TimeView>,
-    pub updated_at: Option<TimeView>,
-}
-
-impl From<v1::Secret> for SecretView {
-    fn from(secret: v1::Secret) -> Self {
-        Self {
-            name: secret.name,
-            owner: secret.owner,
-            labels: secret.labels,
-            version: secret.version,
-            created_at: time(secret.created_at),
-            updated_at: time(secret.updated_at),
-        }
-    }
-}
-
-impl Row for SecretView {
+impl Row for v1::Secret {
     fn header(_wide: bool) -> Vec<&'static str> {
         vec!["NAME", "VERSION", "AGE"]
     }

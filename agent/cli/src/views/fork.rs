@@ -3,7 +3,7 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{milliseconds, snapshot::CaptureView, vm::vm_state_word};
+use super::{milliseconds, snapshot::CaptureView};
 use crate::output::Row;
 
 /// The result of a fork, as it is printed.
@@ -55,7 +55,7 @@ impl From<v1::ForkResponse> for ForkView {
 
 impl From<v1::ForkedVm> for ChildView {
     fn from(child: v1::ForkedVm) -> Self {
-        let state = vm_state_word(child.state());
+        let state = child.state().word();
         Self {
             id: child.id,
             name: child.name,

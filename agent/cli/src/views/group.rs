@@ -7,71 +7,24 @@ use super::{
     fork::{ChildView, duration_cell},
     milliseconds,
     snapshot::CaptureView,
-    vm::vm_state_word,
 };
 use crate::output::Row;
 
-/// A group, as it is printed.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct GroupView {
-    pub id: String,
-    pub name: String,
-    pub owner: String,
-    pub node: String,
-    pub members: Vec<MemberView>,
-}
-
-/// A member of a group.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MemberView {
-    pub number: u32,
-    pub address: String,
-    pub id: String,
-    pub name: String,
-    pub state: &'static str,
-    pub reason: String,
-}
-
-impl From<v1::GroupMember> for MemberView {
-    fn from(member: v1::GroupMember) -> Self {
-        Self {
-            state: vm_state_word(member.state()),
-            number: member.number,
-            address: member.address,
-            id: member.id,
-            name: member.name,
-            reason: member.reason,
-        }
+/// Returns the state that all members have, or how many of them run.
+fn state_text(group: &v1::Group) -> String {
+    let states: Vec<_> = group
+        .members
+        .iter()
+        .map(|member| member.state().word())
+        .collect();
+    let first = states.first().copied().unwrap_or_default();
+    match states.iter().filter(|state| **state == "running").count() {
+        _ if states.iter().all(|state| *state == first) => first.to_owned(),
+        running => format!("{running} of {} running", states.len()),
     }
 }
 
-impl From<v1::Group> for GroupView {
-    fn from(group: v1::Group) -> Self {
-        Self {
-            id: group.id,
-            name: group.name,
-            owner: group.owner,
-            node: group.node,
-            members: group.members.into_iter().map(MemberView::from).collect(),
-        }
-    }
-}
-
-impl GroupView {
-    /// Returns the state that all members have, or how many of them run.
-    fn state(&self) -> String {
-        let first = self.members.first().map_or("", |member| member.state);
-        let running = self.members.iter();
-        match running.filter(|member| member.state == "running").count() {
-            _ if self.members.iter().all(|member| member.state == first) => first.to_owned(),
-            running => format!("{running} of {} running", self.members.len()),
-        }
-    }
-}
-
-impl Row for GroupView {
+impl Row for v1::Group {
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }
@@ -92,7 +45,7 @@ impl Row for GroupView {
             .collect();
         let mut cells = vec![
             self.name.clone(),
-            self.state(),
+            state_text(self),
             self.node.clone(),
             names.join(","),
         ];
@@ -103,7 +56,7 @@ impl Row for GroupView {
     }
 }
 
-impl Row for MemberView {
+impl Row for v1::GroupMember {
     fn header(wide: bool) -> Vec<&'static str> {
         let mut header = vec!["NUMBER", "NAME", "STATE", "ADDRESS", "REASON"];
         if wide {
@@ -116,7 +69,7 @@ impl Row for MemberView {
         let mut cells = vec![
             self.number.to_string(),
             self.name.clone(),
-            self.state.to_owned(),
+            self.state().word().to_owned(),
             self.address.clone(),
             self.reason.clone(),
         ];

@@ -5,41 +5,6 @@ use serde::Serialize;
 
 use super::egress::PolicyView;
 
-use super::image::guest_agent_word;
-
-/// What a guest reports about itself.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct GuestView {
-    pub agent: &'static str,
-    pub agent_version: String,
-    pub os: String,
-    pub kernel: String,
-    pub hostname: String,
-    pub addresses: Vec<String>,
-    pub memory_bytes: u64,
-    pub available_bytes: u64,
-    pub oom_kills: u64,
-    pub oom_victims: Vec<String>,
-}
-
-impl From<v1::GuestInfo> for GuestView {
-    fn from(guest: v1::GuestInfo) -> Self {
-        Self {
-            agent: guest_agent_word(guest.agent()),
-            agent_version: guest.agent_version,
-            os: guest.os,
-            kernel: guest.kernel,
-            hostname: guest.hostname,
-            addresses: guest.addresses,
-            memory_bytes: guest.memory_bytes,
-            available_bytes: guest.available_bytes,
-            oom_kills: guest.oom_kills,
-            oom_victims: guest.oom_victims,
-        }
-    }
-}
-
 /// The network of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -54,10 +19,7 @@ pub struct NetworkView {
 impl From<v1::Network> for NetworkView {
     fn from(network: v1::Network) -> Self {
         Self {
-            kind: match network.kind() {
-                v1::NetworkKind::Unspecified | v1::NetworkKind::User => "user",
-                v1::NetworkKind::None => "none",
-            },
+            kind: network.kind().word(),
             no_egress: network.no_egress,
             egress: network.egress.map(Into::into),
         }

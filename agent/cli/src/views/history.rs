@@ -1,38 +1,11 @@
 //! Steps of a history, and differences between machines.
 
 use proto::v1;
-use serde::Serialize;
 
-use super::{TimeView, age, time, time_text};
+use super::{age, time_text};
 use crate::output::{Row, printable};
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct HistoryStepView {
-    pub snapshot: String,
-    pub name: String,
-    pub vm: String,
-    pub author: String,
-    pub message: String,
-    pub created_at: Option<TimeView>,
-    pub added_bytes: u64,
-}
-
-impl From<v1::HistoryStep> for HistoryStepView {
-    fn from(step: v1::HistoryStep) -> Self {
-        Self {
-            snapshot: step.snapshot,
-            name: step.name,
-            vm: step.vm,
-            author: step.author,
-            message: step.message,
-            created_at: time(step.created_at),
-            added_bytes: step.added_bytes,
-        }
-    }
-}
-
-impl Row for HistoryStepView {
+impl Row for v1::HistoryStep {
     const MINOR: &'static [&'static str] = &["AUTHOR", "VM", "ADDED"];
 
     fn header(wide: bool) -> Vec<&'static str> {

@@ -1,10 +1,9 @@
 //! Images, as they are printed.
 
-use builder::upload::file_kind_word;
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, holders, time};
+use super::{TimeView, age, holders, resources::stated, time};
 use crate::output::Row;
 
 /// An image, as it is printed.
@@ -19,7 +18,7 @@ pub struct ImageView {
     pub sharing: Option<v1::Sharing>,
     /// The size of `files` and `disk_layers`, including those that other images share.
     pub size_bytes: u64,
-    pub files: Vec<ImageFileView>,
+    pub files: Vec<v1::ImageFile>,
     /// The layers below the disk in `files`, lowest first.
     pub disk_layers: Vec<DiskLayerView>,
     pub cmdline: String,
@@ -35,16 +34,6 @@ pub struct ImageView {
     pub firmware: Option<&'static str>,
 }
 
-/// A file of an image.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ImageFileView {
-    pub kind: &'static str,
-    pub sha256: String,
-    pub size_bytes: u64,
-    pub virtual_bytes: u64,
-}
-
 /// A layer of an image's disk.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -55,12 +44,8 @@ pub struct DiskLayerView {
 
 impl From<v1::Image> for ImageView {
     fn from(image: v1::Image) -> Self {
-        let guest_agent = guest_agent_word(image.guest_agent());
-        let firmware = match image.firmware() {
-            v1::Firmware::Unspecified => None,
-            v1::Firmware::Bios => Some("bios"),
-            v1::Firmware::Uefi => Some("uefi"),
-        };
+        let guest_agent = image.guest_agent().word();
+        let firmware = stated(image.firmware()).map(v1::Firmware::word);
         let file_bytes: u64 = image.files.iter().map(|file| file.size_bytes).sum();
         let layer_bytes: u64 = image.disk_layers.iter().map(|layer| layer.size_bytes).sum();
 
@@ -71,7 +56,7 @@ impl From<v1::Image> for ImageView {
             name: image.name,
             owner: image.owner,
             sharing: image.sharing,
-            files: image.files.into_iter().map(ImageFileView::from).collect(),
+            files: image.files,
             disk_layers: image
                 .disk_layers
                 .into_iter()
@@ -85,17 +70,6 @@ impl From<v1::Image> for ImageView {
             in_store: image.in_store,
             single_copy: image.single_copy,
             created_at: time(image.created_at),
-        }
-    }
-}
-
-impl From<v1::ImageFile> for ImageFileView {
-    fn from(file: v1::ImageFile) -> Self {
-        Self {
-            kind: file_kind_word(file.kind()),
-            sha256: file.sha256,
-            size_bytes: file.size_bytes,
-            virtual_bytes: file.virtual_bytes,
         }
     }
 }
@@ -130,7 +104,7 @@ impl Row for ImageView {
             self.name.clone(),
             self.files
                 .iter()
-                .map(|file| file.kind)
+                .map(|file| file.kind().word())
                 .collect::<Vec<_>>()
                 .join(","),
             units::show_size(self.size_bytes),
@@ -151,14 +125,5 @@ impl Row for ImageView {
             ]);
         }
         cells
-    }
-}
-
-/// Returns the word for a guest agent.
-pub fn guest_agent_word(agent: v1::GuestAgent) -> &'static str {
-    match agent {
-        v1::GuestAgent::Unspecified | v1::GuestAgent::Forkypig => "forkypig",
-        v1::GuestAgent::Qemu => "qemu",
-        v1::GuestAgent::None => "none",
     }
 }

@@ -1,37 +1,11 @@
 //! Leases, as they are printed.
 
 use proto::v1;
-use serde::Serialize;
 
-use super::{TimeView, age, time, until};
+use super::{age, until};
 use crate::output::Row;
 
-/// A lease.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct LeaseView {
-    pub id: String,
-    pub owner: String,
-    pub ttl_ms: u64,
-    pub expires_at: Option<TimeView>,
-    pub created_at: Option<TimeView>,
-    pub vms: u32,
-}
-
-impl From<v1::Lease> for LeaseView {
-    fn from(lease: v1::Lease) -> Self {
-        Self {
-            id: lease.id,
-            owner: lease.owner,
-            ttl_ms: lease.ttl_ms,
-            expires_at: time(lease.expires_at),
-            created_at: time(lease.created_at),
-            vms: lease.vms,
-        }
-    }
-}
-
-impl Row for LeaseView {
+impl Row for v1::Lease {
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }

@@ -37,7 +37,7 @@ pub struct MapView {
 impl From<v1::Map> for MapView {
     fn from(map: v1::Map) -> Self {
         Self {
-            state: state_word(map.state()),
+            state: map.state().word(),
             command: map
                 .argv
                 .iter()
@@ -62,16 +62,6 @@ impl From<v1::Map> for MapView {
             ended_at: time(map.ended_at),
             expires_at: time(map.expires_at),
         }
-    }
-}
-
-fn state_word(state: v1::MapState) -> &'static str {
-    match state {
-        v1::MapState::Unspecified => "unknown",
-        v1::MapState::Running => "running",
-        v1::MapState::Finished => "finished",
-        v1::MapState::Cancelled => "cancelled",
-        v1::MapState::Failed => "failed",
     }
 }
 

@@ -18,12 +18,7 @@ pub struct HostMemoryView {
 
 impl From<v1::HostMemory> for HostMemoryView {
     fn from(memory: v1::HostMemory) -> Self {
-        let pressure = match memory.pressure() {
-            v1::MemoryPressure::Unspecified => "unknown",
-            v1::MemoryPressure::None => "none",
-            v1::MemoryPressure::Some => "some",
-            v1::MemoryPressure::High => "high",
-        };
+        let pressure = memory.pressure().word();
         Self {
             total_bytes: memory.total_bytes,
             available_bytes: memory.available_bytes,

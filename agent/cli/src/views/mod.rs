@@ -1,8 +1,8 @@
 //! Converts messages of the API to what is printed. Scripts depend on the names of fields and on
 //! the words for states.
 //!
-//! A message has a view only if it is printed differently: with words for enums, times as text, or other fields. The
-//! other messages derive `Serialize` in the build script of `proto`.
+//! A message has a view only if it is printed with other fields, or with its fields in another order. The other
+//! messages derive `Serialize` in `proto/build/printed.rs`, which also generates the words for enums.
 
 pub mod authority;
 pub mod bench;
@@ -54,6 +54,12 @@ impl fmt::Display for TimeView {
     }
 }
 
+impl From<TimeView> for Timestamp {
+    fn from(time: TimeView) -> Self {
+        time.0
+    }
+}
+
 impl Serialize for TimeView {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
@@ -65,27 +71,31 @@ fn time(timestamp: Option<Timestamp>) -> Option<TimeView> {
 }
 
 /// Returns a time as text, or an empty string.
-pub fn time_text(time: Option<TimeView>) -> String {
-    time.map_or_else(String::new, |time| time.to_string())
+pub fn time_text(time: Option<impl Into<Timestamp>>) -> String {
+    time.map_or_else(String::new, |time| time.into().to_string())
 }
 
 /// Returns the time since `time`, for a table.
-fn age(time: Option<TimeView>) -> String {
+fn age(time: Option<impl Into<Timestamp>>) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_secs());
-    time.map_or_else(String::new, |TimeView(then)| {
-        units::show_seconds(now.saturating_sub(u64::try_from(then.seconds).unwrap_or(0)))
+    time.map_or_else(String::new, |then| {
+        units::show_seconds(now.saturating_sub(u64::try_from(then.into().seconds).unwrap_or(0)))
     })
 }
 
 /// Returns the time until `time`, for a table.
-fn until(time: Option<TimeView>) -> String {
+fn until(time: Option<impl Into<Timestamp>>) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_secs());
-    time.map_or_else(String::new, |TimeView(then)| {
-        units::show_seconds(u64::try_from(then.seconds).unwrap_or(0).saturating_sub(now))
+    time.map_or_else(String::new, |then| {
+        units::show_seconds(
+            u64::try_from(then.into().seconds)
+                .unwrap_or(0)
+                .saturating_sub(now),
+        )
     })
 }
 
@@ -98,28 +108,11 @@ fn kept(expires_at: Option<TimeView>, lease: &str) -> String {
     }
 }
 
-/// The new lifetime of an object, as printed by `keep`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct KeptView {
-    pub expires_at: Option<TimeView>,
-}
-
-impl KeptView {
-    /// Returns the text for table format.
-    pub fn text(&self) -> String {
-        match self.expires_at {
-            Some(end) => format!("kept until {end}"),
-            None => "no end time is set".to_owned(),
-        }
-    }
-}
-
-impl From<SetKeepResponse> for KeptView {
-    fn from(kept: SetKeepResponse) -> Self {
-        Self {
-            expires_at: time(kept.expires_at),
-        }
+/// Returns the new lifetime of an object for table format.
+pub fn kept_text(kept: &SetKeepResponse) -> String {
+    match kept.expires_at {
+        Some(end) => format!("kept until {end}"),
+        None => "no end time is set".to_owned(),
     }
 }
 

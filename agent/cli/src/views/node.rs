@@ -111,8 +111,8 @@ pub struct CapacityView {
 
 impl From<v1::Node> for NodeView {
     fn from(node: v1::Node) -> Self {
-        let state = state_word(node.state());
-        let role = role_word(node.role());
+        let state = node.state().word();
+        let role = node.role().word();
         Self {
             id: node.id,
             name: node.name,
@@ -245,23 +245,4 @@ impl Row for NodeView {
 
 fn yes_or_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
-}
-
-fn state_word(state: v1::NodeState) -> &'static str {
-    match state {
-        v1::NodeState::Unspecified => "unknown",
-        v1::NodeState::Online => "online",
-        v1::NodeState::Offline => "offline",
-        v1::NodeState::Draining => "draining",
-        v1::NodeState::Drained => "drained",
-    }
-}
-
-fn role_word(role: v1::NodeRole) -> &'static str {
-    match role {
-        // A node that joined but never started has no role. Its state shows the difference from a
-        // learner.
-        v1::NodeRole::Unspecified | v1::NodeRole::Learner => "learner",
-        v1::NodeRole::Voter => "voter",
-    }
 }

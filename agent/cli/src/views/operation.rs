@@ -63,8 +63,8 @@ fn transfer_text(transfer: &v1::Transfer) -> String {
 
 impl From<v1::Operation> for OperationView {
     fn from(operation: v1::Operation) -> Self {
-        let kind = kind_word(operation.kind());
-        let state = state_word(operation.state());
+        let kind = operation.kind().word();
+        let state = operation.state().word();
         Self {
             id: operation.id,
             owner: operation.owner,
@@ -132,25 +132,5 @@ impl Row for OperationView {
             cells.extend([self.source.clone(), self.snapshot.clone()]);
         }
         cells
-    }
-}
-
-fn kind_word(kind: v1::OperationKind) -> &'static str {
-    match kind {
-        v1::OperationKind::Unspecified => "unknown",
-        v1::OperationKind::Snapshot => "snapshot",
-        v1::OperationKind::Fork => "fork",
-        v1::OperationKind::Reset => "reset",
-        v1::OperationKind::Suspend => "suspend",
-        v1::OperationKind::Move => "move",
-    }
-}
-
-fn state_word(state: v1::OperationState) -> &'static str {
-    match state {
-        v1::OperationState::Unspecified => "unknown",
-        v1::OperationState::Open => "open",
-        v1::OperationState::Complete => "complete",
-        v1::OperationState::Failed => "failed",
     }
 }

@@ -88,8 +88,8 @@ pub struct CaptureView {
 
 impl From<v1::Snapshot> for SnapshotView {
     fn from(snapshot: v1::Snapshot) -> Self {
-        let state = state_word(snapshot.state());
-        let safety = safety_word(snapshot.safety());
+        let state = snapshot.state().word();
+        let safety = snapshot.safety().word();
         Self {
             id: snapshot.id,
             name: snapshot.name,
@@ -135,7 +135,7 @@ impl From<v1::Snapshot> for SnapshotView {
 
 impl From<v1::CaptureReport> for CaptureView {
     fn from(report: v1::CaptureReport) -> Self {
-        let mode = mode_word(report.mode());
+        let mode = report.mode().word();
         Self {
             pause_ms: Some(milliseconds(report.pause_ms)),
             agent_pause_ms: milliseconds(report.agent_pause_ms),
@@ -235,31 +235,5 @@ impl Row for SnapshotView {
         }
         cells.extend([self.added_bytes, self.freed_bytes].map(units::show_size));
         cells
-    }
-}
-
-fn state_word(state: v1::SnapshotState) -> &'static str {
-    match state {
-        v1::SnapshotState::Unspecified => "unknown",
-        v1::SnapshotState::Capturing => "capturing",
-        v1::SnapshotState::Ready => "ready",
-        v1::SnapshotState::Failed => "failed",
-    }
-}
-
-fn safety_word(safety: v1::SnapshotSafety) -> &'static str {
-    match safety {
-        v1::SnapshotSafety::Unspecified => "unknown",
-        v1::SnapshotSafety::Memory => "memory",
-        v1::SnapshotSafety::Disk => "disk",
-        v1::SnapshotSafety::Replicated => "replicated",
-    }
-}
-
-fn mode_word(mode: v1::CaptureMode) -> &'static str {
-    match mode {
-        v1::CaptureMode::Unspecified | v1::CaptureMode::Auto => "auto",
-        v1::CaptureMode::Paused => "paused",
-        v1::CaptureMode::Live => "live",
     }
 }

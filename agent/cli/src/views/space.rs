@@ -1,6 +1,6 @@
 //! The disk space of nodes, as it is printed.
 
-use proto::v1::{NodeSpace, PrunedNode, SpaceItem, SpaceKind};
+use proto::v1::{NodeSpace, PrunedNode, SpaceItem};
 use serde::Serialize;
 use units::show_size;
 
@@ -20,7 +20,7 @@ impl SpaceView {
     pub fn add(&mut self, space: NodeSpace) {
         self.items.extend(space.kinds.iter().map(|kind| KindView {
             node: space.node.clone(),
-            kind: word(kind.kind()),
+            kind: kind.kind().word(),
             count: kind.count,
             size_bytes: kind.size_bytes,
             shared_bytes: kind.shared_bytes,
@@ -117,7 +117,7 @@ impl ObjectView {
     fn new(node: &str, item: SpaceItem) -> Self {
         Self {
             node: node.to_owned(),
-            kind: word(item.kind()),
+            kind: item.kind().word(),
             name: item.name,
             owner: item.owner,
             own_bytes: item.own_bytes,
@@ -204,19 +204,5 @@ impl PrunedView {
         }
         let verb = if self.dry_run { "would free" } else { "freed" };
         format!("\n{verb} {}", show_size(self.freed_bytes))
-    }
-}
-
-fn word(kind: SpaceKind) -> &'static str {
-    match kind {
-        SpaceKind::Image => "image",
-        SpaceKind::Starter => "starter",
-        SpaceKind::Template => "template",
-        SpaceKind::Snapshot => "snapshot",
-        SpaceKind::BuildCache => "build-cache",
-        SpaceKind::Vm => "vm",
-        SpaceKind::Volume => "volume",
-        SpaceKind::DeletedFiles => "deleted-files",
-        SpaceKind::Other | SpaceKind::Unspecified => "other",
     }
 }

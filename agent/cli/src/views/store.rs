@@ -1,6 +1,6 @@
 //! The cluster's store, as it is printed.
 
-use proto::v1::{self, SecondCopies};
+use proto::v1;
 use serde::Serialize;
 use units::{show_seconds, show_size};
 
@@ -32,12 +32,7 @@ pub struct StoreView {
 
 impl From<v1::Store> for StoreView {
     fn from(store: v1::Store) -> Self {
-        let second_copies = match store.second_copies() {
-            SecondCopies::Unspecified => "unknown",
-            SecondCopies::Off => "off",
-            SecondCopies::Sandboxes => "sandboxes",
-            SecondCopies::All => "all",
-        };
+        let second_copies = store.second_copies().word();
         let location = store.location.unwrap_or_default();
 
         Self {

@@ -68,7 +68,9 @@ impl Summary for VmView {
                 ),
                 (
                     "last end",
-                    joined(&self.ending, |end| format!("{} {}", end.cause, end.detail)),
+                    joined(&self.ending, |end| {
+                        format!("{} {}", end.cause().word(), end.detail)
+                    }),
                 ),
             ],
         );

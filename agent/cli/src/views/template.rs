@@ -1,6 +1,6 @@
 //! Templates and their builds.
 
-use proto::v1::{self, BuildState};
+use proto::v1;
 use serde::Serialize;
 
 use super::{
@@ -106,14 +106,7 @@ pub struct BuildView {
 impl From<v1::Build> for BuildView {
     fn from(build: v1::Build) -> Self {
         Self {
-            state: match build.state() {
-                BuildState::Unspecified => "unknown",
-                BuildState::Waiting => "waiting",
-                BuildState::Running => "running",
-                BuildState::Ready => "ready",
-                BuildState::Failed => "failed",
-                BuildState::Cancelled => "cancelled",
-            },
+            state: build.state().word(),
             id: build.id,
             owner: build.owner,
             template: build.template,

@@ -39,7 +39,7 @@ fn check_columns<T: Row>(view: &T) {
 
 #[test]
 fn an_age_is_zero_if_the_time_is_in_the_future() {
-    assert_eq!(age(None), "");
+    assert_eq!(age(None::<TimeView>), "");
     let at = |time: &str| time.parse().ok().map(TimeView);
     assert!(age(at("2023-11-14T22:13:20Z")).ends_with('d'));
     assert_eq!(

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{
     TimeView, age,
-    guest::{GuestView, NetworkView, network_text},
+    guest::{NetworkView, network_text},
     kept, labels_text,
     resources::stated,
     time,
@@ -66,7 +66,7 @@ pub struct VmView {
     pub limits: v1::Limits,
     pub memory_use: Option<v1::MemoryUse>,
     pub restart: &'static str,
-    pub ending: Option<EndingView>,
+    pub ending: Option<v1::Ending>,
     pub restarts: u32,
     pub next_start_at: Option<TimeView>,
     pub network: NetworkView,
@@ -77,11 +77,11 @@ pub struct VmView {
     pub index: u32,
     pub count: u32,
     pub failed_steps: Vec<String>,
-    pub guest: Option<GuestView>,
+    pub guest: Option<v1::GuestInfo>,
     pub ports: Vec<v1::PublishedPort>,
     pub family: String,
     pub by_guest: bool,
-    pub snapshots: Option<ScheduleView>,
+    pub snapshots: Option<v1::SnapshotSchedule>,
     pub group: String,
     pub group_number: u32,
     pub group_address: String,
@@ -98,35 +98,10 @@ pub struct VmView {
     pub ha: &'static str,
     pub restore_point: String,
     pub restore_point_at: Option<TimeView>,
-    pub restored: Option<RestoredView>,
+    pub restored: Option<v1::Restored>,
     /// Present only for a suspended VM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<v1::SuspendedCopies>,
-}
-
-/// How a VM was restored after the loss of its node.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RestoredView {
-    pub from: String,
-    pub snapshot: String,
-    pub captured_at: Option<TimeView>,
-    pub heard_at: Option<TimeView>,
-    pub restored_at: Option<TimeView>,
-    pub lost_ms: u64,
-}
-
-impl From<v1::Restored> for RestoredView {
-    fn from(restored: v1::Restored) -> Self {
-        Self {
-            from: restored.from,
-            snapshot: restored.snapshot,
-            captured_at: time(restored.captured_at),
-            heard_at: time(restored.heard_at),
-            restored_at: time(restored.restored_at),
-            lost_ms: restored.lost_ms,
-        }
-    }
 }
 
 fn ha_word(ha: v1::OnHostLoss) -> &'static str {
@@ -137,55 +112,13 @@ fn ha_word(ha: v1::OnHostLoss) -> &'static str {
     }
 }
 
-/// The schedule of a VM's automatic snapshots.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ScheduleView {
-    pub every_ms: u64,
-    pub keep: u32,
-    pub replicas: u32,
-    pub next_at: Option<TimeView>,
-}
-
-impl From<v1::SnapshotSchedule> for ScheduleView {
-    fn from(schedule: v1::SnapshotSchedule) -> Self {
-        Self {
-            every_ms: schedule.every_ms,
-            keep: schedule.keep,
-            replicas: schedule.replicas,
-            next_at: time(schedule.next_at),
-        }
-    }
-}
-
-/// How and when a VM ended last.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct EndingView {
-    pub cause: &'static str,
-    pub detail: String,
-    pub at: Option<TimeView>,
-    pub exit_code: Option<i32>,
-}
-
-impl From<v1::Ending> for EndingView {
-    fn from(ending: v1::Ending) -> Self {
-        Self {
-            cause: cause_word(ending.cause()),
-            at: time(ending.at),
-            exit_code: ending.exit_code,
-            detail: ending.detail,
-        }
-    }
-}
-
 impl From<v1::Vm> for VmView {
     fn from(vm: v1::Vm) -> Self {
-        let state = vm_state_word(vm.state());
-        let power = power_word(vm.power());
-        let accelerator = accelerator_word(vm.accelerator());
-        let restart = restart_word(vm.restart());
-        let unready = unready_word(vm.unready());
+        let state = vm.state().word();
+        let power = vm.power().word();
+        let accelerator = vm.accelerator().word();
+        let restart = vm.restart().word();
+        let unready = vm.unready().word();
         let ha = ha_word(vm.on_host_loss());
 
         Self {
@@ -225,7 +158,7 @@ impl From<v1::Vm> for VmView {
             limits: vm.limits.unwrap_or_default(),
             memory_use: vm.memory_use,
             restart,
-            ending: vm.ending.map(EndingView::from),
+            ending: vm.ending,
             restarts: vm.restarts,
             next_start_at: time(vm.next_start_at),
             network: vm.network.unwrap_or_default().into(),
@@ -236,15 +169,15 @@ impl From<v1::Vm> for VmView {
             index: vm.index,
             count: vm.count,
             failed_steps: vm.failed_steps,
-            guest: vm.guest.map(GuestView::from),
+            guest: vm.guest,
             ports: vm.ports,
             family: vm.family,
             by_guest: vm.by_guest,
             ha,
             restore_point: vm.restore_point,
             restore_point_at: time(vm.restore_point_at),
-            restored: vm.restored.map(RestoredView::from),
-            snapshots: vm.snapshots.map(ScheduleView::from),
+            restored: vm.restored,
+            snapshots: vm.snapshots,
             group: vm.group,
             group_number: vm.group_number,
             group_address: vm.group_address,
@@ -350,67 +283,11 @@ fn or_nothing(number: u64, text: String) -> String {
     if number == 0 { String::new() } else { text }
 }
 
-/// Returns the word for a VM's state.
-pub fn vm_state_word(state: v1::VmState) -> &'static str {
-    match state {
-        v1::VmState::Unspecified | v1::VmState::Unknown => "unknown",
-        v1::VmState::Pending => "pending",
-        v1::VmState::Starting => "starting",
-        v1::VmState::Running => "running",
-        v1::VmState::Paused => "paused",
-        v1::VmState::Stopped => "stopped",
-        v1::VmState::Failed => "failed",
-        v1::VmState::Suspended => "suspended",
-    }
-}
-
-fn power_word(power: v1::PowerState) -> &'static str {
-    match power {
-        v1::PowerState::Unspecified => "unknown",
-        v1::PowerState::Running => "running",
-        v1::PowerState::Paused => "paused",
-        v1::PowerState::Stopped => "stopped",
-        v1::PowerState::Suspended => "suspended",
-    }
-}
-
-fn restart_word(restart: v1::RestartPolicy) -> &'static str {
-    match restart {
-        v1::RestartPolicy::Unspecified | v1::RestartPolicy::Never => "never",
-        v1::RestartPolicy::OnFailure => "on-failure",
-        v1::RestartPolicy::Always => "always",
-    }
-}
-
-fn unready_word(unready: v1::Unready) -> &'static str {
-    match unready {
-        v1::Unready::Unspecified | v1::Unready::Run => "run",
-        v1::Unready::Hold => "hold",
-    }
-}
-
 /// Returns the cause of an end, with the guest's exit code if there is one.
-fn end_text(ending: &EndingView) -> String {
+fn end_text(ending: &v1::Ending) -> String {
     match ending.exit_code {
-        Some(code) => format!("{} {code}", ending.cause),
-        None => ending.cause.to_owned(),
-    }
-}
-
-fn cause_word(cause: v1::EndCause) -> &'static str {
-    match cause {
-        v1::EndCause::Unspecified => "unknown",
-        v1::EndCause::Stopped => "stopped",
-        v1::EndCause::Poweroff => "poweroff",
-        v1::EndCause::Reboot => "reboot",
-        v1::EndCause::Panic => "panic",
-        v1::EndCause::Crash => "crash",
-        v1::EndCause::OutOfMemory => "out-of-memory",
-        v1::EndCause::BootFailed => "boot-failed",
-        v1::EndCause::StartFailed => "start-failed",
-        v1::EndCause::HostLost => "host-lost",
-        v1::EndCause::Unseen => "unseen",
-        v1::EndCause::Exited => "exited",
+        Some(code) => format!("{} {code}", ending.cause().word()),
+        None => ending.cause().word().to_owned(),
     }
 }
 
@@ -419,13 +296,5 @@ fn isolation_text(is_emulated: bool) -> &'static str {
         "none: software emulation is no security boundary"
     } else {
         "kvm"
-    }
-}
-
-fn accelerator_word(accelerator: v1::Accelerator) -> &'static str {
-    match accelerator {
-        v1::Accelerator::Unspecified | v1::Accelerator::Auto => "auto",
-        v1::Accelerator::Kvm => "kvm",
-        v1::Accelerator::Tcg => "tcg",
     }
 }

@@ -42,7 +42,7 @@ pub struct VolumeView {
 impl From<v1::Volume> for VolumeView {
     fn from(volume: v1::Volume) -> Self {
         Self {
-            location: location_word(volume.location()),
+            location: volume.location().word(),
             id: volume.id,
             name: volume.name,
             owner: volume.owner,
@@ -79,7 +79,7 @@ impl VolumeView {
 
     /// Says what the caller may do with the files.
     pub(super) fn access(&self) -> &'static str {
-        if self.location == location_word(VolumeLocation::Lost) {
+        if self.location == VolumeLocation::Lost.word() {
             "no access"
         } else if self.read_only {
             "read-only"
@@ -161,14 +161,4 @@ pub(super) fn mount_text(mount: &v1::VolumeMount) -> String {
     };
     let mode = if mount.read_only { ":ro" } else { "" };
     format!("{}={volume}{mode}", mount.path)
-}
-
-fn location_word(location: VolumeLocation) -> &'static str {
-    match location {
-        VolumeLocation::Unspecified => "unknown",
-        VolumeLocation::Node => "node",
-        VolumeLocation::Shared => "shared",
-        VolumeLocation::Host => "host",
-        VolumeLocation::Lost => "lost",
-    }
 }

@@ -4,7 +4,7 @@ use proto::v1;
 use serde_json::json;
 
 use super::{TIME, check_columns, check_json};
-use crate::views::cluster::{CheckView, NewTokenView, StatusView, TokenView};
+use crate::views::cluster::StatusView;
 
 #[test]
 fn status_checks_and_tokens_are_printed() {
@@ -42,24 +42,24 @@ fn status_checks_and_tokens_are_printed() {
             .lines()
             .contains(&("problem", "host-b is offline".to_owned()))
     );
-    let check_view = CheckView::from(v1::HostCheck {
+    let check_view = v1::HostCheck {
         name: "qemu".into(),
         result: 3,
         ..Default::default()
-    });
+    };
     check_json(
         &check_view,
         &json!({"name": "qemu", "result": "failed", "found": "", "hint": ""}),
     );
     check_columns(&check_view);
-    let token = NewTokenView::from(v1::CreateTokenResponse {
+    let token = v1::CreateTokenResponse {
         token: "fpjoin1.x".into(),
         id: "01T".into(),
         expires_at: Some(TIME),
-    });
+    };
     check_json(
         &token,
         &json!({"token": "fpjoin1.x", "id": "01T", "expiresAt": "2023-11-14T22:13:20.250Z"}),
     );
-    check_columns(&TokenView::from(v1::Token::default()));
+    check_columns(&v1::Token::default());
 }

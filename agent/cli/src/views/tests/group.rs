@@ -3,10 +3,7 @@
 use proto::v1;
 
 use super::check_columns;
-use crate::{
-    output::Row as _,
-    views::group::{GroupForkView, GroupView},
-};
+use crate::{output::Row as _, views::group::GroupForkView};
 
 #[test]
 fn a_group_and_its_fork_are_printed() {
@@ -18,7 +15,7 @@ fn a_group_and_its_fork_are_printed() {
         state: state.into(),
         reason: String::new(),
     };
-    let group = GroupView::from(v1::Group {
+    let group = v1::Group {
         id: "011".into(),
         name: "app".into(),
         owner: "ann".into(),
@@ -27,7 +24,7 @@ fn a_group_and_its_fork_are_printed() {
             member(1, v1::VmState::Running),
             member(2, v1::VmState::Paused),
         ],
-    });
+    };
     check_columns(&group);
     check_columns(&group.members[0]);
     assert_eq!(

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{TIME, check_columns, check_json};
 use crate::{
     output::{self, Row as _},
-    views::vm::{VmView, vm_state_word},
+    views::vm::VmView,
 };
 
 #[test]
@@ -209,26 +209,4 @@ fn an_exit_code_is_printed() {
     });
     assert_eq!(vm.ending.as_ref().unwrap().exit_code, Some(3));
     assert!(vm.cells(true).contains(&"exited 3".to_owned()));
-}
-
-#[test]
-fn every_vm_state_has_a_word() {
-    let words: Vec<_> = (0..=7)
-        .map(|state| vm_state_word(state.try_into().unwrap()))
-        .collect();
-    assert_eq!(
-        words,
-        [
-            "unknown", "pending", "starting", "running", "paused", "stopped", "failed", "unknown"
-        ]
-    );
-    let unknown = v1::Vm {
-        state: 99,
-        ..Default::default()
-    };
-    assert_eq!(
-        VmView::from(unknown).state,
-        "unknown",
-        "a state of a newer agent"
-    );
 }
