@@ -16,19 +16,67 @@ use super::args::Format;
 const GAP: usize = 2;
 
 /// An object that can be a row of a table.
-pub trait Row {
+pub trait Row: Sized + 'static {
+    const COLUMNS: &'static [Column<Self>];
     /// The columns that a narrow terminal loses, in this order. Lines that are still too long wrap: no value is cut.
     const MINOR: &'static [&'static str] = &[];
 
-    /// Returns the titles of the columns.
-    fn header(wide: bool) -> Vec<&'static str>;
-    /// Returns the values of the columns, one for each title.
-    fn cells(&self, wide: bool) -> Vec<String>;
     /// Returns the owner of the object, if it has one. A table gets a column OWNER if its rows have
     /// different owners.
     fn owner(&self) -> Option<&str> {
         None
     }
+
+    /// Returns the titles of the columns.
+    fn header(wide: bool) -> Vec<&'static str> {
+        shown::<Self>(wide).map(|column| column.title).collect()
+    }
+
+    /// Returns the values of the columns, one for each title.
+    fn cells(&self, wide: bool) -> Vec<String> {
+        shown(wide).map(|column| (column.cell)(self)).collect()
+    }
+}
+
+/// A column of a table whose rows are objects of type `T`.
+pub struct Column<T> {
+    title: &'static str,
+    cell: fn(&T) -> String,
+    /// The format that has this column, if not both have it.
+    only_in: Option<Format>,
+}
+
+/// Returns a column of every table.
+pub const fn column<T>(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
+    Column {
+        title,
+        cell,
+        only_in: None,
+    }
+}
+
+/// Returns a column that `-o wide` adds.
+pub const fn wide<T>(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
+    Column {
+        title,
+        cell,
+        only_in: Some(Format::Wide),
+    }
+}
+
+/// Returns a column that `-o wide` leaves out.
+pub const fn narrow<T>(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
+    Column {
+        title,
+        cell,
+        only_in: Some(Format::Table),
+    }
+}
+
+fn shown<T: Row>(wide: bool) -> impl Iterator<Item = &'static Column<T>> {
+    let format = if wide { Format::Wide } else { Format::Table };
+    let columns = T::COLUMNS.iter();
+    columns.filter(move |column| column.only_in.is_none_or(|only| only == format))
 }
 
 /// An object that `show` can print briefly.
@@ -316,20 +364,12 @@ mod tests {
     }
 
     impl Row for Thing {
-        fn header(wide: bool) -> Vec<&'static str> {
-            if wide {
-                vec!["NAME", "TAGS", "MEMORY"]
-            } else {
-                vec!["NAME", "TAGS"]
-            }
-        }
-        fn cells(&self, wide: bool) -> Vec<String> {
-            let mut cells = vec![self.name.to_owned(), self.tags.join(",")];
-            if wide {
-                cells.push(self.memory.to_string());
-            }
-            cells
-        }
+        const COLUMNS: &'static [Column<Self>] = &[
+            column("NAME", |thing| thing.name.to_owned()),
+            column("TAGS", |thing| thing.tags.join(",")),
+            wide("MEMORY", |thing| thing.memory.to_string()),
+        ];
+
         fn owner(&self) -> Option<&str> {
             Some(self.owner)
         }

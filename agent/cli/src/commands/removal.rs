@@ -4,7 +4,11 @@ use client::{failure::Failure, progress::Progress};
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 
-use crate::{args::Change, context::Context, output::Row};
+use crate::{
+    args::Change,
+    context::Context,
+    output::{Column, Row, column},
+};
 
 /// Number of objects that are deleted in parallel. Each deletion waits until the object's host has removed its files.
 const REMOVED_AT_ONCE: usize = 256;
@@ -69,16 +73,16 @@ impl RemovedView {
 }
 
 impl Row for RemovedView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NAME", "OUTCOME"]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |removed| removed.name.clone()),
+        column("OUTCOME", outcome_text),
+    ];
+}
 
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let outcome = match (self.deleted, self.completed) {
-            (true, true) => "deleted".to_owned(),
-            (true, false) => "deleted; its node removes the rest when it is back".to_owned(),
-            (false, _) => self.error.clone(),
-        };
-        vec![self.name.clone(), outcome]
+fn outcome_text(removed: &RemovedView) -> String {
+    match (removed.deleted, removed.completed) {
+        (true, true) => "deleted".to_owned(),
+        (true, false) => "deleted; its node removes the rest when it is back".to_owned(),
+        (false, _) => removed.error.clone(),
     }
 }

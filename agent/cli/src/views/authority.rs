@@ -50,7 +50,7 @@ impl AuthorityCertificateView {
     }
 }
 
-fn short(fingerprint: &str) -> &str {
+pub(super) fn short(fingerprint: &str) -> &str {
     fingerprint.get(..16).unwrap_or(fingerprint)
 }
 

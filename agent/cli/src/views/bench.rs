@@ -6,8 +6,8 @@ use proto::v1::Node;
 use serde::Serialize;
 use units::show_size;
 
-use super::milliseconds;
-use crate::output::{Row, printable};
+use super::{cell, milliseconds};
+use crate::output::{Column, Row, column, printable};
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -232,18 +232,14 @@ pub struct CaseView {
 }
 
 impl Row for CaseView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["GUEST", "FORK", "PAUSE", "RUNS", "ANSWERS", "MEMORY"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let times = [&self.pause_ms, &self.running_ms, &self.answered_ms];
-
-        let mut cells = vec![self.guest.to_owned(), self.case.title(self.forks)];
-        cells.extend(times.map(|times| times.as_ref().map(Times::text).unwrap_or_default()));
-        cells.push(show_size(self.private_bytes));
-        cells
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("GUEST", |case| case.guest.to_owned()),
+        column("FORK", |case| case.case.title(case.forks)),
+        column("PAUSE", |case| cell(&case.pause_ms, Times::text)),
+        column("RUNS", |case| cell(&case.running_ms, Times::text)),
+        column("ANSWERS", |case| cell(&case.answered_ms, Times::text)),
+        column("MEMORY", |case| show_size(case.private_bytes)),
+    ];
 }
 
 /// Measurements of one time, in milliseconds.

@@ -3,8 +3,10 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, memory::HostMemoryView, node::NodeView, time, time_text};
-use crate::output::Row;
+use super::{
+    TimeView, age, authority::short, memory::HostMemoryView, node::NodeView, time, time_text,
+};
+use crate::output::{Column, Row, column};
 
 /// The state of the cluster and of the answering node, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -139,32 +141,20 @@ impl StatusView {
 }
 
 impl Row for v1::HostCheck {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["CHECK", "RESULT", "FOUND", "HINT"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.result().word().to_owned(),
-            self.found.clone(),
-            self.hint.clone(),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("CHECK", |check| check.name.clone()),
+        column("RESULT", |check| check.result().word().to_owned()),
+        column("FOUND", |check| check.found.clone()),
+        column("HINT", |check| check.hint.clone()),
+    ];
 }
 
 impl Row for v1::Token {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["ID", "AGE", "EXPIRES"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            age(self.created_at),
-            time_text(self.expires_at),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |token| token.id.clone()),
+        column("AGE", |token| age(token.created_at)),
+        column("EXPIRES", |token| time_text(token.expires_at)),
+    ];
 }
 
 /// A user's certificate.
@@ -198,32 +188,17 @@ impl From<v1::Certificate> for CertificateView {
 }
 
 impl Row for CertificateView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |certificate| certificate.id.clone()),
+        column("NAME", |certificate| certificate.name.clone()),
+        column("OWNER", |certificate| certificate.owner.clone()),
+        column("ROLE", |certificate| certificate.role.to_owned()),
+        column("AGE", |certificate| age(certificate.created_at)),
+        column("EXPIRES", |certificate| time_text(certificate.expires_at)),
+        column("REVOKED", |certificate| time_text(certificate.revoked_at)),
+        column("AUTHORITY", |certificate| {
+            short(&certificate.authority).to_owned()
+        }),
+    ];
     const MINOR: &'static [&'static str] = &["AUTHORITY", "AGE"];
-
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec![
-            "ID",
-            "NAME",
-            "OWNER",
-            "ROLE",
-            "AGE",
-            "EXPIRES",
-            "REVOKED",
-            "AUTHORITY",
-        ]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.owner.clone(),
-            self.role.to_owned(),
-            age(self.created_at),
-            time_text(self.expires_at),
-            time_text(self.revoked_at),
-            // The first 16 characters, as in `authority show`.
-            self.authority.chars().take(16).collect(),
-        ]
-    }
 }

@@ -3,7 +3,8 @@
 use proto::v1;
 use serde::Serialize;
 
-use crate::output::Row;
+use super::cell;
+use crate::output::{Column, Row, column, wide};
 
 /// A device.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -47,40 +48,21 @@ impl From<v1::Device> for DeviceView {
 }
 
 impl Row for DeviceView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NODE", |device| device.node.clone()),
+        column("ADDRESS", |device| device.address.clone()),
+        column("KIND", |device| device.kind.clone()),
+        column("IDS", |device| device.ids.clone()),
+        column("GROUP", |device| cell(&device.iommu_group, u32::to_string)),
+        column("DRIVER", |device| device.driver.clone()),
+        column("STATE", |device| device.state.to_owned()),
+        column("NAME", |device| device.name.clone()),
+        column("VM", |device| device.vm.clone()),
+        column("MODEL", |device| device.description.clone()),
+        column("PROBLEM", |device| device.problem.clone()),
+        wide("CLASS", |device| device.class.clone()),
+        wide("PARENT", |device| device.parent.clone()),
+        wide("TYPE", |device| device.mediated_type.clone()),
+    ];
     const MINOR: &'static [&'static str] = &["IDS", "GROUP", "DRIVER", "MODEL"];
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec![
-            "NODE", "ADDRESS", "KIND", "IDS", "GROUP", "DRIVER", "STATE", "NAME", "VM", "MODEL",
-            "PROBLEM",
-        ];
-        if wide {
-            header.extend(["CLASS", "PARENT", "TYPE"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let group = self
-            .iommu_group
-            .map(|group| group.to_string())
-            .unwrap_or_default();
-        let cells = [
-            &self.node,
-            &self.address,
-            &self.kind,
-            &self.ids,
-            &group,
-            &self.driver,
-            self.state,
-            &self.name,
-            &self.vm,
-            &self.description,
-            &self.problem,
-            &self.class,
-            &self.parent,
-            &self.mediated_type,
-        ];
-        cells.map(str::to_owned)[..Self::header(wide).len()].to_vec()
-    }
 }

@@ -4,7 +4,7 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{age, time_text};
-use crate::output::Row;
+use crate::output::{Column, Row, column};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct PolicyView {
@@ -63,25 +63,13 @@ impl From<v1::EgressLimit> for NamedPolicyView {
 }
 
 impl Row for NamedPolicyView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NAME", "EGRESS", "ALLOW", "DENY", "INJECT"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let PolicyView {
-            scope,
-            allow,
-            deny,
-            inject,
-        } = &self.policy;
-        vec![
-            self.name.clone(),
-            (*scope).to_owned(),
-            allow.join(","),
-            deny.join(","),
-            inject.join("; "),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |named| named.name.clone()),
+        column("EGRESS", |named| named.policy.scope.to_owned()),
+        column("ALLOW", |named| named.policy.allow.join(",")),
+        column("DENY", |named| named.policy.deny.join(",")),
+        column("INJECT", |named| named.policy.inject.join("; ")),
+    ];
 }
 
 /// Returns the titles above the connections. Lines are printed as they come, so their columns have fixed widths.
@@ -119,15 +107,9 @@ fn line([at, protocol, destination, result, rule]: [&str; 5]) -> String {
 }
 
 impl Row for v1::Secret {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NAME", "VERSION", "AGE"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.version.to_string(),
-            age(self.updated_at),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |secret| secret.name.clone()),
+        column("VERSION", |secret| secret.version.to_string()),
+        column("AGE", |secret| age(secret.updated_at)),
+    ];
 }

@@ -3,8 +3,8 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{milliseconds, snapshot::CaptureView};
-use crate::output::Row;
+use super::{list_cell, milliseconds, snapshot::CaptureView};
+use crate::output::{Column, Row, column, wide};
 
 /// The result of a fork, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -140,28 +140,25 @@ pub(super) fn duration_cell(ms: f64) -> String {
 }
 
 impl Row for ChildView {
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NAME", "STATE", "NODE", "RUNNING", "ERROR"];
-        if wide {
-            header.extend(["READY", "ID"]);
-        }
-        header
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |child| child.name.clone()),
+        column("STATE", |child| child.state.to_owned()),
+        column("NODE", |child| child.node.clone()),
+        column("RUNNING", |child| duration_cell(child.running_ms)),
+        column("ERROR", |child| error_cell(&child.error, [child])),
+        wide("READY", |child| duration_cell(child.ready_ms)),
+        wide("ID", |child| child.id.clone()),
+    ];
+}
 
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.state.to_owned(),
-            self.node.clone(),
-            duration_cell(self.running_ms),
-            match self.error.as_str() {
-                "" => self.failed_steps.join("; "),
-                error => error.to_owned(),
-            },
-        ];
-        if wide {
-            cells.extend([duration_cell(self.ready_ms), self.id.clone()]);
-        }
-        cells
+/// Returns `error` for a table or, if there is none, the steps that have failed in `children`.
+pub(super) fn error_cell<'a>(
+    error: &str,
+    children: impl IntoIterator<Item = &'a ChildView>,
+) -> String {
+    if !error.is_empty() {
+        return error.to_owned();
     }
+    let steps = children.into_iter().flat_map(|child| &child.failed_steps);
+    list_cell(steps, "; ")
 }

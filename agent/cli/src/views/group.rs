@@ -4,11 +4,11 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{
-    fork::{ChildView, duration_cell},
-    milliseconds,
+    fork::{ChildView, duration_cell, error_cell},
+    list_cell, milliseconds,
     snapshot::CaptureView,
 };
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// Returns the state that all members have, or how many of them run.
 fn state_text(group: &v1::Group) -> String {
@@ -25,59 +25,30 @@ fn state_text(group: &v1::Group) -> String {
 }
 
 impl Row for v1::Group {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |group| group.name.clone()),
+        column("STATE", state_text),
+        column("NODE", |group| group.node.clone()),
+        column("MEMBERS", |group| {
+            list_cell(group.members.iter().map(|member| &member.name), ",")
+        }),
+        wide("ID", |group| group.id.clone()),
+    ];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NAME", "STATE", "NODE", "MEMBERS"];
-        if wide {
-            header.extend(["ID"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let names: Vec<&str> = self
-            .members
-            .iter()
-            .map(|member| member.name.as_str())
-            .collect();
-        let mut cells = vec![
-            self.name.clone(),
-            state_text(self),
-            self.node.clone(),
-            names.join(","),
-        ];
-        if wide {
-            cells.push(self.id.clone());
-        }
-        cells
     }
 }
 
 impl Row for v1::GroupMember {
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NUMBER", "NAME", "STATE", "ADDRESS", "REASON"];
-        if wide {
-            header.extend(["ID"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.number.to_string(),
-            self.name.clone(),
-            self.state().word().to_owned(),
-            self.address.clone(),
-            self.reason.clone(),
-        ];
-        if wide {
-            cells.push(self.id.clone());
-        }
-        cells
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NUMBER", |member| member.number.to_string()),
+        column("NAME", |member| member.name.clone()),
+        column("STATE", |member| member.state().word().to_owned()),
+        column("ADDRESS", |member| member.address.clone()),
+        column("REASON", |member| member.reason.clone()),
+        wide("ID", |member| member.id.clone()),
+    ];
 }
 
 /// The result of a group's fork.
@@ -191,34 +162,14 @@ impl CopyView {
 }
 
 impl Row for CopyView {
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NAME", "MEMBERS", "RUNNING", "ERROR"];
-        if wide {
-            header.extend(["READY", "ID"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let names: Vec<&str> = self
-            .members
-            .iter()
-            .map(|member| member.name.as_str())
-            .collect();
-        let steps = self.members.iter().flat_map(|member| &member.failed_steps);
-        let steps: Vec<&str> = steps.map(String::as_str).collect();
-        let mut cells = vec![
-            self.name.clone(),
-            names.join(","),
-            self.slowest(|member| member.running_ms),
-            match self.error.as_str() {
-                "" => steps.join("; "),
-                error => error.to_owned(),
-            },
-        ];
-        if wide {
-            cells.extend([self.slowest(|member| member.ready_ms), self.id.clone()]);
-        }
-        cells
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |copy| copy.name.clone()),
+        column("MEMBERS", |copy| {
+            list_cell(copy.members.iter().map(|member| &member.name), ",")
+        }),
+        column("RUNNING", |copy| copy.slowest(|member| member.running_ms)),
+        column("ERROR", |copy| error_cell(&copy.error, &copy.members)),
+        wide("READY", |copy| copy.slowest(|member| member.ready_ms)),
+        wide("ID", |copy| copy.id.clone()),
+    ];
 }

@@ -3,39 +3,20 @@
 use proto::v1;
 
 use super::{age, time_text};
-use crate::output::{Row, printable};
+use crate::output::{Column, Row, column, narrow, printable, wide};
 
 impl Row for v1::HistoryStep {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("SNAPSHOT", |step| step.snapshot.clone()),
+        column("NAME", |step| step.name.clone()),
+        column("VM", |step| step.vm.clone()),
+        column("AUTHOR", |step| step.author.clone()),
+        wide("TIME", |step| time_text(step.created_at)),
+        narrow("AGE", |step| age(step.created_at)),
+        column("ADDED", |step| units::show_size(step.added_bytes)),
+        column("MESSAGE", |step| step.message.clone()),
+    ];
     const MINOR: &'static [&'static str] = &["AUTHOR", "VM", "ADDED"];
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        vec![
-            "SNAPSHOT",
-            "NAME",
-            "VM",
-            "AUTHOR",
-            if wide { "TIME" } else { "AGE" },
-            "ADDED",
-            "MESSAGE",
-        ]
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let when = if wide {
-            time_text(self.created_at)
-        } else {
-            age(self.created_at)
-        };
-        vec![
-            self.snapshot.clone(),
-            self.name.clone(),
-            self.vm.clone(),
-            self.author.clone(),
-            when,
-            units::show_size(self.added_bytes),
-            self.message.clone(),
-        ]
-    }
 }
 
 /// One line, and those of the patch. Of the guest's control characters, only tabs in a patch stay.

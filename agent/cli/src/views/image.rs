@@ -3,8 +3,8 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, holders, resources::stated, time};
-use crate::output::Row;
+use super::{TimeView, age, holders, list_cell, resources::stated, time, unless_zero};
+use crate::output::{Column, Row, column, wide};
 
 /// An image, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -84,46 +84,30 @@ impl From<v1::DiskLayer> for DiskLayerView {
 }
 
 impl Row for ImageView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |image| image.name.clone()),
+        column("FILES", |image| {
+            list_cell(image.files.iter().map(|file| file.kind().word()), ",")
+        }),
+        column("SIZE", |image| units::show_size(image.size_bytes)),
+        column("DISK", |image| {
+            unless_zero(
+                image.files.iter().map(|file| file.virtual_bytes).sum(),
+                units::show_size,
+            )
+        }),
+        column("NODES", |image| {
+            holders(&image.nodes, image.in_store).join(",")
+        }),
+        column("AGE", |image| age(image.created_at)),
+        wide("ID", |image| image.id.clone()),
+        wide("CMDLINE", |image| image.cmdline.clone()),
+        wide("READY LINE", |image| image.ready_line.clone()),
+        wide("GUEST AGENT", |image| image.guest_agent.to_owned()),
+    ];
     const MINOR: &'static [&'static str] = &["FILES", "NODES"];
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NAME", "FILES", "SIZE", "DISK", "NODES", "AGE"];
-        if wide {
-            header.extend(["ID", "CMDLINE", "READY LINE", "GUEST AGENT"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let disk: u64 = self.files.iter().map(|file| file.virtual_bytes).sum();
-        let mut cells = vec![
-            self.name.clone(),
-            self.files
-                .iter()
-                .map(|file| file.kind().word())
-                .collect::<Vec<_>>()
-                .join(","),
-            units::show_size(self.size_bytes),
-            if disk == 0 {
-                String::new()
-            } else {
-                units::show_size(disk)
-            },
-            holders(&self.nodes, self.in_store).join(","),
-            age(self.created_at),
-        ];
-        if wide {
-            cells.extend([
-                self.id.clone(),
-                self.cmdline.clone(),
-                self.ready_line.clone(),
-                self.guest_agent.to_owned(),
-            ]);
-        }
-        cells
     }
 }

@@ -2,18 +2,12 @@
 
 use proto::v1;
 
-use crate::output::Row;
+use crate::output::{Column, Row, column};
 
 impl Row for v1::IsolationLimit {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["OWNER", "NESTED", "EMULATION"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.owner.clone(),
-            self.nested().word().to_owned(),
-            self.emulation().word().to_owned(),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("OWNER", |limit| limit.owner.clone()),
+        column("NESTED", |limit| limit.nested().word().to_owned()),
+        column("EMULATION", |limit| limit.emulation().word().to_owned()),
+    ];
 }

@@ -5,7 +5,7 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{TimeView, age, holders, image::ImageView};
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// A layer.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -44,43 +44,34 @@ impl From<ImageView> for LayerView {
 }
 
 impl Row for LayerView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |layer| layer.name.clone()),
+        column("SIZE", |layer| units::show_size(layer.size_bytes)),
+        column("NODES", |layer| {
+            holders(&layer.nodes, layer.in_store).join(",")
+        }),
+        column("AGE", |layer| age(layer.created_at)),
+        wide("ID", |layer| layer.id.clone()),
+    ];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        ["NAME", "SIZE", "NODES", "AGE"]
-            .into_iter()
-            .chain(wide.then_some("ID"))
-            .collect()
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let cells = [
-            self.name.clone(),
-            units::show_size(self.size_bytes),
-            holders(&self.nodes, self.in_store).join(","),
-            age(self.created_at),
-        ];
-        cells
-            .into_iter()
-            .chain(wide.then(|| self.id.clone()))
-            .collect()
     }
 }
 
 impl Row for v1::LayerMount {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["PATH", "LAYERS", "ACCESS"]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("PATH", |mount| mount.path.clone()),
+        column("LAYERS", |mount| mount.layers.join(",")),
+        column("ACCESS", access_text),
+    ];
+}
 
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let access = if self.read_only {
-            "read-only"
-        } else {
-            "writable"
-        };
-        vec![self.path.clone(), self.layers.join(","), access.to_owned()]
+fn access_text(mount: &v1::LayerMount) -> String {
+    if mount.read_only {
+        "read-only".to_owned()
+    } else {
+        "writable".to_owned()
     }
 }
 
@@ -103,11 +94,8 @@ impl From<(String, Difference)> for DifferenceView {
 }
 
 impl Row for DifferenceView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["CHANGE", "PATH"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![self.change.to_owned(), self.path.clone()]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("CHANGE", |difference| difference.change.to_owned()),
+        column("PATH", |difference| difference.path.clone()),
+    ];
 }

@@ -3,25 +3,19 @@
 use proto::v1;
 
 use super::{age, until};
-use crate::output::Row;
+use crate::output::{Column, Row, column};
 
 impl Row for v1::Lease {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |lease| lease.id.clone()),
+        column("TTL", |lease| units::show_seconds(lease.ttl_ms / 1_000)),
+        column("ENDS IN", |lease| until(lease.expires_at)),
+        column("VMS", |lease| lease.vms.to_string()),
+        column("AGE", |lease| age(lease.created_at)),
+    ];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["ID", "TTL", "ENDS IN", "VMS", "AGE"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            units::show_seconds(self.ttl_ms / 1_000),
-            until(self.expires_at),
-            self.vms.to_string(),
-            age(self.created_at),
-        ]
     }
 }
 

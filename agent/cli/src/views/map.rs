@@ -5,7 +5,7 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{TimeView, age, time};
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// A map.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -76,40 +76,24 @@ impl MapView {
 }
 
 impl Row for MapView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |map| map.id.clone()),
+        column("NAME", |map| map.name.clone()),
+        column("STATE", |map| map.state.to_owned()),
+        column("DONE", |map| format!("{} of {}", map.done, map.count)),
+        column("FAILED", |map| map.failed.to_string()),
+        column("SOURCE", |map| map.source.clone()),
+        column("DRIVER", |map| map.driver.clone()),
+        column("AGE", |map| age(map.created_at)),
+        wide("COMMAND", |map| map.command.join(" ")),
+        wide("REASON", |map| match map.reason.as_str() {
+            "" => map.waits_for.clone(),
+            reason => reason.to_owned(),
+        }),
+    ];
     const MINOR: &'static [&'static str] = &["DRIVER", "SOURCE"];
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec![
-            "ID", "NAME", "STATE", "DONE", "FAILED", "SOURCE", "DRIVER", "AGE",
-        ];
-        if wide {
-            header.extend(["COMMAND", "REASON"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.state.to_owned(),
-            format!("{} of {}", self.done, self.count),
-            self.failed.to_string(),
-            self.source.clone(),
-            self.driver.clone(),
-            age(self.created_at),
-        ];
-        if wide {
-            let why = match self.reason.as_str() {
-                "" => &self.waits_for,
-                reason => reason,
-            };
-            cells.extend([self.command.join(" "), why.to_owned()]);
-        }
-        cells
     }
 }

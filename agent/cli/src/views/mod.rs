@@ -131,11 +131,23 @@ pub(crate) fn holders(nodes: &[String], in_store: bool) -> Vec<&str> {
 }
 
 fn labels_text(labels: &std::collections::BTreeMap<String, String>) -> String {
-    labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect::<Vec<_>>()
-        .join(",")
+    let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
+    list_cell(labels, ",")
+}
+
+fn list_cell(items: impl Iterator<Item = impl AsRef<str>>, separator: &str) -> String {
+    let items: Vec<_> = items.map(|item| item.as_ref().to_owned()).collect();
+    items.join(separator)
+}
+
+/// Returns the text of a value for a table, or an empty cell if there is no value.
+fn cell<T>(value: &Option<T>, text: impl Fn(&T) -> String) -> String {
+    value.as_ref().map_or_else(String::new, text)
+}
+
+/// Returns the text of a number for a table, or an empty cell for 0.
+fn unless_zero<T: Default + PartialEq>(number: T, text: impl Fn(T) -> String) -> String {
+    resources::stated(number).map_or_else(String::new, text)
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 use serde::Serialize;
+use units::show_size;
 
-use super::{TimeView, age, labels_text, time};
-use crate::output::Row;
+use super::{TimeView, age, cell, labels_text, time};
+use crate::output::{Column, Row, column, wide};
 
 /// A node, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -170,77 +171,43 @@ pub fn removal_lines(removed: &v1::DeleteNodeResponse) -> Vec<String> {
 }
 
 impl Row for NodeView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |node| node.name.clone()),
+        column("STATE", |node| node.state.to_owned()),
+        column("ROLE", |node| node.role.to_owned()),
+        column("LEADER", |node| yes_or_no(node.leader)),
+        column("SCHEDULABLE", |node| yes_or_no(node.schedulable)),
+        column("VMS", |node| node.vms.to_string()),
+        column("ADDRESS", |node| node.address.clone()),
+        column("AGE", |node| age(node.created_at)),
+        wide("ID", |node| node.id.to_string()),
+        wide("CPUS", |node| {
+            cell(&node.capacity, |host| host.cpus.to_string())
+        }),
+        wide("MEMORY", |node| {
+            cell(&node.capacity, |host| show_size(host.memory_bytes))
+        }),
+        wide("PROMISED", |node| {
+            cell(&node.room, |room| show_size(room.promised_memory_bytes))
+        }),
+        wide("FREE", |node| {
+            cell(&node.room, |room| show_size(room.free_memory_bytes))
+        }),
+        wide("DISK FREE", |node| {
+            cell(&node.room, |room| show_size(room.free_disk_bytes))
+        }),
+        wide("QEMU", |node| {
+            cell(&node.capacity, |host| host.qemu_version.clone())
+        }),
+        wide("ACCELERATORS", |node| {
+            cell(&node.capacity, |host| host.accelerators.join(","))
+        }),
+        wide("AGENT", |node| {
+            cell(&node.capacity, |host| host.agent_version.clone())
+        }),
+        wide("LABELS", |node| labels_text(&node.labels)),
+    ];
     const MINOR: &'static [&'static str] = &["AGE", "ADDRESS"];
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec![
-            "NAME",
-            "STATE",
-            "ROLE",
-            "LEADER",
-            "SCHEDULABLE",
-            "VMS",
-            "ADDRESS",
-            "AGE",
-        ];
-        if wide {
-            header.extend([
-                "ID",
-                "CPUS",
-                "MEMORY",
-                "PROMISED",
-                "FREE",
-                "DISK FREE",
-                "QEMU",
-                "ACCELERATORS",
-                "AGENT",
-                "LABELS",
-            ]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.state.to_owned(),
-            self.role.to_owned(),
-            yes_or_no(self.leader),
-            yes_or_no(self.schedulable),
-            self.vms.to_string(),
-            self.address.clone(),
-            age(self.created_at),
-        ];
-
-        if wide {
-            cells.push(self.id.to_string());
-            cells.extend(match &self.capacity {
-                Some(capacity) => [
-                    capacity.cpus.to_string(),
-                    units::show_size(capacity.memory_bytes),
-                ],
-                None => [const { String::new() }; 2],
-            });
-            cells.extend(match &self.room {
-                Some(room) => [
-                    units::show_size(room.promised_memory_bytes),
-                    units::show_size(room.free_memory_bytes),
-                    units::show_size(room.free_disk_bytes),
-                ],
-                None => [const { String::new() }; 3],
-            });
-            cells.extend(match &self.capacity {
-                Some(capacity) => [
-                    capacity.qemu_version.clone(),
-                    capacity.accelerators.join(","),
-                    capacity.agent_version.clone(),
-                ],
-                None => [const { String::new() }; 3],
-            });
-            cells.push(labels_text(&self.labels));
-        }
-        cells
-    }
 }
 
 fn yes_or_no(value: bool) -> String {

@@ -4,7 +4,7 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{TimeView, age, time};
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// An operation, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -106,31 +106,21 @@ impl OperationView {
 }
 
 impl Row for OperationView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |operation| operation.id.clone()),
+        column("KIND", |operation| operation.kind.to_owned()),
+        column("STATE", |operation| operation.state.to_owned()),
+        column("DONE", |operation| {
+            format!("{}/{}", operation.done, operation.total)
+        }),
+        column("NODE", |operation| operation.node.clone()),
+        column("AGE", |operation| age(operation.created_at)),
+        column("NOTE", Self::note),
+        wide("SOURCE", |operation| operation.source.clone()),
+        wide("SNAPSHOT", |operation| operation.snapshot.clone()),
+    ];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["ID", "KIND", "STATE", "DONE", "NODE", "AGE", "NOTE"];
-        if wide {
-            header.extend(["SOURCE", "SNAPSHOT"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.kind.to_owned(),
-            self.state.to_owned(),
-            format!("{}/{}", self.done, self.total),
-            self.node.clone(),
-            age(self.created_at),
-            self.note(),
-        ];
-        if wide {
-            cells.extend([self.source.clone(), self.snapshot.clone()]);
-        }
-        cells
     }
 }

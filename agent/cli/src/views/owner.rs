@@ -3,8 +3,8 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::resources::rates_text;
-use crate::output::Row;
+use super::{cell, resources::rates_text};
+use crate::output::{Column, Row, column};
 
 /// Returns the text for table format.
 pub fn sharing_text(sharing: &v1::Sharing) -> String {
@@ -39,40 +39,36 @@ impl From<v1::OwnerQuota> for QuotaView {
 }
 
 impl Row for QuotaView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec![
-            "OWNER",
-            "VMS",
-            "CPUS",
-            "MEMORY",
-            "DISK",
-            "SNAPSHOTS",
-            "IMAGES",
-            "SNAPSHOT SPACE",
-            "IMAGE SPACE",
-            "VOLUMES",
-            "VOLUME SPACE",
-            "RATES",
-        ]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let Self { owner, used, quota } = self;
-        vec![
-            owner.clone(),
-            count_cell(used.vms, quota.vms),
-            count_cell(used.cpus, quota.cpus),
-            size_cell(used.memory_bytes, quota.memory_bytes),
-            size_cell(used.disk_bytes, quota.disk_bytes),
-            count_cell(used.snapshots, quota.snapshots),
-            count_cell(used.images, quota.images),
-            size_cell(used.snapshot_bytes, quota.snapshot_bytes),
-            size_cell(used.image_bytes, quota.image_bytes),
-            count_cell(used.volumes, quota.volumes),
-            size_cell(used.volume_bytes, quota.volume_bytes),
-            quota.rates.as_ref().map_or_else(String::new, rates_text),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("OWNER", |row| row.owner.clone()),
+        column("VMS", |row| count_cell(row.used.vms, row.quota.vms)),
+        column("CPUS", |row| count_cell(row.used.cpus, row.quota.cpus)),
+        column("MEMORY", |row| {
+            size_cell(row.used.memory_bytes, row.quota.memory_bytes)
+        }),
+        column("DISK", |row| {
+            size_cell(row.used.disk_bytes, row.quota.disk_bytes)
+        }),
+        column("SNAPSHOTS", |row| {
+            count_cell(row.used.snapshots, row.quota.snapshots)
+        }),
+        column("IMAGES", |row| {
+            count_cell(row.used.images, row.quota.images)
+        }),
+        column("SNAPSHOT SPACE", |row| {
+            size_cell(row.used.snapshot_bytes, row.quota.snapshot_bytes)
+        }),
+        column("IMAGE SPACE", |row| {
+            size_cell(row.used.image_bytes, row.quota.image_bytes)
+        }),
+        column("VOLUMES", |row| {
+            count_cell(row.used.volumes, row.quota.volumes)
+        }),
+        column("VOLUME SPACE", |row| {
+            size_cell(row.used.volume_bytes, row.quota.volume_bytes)
+        }),
+        column("RATES", |row| cell(&row.quota.rates, rates_text)),
+    ];
 }
 
 fn count_cell(used: u64, allowed: Option<u64>) -> String {

@@ -2,9 +2,10 @@
 
 use proto::v1;
 use serde::Serialize;
+use units::show_size;
 
-use super::{TimeView, age, holders, kept, milliseconds, resources::stated, time};
-use crate::output::Row;
+use super::{TimeView, age, cell, holders, kept, milliseconds, resources::stated, time};
+use crate::output::{Column, Row, column, wide};
 
 /// A snapshot, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -169,6 +170,43 @@ impl SnapshotView {
 }
 
 impl Row for SnapshotView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |snapshot| snapshot.id.clone()),
+        column("NAME", |snapshot| match snapshot.tags.first() {
+            Some(tag) if snapshot.name.is_empty() => tag.clone(),
+            _ => snapshot.name.clone(),
+        }),
+        column("VM", |snapshot| snapshot.vm_name.clone()),
+        column("STATE", |snapshot| snapshot.state.to_owned()),
+        column("SAFETY", |snapshot| snapshot.safety.to_owned()),
+        column("COPIES", Self::copies),
+        column("NODES", |snapshot| {
+            holders(&snapshot.nodes, snapshot.in_store).join(",")
+        }),
+        column("DEPENDENTS", |snapshot| {
+            snapshot.dependents.len().to_string()
+        }),
+        column("AGE", |snapshot| age(snapshot.created_at)),
+        wide("BASE", |snapshot| show_size(snapshot.base_bytes)),
+        wide("STREAM", |snapshot| show_size(snapshot.stream_bytes)),
+        wide("LAYER", |snapshot| show_size(snapshot.layer_bytes)),
+        wide("PAUSE", |snapshot| {
+            let pause = snapshot
+                .capture
+                .as_ref()
+                .and_then(|capture| capture.pause_ms);
+            cell(&pause, |pause| format!("{pause:.1}ms"))
+        }),
+        wide("PARENT", |snapshot| snapshot.parent.clone()),
+        wide("IMAGE", |snapshot| snapshot.image.clone()),
+        wide("QEMU", |snapshot| snapshot.qemu_version.clone()),
+        wide("WARM", |snapshot| snapshot.warm.to_string()),
+        wide("KEPT", |snapshot| {
+            kept(snapshot.expires_at, &snapshot.lease)
+        }),
+        column("ADDED", |snapshot| show_size(snapshot.added_bytes)),
+        column("FREES", |snapshot| show_size(snapshot.freed_bytes)),
+    ];
     const MINOR: &'static [&'static str] = &[
         "ID",
         "DEPENDENTS",
@@ -181,59 +219,5 @@ impl Row for SnapshotView {
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec![
-            "ID",
-            "NAME",
-            "VM",
-            "STATE",
-            "SAFETY",
-            "COPIES",
-            "NODES",
-            "DEPENDENTS",
-            "AGE",
-        ];
-        if wide {
-            header.extend([
-                "BASE", "STREAM", "LAYER", "PAUSE", "PARENT", "IMAGE", "QEMU", "WARM", "KEPT",
-            ]);
-        }
-        header.extend(["ADDED", "FREES"]);
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            match self.tags.first() {
-                Some(tag) if self.name.is_empty() => tag.clone(),
-                _ => self.name.clone(),
-            },
-            self.vm_name.clone(),
-            self.state.to_owned(),
-            self.safety.to_owned(),
-            self.copies(),
-            holders(&self.nodes, self.in_store).join(","),
-            self.dependents.len().to_string(),
-            age(self.created_at),
-        ];
-        if wide {
-            let pause = self.capture.as_ref().and_then(|capture| capture.pause_ms);
-            cells.extend([
-                units::show_size(self.base_bytes),
-                units::show_size(self.stream_bytes),
-                units::show_size(self.layer_bytes),
-                pause.map_or_else(String::new, |pause| format!("{pause:.1}ms")),
-                self.parent.clone(),
-                self.image.clone(),
-                self.qemu_version.clone(),
-                self.warm.to_string(),
-                kept(self.expires_at, &self.lease),
-            ]);
-        }
-        cells.extend([self.added_bytes, self.freed_bytes].map(units::show_size));
-        cells
     }
 }

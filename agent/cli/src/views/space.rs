@@ -4,8 +4,8 @@ use proto::v1::{NodeSpace, PrunedNode, SpaceItem};
 use serde::Serialize;
 use units::show_size;
 
-use super::{TimeView, age, time};
-use crate::output::{Row, printable};
+use super::{TimeView, age, time, unless_zero};
+use crate::output::{Column, Row, column, printable};
 
 /// The result of `df`.
 #[derive(Debug, Default, Serialize)]
@@ -84,20 +84,16 @@ pub struct KindView {
 }
 
 impl Row for KindView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NODE", "KIND", "COUNT", "SIZE", "SHARED", "FREEABLE"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let count = if self.count == 0 {
-            String::new()
-        } else {
-            self.count.to_string()
-        };
-        let mut cells = vec![self.node.clone(), self.kind.to_owned(), count];
-        cells.extend([self.size_bytes, self.shared_bytes, self.freeable_bytes].map(show_size));
-        cells
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NODE", |kind| kind.node.clone()),
+        column("KIND", |kind| kind.kind.to_owned()),
+        column("COUNT", |kind| {
+            unless_zero(kind.count, |count| count.to_string())
+        }),
+        column("SIZE", |kind| show_size(kind.size_bytes)),
+        column("SHARED", |kind| show_size(kind.shared_bytes)),
+        column("FREEABLE", |kind| show_size(kind.freeable_bytes)),
+    ];
 }
 
 /// An object on a node.
@@ -128,20 +124,14 @@ impl ObjectView {
 }
 
 impl Row for ObjectView {
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["NODE", "KIND", "NAME", "OWN", "SHARED", "USED"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.node.clone(),
-            self.kind.to_owned(),
-            self.name.clone(),
-            show_size(self.own_bytes),
-            show_size(self.shared_bytes),
-            age(self.used_at),
-        ]
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NODE", |object| object.node.clone()),
+        column("KIND", |object| object.kind.to_owned()),
+        column("NAME", |object| object.name.clone()),
+        column("OWN", |object| show_size(object.own_bytes)),
+        column("SHARED", |object| show_size(object.shared_bytes)),
+        column("USED", |object| age(object.used_at)),
+    ];
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
@@ -157,13 +147,15 @@ pub struct KeptObjectView {
 }
 
 impl Row for KeptObjectView {
-    fn header(wide: bool) -> Vec<&'static str> {
-        [ObjectView::header(wide), vec!["KEPT"]].concat()
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        [self.object.cells(wide), vec![self.kept.clone()]].concat()
-    }
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NODE", |row| row.object.node.clone()),
+        column("KIND", |row| row.object.kind.to_owned()),
+        column("NAME", |row| row.object.name.clone()),
+        column("OWN", |row| show_size(row.object.own_bytes)),
+        column("SHARED", |row| show_size(row.object.shared_bytes)),
+        column("USED", |row| age(row.object.used_at)),
+        column("KEPT", |row| row.kept.clone()),
+    ];
 
     fn owner(&self) -> Option<&str> {
         self.object.owner()

@@ -4,7 +4,7 @@ use domain::{Actor, BackupId, ClusterId, Owned, Power, State};
 use serde::Serialize;
 
 use super::{TimeView, age, time, time_text};
-use crate::output::Row;
+use crate::output::{Column, Row, column};
 
 /// Maximum number of losses in a table.
 const LISTED: usize = 30;
@@ -30,21 +30,14 @@ impl StoredBackupView {
 }
 
 impl Row for StoredBackupView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("CLUSTER", |backup| backup.cluster_id.clone()),
+        column("BACKUP", |backup| backup.id.clone()),
+        column("TAKEN", |backup| time_text(backup.taken_at)),
+        column("AGE", |backup| age(backup.taken_at)),
+        column("SIZE", |backup| units::show_size(backup.size_bytes)),
+    ];
     const MINOR: &'static [&'static str] = &["SIZE", "TAKEN"];
-
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["CLUSTER", "BACKUP", "TAKEN", "AGE", "SIZE"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.cluster_id.clone(),
-            self.id.clone(),
-            time_text(self.taken_at),
-            age(self.taken_at),
-            units::show_size(self.size_bytes),
-        ]
-    }
 }
 
 /// The result of `store restore`. The numbers count what can be used.

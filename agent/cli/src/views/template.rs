@@ -8,7 +8,7 @@ use super::{
     resources::{size_text, stated},
     time,
 };
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// One tag of a template.
 #[derive(Debug, Serialize)]
@@ -56,32 +56,18 @@ impl TagView {
 }
 
 impl Row for TagView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |tag| tag.name.clone()),
+        column("TAG", |tag| tag.tag.clone()),
+        column("SNAPSHOT", |tag| tag.snapshot.clone()),
+        column("NODES", |tag| holders(&tag.nodes, tag.in_store).join(",")),
+        column("AGE", |tag| age(tag.created_at)),
+        wide("SIZE", |tag| size_text(tag.cpus, tag.memory_bytes)),
+        wide("MAXIMA", |tag| {
+            size_text(tag.max_cpus, tag.max_memory_bytes)
+        }),
+    ];
     const MINOR: &'static [&'static str] = &["NODES"];
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NAME", "TAG", "SNAPSHOT", "NODES", "AGE"];
-        if wide {
-            header.extend(["SIZE", "MAXIMA"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.tag.clone(),
-            self.snapshot.clone(),
-            holders(&self.nodes, self.in_store).join(","),
-            age(self.created_at),
-        ];
-        if wide {
-            cells.extend([
-                size_text(self.cpus, self.memory_bytes),
-                size_text(self.max_cpus, self.max_memory_bytes),
-            ]);
-        }
-        cells
-    }
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
@@ -121,22 +107,15 @@ impl From<v1::Build> for BuildView {
 }
 
 impl Row for BuildView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("ID", |build| build.id.clone()),
+        column("TEMPLATE", |build| build.template.clone()),
+        column("TAGS", |build| build.tags.join(",")),
+        column("STATE", |build| build.state.to_owned()),
+        column("NODE", |build| build.node.clone()),
+        column("AGE", |build| age(build.created_at)),
+    ];
     const MINOR: &'static [&'static str] = &["NODE"];
-
-    fn header(_wide: bool) -> Vec<&'static str> {
-        vec!["ID", "TEMPLATE", "TAGS", "STATE", "NODE", "AGE"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            self.template.clone(),
-            self.tags.join(","),
-            self.state.to_owned(),
-            self.node.clone(),
-            age(self.created_at),
-        ]
-    }
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)

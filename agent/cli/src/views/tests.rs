@@ -14,7 +14,6 @@ use prost_types::Timestamp;
 use serde::Serialize;
 
 use super::{TimeView, age};
-use crate::output::Row;
 
 const TIME: Timestamp = Timestamp {
     seconds: 1_700_000_000,
@@ -24,17 +23,6 @@ const TIME: Timestamp = Timestamp {
 /// Checks the names and values of all fields in the JSON, but not their order.
 fn check_json(view: &impl Serialize, expected: &serde_json::Value) {
     assert_eq!(&serde_json::to_value(view).unwrap(), expected);
-}
-
-/// Checks that the table has a cell for each column.
-fn check_columns<T: Row>(view: &T) {
-    for wide in [false, true] {
-        assert_eq!(
-            T::header(wide).len(),
-            view.cells(wide).len(),
-            "wide: {wide}"
-        );
-    }
 }
 
 #[test]

@@ -6,13 +6,13 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{
-    TimeView, age,
+    TimeView, age, cell,
     guest::{NetworkView, network_text},
     kept, labels_text,
     resources::stated,
-    time,
+    time, unless_zero,
 };
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// A VM, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -213,74 +213,42 @@ impl VmView {
 }
 
 impl Row for VmView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |vm| vm.name.clone()),
+        column("STATE", |vm| vm.state.to_owned()),
+        column("NODE", |vm| vm.node.clone()),
+        column("IMAGE", |vm| vm.image.clone()),
+        column("CPUS", |vm| vm.cpus.to_string()),
+        column("MEMORY", |vm| units::show_size(vm.memory_bytes)),
+        column("PARENT", |vm| vm.parent_name.clone()),
+        column("AGE", |vm| age(vm.created_at)),
+        wide("ID", |vm| vm.id.clone()),
+        wide("PID", |vm| unless_zero(vm.pid, |n| n.to_string())),
+        wide("DISK", |vm| unless_zero(vm.disk_bytes, units::show_size)),
+        wide("SNAPSHOT", |vm| vm.snapshot.clone()),
+        wide("LABELS", |vm| labels_text(&vm.labels)),
+        wide("RESTART", |vm| vm.restart.to_owned()),
+        wide("RESTARTS", |vm| unless_zero(vm.restarts, |n| n.to_string())),
+        wide("LAST END", |vm| cell(&vm.ending, end_text)),
+        wide("NETWORK", |vm| network_text(&vm.network, &vm.publish)),
+        wide("SELF-FORK", |vm| {
+            unless_zero(vm.self_fork, |n| n.to_string())
+        }),
+        wide("PLACE", |vm| {
+            unless_zero(vm.count, |count| format!("{} of {count}", vm.index))
+        }),
+        wide("SETTINGS", |vm| labels_text(&vm.settings)),
+        wide("FAILED STEPS", |vm| vm.failed_steps.join("; ")),
+        wide("KEPT", |vm| kept(vm.expires_at, &vm.lease)),
+        wide("GROUP", |vm| vm.group.clone()),
+        wide("HA", Self::ha_text),
+        wide("REASON", |vm| vm.reason.clone()),
+    ];
     const MINOR: &'static [&'static str] = &["IMAGE", "CPUS", "PARENT"];
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec![
-            "NAME", "STATE", "NODE", "IMAGE", "CPUS", "MEMORY", "PARENT", "AGE",
-        ];
-        if wide {
-            header.extend(["ID", "PID", "DISK", "SNAPSHOT", "LABELS"]);
-            header.extend(["RESTART", "RESTARTS", "LAST END", "NETWORK", "SELF-FORK"]);
-            header.extend([
-                "PLACE",
-                "SETTINGS",
-                "FAILED STEPS",
-                "KEPT",
-                "GROUP",
-                "HA",
-                "REASON",
-            ]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.state.to_owned(),
-            self.node.clone(),
-            self.image.clone(),
-            self.cpus.to_string(),
-            units::show_size(self.memory_bytes),
-            self.parent_name.clone(),
-            age(self.created_at),
-        ];
-        if wide {
-            cells.extend([
-                self.id.clone(),
-                or_nothing(u64::from(self.pid), self.pid.to_string()),
-                or_nothing(self.disk_bytes, units::show_size(self.disk_bytes)),
-                self.snapshot.clone(),
-                labels_text(&self.labels),
-                self.restart.to_owned(),
-                or_nothing(u64::from(self.restarts), self.restarts.to_string()),
-                self.ending.as_ref().map_or_else(String::new, end_text),
-                network_text(&self.network, &self.publish),
-                or_nothing(u64::from(self.self_fork), self.self_fork.to_string()),
-                or_nothing(
-                    u64::from(self.count),
-                    format!("{} of {}", self.index, self.count),
-                ),
-                labels_text(&self.settings),
-                self.failed_steps.join("; "),
-                kept(self.expires_at, &self.lease),
-                self.group.clone(),
-                self.ha_text(),
-                self.reason.clone(),
-            ]);
-        }
-        cells
-    }
-}
-
-/// Returns `text`, or an empty cell if `number` is 0.
-fn or_nothing(number: u64, text: String) -> String {
-    if number == 0 { String::new() } else { text }
 }
 
 /// Returns the cause of an end, with the guest's exit code if there is one.

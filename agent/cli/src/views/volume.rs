@@ -12,7 +12,7 @@ use super::{
     resources::stated,
     time,
 };
-use crate::output::Row;
+use crate::output::{Column, Row, column, wide};
 
 /// A volume, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -117,38 +117,24 @@ impl VolumeView {
 }
 
 impl Row for VolumeView {
+    const COLUMNS: &'static [Column<Self>] = &[
+        column("NAME", |volume| volume.name.clone()),
+        column("USED", Self::used_text),
+        column("SIZE", |volume| {
+            volume.limit_bytes.map_or_else(String::new, show_size)
+        }),
+        column("LOCATION", Self::place),
+        column("ACCESS", |volume| volume.access().to_owned()),
+        column("VMS", |volume| volume.vm_count.to_string()),
+        column("AGE", |volume| age(volume.created_at)),
+        wide("ID", |volume| volume.id.clone()),
+        wide("LABELS", |volume| labels_text(&volume.labels)),
+        wide("SHARING", Self::sharing_text),
+    ];
     const MINOR: &'static [&'static str] = &["AGE", "ACCESS"];
 
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
-    }
-
-    fn header(wide: bool) -> Vec<&'static str> {
-        let mut header = vec!["NAME", "USED", "SIZE", "LOCATION", "ACCESS", "VMS", "AGE"];
-        if wide {
-            header.extend(["ID", "LABELS", "SHARING"]);
-        }
-        header
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.used_text(),
-            self.limit_bytes.map_or_else(String::new, show_size),
-            self.place(),
-            self.access().to_owned(),
-            self.vm_count.to_string(),
-            age(self.created_at),
-        ];
-        if wide {
-            cells.extend([
-                self.id.clone(),
-                labels_text(&self.labels),
-                self.sharing_text(),
-            ]);
-        }
-        cells
     }
 }
 

@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{TIME, check_columns, check_json};
+use super::{TIME, check_json};
 use crate::views::cluster::StatusView;
 
 #[test]
@@ -51,7 +51,6 @@ fn status_checks_and_tokens_are_printed() {
         &check_view,
         &json!({"name": "qemu", "result": "failed", "found": "", "hint": ""}),
     );
-    check_columns(&check_view);
     let token = v1::CreateTokenResponse {
         token: "fpjoin1.x".into(),
         id: "01T".into(),
@@ -61,5 +60,4 @@ fn status_checks_and_tokens_are_printed() {
         &token,
         &json!({"token": "fpjoin1.x", "id": "01T", "expiresAt": "2023-11-14T22:13:20.250Z"}),
     );
-    check_columns(&v1::Token::default());
 }

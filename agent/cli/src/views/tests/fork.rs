@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{check_columns, check_json};
+use super::check_json;
 use crate::{output::Row as _, views::fork::ForkView};
 
 fn fork() -> v1::ForkResponse {
@@ -52,7 +52,6 @@ fn a_fork_is_printed() {
         view.summary(),
         "1 of 2 running after 81.2 ms; the parent stood still for 5.2 ms"
     );
-    view.children.iter().for_each(check_columns);
 }
 
 #[test]

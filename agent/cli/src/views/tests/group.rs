@@ -2,7 +2,6 @@
 
 use proto::v1;
 
-use super::check_columns;
 use crate::{output::Row as _, views::group::GroupForkView};
 
 #[test]
@@ -25,8 +24,6 @@ fn a_group_and_its_fork_are_printed() {
             member(2, v1::VmState::Paused),
         ],
     };
-    check_columns(&group);
-    check_columns(&group.members[0]);
     assert_eq!(
         group.cells(false),
         ["app", "1 of 2 running", "host-a", "m1,m2"]
@@ -56,7 +53,6 @@ fn a_group_and_its_fork_are_printed() {
         members: vec![captured],
         copies: vec![copy("app-1", ""), copy("app-2", "no memory")],
     });
-    fork.copies.iter().for_each(check_columns);
     assert_eq!(
         fork.copies[0].cells(false),
         ["app-1", "m1-1,m2-1", "81.2ms", ""]

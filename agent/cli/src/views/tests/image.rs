@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{TIME, check_columns, check_json};
+use super::{TIME, check_json};
 use crate::views::image::ImageView;
 
 #[test]
@@ -48,5 +48,4 @@ fn an_image_is_printed() {
             "createdAt": "2023-11-14T22:13:20.250Z", "guestAgent": "qemu", "inStore": true, "singleCopy": false,
         }),
     );
-    check_columns(&image);
 }

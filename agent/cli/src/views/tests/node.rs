@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{TIME, check_columns, check_json};
+use super::{TIME, check_json};
 use crate::views::node::{NodeView, removal_lines};
 
 #[test]
@@ -97,6 +97,4 @@ fn a_node_is_printed() {
                       "volumes": ["work"], "hostVolumes": ["models"], "volumeProblem": ""},
         }),
     );
-    check_columns(&node);
-    check_columns(&NodeView::from(v1::Node::default()));
 }

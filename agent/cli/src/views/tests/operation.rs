@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{TIME, check_columns, check_json};
+use super::{TIME, check_json};
 use crate::{output::Row as _, views::operation::OperationView};
 
 #[test]
@@ -54,5 +54,4 @@ fn an_operation_is_printed() {
         cells.contains(&"host-c fetches 3M of 4M".to_owned()),
         "{cells:?}"
     );
-    check_columns(&operation);
 }

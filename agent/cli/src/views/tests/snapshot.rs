@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{check_columns, check_json};
+use super::check_json;
 use crate::{output, views::snapshot::SnapshotView};
 
 #[test]
@@ -71,7 +71,6 @@ fn a_snapshot_is_printed() {
             "cpus": 1, "memoryBytes": 6, "maxCpus": 2, "maxMemoryBytes": 7,
         }),
     );
-    check_columns(&snapshot);
 }
 
 #[test]

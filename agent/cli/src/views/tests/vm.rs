@@ -3,7 +3,7 @@
 use proto::v1;
 use serde_json::json;
 
-use super::{TIME, check_columns, check_json};
+use super::{TIME, check_json};
 use crate::{
     output::{self, Row as _},
     views::vm::VmView,
@@ -149,7 +149,6 @@ fn a_vm_is_printed() {
     let fields = expected.as_object_mut().unwrap();
     fields.extend(guest.as_object().unwrap().clone());
     check_json(&vm, &expected);
-    check_columns(&vm);
     let wide = vm.cells(true);
     for cell in [
         "user,no-egress,22,80",
@@ -163,7 +162,6 @@ fn a_vm_is_printed() {
             "{cell} in {wide:?}"
         );
     }
-    check_columns(&VmView::from(v1::Vm::default()));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use proto::v1::{self, VolumeLocation};
 use serde_json::json;
 
-use super::{TIME, check_columns, check_json};
+use super::{TIME, check_json};
 use crate::views::volume::VolumeView;
 
 #[test]
@@ -39,7 +39,6 @@ fn a_volume_is_printed() {
             "createdAt": "2023-11-14T22:13:20.250Z",
         }),
     );
-    check_columns(&volume);
     assert_eq!(
         volume.sharing_text(),
         "shared with everyone; writable for bob"
