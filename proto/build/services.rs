@@ -1,7 +1,7 @@
 //! Generates a client, a server and a trait for each gRPC service.
 //!
 //! They are named and used like those of `tonic-build`, but each method only converts its messages and calls `src/rpc`,
-//! whose header says why.
+//! whose header says why. A server's methods return their message or stream as it is: none sends metadata.
 
 use std::collections::BTreeSet;
 
@@ -119,19 +119,13 @@ fn trait_method(method: &Method) -> String {
     }
 
     let mut output = from_submodule(&method.output_type);
-    let mut stream_type = String::new();
     if method.server_streaming {
-        let stream = format!("{}Stream", method.proto_name);
-        stream_type = format!(
-            "type {stream}: tokio_stream::Stream<Item = Result<{output}, tonic::Status>> + Send + 'static;"
-        );
-        output = format!("Self::{stream}");
+        output = format!("crate::rpc::Answers<{output}>");
     }
 
     format!(
-        "{stream_type}
-        {docs}fn {name}(&self, request: tonic::Request<{input}>)
-            -> impl Future<Output = Result<tonic::Response<{output}>, tonic::Status>> + Send;\n"
+        "{docs}fn {name}(&self, request: tonic::Request<{input}>)
+            -> impl Future<Output = Result<{output}, tonic::Status>> + Send;\n"
     )
 }
 
@@ -143,15 +137,16 @@ fn route(method: &Method, path: &str) -> String {
     } else {
         ("receive_message", "server::decode(request)?")
     };
-    let erase = if method.server_streaming {
-        "server::many"
+    let responses = if method.server_streaming {
+        "server::many(answer)"
     } else {
-        "|message| server::one(Box::new(message))"
+        "server::one(Box::new(answer))"
     };
 
     format!(
         "{path:?} => call.{receive}(Box::new(move |request| Box::pin(async move {{
-            Ok(T::{name}(&service, {request}).await?.map({erase}))
+            let answer = T::{name}(&service, {request}).await?;
+            Ok(tonic::Response::new({responses}))
         }}))),\n"
     )
 }

@@ -18,6 +18,7 @@ use domain::names;
 use futures::StreamExt as _;
 use proto::{
     peer::worker_job::Work,
+    rpc::Answers,
     v1::{
         ExportSnapshotRequest, ExportSnapshotResponse, ImportSnapshotRequest,
         ImportSnapshotResponse, PullImageRequest, PullImageResponse, PullSnapshotRequest,
@@ -27,7 +28,7 @@ use proto::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use trust::{audit, authority::User};
 
 use self::{
@@ -37,7 +38,7 @@ use self::{
 };
 use super::{
     call::{asked, author, requester, role},
-    carry::{Answers, first},
+    carry::first,
     cluster_access::ClusterAccess,
 };
 use crate::{
@@ -59,26 +60,20 @@ from_node! {
 }
 
 impl ArchiveService for ArchiveApi {
-    type ExportSnapshotStream = Answers<ExportSnapshotResponse>;
-
     async fn export_snapshot(
         &self,
         request: Request<ExportSnapshotRequest>,
-    ) -> Result<Response<Self::ExportSnapshotStream>, Status> {
+    ) -> Result<Answers<ExportSnapshotResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         audit::about(|| format!("snapshot {}", request.get_ref().snapshot));
         self.cluster.read(deadline).await?;
-        Ok(Response::new(
-            self.exporter.export(&by, request.into_inner()).await?,
-        ))
+        Ok(self.exporter.export(&by, request.into_inner()).await?)
     }
-
-    type ImportSnapshotStream = Answers<ImportSnapshotResponse>;
 
     async fn import_snapshot(
         &self,
         request: Request<Streaming<ImportSnapshotRequest>>,
-    ) -> Result<Response<Self::ImportSnapshotStream>, Status> {
+    ) -> Result<Answers<ImportSnapshotResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let author = author(&request);
         let mut requests = request.into_inner();
@@ -107,13 +102,13 @@ impl ArchiveService for ArchiveApi {
             self.cancel.clone().run_until_cancelled_owned(importing),
             &self.builds.workers.runtime,
         );
-        Ok(Response::new(ReceiverStream::new(answered).boxed()))
+        Ok(ReceiverStream::new(answered).boxed())
     }
 
     async fn push_snapshot(
         &self,
         request: Request<PushSnapshotRequest>,
-    ) -> Result<Response<RegistryTransfer>, Status> {
+    ) -> Result<RegistryTransfer, Status> {
         let (by, deadline) = asked(&request)?;
         let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
         let request = request.into_inner();
@@ -126,7 +121,7 @@ impl ArchiveService for ArchiveApi {
     async fn pull_snapshot(
         &self,
         request: Request<PullSnapshotRequest>,
-    ) -> Result<Response<RegistryTransfer>, Status> {
+    ) -> Result<RegistryTransfer, Status> {
         let user = user_for(
             &asked(&request)?.0.owner,
             role(&request).and_then(requester).as_ref(),
@@ -138,12 +133,10 @@ impl ArchiveService for ArchiveApi {
         self.in_worker(user, Work::Pull(request)).await
     }
 
-    type PullImageStream = Answers<PullImageResponse>;
-
     async fn pull_image(
         &self,
         request: Request<PullImageRequest>,
-    ) -> Result<Response<Self::PullImageStream>, Status> {
+    ) -> Result<Answers<PullImageResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
         let request = request.into_inner();
@@ -151,17 +144,13 @@ impl ArchiveService for ArchiveApi {
         check_reference(&request.reference)?;
 
         let answers = self.puller.pull(by, user, request, deadline).await?;
-        Ok(Response::new(answers))
+        Ok(answers)
     }
 }
 
 impl ArchiveApi {
     /// Runs a transfer in a worker, which ends if the caller leaves.
-    async fn in_worker(
-        &self,
-        user: User,
-        work: Work,
-    ) -> Result<Response<RegistryTransfer>, Status> {
+    async fn in_worker(&self, user: User, work: Work) -> Result<RegistryTransfer, Status> {
         let builds = Arc::clone(&self.builds);
         let caller_left = CancellationToken::new();
         let _cancels = caller_left.clone().drop_guard();
@@ -193,9 +182,7 @@ impl ArchiveApi {
             .spawn_on(transfer, &self.builds.workers.runtime)
             .await
             .unwrap_or_else(|panic| Err(panic.into()));
-        Ok(Response::new(done.map_err(|error| {
-            ApiError::WorkFailed(error.to_string())
-        })?))
+        Ok(done.map_err(|error| ApiError::WorkFailed(error.to_string()))?)
     }
 }
 

@@ -13,7 +13,7 @@ use proto::v1::{
     NodeAuthority, ReplaceAuthorityRequest,
 };
 use tokio::time::{Instant, sleep};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::{
     audit,
     authority::Authority,
@@ -44,15 +44,15 @@ impl Authorities {
     pub(super) async fn authority_of(
         &self,
         request: Request<GetAuthorityRequest>,
-    ) -> Result<Response<Message>, Status> {
+    ) -> Result<Message, Status> {
         let deadline = deadline(&request);
-        Ok(Response::new(self.authority(deadline).await?))
+        Ok(self.authority(deadline).await?)
     }
 
     pub(super) async fn replace(
         &self,
         request: Request<ReplaceAuthorityRequest>,
-    ) -> Result<Response<Message>, Status> {
+    ) -> Result<Message, Status> {
         let (by, deadline) = asked(&request)?;
         can_sign(&self.cluster)?;
         let request = request.into_inner();
@@ -98,13 +98,13 @@ impl Authorities {
         changed?;
 
         tracing::info!(is_compromised, "the cluster's authority will be replaced");
-        Ok(Response::new(self.authority(deadline).await?))
+        Ok(self.authority(deadline).await?)
     }
 
     pub(super) async fn finish(
         &self,
         request: Request<FinishAuthorityRequest>,
-    ) -> Result<Response<Message>, Status> {
+    ) -> Result<Message, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let force = request.force;
@@ -120,7 +120,7 @@ impl Authorities {
             .change(&by, key, FinishAuthority { force }.into(), deadline)
             .await?;
         self.wait_until_saved(deadline).await?;
-        Ok(Response::new(self.authority(deadline).await?))
+        Ok(self.authority(deadline).await?)
     }
 
     /// Waits until this node's folder `certs` has the current phase. An administrator may copy that folder next, and a

@@ -69,12 +69,13 @@ impl BuildNode {
         call: impl FnOnce(PeerClient) -> F,
     ) -> Result<T, Status>
     where
-        F: Future<Output = Result<T, Status>>,
+        F: Future<Output = Result<Response<T>, Status>>,
     {
         let state = self.cluster.state();
         let client = self.cluster.stream_client_of(build.node).await?;
         call(client)
             .await
+            .map(Response::into_inner)
             .map_err(|status| cut(status, &state.node_name(build.node)))
     }
 
@@ -87,7 +88,7 @@ impl BuildNode {
         &self,
         by: &Actor,
         request: Request<Streaming<UploadArchiveRequest>>,
-    ) -> Result<Response<UploadArchiveResponse>, Status> {
+    ) -> Result<UploadArchiveResponse, Status> {
         let deadline = deadline(&request);
         let mut rest = request.into_inner();
         let mut first = first(&mut rest).await?;
@@ -105,9 +106,9 @@ impl BuildNode {
         }
 
         self.store(&build.owner, parts, path.clone()).await?;
-        Ok(Response::new(UploadArchiveResponse {
+        Ok(UploadArchiveResponse {
             present: BuildFiles::touch(&path),
-        }))
+        })
     }
 
     async fn store(
@@ -159,7 +160,7 @@ impl BuildNode {
         &self,
         by: &Actor,
         request: Request<StartBuildRequest>,
-    ) -> Result<Response<v1::Build>, Status> {
+    ) -> Result<v1::Build, Status> {
         let deadline = deadline(&request);
         let mut recipe = request.into_inner();
         let build = self.find(by, &recipe.build, deadline).await?;
@@ -188,7 +189,7 @@ impl BuildNode {
         }
 
         let build = self.find(by, &id, deadline).await?;
-        Ok(Response::new(build_message(&self.cluster.state(), &build)))
+        Ok(build_message(&self.cluster.state(), &build))
     }
 
     /// Refuses an incomplete recipe. Returns its archives.
@@ -223,7 +224,7 @@ impl BuildNode {
         &self,
         by: &Actor,
         request: Request<ReadBuildRequest>,
-    ) -> Result<Response<ReadBuildResponse>, Status> {
+    ) -> Result<ReadBuildResponse, Status> {
         let deadline = deadline(&request);
         let mut request = request.into_inner();
         let build = self.find(by, &request.build, deadline).await?;
@@ -252,11 +253,11 @@ impl BuildNode {
             }
         };
 
-        Ok(Response::new(ReadBuildResponse {
+        Ok(ReadBuildResponse {
             build: Some(build_message(&self.cluster.state(), &build)),
             log_problem: lines.as_ref().err().cloned().unwrap_or_default(),
             lines: lines.unwrap_or_default(),
-        }))
+        })
     }
 }
 

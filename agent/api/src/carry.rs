@@ -1,10 +1,11 @@
 //! Bidirectional streaming calls about a VM: reads the first message, forwards the call to the VM's node, and ends the
 //! call when the caller may not see the VM any more.
 
-use std::{pin::Pin, time::Duration};
+use std::time::Duration;
 
 use domain::{Actor, NodeId, ObjectKind, Owned as _, Rejection, VmId, names};
-use futures::{Stream, StreamExt as _, future::BoxFuture};
+use futures::{StreamExt as _, future::BoxFuture};
+use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout},
@@ -16,9 +17,6 @@ use trust::audit;
 
 use super::cluster_access::{ClusterAccess, Found};
 use crate::errors::ApiError;
-
-/// The stream of a call's answers.
-pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The stream of requests that is forwarded to another node.
 pub type Requests<T> = ReceiverStream<T>;

@@ -14,17 +14,21 @@ use common::{
 use control::node::Node;
 use domain::{Actor, CreateToken, Owned, RevokeCertificate, RevokeToken, State, TokenId};
 use futures::{StreamExt as _, stream};
-use proto::v1::{
-    Authority, Certificate, CheckHostRequest, CheckHostResponse, CreateBackupRequest,
-    CreateBackupResponse, CreateCertificateRequest, CreateCertificateResponse, CreateTokenRequest,
-    CreateTokenResponse, FinishAuthorityRequest, GetAuthorityRequest, GetStatusRequest,
-    GetStatusResponse, HostCheck, ListCertificatesRequest, ListCertificatesResponse,
-    ListTokensRequest, ListTokensResponse, ReplaceAuthorityRequest, RevokeCertificateRequest,
-    RevokeTokenRequest, RevokeTokenResponse, Token, cluster_service_server::ClusterService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        Authority, Certificate, CheckHostRequest, CheckHostResponse, CreateBackupRequest,
+        CreateBackupResponse, CreateCertificateRequest, CreateCertificateResponse,
+        CreateTokenRequest, CreateTokenResponse, FinishAuthorityRequest, GetAuthorityRequest,
+        GetStatusRequest, GetStatusResponse, HostCheck, ListCertificatesRequest,
+        ListCertificatesResponse, ListTokensRequest, ListTokensResponse, ReplaceAuthorityRequest,
+        RevokeCertificateRequest, RevokeTokenRequest, RevokeTokenResponse, Token,
+        cluster_service_server::ClusterService,
+    },
 };
 use storage::blobs::hex;
 use tokio::{task::spawn_blocking, time::Instant};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::{audit, replacement::Known, token::JoinToken};
 use ulid::Ulid;
 
@@ -32,7 +36,6 @@ use self::problems::problems;
 use super::{
     authority::{self, Authorities},
     call::{asked, deadline, request_key},
-    carry::Answers,
     certificate::{change_certificate, internal, issue_certificate, unexpired},
     cluster_access::ClusterAccess,
 };
@@ -64,7 +67,7 @@ impl ClusterService for ClusterApi {
     async fn get_status(
         &self,
         request: Request<GetStatusRequest>,
-    ) -> Result<Response<GetStatusResponse>, Status> {
+    ) -> Result<GetStatusResponse, Status> {
         let (by, _) = asked(&request)?;
         let node = &self.node;
         let published = node.cluster.raft.published().borrow().clone();
@@ -91,7 +94,7 @@ impl ClusterService for ClusterApi {
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))?;
 
-        Ok(Response::new(GetStatusResponse {
+        Ok(GetStatusResponse {
             cluster_id: node.cluster.id().to_string(),
             incarnation: node.cluster.identity.incarnation.to_string(),
             node: own,
@@ -130,22 +133,22 @@ impl ClusterService for ClusterApi {
             ),
             version: state.version,
             features: state.features.iter().cloned().collect(),
-        }))
+        })
     }
 
     async fn check_host(
         &self,
         request: Request<CheckHostRequest>,
-    ) -> Result<Response<CheckHostResponse>, Status> {
+    ) -> Result<CheckHostResponse, Status> {
         let (by, deadline) = asked(&request)?;
         if request.get_ref().untrusted {
             let checks = self.check_untrusted(&by, deadline).await?;
-            return Ok(Response::new(CheckHostResponse { checks }));
+            return Ok(CheckHostResponse { checks });
         }
         if *request.get_ref() != CheckHostRequest::default() {
             let state = self.cluster.read(deadline).await?;
             let checks = doctor::snapshots::check_upgrade(&state, &by, request.get_ref())?;
-            return Ok(Response::new(CheckHostResponse { checks }));
+            return Ok(CheckHostResponse { checks });
         }
 
         self.host.fitness.test_kvm().await;
@@ -158,13 +161,13 @@ impl ClusterService for ClusterApi {
         let node = Arc::clone(&self.node);
         let devices = spawn_blocking(move || doctor::devices::check(&node)).await;
         checks.push(devices.map_err(|panic| ApiError::Internal(panic.to_string()))?);
-        Ok(Response::new(CheckHostResponse { checks }))
+        Ok(CheckHostResponse { checks })
     }
 
     async fn create_token(
         &self,
         request: Request<CreateTokenRequest>,
-    ) -> Result<Response<CreateTokenResponse>, Status> {
+    ) -> Result<CreateTokenResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let ttl = token_lifetime(request.ttl_seconds)?;
@@ -192,17 +195,17 @@ impl ClusterService for ClusterApi {
             return Err(invalid("requestId", problem).into());
         }
 
-        Ok(Response::new(CreateTokenResponse {
+        Ok(CreateTokenResponse {
             token: token.to_text(),
             id: TokenId(id.0).to_string(),
             expires_at: Some(timestamp(expires_at)),
-        }))
+        })
     }
 
     async fn list_tokens(
         &self,
         request: Request<ListTokensRequest>,
-    ) -> Result<Response<ListTokensResponse>, Status> {
+    ) -> Result<ListTokensResponse, Status> {
         let state = self.cluster.read(deadline(&request)).await?;
         let now = self.cluster.now();
         let tokens = state
@@ -215,34 +218,32 @@ impl ClusterService for ClusterApi {
             expires_at: Some(timestamp(token.expires_at)),
             authority: hex(&token.authority),
         });
-        Ok(Response::new(ListTokensResponse {
+        Ok(ListTokensResponse {
             tokens: tokens.collect(),
-        }))
+        })
     }
 
     async fn create_certificate(
         &self,
         request: Request<CreateCertificateRequest>,
-    ) -> Result<Response<CreateCertificateResponse>, Status> {
+    ) -> Result<CreateCertificateResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
-        Ok(Response::new(
-            issue_certificate(&self.cluster, &by, request, deadline).await?,
-        ))
+        Ok(issue_certificate(&self.cluster, &by, request, deadline).await?)
     }
 
     async fn list_certificates(
         &self,
         request: Request<ListCertificatesRequest>,
-    ) -> Result<Response<ListCertificatesResponse>, Status> {
+    ) -> Result<ListCertificatesResponse, Status> {
         let certificates = unexpired(&self.cluster, false, deadline(&request)).await?;
-        Ok(Response::new(ListCertificatesResponse { certificates }))
+        Ok(ListCertificatesResponse { certificates })
     }
 
     async fn revoke_certificate(
         &self,
         request: Request<RevokeCertificateRequest>,
-    ) -> Result<Response<Certificate>, Status> {
+    ) -> Result<Certificate, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -252,36 +253,34 @@ impl ClusterService for ClusterApi {
         .into();
         let (id, certificate) =
             change_certificate(&self.cluster, &by, key, command, deadline).await?;
-        Ok(Response::new(convert::certificate(id, &certificate)))
+        Ok(convert::certificate(id, &certificate))
     }
 
     async fn get_authority(
         &self,
         request: Request<GetAuthorityRequest>,
-    ) -> Result<Response<Authority>, Status> {
+    ) -> Result<Authority, Status> {
         self.authorities.authority_of(request).await
     }
 
     async fn replace_authority(
         &self,
         request: Request<ReplaceAuthorityRequest>,
-    ) -> Result<Response<Authority>, Status> {
+    ) -> Result<Authority, Status> {
         self.authorities.replace(request).await
     }
 
     async fn finish_authority(
         &self,
         request: Request<FinishAuthorityRequest>,
-    ) -> Result<Response<Authority>, Status> {
+    ) -> Result<Authority, Status> {
         self.authorities.finish(request).await
     }
-
-    type CreateBackupStream = Answers<CreateBackupResponse>;
 
     async fn create_backup(
         &self,
         request: Request<CreateBackupRequest>,
-    ) -> Result<Response<Self::CreateBackupStream>, Status> {
+    ) -> Result<Answers<CreateBackupResponse>, Status> {
         let deadline = deadline(&request);
         let with_authority = request.into_inner().with_authority;
         audit::about(|| {
@@ -303,20 +302,20 @@ impl ClusterService for ClusterApi {
             let chunk = bytes.slice(start..bytes.len().min(start + BACKUP_CHUNK));
             Ok(CreateBackupResponse { chunk })
         });
-        Ok(Response::new(stream::iter(chunks).boxed()))
+        Ok(stream::iter(chunks).boxed())
     }
 
     async fn revoke_token(
         &self,
         request: Request<RevokeTokenRequest>,
-    ) -> Result<Response<RevokeTokenResponse>, Status> {
+    ) -> Result<RevokeTokenResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         self.cluster
             .change(&by, key, RevokeToken { id: request.id }.into(), deadline)
             .await?;
-        Ok(Response::new(RevokeTokenResponse {}))
+        Ok(RevokeTokenResponse {})
     }
 }
 

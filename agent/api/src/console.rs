@@ -3,13 +3,16 @@
 use bytes::Bytes;
 use domain::VmId;
 use futures::{StreamExt as _, stream};
-use proto::v1::{ConsoleRequest, ConsoleResponse};
+use proto::{
+    rpc::Answers,
+    v1::{ConsoleRequest, ConsoleResponse},
+};
 use qemu::console::ConsoleWriter;
 use tokio::sync::{broadcast, mpsc};
 use tonic::{Status, Streaming};
 use vms::VmHandle;
 
-use super::{carry::Answers, guest::access::Guests};
+use super::guest::access::Guests;
 
 /// Maximum size of one input message, bytes.
 const MAX_INPUT: usize = 64 << 10;

@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use domain::{
     Actor, HostDevice, NodeId, ReclaimDevice, ReleaseDevice, find_device, version::SECOND,
 };
-use proto::v1::{
-    Device, ListDevicesRequest, ListDevicesResponse, ReclaimDeviceRequest, ReleaseDeviceRequest,
-    device_service_server::DeviceService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        Device, ListDevicesRequest, ListDevicesResponse, ReclaimDeviceRequest,
+        ReleaseDeviceRequest, device_service_server::DeviceService,
+    },
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 use super::{
     call::{asked, request_key},
-    carry::Answers,
     cluster_access::ClusterAccess,
     lists::in_parts,
 };
@@ -28,12 +30,10 @@ from_node! {
 }
 
 impl DeviceService for DeviceApi {
-    type ListDevicesStream = Answers<ListDevicesResponse>;
-
     async fn list_devices(
         &self,
         request: Request<ListDevicesRequest>,
-    ) -> Result<Response<Self::ListDevicesStream>, Status> {
+    ) -> Result<Answers<ListDevicesResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
 
@@ -50,19 +50,19 @@ impl DeviceService for DeviceApi {
         }
 
         let all = all.into_values().collect();
-        Ok(Response::new(in_parts(
+        Ok(in_parts(
             all,
             move |(node, device): &(NodeId, HostDevice)| {
                 Some(attach::device(&state, &by, *node, device))
             },
             |devices| ListDevicesResponse { devices },
-        )))
+        ))
     }
 
     async fn release_device(
         &self,
         request: Request<ReleaseDeviceRequest>,
-    ) -> Result<Response<Device>, Status> {
+    ) -> Result<Device, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -88,7 +88,7 @@ impl DeviceService for DeviceApi {
             .reported(&by, &node, &address, is_tried, deadline)
             .await?;
         if device.problem.is_empty() {
-            return Ok(Response::new(device));
+            return Ok(device);
         }
 
         // Otherwise the node would take the device as soon as the host leaves it unused for a moment.
@@ -107,7 +107,7 @@ impl DeviceService for DeviceApi {
     async fn reclaim_device(
         &self,
         request: Request<ReclaimDeviceRequest>,
-    ) -> Result<Response<Device>, Status> {
+    ) -> Result<Device, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -124,7 +124,7 @@ impl DeviceService for DeviceApi {
         self.cluster.change(&by, key, reclaim, deadline).await?;
 
         let device = self.reported(&by, &node, &address, |device| !device.is_ready, deadline);
-        Ok(Response::new(device.await?))
+        Ok(device.await?)
     }
 }
 

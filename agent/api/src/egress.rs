@@ -7,21 +7,24 @@ use domain::{
     egress::{Policy, Scope, is_header_value},
     names,
 };
-use proto::v1::{
-    CreateSecretRequest, DeleteSecretRequest, DeleteSecretResponse, EgressLimit,
-    ListEgressLimitsRequest, ListEgressLimitsResponse, ListSecretsRequest, ListSecretsResponse,
-    ReadConnectionsRequest, ReadConnectionsResponse, Secret, SetEgressLimitRequest,
-    SetEgressRequest, Vm, egress_service_server::EgressService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CreateSecretRequest, DeleteSecretRequest, DeleteSecretResponse, EgressLimit,
+        ListEgressLimitsRequest, ListEgressLimitsResponse, ListSecretsRequest, ListSecretsResponse,
+        ReadConnectionsRequest, ReadConnectionsResponse, Secret, SetEgressLimitRequest,
+        SetEgressRequest, Vm, egress_service_server::EgressService,
+    },
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 use zeroize::Zeroizing;
 
 use super::{
     call::{asked, for_owner, request_key, unexpected},
-    carry::{Answers, while_seen},
+    carry::while_seen,
     cluster_access::ClusterAccess,
     egress_node::EgressNode,
     follow::{Follows, into_stream},
@@ -57,7 +60,7 @@ fn limit_message(owner: &str, limit: &Policy) -> EgressLimit {
 }
 
 impl EgressService for EgressApi {
-    async fn set_egress(&self, request: Request<SetEgressRequest>) -> Result<Response<Vm>, Status> {
+    async fn set_egress(&self, request: Request<SetEgressRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -77,15 +80,13 @@ impl EgressService for EgressApi {
         if let Some(vm) = self.cluster.state().vms.get(&id) {
             self.nodes.enforce(vm, deadline).await?;
         }
-        Ok(Response::new(self.observer.vm_message(&by, id).await?))
+        Ok(self.observer.vm_message(&by, id).await?)
     }
-
-    type ReadConnectionsStream = Answers<ReadConnectionsResponse>;
 
     async fn read_connections(
         &self,
         request: Request<ReadConnectionsRequest>,
-    ) -> Result<Response<Self::ReadConnectionsStream>, Status> {
+    ) -> Result<Answers<ReadConnectionsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("VM {}", request.vm));
@@ -99,18 +100,13 @@ impl EgressService for EgressApi {
             follows: request.follow,
             after_us: None,
         };
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            vm,
-            into_stream(reader),
-        )))
+        Ok(while_seen(&self.cluster, &by, vm, into_stream(reader)))
     }
 
     async fn set_egress_limit(
         &self,
         request: Request<SetEgressLimitRequest>,
-    ) -> Result<Response<EgressLimit>, Status> {
+    ) -> Result<EgressLimit, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -134,13 +130,13 @@ impl EgressService for EgressApi {
         }
         .into();
         self.cluster.change(&by, key, command, deadline).await?;
-        Ok(Response::new(answer))
+        Ok(answer)
     }
 
     async fn list_egress_limits(
         &self,
         request: Request<ListEgressLimitsRequest>,
-    ) -> Result<Response<ListEgressLimitsResponse>, Status> {
+    ) -> Result<ListEgressLimitsResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let limits = if by.is_admin {
@@ -156,13 +152,10 @@ impl EgressService for EgressApi {
                 .into_iter()
                 .collect()
         };
-        Ok(Response::new(ListEgressLimitsResponse { limits }))
+        Ok(ListEgressLimitsResponse { limits })
     }
 
-    async fn create_secret(
-        &self,
-        request: Request<CreateSecretRequest>,
-    ) -> Result<Response<Secret>, Status> {
+    async fn create_secret(&self, request: Request<CreateSecretRequest>) -> Result<Secret, Status> {
         let (by, deadline) = asked(&request)?;
         let mut request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
@@ -201,13 +194,13 @@ impl EgressService for EgressApi {
         let stored = state
             .secret(&by.owner, &name)
             .ok_or_else(|| Status::aborted("the secret was deleted again"))?;
-        Ok(Response::new(convert::secret(&by.owner, &name, stored)))
+        Ok(convert::secret(&by.owner, &name, stored))
     }
 
     async fn list_secrets(
         &self,
         request: Request<ListSecretsRequest>,
-    ) -> Result<Response<ListSecretsResponse>, Status> {
+    ) -> Result<ListSecretsResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let owner = for_owner(by, &request.get_ref().owner)?.owner;
         let state = self.cluster.read(deadline).await?;
@@ -219,13 +212,13 @@ impl EgressService for EgressApi {
         let secrets = all
             .map(|(name, secret)| convert::secret(&owner, name, secret))
             .collect();
-        Ok(Response::new(ListSecretsResponse { secrets }))
+        Ok(ListSecretsResponse { secrets })
     }
 
     async fn delete_secret(
         &self,
         request: Request<DeleteSecretRequest>,
-    ) -> Result<Response<DeleteSecretResponse>, Status> {
+    ) -> Result<DeleteSecretResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
@@ -238,7 +231,7 @@ impl EgressService for EgressApi {
                 deadline,
             )
             .await?;
-        Ok(Response::new(DeleteSecretResponse {}))
+        Ok(DeleteSecretResponse {})
     }
 }
 

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use common::cluster::clock::timestamp;
 use domain::{Actor, Audience, BadPosition, Event, EventKind, Published, State, Subject, VmId};
 use prost::Message as _;
-use proto::v1::{self, ReadEventsRequest, ReadEventsResponse, event_service_server::EventService};
+use proto::{
+    rpc::Answers,
+    v1::{self, ReadEventsRequest, ReadEventsResponse, event_service_server::EventService},
+};
 use tokio::{sync::watch, task::yield_now};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 use ulid::Ulid;
 
 use super::{
     call::asked,
-    carry::Answers,
     cluster_access::ClusterAccess,
     follow::{Follower, Follows, into_stream, wait_for_change},
 };
@@ -38,12 +40,10 @@ from_node! {
 }
 
 impl EventService for EventApi {
-    type ReadEventsStream = Answers<ReadEventsResponse>;
-
     async fn read_events(
         &self,
         request: Request<ReadEventsRequest>,
-    ) -> Result<Response<Self::ReadEventsStream>, Status> {
+    ) -> Result<Answers<ReadEventsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         if !request.vm.is_empty() {
@@ -79,7 +79,7 @@ impl EventService for EventApi {
             position,
             last_sent: None,
         };
-        Ok(Response::new(into_stream(reader)))
+        Ok(into_stream(reader))
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use domain::Published;
 use futures::{StreamExt as _, stream};
+use proto::rpc::Answers;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -11,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::{carry::Answers, cluster_access::ClusterAccess};
+use super::cluster_access::ClusterAccess;
 use crate::{errors::ApiError, parts::from_node};
 
 /// Time without changes after which a read barrier checks that this node has the latest state, and the time limit of

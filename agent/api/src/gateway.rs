@@ -11,7 +11,7 @@ use proto::v1::{
     SetServingRequest, Vm, gateway_service_server::GatewayService, set_serving_request::Change,
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use ulid::Ulid;
 
 use super::{
@@ -35,10 +35,7 @@ from_node! {
 }
 
 impl GatewayService for GatewayApi {
-    async fn create_key(
-        &self,
-        request: Request<CreateKeyRequest>,
-    ) -> Result<Response<Certificate>, Status> {
+    async fn create_key(&self, request: Request<CreateKeyRequest>) -> Result<Certificate, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -66,21 +63,18 @@ impl GatewayService for GatewayApi {
         let id = CertificateId(Ulid::new().0);
         let command = CreateKey { id, record, hash }.into();
         let (id, record) = change_certificate(&self.cluster, &by, key, command, deadline).await?;
-        Ok(Response::new(convert::certificate(id, &record)))
+        Ok(convert::certificate(id, &record))
     }
 
     async fn list_keys(
         &self,
         request: Request<ListKeysRequest>,
-    ) -> Result<Response<ListKeysResponse>, Status> {
+    ) -> Result<ListKeysResponse, Status> {
         let keys = unexpired(&self.cluster, true, deadline(&request)).await?;
-        Ok(Response::new(ListKeysResponse { keys }))
+        Ok(ListKeysResponse { keys })
     }
 
-    async fn revoke_key(
-        &self,
-        request: Request<RevokeKeyRequest>,
-    ) -> Result<Response<Certificate>, Status> {
+    async fn revoke_key(&self, request: Request<RevokeKeyRequest>) -> Result<Certificate, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -101,13 +95,10 @@ impl GatewayService for GatewayApi {
         }
         .into();
         let (id, record) = change_certificate(&self.cluster, &by, key, command, deadline).await?;
-        Ok(Response::new(convert::certificate(id, &record)))
+        Ok(convert::certificate(id, &record))
     }
 
-    async fn set_serving(
-        &self,
-        request: Request<SetServingRequest>,
-    ) -> Result<Response<Vm>, Status> {
+    async fn set_serving(&self, request: Request<SetServingRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -131,7 +122,7 @@ impl GatewayService for GatewayApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Vm(id) => Ok(Response::new(self.observer.vm_message(&by, id).await?)),
+            Outcome::Vm(id) => Ok(self.observer.vm_message(&by, id).await?),
             other => Err(unexpected(other).into()),
         }
     }

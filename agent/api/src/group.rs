@@ -12,16 +12,18 @@ use domain::{
     VmId, names,
 };
 use futures::future::join_all;
-use proto::v1::{
-    CapturedMember, DeleteGroupRequest, DeleteGroupResponse, ForkGroupRequest, ForkGroupResponse,
-    ForkedVm, Group, GroupCopy, GroupMember, ListGroupsResponse,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CapturedMember, DeleteGroupRequest, DeleteGroupResponse, ForkGroupRequest,
+        ForkGroupResponse, ForkedVm, Group, GroupCopy, GroupMember, ListGroupsResponse,
+    },
 };
 use tokio::time::Instant;
 use ulid::Ulid;
 
 use super::{
     call::{request_key, unexpected},
-    carry::Answers,
     cluster_access::ClusterAccess,
     completion::wait_until_purged,
     coordinator::Coordinator,

@@ -11,19 +11,22 @@ mod forward;
 pub(super) mod resize;
 
 use domain::Actor;
-use proto::v1::{
-    CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, ExecRequest, ExecResponse,
-    ForwardRequest, ForwardResponse, copy_in_request, copy_out_request, forward_request,
-    guest_service_server::GuestService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, ExecRequest, ExecResponse,
+        ForwardRequest, ForwardResponse, copy_in_request, copy_out_request, forward_request,
+        guest_service_server::GuestService,
+    },
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use self::{access::Guests, barred::unless_barred};
 use super::{
     access::peer_user,
     call::{asked, deadline},
-    carry::{Answers, carry, find_vm, first, while_seen},
+    carry::{carry, find_vm, first, while_seen},
     cluster_access::{ClusterAccess, Found},
 };
 use crate::{errors::ApiError, parts::from_node};
@@ -37,12 +40,10 @@ from_node! {
 }
 
 impl GuestService for GuestApi {
-    type ExecStream = Answers<ExecResponse>;
-
     async fn exec(
         &self,
         request: Request<Streaming<ExecRequest>>,
-    ) -> Result<Response<Self::ExecStream>, Status> {
+    ) -> Result<Answers<ExecResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let user = peer_user(request.extensions());
         let mut inputs = request.into_inner();
@@ -62,32 +63,20 @@ impl GuestService for GuestApi {
         };
 
         let answers = unless_barred(&self.guests, &by, user, &found, key, answers);
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            found.vm,
-            answers,
-        )))
+        Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
-
-    type ForwardStream = Answers<ForwardResponse>;
 
     async fn forward(
         &self,
         request: Request<Streaming<ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
+    ) -> Result<Answers<ForwardResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let mut start = forward::start(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
         if found.node == self.cluster.here() {
             let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
-            return Ok(Response::new(while_seen(
-                &self.cluster,
-                &by,
-                found.vm,
-                answers,
-            )));
+            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
         }
 
         start.vm = found.vm.to_string();
@@ -99,32 +88,20 @@ impl GuestService for GuestApi {
             Box::pin(async move { client.forward(inputs).await })
         });
         let answers = carried.await?;
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            found.vm,
-            answers,
-        )))
+        Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
-
-    type CopyInStream = Answers<CopyInResponse>;
 
     async fn copy_in(
         &self,
         request: Request<Streaming<CopyInRequest>>,
-    ) -> Result<Response<Self::CopyInStream>, Status> {
+    ) -> Result<Answers<CopyInResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let mut start = copy::start_in(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
         if found.node == self.cluster.here() {
             let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
-            return Ok(Response::new(while_seen(
-                &self.cluster,
-                &by,
-                found.vm,
-                answers,
-            )));
+            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
         }
 
         start.vm = found.vm.to_string();
@@ -136,20 +113,13 @@ impl GuestService for GuestApi {
             Box::pin(async move { client.copy_in(inputs).await })
         });
         let answers = carried.await?;
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            found.vm,
-            answers,
-        )))
+        Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
-
-    type CopyOutStream = Answers<CopyOutResponse>;
 
     async fn copy_out(
         &self,
         request: Request<Streaming<CopyOutRequest>>,
-    ) -> Result<Response<Self::CopyOutStream>, Status> {
+    ) -> Result<Answers<CopyOutResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let mut start = copy::start_out(first(&mut inputs).await?)?;
@@ -157,12 +127,7 @@ impl GuestService for GuestApi {
 
         if found.node == self.cluster.here() {
             let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
-            return Ok(Response::new(while_seen(
-                &self.cluster,
-                &by,
-                found.vm,
-                answers,
-            )));
+            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
         }
 
         start.vm = found.vm.to_string();
@@ -174,12 +139,7 @@ impl GuestService for GuestApi {
             Box::pin(async move { client.copy_out(inputs).await })
         });
         let answers = carried.await?;
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            found.vm,
-            answers,
-        )))
+        Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
 }
 
@@ -197,51 +157,51 @@ impl GuestApi {
     pub(super) async fn exec_here(
         &self,
         request: Request<Streaming<ExecRequest>>,
-    ) -> Result<Response<Answers<ExecResponse>>, Status> {
+    ) -> Result<Answers<ExecResponse>, Status> {
         let deadline = deadline(&request);
         let mut inputs = request.into_inner();
         let start = exec::First::new(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(start.vm())?;
         let answers = exec::open(&self.guests, &found, start, inputs, deadline).await?;
-        Ok(Response::new(answers))
+        Ok(answers)
     }
 
     /// Handles `PeerService.Forward`.
     pub(super) async fn forward_here(
         &self,
         request: Request<Streaming<ForwardRequest>>,
-    ) -> Result<Response<Answers<ForwardResponse>>, Status> {
+    ) -> Result<Answers<ForwardResponse>, Status> {
         let deadline = deadline(&request);
         let mut inputs = request.into_inner();
         let start = forward::start(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(&start.vm)?;
         let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
-        Ok(Response::new(answers))
+        Ok(answers)
     }
 
     /// Handles `PeerService.CopyIn`.
     pub(super) async fn copy_in_here(
         &self,
         request: Request<Streaming<CopyInRequest>>,
-    ) -> Result<Response<Answers<CopyInResponse>>, Status> {
+    ) -> Result<Answers<CopyInResponse>, Status> {
         let deadline = deadline(&request);
         let mut inputs = request.into_inner();
         let start = copy::start_in(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(&start.vm)?;
         let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
-        Ok(Response::new(answers))
+        Ok(answers)
     }
 
     /// Handles `PeerService.CopyOut`.
     pub(super) async fn copy_out_here(
         &self,
         request: Request<Streaming<CopyOutRequest>>,
-    ) -> Result<Response<Answers<CopyOutResponse>>, Status> {
+    ) -> Result<Answers<CopyOutResponse>, Status> {
         let deadline = deadline(&request);
         let mut inputs = request.into_inner();
         let start = copy::start_out(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(&start.vm)?;
         let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
-        Ok(Response::new(answers))
+        Ok(answers)
     }
 }

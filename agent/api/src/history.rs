@@ -10,19 +10,21 @@ use domain::{
     history, names,
 };
 use futures::{StreamExt as _, stream};
-use proto::v1::{
-    self, DiffRequest, DiffResponse, GetHistoryRequest, History,
-    history_service_server::HistoryService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        self, DiffRequest, DiffResponse, GetHistoryRequest, History,
+        history_service_server::HistoryService,
+    },
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::{audit, tls::server::PeerRole};
 
 use super::{
     call::{asked, role},
-    carry::Answers,
     cluster_access::ClusterAccess,
 };
 use crate::{
@@ -95,10 +97,7 @@ impl<'a> Side<'a> {
 }
 
 impl HistoryService for HistoryApi {
-    async fn get_history(
-        &self,
-        request: Request<GetHistoryRequest>,
-    ) -> Result<Response<History>, Status> {
+    async fn get_history(&self, request: Request<GetHistoryRequest>) -> Result<History, Status> {
         let (by, deadline) = asked(&request)?;
         audit::about(|| format!("history of {}", request.get_ref().source));
         let state = self.cluster.read(deadline).await?;
@@ -124,18 +123,13 @@ impl HistoryService for HistoryApi {
             .images
             .get(&side.image)
             .filter(|image| image.ownership.is_seen_by(&by));
-        Ok(Response::new(History {
+        Ok(History {
             steps,
             image: image.map(|image| image.name_for(&by)).unwrap_or_default(),
-        }))
+        })
     }
 
-    type DiffStream = Answers<DiffResponse>;
-
-    async fn diff(
-        &self,
-        request: Request<DiffRequest>,
-    ) -> Result<Response<Self::DiffStream>, Status> {
+    async fn diff(&self, request: Request<DiffRequest>) -> Result<Answers<DiffResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let caller = role(&request)
             .cloned()
@@ -162,7 +156,7 @@ impl HistoryService for HistoryApi {
         let parted = before.parted(&after, &state) / 1000;
         request.before = before.source;
         request.after = after.source;
-        Ok(Response::new(self.compare(caller, request, parted)))
+        Ok(self.compare(caller, request, parted))
     }
 }
 

@@ -11,21 +11,24 @@ use domain::{
     Actor, DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
     SetBootTimeout, State, features::DISK_LAYERS, names, version::SECOND,
 };
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::StreamExt as _;
 use os::failpoint;
 use prost::Message as _;
-use proto::v1::{
-    CommitImageRequest, DeleteImageRequest, DeleteImageResponse, FindImageFilesRequest,
-    FindImageFilesResponse, GetImageRequest, Image, ImportImageHeader, ImportImageRequest,
-    ListImagesRequest, ListImagesResponse, ReadOutlineRequest, ReadOutlineResponse,
-    ReplicateImageRequest, UpdateImageRequest, image_service_server::ImageService,
-    import_image_request::Part,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CommitImageRequest, DeleteImageRequest, DeleteImageResponse, FindImageFilesRequest,
+        FindImageFilesResponse, GetImageRequest, Image, ImportImageHeader, ImportImageRequest,
+        ListImagesRequest, ListImagesResponse, ReadOutlineRequest, ReadOutlineResponse,
+        ReplicateImageRequest, UpdateImageRequest, image_service_server::ImageService,
+        import_image_request::Part,
+    },
 };
 use sha2::{Digest as _, Sha256};
 use storage::Storage;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use trust::audit;
 use ulid::Ulid;
 
@@ -75,7 +78,7 @@ impl ImageService for ImageApi {
     async fn import_image(
         &self,
         request: Request<Streaming<ImportImageRequest>>,
-    ) -> Result<Response<Image>, Status> {
+    ) -> Result<Image, Status> {
         let (by, deadline) = asked(&request)?;
         let mut parts = request.into_inner();
         has_room(&self.host)?;
@@ -102,30 +105,26 @@ impl ImageService for ImageApi {
         let command = self.import_command(header, files).into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
         std::mem::forget(cleanup);
-        Ok(Response::new(self.changed_image(&by, outcome)?))
+        Ok(self.changed_image(&by, outcome)?)
     }
 
     async fn find_image_files(
         &self,
         request: Request<FindImageFilesRequest>,
-    ) -> Result<Response<FindImageFilesResponse>, Status> {
+    ) -> Result<FindImageFilesResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
 
         self.require_disk_layers(deadline).await?;
         let state = self.cluster.read(deadline).await?;
-        Ok(Response::new(
-            self.known.find(&state, &by.owner, &request).await?,
-        ))
+        Ok(self.known.find(&state, &by.owner, &request).await?)
     }
-
-    type ReadOutlineStream = BoxStream<'static, Result<ReadOutlineResponse, Status>>;
 
     async fn read_outline(
         &self,
         request: Request<ReadOutlineRequest>,
-    ) -> Result<Response<Self::ReadOutlineStream>, Status> {
+    ) -> Result<Answers<ReadOutlineResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
@@ -136,28 +135,23 @@ impl ImageService for ImageApi {
             .open_outline(&state, &by.owner, &request.sha256)
             .await?;
         let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), OUTLINE_CHUNK);
-        Ok(Response::new(
-            chunks
-                .map(|chunk| Ok(ReadOutlineResponse { chunk: chunk? }))
-                .boxed(),
-        ))
+        Ok(chunks
+            .map(|chunk| Ok(ReadOutlineResponse { chunk: chunk? }))
+            .boxed())
     }
 
-    async fn commit_image(
-        &self,
-        request: Request<CommitImageRequest>,
-    ) -> Result<Response<Image>, Status> {
+    async fn commit_image(&self, request: Request<CommitImageRequest>) -> Result<Image, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         let outcome = self.committer.commit(&by, &request, deadline).await?;
-        Ok(Response::new(self.changed_image(&by, outcome)?))
+        Ok(self.changed_image(&by, outcome)?)
     }
 
     async fn list_images(
         &self,
         request: Request<ListImagesRequest>,
-    ) -> Result<Response<ListImagesResponse>, Status> {
+    ) -> Result<ListImagesResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let listed = if request.get_ref().unused_bases {
@@ -172,26 +166,20 @@ impl ImageService for ImageApi {
             .map(|image| convert::image(&state, &by, image))
             .collect();
         images.sort_by(|a, b| (&a.name, &a.owner).cmp(&(&b.name, &b.owner)));
-        Ok(Response::new(ListImagesResponse { images }))
+        Ok(ListImagesResponse { images })
     }
 
-    async fn get_image(
-        &self,
-        request: Request<GetImageRequest>,
-    ) -> Result<Response<Image>, Status> {
+    async fn get_image(&self, request: Request<GetImageRequest>) -> Result<Image, Status> {
         let (by, deadline) = asked(&request)?;
         let GetImageRequest { image: name, layer } = request.into_inner();
         let find = if layer { names::layer } else { names::image };
         audit::about(|| format!("image {name}"));
         let state = self.cluster.read(deadline).await?;
         let image = find(&state, &by, &name).map_err(ApiError::from)?;
-        Ok(Response::new(convert::image(&state, &by, image)))
+        Ok(convert::image(&state, &by, image))
     }
 
-    async fn update_image(
-        &self,
-        request: Request<UpdateImageRequest>,
-    ) -> Result<Response<Image>, Status> {
+    async fn update_image(&self, request: Request<UpdateImageRequest>) -> Result<Image, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("image {}", request.image));
@@ -208,24 +196,24 @@ impl ImageService for ImageApi {
         }
         .into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
-        Ok(Response::new(self.changed_image(&by, outcome)?))
+        Ok(self.changed_image(&by, outcome)?)
     }
 
     async fn replicate_image(
         &self,
         request: Request<ReplicateImageRequest>,
-    ) -> Result<Response<Image>, Status> {
+    ) -> Result<Image, Status> {
         let (by, deadline) = asked(&request)?;
         let replicated = self
             .replicator
             .replicate(&by, request.into_inner(), deadline);
-        replicated.await.map(Response::new).map_err(Status::from)
+        replicated.await.map_err(Status::from)
     }
 
     async fn delete_image(
         &self,
         request: Request<DeleteImageRequest>,
-    ) -> Result<Response<DeleteImageResponse>, Status> {
+    ) -> Result<DeleteImageResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let state = self.cluster.read(deadline).await?;
@@ -248,7 +236,7 @@ impl ImageService for ImageApi {
             // Nodes that are offline delete their copy when they return.
             wait_until_purged(&self.cluster, ObjectId::Image(id), deadline).await;
         }
-        Ok(Response::new(DeleteImageResponse {}))
+        Ok(DeleteImageResponse {})
     }
 }
 

@@ -9,7 +9,7 @@ use proto::v1::{
     join_service_server::JoinService,
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::{names, tls::server::PeerRole};
 
 use super::{
@@ -33,7 +33,7 @@ from_node! {
 }
 
 impl JoinService for JoinApi {
-    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+    async fn join(&self, request: Request<JoinRequest>) -> Result<JoinResponse, Status> {
         let deadline = deadline(&request);
         let key_hash = token_hash(&request)?;
         can_sign(&self.cluster)?;
@@ -60,7 +60,7 @@ impl JoinService for JoinApi {
         let known = authority::known(&self.cluster, &state);
         let replacement = known.map_or_else(Vec::new, |known| known.to_text().into_bytes());
         tracing::info!(node = id, name = request.name, "a node joined");
-        Ok(Response::new(JoinResponse {
+        Ok(JoinResponse {
             cluster_id: self.cluster.id().to_string(),
             incarnation: self.cluster.identity.incarnation.to_string(),
             node_id: id,
@@ -75,20 +75,20 @@ impl JoinService for JoinApi {
                     convert::node(&state, &Actor::cluster(), member, online.as_ref(), &status)
                 })
                 .collect(),
-        }))
+        })
     }
 
     async fn withdraw_join(
         &self,
         request: Request<WithdrawJoinRequest>,
-    ) -> Result<Response<WithdrawJoinResponse>, Status> {
+    ) -> Result<WithdrawJoinResponse, Status> {
         let deadline = deadline(&request);
         let key_hash = token_hash(&request)?;
         let command = WithdrawJoin { key_hash }.into();
         // Safe to repeat: needs no request id.
         let outcome = self.cluster.propose(None, command, deadline).await;
         outcome.map_err(ApiError::from)?.map_err(ApiError::from)?;
-        Ok(Response::new(WithdrawJoinResponse {}))
+        Ok(WithdrawJoinResponse {})
     }
 }
 

@@ -6,19 +6,21 @@ use client::failure::chain;
 use common::blocking::blocking;
 use domain::{Attach, Power, Response as Outcome, SetLayers, VmId, names, version::SECOND};
 use futures::{StreamExt as _, stream};
-use proto::v1::{
-    DeviceRequest, LayerMount, ReadLayerIndexRequest, ReadLayerIndexResponse, SetLayersRequest, Vm,
-    layer_service_server::LayerService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        DeviceRequest, LayerMount, ReadLayerIndexRequest, ReadLayerIndexResponse, SetLayersRequest,
+        Vm, layer_service_server::LayerService,
+    },
 };
 use storage::{Storage, blobs::hex};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 use vms::Vms;
 
 use super::{
     call::{asked, request_key, unexpected},
-    carry::Answers,
     cluster_access::ClusterAccess,
     observe::Observer,
 };
@@ -38,7 +40,7 @@ from_node! {
 }
 
 impl LayerService for LayerApi {
-    async fn set_layers(&self, request: Request<SetLayersRequest>) -> Result<Response<Vm>, Status> {
+    async fn set_layers(&self, request: Request<SetLayersRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -57,15 +59,13 @@ impl LayerService for LayerApi {
         };
 
         wait_for_layers(&self.cluster, id, deadline).await?;
-        Ok(Response::new(self.observer.vm_message(&by, id).await?))
+        Ok(self.observer.vm_message(&by, id).await?)
     }
-
-    type ReadLayerIndexStream = Answers<ReadLayerIndexResponse>;
 
     async fn read_layer_index(
         &self,
         request: Request<ReadLayerIndexRequest>,
-    ) -> Result<Response<Self::ReadLayerIndexStream>, Status> {
+    ) -> Result<Answers<ReadLayerIndexResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let name = request.into_inner().layer;
         audit::about(|| format!("layer {name}"));
@@ -92,9 +92,7 @@ impl LayerService for LayerApi {
                 })
             })
         });
-        Ok(Response::new(
-            chunks.map(|chunk| Ok(chunk.map_err(unreadable)?)).boxed(),
-        ))
+        Ok(chunks.map(|chunk| Ok(chunk.map_err(unreadable)?)).boxed())
     }
 }
 

@@ -14,7 +14,7 @@ use proto::v1::{
     keep::HowLong, lease_service_server::LeaseService, set_keep_request::Object,
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use ulid::Ulid;
 
 use super::{
@@ -39,10 +39,7 @@ from_node! {
 }
 
 impl LeaseService for LeaseApi {
-    async fn create_lease(
-        &self,
-        request: Request<CreateLeaseRequest>,
-    ) -> Result<Response<Lease>, Status> {
+    async fn create_lease(&self, request: Request<CreateLeaseRequest>) -> Result<Lease, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
@@ -53,13 +50,10 @@ impl LeaseService for LeaseApi {
         }
         .into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
-        self.lease_message(outcome).map(Response::new)
+        self.lease_message(outcome)
     }
 
-    async fn renew_lease(
-        &self,
-        request: Request<RenewLeaseRequest>,
-    ) -> Result<Response<Lease>, Status> {
+    async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Lease, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
 
@@ -71,10 +65,10 @@ impl LeaseService for LeaseApi {
             .cluster
             .change_repeatable(&by, command, deadline)
             .await?;
-        self.lease_message(outcome).map(Response::new)
+        self.lease_message(outcome)
     }
 
-    async fn set_lock(&self, request: Request<SetLockRequest>) -> Result<Response<Lease>, Status> {
+    async fn set_lock(&self, request: Request<SetLockRequest>) -> Result<Lease, Status> {
         let (by, deadline) = asked(&request)?;
         let SetLockRequest { lease, lock, wait } = request.into_inner();
         if wait && let Ok((id, _)) = names::lease(&self.cluster.state(), &by, &lease) {
@@ -94,13 +88,12 @@ impl LeaseService for LeaseApi {
                 .change_repeatable(&by, command, deadline)
                 .await?,
         )
-        .map(Response::new)
     }
 
     async fn end_lease(
         &self,
         request: Request<EndLeaseRequest>,
-    ) -> Result<Response<EndLeaseResponse>, Status> {
+    ) -> Result<EndLeaseResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -120,28 +113,25 @@ impl LeaseService for LeaseApi {
             .iter()
             .map(|vm| wait_until_purged(&self.cluster, ObjectId::Vm(*vm), deadline));
         let purged = join_all(purges).await;
-        Ok(Response::new(EndLeaseResponse {
+        Ok(EndLeaseResponse {
             vms: vms.len() as u32,
             pending: purged.iter().filter(|is_purged| !**is_purged).count() as u32,
-        }))
+        })
     }
 
     async fn list_leases(
         &self,
         request: Request<ListLeasesRequest>,
-    ) -> Result<Response<ListLeasesResponse>, Status> {
+    ) -> Result<ListLeasesResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let leases = state.leases.iter();
         let visible = leases.filter(|(_, lease)| by.sees(&lease.owner));
         let leases = visible.filter_map(|(id, _)| message(&state, *id)).collect();
-        Ok(Response::new(ListLeasesResponse { leases }))
+        Ok(ListLeasesResponse { leases })
     }
 
-    async fn set_keep(
-        &self,
-        request: Request<SetKeepRequest>,
-    ) -> Result<Response<SetKeepResponse>, Status> {
+    async fn set_keep(&self, request: Request<SetKeepRequest>) -> Result<SetKeepResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -167,7 +157,7 @@ impl LeaseService for LeaseApi {
         };
         // The object may have been deleted meanwhile.
         let (expires_at, _) = convert::lifetime(lifetime.unwrap_or_default());
-        Ok(Response::new(SetKeepResponse { expires_at }))
+        Ok(SetKeepResponse { expires_at })
     }
 }
 

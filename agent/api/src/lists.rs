@@ -4,9 +4,8 @@ use std::iter;
 
 use futures::{StreamExt as _, stream};
 use prost::Message;
+use proto::rpc::Answers;
 use tokio::task::yield_now;
-
-use super::carry::Answers;
 
 /// Maximum number of objects in a message. Other calls wait while a message is built.
 const PART: usize = 64;

@@ -10,19 +10,21 @@ use domain::{
     Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange, names,
 };
 use prost::Message as _;
-use proto::v1::{
-    self, CancelMapRequest, DeleteMapRequest, DeleteMapResponse, GetMapRequest, ListMapsRequest,
-    ListMapsResponse, ReadMapRequest, ReadMapResponse, StartMapRequest,
-    map_service_server::MapService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        self, CancelMapRequest, DeleteMapRequest, DeleteMapResponse, GetMapRequest,
+        ListMapsRequest, ListMapsResponse, ReadMapRequest, ReadMapResponse, StartMapRequest,
+        map_service_server::MapService,
+    },
 };
 use tokio::sync::watch;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 use ulid::Ulid;
 
 use super::{
     call::{asked, request_key, requester, role, unexpected},
-    carry::Answers,
     cluster_access::ClusterAccess,
     coordinator::Coordinator,
     disk_space::has_room,
@@ -48,10 +50,7 @@ from_node! {
 }
 
 impl MapService for MapApi {
-    async fn start_map(
-        &self,
-        request: Request<StartMapRequest>,
-    ) -> Result<Response<v1::Map>, Status> {
+    async fn start_map(&self, request: Request<StartMapRequest>) -> Result<v1::Map, Status> {
         let (by, deadline) = asked(&request)?;
         let asker = role(&request).and_then(requester);
         let request = request.into_inner();
@@ -95,42 +94,38 @@ impl MapService for MapApi {
         }
         .into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
-        self.map_message(outcome).map(Response::new)
+        self.map_message(outcome)
     }
-
-    type ListMapsStream = Answers<ListMapsResponse>;
 
     async fn list_maps(
         &self,
         request: Request<ListMapsRequest>,
-    ) -> Result<Response<Self::ListMapsStream>, Status> {
+    ) -> Result<Answers<ListMapsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let visible = state.maps.values();
         let visible = visible.filter(|map| map.ownership.is_seen_by(&by));
         let visible: Vec<_> = visible.cloned().collect();
-        Ok(Response::new(in_parts(
+        Ok(in_parts(
             visible,
             move |map: &Arc<_>| Some(convert::map(&state, map)),
             |maps| ListMapsResponse { maps },
-        )))
+        ))
     }
 
-    async fn get_map(&self, request: Request<GetMapRequest>) -> Result<Response<v1::Map>, Status> {
+    async fn get_map(&self, request: Request<GetMapRequest>) -> Result<v1::Map, Status> {
         let (by, deadline) = asked(&request)?;
         let name = request.into_inner().map;
         audit::about(|| format!("map {name}"));
         let state = self.cluster.read(deadline).await?;
         let map = names::map(&state, &by, &name).map_err(ApiError::from)?;
-        Ok(Response::new(convert::map(&state, map)))
+        Ok(convert::map(&state, map))
     }
-
-    type ReadMapStream = Answers<ReadMapResponse>;
 
     async fn read_map(
         &self,
         request: Request<ReadMapRequest>,
-    ) -> Result<Response<Self::ReadMapStream>, Status> {
+    ) -> Result<Answers<ReadMapResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("map {}", request.map));
@@ -152,25 +147,22 @@ impl MapService for MapApi {
             only_end: request.only_end,
             is_over: false,
         };
-        Ok(Response::new(into_stream(reader)))
+        Ok(into_stream(reader))
     }
 
-    async fn cancel_map(
-        &self,
-        request: Request<CancelMapRequest>,
-    ) -> Result<Response<v1::Map>, Status> {
+    async fn cancel_map(&self, request: Request<CancelMapRequest>) -> Result<v1::Map, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let command = CancelMap { map: request.map }.into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
-        self.map_message(outcome).map(Response::new)
+        self.map_message(outcome)
     }
 
     async fn delete_map(
         &self,
         request: Request<DeleteMapRequest>,
-    ) -> Result<Response<DeleteMapResponse>, Status> {
+    ) -> Result<DeleteMapResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -180,7 +172,7 @@ impl MapService for MapApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::DeletedMap(_) => Ok(Response::new(DeleteMapResponse {})),
+            Outcome::DeletedMap(_) => Ok(DeleteMapResponse {}),
             other => Err(unexpected(other).into()),
         }
     }

@@ -13,7 +13,7 @@ use proto::v1::{
     node_service_server::NodeService,
 };
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 
 use super::{
@@ -36,7 +36,7 @@ impl NodeService for NodeApi {
     async fn list_nodes(
         &self,
         request: Request<ListNodesRequest>,
-    ) -> Result<Response<ListNodesResponse>, Status> {
+    ) -> Result<ListNodesResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let mut nodes: Vec<_> = state
@@ -45,20 +45,17 @@ impl NodeService for NodeApi {
             .map(|node| self.node_message(&state, &by, node))
             .collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Response::new(ListNodesResponse { nodes }))
+        Ok(ListNodesResponse { nodes })
     }
 
-    async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
+    async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<Node, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let node = names::node(&state, &request.into_inner().node).map_err(ApiError::from)?;
-        Ok(Response::new(self.node_message(&state, &by, node)))
+        Ok(self.node_message(&state, &by, node))
     }
 
-    async fn label_node(
-        &self,
-        request: Request<LabelNodeRequest>,
-    ) -> Result<Response<Node>, Status> {
+    async fn label_node(&self, request: Request<LabelNodeRequest>) -> Result<Node, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -69,16 +66,10 @@ impl NodeService for NodeApi {
             remove: request.remove,
         }
         .into();
-        Ok(Response::new(self.changed_node(
-            &by,
-            self.cluster.change(&by, key, command, deadline).await?,
-        )?))
+        Ok(self.changed_node(&by, self.cluster.change(&by, key, command, deadline).await?)?)
     }
 
-    async fn cordon_node(
-        &self,
-        request: Request<CordonNodeRequest>,
-    ) -> Result<Response<Node>, Status> {
+    async fn cordon_node(&self, request: Request<CordonNodeRequest>) -> Result<Node, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -87,16 +78,10 @@ impl NodeService for NodeApi {
             schedulable: request.schedulable,
         }
         .into();
-        Ok(Response::new(self.changed_node(
-            &by,
-            self.cluster.change(&by, key, command, deadline).await?,
-        )?))
+        Ok(self.changed_node(&by, self.cluster.change(&by, key, command, deadline).await?)?)
     }
 
-    async fn drain_node(
-        &self,
-        request: Request<DrainNodeRequest>,
-    ) -> Result<Response<Node>, Status> {
+    async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Result<Node, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -109,16 +94,13 @@ impl NodeService for NodeApi {
             rest: request.suspend,
         }
         .into();
-        Ok(Response::new(self.changed_node(
-            &by,
-            self.cluster.change(&by, key, command, deadline).await?,
-        )?))
+        Ok(self.changed_node(&by, self.cluster.change(&by, key, command, deadline).await?)?)
     }
 
     async fn delete_node(
         &self,
         request: Request<DeleteNodeRequest>,
-    ) -> Result<Response<DeleteNodeResponse>, Status> {
+    ) -> Result<DeleteNodeResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("node {}", request.node));
@@ -146,7 +128,7 @@ impl NodeService for NodeApi {
         tracing::info!(node = id, name = removed.name, "a node was removed");
 
         self.until_let_go(id, &removed.name, deadline).await?;
-        Ok(Response::new(DeleteNodeResponse {
+        Ok(DeleteNodeResponse {
             rolled_back_vms: rolled_back_vms(&self.cluster.state(), id, removed.removed_at),
             id,
             name: removed.name.clone(),
@@ -154,7 +136,7 @@ impl NodeService for NodeApi {
             snapshots: removed.snapshots.values().cloned().collect(),
             images: removed.images.values().cloned().collect(),
             volumes: lost_volumes(&self.cluster.state(), id),
-        }))
+        })
     }
 }
 

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use domain::{CancelOperation, Operation, OperationState, Response as Outcome, State, names};
 use proto::{
     peer::ObserveRequest,
+    rpc::Answers,
     v1::{
         self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest,
         ListOperationsResponse, operation_service_server::OperationService,
     },
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 
 use super::{
     call::{asked, request_key, unexpected},
-    carry::Answers,
     cluster_access::ClusterAccess,
     lists::in_parts,
     observe::Observer,
@@ -65,12 +65,10 @@ impl OperationApi {
 }
 
 impl OperationService for OperationApi {
-    type ListOperationsStream = Answers<ListOperationsResponse>;
-
     async fn list_operations(
         &self,
         request: Request<ListOperationsRequest>,
-    ) -> Result<Response<Self::ListOperationsStream>, Status> {
+    ) -> Result<Answers<ListOperationsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let visible = state.operations.values();
@@ -80,17 +78,17 @@ impl OperationService for OperationApi {
             .collect();
         // Ids are sorted by time: the newest operation comes first.
         visible.reverse();
-        Ok(Response::new(in_parts(
+        Ok(in_parts(
             visible,
             move |operation: &Arc<_>| Some(convert::operation(&state, &by, operation)),
             |operations| ListOperationsResponse { operations },
-        )))
+        ))
     }
 
     async fn get_operation(
         &self,
         request: Request<GetOperationRequest>,
-    ) -> Result<Response<v1::Operation>, Status> {
+    ) -> Result<v1::Operation, Status> {
         let (by, deadline) = asked(&request)?;
         let name = request.into_inner().operation;
         audit::about(|| format!("operation {name}"));
@@ -98,13 +96,13 @@ impl OperationService for OperationApi {
         let operation = names::operation(&state, &by, &name).map_err(ApiError::from)?;
         let mut message = convert::operation(&state, &by, operation);
         self.add_progress(&state, operation, &mut message).await;
-        Ok(Response::new(message))
+        Ok(message)
     }
 
     async fn cancel_operation(
         &self,
         request: Request<CancelOperationRequest>,
-    ) -> Result<Response<v1::Operation>, Status> {
+    ) -> Result<v1::Operation, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -118,6 +116,6 @@ impl OperationService for OperationApi {
         };
         let state = self.cluster.state();
         let operation = names::operation(&state, &by, &id.to_string()).map_err(ApiError::from)?;
-        Ok(Response::new(convert::operation(&state, &by, operation)))
+        Ok(convert::operation(&state, &by, operation))
     }
 }

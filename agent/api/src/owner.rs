@@ -14,7 +14,7 @@ use proto::v1::{
     owner_service_server::OwnerService,
     share_request::{Object, With},
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 
 use super::{
@@ -35,10 +35,7 @@ from_node! {
 }
 
 impl OwnerService for OwnerApi {
-    async fn share(
-        &self,
-        request: Request<ShareRequest>,
-    ) -> Result<Response<ShareResponse>, Status> {
+    async fn share(&self, request: Request<ShareRequest>) -> Result<ShareResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -86,13 +83,10 @@ impl OwnerService for OwnerApi {
         };
         // The object may have been deleted meanwhile.
         let sharing = ownership.and_then(|ownership| convert::sharing(&ownership, &by));
-        Ok(Response::new(ShareResponse { sharing }))
+        Ok(ShareResponse { sharing })
     }
 
-    async fn set_quota(
-        &self,
-        request: Request<SetQuotaRequest>,
-    ) -> Result<Response<OwnerQuota>, Status> {
+    async fn set_quota(&self, request: Request<SetQuotaRequest>) -> Result<OwnerQuota, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -115,16 +109,10 @@ impl OwnerService for OwnerApi {
         }
         .into();
         self.cluster.change(&by, key, command, deadline).await?;
-        Ok(Response::new(message(
-            &self.cluster.state(),
-            &request.owner,
-        )))
+        Ok(message(&self.cluster.state(), &request.owner))
     }
 
-    async fn get_quota(
-        &self,
-        request: Request<GetQuotaRequest>,
-    ) -> Result<Response<OwnerQuota>, Status> {
+    async fn get_quota(&self, request: Request<GetQuotaRequest>) -> Result<OwnerQuota, Status> {
         let (by, deadline) = asked(&request)?;
         let owner = match request.into_inner().owner {
             own if own.is_empty() => by.owner.clone(),
@@ -138,13 +126,13 @@ impl OwnerService for OwnerApi {
             return Err(ApiError::from(hidden).into());
         }
         let state = self.cluster.read(deadline).await?;
-        Ok(Response::new(message(&state, &owner)))
+        Ok(message(&state, &owner))
     }
 
     async fn list_quotas(
         &self,
         request: Request<ListQuotasRequest>,
-    ) -> Result<Response<ListQuotasResponse>, Status> {
+    ) -> Result<ListQuotasResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let owners: BTreeSet<&str> = if by.is_admin {
@@ -154,15 +142,15 @@ impl OwnerService for OwnerApi {
             [by.owner.as_str()].into()
         };
         let quotas = owners.into_iter().map(|owner| message(&state, owner));
-        Ok(Response::new(ListQuotasResponse {
+        Ok(ListQuotasResponse {
             quotas: quotas.collect(),
-        }))
+        })
     }
 
     async fn delete_quota(
         &self,
         request: Request<DeleteQuotaRequest>,
-    ) -> Result<Response<DeleteQuotaResponse>, Status> {
+    ) -> Result<DeleteQuotaResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -171,13 +159,13 @@ impl OwnerService for OwnerApi {
         }
         .into();
         self.cluster.change(&by, key, command, deadline).await?;
-        Ok(Response::new(DeleteQuotaResponse {}))
+        Ok(DeleteQuotaResponse {})
     }
 
     async fn set_isolation_limit(
         &self,
         request: Request<SetIsolationLimitRequest>,
-    ) -> Result<Response<IsolationLimit>, Status> {
+    ) -> Result<IsolationLimit, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -190,13 +178,13 @@ impl OwnerService for OwnerApi {
             .await?;
 
         let limit = convert::isolation::message(&self.cluster.state(), &request.owner);
-        Ok(Response::new(limit))
+        Ok(limit)
     }
 
     async fn list_isolation_limits(
         &self,
         request: Request<ListIsolationLimitsRequest>,
-    ) -> Result<Response<ListIsolationLimitsResponse>, Status> {
+    ) -> Result<ListIsolationLimitsResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
 
@@ -205,13 +193,13 @@ impl OwnerService for OwnerApi {
             owners.insert(EVERYONE);
             owners.extend(state.isolation_limits.keys().map(String::as_str));
         }
-        Ok(Response::new(ListIsolationLimitsResponse {
+        Ok(ListIsolationLimitsResponse {
             own: Some(convert::isolation::message(&state, &by.owner)),
             limits: owners
                 .into_iter()
                 .map(|owner| convert::isolation::message(&state, owner))
                 .collect(),
-        }))
+        })
     }
 }
 

@@ -1,10 +1,10 @@
 //! The calls that other nodes make to this node: implements `PeerService`.
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
 use control::operations::{ExpectedChildren, Operations, Parent};
 use domain::{Actor, MAX_CHILDREN, VmId};
-use futures::{Stream, StreamExt as _};
+use futures::StreamExt as _;
 use os::failpoint;
 use proto::{
     peer::{
@@ -18,6 +18,7 @@ use proto::{
         RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
         peer_service_server::PeerService,
     },
+    rpc::Answers,
     v1::{
         Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
         CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, NodeSpace,
@@ -27,14 +28,14 @@ use proto::{
 };
 use storage::{Storage, transfer};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use trust::identity::DataDir;
 use vms::{Vms, guest::wait::Waited, secrets};
 
 use super::{
     build_node::BuildNode,
     call::deadline,
-    carry::{Answers, first},
+    carry::first,
     certificate::internal,
     cluster_access::ClusterAccess,
     console, console_log,
@@ -72,25 +73,19 @@ impl PeerService for PeerApi {
     async fn renew_lease(
         &self,
         request: Request<RenewLeaseRequest>,
-    ) -> Result<Response<RenewLeaseResponse>, Status> {
-        self.heartbeats
-            .answer_heartbeat(request)
-            .await
-            .map(Response::new)
+    ) -> Result<RenewLeaseResponse, Status> {
+        self.heartbeats.answer_heartbeat(request).await
     }
 
-    async fn observe(
-        &self,
-        request: Request<ObserveRequest>,
-    ) -> Result<Response<ObserveResponse>, Status> {
+    async fn observe(&self, request: Request<ObserveRequest>) -> Result<ObserveResponse, Status> {
         let observed = observe::observe_with_guests(&self.observer, request.get_ref()).await;
-        Ok(Response::new(observed))
+        Ok(observed)
     }
 
     async fn prepare_fork(
         &self,
         request: Request<PrepareForkRequest>,
-    ) -> Result<Response<PrepareForkResponse>, Status> {
+    ) -> Result<PrepareForkResponse, Status> {
         let request = request.into_inner();
         let mode = convert::capture_mode(request.mode());
         let operation = request.operation.parse().map_err(|_| malformed_id())?;
@@ -105,127 +100,111 @@ impl PeerService for PeerApi {
         let owner = Some(request.owner).filter(|owner| !owner.is_empty());
         let children = ExpectedChildren { numbers, owner };
         self.operations.prepare(operation, source, children, mode);
-        Ok(Response::new(PrepareForkResponse {}))
+        Ok(PrepareForkResponse {})
     }
-
-    type ExecStream = Answers<ExecResponse>;
 
     async fn exec(
         &self,
         request: Request<Streaming<ExecRequest>>,
-    ) -> Result<Response<Self::ExecStream>, Status> {
+    ) -> Result<Answers<ExecResponse>, Status> {
         self.guest_api.exec_here(request).await
     }
-
-    type ForwardStream = Answers<ForwardResponse>;
 
     async fn forward(
         &self,
         request: Request<Streaming<ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
+    ) -> Result<Answers<ForwardResponse>, Status> {
         self.guest_api.forward_here(request).await
     }
-
-    type CopyInStream = Answers<CopyInResponse>;
 
     async fn copy_in(
         &self,
         request: Request<Streaming<CopyInRequest>>,
-    ) -> Result<Response<Self::CopyInStream>, Status> {
+    ) -> Result<Answers<CopyInResponse>, Status> {
         self.guest_api.copy_in_here(request).await
     }
-
-    type CopyOutStream = Answers<CopyOutResponse>;
 
     async fn copy_out(
         &self,
         request: Request<Streaming<CopyOutRequest>>,
-    ) -> Result<Response<Self::CopyOutStream>, Status> {
+    ) -> Result<Answers<CopyOutResponse>, Status> {
         self.guest_api.copy_out_here(request).await
     }
 
     async fn hand_secrets(
         &self,
         request: Request<HandSecretsRequest>,
-    ) -> Result<Response<HandSecretsResponse>, Status> {
+    ) -> Result<HandSecretsResponse, Status> {
         let request = request.into_inner();
         let operation = request.operation.parse().map_err(|_| malformed_id())?;
         if let Some(secrets) = secrets::take(request.secrets).map_err(ApiError::from)? {
             self.vms.secrets.put(operation, secrets);
         }
-        Ok(Response::new(HandSecretsResponse {}))
+        Ok(HandSecretsResponse {})
     }
 
     async fn receive_vm(
         &self,
         request: Request<ReceiveVmRequest>,
-    ) -> Result<Response<ReceiveVmResponse>, Status> {
-        receive(&self.operations, request.into_inner())
-            .await
-            .map(Response::new)
+    ) -> Result<ReceiveVmResponse, Status> {
+        receive(&self.operations, request.into_inner()).await
     }
 
     async fn grow_disk(
         &self,
         request: Request<GrowDiskRequest>,
-    ) -> Result<Response<GrowDiskResponse>, Status> {
+    ) -> Result<GrowDiskResponse, Status> {
         let grown = self
             .resizer
             .grow_disk_here(&request.get_ref().vm, deadline(&request));
-        grown.await.map(Response::new)
+        grown.await
     }
 
     async fn enforce_egress(
         &self,
         request: Request<EnforceEgressRequest>,
-    ) -> Result<Response<EnforceEgressResponse>, Status> {
+    ) -> Result<EnforceEgressResponse, Status> {
         self.egress
             .enforce_here(vm_id(&request.get_ref().vm)?, deadline(&request))
             .await?;
-        Ok(Response::new(EnforceEgressResponse {}))
+        Ok(EnforceEgressResponse {})
     }
 
     async fn read_journal(
         &self,
         request: Request<ReadJournalRequest>,
-    ) -> Result<Response<ReadJournalResponse>, Status> {
+    ) -> Result<ReadJournalResponse, Status> {
         let ReadJournalRequest { vm, after_us } = request.into_inner();
-        self.egress
-            .journal_here(vm_id(&vm)?, after_us)
-            .await
-            .map(Response::new)
+        self.egress.journal_here(vm_id(&vm)?, after_us).await
     }
 
     async fn upload_archive(
         &self,
         request: Request<Streaming<UploadArchiveRequest>>,
-    ) -> Result<Response<UploadArchiveResponse>, Status> {
+    ) -> Result<UploadArchiveResponse, Status> {
         self.builds.upload(&Actor::cluster(), request).await
     }
 
-    async fn start_build(
-        &self,
-        request: Request<StartBuildRequest>,
-    ) -> Result<Response<Build>, Status> {
+    async fn start_build(&self, request: Request<StartBuildRequest>) -> Result<Build, Status> {
         self.builds.start(&Actor::cluster(), request).await
     }
 
     async fn read_build(
         &self,
         request: Request<ReadBuildRequest>,
-    ) -> Result<Response<ReadBuildResponse>, Status> {
+    ) -> Result<ReadBuildResponse, Status> {
         self.builds.read(&Actor::cluster(), request).await
     }
 
     async fn wait_guest(
         &self,
         request: Request<WaitGuestRequest>,
-    ) -> Result<Response<WaitGuestResponse>, Status> {
+    ) -> Result<WaitGuestResponse, Status> {
         let request = request.into_inner();
         let vm = vm_id(&request.vm)?;
         let deadline = Instant::now() + wait::TURN;
         let waited = wait::in_guest(&self.waiter, vm, request.port, deadline).await;
-        Ok(Response::new(match waited {
+        Ok(match waited {
             Waited::Met => WaitGuestResponse {
                 met: true,
                 ..Default::default()
@@ -239,13 +218,13 @@ impl PeerService for PeerApi {
                 ..Default::default()
             },
             Waited::Open => WaitGuestResponse::default(),
-        }))
+        })
     }
 
     async fn fetch_authority(
         &self,
         request: Request<FetchAuthorityRequest>,
-    ) -> Result<Response<FetchAuthorityResponse>, Status> {
+    ) -> Result<FetchAuthorityResponse, Status> {
         let fingerprint = request.into_inner().fingerprint;
         failpoint::reached("authority.asked");
         let own = self.cluster.authority();
@@ -261,100 +240,82 @@ impl PeerService for PeerApi {
                 })?
                 .key_der()
         };
-        Ok(Response::new(FetchAuthorityResponse { key: key.into() }))
+        Ok(FetchAuthorityResponse { key: key.into() })
     }
 
-    async fn fetch_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
-        Ok(Response::new(
-            self.replicator
-                .fetch_copies_here(request.into_inner())
-                .await?,
-        ))
+    async fn fetch_copies(&self, request: Request<Copies>) -> Result<Copies, Status> {
+        Ok(self
+            .replicator
+            .fetch_copies_here(request.into_inner())
+            .await?)
     }
 
-    async fn confirm_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
-        Ok(Response::new(
-            self.space.confirm_here(request.into_inner()).await?,
-        ))
+    async fn confirm_copies(&self, request: Request<Copies>) -> Result<Copies, Status> {
+        Ok(self.space.confirm_here(request.into_inner()).await?)
     }
 
     async fn measure_space(
         &self,
         request: Request<MeasureSpaceRequest>,
-    ) -> Result<Response<NodeSpace>, Status> {
-        Ok(Response::new(
-            self.space.measure_here(request.into_inner()).await?,
-        ))
+    ) -> Result<NodeSpace, Status> {
+        Ok(self.space.measure_here(request.into_inner()).await?)
     }
 
     async fn prune_node(
         &self,
         request: Request<PruneNodeRequest>,
-    ) -> Result<Response<PruneNodeResponse>, Status> {
-        Ok(Response::new(
-            self.space.prune_here(request.into_inner()).await?,
-        ))
+    ) -> Result<PruneNodeResponse, Status> {
+        Ok(self.space.prune_here(request.into_inner()).await?)
     }
 
     async fn fetch_image(
         &self,
         request: Request<FetchImageRequest>,
-    ) -> Result<Response<FetchImageResponse>, Status> {
+    ) -> Result<FetchImageResponse, Status> {
         let fetched = self
             .replicator
             .fetch_image_here(request.into_inner())
             .await?;
-        Ok(Response::new(fetched))
+        Ok(fetched)
     }
-
-    type DescribeFileStream = transfer::Parts<DescribeFileResponse>;
 
     async fn describe_file(
         &self,
         request: Request<DescribeFileRequest>,
-    ) -> Result<Response<Self::DescribeFileStream>, Status> {
+    ) -> Result<Answers<DescribeFileResponse>, Status> {
         let request = request.into_inner();
         let parts = transfer::describe(&self.storage, request.file, request.digests).await?;
-        Ok(Response::new(parts))
+        Ok(parts.boxed())
     }
-
-    type ReadFileStream = transfer::Parts<ReadFileResponse>;
 
     async fn read_file(
         &self,
         request: Request<ReadFileRequest>,
-    ) -> Result<Response<Self::ReadFileStream>, Status> {
+    ) -> Result<Answers<ReadFileResponse>, Status> {
         let parts = transfer::read(&self.storage, request.into_inner()).await?;
-        Ok(Response::new(parts))
+        Ok(parts.boxed())
     }
-
-    type ConsoleStream = Answers<ConsoleResponse>;
 
     async fn console(
         &self,
         request: Request<Streaming<ConsoleRequest>>,
-    ) -> Result<Response<Self::ConsoleStream>, Status> {
+    ) -> Result<Answers<ConsoleResponse>, Status> {
         let mut inputs = request.into_inner();
         let first = first(&mut inputs).await?;
         let vm = vm_id(&first.vm)?;
-        console::open(&self.guests, vm, first.input, inputs).map(Response::new)
+        console::open(&self.guests, vm, first.input, inputs)
     }
-
-    type ReadConsoleStream =
-        Pin<Box<dyn Stream<Item = Result<ReadConsoleResponse, Status>> + Send>>;
 
     async fn read_console(
         &self,
         request: Request<ReadConsoleRequest>,
-    ) -> Result<Response<Self::ReadConsoleStream>, Status> {
+    ) -> Result<Answers<ReadConsoleResponse>, Status> {
         let request = request.into_inner();
         let vm = vm_id(&request.vm)?;
         let chunks = console_log::stream_log(&self.guests, vm, request.follow)?;
-        Ok(Response::new(
-            chunks
-                .map(|chunk| Ok(ReadConsoleResponse { chunk: chunk? }))
-                .boxed(),
-        ))
+        Ok(chunks
+            .map(|chunk| Ok(ReadConsoleResponse { chunk: chunk? }))
+            .boxed())
     }
 }
 

@@ -11,7 +11,7 @@ use proto::v1::{
     self, CreateLinkRequest, EndSessionRequest, EndSessionResponse, GetSessionRequest,
     RedeemLinkRequest, Session, session_service_server::SessionService,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use ulid::Ulid;
 
 use super::{
@@ -35,19 +35,19 @@ from_node! {
 }
 
 impl SessionApi {
-    fn describe<T>(&self, request: &Request<T>) -> Result<Response<Session>, Status> {
+    fn describe<T>(&self, request: &Request<T>) -> Result<Session, Status> {
         let role = match role(request).and_then(requester).map(|user| user.role) {
             Some(Role::Viewer) => v1::Role::Viewer,
             Some(Role::Operator) => v1::Role::Operator,
             Some(Role::Admin) | None => v1::Role::Admin,
         };
         let gateway = &self.settings.gateway;
-        Ok(Response::new(Session {
+        Ok(Session {
             owner: asked(request)?.0.owner,
             role: role.into(),
             url: gateway.url().unwrap_or_default(),
             domain: gateway.http_domain.clone(),
-        }))
+        })
     }
 
     /// The record of a link with the rights of `user`, or of an administrator for a caller at the Unix socket.
@@ -101,10 +101,7 @@ impl SessionApi {
 }
 
 impl SessionService for SessionApi {
-    async fn create_link(
-        &self,
-        request: Request<CreateLinkRequest>,
-    ) -> Result<Response<Session>, Status> {
+    async fn create_link(&self, request: Request<CreateLinkRequest>) -> Result<Session, Status> {
         let (by, deadline) = asked(&request)?;
         let hash = key_hash(&request.get_ref().sha256)?;
         if !self.cluster.read(deadline).await?.has_feature(SESSIONS) {
@@ -125,27 +122,21 @@ impl SessionService for SessionApi {
         self.describe(&request)
     }
 
-    async fn redeem_link(
-        &self,
-        request: Request<RedeemLinkRequest>,
-    ) -> Result<Response<Session>, Status> {
+    async fn redeem_link(&self, request: Request<RedeemLinkRequest>) -> Result<Session, Status> {
         let hash = key_hash(&request.get_ref().sha256)?;
         self.change_own(&request, |id| RedeemLink { id, hash }.into())
             .await?;
         self.describe(&request)
     }
 
-    async fn get_session(
-        &self,
-        request: Request<GetSessionRequest>,
-    ) -> Result<Response<Session>, Status> {
+    async fn get_session(&self, request: Request<GetSessionRequest>) -> Result<Session, Status> {
         self.describe(&request)
     }
 
     async fn end_session(
         &self,
         request: Request<EndSessionRequest>,
-    ) -> Result<Response<EndSessionResponse>, Status> {
+    ) -> Result<EndSessionResponse, Status> {
         self.change_own(&request, |id| {
             RevokeCertificate {
                 certificate: id.to_string(),
@@ -153,6 +144,6 @@ impl SessionService for SessionApi {
             .into()
         })
         .await?;
-        Ok(Response::new(EndSessionResponse {}))
+        Ok(EndSessionResponse {})
     }
 }

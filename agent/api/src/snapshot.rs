@@ -9,19 +9,22 @@ use domain::{
     Rejection, ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot,
     WarmSnapshot, features::HISTORY, names,
 };
-use proto::v1::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, GetSnapshotRequest,
-    ListSnapshotsRequest, ListSnapshotsResponse, ReplicateSnapshotRequest, Snapshot, SnapshotState,
-    TagSnapshotRequest, WarmSnapshotRequest, snapshot_service_server::SnapshotService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, GetSnapshotRequest,
+        ListSnapshotsRequest, ListSnapshotsResponse, ReplicateSnapshotRequest, Snapshot,
+        SnapshotState, TagSnapshotRequest, WarmSnapshotRequest,
+        snapshot_service_server::SnapshotService,
+    },
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 use ulid::Ulid;
 
 use super::{
     call::{asked, author, for_owner, request_key, unexpected, vm_and_name},
-    carry::Answers,
     cluster_access::ClusterAccess,
     completion::wait_until_purged,
     coordinator::Coordinator,
@@ -53,7 +56,7 @@ impl SnapshotService for SnapshotApi {
     async fn create_snapshot(
         &self,
         request: Request<CreateSnapshotRequest>,
-    ) -> Result<Response<Snapshot>, Status> {
+    ) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
         // Older agents cannot store an author, which must not keep users from taking snapshots.
         let author = if self.cluster.state().has_feature(HISTORY) {
@@ -112,16 +115,13 @@ impl SnapshotService for SnapshotApi {
             self.held_as_asked(&by, ended.snapshot, deadline).await?;
         }
         self.snapshot_message(&by, ended.snapshot)
-            .map(Response::new)
             .map_err(Status::from)
     }
-
-    type ListSnapshotsStream = Answers<ListSnapshotsResponse>;
 
     async fn list_snapshots(
         &self,
         request: Request<ListSnapshotsRequest>,
-    ) -> Result<Response<Self::ListSnapshotsStream>, Status> {
+    ) -> Result<Answers<ListSnapshotsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let visible = state.snapshots.values();
@@ -129,20 +129,17 @@ impl SnapshotService for SnapshotApi {
         let visible: Vec<_> = visible.cloned().collect();
         let space = SnapshotSpace::of(&state, visible.iter().map(|snapshot| &**snapshot));
 
-        Ok(Response::new(in_parts(
+        Ok(in_parts(
             visible,
             move |snapshot: &Arc<_>| {
                 let message = convert::snapshot(&state, &by, &space, snapshot);
                 (message.state() != SnapshotState::Capturing).then_some(message)
             },
             |snapshots| ListSnapshotsResponse { snapshots },
-        )))
+        ))
     }
 
-    async fn get_snapshot(
-        &self,
-        request: Request<GetSnapshotRequest>,
-    ) -> Result<Response<Snapshot>, Status> {
+    async fn get_snapshot(&self, request: Request<GetSnapshotRequest>) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
         let text = request.into_inner().snapshot;
         audit::about(|| format!("snapshot {text}"));
@@ -151,13 +148,13 @@ impl SnapshotService for SnapshotApi {
         let id = names::snapshot_of(&state, &by, name, vm)
             .map_err(ApiError::from)?
             .id;
-        Ok(Response::new(self.snapshot_with_ready(&by, id).await?))
+        Ok(self.snapshot_with_ready(&by, id).await?)
     }
 
     async fn warm_snapshot(
         &self,
         request: Request<WarmSnapshotRequest>,
-    ) -> Result<Response<Snapshot>, Status> {
+    ) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -169,7 +166,7 @@ impl SnapshotService for SnapshotApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Snapshot(id) => Ok(Response::new(self.snapshot_with_ready(&by, id).await?)),
+            Outcome::Snapshot(id) => Ok(self.snapshot_with_ready(&by, id).await?),
             other => Err(unexpected(other).into()),
         }
     }
@@ -177,7 +174,7 @@ impl SnapshotService for SnapshotApi {
     async fn replicate_snapshot(
         &self,
         request: Request<ReplicateSnapshotRequest>,
-    ) -> Result<Response<Snapshot>, Status> {
+    ) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -205,13 +202,10 @@ impl SnapshotService for SnapshotApi {
         if request.wait {
             self.held_as_asked(&by, id, deadline).await?;
         }
-        Ok(Response::new(self.snapshot_message(&by, id)?))
+        Ok(self.snapshot_message(&by, id)?)
     }
 
-    async fn tag_snapshot(
-        &self,
-        request: Request<TagSnapshotRequest>,
-    ) -> Result<Response<Snapshot>, Status> {
+    async fn tag_snapshot(&self, request: Request<TagSnapshotRequest>) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -221,7 +215,7 @@ impl SnapshotService for SnapshotApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Snapshot(id) => Ok(Response::new(self.snapshot_message(&by, id)?)),
+            Outcome::Snapshot(id) => Ok(self.snapshot_message(&by, id)?),
             other => Err(unexpected(other).into()),
         }
     }
@@ -229,7 +223,7 @@ impl SnapshotService for SnapshotApi {
     async fn delete_snapshot(
         &self,
         request: Request<DeleteSnapshotRequest>,
-    ) -> Result<Response<DeleteSnapshotResponse>, Status> {
+    ) -> Result<DeleteSnapshotResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -241,7 +235,7 @@ impl SnapshotService for SnapshotApi {
             Outcome::DeletedSnapshot(id) => {
                 let completed =
                     wait_until_purged(&self.cluster, ObjectId::Snapshot(id), deadline).await;
-                Ok(Response::new(DeleteSnapshotResponse { completed }))
+                Ok(DeleteSnapshotResponse { completed })
             }
             other => Err(unexpected(other).into()),
         }

@@ -17,18 +17,18 @@ use domain::{Actor, Holding, NodeId, Proposal, State, codec, names};
 use futures::{StreamExt as _, future::join_all, stream};
 use proto::{
     peer::{Copies, MeasureSpaceRequest, PruneNodeRequest, PruneNodeResponse},
+    rpc::Answers,
     v1::{
         GetSpaceRequest, KindSpace, NodeSpace, PruneRequest, PrunedNode, SpaceKind,
         space_service_server::SpaceService,
     },
 };
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Status};
 use trust::audit;
 
 use super::{
     call::{DEFAULT_TIMEOUT, asked},
-    carry::Answers,
     cluster_access::ClusterAccess,
 };
 use crate::{errors::ApiError, parts::from_node};
@@ -45,12 +45,10 @@ from_node! {
 }
 
 impl SpaceService for SpaceApi {
-    type GetSpaceStream = Answers<NodeSpace>;
-
     async fn get_space(
         &self,
         request: Request<GetSpaceRequest>,
-    ) -> Result<Response<Self::GetSpaceStream>, Status> {
+    ) -> Result<Answers<NodeSpace>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let state = self.cluster.read(deadline).await?;
@@ -78,15 +76,10 @@ impl SpaceService for SpaceApi {
                     ..NodeSpace::default()
                 })
             });
-        Ok(Response::new(stream::iter(spaces).map(Ok).boxed()))
+        Ok(stream::iter(spaces).map(Ok).boxed())
     }
 
-    type PruneStream = Answers<PrunedNode>;
-
-    async fn prune(
-        &self,
-        request: Request<PruneRequest>,
-    ) -> Result<Response<Self::PruneStream>, Status> {
+    async fn prune(&self, request: Request<PruneRequest>) -> Result<Answers<PrunedNode>, Status> {
         let (_, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| subject(&request));
@@ -125,7 +118,7 @@ impl SpaceService for SpaceApi {
                 ..pruned
             });
         }
-        Ok(Response::new(stream::iter(results).map(Ok).boxed()))
+        Ok(stream::iter(results).map(Ok).boxed())
     }
 }
 

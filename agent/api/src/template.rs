@@ -17,7 +17,7 @@ use proto::v1::{
     StartBuildRequest, TagTemplateRequest, UploadArchiveRequest, UploadArchiveResponse,
     template_service_server::TemplateService,
 };
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use ulid::Ulid;
 
 use super::{
@@ -52,10 +52,7 @@ from_node! {
 }
 
 impl TemplateService for TemplateApi {
-    async fn create_build(
-        &self,
-        request: Request<CreateBuildRequest>,
-    ) -> Result<Response<Build>, Status> {
+    async fn create_build(&self, request: Request<CreateBuildRequest>) -> Result<Build, Status> {
         let (by, deadline) = asked(&request)?;
         let requester = role(&request).and_then(requester);
         let request = request.into_inner();
@@ -83,41 +80,35 @@ impl TemplateService for TemplateApi {
     async fn upload_archive(
         &self,
         request: Request<Streaming<UploadArchiveRequest>>,
-    ) -> Result<Response<UploadArchiveResponse>, Status> {
+    ) -> Result<UploadArchiveResponse, Status> {
         let (by, _) = asked(&request)?;
         self.builds.upload(&by, request).await
     }
 
-    async fn start_build(
-        &self,
-        request: Request<StartBuildRequest>,
-    ) -> Result<Response<Build>, Status> {
+    async fn start_build(&self, request: Request<StartBuildRequest>) -> Result<Build, Status> {
         self.builds.start(&asked(&request)?.0, request).await
     }
 
     async fn read_build(
         &self,
         request: Request<ReadBuildRequest>,
-    ) -> Result<Response<ReadBuildResponse>, Status> {
+    ) -> Result<ReadBuildResponse, Status> {
         self.builds.read(&asked(&request)?.0, request).await
     }
 
     async fn list_builds(
         &self,
         request: Request<ListBuildsRequest>,
-    ) -> Result<Response<ListBuildsResponse>, Status> {
+    ) -> Result<ListBuildsResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let seen = state.builds.values().filter(|build| by.sees(&build.owner));
-        Ok(Response::new(ListBuildsResponse {
+        Ok(ListBuildsResponse {
             builds: seen.map(|build| build_message(&state, build)).collect(),
-        }))
+        })
     }
 
-    async fn cancel_build(
-        &self,
-        request: Request<CancelBuildRequest>,
-    ) -> Result<Response<Build>, Status> {
+    async fn cancel_build(&self, request: Request<CancelBuildRequest>) -> Result<Build, Status> {
         let (by, deadline) = asked(&request)?;
         let command = AdvanceBuild {
             build: request.into_inner().build,
@@ -132,10 +123,7 @@ impl TemplateService for TemplateApi {
         )
     }
 
-    async fn tag_template(
-        &self,
-        request: Request<TagTemplateRequest>,
-    ) -> Result<Response<Snapshot>, Status> {
+    async fn tag_template(&self, request: Request<TagTemplateRequest>) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
         let key = request_key(request.get_ref(), |request| &mut request.request_id);
         let TagTemplateRequest {
@@ -151,7 +139,7 @@ impl TemplateService for TemplateApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Snapshot(id) => Ok(Response::new(self.snapshots.snapshot_message(&by, id)?)),
+            Outcome::Snapshot(id) => Ok(self.snapshots.snapshot_message(&by, id)?),
             other => Err(unexpected(other).into()),
         }
     }
@@ -159,7 +147,7 @@ impl TemplateService for TemplateApi {
     async fn delete_template(
         &self,
         request: Request<DeleteTemplateRequest>,
-    ) -> Result<Response<DeleteTemplateResponse>, Status> {
+    ) -> Result<DeleteTemplateResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let key = request_key(request.get_ref(), |request| &mut request.request_id);
         let DeleteTemplateRequest {
@@ -172,7 +160,7 @@ impl TemplateService for TemplateApi {
         self.cluster
             .change(&for_owner(by, &owner)?, key, command, deadline)
             .await?;
-        Ok(Response::new(DeleteTemplateResponse {}))
+        Ok(DeleteTemplateResponse {})
     }
 }
 
@@ -183,13 +171,13 @@ impl TemplateApi {
             .unwrap_or(self.cluster.here())
     }
 
-    fn build_message(&self, by: &Actor, outcome: Outcome) -> Result<Response<Build>, Status> {
+    fn build_message(&self, by: &Actor, outcome: Outcome) -> Result<Build, Status> {
         let Outcome::Build(id) = outcome else {
             return Err(unexpected(outcome).into());
         };
         let state = self.cluster.state();
         let build = names::build(&state, by, &id.to_string()).map_err(ApiError::from)?;
-        Ok(Response::new(build_message(&state, build)))
+        Ok(build_message(&state, build))
     }
 }
 

@@ -14,6 +14,7 @@ use domain::{
 use futures::StreamExt as _;
 use proto::{
     peer::ReadConsoleRequest,
+    rpc::Answers,
     v1::{
         ConsoleRequest, ConsoleResponse, CreateVmRequest, DeleteGroupRequest, DeleteGroupResponse,
         DeleteVmRequest, DeleteVmResponse, ForkGroupRequest, ForkGroupResponse, ForkRequest,
@@ -25,13 +26,13 @@ use proto::{
     },
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use trust::audit;
 use ulid::Ulid;
 
 use super::{
     call::{asked, deadline_within, for_owner, request_key, unexpected},
-    carry::{Answers, carry, first, while_seen},
+    carry::{carry, first, while_seen},
     cluster_access::ClusterAccess,
     completion::{wait_for_power_state, wait_until_purged},
     console, console_log,
@@ -81,7 +82,7 @@ from_node! {
 }
 
 impl VmService for VmApi {
-    async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
@@ -118,15 +119,13 @@ impl VmService for VmApi {
         }
         let mut vm = self.observer.vm_message(&by, id).await?;
         vm.warnings.extend(lacks_agent.then(|| NO_AGENT.to_owned()));
-        Ok(Response::new(vm))
+        Ok(vm)
     }
-
-    type ListVmsStream = Answers<ListVmsResponse>;
 
     async fn list_vms(
         &self,
         request: Request<ListVmsRequest>,
-    ) -> Result<Response<Self::ListVmsStream>, Status> {
+    ) -> Result<Answers<ListVmsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let ids = request
             .get_ref()
@@ -156,14 +155,14 @@ impl VmService for VmApi {
             .filter(|vm| ids.is_empty() || ids.contains(&vm.id))
             .cloned()
             .collect();
-        Ok(Response::new(in_parts(
+        Ok(in_parts(
             listed,
             move |vm: &Arc<_>| Some(message(&state, &by, vm, &observed, online.as_ref())),
             |vms| ListVmsResponse { vms },
-        )))
+        ))
     }
 
-    async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let name = request.into_inner().vm;
         audit::about(|| format!("VM {name}"));
@@ -172,14 +171,10 @@ impl VmService for VmApi {
         self.observer
             .vm_message(&by, vm.id)
             .await
-            .map(Response::new)
             .map_err(Status::from)
     }
 
-    async fn set_vm_power(
-        &self,
-        request: Request<SetVmPowerRequest>,
-    ) -> Result<Response<Vm>, Status> {
+    async fn set_vm_power(&self, request: Request<SetVmPowerRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let action = power_action(request.action())?;
@@ -207,7 +202,7 @@ impl VmService for VmApi {
                 )
                 .await?
         {
-            return Ok(Response::new(resumed.vm.unwrap_or_default()));
+            return Ok(resumed.vm.unwrap_or_default());
         }
 
         if matches!(action, PowerAction::Stop | PowerAction::ForceStop) {
@@ -230,14 +225,13 @@ impl VmService for VmApi {
         self.observer
             .vm_message(&by, id)
             .await
-            .map(Response::new)
             .map_err(Status::from)
     }
 
     async fn delete_vm(
         &self,
         request: Request<DeleteVmRequest>,
-    ) -> Result<Response<DeleteVmResponse>, Status> {
+    ) -> Result<DeleteVmResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -249,50 +243,44 @@ impl VmService for VmApi {
         match self.cluster.change(&by, key, command, deadline).await? {
             Outcome::DeletedVm(id) => {
                 let completed = wait_until_purged(&self.cluster, ObjectId::Vm(id), deadline).await;
-                Ok(Response::new(DeleteVmResponse { completed }))
+                Ok(DeleteVmResponse { completed })
             }
             other => Err(unexpected(other).into()),
         }
     }
 
-    async fn reset_vm(
-        &self,
-        request: Request<ResetVmRequest>,
-    ) -> Result<Response<ResetVmResponse>, Status> {
+    async fn reset_vm(&self, request: Request<ResetVmRequest>) -> Result<ResetVmResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let reset = self.transitions.reset(&by, request.into_inner(), deadline);
-        reset.await.map(Response::new).map_err(Status::from)
+        reset.await.map_err(Status::from)
     }
 
     async fn resize_vm(
         &self,
         request: Request<ResizeVmRequest>,
-    ) -> Result<Response<ResizeVmResponse>, Status> {
+    ) -> Result<ResizeVmResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let resized = self.resizes.resize(&by, request.into_inner(), deadline);
-        resized.await.map(Response::new)
+        resized.await
     }
 
-    async fn suspend_vm(&self, request: Request<SuspendVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn suspend_vm(&self, request: Request<SuspendVmRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let suspended = self
             .transitions
             .suspend(&by, request.into_inner(), deadline);
-        suspended.await.map(Response::new).map_err(Status::from)
+        suspended.await.map_err(Status::from)
     }
 
-    async fn move_vm(
-        &self,
-        request: Request<MoveVmRequest>,
-    ) -> Result<Response<MoveVmResponse>, Status> {
+    async fn move_vm(&self, request: Request<MoveVmRequest>) -> Result<MoveVmResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let moved = self
             .transitions
             .move_vm(&by, request.into_inner(), deadline);
-        moved.await.map(Response::new).map_err(Status::from)
+        moved.await.map_err(Status::from)
     }
 
-    async fn fork(&self, request: Request<ForkRequest>) -> Result<Response<ForkResponse>, Status> {
+    async fn fork(&self, request: Request<ForkRequest>) -> Result<ForkResponse, Status> {
         let arrived = Instant::now();
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
@@ -302,36 +290,31 @@ impl VmService for VmApi {
             .fork(&by, request, Requester::User, arrived, deadline)
             .await?;
         self.resized.note_fork(&by, &forked);
-        Ok(Response::new(forked))
+        Ok(forked)
     }
 
     async fn fork_group(
         &self,
         request: Request<ForkGroupRequest>,
-    ) -> Result<Response<ForkGroupResponse>, Status> {
+    ) -> Result<ForkGroupResponse, Status> {
         let arrived = Instant::now();
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         let forked = self.groups.fork_group(&by, request, arrived, deadline);
-        forked.await.map(Response::new).map_err(Status::from)
+        forked.await.map_err(Status::from)
     }
-
-    type ListGroupsStream = Answers<ListGroupsResponse>;
 
     async fn list_groups(
         &self,
         request: Request<ListGroupsRequest>,
-    ) -> Result<Response<Self::ListGroupsStream>, Status> {
+    ) -> Result<Answers<ListGroupsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        Ok(Response::new(self.groups.groups(state, by)))
+        Ok(self.groups.groups(state, by))
     }
 
-    async fn get_group(
-        &self,
-        request: Request<GetGroupRequest>,
-    ) -> Result<Response<Group>, Status> {
+    async fn get_group(&self, request: Request<GetGroupRequest>) -> Result<Group, Status> {
         let (by, deadline) = asked(&request)?;
         let name = request.into_inner().group;
         audit::about(|| format!("group {name}"));
@@ -339,21 +322,21 @@ impl VmService for VmApi {
         let members = names::group(&state, &by, &name).map_err(ApiError::from)?;
         let online = self.cluster.heartbeats.online();
         let group = group::message(&state, &by, &members, online.as_ref());
-        Ok(Response::new(group))
+        Ok(group)
     }
 
     async fn delete_group(
         &self,
         request: Request<DeleteGroupRequest>,
-    ) -> Result<Response<DeleteGroupResponse>, Status> {
+    ) -> Result<DeleteGroupResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let deleted = self
             .groups
             .delete_group(&by, request.into_inner(), deadline);
-        deleted.await.map(Response::new).map_err(Status::from)
+        deleted.await.map_err(Status::from)
     }
 
-    async fn protect_vm(&self, request: Request<ProtectVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn protect_vm(&self, request: Request<ProtectVmRequest>) -> Result<Vm, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -367,24 +350,22 @@ impl VmService for VmApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Vm(id) => Ok(Response::new(self.observer.vm_message(&by, id).await?)),
+            Outcome::Vm(id) => Ok(self.observer.vm_message(&by, id).await?),
             other => Err(unexpected(other).into()),
         }
     }
 
-    async fn wait_vm(&self, request: Request<WaitVmRequest>) -> Result<Response<Vm>, Status> {
+    async fn wait_vm(&self, request: Request<WaitVmRequest>) -> Result<Vm, Status> {
         let (by, _) = asked(&request)?;
         let deadline = deadline_within(&request, wait::LONGEST);
         let waited = self.waiter.wait(&by, request.into_inner(), deadline);
-        waited.await.map(Response::new).map_err(Status::from)
+        waited.await.map_err(Status::from)
     }
-
-    type ConsoleStream = Answers<ConsoleResponse>;
 
     async fn console(
         &self,
         request: Request<Streaming<ConsoleRequest>>,
-    ) -> Result<Response<Self::ConsoleStream>, Status> {
+    ) -> Result<Answers<ConsoleResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let first = first(&mut inputs).await?;
@@ -394,12 +375,7 @@ impl VmService for VmApi {
 
         if vm.node == self.cluster.here() {
             let answers = console::open(&self.guests, vm.id, first.input, inputs)?;
-            return Ok(Response::new(while_seen(
-                &self.cluster,
-                &by,
-                vm.id,
-                answers,
-            )));
+            return Ok(while_seen(&self.cluster, &by, vm.id, answers));
         }
 
         let mut client = self.cluster.client(&state, vm.node).await?;
@@ -411,20 +387,13 @@ impl VmService for VmApi {
             Box::pin(async move { client.console(inputs).await })
         });
         let answers = carried.await?;
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            vm.id,
-            answers,
-        )))
+        Ok(while_seen(&self.cluster, &by, vm.id, answers))
     }
-
-    type ReadLogsStream = Answers<ReadLogsResponse>;
 
     async fn read_logs(
         &self,
         request: Request<ReadLogsRequest>,
-    ) -> Result<Response<Self::ReadLogsStream>, Status> {
+    ) -> Result<Answers<ReadLogsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("VM {}", request.vm));
@@ -434,12 +403,7 @@ impl VmService for VmApi {
         if vm.node == self.cluster.here() {
             let chunks = console_log::stream_log(&self.guests, vm.id, request.follow)?;
             let chunks = chunks.map(|chunk| Ok(ReadLogsResponse { chunk: chunk? }));
-            return Ok(Response::new(while_seen(
-                &self.cluster,
-                &by,
-                vm.id,
-                chunks.boxed(),
-            )));
+            return Ok(while_seen(&self.cluster, &by, vm.id, chunks.boxed()));
         }
 
         let console = ReadConsoleRequest {
@@ -449,12 +413,7 @@ impl VmService for VmApi {
         let mut client = self.cluster.client(&state, vm.node).await?;
         let chunks = client.read_console(console).await?.into_inner();
         let chunks = chunks.map(|part| Ok(ReadLogsResponse { chunk: part?.chunk }));
-        Ok(Response::new(while_seen(
-            &self.cluster,
-            &by,
-            vm.id,
-            chunks.boxed(),
-        )))
+        Ok(while_seen(&self.cluster, &by, vm.id, chunks.boxed()))
     }
 }
 

@@ -7,20 +7,22 @@ use domain::{
     Actor, CreateVolume, DeleteVolume, ObjectId, ObjectKind, Rejection, ResizeVolume,
     Response as Outcome, State, VolumeId, VolumePlacing, names,
 };
-use proto::v1::{
-    CreateVolumeRequest, DeleteVolumeRequest, DeleteVolumeResponse, GetVolumeRequest,
-    ListVolumesRequest, ListVolumesResponse, ResizeVolumeRequest, Volume,
-    volume_service_server::VolumeService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CreateVolumeRequest, DeleteVolumeRequest, DeleteVolumeResponse, GetVolumeRequest,
+        ListVolumesRequest, ListVolumesResponse, ResizeVolumeRequest, Volume,
+        volume_service_server::VolumeService,
+    },
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 use ulid::Ulid;
 use vms::volumes::Volumes;
 
 use super::{
     call::{asked, for_owner, request_key, unexpected},
-    carry::Answers,
     cluster_access::ClusterAccess,
     completion::wait_until_purged,
     lists::in_parts,
@@ -46,10 +48,7 @@ from_node! {
 }
 
 impl VolumeService for VolumeApi {
-    async fn create_volume(
-        &self,
-        request: Request<CreateVolumeRequest>,
-    ) -> Result<Response<Volume>, Status> {
+    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Result<Volume, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
@@ -76,15 +75,13 @@ impl VolumeService for VolumeApi {
             .cluster
             .change(&by, key, command.into(), deadline)
             .await?;
-        Ok(Response::new(self.volume_message(&by, outcome)?))
+        Ok(self.volume_message(&by, outcome)?)
     }
-
-    type ListVolumesStream = Answers<ListVolumesResponse>;
 
     async fn list_volumes(
         &self,
         request: Request<ListVolumesRequest>,
-    ) -> Result<Response<Self::ListVolumesStream>, Status> {
+    ) -> Result<Answers<ListVolumesResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
 
@@ -96,30 +93,24 @@ impl VolumeService for VolumeApi {
             .collect();
         visible.sort_by(|one, other| one.name.cmp(&other.name));
 
-        Ok(Response::new(in_parts(
+        Ok(in_parts(
             visible,
             move |volume: &Arc<_>| Some(convert::volume::message(&state, &by, volume)),
             |volumes| ListVolumesResponse { volumes },
-        )))
+        ))
     }
 
-    async fn get_volume(
-        &self,
-        request: Request<GetVolumeRequest>,
-    ) -> Result<Response<Volume>, Status> {
+    async fn get_volume(&self, request: Request<GetVolumeRequest>) -> Result<Volume, Status> {
         let (by, deadline) = asked(&request)?;
         let name = request.into_inner().volume;
         audit::about(|| format!("volume {name}"));
 
         let state = self.cluster.read(deadline).await?;
         let volume = names::volume(&state, &by, &name).map_err(ApiError::from)?;
-        Ok(Response::new(convert::volume::message(&state, &by, volume)))
+        Ok(convert::volume::message(&state, &by, volume))
     }
 
-    async fn resize_volume(
-        &self,
-        request: Request<ResizeVolumeRequest>,
-    ) -> Result<Response<Volume>, Status> {
+    async fn resize_volume(&self, request: Request<ResizeVolumeRequest>) -> Result<Volume, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -132,13 +123,13 @@ impl VolumeService for VolumeApi {
             .cluster
             .change(&by, key, command.into(), deadline)
             .await?;
-        Ok(Response::new(self.volume_message(&by, outcome)?))
+        Ok(self.volume_message(&by, outcome)?)
     }
 
     async fn delete_volume(
         &self,
         request: Request<DeleteVolumeRequest>,
-    ) -> Result<Response<DeleteVolumeResponse>, Status> {
+    ) -> Result<DeleteVolumeResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
@@ -157,7 +148,7 @@ impl VolumeService for VolumeApi {
         };
 
         let completed = wait_until_purged(&self.cluster, ObjectId::Volume(id), deadline).await;
-        Ok(Response::new(DeleteVolumeResponse { completed }))
+        Ok(DeleteVolumeResponse { completed })
     }
 }
 

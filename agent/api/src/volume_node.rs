@@ -3,16 +3,16 @@
 use std::{str::FromStr, sync::Arc};
 
 use domain::NodeId;
-use futures::{
-    StreamExt as _, TryStreamExt as _,
-    stream::{self, BoxStream},
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use proto::{
+    peer::{
+        CheckHostFolderRequest, CheckHostFolderResponse, ConfirmVolumeResponse,
+        ConnectVolumeRequest, ConnectVolumeResponse, ImportVolumeRequest, ImportVolumeResponse,
+        VolumeVersion, volume_node_service_server::VolumeNodeService,
+    },
+    rpc::Answers,
 };
-use proto::peer::{
-    CheckHostFolderRequest, CheckHostFolderResponse, ConfirmVolumeResponse, ConnectVolumeRequest,
-    ConnectVolumeResponse, ImportVolumeRequest, ImportVolumeResponse, VolumeVersion,
-    volume_node_service_server::VolumeNodeService,
-};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use trust::tls::server::PeerRole;
 use vms::volumes::{Client, Import, Volumes};
 
@@ -30,12 +30,10 @@ from_node! {
 }
 
 impl VolumeNodeService for VolumeNodeApi {
-    type ConnectVolumeStream = BoxStream<'static, Result<ConnectVolumeResponse, Status>>;
-
     async fn connect_volume(
         &self,
         request: Request<Streaming<ConnectVolumeRequest>>,
-    ) -> Result<Response<Self::ConnectVolumeStream>, Status> {
+    ) -> Result<Answers<ConnectVolumeResponse>, Status> {
         let from = calling_node(&request)?;
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.client);
@@ -58,19 +56,15 @@ impl VolumeNodeService for VolumeNodeApi {
             .accept(from, id, client, requests)
             .await
             .map_err(volume_status)?;
-        Ok(Response::new(
-            replies
-                .map(|data| Ok(ConnectVolumeResponse { data }))
-                .boxed(),
-        ))
+        Ok(replies
+            .map(|data| Ok(ConnectVolumeResponse { data }))
+            .boxed())
     }
-
-    type ImportVolumeStream = BoxStream<'static, Result<ImportVolumeResponse, Status>>;
 
     async fn import_volume(
         &self,
         request: Request<Streaming<ImportVolumeRequest>>,
-    ) -> Result<Response<Self::ImportVolumeStream>, Status> {
+    ) -> Result<Answers<ImportVolumeResponse>, Status> {
         let source = calling_node(&request)?;
         let mut messages = request.into_inner();
         let version = messages.message().await?.and_then(|first| first.version);
@@ -83,18 +77,16 @@ impl VolumeNodeService for VolumeNodeApi {
 
         let export = messages.map_ok(|message| message.data).boxed();
         let received = stream::once(import.receive(export));
-        Ok(Response::new(
-            received
-                .map_ok(|()| ImportVolumeResponse {})
-                .map_err(volume_status)
-                .boxed(),
-        ))
+        Ok(received
+            .map_ok(|()| ImportVolumeResponse {})
+            .map_err(volume_status)
+            .boxed())
     }
 
     async fn confirm_volume(
         &self,
         request: Request<VolumeVersion>,
-    ) -> Result<Response<ConfirmVolumeResponse>, Status> {
+    ) -> Result<ConfirmVolumeResponse, Status> {
         let version = request.into_inner();
         let id = parse("volume", &version.volume)?;
         let has_files = self
@@ -103,19 +95,19 @@ impl VolumeNodeService for VolumeNodeApi {
             .confirm(id, version.moves)
             .await
             .map_err(volume_status)?;
-        Ok(Response::new(ConfirmVolumeResponse { has_files }))
+        Ok(ConfirmVolumeResponse { has_files })
     }
 
     async fn check_host_folder(
         &self,
         request: Request<CheckHostFolderRequest>,
-    ) -> Result<Response<CheckHostFolderResponse>, Status> {
+    ) -> Result<CheckHostFolderResponse, Status> {
         let CheckHostFolderRequest { path, read_only } = request.into_inner();
         self.volumes
             .check_host_folder(self.cluster.here(), &path, read_only)
             .await
             .map_err(volume_status)?;
-        Ok(Response::new(CheckHostFolderResponse {}))
+        Ok(CheckHostFolderResponse {})
     }
 }
 

@@ -8,4 +8,4 @@ pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod server;
 
-pub use self::codec::Reply;
+pub use self::{codec::Reply, server::Answers};

@@ -18,6 +18,9 @@ use tower::Service;
 
 use super::codec::{AnyMessage, Payload, PayloadCodec, Reply, UNDECODED};
 
+/// The stream of a call's answers.
+pub type Answers<T> = BoxStream<T>;
+
 pub type HttpReply = BoxFuture<http::Response<Body>, Infallible>;
 
 /// Calls one method of a service's trait.

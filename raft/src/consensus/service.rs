@@ -13,7 +13,7 @@ use proto::peer::{
     SnapshotChunk, raft_service_server::RaftService,
 };
 use serde::de::DeserializeOwned;
-use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
+use tonic::{Request, Status, Streaming, metadata::MetadataValue};
 
 use super::{
     core::{Attempt, Core, NO_QUORUM, Unreadable},
@@ -63,12 +63,12 @@ impl Service {
             .map_err(|e| Status::invalid_argument(e.to_string()))
     }
 
-    fn reply(payload: Vec<u8>) -> Response<RaftMessage> {
-        Response::new(RaftMessage {
+    fn reply(payload: Vec<u8>) -> RaftMessage {
+        RaftMessage {
             cluster_id: String::new(),
             target: 0,
             payload: payload.into(),
-        })
+        }
     }
 
     fn ended(error: impl std::fmt::Display) -> Status {
@@ -85,10 +85,7 @@ impl Service {
 }
 
 impl RaftService for Service {
-    async fn append_entries(
-        &self,
-        request: Request<RaftMessage>,
-    ) -> Result<Response<RaftMessage>, Status> {
+    async fn append_entries(&self, request: Request<RaftMessage>) -> Result<RaftMessage, Status> {
         let caller = request.extensions().get().copied();
         let append: wire::Append = self.open(request)?;
         speaks_for(caller, append.leader())?;
@@ -108,7 +105,7 @@ impl RaftService for Service {
         ))))
     }
 
-    async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+    async fn vote(&self, request: Request<RaftMessage>) -> Result<RaftMessage, Status> {
         let caller = request.extensions().get().copied();
         let ask: wire::AskVote = self.open(request)?;
         speaks_for(caller, ask.candidate())?;
@@ -119,7 +116,7 @@ impl RaftService for Service {
     async fn install_snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
-    ) -> Result<Response<RaftMessage>, Status> {
+    ) -> Result<RaftMessage, Status> {
         let caller = request.extensions().get().copied();
         let mut chunks = request.into_inner();
         let first = chunks
@@ -153,10 +150,7 @@ impl RaftService for Service {
         })))
     }
 
-    async fn propose(
-        &self,
-        request: Request<RaftMessage>,
-    ) -> Result<Response<RaftMessage>, Status> {
+    async fn propose(&self, request: Request<RaftMessage>) -> Result<RaftMessage, Status> {
         let proposal: Bytes = self.open(request)?;
         let reply = match self.0.propose_here(proposal).await {
             Attempt::Done(Err(Unreadable)) => ProposeReply::Unreadable,
@@ -175,21 +169,21 @@ impl RaftService for Service {
     async fn hear_leader(
         &self,
         request: Request<HearLeaderRequest>,
-    ) -> Result<Response<HearLeaderResponse>, Status> {
+    ) -> Result<HearLeaderResponse, Status> {
         let request = request.into_inner();
         self.check(&request.cluster_id, request.target)?;
         let heard = self.0.health.hears_leader();
-        Ok(Response::new(HearLeaderResponse { heard }))
+        Ok(HearLeaderResponse { heard })
     }
 
     async fn read_index(
         &self,
         request: Request<ReadIndexRequest>,
-    ) -> Result<Response<ReadIndexResponse>, Status> {
+    ) -> Result<ReadIndexResponse, Status> {
         let request = request.into_inner();
         self.check(&request.cluster_id, request.target)?;
         match self.0.read_index_here().await {
-            Attempt::Done(index) => Ok(Response::new(ReadIndexResponse { index })),
+            Attempt::Done(index) => Ok(ReadIndexResponse { index }),
             Attempt::Again { .. } => {
                 Err(Status::aborted("the index is not available now: try again"))
             }

@@ -18,14 +18,14 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use proto::v1::{
-    ExportSnapshotRequest, ExportSnapshotResponse, export_snapshot_request::Selection,
+use proto::{
+    rpc::Answers,
+    v1::{ExportSnapshotRequest, ExportSnapshotResponse, export_snapshot_request::Selection},
 };
 use storage::{Storage, archive::export::Export, errors::StorageError, transfer::Until};
 use tokio_util::io::ReaderStream;
 
 use crate::{
-    carry::Answers,
     cluster_access::ClusterAccess,
     errors::ApiError,
     image::commit::{Committer, content_of},

@@ -12,6 +12,7 @@ use domain::{Actor, State, names};
 use futures::{StreamExt as _, stream};
 use proto::{
     peer::WorkerResult,
+    rpc::Answers,
     v1::{self, PullImageRequest, PullImageResponse},
 };
 use tokio::{
@@ -22,9 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use trust::authority::User;
 
-use crate::{
-    carry::Answers, cluster_access::ClusterAccess, convert, errors::ApiError, parts::from_node,
-};
+use crate::{cluster_access::ClusterAccess, convert, errors::ApiError, parts::from_node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of lines that may wait for a slow caller.

@@ -6,6 +6,7 @@ use common::tasks::TaskTracker;
 use domain::{Phase, Power, VmId};
 use futures::StreamExt as _;
 use guest::channel::mux::Broken;
+use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
     time::{Duration, Instant},
@@ -21,7 +22,6 @@ use vms::{
 };
 
 use crate::{
-    carry::Answers,
     cluster_access::{ClusterAccess, Found},
     errors::ApiError,
     parts::from_node,

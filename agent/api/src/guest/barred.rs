@@ -5,13 +5,16 @@ use bytes::Bytes;
 use domain::Actor;
 use futures::{StreamExt as _, stream};
 use guest::channel::message::{self, FromProgram, request};
-use proto::v1::{ExecContinue, ExecRequest, ExecResponse, exec_request::Part as In};
+use proto::{
+    rpc::Answers,
+    v1::{ExecContinue, ExecRequest, ExecResponse, exec_request::Part as In},
+};
 use tokio::time::Instant;
 use tonic::Status;
 use trust::authority::User;
 
 use super::access::{CONTACT_TIMEOUT, Guests, guest};
-use crate::{access::check_certificate, carry::Answers, cluster_access::Found};
+use crate::{access::check_certificate, cluster_access::Found};
 
 /// Ends a program when it is dropped, if its caller may not use the VM any more.
 struct Barred {

@@ -12,16 +12,19 @@ use guest::{
         wire,
     },
 };
-use proto::v1::{
-    CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, CopyOutStart,
-    copy_in_request::Part as In, copy_out_request::Part as Back,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, CopyOutStart,
+        copy_in_request::Part as In, copy_out_request::Part as Back,
+    },
 };
 use tokio::{sync::mpsc, time::Instant};
 use tonic::{Status, Streaming};
 use vms::guest::{Contact, Guest};
 
 use super::{access::Guests, copy_qemu};
-use crate::{carry::Answers, cluster_access::Found, errors::ApiError};
+use crate::{cluster_access::Found, errors::ApiError};
 
 /// Maximum length of a path in Linux, with its terminating zero byte.
 const MAX_PATH: usize = 4096;

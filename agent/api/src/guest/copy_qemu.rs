@@ -14,16 +14,19 @@ use guest::{
         check::{self, is_name},
     },
 };
-use proto::v1::{
-    CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, CopyOutStart,
-    copy_in_request::Part as In, copy_out_request::Part as Back,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, CopyOutStart,
+        copy_in_request::Part as In, copy_out_request::Part as Back,
+    },
 };
 use rustix::fs::FileType;
 use tonic::Streaming;
 use vms::guest::{GuestUnreachable, Qemu, shown};
 
 use super::access::{Answer, Guests};
-use crate::{carry::Answers, cluster_access::Found};
+use crate::cluster_access::Found;
 
 /// Maximum length of a guest program's error message in ours, characters.
 const MAX_SHOWN: usize = 300;

@@ -9,9 +9,12 @@ use guest::channel::{
     message::{self, FromProgram, Received, ToProgram, program, request},
     mux::Broken,
 };
-use proto::v1::{
-    ExecContinue, ExecEnd, ExecReceived, ExecRequest, ExecResponse, ExecStart, TerminalSize,
-    exec_end, exec_request::Part as In, exec_response::Part as Out,
+use proto::{
+    rpc::Answers,
+    v1::{
+        ExecContinue, ExecEnd, ExecReceived, ExecRequest, ExecResponse, ExecStart, TerminalSize,
+        exec_end, exec_request::Part as In, exec_response::Part as Out,
+    },
 };
 use tokio::time::{Duration, Instant, sleep};
 use tonic::Streaming;
@@ -19,7 +22,6 @@ use vms::guest::{AtRest, Contact, Guest, GuestUnreachable};
 
 use super::{access::Guests, exec_qemu};
 use crate::{
-    carry::Answers,
     cluster_access::Found,
     errors::{ApiError, invalid},
 };

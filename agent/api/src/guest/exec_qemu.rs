@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use guest::channel::mux::Broken;
-use proto::v1::{
-    ExecEnd, ExecRequest, ExecResponse, ExecStart, exec_end, exec_request::Part as In,
-    exec_response::Part as Out,
+use proto::{
+    rpc::Answers,
+    v1::{
+        ExecEnd, ExecRequest, ExecResponse, ExecStart, exec_end, exec_request::Part as In,
+        exec_response::Part as Out,
+    },
 };
 use tokio::time::{Duration, Instant, timeout};
 use tonic::Streaming;
@@ -16,7 +19,7 @@ use vms::{
 };
 
 use super::access::Guests;
-use crate::{carry::Answers, cluster_access::Found};
+use crate::cluster_access::Found;
 
 /// Maximum size of the output in one answer, bytes.
 const PIECE: usize = 64 << 10;

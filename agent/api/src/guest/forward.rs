@@ -6,9 +6,12 @@ use guest::channel::{
     mux::Broken,
 };
 use os::rate::{Bandwidth, RateLimit};
-use proto::v1::{
-    ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
-    forward_response::Part as Out,
+use proto::{
+    rpc::Answers,
+    v1::{
+        ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
+        forward_response::Part as Out,
+    },
 };
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -16,7 +19,6 @@ use vms::guest::connect;
 
 use super::access::Guests;
 use crate::{
-    carry::Answers,
     cluster_access::Found,
     errors::{ApiError, invalid},
 };

@@ -11,16 +11,20 @@ use bucket::Credentials;
 use common::cluster::clock::timestamp;
 use domain::{Bucket, SecondCopies, SetSecondCopies, State, UnsetBucket};
 use futures::{StreamExt as _, stream};
-use proto::v1::{
-    self, CheckStoreRequest, GetStoreRequest, SetSecondCopiesRequest, SetStoreRequest, Store,
-    StoreCheck, StoreSync, SyncStoreRequest, UnsetStoreRequest, store_service_server::StoreService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        self, CheckStoreRequest, GetStoreRequest, SetSecondCopiesRequest, SetStoreRequest, Store,
+        StoreCheck, StoreSync, SyncStoreRequest, UnsetStoreRequest,
+        store_service_server::StoreService,
+    },
 };
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
 };
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 use trust::audit;
 
 pub(super) use self::nodes::StoreNodes;
@@ -35,7 +39,6 @@ use self::{
 };
 use super::{
     call::{asked, deadline, request_key},
-    carry::Answers,
     cluster_access::ClusterAccess,
 };
 use crate::{
@@ -59,37 +62,29 @@ from_node! {
 }
 
 impl StoreService for StoreApi {
-    async fn set_store(
-        &self,
-        request: Request<SetStoreRequest>,
-    ) -> Result<Response<Store>, Status> {
+    async fn set_store(&self, request: Request<SetStoreRequest>) -> Result<Store, Status> {
         let (by, deadline) = asked(&request)?;
         let change = StoreChange::parse(request.into_inner())?;
         audit::about(|| format!("store {}", change.location.url));
 
         self.setup.set(&by, change, deadline).await?;
-        Ok(Response::new(self.describe().await?))
+        Ok(self.describe().await?)
     }
 
-    async fn get_store(
-        &self,
-        request: Request<GetStoreRequest>,
-    ) -> Result<Response<Store>, Status> {
+    async fn get_store(&self, request: Request<GetStoreRequest>) -> Result<Store, Status> {
         self.cluster.read(deadline(&request)).await?;
 
         let mut store = self.describe().await?;
         if store.location.is_some() {
             store.nodes = self.nodes.test_access().await;
         }
-        Ok(Response::new(store))
+        Ok(store)
     }
-
-    type SyncStoreStream = Answers<StoreSync>;
 
     async fn sync_store(
         &self,
         request: Request<SyncStoreRequest>,
-    ) -> Result<Response<Self::SyncStoreStream>, Status> {
+    ) -> Result<Answers<StoreSync>, Status> {
         let state = self.cluster.read(deadline(&request)).await?;
         let objects = self.cluster.bucket().map_err(ApiError::from)?;
         in_time(objects.check_owner())
@@ -107,12 +102,10 @@ impl StoreService for StoreApi {
         }))
     }
 
-    type CheckStoreStream = Answers<StoreCheck>;
-
     async fn check_store(
         &self,
         request: Request<CheckStoreRequest>,
-    ) -> Result<Response<Self::CheckStoreStream>, Status> {
+    ) -> Result<Answers<StoreCheck>, Status> {
         self.cluster.read(deadline(&request)).await?;
         let request = request.into_inner();
         audit::about(|| {
@@ -142,10 +135,7 @@ impl StoreService for StoreApi {
         }))
     }
 
-    async fn unset_store(
-        &self,
-        request: Request<UnsetStoreRequest>,
-    ) -> Result<Response<Store>, Status> {
+    async fn unset_store(&self, request: Request<UnsetStoreRequest>) -> Result<Store, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
 
@@ -156,13 +146,13 @@ impl StoreService for StoreApi {
         self.cluster
             .change(&by, key, command.into(), deadline)
             .await?;
-        Ok(Response::new(self.describe().await?))
+        Ok(self.describe().await?)
     }
 
     async fn set_second_copies(
         &self,
         request: Request<SetSecondCopiesRequest>,
-    ) -> Result<Response<Store>, Status> {
+    ) -> Result<Store, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let scope = match request.second_copies() {
@@ -178,7 +168,7 @@ impl StoreService for StoreApi {
         self.cluster
             .change(&by, key, SetSecondCopies { scope }.into(), deadline)
             .await?;
-        Ok(Response::new(self.describe().await?))
+        Ok(self.describe().await?)
     }
 }
 
@@ -196,7 +186,7 @@ impl StoreApi {
         &self,
         latest: watch::Receiver<T>,
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-    ) -> Response<Answers<T>> {
+    ) -> Answers<T> {
         let (answers, mut receiver) = mpsc::channel(1);
         self.tasks
             .spawn(self.cancel.clone().run_until_cancelled_owned(async move {
@@ -205,7 +195,7 @@ impl StoreApi {
                     () = send_progress(latest, &answers) => {}
                 }
             }));
-        Response::new(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+        stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
     }
 }
 

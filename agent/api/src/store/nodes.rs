@@ -16,7 +16,7 @@ use proto::{
 };
 use storage::Storage;
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 use super::request::{self, is_folder, location_message};
 use crate::{
@@ -44,7 +44,7 @@ impl StoreNodeService for StoreNodes {
     async fn probe_store(
         &self,
         request: Request<ProbeStoreRequest>,
-    ) -> Result<Response<ProbeStoreResponse>, Status> {
+    ) -> Result<ProbeStoreResponse, Status> {
         // The caller may have created the vault a moment ago.
         self.cluster.read(deadline(&request)).await?;
         let request = request.into_inner();
@@ -55,18 +55,18 @@ impl StoreNodeService for StoreNodes {
         };
 
         let probed = self.probe_here(&settings, request.folder.as_deref()).await;
-        Ok(Response::new(ProbeStoreResponse {
+        Ok(ProbeStoreResponse {
             problem: probed
                 .err()
                 .map(|error| error.to_string())
                 .unwrap_or_default(),
-        }))
+        })
     }
 
     async fn observe_store(
         &self,
         request: Request<ObserveStoreRequest>,
-    ) -> Result<Response<StoreNode>, Status> {
+    ) -> Result<StoreNode, Status> {
         let mut node = StoreNode {
             last_error: self
                 .storage
@@ -83,7 +83,7 @@ impl StoreNodeService for StoreNodes {
                 node.problem = error.to_string();
             }
         }
-        Ok(Response::new(node))
+        Ok(node)
     }
 }
 
@@ -160,15 +160,19 @@ impl StoreNodes {
         &self,
         node: NodeId,
         request: ObserveStoreRequest,
-    ) -> Result<Response<StoreNode>, Status> {
+    ) -> Result<StoreNode, Status> {
         if node == self.cluster.here() {
             return self.observe_store(Request::new(request)).await;
         }
-        self.client(node)?.observe_store(request).await
+        Ok(self
+            .client(node)?
+            .observe_store(request)
+            .await?
+            .into_inner())
     }
 
     async fn probe_on(&self, node: NodeId, request: ProbeStoreRequest) -> Result<(), StoreError> {
-        let call = async { self.client(node)?.probe_store(request).await };
+        let call = async { Ok(self.client(node)?.probe_store(request).await?.into_inner()) };
         let problem = answer(call)
             .await
             .map_or_else(|problem| problem, |probed| probed.problem);
@@ -270,8 +274,6 @@ async fn check_folder(location: &BucketLocation) -> Result<(), StoreError> {
 }
 
 /// Returns a node's answer, or the text for the field `problem`.
-async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
-    answer_by(Instant::now() + NODE_TIMEOUT, call)
-        .await
-        .map(Response::into_inner)
+async fn answer<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, String> {
+    answer_by(Instant::now() + NODE_TIMEOUT, call).await
 }

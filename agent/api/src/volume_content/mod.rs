@@ -21,11 +21,14 @@ use domain::{
     names,
 };
 use futures::StreamExt as _;
-use proto::v1::{
-    CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, CreateFolderRequest,
-    ListFolderRequest, ListFolderResponse, ReadFileRequest, ReadFileResponse, RemovePathRequest,
-    RemovePathResponse, StatPathRequest, UpdatePathRequest, VolumeEntry, WriteFileRequest,
-    volume_content_service_server::VolumeContentService,
+use proto::{
+    rpc::Answers,
+    v1::{
+        CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, CreateFolderRequest,
+        ListFolderRequest, ListFolderResponse, ReadFileRequest, ReadFileResponse,
+        RemovePathRequest, RemovePathResponse, StatPathRequest, UpdatePathRequest, VolumeEntry,
+        WriteFileRequest, volume_content_service_server::VolumeContentService,
+    },
 };
 use tokio::{
     sync::mpsc,
@@ -33,7 +36,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use trust::audit;
 use vms::volumes::{Client, VolumeError, Volumes};
 
@@ -45,7 +48,7 @@ use self::{
 };
 use super::{
     call::asked,
-    carry::{Answers, first},
+    carry::first,
     cluster_access::ClusterAccess,
     guest::copy::{start_in, start_out},
 };
@@ -71,22 +74,17 @@ from_node! {
 }
 
 impl VolumeContentService for VolumeContentApi {
-    async fn stat_path(
-        &self,
-        request: Request<StatPathRequest>,
-    ) -> Result<Response<VolumeEntry>, Status> {
+    async fn stat_path(&self, request: Request<StatPathRequest>) -> Result<VolumeEntry, Status> {
         let StatPathRequest { volume, path } = request.get_ref();
         let session = self.connect(asked(&request)?, volume, ReadOnly).await?;
         let entry = path::find(&session, path.as_bytes(), LastLink::Itself).await?;
-        Ok(Response::new(session.describe(&entry).await?))
+        Ok(session.describe(&entry).await?)
     }
-
-    type ListFolderStream = Answers<ListFolderResponse>;
 
     async fn list_folder(
         &self,
         request: Request<ListFolderRequest>,
-    ) -> Result<Response<Self::ListFolderStream>, Status> {
+    ) -> Result<Answers<ListFolderResponse>, Status> {
         let ListFolderRequest {
             volume,
             path,
@@ -97,17 +95,13 @@ impl VolumeContentService for VolumeContentApi {
         folder.check_folder()?;
 
         let walk = Walk::new(&folder, *depth as usize);
-        Ok(Response::new(
-            self.stream(|answers| files::list(session, walk, answers)),
-        ))
+        Ok(self.stream(|answers| files::list(session, walk, answers)))
     }
-
-    type ReadFileStream = Answers<ReadFileResponse>;
 
     async fn read_file(
         &self,
         request: Request<ReadFileRequest>,
-    ) -> Result<Response<Self::ReadFileStream>, Status> {
+    ) -> Result<Answers<ReadFileResponse>, Status> {
         let caller = asked(&request)?;
         let ReadFileRequest {
             volume,
@@ -123,15 +117,13 @@ impl VolumeContentService for VolumeContentApi {
         } else {
             offset.saturating_add(limit)
         };
-        Ok(Response::new(self.stream(|answers| {
-            files::read(session, file, offset..end, answers)
-        })))
+        Ok(self.stream(|answers| files::read(session, file, offset..end, answers)))
     }
 
     async fn write_file(
         &self,
         request: Request<Streaming<WriteFileRequest>>,
-    ) -> Result<Response<VolumeEntry>, Status> {
+    ) -> Result<VolumeEntry, Status> {
         let caller = asked(&request)?;
         let mut inputs = request.into_inner();
         let start = first(&mut inputs).await?;
@@ -142,76 +134,60 @@ impl VolumeContentService for VolumeContentApi {
                 .send(files::write(session, start, inputs).await?)
                 .await
         });
-        written
-            .next()
-            .await
-            .ok_or_else(stopping)?
-            .map(Response::new)
+        written.next().await.ok_or_else(stopping)?
     }
 
     async fn create_folder(
         &self,
         request: Request<CreateFolderRequest>,
-    ) -> Result<Response<VolumeEntry>, Status> {
+    ) -> Result<VolumeEntry, Status> {
         let session = self
             .connect(asked(&request)?, &request.get_ref().volume, ReadWrite)
             .await?;
-        Ok(Response::new(
-            files::create_folder(&session, request.get_ref()).await?,
-        ))
+        Ok(files::create_folder(&session, request.get_ref()).await?)
     }
 
     async fn update_path(
         &self,
         request: Request<UpdatePathRequest>,
-    ) -> Result<Response<VolumeEntry>, Status> {
+    ) -> Result<VolumeEntry, Status> {
         let session = self
             .connect(asked(&request)?, &request.get_ref().volume, ReadWrite)
             .await?;
-        Ok(Response::new(
-            files::update(&session, request.get_ref()).await?,
-        ))
+        Ok(files::update(&session, request.get_ref()).await?)
     }
 
     async fn remove_path(
         &self,
         request: Request<RemovePathRequest>,
-    ) -> Result<Response<RemovePathResponse>, Status> {
+    ) -> Result<RemovePathResponse, Status> {
         let session = self
             .connect(asked(&request)?, &request.get_ref().volume, ReadWrite)
             .await?;
         files::remove(&session, request.get_ref()).await?;
-        Ok(Response::new(RemovePathResponse {}))
+        Ok(RemovePathResponse {})
     }
-
-    type CopyInStream = Answers<CopyInResponse>;
 
     async fn copy_in(
         &self,
         request: Request<Streaming<CopyInRequest>>,
-    ) -> Result<Response<Self::CopyInStream>, Status> {
+    ) -> Result<Answers<CopyInResponse>, Status> {
         let caller = asked(&request)?;
         let mut inputs = request.into_inner();
         let start = start_in(first(&mut inputs).await?)?;
         let session = self.connect(caller, &start.vm, ReadWrite).await?;
-        Ok(Response::new(self.stream(|answers| {
-            copy_in::receive(session, start, inputs, answers)
-        })))
+        Ok(self.stream(|answers| copy_in::receive(session, start, inputs, answers)))
     }
-
-    type CopyOutStream = Answers<CopyOutResponse>;
 
     async fn copy_out(
         &self,
         request: Request<Streaming<CopyOutRequest>>,
-    ) -> Result<Response<Self::CopyOutStream>, Status> {
+    ) -> Result<Answers<CopyOutResponse>, Status> {
         let caller = asked(&request)?;
         let mut inputs = request.into_inner();
         let start = start_out(first(&mut inputs).await?)?;
         let session = self.connect(caller, &start.vm, ReadOnly).await?;
-        Ok(Response::new(self.stream(|answers| {
-            copy_out::send(session, start.path, inputs, answers)
-        })))
+        Ok(self.stream(|answers| copy_out::send(session, start.path, inputs, answers)))
     }
 }
 

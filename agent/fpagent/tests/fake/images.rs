@@ -1,7 +1,10 @@
 //! The image service of the fake agent.
 
-use proto::v1::{import_image_request::Part, *};
-use tonic::{Request, Response, Status, Streaming};
+use proto::{
+    rpc::Answers,
+    v1::{import_image_request::Part, *},
+};
+use tonic::{Request, Status, Streaming};
 
 use super::{
     Shared,
@@ -38,7 +41,7 @@ impl image_service_server::ImageService for Shared {
                 None => return Err(Status::invalid_argument("an empty part")),
             }
         }
-        Ok(Response::new(image))
+        Ok(image)
     }
 
     async fn find_image_files(
@@ -48,12 +51,10 @@ impl image_service_server::ImageService for Shared {
         unused()
     }
 
-    type ReadOutlineStream = Streaming<ReadOutlineResponse>;
-
     async fn read_outline(
         &self,
         _request: Request<ReadOutlineRequest>,
-    ) -> Answer<Self::ReadOutlineStream> {
+    ) -> Answer<Answers<ReadOutlineResponse>> {
         unused()
     }
 

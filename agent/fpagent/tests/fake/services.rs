@@ -1,10 +1,10 @@
 //! The services of the fake agent.
 
-use std::{pin::Pin, sync::atomic::Ordering};
+use std::sync::atomic::Ordering;
 
-use futures::{Stream, stream};
-use proto::v1::*;
-use tonic::{Request, Response, Status, Streaming};
+use futures::stream;
+use proto::{rpc::Answers, v1::*};
+use tonic::{Request, Status, Streaming};
 use trust::{
     authority::Authority,
     tls::{accept::Peer, server::PeerRole},
@@ -14,7 +14,7 @@ use ulid::Ulid;
 
 use super::Shared;
 
-pub(super) type Answer<T> = Result<Response<T>, Status>;
+pub(super) type Answer<T> = Result<T, Status>;
 
 fn vm(name: &str) -> Vm {
     Vm {
@@ -26,11 +26,8 @@ fn vm(name: &str) -> Vm {
     }
 }
 
-/// A streamed answer.
-type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-fn parts<T: Send + 'static, const N: usize>(parts: [T; N]) -> Response<Parts<T>> {
-    Response::new(Box::pin(stream::iter(parts.map(Ok))))
+fn parts<T: Send + 'static, const N: usize>(parts: [T; N]) -> Answers<T> {
+    Box::pin(stream::iter(parts.map(Ok)))
 }
 
 pub(super) fn unused<T>() -> Answer<T> {
@@ -41,18 +38,19 @@ impl vm_service_server::VmService for Shared {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Answer<Vm> {
         let request = request.into_inner();
         self.obey(&request.request_id).await?;
-        Ok(Response::new(Vm {
+        Ok(Vm {
             network: request.network,
             publish: request.publish,
             self_fork: request.self_fork,
             unready: request.unready,
             ..vm(&request.name)
-        }))
+        })
     }
 
-    type ListVmsStream = Parts<ListVmsResponse>;
-
-    async fn list_vms(&self, _request: Request<ListVmsRequest>) -> Answer<Self::ListVmsStream> {
+    async fn list_vms(
+        &self,
+        _request: Request<ListVmsRequest>,
+    ) -> Answer<Answers<ListVmsResponse>> {
         self.obey("").await?;
         let child = Vm {
             parent: vm("demo").id,
@@ -66,7 +64,7 @@ impl vm_service_server::VmService for Shared {
 
     async fn get_vm(&self, request: Request<GetVmRequest>) -> Answer<Vm> {
         self.obey("").await?;
-        Ok(Response::new(vm(&request.into_inner().vm)))
+        Ok(vm(&request.into_inner().vm))
     }
 
     async fn set_vm_power(&self, _request: Request<SetVmPowerRequest>) -> Answer<Vm> {
@@ -90,7 +88,7 @@ impl vm_service_server::VmService for Shared {
             "panicked" => (VmState::Failed, ending(EndCause::Panic, None)),
             _ => (VmState::Stopped, ending(EndCause::Poweroff, None)),
         };
-        Ok(Response::new(match request.until() {
+        Ok(match request.until() {
             WaitFor::Exit => Vm {
                 state: state.into(),
                 ending: Some(ending),
@@ -98,29 +96,27 @@ impl vm_service_server::VmService for Shared {
                 ..vm(&request.vm)
             },
             _ => vm(&request.vm),
-        }))
+        })
     }
 
     async fn reset_vm(&self, request: Request<ResetVmRequest>) -> Answer<ResetVmResponse> {
         let request = request.into_inner();
         self.obey(&request.request_id).await?;
-        Ok(Response::new(ResetVmResponse {
+        Ok(ResetVmResponse {
             operation: "OP".to_owned(),
             vm: Some(vm(&request.vm)),
             running_ms: 41.5,
-        }))
+        })
     }
 
     async fn fork_group(&self, _request: Request<ForkGroupRequest>) -> Answer<ForkGroupResponse> {
         unused()
     }
 
-    type ListGroupsStream = Parts<ListGroupsResponse>;
-
     async fn list_groups(
         &self,
         _request: Request<ListGroupsRequest>,
-    ) -> Answer<Self::ListGroupsStream> {
+    ) -> Answer<Answers<ListGroupsResponse>> {
         unused()
     }
 
@@ -138,10 +134,10 @@ impl vm_service_server::VmService for Shared {
     async fn suspend_vm(&self, request: Request<SuspendVmRequest>) -> Answer<Vm> {
         let request = request.into_inner();
         self.obey(&request.request_id).await?;
-        Ok(Response::new(Vm {
+        Ok(Vm {
             state: VmState::Suspended.into(),
             ..vm(&request.vm)
-        }))
+        })
     }
 
     async fn resize_vm(&self, _request: Request<ResizeVmRequest>) -> Answer<ResizeVmResponse> {
@@ -155,19 +151,19 @@ impl vm_service_server::VmService for Shared {
     async fn move_vm(&self, request: Request<MoveVmRequest>) -> Answer<MoveVmResponse> {
         let request = request.into_inner();
         self.obey(&request.request_id).await?;
-        Ok(Response::new(MoveVmResponse {
+        Ok(MoveVmResponse {
             operation: "ID-OPERATION".to_owned(),
             vm: Some(Vm {
                 node: request.node,
                 ..vm(&request.vm)
             }),
             pause_ms: 12.5,
-        }))
+        })
     }
 
     async fn delete_vm(&self, request: Request<DeleteVmRequest>) -> Answer<DeleteVmResponse> {
         self.obey(&request.into_inner().request_id).await?;
-        Ok(Response::new(DeleteVmResponse { completed: true }))
+        Ok(DeleteVmResponse { completed: true })
     }
 
     async fn fork(&self, request: Request<ForkRequest>) -> Answer<ForkResponse> {
@@ -194,34 +190,33 @@ impl vm_service_server::VmService for Shared {
             error: error.to_owned(),
             failed_steps: Vec::new(),
         };
-        Ok(Response::new(ForkResponse {
+        Ok(ForkResponse {
             operation: "OP".to_owned(),
             snapshot: "ID-SNAPSHOT".to_owned(),
             pause_ms: 5.5,
             children: (1..=request.count).map(child).collect(),
             capture: None,
             warnings: Vec::new(),
-        }))
+        })
     }
-
-    type ConsoleStream = Parts<ConsoleResponse>;
 
     async fn console(
         &self,
         _request: Request<Streaming<ConsoleRequest>>,
-    ) -> Answer<Self::ConsoleStream> {
+    ) -> Answer<Answers<ConsoleResponse>> {
         unused()
     }
 
-    type ReadLogsStream = Parts<ReadLogsResponse>;
-
-    async fn read_logs(&self, request: Request<ReadLogsRequest>) -> Answer<Self::ReadLogsStream> {
+    async fn read_logs(
+        &self,
+        request: Request<ReadLogsRequest>,
+    ) -> Answer<Answers<ReadLogsResponse>> {
         let chunk = |text: &'static str| Ok(ReadLogsResponse { chunk: text.into() });
-        Ok(Response::new(if request.into_inner().follow {
+        Ok(if request.into_inner().follow {
             Box::pin(stream::repeat_with(move || chunk("hello\n")))
         } else {
             Box::pin(stream::iter([chunk("hello\nwor"), chunk("ld\n")]))
-        }))
+        })
     }
 }
 
@@ -230,12 +225,10 @@ impl snapshot_service_server::SnapshotService for Shared {
         unused()
     }
 
-    type ListSnapshotsStream = Parts<ListSnapshotsResponse>;
-
     async fn list_snapshots(
         &self,
         _request: Request<ListSnapshotsRequest>,
-    ) -> Answer<Self::ListSnapshotsStream> {
+    ) -> Answer<Answers<ListSnapshotsResponse>> {
         let snapshot = Snapshot {
             id: "ID-SNAPSHOT".to_owned(),
             name: "golden".to_owned(),
@@ -251,7 +244,7 @@ impl snapshot_service_server::SnapshotService for Shared {
 
     async fn get_snapshot(&self, request: Request<GetSnapshotRequest>) -> Answer<Snapshot> {
         if request.into_inner().snapshot.contains("golden") {
-            Ok(Response::new(Snapshot::default()))
+            Ok(Snapshot::default())
         } else {
             Err(Status::not_found("there is no snapshot"))
         }
@@ -283,10 +276,10 @@ impl snapshot_service_server::SnapshotService for Shared {
 impl cluster_service_server::ClusterService for Shared {
     async fn get_status(&self, _request: Request<GetStatusRequest>) -> Answer<GetStatusResponse> {
         let problems = vec!["host-b is offline".to_owned()];
-        Ok(Response::new(GetStatusResponse {
+        Ok(GetStatusResponse {
             problems,
             ..Default::default()
-        }))
+        })
     }
 
     async fn check_host(&self, _request: Request<CheckHostRequest>) -> Answer<CheckHostResponse> {
@@ -299,7 +292,7 @@ impl cluster_service_server::ClusterService for Shared {
             check("qemu", HostCheckResult::Failed),
             check("kvm", HostCheckResult::Warning),
         ];
-        Ok(Response::new(CheckHostResponse { checks }))
+        Ok(CheckHostResponse { checks })
     }
 
     async fn create_token(
@@ -315,11 +308,11 @@ impl cluster_service_server::ClusterService for Shared {
             .lock()
             .unwrap()
             .insert(token.key_hash().map_err(internal)?);
-        Ok(Response::new(CreateTokenResponse {
+        Ok(CreateTokenResponse {
             token: token.to_text(),
             id: token.id.to_string(),
             expires_at: None,
-        }))
+        })
     }
 
     async fn list_tokens(
@@ -329,12 +322,10 @@ impl cluster_service_server::ClusterService for Shared {
         unused()
     }
 
-    type CreateBackupStream = stream::Empty<Result<CreateBackupResponse, Status>>;
-
     async fn create_backup(
         &self,
         _request: Request<CreateBackupRequest>,
-    ) -> Answer<Self::CreateBackupStream> {
+    ) -> Answer<Answers<CreateBackupResponse>> {
         unused()
     }
 
@@ -420,7 +411,7 @@ impl join_service_server::JoinService for Shared {
             address: self.https.clone(),
             ..Default::default()
         };
-        Ok(Response::new(JoinResponse {
+        Ok(JoinResponse {
             cluster_id: authority.cluster().to_string(),
             incarnation: authority.cluster().to_string(),
             node_id: 2,
@@ -429,7 +420,7 @@ impl join_service_server::JoinService for Shared {
             authority_key: authority.key_der().into(),
             nodes: vec![founder],
             replacement: Default::default(),
-        }))
+        })
     }
 
     async fn withdraw_join(
@@ -437,6 +428,6 @@ impl join_service_server::JoinService for Shared {
         _request: Request<WithdrawJoinRequest>,
     ) -> Answer<WithdrawJoinResponse> {
         self.withdrawn.fetch_add(1, Ordering::Relaxed);
-        Ok(Response::new(WithdrawJoinResponse {}))
+        Ok(WithdrawJoinResponse {})
     }
 }

@@ -1,6 +1,6 @@
 //! Calls between a simulated host and the other nodes. The host renews its lease, and answers calls about its VMs.
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
 use common::cluster::{
     clock,
@@ -8,9 +8,9 @@ use common::cluster::{
     peers::Peers,
 };
 use domain::NodeId;
-use futures::Stream;
 use proto::{
     peer::{peer_service_server::PeerService, *},
+    rpc::Answers,
     v1::{
         Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
         CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse,
@@ -21,7 +21,7 @@ use proto::{
 use raft::node::Handle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 /// Answers the calls of other nodes.
 #[derive(Clone)]
@@ -74,18 +74,15 @@ pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: Cance
     }
 }
 
-fn without_guests<T>() -> Result<Response<T>, Status> {
+fn without_guests<T>() -> Result<T, Status> {
     Err(Status::unimplemented("a simulated host has no guests"))
 }
-
-/// Type of streams that this host never returns.
-type NoStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl PeerService for Calls {
     async fn renew_lease(
         &self,
         request: Request<RenewLeaseRequest>,
-    ) -> Result<Response<RenewLeaseResponse>, Status> {
+    ) -> Result<RenewLeaseResponse, Status> {
         if !self.is_leader() {
             return Err(Status::failed_precondition(
                 "the simulated host is not the leader",
@@ -97,18 +94,15 @@ impl PeerService for Calls {
             age_ms: Some(age.as_millis() as u64),
             room: None,
         });
-        Ok(Response::new(RenewLeaseResponse {
+        Ok(RenewLeaseResponse {
             queued: Default::default(),
             ages: ages.collect(),
             now_ms: Some(clock::of_host()),
             grant: None,
-        }))
+        })
     }
 
-    async fn observe(
-        &self,
-        request: Request<ObserveRequest>,
-    ) -> Result<Response<ObserveResponse>, Status> {
+    async fn observe(&self, request: Request<ObserveRequest>) -> Result<ObserveResponse, Status> {
         let wanted = request.into_inner().vms;
         let state = Arc::clone(&self.raft.published().borrow().view);
         let vms = state.vms.of(self.id).map(|vm| ObservedVm {
@@ -118,186 +112,155 @@ impl PeerService for Calls {
             ..ObservedVm::default()
         });
         let is_wanted = |vm: &ObservedVm| wanted.is_empty() || wanted.contains(&vm.id);
-        Ok(Response::new(ObserveResponse {
+        Ok(ObserveResponse {
             phases: Vec::new(),
             vms: vms.filter(is_wanted).collect(),
             pools: Vec::new(),
             transfers: Vec::new(),
-        }))
+        })
     }
 
     async fn prepare_fork(
         &self,
         _: Request<PrepareForkRequest>,
-    ) -> Result<Response<PrepareForkResponse>, Status> {
-        Ok(Response::new(PrepareForkResponse {}))
+    ) -> Result<PrepareForkResponse, Status> {
+        Ok(PrepareForkResponse {})
     }
 
     async fn hand_secrets(
         &self,
         _: Request<HandSecretsRequest>,
-    ) -> Result<Response<HandSecretsResponse>, Status> {
+    ) -> Result<HandSecretsResponse, Status> {
         without_guests()
     }
 
-    async fn receive_vm(
-        &self,
-        _: Request<ReceiveVmRequest>,
-    ) -> Result<Response<ReceiveVmResponse>, Status> {
+    async fn receive_vm(&self, _: Request<ReceiveVmRequest>) -> Result<ReceiveVmResponse, Status> {
         without_guests()
     }
 
-    async fn grow_disk(
-        &self,
-        _: Request<GrowDiskRequest>,
-    ) -> Result<Response<GrowDiskResponse>, Status> {
+    async fn grow_disk(&self, _: Request<GrowDiskRequest>) -> Result<GrowDiskResponse, Status> {
         without_guests()
     }
 
     async fn enforce_egress(
         &self,
         _: Request<EnforceEgressRequest>,
-    ) -> Result<Response<EnforceEgressResponse>, Status> {
+    ) -> Result<EnforceEgressResponse, Status> {
         without_guests()
     }
 
     async fn upload_archive(
         &self,
         _: Request<Streaming<UploadArchiveRequest>>,
-    ) -> Result<Response<UploadArchiveResponse>, Status> {
+    ) -> Result<UploadArchiveResponse, Status> {
         without_guests()
     }
 
-    async fn start_build(&self, _: Request<StartBuildRequest>) -> Result<Response<Build>, Status> {
+    async fn start_build(&self, _: Request<StartBuildRequest>) -> Result<Build, Status> {
         without_guests()
     }
 
-    async fn read_build(
-        &self,
-        _: Request<ReadBuildRequest>,
-    ) -> Result<Response<ReadBuildResponse>, Status> {
+    async fn read_build(&self, _: Request<ReadBuildRequest>) -> Result<ReadBuildResponse, Status> {
         without_guests()
     }
 
     async fn read_journal(
         &self,
         _: Request<ReadJournalRequest>,
-    ) -> Result<Response<ReadJournalResponse>, Status> {
+    ) -> Result<ReadJournalResponse, Status> {
         without_guests()
     }
 
-    async fn wait_guest(
-        &self,
-        _: Request<WaitGuestRequest>,
-    ) -> Result<Response<WaitGuestResponse>, Status> {
+    async fn wait_guest(&self, _: Request<WaitGuestRequest>) -> Result<WaitGuestResponse, Status> {
         without_guests()
     }
 
     async fn fetch_authority(
         &self,
         _: Request<FetchAuthorityRequest>,
-    ) -> Result<Response<FetchAuthorityResponse>, Status> {
+    ) -> Result<FetchAuthorityResponse, Status> {
         without_guests()
     }
 
-    async fn fetch_copies(&self, _: Request<Copies>) -> Result<Response<Copies>, Status> {
+    async fn fetch_copies(&self, _: Request<Copies>) -> Result<Copies, Status> {
         without_guests()
     }
 
-    async fn confirm_copies(&self, _: Request<Copies>) -> Result<Response<Copies>, Status> {
+    async fn confirm_copies(&self, _: Request<Copies>) -> Result<Copies, Status> {
         without_guests()
     }
 
     async fn measure_space(
         &self,
         _: Request<MeasureSpaceRequest>,
-    ) -> Result<Response<proto::v1::NodeSpace>, Status> {
+    ) -> Result<proto::v1::NodeSpace, Status> {
         without_guests()
     }
 
-    async fn prune_node(
-        &self,
-        _: Request<PruneNodeRequest>,
-    ) -> Result<Response<PruneNodeResponse>, Status> {
+    async fn prune_node(&self, _: Request<PruneNodeRequest>) -> Result<PruneNodeResponse, Status> {
         without_guests()
     }
 
     async fn fetch_image(
         &self,
         _: Request<FetchImageRequest>,
-    ) -> Result<Response<FetchImageResponse>, Status> {
+    ) -> Result<FetchImageResponse, Status> {
         without_guests()
     }
-
-    type DescribeFileStream = NoStream<DescribeFileResponse>;
 
     async fn describe_file(
         &self,
         _: Request<DescribeFileRequest>,
-    ) -> Result<Response<Self::DescribeFileStream>, Status> {
+    ) -> Result<Answers<DescribeFileResponse>, Status> {
         without_guests()
     }
-
-    type ReadFileStream = NoStream<ReadFileResponse>;
 
     async fn read_file(
         &self,
         _: Request<ReadFileRequest>,
-    ) -> Result<Response<Self::ReadFileStream>, Status> {
+    ) -> Result<Answers<ReadFileResponse>, Status> {
         without_guests()
     }
-
-    type ReadConsoleStream = NoStream<ReadConsoleResponse>;
 
     async fn read_console(
         &self,
         _: Request<ReadConsoleRequest>,
-    ) -> Result<Response<Self::ReadConsoleStream>, Status> {
+    ) -> Result<Answers<ReadConsoleResponse>, Status> {
         without_guests()
     }
-
-    type ConsoleStream = NoStream<ConsoleResponse>;
 
     async fn console(
         &self,
         _: Request<Streaming<ConsoleRequest>>,
-    ) -> Result<Response<Self::ConsoleStream>, Status> {
+    ) -> Result<Answers<ConsoleResponse>, Status> {
         without_guests()
     }
-
-    type ExecStream = NoStream<ExecResponse>;
 
     async fn exec(
         &self,
         _: Request<Streaming<ExecRequest>>,
-    ) -> Result<Response<Self::ExecStream>, Status> {
+    ) -> Result<Answers<ExecResponse>, Status> {
         without_guests()
     }
-
-    type ForwardStream = NoStream<ForwardResponse>;
 
     async fn forward(
         &self,
         _: Request<Streaming<ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
+    ) -> Result<Answers<ForwardResponse>, Status> {
         without_guests()
     }
-
-    type CopyInStream = NoStream<CopyInResponse>;
 
     async fn copy_in(
         &self,
         _: Request<Streaming<CopyInRequest>>,
-    ) -> Result<Response<Self::CopyInStream>, Status> {
+    ) -> Result<Answers<CopyInResponse>, Status> {
         without_guests()
     }
-
-    type CopyOutStream = NoStream<CopyOutResponse>;
 
     async fn copy_out(
         &self,
         _: Request<Streaming<CopyOutRequest>>,
-    ) -> Result<Response<Self::CopyOutStream>, Status> {
+    ) -> Result<Answers<CopyOutResponse>, Status> {
         without_guests()
     }
 }
