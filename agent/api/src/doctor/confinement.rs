@@ -4,24 +4,19 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use client::failure::chain;
 use control::node::Node;
-use proto::v1::{HostCheck, HostCheckResult};
+use proto::v1::HostCheck;
 use qemu::machine::refused_calls;
 use vms::vm_name;
 
-use super::finding::result;
+use super::verdict::Verdict;
 
 /// How many VMs and system calls a finding names.
 const MOST_NAMED: usize = 10;
 
-pub(super) fn check(node: &Node) -> HostCheck {
+pub(super) fn check(node: &Node) -> Verdict {
     match gap(node) {
-        Some((found, hint)) => result("confinement", HostCheckResult::Warning, found, hint),
-        None => result(
-            "confinement",
-            HostCheckResult::Ok,
-            "QEMU processes have only their own files, and no network",
-            "",
-        ),
+        Some((found, hint)) => Verdict::warning(found, hint),
+        None => Verdict::ok("QEMU processes have only their own files, and no network"),
     }
 }
 
@@ -70,6 +65,10 @@ pub(super) fn gap(node: &Node) -> Option<(String, &'static str)> {
 
 /// Runs a trial of QEMU, and looks for system calls that were refused to it or to the processes of VMs.
 pub async fn system_calls(node: &Arc<Node>) -> HostCheck {
+    trial(node).await.named("system-calls")
+}
+
+async fn trial(node: &Arc<Node>) -> Verdict {
     // A task of its own, because the caller may be cancelled.
     let host = Arc::clone(&node.host);
     let trial = async move { host.fitness.try_confinement().await };
@@ -84,23 +83,23 @@ pub async fn system_calls(node: &Arc<Node>) -> HostCheck {
         format!("if this QEMU is genuine, start the agent with --qemu-allow-calls {refused}");
     match (&outcome.result, refused.is_empty()) {
         (Ok(()), true) => of_vms(node),
-        (Ok(()), false) => warning(
+        (Ok(()), false) => Verdict::warning(
             format!("QEMU tries system calls that are not allowed: {refused}"),
             &allow,
         ),
         (Err(error), true) => {
             let found = format!("QEMU cannot run and fork a trial VM: {}", chain(error));
             let hint = "mend what the other checks report, or name another QEMU with --qemu";
-            result("system-calls", HostCheckResult::Failed, found, hint)
+            Verdict::failed(found, hint)
         }
         (Err(_), false) => {
             let found = format!("QEMU fails without system calls that are not allowed: {refused}");
-            result("system-calls", HostCheckResult::Failed, found, &allow)
+            Verdict::failed(found, &allow)
         }
     }
 }
 
-fn of_vms(node: &Node) -> HostCheck {
+fn of_vms(node: &Node) -> Verdict {
     let mut vms = BTreeSet::new();
     let mut calls = BTreeSet::new();
     for (vm, _) in node.vms.active() {
@@ -119,7 +118,7 @@ fn of_vms(node: &Node) -> HostCheck {
         );
         let hint = "a guest may have taken over its process: delete these VMs. If you trust them, start the agent with \
                     --qemu-allow-calls";
-        return warning(found, hint);
+        return Verdict::warning(found, hint);
     }
 
     let found = match node.vms.engine().confinement.more_calls() {
@@ -129,19 +128,15 @@ fn of_vms(node: &Node) -> HostCheck {
             more.join(",")
         ),
     };
-    result("system-calls", HostCheckResult::Ok, found, "")
+    Verdict::ok(found)
 }
 
-fn not_tried(error: &(dyn std::error::Error + 'static)) -> HostCheck {
+fn not_tried(error: &(dyn std::error::Error + 'static)) -> Verdict {
     let found = format!(
         "a trial of QEMU in its confinement has failed: {}",
         chain(error)
     );
-    warning(found, "mend what the other checks report, and try again")
-}
-
-fn warning(found: String, hint: &str) -> HostCheck {
-    result("system-calls", HostCheckResult::Warning, found, hint)
+    Verdict::warning(found, "mend what the other checks report, and try again")
 }
 
 fn list(names: &BTreeSet<String>) -> String {

@@ -6,9 +6,9 @@ use client::failure::chain;
 use common::host::devices::{binding, inventory};
 use control::node::Node;
 use domain::HostDevice;
-use proto::v1::{HostCheck, HostCheckResult};
+use proto::v1::HostCheck;
 
-use super::finding::result;
+use super::verdict::Verdict;
 
 const IOMMU: &str =
     "enable VT-d or AMD-Vi in the firmware, and add intel_iommu=on to the kernel's command line";
@@ -16,6 +16,10 @@ const IOMMU: &str =
 /// Examines GPUs, accelerators, NVMe disks and all released devices. Warns only of released ones, since most hosts give
 /// no device to VMs. Opens disks for a moment, so it runs only when a user asks.
 pub fn check(node: &Node) -> HostCheck {
+    examine(node).named("devices")
+}
+
+fn examine(node: &Node) -> Verdict {
     let state = node.cluster.state();
     let released: Vec<_> = state
         .released_on(node.cluster.here())
@@ -24,22 +28,15 @@ pub fn check(node: &Node) -> HostCheck {
     let all = match inventory::list(Path::new(inventory::BUSES)) {
         Ok(all) => all,
         Err(error) => {
-            return result(
-                "devices",
-                HostCheckResult::Warning,
-                error.to_string(),
-                "mount /sys",
-            );
+            return Verdict::warning(error.to_string(), "mount /sys");
         }
     };
 
     let found = describe(&all, &released);
     if released.iter().all(|device| device.problem.is_empty()) {
-        result("devices", HostCheckResult::Ok, found, "")
+        Verdict::ok(found)
     } else {
-        result(
-            "devices",
-            HostCheckResult::Warning,
+        Verdict::warning(
             found,
             "remove the cause, or return the device with `fpagent device reclaim`",
         )

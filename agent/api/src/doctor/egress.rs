@@ -3,9 +3,8 @@
 use common::cluster::{Cluster, vault::OpenVault};
 use control::node::Node;
 use domain::{LOCAL_OWNER, Role, State, egress::Scope};
-use proto::v1::{HostCheck, HostCheckResult};
 
-use super::finding::result;
+use super::verdict::Verdict;
 
 const CLOSE: &str =
     "close it with `fpagent limit set everyone --egress public`, or accept it with `--egress all`";
@@ -47,7 +46,7 @@ pub fn warnings(cluster: &Cluster, state: &State) -> Vec<String> {
         .collect()
 }
 
-pub(super) fn check(node: &Node) -> HostCheck {
+pub(super) fn check(node: &Node) -> Verdict {
     let old = node
         .vms
         .all()
@@ -56,15 +55,10 @@ pub(super) fn check(node: &Node) -> HostCheck {
         .count();
 
     if let Some(problem) = node.egress.problem() {
-        return result(
-            "egress",
-            HostCheckResult::Failed,
-            problem.to_string(),
-            "see DATA/run/egress-proxy.log",
-        );
+        return Verdict::failed(problem.to_string(), "see DATA/run/egress-proxy.log");
     }
     if old > 0 {
-        return warning(
+        return Verdict::warning(
             format!(
                 "an older agent started the processes of {old} VMs, so their policies are not enforced"
             ),
@@ -76,16 +70,7 @@ pub(super) fn check(node: &Node) -> HostCheck {
         .first()
         .and_then(|text| text.split_once(": "))
     {
-        Some((found, hint)) => warning(found.to_owned(), hint),
-        None => result(
-            "egress",
-            HostCheckResult::Ok,
-            "QEMU processes have no network but the egress proxy",
-            "",
-        ),
+        Some((found, hint)) => Verdict::warning(found.to_owned(), hint),
+        None => Verdict::ok("QEMU processes have no network but the egress proxy"),
     }
-}
-
-fn warning(found: String, hint: &str) -> HostCheck {
-    result("egress", HostCheckResult::Warning, found, hint)
 }

@@ -1,16 +1,14 @@
 //! Asks the administrator of an upgraded cluster to decide about nested virtualization and emulation.
 
 use domain::{EVERYONE, State, features::ISOLATION};
-use proto::v1::{HostCheck, HostCheckResult};
 
-use super::finding::result;
+use super::verdict::Verdict;
 
-const NAME: &str = "isolation";
 const DECIDE: &str = "run `fpagent limit isolation everyone --nested on-request --emulation on-request`, or keep \
                       either with `always`";
 
 /// Warns until the limit of `everyone` states both parts, with whatever values.
-pub(super) fn check(state: &State) -> HostCheck {
+pub(super) fn check(state: &State) -> Verdict {
     let limit = state
         .isolation_limits
         .get(EVERYONE)
@@ -20,7 +18,7 @@ pub(super) fn check(state: &State) -> HostCheck {
         (Some(_), Some(_)) => {
             let found =
                 "`fpagent limit isolation` says who gets nested virtualization and emulation";
-            return result(NAME, HostCheckResult::Ok, found, "");
+            return Verdict::ok(found);
         }
         (None, Some(_)) => "new VMs get nested virtualization and a PMU",
         (Some(_), None) => "any VM may be placed on a node without KVM",
@@ -35,12 +33,13 @@ pub(super) fn check(state: &State) -> HostCheck {
         format!("upgrade all nodes, then {DECIDE}")
     };
     let found = format!("as in earlier releases, {found}");
-    result(NAME, HostCheckResult::Warning, found, &hint)
+    Verdict::warning(found, &hint)
 }
 
 #[cfg(test)]
 mod tests {
     use domain::{Allowance, IsolationLimit};
+    use proto::v1::HostCheckResult;
 
     use super::*;
 
@@ -55,11 +54,11 @@ mod tests {
             emulation: None,
         };
         state.isolation_limits.insert(EVERYONE.to_owned(), limit);
-        assert_eq!(check(&state).result(), HostCheckResult::Warning);
+        assert_eq!(check(&state).result, HostCheckResult::Warning);
         assert_eq!(check(&state).hint, DECIDE);
 
         limit.emulation = Some(Allowance::Always);
         state.isolation_limits.insert(EVERYONE.to_owned(), limit);
-        assert_eq!(check(&state).result(), HostCheckResult::Ok);
+        assert_eq!(check(&state).result, HostCheckResult::Ok);
     }
 }

@@ -4,94 +4,64 @@ use client::failure::chain;
 use common::host::density::{Level, MergeMemory, PSI};
 use control::node::Node;
 use os::{ksm::Ksm, memory_limit::is_overcommit_forbidden};
-use proto::v1::{HostCheck, HostCheckResult};
+
+use super::verdict::Verdict;
 
 /// Checks limits, merging, memory pressure, overcommit, the order of the OOM killer, and huge pages.
-pub fn check(node: &Node) -> Vec<HostCheck> {
+pub(super) fn check(node: &Node) -> Vec<(&'static str, Verdict)> {
     vec![
-        limits(node),
-        merging(node),
-        short(node),
-        overcommit(),
-        order(),
-        huge_pages(),
+        ("limits", limits(node)),
+        ("memory-merging", merging(node)),
+        ("memory-pressure", short(node)),
+        ("overcommit", overcommit()),
+        ("oom-order", order()),
+        ("huge-pages", huge_pages()),
     ]
 }
 
-fn overcommit() -> HostCheck {
-    let name = "overcommit";
+fn overcommit() -> Verdict {
     if is_overcommit_forbidden() {
-        return warning(
-            name,
-            "vm.overcommit_memory is 2: each VM and fork reserves all its memory, up to its maximum".to_owned(),
+        return Verdict::warning(
+            "vm.overcommit_memory is 2: each VM and fork reserves all its memory, up to its maximum",
             "run `sysctl vm.overcommit_memory=0`, or build templates with a small --max-memory",
         );
     }
-    ok(
-        name,
-        "VMs reserve no memory that they do not use".to_owned(),
-    )
+    Verdict::ok("VMs reserve no memory that they do not use")
 }
 
 /// Checks that the kernel's OOM killer chooses VMs before the agent.
-fn order() -> HostCheck {
-    let name = "oom-order";
+fn order() -> Verdict {
     let hint = "give the agent CAP_SYS_RESOURCE, or set OOMScoreAdjust=-900 in its systemd unit";
     match std::fs::read_to_string("/proc/self/oom_score_adj") {
-        Ok(score) if score.trim().parse::<i32>().is_ok_and(|score| score < 0) => ok(
-            name,
-            "if memory runs out, the kernel kills forks before booted VMs, and VMs before the agent".to_owned(),
+        Ok(score) if score.trim().parse::<i32>().is_ok_and(|score| score < 0) => Verdict::ok(
+            "if memory runs out, the kernel kills forks before booted VMs, and VMs before the agent",
         ),
-        Ok(_) => warning(
-            name,
-            "if memory runs out, the kernel kills forks before booted VMs, but may kill the agent first".to_owned(),
+        Ok(_) => Verdict::warning(
+            "if memory runs out, the kernel kills forks before booted VMs, but may kill the agent first",
             hint,
         ),
-        Err(error) => warning(name, format!("the agent's OOM score cannot be read: {error}"), hint),
-    }
-}
-
-fn ok(name: &str, found: String) -> HostCheck {
-    HostCheck {
-        name: name.to_owned(),
-        result: HostCheckResult::Ok.into(),
-        found,
-        hint: String::new(),
-        objects: Vec::new(),
-    }
-}
-
-fn warning(name: &str, found: String, hint: &str) -> HostCheck {
-    HostCheck {
-        result: HostCheckResult::Warning.into(),
-        hint: hint.to_owned(),
-        ..ok(name, found)
+        Err(error) => Verdict::warning(
+            format!("the agent's OOM score cannot be read: {error}"),
+            hint,
+        ),
     }
 }
 
 /// Checks which limits of VMs are enforced.
-fn limits(node: &Node) -> HostCheck {
+fn limits(node: &Node) -> Verdict {
     let hint = "boot the host with the unified cgroup hierarchy (systemd.unified_cgroup_hierarchy=1), or use --cgroup \
                 to name a group with these controllers";
     match node.host.engine.cgroups.controllers() {
-        Err(why) => warning(
-            "limits",
-            format!("no limit of a VM is enforced: {why}"),
-            hint,
-        ),
+        Err(why) => Verdict::warning(format!("no limit of a VM is enforced: {why}"), hint),
         Ok(controllers) => {
             let missing: Vec<&str> = ["cpu", "memory", "pids"]
                 .into_iter()
                 .filter(|name| !controllers.contains(name))
                 .collect();
             if missing.is_empty() {
-                ok(
-                    "limits",
-                    "limits of processor time, memory and threads are enforced".to_owned(),
-                )
+                Verdict::ok("limits of processor time, memory and threads are enforced")
             } else {
-                warning(
-                    "limits",
+                Verdict::warning(
                     format!(
                         "not all limits of a VM are enforced: cgroup v2 lacks these controllers here: {}",
                         missing.join(", ")
@@ -103,29 +73,23 @@ fn limits(node: &Node) -> HostCheck {
     }
 }
 
-fn merging(node: &Node) -> HostCheck {
+fn merging(node: &Node) -> Verdict {
     let (setting, can_merge) = node.host.density.setting();
-    let name = "memory-merging";
     let aslr = node.host.engine.aslr;
 
     match (setting, can_merge) {
-        (MergeMemory::Off, _) if !aslr => warning(
-            name,
-            "off, but QEMU processes are laid out alike in memory, which is useful only for merging"
-                .to_owned(),
+        (MergeMemory::Off, _) if !aslr => Verdict::warning(
+            "off, but QEMU processes are laid out alike in memory, which is useful only for merging",
             "start the agent with --qemu-aslr on, or with --merge-memory on",
         ),
-        (MergeMemory::Off, _) => ok(
-            name,
-            match Ksm::of_host() {
-                Some(_) => "off; --merge-memory auto saves memory where all VMs trust each other"
-                    .to_owned(),
-                None => "off, and this kernel does not support it".to_owned(),
-            },
-        ),
-        (_, Ok(())) => ok(name, describe_merging(node)),
-        (_, Err(why)) => warning(
-            name,
+        (MergeMemory::Off, _) => Verdict::ok(match Ksm::of_host() {
+            Some(_) => {
+                "off; --merge-memory auto saves memory where all VMs trust each other".to_owned()
+            }
+            None => "off, and this kernel does not support it".to_owned(),
+        }),
+        (_, Ok(())) => Verdict::ok(describe_merging(node)),
+        (_, Err(why)) => Verdict::warning(
             format!("{}: nothing is merged", chain(why)),
             "use Linux 6.7 or newer, built with CONFIG_KSM, or --merge-memory off",
         ),
@@ -148,27 +112,20 @@ fn describe_merging(node: &Node) -> String {
     )
 }
 
-fn short(node: &Node) -> HostCheck {
-    let name = "memory-pressure";
+fn short(node: &Node) -> Verdict {
     let pressure = *node.host.density.pressure().borrow();
     let free = format!("{} MiB available", pressure.available >> 20);
     match (pressure.level, pressure.some) {
-        (Level::High, _) => HostCheck {
-            result: HostCheckResult::Failed.into(),
-            ..warning(
-                name,
-                format!("memory is short ({free}): new VMs and forks are refused"),
-                "stop or delete VMs, or give the host more memory",
-            )
-        },
-        (Level::Some, _) => warning(
-            name,
+        (Level::High, _) => Verdict::failed(
+            format!("memory is short ({free}): new VMs and forks are refused"),
+            "stop or delete VMs, or give the host more memory",
+        ),
+        (Level::Some, _) => Verdict::warning(
             format!("memory is getting short: {free}"),
             "stop or delete VMs, or give the host more memory",
         ),
-        (Level::None, Some(_)) => ok(name, free),
-        (Level::None, None) => warning(
-            name,
+        (Level::None, Some(_)) => Verdict::ok(free),
+        (Level::None, None) => Verdict::warning(
             format!(
                 "{free}; the kernel does not report how long processes wait for memory ({} cannot be read)",
                 PSI
@@ -178,21 +135,16 @@ fn short(node: &Node) -> HostCheck {
     }
 }
 
-fn huge_pages() -> HostCheck {
-    let name = "huge-pages";
+fn huge_pages() -> Verdict {
     match std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled") {
-        Ok(text) if text.contains("[never]") => warning(
-            name,
-            "transparent huge pages are off: guests run slower".to_owned(),
+        Ok(text) if text.contains("[never]") => Verdict::warning(
+            "transparent huge pages are off: guests run slower",
             "write madvise to /sys/kernel/mm/transparent_hugepage/enabled",
         ),
-        Ok(_) => ok(
-            name,
-            "booted guests use transparent huge pages, and under KVM so do forks once they work"
-                .to_owned(),
+        Ok(_) => Verdict::ok(
+            "booted guests use transparent huge pages, and under KVM so do forks once they work",
         ),
-        Err(error) => warning(
-            name,
+        Err(error) => Verdict::warning(
             format!("the setting of transparent huge pages cannot be read: {error}"),
             "use a kernel with CONFIG_TRANSPARENT_HUGEPAGE",
         ),

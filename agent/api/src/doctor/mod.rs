@@ -4,13 +4,13 @@ pub mod authority;
 pub mod confinement;
 pub mod devices;
 pub mod egress;
-mod finding;
 mod isolation;
 mod memory;
 mod nfs;
 mod size;
 pub mod snapshots;
 pub mod untrusted;
+mod verdict;
 pub mod volumes;
 
 use client::failure::chain;
@@ -19,26 +19,32 @@ use domain::ObjectId;
 use proto::v1::{HostCheck, HostCheckResult};
 use qemu::memory::Tracking;
 
-use self::finding::result;
+use self::verdict::Verdict;
 
 /// Runs all checks.
 pub fn check(node: &Node) -> Vec<HostCheck> {
-    let mut checks = vec![
-        qemu(node),
-        kvm(node),
-        isolation::check(&node.cluster.state()),
-        write_tracking(node),
-        early(),
-        disk(node),
+    let mut verdicts = vec![
+        ("qemu", qemu(node)),
+        ("kvm", kvm(node)),
+        ("isolation", isolation::check(&node.cluster.state())),
+        ("write-tracking", write_tracking(node)),
+        ("early-start", early()),
+        ("disk", disk(node)),
     ];
-    checks.extend(memory::check(node));
-    checks.extend(size::check(node));
-    checks.push(authority(node));
-    checks.push(clock(node));
-    checks.push(strangers(node));
-    checks.push(egress::check(node));
-    checks.push(confinement::check(node));
-    checks
+    verdicts.extend(memory::check(node));
+    verdicts.extend(size::check(node));
+    verdicts.extend([
+        ("authority", authority(node)),
+        ("clock", clock(node)),
+        ("unknown-vms", strangers(node)),
+        ("egress", egress::check(node)),
+        ("confinement", confinement::check(node)),
+    ]);
+
+    let verdicts = verdicts.into_iter();
+    verdicts
+        .map(|(name, verdict)| verdict.named(name))
+        .collect()
 }
 
 /// Returns the failed checks as sentences. They are replicated for the whole cluster to see.
@@ -52,7 +58,7 @@ pub fn problems(node_checks: &[HostCheck]) -> Vec<String> {
 
 /// Looks for VMs that ran on this host but are missing in the cluster's state. This happens when an older state was
 /// restored.
-fn strangers(node: &Node) -> HostCheck {
+fn strangers(node: &Node) -> Verdict {
     let state = node.cluster.state();
     let statuses = node.vms.observe();
     let unknown: Vec<String> = statuses
@@ -66,16 +72,9 @@ fn strangers(node: &Node) -> HostCheck {
         .collect();
 
     if unknown.is_empty() || state.cluster.is_none() {
-        result(
-            "unknown-vms",
-            HostCheckResult::Ok,
-            "the cluster knows every VM on this host",
-            "",
-        )
+        Verdict::ok("the cluster knows every VM on this host")
     } else {
-        result(
-            "unknown-vms",
-            HostCheckResult::Warning,
+        Verdict::warning(
             format!(
                 "the cluster does not know these VMs: {}",
                 unknown.join(", ")
@@ -86,15 +85,13 @@ fn strangers(node: &Node) -> HostCheck {
     }
 }
 
-fn qemu(node: &Node) -> HostCheck {
+fn qemu(node: &Node) -> Verdict {
     match &node.host.fitness.now().qemu {
         Ok(program) => {
             let found = format!("QEMU {} ({})", program.version, program.path.display());
             match outdated(node) {
-                0 => result("qemu", HostCheckResult::Ok, found, ""),
-                count => result(
-                    "qemu",
-                    HostCheckResult::Warning,
+                0 => Verdict::ok(found),
+                count => Verdict::warning(
                     format!(
                         "{found}; {count} VMs run on one that was replaced since, and cannot be suspended"
                     ),
@@ -102,9 +99,7 @@ fn qemu(node: &Node) -> HostCheck {
                 ),
             }
         }
-        Err(problem) => result(
-            "qemu",
-            HostCheckResult::Failed,
+        Err(problem) => Verdict::failed(
             problem.to_string(),
             "install QEMU 8.2 or newer (Debian 12: from bookworm-backports, see deploy/deps.sh), then restart the \
              agent",
@@ -124,39 +119,25 @@ fn outdated(node: &Node) -> usize {
         .count()
 }
 
-fn kvm(node: &Node) -> HostCheck {
+fn kvm(node: &Node) -> Verdict {
     match &node.host.fitness.now().kvm {
-        Ok(()) => result(
-            "kvm",
-            HostCheckResult::Ok,
-            "a process with a VM's user and groups can run a processor with KVM",
-            "",
-        ),
-        Err(problem) => result(
-            "kvm",
-            HostCheckResult::Warning,
+        Ok(()) => Verdict::ok("a process with a VM's user and groups can run a processor with KVM"),
+        Err(problem) => Verdict::warning(
             format!("guests run in software emulation, which is no security boundary: {problem}"),
             problem.advice(),
         ),
     }
 }
 
-fn write_tracking(node: &Node) -> HostCheck {
+fn write_tracking(node: &Node) -> Verdict {
     match &node.host.write_tracking {
-        Ok(tracking) => result(
-            "write-tracking",
-            HostCheckResult::Ok,
-            match tracking {
-                Tracking::Protection => "the kernel tracks guests' writes",
-                Tracking::Marks => {
-                    "the kernel tracks guests' writes; Linux 6.7 and newer pause forked VMs for less time"
-                }
-            },
-            "",
-        ),
-        Err(problem) => result(
-            "write-tracking",
-            HostCheckResult::Warning,
+        Ok(tracking) => Verdict::ok(match tracking {
+            Tracking::Protection => "the kernel tracks guests' writes",
+            Tracking::Marks => {
+                "the kernel tracks guests' writes; Linux 6.7 and newer pause forked VMs for less time"
+            }
+        }),
+        Err(problem) => Verdict::warning(
             format!(
                 "VMs are paused while their memory is copied: {}",
                 chain(problem)
@@ -167,22 +148,15 @@ fn write_tracking(node: &Node) -> HostCheck {
 }
 
 /// Checks whether forks can start on this host before all their data has arrived.
-fn early() -> HostCheck {
+fn early() -> Verdict {
     // A FUSE mount opens the device in the same way.
     let opened = std::fs::File::options()
         .read(true)
         .write(true)
         .open("/dev/fuse");
     match opened {
-        Ok(_) => result(
-            "early-start",
-            HostCheckResult::Ok,
-            "forks from other nodes start before all of their memory has arrived",
-            "",
-        ),
-        Err(error) => result(
-            "early-start",
-            HostCheckResult::Warning,
+        Ok(_) => Verdict::ok("forks from other nodes start before all of their memory has arrived"),
+        Err(error) => Verdict::warning(
             format!(
                 "forks from other nodes start only when all of their memory has arrived: /dev/fuse cannot be opened: \
                  {error}"
@@ -193,64 +167,43 @@ fn early() -> HostCheck {
 }
 
 /// Checks the authority's end date, and whether this node uses the current authority.
-fn authority(node: &Node) -> HostCheck {
+fn authority(node: &Node) -> Verdict {
     let problems = authority::problems(&node.cluster, &node.cluster.state());
     match problems.split_first() {
-        None => result("authority", HostCheckResult::Ok, "it is valid", ""),
+        None => Verdict::ok("it is valid"),
         // Each problem includes what to do.
-        Some(_) => result(
-            "authority",
-            HostCheckResult::Warning,
+        Some(_) => Verdict::warning(
             problems.join("; "),
             "see `fpagent authority show` and docs/authority.md",
         ),
     }
 }
 
-fn disk(node: &Node) -> HostCheck {
+fn disk(node: &Node) -> Verdict {
     match node.host.free_bytes() {
-        Ok(free) if free >= node.host.reserves.disk => result(
-            "disk",
-            HostCheckResult::Ok,
-            format!("{} MiB free in the data directory", free >> 20),
-            "",
-        ),
-        Ok(free) => result(
-            "disk",
-            HostCheckResult::Failed,
+        Ok(free) if free >= node.host.reserves.disk => {
+            Verdict::ok(format!("{} MiB free in the data directory", free >> 20))
+        }
+        Ok(free) => Verdict::failed(
             format!(
                 "only {} MiB free in the data directory: new work is refused",
                 free >> 20
             ),
             "free room on its file system",
         ),
-        Err(error) => result(
-            "disk",
-            HostCheckResult::Failed,
-            error.to_string(),
-            "check the data directory's file system",
-        ),
+        Err(error) => Verdict::failed(error.to_string(), "check the data directory's file system"),
     }
 }
 
 /// Checks the clock: all nodes must agree on the time at which tokens and certificates expire.
-fn clock(node: &Node) -> HostCheck {
+fn clock(node: &Node) -> Verdict {
     match node.cluster.clock.problem() {
-        Some(problem) => result(
-            "clock",
-            HostCheckResult::Warning,
+        Some(problem) => Verdict::warning(
             problem,
             "synchronise it (NTP); the cluster uses the time of most voters, and this node signs no certificates \
              until then",
         ),
-        None if node.cluster.clock.is_known() => {
-            result("clock", HostCheckResult::Ok, "as the cluster's", "")
-        }
-        None => result(
-            "clock",
-            HostCheckResult::Ok,
-            "not compared: the cluster's time is not known without a leader",
-            "",
-        ),
+        None if node.cluster.clock.is_known() => Verdict::ok("as the cluster's"),
+        None => Verdict::ok("not compared: the cluster's time is not known without a leader"),
     }
 }

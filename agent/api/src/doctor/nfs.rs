@@ -4,12 +4,11 @@ use std::{io, path::Path};
 
 use common::blocking::blocking;
 use os::mounts;
-use proto::v1::{HostCheck, HostCheckResult};
 
-use super::finding::result;
+use super::verdict::Verdict;
 
 /// Returns a failed check if `folder` is on NFS with wrong options.
-pub(super) async fn check(name: &str, folder: &Path) -> io::Result<Option<HostCheck>> {
+pub(super) async fn check(folder: &Path) -> io::Result<Option<Verdict>> {
     let folder = tokio::fs::canonicalize(folder).await?;
     let mounts = blocking(mounts::read).await?;
     let wrong = mounts::containing(&mounts, &folder)
@@ -26,7 +25,7 @@ pub(super) async fn check(name: &str, folder: &Path) -> io::Result<Option<HostCh
         wrong.join(",")
     );
     let hint = "unmount it, and mount it with lookupcache=none and vers=4.1 or newer, without nolock and local_lock";
-    Ok(Some(result(name, HostCheckResult::Failed, found, hint)))
+    Ok(Some(Verdict::failed(found, hint)))
 }
 
 fn wrong_options(options: &str) -> Vec<&str> {

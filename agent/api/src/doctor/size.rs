@@ -4,18 +4,20 @@ use std::iter;
 
 use control::node::Node;
 use os::{mounts, sizing::Sizing};
-use proto::v1::{HostCheck, HostCheckResult};
 
-use super::finding::result;
+use super::verdict::Verdict;
 
-pub(super) fn check(node: &Node) -> Vec<HostCheck> {
-    let mut checks = sizing(node);
-    checks.extend([numa(node), start_waits(node)]);
-    checks
+pub(super) fn check(node: &Node) -> Vec<(&'static str, Verdict)> {
+    let sizing = sizing(node)
+        .into_iter()
+        .map(|line| ("sizing", Verdict::ok(line)));
+    sizing
+        .chain([("numa", numa(node)), ("start-waits", start_waits(node))])
+        .collect()
 }
 
 /// Returns several lines, because one would make the table too wide.
-fn sizing(node: &Node) -> Vec<HostCheck> {
+fn sizing(node: &Node) -> Vec<String> {
     const AMOUNTS_PER_LINE: usize = 5;
 
     let sizing = Sizing::here();
@@ -35,13 +37,10 @@ fn sizing(node: &Node) -> Vec<HostCheck> {
         .amounts()
         .map(|(count, what)| format!("{what} {count}"));
     let lines = amounts.chunks(AMOUNTS_PER_LINE).map(|line| line.join(", "));
-    iter::once(host)
-        .chain(lines)
-        .map(|found| result("sizing", HostCheckResult::Ok, found, ""))
-        .collect()
+    iter::once(host).chain(lines).collect()
 }
 
-fn numa(node: &Node) -> HostCheck {
+fn numa(node: &Node) -> Verdict {
     let counts = node.host.engine.numa.counts();
     let found = if counts.is_empty() {
         "VMs run on any processor".to_owned()
@@ -52,13 +51,12 @@ fn numa(node: &Node) -> HostCheck {
             counts.join(", ")
         )
     };
-    result("numa", HostCheckResult::Ok, found, "")
+    Verdict::ok(found)
 }
 
 /// Without `favordynmods`, a process that enters a control group waits for a grace period of RCU. In older kernels, so
 /// does each new virtual machine of KVM, for a thread of its own.
-fn start_waits(node: &Node) -> HostCheck {
-    const NAME: &str = "start-waits";
+fn start_waits(node: &Node) -> Verdict {
     let mounts = mounts::read().unwrap_or_default();
     let slow = mounts.iter().find(|mount| {
         mount.file_system == "cgroup2"
@@ -69,21 +67,11 @@ fn start_waits(node: &Node) -> HostCheck {
     });
 
     match slow {
-        _ if node.host.fitness.now().kvm.is_err() => result(
-            NAME,
-            HostCheckResult::Ok,
-            "they do not matter in software emulation",
-            "",
-        ),
-        None => result(
-            NAME,
-            HostCheckResult::Ok,
-            "no start of a VM waits for control groups",
-            "",
-        ),
-        Some(mount) => result(
-            NAME,
-            HostCheckResult::Warning,
+        _ if node.host.fitness.now().kvm.is_err() => {
+            Verdict::ok("they do not matter in software emulation")
+        }
+        None => Verdict::ok("no start of a VM waits for control groups"),
+        Some(mount) => Verdict::warning(
             "boots, ready forks and, before Linux 6.13, all forks can wait 10 to 30 ms for control groups",
             &format!(
                 "run `mount -o remount,favordynmods {}`, or boot with cgroup_favordynmods=true",

@@ -7,16 +7,11 @@ use std::collections::BTreeMap;
 use domain::{
     Actor, Content, MachineModel, Owned as _, Power, Snapshot, State, Vm, VmSource, compatible,
 };
-use proto::v1::{CheckHostRequest, HostCheck, HostCheckResult};
+use proto::v1::{CheckHostRequest, HostCheck};
 use qemu::program::{OLDEST_QEMU, QemuProblem};
 
-use super::finding::result;
+use super::verdict::{SHOWN, Verdict};
 use crate::errors::{ApiError, invalid};
-
-/// Maximum number of names in a check's text.
-const SHOWN: usize = 5;
-/// Maximum number of names in a check's list.
-const LISTED: usize = 20_000;
 
 /// Objects that need the same remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,13 +139,8 @@ pub fn check(state: &State, by: &Actor) -> Vec<HostCheck> {
     let mut checks = Vec::new();
     for (category, names) in affected.0 {
         let found = format!("no node can load the memory of {}", summary(&names));
-        let check = result(
-            category.name(),
-            HostCheckResult::Warning,
-            found,
-            category.remedy(),
-        );
-        checks.push(with_objects(check, names));
+        let verdict = Verdict::warning(found, category.remedy());
+        checks.push(verdict.about(names).named(category.name()));
     }
     checks
 }
@@ -181,25 +171,20 @@ pub fn check_upgrade(
 
     let mut checks = Vec::new();
     for (category, names) in affected.0 {
-        let severity = match category {
-            Category::RunningVms => HostCheckResult::Warning,
-            _ => HostCheckResult::Failed,
-        };
         let found = format!(
             "QEMU {version} cannot load the memory of {}",
             summary(&names)
         );
-        let check = result(category.name(), severity, found, &category.upgrade_advice());
-        checks.push(with_objects(check, names));
+        let advice = category.upgrade_advice();
+        let verdict = match category {
+            Category::RunningVms => Verdict::warning(found, &advice),
+            _ => Verdict::failed(found, &advice),
+        };
+        checks.push(verdict.about(names).named(category.name()));
     }
     if checks.is_empty() {
         let found = format!("QEMU {version} can load all snapshots, templates and suspended VMs");
-        checks.push(result(
-            Category::Snapshots.name(),
-            HostCheckResult::Ok,
-            found,
-            "",
-        ));
+        checks.push(Verdict::ok(found).named(Category::Snapshots.name()));
     }
     Ok(checks)
 }
@@ -238,9 +223,4 @@ fn summary(names: &[String]) -> String {
         }
         _ => names.join(", "),
     }
-}
-
-fn with_objects(check: HostCheck, mut objects: Vec<String>) -> HostCheck {
-    objects.truncate(LISTED);
-    HostCheck { objects, ..check }
 }

@@ -7,59 +7,45 @@ use domain::{ObjectId, State, Volume, VolumeLocation};
 use proto::v1::{HostCheck, HostCheckResult};
 use vms::volumes::{Folders, SharedFolder};
 
-use super::{finding::result, nfs};
-
-const LOCAL: &str = "volumes";
-const SHARED: &str = "shared-volumes";
+use super::{nfs, verdict::Verdict};
 
 /// The results name the volumes of all owners.
 pub async fn check(node: &Node) -> Vec<HostCheck> {
     let state = node.cluster.state();
-    let mut checks = vec![
-        local(node, &state)
-            .await
-            .unwrap_or_else(|error| unreadable(LOCAL, &error)),
-    ];
+    let local = local(node, &state).await.unwrap_or_else(unreadable);
+    let mut checks = vec![local.named("volumes")];
 
-    if let Some(folder) = &node.volumes.servers.folders.shared {
-        checks.push(
-            shared(node, &state, folder)
-                .await
-                .unwrap_or_else(|error| unreadable(SHARED, &error)),
-        );
-    } else if SharedFolder::known_ids(&state).next().is_some() {
-        let found = "this node has no shared folder, so its guests reach shared volumes only through other nodes";
-        checks.push(result(
-            SHARED,
-            HostCheckResult::Warning,
-            found,
+    let shared = match &node.volumes.servers.folders.shared {
+        Some(folder) => shared(node, &state, folder)
+            .await
+            .unwrap_or_else(unreadable),
+        None if SharedFolder::known_ids(&state).next().is_some() => Verdict::warning(
+            "this node has no shared folder, so its guests reach shared volumes only through other nodes",
             "mount it, and start the agent with --volumes",
-        ));
-    }
+        ),
+        None => return checks,
+    };
+    checks.push(shared.named("shared-volumes"));
     checks
 }
 
-fn unreadable(name: &str, error: &io::Error) -> HostCheck {
-    result(
-        name,
-        HostCheckResult::Failed,
+fn unreadable(error: io::Error) -> Verdict {
+    Verdict::failed(
         format!("the folder cannot be read: {error}"),
         "check its file system",
     )
 }
 
-async fn local(node: &Node, state: &State) -> io::Result<HostCheck> {
+async fn local(node: &Node, state: &State) -> io::Result<Verdict> {
     let servers = &node.volumes.servers;
     let here = Some(node.cluster.here());
-    let check = compare(LOCAL, state, &servers.folders.local, |volume| {
+    let check = compare(state, &servers.folders.local, |volume| {
         volume.node() == here
     })
     .await?;
 
     Ok(match servers.slots.problems().first() {
-        Some((id, problem)) if check.result() != HostCheckResult::Failed => result(
-            LOCAL,
-            HostCheckResult::Warning,
+        Some((id, problem)) if check.result != HostCheckResult::Failed => Verdict::warning(
             format!("volume {id}: {problem}"),
             "the agent keeps trying; see its log",
         ),
@@ -67,22 +53,22 @@ async fn local(node: &Node, state: &State) -> io::Result<HostCheck> {
     })
 }
 
-async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result<HostCheck> {
+async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result<Verdict> {
     let mount = folder.mount.display();
     let hint = "mount the same file system there on all hosts, writable for root";
     let Some(id) = folder.id().await? else {
         let found = format!(
             "{mount} lacks this cluster's folder: it is not mounted, or not the one that has the volumes"
         );
-        return Ok(result(SHARED, HostCheckResult::Failed, found, hint));
+        return Ok(Verdict::failed(found, hint));
     };
 
-    if let Some(failed) = nfs::check(SHARED, &folder.root).await? {
+    if let Some(failed) = nfs::check(&folder.root).await? {
         return Ok(failed);
     }
     if SharedFolder::known_ids(state).any(|known| known != id) {
         let found = format!("other nodes or volumes have a different shared folder than {mount}");
-        return Ok(result(SHARED, HostCheckResult::Failed, found, hint));
+        return Ok(Verdict::failed(found, hint));
     }
     if state
         .nodes
@@ -90,15 +76,10 @@ async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result
         .is_none_or(|own| own.shared_folder.is_none())
     {
         let found = format!("the cluster does not know yet that this node has {mount}");
-        return Ok(result(
-            SHARED,
-            HostCheckResult::Warning,
-            found,
-            "see `fpagent status`",
-        ));
+        return Ok(Verdict::warning(found, "see `fpagent status`"));
     }
 
-    compare(SHARED, state, &folder.root, |volume| {
+    compare(state, &folder.root, |volume| {
         matches!(volume.location, VolumeLocation::Shared { .. })
     })
     .await
@@ -106,11 +87,10 @@ async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result
 
 /// Checks that `root` has exactly the volumes that belong there.
 async fn compare(
-    name: &str,
     state: &State,
     root: &Path,
     belongs: impl Fn(&Volume) -> bool,
-) -> io::Result<HostCheck> {
+) -> io::Result<Verdict> {
     let mut strangers = Folders::volumes_in(root).await?;
     let mut missing = Vec::new();
     for volume in state.volumes.values().filter(|volume| belongs(volume)) {
@@ -126,9 +106,7 @@ async fn compare(
             "these volumes are missing in {root}: {}",
             missing.join(", ")
         );
-        return Ok(result(
-            name,
-            HostCheckResult::Failed,
+        return Ok(Verdict::failed(
             found,
             "put their folders back, or delete them with `fpagent volume rm`",
         ));
@@ -140,12 +118,7 @@ async fn compare(
             ids.join(", ")
         );
         let hint = "the agent leaves them unchanged. Copy what you need from ID/files, and delete their folders";
-        return Ok(result(name, HostCheckResult::Warning, found, hint));
+        return Ok(Verdict::warning(found, hint));
     }
-    Ok(result(
-        name,
-        HostCheckResult::Ok,
-        format!("{root} has the expected volumes"),
-        "",
-    ))
+    Ok(Verdict::ok(format!("{root} has the expected volumes")))
 }

@@ -7,7 +7,7 @@ use domain::{
     NestedOffer, Owned as _, Role, State, Vm, egress::Scope,
 };
 
-use super::verdict::{Verdict, listed};
+use crate::doctor::verdict::{Verdict, listed};
 
 pub(super) fn emulation(state: &State) -> Verdict {
     let parts = [
@@ -99,8 +99,8 @@ pub(super) fn vm_limits(state: &State) -> Verdict {
     }
 
     match vms(state, is_unlimited).len() {
-        0 => Verdict::closed("the process of each VM has limits for processor time and memory"),
-        count => Verdict::unsure(
+        0 => Verdict::ok("the process of each VM has limits for processor time and memory"),
+        count => Verdict::warning(
             format!("{count} sandboxes are limited only by their processors and memory"),
             "keep these small with `fpagent quota set`",
         ),
@@ -136,8 +136,8 @@ pub(super) fn roles(state: &State, now: Millis) -> Verdict {
     }
 
     match admins(false).as_slice() {
-        [] | [_] => Verdict::closed("no API key, and at most one certificate, may do everything"),
-        names => Verdict::unsure(
+        [] | [_] => Verdict::ok("no API key, and at most one certificate, may do everything"),
+        names => Verdict::warning(
             format!("certificates that may do everything: {}", listed(names)),
             hint,
         ),
@@ -165,18 +165,18 @@ pub(super) fn devices(state: &State) -> Verdict {
 /// The cluster cannot see who is behind an owner. Without any operator, all customers certainly share one.
 pub(super) fn zygotes(state: &State, now: Millis, is_enabled: bool) -> Verdict {
     if !is_enabled {
-        return Verdict::closed("each QEMU process of this host has its own memory layout");
+        return Verdict::ok("each QEMU process of this host has its own memory layout");
     }
     if operators(state, now)
         .iter()
         .all(|owner| owner == LOCAL_OWNER)
     {
-        return Verdict::open(
+        return Verdict::failed(
             "an owner's forks can share QEMU's memory layout, and no customer has an owner",
             "give each customer an owner with `fpagent key create --owner`, or start the agent with --zygotes off",
         );
     }
-    Verdict::closed("only forks of one owner share QEMU's memory layout")
+    Verdict::ok("only forks of one owner share QEMU's memory layout")
 }
 
 fn valid(state: &State, now: Millis) -> impl Iterator<Item = &Certificate> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs};
 
 use common::host::density::MergeMemory;
 
-use super::verdict::Verdict;
+use crate::doctor::verdict::Verdict;
 
 pub(super) const SMT: &str = "/sys/devices/system/cpu/smt/active";
 pub(super) const SWAPS: &str = "/proc/swaps";
@@ -17,12 +17,12 @@ pub(super) fn nested(is_enabled: Option<bool>) -> Verdict {
     let hint = "put `options kvm_intel nested=0` and `options kvm_amd nested=0` into /etc/modprobe.d, and restart the \
                 host. Snapshots whose guests had the feature may not run there afterwards";
     match is_enabled {
-        Some(false) => Verdict::closed("KVM offers no nested virtualization"),
-        Some(true) => Verdict::open(
+        Some(false) => Verdict::ok("KVM offers no nested virtualization"),
+        Some(true) => Verdict::failed(
             "KVM offers nested virtualization to every QEMU process, also to a compromised one",
             hint,
         ),
-        None => Verdict::unsure(
+        None => Verdict::warning(
             "no module of KVM says whether it offers nested virtualization",
             hint,
         ),
@@ -33,12 +33,12 @@ pub(super) fn pmu(is_enabled: Option<bool>) -> Verdict {
     let hint = "put `options kvm enable_pmu=0` into /etc/modprobe.d, and restart the host (Linux 5.17 or newer). \
                 Snapshots whose guests had a PMU may not run there afterwards";
     match is_enabled {
-        Some(false) => Verdict::closed("KVM offers no performance counters"),
-        Some(true) => Verdict::open(
+        Some(false) => Verdict::ok("KVM offers no performance counters"),
+        Some(true) => Verdict::failed(
             "KVM offers performance counters to every QEMU process, and on AMD four of them even to guests without a PMU",
             hint,
         ),
-        None => Verdict::unsure(
+        None => Verdict::warning(
             "no module of KVM says whether it offers performance counters",
             hint,
         ),
@@ -48,12 +48,12 @@ pub(super) fn pmu(is_enabled: Option<bool>) -> Verdict {
 pub(super) fn smt(active: Option<&str>) -> Verdict {
     let hint = "add nosmt to the kernel's command line, or turn SMT off in the firmware";
     match active.map(str::trim) {
-        Some("0") => Verdict::closed("each core runs one thread"),
-        Some("1") => Verdict::open(
+        Some("0") => Verdict::ok("each core runs one thread"),
+        Some("1") => Verdict::failed(
             "two guests can run on one core at once, and observe each other through it",
             hint,
         ),
-        _ => Verdict::unsure(format!("{SMT} does not say whether cores are shared"), hint),
+        _ => Verdict::warning(format!("{SMT} does not say whether cores are shared"), hint),
     }
 }
 
@@ -66,10 +66,10 @@ pub(super) fn swap(swaps: Option<&str>) -> Verdict {
         .filter_map(|line| line.split_whitespace().next())
         .collect();
     if areas.is_empty() {
-        return Verdict::closed("the host has no swap");
+        return Verdict::ok("the host has no swap");
     }
 
-    Verdict::open(
+    Verdict::failed(
         format!(
             "guests' memory can stay in swap after their end: {}",
             areas.join(", ")
@@ -81,13 +81,13 @@ pub(super) fn swap(swaps: Option<&str>) -> Verdict {
 /// A kernel without KSM has no such file. The value 2 means that KSM is stopped and has split all pages again.
 pub(super) fn merging(setting: MergeMemory, run: Option<&str>) -> Verdict {
     let by_agent = (setting != MergeMemory::Off).then(|| {
-        Verdict::open(
+        Verdict::failed(
             "the agent merges equal pages, so a guest can find out by timing what others have in memory",
             "start the agent with --merge-memory off, and restart the VMs",
         )
     });
     let by_host = (run.map(str::trim) == Some("1")).then(|| {
-        Verdict::open(
+        Verdict::failed(
             "the kernel merges the pages of all processes that allow it, including VMs from a start with --merge-memory",
             &format!("stop ksmtuned, and write 2 to {KSM}"),
         )
@@ -124,23 +124,23 @@ pub(super) fn flaws(statements: &BTreeMap<String, String>) -> Verdict {
     let unknown = with_any(&["unknown"]);
 
     if statements.is_empty() {
-        Verdict::open(
+        Verdict::failed(
             format!("{FLAWS} cannot be read"),
             "mount /sys, and use a current kernel",
         )
     } else if !open.is_empty() {
-        Verdict::open(
+        Verdict::failed(
             format!("not mitigated: {open}"),
             "install the newest microcode and kernel, and boot with mitigations=auto,nosmt",
         )
     } else if !unknown.is_empty() {
-        Verdict::unsure(
+        Verdict::warning(
             format!("the kernel cannot tell: {unknown}"),
             "if this host is a virtual machine itself, ask its provider",
         )
     } else {
         let count = statements.len();
-        Verdict::closed(format!(
+        Verdict::ok(format!(
             "the {count} flaws that the kernel knows are absent or mitigated"
         ))
     }

@@ -5,7 +5,6 @@
 mod cluster;
 mod kernel;
 mod processes;
-mod verdict;
 
 use std::fs;
 

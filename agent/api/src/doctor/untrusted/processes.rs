@@ -6,15 +6,15 @@ use control::node::Node;
 use domain::{Actor, Owned as _, State, VmId};
 use qemu::hardware::Accelerator;
 
-use super::verdict::Verdict;
 use crate::doctor::confinement;
+use crate::doctor::verdict::Verdict;
 
 pub(super) const ASLR: &str = "/proc/sys/kernel/randomize_va_space";
 
 /// Asks the processes, since one keeps its accelerator when its VM moves here, or when the host gains KVM.
 pub(super) fn accelerator(node: &Node) -> Verdict {
     if let Err(problem) = node.host.fitness.now().kvm {
-        return Verdict::open(
+        return Verdict::failed(
             format!("guests run in software emulation, which is no security boundary: {problem}"),
             problem.advice(),
         );
@@ -36,11 +36,8 @@ pub(super) fn confinement(node: &Node) -> Verdict {
         node.vms.get(vm).is_some_and(|vm| vm.is_unconfined())
     });
     match confinement::gap(node) {
-        Some((found, hint)) => Verdict {
-            vms: unconfined,
-            ..Verdict::open(found, hint)
-        },
-        None => Verdict::closed("all QEMU processes of this host are confined"),
+        Some((found, hint)) => Verdict::failed(found, hint).about(unconfined),
+        None => Verdict::ok("all QEMU processes of this host are confined"),
     }
 }
 
@@ -63,13 +60,13 @@ pub(super) fn limits(node: &Node) -> Verdict {
 /// `randomizes` is the content of [`ASLR`].
 pub(super) fn aslr(is_enabled: bool, randomizes: Option<&str>) -> Verdict {
     let by_agent = (!is_enabled).then(|| {
-        Verdict::open(
+        Verdict::failed(
             "all QEMU processes have the same addresses",
             "start the agent with --qemu-aslr on",
         )
     });
     let by_host = (randomizes.map(str::trim) != Some("2")).then(|| {
-        Verdict::open(
+        Verdict::failed(
             "the kernel does not randomize all addresses",
             "run `sysctl kernel.randomize_va_space=2`",
         )

@@ -3,7 +3,7 @@
 use proto::v1::{HostCheck, HostCheckResult};
 
 /// Most names in the text of a finding.
-const SHOWN: usize = 5;
+pub(super) const SHOWN: usize = 5;
 /// Most names in `objects`: see [`HostCheck::objects`].
 const LISTED: usize = 20_000;
 
@@ -13,12 +13,12 @@ pub(super) struct Verdict {
     pub result: HostCheckResult,
     pub found: String,
     pub hint: String,
-    /// The VMs that the check is about.
-    pub vms: Vec<String>,
+    /// The VMs or snapshots that the check is about.
+    pub objects: Vec<String>,
 }
 
 impl Verdict {
-    pub fn closed(found: impl Into<String>) -> Self {
+    pub fn ok(found: impl Into<String>) -> Self {
         Self {
             result: HostCheckResult::Ok,
             found: found.into(),
@@ -26,30 +26,34 @@ impl Verdict {
         }
     }
 
-    pub fn open(found: impl Into<String>, hint: &str) -> Self {
+    pub fn failed(found: impl Into<String>, hint: &str) -> Self {
         Self {
             result: HostCheckResult::Failed,
             hint: hint.to_owned(),
-            ..Self::closed(found)
+            ..Self::ok(found)
         }
     }
 
-    pub fn unsure(found: impl Into<String>, hint: &str) -> Self {
+    pub fn warning(found: impl Into<String>, hint: &str) -> Self {
         Self {
             result: HostCheckResult::Warning,
-            ..Self::open(found, hint)
+            ..Self::failed(found, hint)
         }
     }
 
     /// Open if `names` has any. `what` describes them, such as "owners without a quota".
     pub fn open_for(what: &str, names: &[String], hint: &str) -> Option<Self> {
-        (!names.is_empty()).then(|| Self::open(format!("{what}: {}", listed(names)), hint))
+        (!names.is_empty()).then(|| Self::failed(format!("{what}: {}", listed(names)), hint))
     }
 
     /// Like [`Self::open_for`], and lists all VMs for scripts.
     pub fn open_for_vms(what: &str, vms: Vec<String>, hint: &str) -> Option<Self> {
-        let open = Self::open_for(what, &vms, hint)?;
-        Some(Self { vms, ..open })
+        Some(Self::open_for(what, &vms, hint)?.about(vms))
+    }
+
+    /// Lists the objects of the finding for scripts.
+    pub fn about(self, objects: Vec<String>) -> Self {
+        Self { objects, ..self }
     }
 
     /// Joins the open parts of a check. Without any, the check has found `closed`.
@@ -57,20 +61,20 @@ impl Verdict {
         let joined = parts.into_iter().flatten().reduce(|mut all, part| {
             all.found = format!("{}; {}", all.found, part.found);
             all.hint = format!("{}; {}", all.hint, part.hint);
-            all.vms.extend(part.vms);
+            all.objects.extend(part.objects);
             all
         });
-        joined.unwrap_or_else(|| Self::closed(closed))
+        joined.unwrap_or_else(|| Self::ok(closed))
     }
 
     pub fn named(mut self, name: &str) -> HostCheck {
-        self.vms.truncate(LISTED);
+        self.objects.truncate(LISTED);
         HostCheck {
             name: name.to_owned(),
             result: self.result.into(),
             found: self.found,
             hint: self.hint,
-            objects: self.vms,
+            objects: self.objects,
         }
     }
 }
