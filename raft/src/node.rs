@@ -26,8 +26,8 @@ use crate::{
 };
 
 pub use crate::consensus::{
-    AWAY, BeginError, Caller, Config, DialError, Dialer, InitializeError, Leading, ReadError,
-    StartError, Status, offline::Position,
+    AWAY, BeginError, Caller, Config, DialError, Dialer, InitializeError, Leading, StartError,
+    Status, Unavailable, offline::Position,
 };
 
 /// How long a proposal waits for nodes that have not reported their features.
@@ -133,15 +133,14 @@ fn encode(proposal: &Proposal, state: &State) -> Result<Vec<u8>, ProposeError> {
 impl ProposeError {
     /// The proposal was not sent, because this node knows of no leader.
     pub fn no_leader() -> Self {
-        let maybe_applied = false;
-        Self::Consensus(consensus::ProposeError::NoLeader { maybe_applied })
+        Self::Consensus(Unavailable::NoLeader.into())
     }
 
     /// Returns true if the deadline passed, and false if there was no leader or another error.
     pub fn is_deadline(&self) -> bool {
         matches!(
             self,
-            Self::Consensus(consensus::ProposeError::Deadline { .. })
+            Self::Consensus(consensus::ProposeError::Unavailable(Unavailable::Deadline))
         )
     }
 }
@@ -286,7 +285,7 @@ impl Handle {
     }
 
     /// Waits until this node's state includes everything that any node had acknowledged before the call.
-    pub fn read_barrier(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, ReadError>> {
+    pub fn read_barrier(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, Unavailable>> {
         Box::pin(self.0.read_barrier(deadline))
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use common::cluster::queue::{LIMIT, OWNER_LIMIT};
 use domain::{BadPosition, NodeId, OperationId, Rejection};
 use guest::files::protocol::Violation;
-use raft::node::{ProposeError, ReadError};
+use raft::node::{ProposeError, Unavailable};
 use vms::{guest::GuestUnreachable, secrets::BadSecrets};
 
 /// The reason why a call failed.
@@ -37,7 +37,7 @@ pub enum ApiError {
     Propose(#[from] ProposeError),
     /// The latest state could not be read.
     #[error("the state cannot be read: {0}")]
-    Read(#[from] ReadError),
+    Read(#[from] Unavailable),
     /// The node that must do the work cannot be reached.
     #[error("node {node} cannot be reached: {problem}")]
     NodeOffline {

@@ -30,16 +30,16 @@ use crate::{
 /// Time limit for a request to the leader. A leader that has lost its majority refuses earlier.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 
-/// Result of an attempt.
+/// Result of an attempt. A proposal whose attempt has failed may still be applied.
 pub(super) enum Attempt<T> {
     /// The attempt succeeded.
     Done(T),
     /// The attempt failed, but may succeed soon.
-    Again { maybe_applied: bool },
+    Again,
     /// There is no majority.
-    NoQuorum { maybe_applied: bool },
+    NoQuorum,
     /// The node is stopping or has failed.
-    Stopped { maybe_applied: bool },
+    Stopped,
 }
 
 /// The leader cannot decode the proposal.
@@ -122,35 +122,25 @@ impl Core {
     /// Proposes through the leader.
     pub(super) async fn propose(&self, proposal: &Bytes) -> Attempt<Outcome> {
         if self.is_stopped() {
-            return Attempt::Stopped {
-                maybe_applied: false,
-            };
+            return Attempt::Stopped;
         }
         if self.health.is_lost() {
-            return Attempt::NoQuorum {
-                maybe_applied: false,
-            };
+            return Attempt::NoQuorum;
         }
         match self.leader() {
             Some(leader) if leader == self.id => self.propose_here(proposal.clone()).await,
             Some(leader) => self.propose_at(leader, proposal).await,
-            None => Attempt::Again {
-                maybe_applied: false,
-            },
+            None => Attempt::Again,
         }
     }
 
     /// Proposes, if this node is the leader.
     pub(super) async fn propose_here(&self, proposal: Bytes) -> Attempt<Outcome> {
         if !is_leader(&self.metrics().borrow()) {
-            return Attempt::Again {
-                maybe_applied: false,
-            };
+            return Attempt::Again;
         }
         if self.health.is_lost() {
-            return Attempt::NoQuorum {
-                maybe_applied: false,
-            };
+            return Attempt::NoQuorum;
         }
         if !(self.is_readable)(&proposal) {
             return Attempt::Done(Err(Unreadable));
@@ -168,13 +158,13 @@ impl Core {
             biased;
             answer = work => match answer {
                 Ok(Ok(applied)) => Attempt::Done(Ok(applied)),
-                Ok(Err(proposals::Refused::NotLeader)) => Attempt::Again { maybe_applied: true },
+                Ok(Err(proposals::Refused::NotLeader)) => Attempt::Again,
                 Ok(Err(proposals::Refused::Stopped)) | Err(()) => {
-                    Attempt::Stopped { maybe_applied: true }
+                    Attempt::Stopped
                 }
             },
-            () = self.health.lost() => Attempt::NoQuorum { maybe_applied: true },
-            () = self.stop.cancelled() => Attempt::Stopped { maybe_applied: true },
+            () = self.health.lost() => Attempt::NoQuorum,
+            () = self.stop.cancelled() => Attempt::Stopped,
         }
     }
 
@@ -189,19 +179,18 @@ impl Core {
         let answer: Result<ProposeReply, CallError> = tokio::select! {
             biased;
             answer = call => answer,
-            () = self.unless_leads(leader) => return Attempt::Again { maybe_applied: true },
+            () = self.unless_leads(leader) => return Attempt::Again,
         };
         match answer {
             Ok(ProposeReply::Applied { index, outcome }) => {
                 Attempt::Done(Ok(Applied { index, outcome }))
             }
             Ok(ProposeReply::Unreadable) => Attempt::Done(Err(Unreadable)),
-            Ok(ProposeReply::NotLeader { maybe_applied }) => Attempt::Again { maybe_applied },
-            Ok(ProposeReply::NoQuorum { maybe_applied }) => Attempt::NoQuorum { maybe_applied },
+            Ok(ProposeReply::NotLeader { .. }) => Attempt::Again,
+            Ok(ProposeReply::NoQuorum { .. }) => Attempt::NoQuorum,
             Err(error) => {
                 tracing::debug!(leader, %error, "a proposal could not be forwarded");
-                let maybe_applied = !matches!(error, CallError::Dial(_));
-                Attempt::Again { maybe_applied }
+                Attempt::Again
             }
         }
     }
@@ -209,45 +198,31 @@ impl Core {
     /// Returns the log index that a linearizable read must have applied.
     pub(super) async fn read_index(&self) -> Attempt<u64> {
         if self.is_stopped() {
-            return Attempt::Stopped {
-                maybe_applied: false,
-            };
+            return Attempt::Stopped;
         }
         if self.health.is_lost() {
-            return Attempt::NoQuorum {
-                maybe_applied: false,
-            };
+            return Attempt::NoQuorum;
         }
         match self.leader() {
             Some(leader) if leader == self.id => self.read_index_here().await,
             Some(leader) => self.read_index_at(leader).await,
-            None => Attempt::Again {
-                maybe_applied: false,
-            },
+            None => Attempt::Again,
         }
     }
 
     /// Returns the index for a linearizable read, if this node is the leader.
     pub(super) async fn read_index_here(&self) -> Attempt<u64> {
-        let again = Attempt::Again {
-            maybe_applied: false,
-        };
-        let stopped = Attempt::Stopped {
-            maybe_applied: false,
-        };
         let (done, index) = oneshot::channel();
         if self.reads.send(done).await.is_err() {
-            return stopped;
+            return Attempt::Stopped;
         }
         match index.await {
             Ok(Ok(index)) => Attempt::Done(index),
-            Ok(Err(reads::Refused::NotLeader)) => again,
+            Ok(Err(reads::Refused::NotLeader)) => Attempt::Again,
             // On a busy machine a single round may fail although there is a majority.
-            Ok(Err(reads::Refused::NoQuorum)) if !self.health.is_lost() => again,
-            Ok(Err(reads::Refused::NoQuorum)) => Attempt::NoQuorum {
-                maybe_applied: false,
-            },
-            Ok(Err(reads::Refused::Stopped)) | Err(_) => stopped,
+            Ok(Err(reads::Refused::NoQuorum)) if !self.health.is_lost() => Attempt::Again,
+            Ok(Err(reads::Refused::NoQuorum)) => Attempt::NoQuorum,
+            Ok(Err(reads::Refused::Stopped)) | Err(_) => Attempt::Stopped,
         }
     }
 
@@ -264,18 +239,14 @@ impl Core {
         let answer = tokio::select! {
             biased;
             answer = call => answer,
-            () = self.unless_leads(leader) => return Attempt::Again { maybe_applied: false },
+            () = self.unless_leads(leader) => return Attempt::Again,
         };
         match answer {
             Ok(answer) => Attempt::Done(answer.index),
-            Err(CallError::Status { status, .. }) if says_no_quorum(&status) => Attempt::NoQuorum {
-                maybe_applied: false,
-            },
+            Err(CallError::Status { status, .. }) if says_no_quorum(&status) => Attempt::NoQuorum,
             Err(error) => {
                 tracing::debug!(leader, %error, "the leader did not return its read index");
-                Attempt::Again {
-                    maybe_applied: false,
-                }
+                Attempt::Again
             }
         }
     }

@@ -55,18 +55,9 @@ pub struct InitializeError(#[source] pub Box<dyn std::error::Error + Send + Sync
 /// A proposal without a known outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// There has been no leader with a majority for some time.
-    #[error("the cluster has no leader: a majority of its voters is needed")]
-    NoLeader {
-        /// True if the proposal may still be applied. If false, it never will be.
-        maybe_applied: bool,
-    },
-    /// The deadline has passed.
-    #[error("the cluster did not answer in time")]
-    Deadline {
-        /// True if the proposal was applied or may still be.
-        maybe_applied: bool,
-    },
+    /// The proposal may have been applied, or may still be.
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
     /// The proposal is larger than [`domain::codec::PROPOSAL_LIMIT`].
     #[error("the request has {size} bytes, more than the limit of {limit}")]
     TooLarge {
@@ -78,17 +69,11 @@ pub enum ProposeError {
     /// The leader cannot decode the proposal. Nothing was applied.
     #[error("the leader cannot decode the request: its agent has another version")]
     Unreadable,
-    /// The node is stopping or has failed.
-    #[error("the node is stopping")]
-    Stopped {
-        /// True if the proposal may still be applied.
-        maybe_applied: bool,
-    },
 }
 
-/// A linearizable read failed.
+/// Why the cluster has not answered a proposal or a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
+pub enum Unavailable {
     /// There has been no leader with a majority for some time.
     #[error("the cluster has no leader: a majority of its voters is needed")]
     NoLeader,

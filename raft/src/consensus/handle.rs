@@ -16,7 +16,7 @@ use tokio::{
 use super::{
     app::App,
     core::{Attempt, Core, Unreadable},
-    errors::{InitializeError, ProposeError, ReadError},
+    errors::{InitializeError, ProposeError, Unavailable},
     health::Status,
     machine::Substitute,
     service::Service,
@@ -63,33 +63,6 @@ impl<A: App> Clone for Handle<A> {
     }
 }
 
-/// Why no further attempt is made.
-enum GivenUp {
-    NoLeader,
-    Deadline,
-    Stopped,
-}
-
-impl GivenUp {
-    fn into_propose_error(self, maybe_applied: bool) -> ProposeError {
-        match self {
-            Self::NoLeader => ProposeError::NoLeader { maybe_applied },
-            Self::Deadline => ProposeError::Deadline { maybe_applied },
-            Self::Stopped => ProposeError::Stopped { maybe_applied },
-        }
-    }
-}
-
-impl From<GivenUp> for ReadError {
-    fn from(reason: GivenUp) -> Self {
-        match reason {
-            GivenUp::NoLeader => Self::NoLeader,
-            GivenUp::Deadline => Self::Deadline,
-            GivenUp::Stopped => Self::Stopped,
-        }
-    }
-}
-
 impl<A: App> Handle<A> {
     /// Proposes through the leader, on whichever node it is. Returns the outcome when this node has applied the
     /// proposal.
@@ -110,19 +83,13 @@ impl<A: App> Handle<A> {
         }
 
         let proposal = Bytes::from(proposal);
-        let mut maybe_applied = false;
         let applied = self
-            .repeat(deadline, &mut maybe_applied, || {
-                self.core.propose(&proposal)
-            })
-            .await
-            .map_err(|reason| reason.into_propose_error(maybe_applied))?
+            .repeat(deadline, || self.core.propose(&proposal))
+            .await?
             .map_err(|Unreadable| ProposeError::Unreadable)?;
 
         // The leader has applied the proposal, but the caller goes on to read this node's state.
-        self.until_applied(applied.index, deadline)
-            .await
-            .map_err(|reason| reason.into_propose_error(true))?;
+        self.until_applied(applied.index, deadline).await?;
         Ok(Proposed {
             index: applied.index,
             outcome: applied.outcome.into(),
@@ -133,19 +100,14 @@ impl<A: App> Handle<A> {
     pub async fn propose_leading(&self, proposal: Vec<u8>) -> Result<Proposed, ProposeError> {
         let applied = match self.core.propose_here(Bytes::from(proposal)).await {
             Attempt::Done(applied) => applied.map_err(|Unreadable| ProposeError::Unreadable)?,
-            Attempt::Again { maybe_applied } | Attempt::NoQuorum { maybe_applied } => {
-                return Err(ProposeError::NoLeader { maybe_applied });
-            }
-            Attempt::Stopped { maybe_applied } => {
-                return Err(ProposeError::Stopped { maybe_applied });
-            }
+            Attempt::Again | Attempt::NoQuorum => return Err(Unavailable::NoLeader.into()),
+            Attempt::Stopped => return Err(Unavailable::Stopped.into()),
         };
         // The leader itself has applied the proposal, so this wait is short.
         let mut here = self.core.applied.clone();
         let reached = here.wait_for(|index| *index >= applied.index);
         if reached.await.is_err() {
-            let maybe_applied = true;
-            return Err(ProposeError::Stopped { maybe_applied });
+            return Err(Unavailable::Stopped.into());
         }
         Ok(Proposed {
             index: applied.index,
@@ -168,10 +130,8 @@ impl<A: App> Handle<A> {
 
     /// Waits until this node's state includes every proposal that any node had acknowledged before the call. Returns
     /// the index that the state had to reach.
-    pub async fn read_barrier(&self, deadline: Instant) -> Result<u64, ReadError> {
-        let index = self
-            .repeat(deadline, &mut false, || self.core.read_index())
-            .await?;
+    pub async fn read_barrier(&self, deadline: Instant) -> Result<u64, Unavailable> {
+        let index = self.repeat(deadline, || self.core.read_index()).await?;
         self.until_applied(index, deadline).await?;
         Ok(index)
     }
@@ -179,33 +139,19 @@ impl<A: App> Handle<A> {
     async fn repeat<T, Fut: Future<Output = Attempt<T>>>(
         &self,
         deadline: Instant,
-        maybe_applied: &mut bool,
         attempt: impl Fn() -> Fut,
-    ) -> Result<T, GivenUp> {
+    ) -> Result<T, Unavailable> {
         let mut pauses = BACKOFF.start();
         let mut status = self.core.status.clone();
         loop {
             let Ok(attempted) = timeout_at(deadline, attempt()).await else {
-                *maybe_applied = true;
-                return Err(GivenUp::Deadline);
+                return Err(Unavailable::Deadline);
             };
             match attempted {
                 Attempt::Done(value) => return Ok(value),
-                Attempt::Again {
-                    maybe_applied: maybe,
-                } => *maybe_applied |= maybe,
-                Attempt::NoQuorum {
-                    maybe_applied: maybe,
-                } => {
-                    *maybe_applied |= maybe;
-                    return Err(GivenUp::NoLeader);
-                }
-                Attempt::Stopped {
-                    maybe_applied: maybe,
-                } => {
-                    *maybe_applied |= maybe;
-                    return Err(GivenUp::Stopped);
-                }
+                Attempt::Again => {}
+                Attempt::NoQuorum => return Err(Unavailable::NoLeader),
+                Attempt::Stopped => return Err(Unavailable::Stopped),
             }
 
             // A new leader ends the pause early.
@@ -216,21 +162,21 @@ impl<A: App> Handle<A> {
                 }
             };
             if timeout_at(deadline, pause).await.is_err() {
-                return Err(GivenUp::Deadline);
+                return Err(Unavailable::Deadline);
             }
         }
     }
 
-    async fn until_applied(&self, index: u64, deadline: Instant) -> Result<(), GivenUp> {
+    async fn until_applied(&self, index: u64, deadline: Instant) -> Result<(), Unavailable> {
         let mut applied = self.core.applied.clone();
         tokio::select! {
             biased;
             reached = applied.wait_for(|applied| *applied >= index) => match reached {
                 Ok(_) => Ok(()),
-                Err(_) => Err(GivenUp::Stopped),
+                Err(_) => Err(Unavailable::Stopped),
             },
-            () = self.core.stop.cancelled() => Err(GivenUp::Stopped),
-            () = tokio::time::sleep_until(deadline) => Err(GivenUp::Deadline),
+            () = self.core.stop.cancelled() => Err(Unavailable::Stopped),
+            () = tokio::time::sleep_until(deadline) => Err(Unavailable::Deadline),
         }
     }
 

@@ -27,7 +27,7 @@ pub mod wire;
 
 pub use self::{
     app::{App, AppError, Member, Members},
-    errors::{BeginError, InitializeError, ProposeError, ReadError, StartError},
+    errors::{BeginError, InitializeError, ProposeError, StartError, Unavailable},
     handle::{Handle, Leading, Proposed},
     health::Status,
     node::{AWAY, Config, start, start_on},

@@ -158,10 +158,12 @@ impl RaftService for Service {
                 index: applied.index,
                 outcome: applied.outcome,
             },
-            Attempt::Again { maybe_applied } | Attempt::Stopped { maybe_applied } => {
-                ProposeReply::NotLeader { maybe_applied }
-            }
-            Attempt::NoQuorum { maybe_applied } => ProposeReply::NoQuorum { maybe_applied },
+            Attempt::Again | Attempt::Stopped => ProposeReply::NotLeader {
+                maybe_applied: true,
+            },
+            Attempt::NoQuorum => ProposeReply::NoQuorum {
+                maybe_applied: true,
+            },
         };
         Ok(Self::reply(codec::encode(&reply)))
     }
@@ -184,11 +186,9 @@ impl RaftService for Service {
         self.check(&request.cluster_id, request.target)?;
         match self.0.read_index_here().await {
             Attempt::Done(index) => Ok(ReadIndexResponse { index }),
-            Attempt::Again { .. } => {
-                Err(Status::aborted("the index is not available now: try again"))
-            }
-            Attempt::NoQuorum { .. } => Err(no_quorum()),
-            Attempt::Stopped { .. } => Err(Status::unavailable("the node is stopping")),
+            Attempt::Again => Err(Status::aborted("the index is not available now: try again")),
+            Attempt::NoQuorum => Err(no_quorum()),
+            Attempt::Stopped => Err(Status::unavailable("the node is stopping")),
         }
     }
 }

@@ -180,12 +180,12 @@ pub enum ProposeReply {
     },
     /// The node is not the leader, or lost the leadership before the proposal was applied.
     NotLeader {
-        /// True if the proposal may still be applied.
+        /// Always true. Released agents expect the field.
         maybe_applied: bool,
     },
     /// The node is the leader but has not heard from a majority for too long.
     NoQuorum {
-        /// True if the proposal may still be applied.
+        /// Always true. Released agents expect the field.
         maybe_applied: bool,
     },
     /// The node is the leader but cannot decode the proposal.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft::consensus::{Config, Handle, ProposeError, Proposed};
+use raft::consensus::{Config, Handle, ProposeError, Proposed, Unavailable};
 
 use crate::support::{
     app::TextApp,
@@ -170,7 +170,10 @@ async fn a_member_whose_disk_fails_ends_and_the_others_go_on() {
         assert!(why.contains("no disk"), "{why}");
         let refused = refused.await.unwrap();
         assert!(
-            matches!(refused, Err(ProposeError::Stopped { .. })),
+            matches!(
+                refused,
+                Err(ProposeError::Unavailable(Unavailable::Stopped))
+            ),
             "{refused:?}"
         );
         cluster.leader(other, &[broken]).await;

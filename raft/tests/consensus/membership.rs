@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use proto::peer::{RaftMessage, ReadIndexRequest, raft_service_client::RaftServiceClient};
 use raft::{
-    consensus::{Config, ProposeError, ReadError, StartError, Status, start},
+    consensus::{Config, ProposeError, StartError, Status, Unavailable, start},
     log::LogError,
 };
 
@@ -170,13 +170,13 @@ async fn what_cannot_be_applied_ends_the_member() {
         let mut fatal = handle.fatal();
         let deadline = Instant::now() + TIMEOUT;
         let write = handle.propose(Ask::Poison.bytes(), deadline).await;
-        let stopped = matches!(write, Err(ProposeError::Stopped { .. }));
+        let stopped = matches!(write, Err(ProposeError::Unavailable(Unavailable::Stopped)));
         assert!(stopped, "{write:?}");
         let reason = fatal.wait_for(Option::is_some).await.unwrap().clone();
         let reason = reason.unwrap();
         assert!(reason.contains("it is poisoned"), "{reason}");
         let read = handle.read_barrier(deadline).await;
-        assert_eq!(read, Err(ReadError::Stopped));
+        assert_eq!(read, Err(Unavailable::Stopped));
         cluster.end().await;
     })
     .await;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
-use raft::consensus::{Config, ProposeError, ReadError};
+use raft::consensus::{Config, ProposeError, Unavailable};
 
 use crate::support::cluster::{Cluster, TIMEOUT, usual_config, within};
 use tokio::time::Instant;
@@ -207,12 +207,14 @@ async fn without_a_majority_requests_are_refused() {
                 "stays {stays}, leader {leader}: {write:?} after {:?}",
                 begun.elapsed()
             );
-            assert!(matches!(write, Err(ProposeError::NoLeader { .. })));
-            assert_eq!(read, Err(ReadError::NoLeader));
+            assert!(matches!(
+                write,
+                Err(ProposeError::Unavailable(Unavailable::NoLeader))
+            ));
+            assert_eq!(read, Err(Unavailable::NoLeader));
 
             let write = handle.propose(cluster.ask("in vain"), soon()).await;
-            let maybe_applied = false;
-            assert_eq!(write, Err(ProposeError::NoLeader { maybe_applied }));
+            assert_eq!(write, Err(ProposeError::Unavailable(Unavailable::NoLeader)));
             assert!(!handle.status().quorum_ok);
 
             // The cluster recovers without intervention.

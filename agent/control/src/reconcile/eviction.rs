@@ -22,7 +22,7 @@ use domain::{Evict, Eviction, EvictionGround, Holding, NodeId, Rejection, Reques
 use futures::future::join_all;
 use os::{failpoint, ticks::next_tick};
 use proto::peer::Copies;
-use raft::node::{ProposeError, ReadError};
+use raft::node::{ProposeError, Unavailable};
 use tokio::time::{Instant, sleep, timeout};
 use ulid::Ulid;
 
@@ -53,7 +53,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum EvictionError {
     #[error("cannot read the latest state")]
-    Read(#[from] ReadError),
+    Read(#[from] Unavailable),
     #[error("cannot record the eviction")]
     Propose(#[from] ProposeError),
     #[error(transparent)]

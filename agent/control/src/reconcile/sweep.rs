@@ -35,7 +35,7 @@ const TURN_PAUSE: Duration = Duration::from_millis(50);
 pub enum SweepError {
     /// Without a quorum, the latest state is unknown, so all files are kept.
     #[error("cannot read the latest state")]
-    Barrier(#[from] raft::node::ReadError),
+    Barrier(#[from] raft::node::Unavailable),
     /// A file could not be inspected or removed.
     #[error("cannot remove a file")]
     Io(#[from] io::Error),

@@ -5,7 +5,7 @@ use std::{io, path::PathBuf};
 use client::failure::Failure;
 use common::cluster::peers::PeerError;
 use domain::{NodeId, Rejection, State, VolumeId};
-use raft::node::{ProposeError, ReadError};
+use raft::node::{ProposeError, Unavailable};
 use tonic::{Code, Status};
 
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum VolumeError {
     #[error(transparent)]
     Peer(#[from] PeerError),
     #[error(transparent)]
-    Read(#[from] ReadError),
+    Read(#[from] Unavailable),
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]

@@ -5,7 +5,7 @@ use std::io;
 use bucket::BucketError;
 use common::bucket_contents::StoredBackupError;
 use domain::Rejection;
-use raft::node::{ProposeError, ReadError};
+use raft::node::{ProposeError, Unavailable};
 use storage::transfer::StoredError;
 
 #[derive(Debug, thiserror::Error)]
@@ -19,7 +19,7 @@ pub enum UpkeepError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
-    Read(#[from] ReadError),
+    Read(#[from] Unavailable),
     #[error(transparent)]
     Refused(#[from] Rejection),
     #[error(transparent)]
