@@ -18,7 +18,7 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::PAGE;
+use crate::{PAGE, files::if_there};
 
 /// Directory of the KSM settings.
 pub const SETTINGS: &str = "/sys/kernel/mm/ksm";
@@ -116,15 +116,6 @@ impl Ksm {
         Ok(chosen.unwrap_or_else(|| text.trim().to_owned()))
     }
 
-    /// Reads a setting. Returns `None` if this kernel does not have the setting.
-    fn read_if_there(&self, name: &str) -> io::Result<Option<String>> {
-        match self.read(name) {
-            Ok(value) => Ok(Some(value)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     fn number(&self, name: &str) -> io::Result<u64> {
         self.read(name)?.parse().map_err(|_| {
             io::Error::new(
@@ -158,7 +149,7 @@ impl Ksm {
     pub fn settings(&self) -> io::Result<Settings> {
         let mut settings = BTreeMap::new();
         for name in CHANGED.into_iter().chain(["run", "advisor_mode"]) {
-            if let Some(value) = self.read_if_there(name)? {
+            if let Some(value) = if_there(self.read(name))? {
                 settings.insert(name.to_owned(), value);
             }
         }
@@ -174,7 +165,7 @@ impl Ksm {
         match pace {
             Pace::Stopped => return self.write("run", "0"),
             Pace::Steady { pages, sleep_ms } => {
-                if self.read_if_there("advisor_mode")?.is_some() {
+                if if_there(self.read("advisor_mode"))?.is_some() {
                     // While the advisor is active, the kernel rejects changes of `pages_to_scan`.
                     self.write("advisor_mode", "none")?;
                 }
@@ -182,7 +173,7 @@ impl Ksm {
                 self.write("sleep_millisecs", &sleep_ms.to_string())?;
             }
         }
-        if self.read_if_there("smart_scan")?.is_some() {
+        if if_there(self.read("smart_scan"))?.is_some() {
             self.write("smart_scan", "1")?;
         }
         if let Some(scanner) = self.scanner {

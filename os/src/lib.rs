@@ -6,6 +6,7 @@ pub mod cgroups;
 pub mod compression;
 pub mod environment;
 pub mod failpoint;
+pub mod files;
 pub mod jail;
 pub mod ksm;
 pub mod lines;

@@ -5,7 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::mounts::{self, Mount};
+use crate::{
+    files::if_there,
+    mounts::{self, Mount},
+};
 
 /// An amount of memory, and how much of it can still be used without swapping, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,10 +140,7 @@ fn number(file: &Path) -> io::Result<Option<u64>> {
 }
 
 fn read(file: &Path) -> io::Result<Option<String>> {
-    match fs::read_to_string(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => text.map(Some),
-    }
+    if_there(fs::read_to_string(file))
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use std::{
 
 use os::{
     failpoint,
+    files::remove_if_there,
     process::Process,
     sys::{
         spawn::{FIRST_FD, Spawn},
@@ -33,7 +34,7 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 
 use crate::{
-    layout::{self, Layout, remove_if_there},
+    layout::{self, Layout},
     memory_map::MemoryMap,
     names::{BaseName, StreamName},
     page_set::{PageSet, split},

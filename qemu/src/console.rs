@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use os::files::if_there;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, openat, renameat};
 use tokio::{
@@ -256,18 +257,11 @@ fn older(path: &Path) -> PathBuf {
 pub fn read_log(path: &Path) -> io::Result<Vec<u8>> {
     let mut printed = Vec::new();
     for path in [older(path).as_path(), path] {
-        if let Some(mut file) = open_if_there(path)? {
+        if let Some(mut file) = if_there(File::open(path))? {
             file.read_to_end(&mut printed)?;
         }
     }
     Ok(printed)
-}
-
-fn open_if_there(path: &Path) -> io::Result<Option<File>> {
-    match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
-    }
 }
 
 /// Position in a console's log up to which a reader has read.
@@ -280,7 +274,10 @@ pub struct Mark {
 /// Reads the output that was logged since `mark`, oldest first, and advances `mark`. Returns at most the last
 /// `KEPT_BYTES` bytes.
 pub fn read_log_since(path: &Path, mark: &mut Mark) -> io::Result<Vec<u8>> {
-    let files = [open_if_there(&older(path))?, open_if_there(path)?];
+    let files = [
+        if_there(File::open(older(path)))?,
+        if_there(File::open(path))?,
+    ];
     let mut printed = Vec::new();
     let mut last = *mark;
     for mut file in files.into_iter().flatten() {

@@ -5,7 +5,7 @@
 
 use std::{fs, io};
 
-use os::PAGE;
+use os::{PAGE, files::if_there};
 
 use crate::{preload, sparse::allocated_bytes};
 
@@ -29,10 +29,7 @@ pub struct Footprint {
 pub fn of(pid: u32) -> io::Result<Footprint> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     // The file does not exist before Linux 6.1 and in kernels without KSM.
-    let ksm = match fs::read_to_string(format!("/proc/{pid}/ksm_stat")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        other => other?,
-    };
+    let ksm = if_there(fs::read_to_string(format!("/proc/{pid}/ksm_stat")))?.unwrap_or_default();
     // The counters do not show which process owns shared memory, and miss what it has not accessed since it was sealed.
     let shared_memory = preload::shared_descriptor(pid)?
         .map(|number| fs::metadata(format!("/proc/{pid}/fd/{number}")));

@@ -19,6 +19,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use os::files::remove_if_there;
 use rustix::fs::Mode;
 
 use crate::names::{BaseName, DiskLayerName, StreamName, VmName};
@@ -354,14 +355,6 @@ pub(crate) fn make_open_folders(root: &Path, inside: &Path) -> io::Result<()> {
         make(&folder, 0o755)?;
     }
     Ok(())
-}
-
-/// Removes a file. It is no error if there is none.
-pub fn remove_if_there(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }
 
 /// Writes a file atomically: if the agent crashes, the file has either its old or its new content.

@@ -3,13 +3,17 @@
 
 use std::{fs, io, ops::Range, path::Path};
 
-use os::{PAGE, process::ProcessId};
+use os::{
+    PAGE,
+    files::{if_there, remove_if_there},
+    process::ProcessId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     exits::ExitHistory,
     hardware::Hardware,
-    layout::{VmDir, remove_if_there, write_whole},
+    layout::{VmDir, write_whole},
     memory_map::MemoryMap,
     names::{BaseName, DiskLayerName},
 };
@@ -150,12 +154,9 @@ impl Claim {
     }
 
     fn load(dir: &VmDir) -> io::Result<Option<Self>> {
-        match fs::read(dir.claim()) {
-            // An incomplete file counts as no claim.
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let bytes = if_there(fs::read(dir.claim()))?;
+        // An incomplete file counts as no claim.
+        Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 }
 

@@ -9,11 +9,12 @@ use std::{
     sync::Arc,
 };
 
+use os::files::remove_if_there;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::{
-    layout::{self, Layout, remove_if_there, write_whole},
+    layout::{self, Layout, write_whole},
     names::StreamName,
     working_set::{Faults, WorkingSet},
 };

@@ -4,6 +4,7 @@ use std::{fs, io, path::Path};
 
 use control::node::Node;
 use domain::{EVERYONE, Found, IsolationLimit, SetIsolationLimit, features::ISOLATION};
+use os::files::remove_if_there;
 use trust::identity::Identity;
 
 /// A file in the data directory that exists from before the founding until the defaults are in the state. An agent that
@@ -62,9 +63,7 @@ pub(super) async fn set_defaults(node: &Node, data_dir: &Path) {
             return;
         }
     }
-    if let Err(error) = fs::remove_file(&mark)
-        && error.kind() != io::ErrorKind::NotFound
-    {
+    if let Err(error) = remove_if_there(&mark) {
         tracing::warn!(%error, file = %mark.display(), "cannot delete the mark of a new cluster");
     }
 }

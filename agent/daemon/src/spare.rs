@@ -10,6 +10,7 @@ use std::{
 };
 
 use control::node::Node;
+use os::files::remove_if_there;
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
@@ -29,10 +30,7 @@ fn file(data: &Path) -> PathBuf {
 
 /// Releases the reserved space for this start.
 pub(super) fn release(data: &Path) -> io::Result<()> {
-    match fs::remove_file(file(data)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    remove_if_there(&file(data))
 }
 
 /// Reserves the space for the next start. Retries while the disk is full.

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use os::files::remove_if_there;
 use parking_lot::Mutex;
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
@@ -67,10 +68,7 @@ fn listen_for_qemu(
     kind: SocketType,
     gid: u32,
 ) -> io::Result<std::os::unix::net::UnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_there(path.as_ref())?;
     let socket = socket_with(
         AddressFamily::UNIX,
         kind,

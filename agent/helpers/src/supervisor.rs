@@ -12,6 +12,7 @@ use std::{
 use common::tasks::TaskTracker;
 use os::{
     cgroups::Limits,
+    files::remove_if_there,
     process::{Process, ProcessId},
     sys::spawn::Spawn,
 };
@@ -156,11 +157,8 @@ impl HelperProcess {
     /// Removes the socket and the control group of a helper that has ended, even if an earlier agent started it.
     pub fn clear_away(&self) {
         let socket = self.engine.layout.root().join(self.socket_name());
-        match fs::remove_file(socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(name = self.name, %error, "cannot remove the socket of a helper process");
-            }
-            _ => {}
+        if let Err(error) = remove_if_there(&socket) {
+            tracing::warn!(name = self.name, %error, "cannot remove the socket of a helper process");
         }
         if let Some(group) = self.engine.cgroups.named(&self.name) {
             self.engine.cgroups.remove(&group);

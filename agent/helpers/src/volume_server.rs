@@ -2,8 +2,7 @@
 
 use std::{fs, io, path::PathBuf, time::Duration};
 
-use os::{cgroups::Limits, process::Process};
-use qemu::layout::remove_if_there;
+use os::{cgroups::Limits, files::remove_if_there, process::Process};
 use tokio::{io::AsyncReadExt as _, net::UnixStream, time::timeout};
 use volume::control::{self, Command, Settings, Status};
 

@@ -8,6 +8,8 @@ use std::{
     path::Path,
 };
 
+use os::files::remove_if_there;
+
 use super::TrustError;
 
 /// Who can read a file.
@@ -29,10 +31,7 @@ pub fn write(path: &Path, content: &[u8], readers: Readers) -> Result<(), TrustE
 
 fn write_new(path: &Path, content: &[u8], readers: Readers) -> io::Result<()> {
     // A temporary file from before a crash may have another mode: replace it.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_there(path)?;
     let mode = match readers {
         Readers::Owner => 0o600,
         Readers::Everybody => 0o644,

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use os::files::remove_if_there;
 use tokio::time::timeout;
 
 use super::{
@@ -18,7 +19,6 @@ use super::{
 use crate::{
     console::ReadyLine,
     hardware::{Device, Hardware},
-    layout::remove_if_there,
     spec::Start,
 };
 

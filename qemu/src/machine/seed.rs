@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use os::files::remove_if_there;
 use tokio::time::Instant;
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
     instance::Instance,
 };
 use crate::{
-    layout::{VmDir, remove_if_there},
+    layout::VmDir,
     qmp::{BlockdevDel, DeviceDel, QomList},
     spec::SEED,
 };

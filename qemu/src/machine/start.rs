@@ -11,6 +11,7 @@ use std::{
 use futures::future::try_join;
 use os::{
     failpoint,
+    files::remove_if_there,
     numa::{Demand, Resident},
     priority::{self, RaisedPriority},
     process::{Exit, Process, ProcessId},
@@ -32,7 +33,7 @@ use crate::{
     confinement,
     console::{Console, ReadyLine, Wire},
     hardware::{Device, Hardware},
-    layout::{self, VmDir},
+    layout::VmDir,
     memory_slots::Grant,
     names::VmName,
     network_link::{Card, NetworkLink},
@@ -255,8 +256,7 @@ async fn create_files(
     }
     initrd::prepare(&engine.layout, dir, launch).await?;
 
-    layout::remove_if_there(&dir.page_file())
-        .map_err(system("cannot remove an earlier page file"))?;
+    remove_if_there(&dir.page_file()).map_err(system("cannot remove an earlier page file"))?;
     // Output of an earlier boot must not appear as the cause of a later failure.
     fs::write(dir.qemu_log(), b"").map_err(system("cannot create QEMU's log"))
 }

@@ -9,7 +9,7 @@ use domain::{
     OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode, SuspendVm, Vm,
     VmId, VmSource, WakeNode,
 };
-use os::sizing::Sizing;
+use os::{files::if_there, sizing::Sizing};
 use qemu::layout::write_whole;
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
@@ -120,11 +120,7 @@ fn stays_paused(node: &Node, vm: &Vm) -> bool {
 fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
     let engine = node.vms.engine();
     let file = engine.layout.root().join(RESTING);
-    let then = match fs::read_to_string(&file) {
-        Ok(boot) => Some(boot),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error),
-    };
+    let then = if_there(fs::read_to_string(&file))?;
     match (then, rests) {
         (None, false) => Ok(false),
         (Some(_), false) => fs::remove_file(&file).map(|()| false),

@@ -10,13 +10,8 @@ use std::{
 };
 
 use domain::{Forgotten, NodeId, OperationId, OperationKind, OperationState, State};
-use os::failpoint;
-use qemu::{
-    layout::{Layout, remove_if_there},
-    machine::Engine,
-    names::VmName,
-    record::VmRecord,
-};
+use os::{failpoint, files::remove_if_there};
+use qemu::{layout::Layout, machine::Engine, names::VmName, record::VmRecord};
 use storage::{blobs::unhex, files::FileSet, pins::PinWatch, snapshots::Integrity};
 use tokio::time::{Instant, sleep};
 

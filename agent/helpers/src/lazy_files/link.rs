@@ -11,6 +11,7 @@ use std::{
 };
 
 use common::tasks::TaskTracker;
+use os::files::remove_if_there;
 use parking_lot::Mutex;
 use qemu::machine::Engine;
 use tokio::{
@@ -268,10 +269,7 @@ impl Arriving {
         let mut new = path.clone().into_os_string();
         new.push(".new");
         let new = PathBuf::from(new);
-        match fs::remove_file(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_there(&new)?;
         std::os::unix::fs::symlink(target(name), &new)?;
         fs::rename(new, path)
     }

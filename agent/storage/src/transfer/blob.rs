@@ -1,10 +1,10 @@
 //! Ensures that a file of an image is on this node and intact.
 
-use std::{fs, io, sync::Arc};
+use std::sync::Arc;
 
 use common::blocking::blocking;
 use domain::{Blob, Image, ImageId, State};
-use os::write_back::sync_folder;
+use os::{files::remove_if_there, write_back::sync_folder};
 
 use super::{
     file::{Expected, FileName},
@@ -60,11 +60,7 @@ impl Storage {
             {
                 return Err(StorageError::BlobLost(file.relative()));
             }
-            if let Err(error) = fs::remove_file(&path)
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                return Err(file_error("remove a damaged file")(error));
-            }
+            remove_if_there(&path).map_err(file_error("remove a damaged file"))?;
         }
 
         let wanted = Wanted {

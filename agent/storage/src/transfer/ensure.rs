@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use qemu::layout::remove_if_there;
+use os::files::remove_if_there;
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -11,9 +11,10 @@ use std::{
     time::SystemTime,
 };
 
+use os::files::remove_if_there;
 use qemu::{
     checksum::{Checksum, StreamRef},
-    layout::{Layout, remove_if_there, write_whole},
+    layout::{Layout, write_whole},
     names::{BaseName, StreamName},
     sparse::allocated_bytes,
 };

@@ -4,7 +4,10 @@ use std::{fs, io};
 
 use client::failure::chain;
 use common::cluster::clock;
-use os::failpoint;
+use os::{
+    failpoint,
+    files::{if_there, remove_if_there},
+};
 use qemu::{
     console,
     exits::{Cause, End},
@@ -191,16 +194,13 @@ impl VmTask {
 
     /// Succeeds also if the folder is gone already.
     fn delete_folder(&self) -> io::Result<()> {
-        match fs::remove_dir_all(self.engine.layout.vm(&self.name).path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        if_there(fs::remove_dir_all(self.engine.layout.vm(&self.name).path())).map(drop)
     }
 
     /// Records in the VM's record, if there is one, that the VM has no process, and applies `change`.
     pub(super) fn update_ended_record(&self, change: impl FnOnce(&mut VmRecord)) {
         let dir = self.engine.layout.vm(&self.name);
-        if let Err(error) = qemu::layout::remove_if_there(&dir.page_file()) {
+        if let Err(error) = remove_if_there(&dir.page_file()) {
             tracing::warn!(vm = %self.name, %error, "cannot remove a VM's page file");
         }
 

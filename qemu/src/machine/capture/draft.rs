@@ -3,7 +3,7 @@
 
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
-use os::{PAGE, failpoint};
+use os::{PAGE, failpoint, files::remove_if_there};
 
 use super::{
     page_copy::{PageReader, copy_pages},
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     bases::Bases,
-    layout::{Layout, remove_if_there, share},
+    layout::{Layout, share},
     memory::{Changes, Memory},
     memory_map::MemoryMap,
     names::BaseName,

@@ -3,7 +3,7 @@
 
 use std::{fs::File, os::unix::fs::fchown, pin::pin, sync::atomic::Ordering};
 
-use os::failpoint;
+use os::{failpoint, files::remove_if_there};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     hardware::Device,
-    layout::{self, remove_if_there},
+    layout,
     loan::{self, Loan},
     machine::{chain::DiskChain, instance::Instance},
     memory::Changes,

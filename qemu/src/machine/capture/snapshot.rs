@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use os::{failpoint, untrusted};
+use os::{failpoint, files::remove_if_there, untrusted};
 use tokio::time::Instant;
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     checksum::{self, Checksum},
     hardware::Hardware,
-    layout::{remove_if_there, share},
+    layout::share,
     machine::{engine::Engine, errors::MachineError, instance::Instance},
     memory::{Delta, Memory},
     names::{BaseName, DiskLayerName, StreamName},

@@ -1,6 +1,8 @@
 //! Merges whose job does not run any more: after a failure, or when a new agent adopts the machine.
 
-use std::{collections::BTreeSet, fs, io};
+use std::collections::BTreeSet;
+
+use os::files::remove_if_there;
 
 use super::job::{finalize, position};
 use crate::{
@@ -51,14 +53,11 @@ pub(super) async fn end_merge_without_job(vm: &mut Instance) -> Result<(), Machi
         return vm.save_record();
     }
 
-    match fs::remove_file(vm.engine.layout.layer(&merge.into)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(
-                %error, layer = %merge.into,
-                "cannot remove the layer of an unfinished merge; the garbage collection will remove it"
-            );
-        }
-        _ => {}
+    if let Err(error) = remove_if_there(&vm.engine.layout.layer(&merge.into)) {
+        tracing::warn!(
+            %error, layer = %merge.into,
+            "cannot remove the layer of an unfinished merge; the garbage collection will remove it"
+        );
     }
     vm.save_record()
 }

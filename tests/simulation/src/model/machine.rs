@@ -4,10 +4,10 @@ use std::{fs, io, ops::RangeInclusive, path::Path, sync::Arc};
 
 use common::cluster::clock;
 use domain::NodeId;
-use os::{PAGE, process::ProcessId};
+use os::{PAGE, files::remove_if_there, process::ProcessId};
 use qemu::{
     checksum::{self, CheckedStream},
-    layout::{self, VmDir, remove_if_there},
+    layout::{self, VmDir},
     machine::{
         Engine, Launch, MachineError,
         capture::{AfterCapture, Captured, Expected, Report},
