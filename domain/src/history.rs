@@ -11,10 +11,7 @@ pub const MAX_IMPORTED_STEPS: usize = 32;
 
 /// The snapshots before the present state of a VM, newest first.
 pub fn of_vm<'a>(state: &'a State, by: &Actor, vm: &Vm) -> Vec<&'a Snapshot> {
-    let origin = match vm.source {
-        VmSource::Image => None,
-        VmSource::Snapshot(id) => Some(id),
-    };
+    let origin = vm.source.snapshot();
     let newest = captures(state, vm.id, origin, Some(vm.boot)).last();
     let newest = newest.or_else(|| state.snapshots.get(&origin?).map(|one| &**one));
     newest

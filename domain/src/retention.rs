@@ -9,7 +9,7 @@ use std::{
 use crate::{
     command::{EvictionGround, Holding},
     ids::{ImageId, NodeId, SnapshotId},
-    model::{Ha, Image, Life, OperationState, Snapshot, State, Vm, VmSource, VmSpec},
+    model::{Ha, Image, Life, OperationState, Snapshot, State, Vm, VmSpec},
 };
 
 /// Start of the names of the snapshots and images that builds create for themselves.
@@ -120,7 +120,7 @@ impl<'a> Retention<'a> {
         }
 
         // A reset should not have to wait for files.
-        let source = source_of(vm).and_then(|id| snapshots.get(&id));
+        let source = vm.source.snapshot().and_then(|id| snapshots.get(&id));
         let ancestors = iter::successors(source, |child| snapshots.get(&child.parent?));
         let history = ancestors.chain(snapshots.captured_from(vm.id));
         self.need(history.map(|one| Holding::Snapshot(one.id)), Retained::Vm);
@@ -351,19 +351,12 @@ impl<'a> Retention<'a> {
     }
 }
 
-fn source_of(vm: &Vm) -> Option<SnapshotId> {
-    match vm.source {
-        VmSource::Image => None,
-        VmSource::Snapshot(id) => Some(id),
-    }
-}
-
 fn images_of(spec: &VmSpec) -> impl Iterator<Item = Holding> {
     spec.images().map(Holding::Image)
 }
 
 fn used_by(vm: &Vm) -> impl Iterator<Item = Holding> {
-    images_of(&vm.spec).chain(source_of(vm).map(Holding::Snapshot))
+    images_of(&vm.spec).chain(vm.source.snapshot().map(Holding::Snapshot))
 }
 
 impl State {

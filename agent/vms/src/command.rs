@@ -11,7 +11,7 @@ use qemu::{
     layer_disk::AppLayerDisk,
     machine::{
         Launch, MachineError,
-        capture::{AfterCapture, CaptureError, Captured, Expected, Mode, PageOut, Ticket},
+        capture::{CaptureError, CaptureRequest, Captured, Expected, Mode, PageOut},
     },
     memory_slots::Grant,
     names::{DiskLayerName, StreamName, VmName},
@@ -261,17 +261,7 @@ pub enum VmCommand {
     /// Map the pages that a ready fork will probably touch.
     Prefault,
     Capture {
-        stream: StreamName,
-        /// Name of the new overlay for later writes. Must never have been used.
-        layer: DiskLayerName,
-        /// Size of the VM's disk in bytes.
-        disk_bytes: u64,
-        /// Mode of the capture.
-        mode: Mode,
-        /// What the guest does after the capture.
-        after_capture: AfterCapture,
-        /// Ticket for a joint capture of several VMs.
-        with: Option<Ticket>,
+        request: CaptureRequest,
         /// Answered when the snapshot's files are written.
         done: oneshot::Sender<Result<Captured, CaptureError>>,
     },

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{removal, serving, suspensions};
 use crate::{
     features::{EGRESS, RESUME_ANYWHERE},
-    ids::{NodeId, OperationId, SnapshotId, VmId},
+    ids::{NodeId, OperationId, VmId},
     model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Vm, VmSource, VmSpec},
     version::SECOND,
 };
@@ -74,7 +74,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     });
 
     if let Some(before) = before {
-        collect_source(state, now, before);
+        removal::collect(state, now, before.snapshot());
     }
     serving::follow_power(state, now, vm);
 }
@@ -136,10 +136,7 @@ pub(super) fn stop_suspended(state: &mut State, now: Millis, vm: &Vm) {
 
 /// Discards the saved state of a suspended VM that is stopped. Its next start boots from its disk.
 pub(super) fn forget_suspension(state: &mut State, now: Millis, vm: VmId) {
-    let Some(moment) = state.vms.get(&vm).and_then(|vm| match vm.source {
-        VmSource::Image => None,
-        VmSource::Snapshot(id) => Some(id),
-    }) else {
+    let Some(moment) = state.vms.get(&vm).and_then(|vm| vm.source.snapshot()) else {
         return;
     };
     suspensions::drop_fallback(state, now, moment);
@@ -150,14 +147,6 @@ pub(super) fn forget_suspension(state: &mut State, now: Millis, vm: VmId) {
     };
     state.vms.change(&vm, |vm| vm.source = before);
     removal::collect(state, now, Some(moment));
-}
-
-fn collect_source(state: &mut State, now: Millis, source: VmSource) {
-    let from: Option<SnapshotId> = match source {
-        VmSource::Image => None,
-        VmSource::Snapshot(id) => Some(id),
-    };
-    removal::collect(state, now, from);
 }
 
 /// Records the result of a completed move: the VM runs on the destination, or has no process if it could not be

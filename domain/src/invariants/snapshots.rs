@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     ids::SnapshotId,
-    model::{OperationState, Snapshot, State, VmSource},
+    model::{OperationState, Snapshot, State},
 };
 
 pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
@@ -61,10 +61,7 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
 
 /// The snapshots that VMs, other snapshots or running maps depend on.
 fn used_snapshots(state: &State) -> BTreeSet<SnapshotId> {
-    let sources = state.vms.values().filter_map(|vm| match vm.source {
-        VmSource::Image => None,
-        VmSource::Snapshot(snapshot) => Some(snapshot),
-    });
+    let sources = state.vms.values().filter_map(|vm| vm.source.snapshot());
     let parents = state
         .snapshots
         .values()

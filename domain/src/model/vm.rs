@@ -23,6 +23,15 @@ pub enum VmSource {
     Snapshot(SnapshotId),
 }
 
+impl VmSource {
+    pub fn snapshot(self) -> Option<SnapshotId> {
+        match self {
+            Self::Image => None,
+            Self::Snapshot(id) => Some(id),
+        }
+    }
+}
+
 /// The desired power state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {

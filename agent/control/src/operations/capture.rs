@@ -7,7 +7,7 @@ use domain::{
 };
 use os::failpoint;
 use qemu::{
-    machine::capture::{AfterCapture, Captured, Ticket},
+    machine::capture::{AfterCapture, CaptureRequest, Captured, Ticket},
     names::StreamName,
 };
 use storage::names;
@@ -66,16 +66,16 @@ pub(super) async fn capture(
     let (_, stream) = &*prepared
         .capture
         .get_or_insert_with(|| (vm.id, names::stream_name(fresh_file(id))));
+    let request = CaptureRequest {
+        stream: stream.clone(),
+        layer: names::layer_name(fresh_file(id)),
+        disk_bytes: vm.spec.disk_bytes,
+        mode: engine_mode(job.operation.mode),
+        after_capture,
+        ticket: with,
+    };
     let captured = handle
-        .ask(|done| VmCommand::Capture {
-            stream: stream.clone(),
-            layer: names::layer_name(fresh_file(id)),
-            disk_bytes: vm.spec.disk_bytes,
-            mode: engine_mode(job.operation.mode),
-            after_capture,
-            with,
-            done,
-        })
+        .ask(|done| VmCommand::Capture { request, done })
         .await??;
     metrics::capture(&captured.report);
 

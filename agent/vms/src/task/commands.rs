@@ -7,7 +7,7 @@ use qemu::{
     checksum::CheckedStream,
     exits::Cause,
     layer_disk::AppLayerDisk,
-    machine::{MachineError, capture::CaptureRequest, freeze_disk},
+    machine::{MachineError, freeze_disk},
     names::DiskLayerName,
 };
 use tokio::time::Instant;
@@ -69,25 +69,7 @@ impl VmTask {
                 layer,
                 mode,
             } => self.prepare(&stream, &layer, mode).await,
-            VmCommand::Capture {
-                stream,
-                layer,
-                disk_bytes,
-                mode,
-                after_capture,
-                with: ticket,
-                done,
-            } => {
-                let request = CaptureRequest {
-                    stream,
-                    layer,
-                    disk_bytes,
-                    mode,
-                    after_capture,
-                    ticket,
-                };
-                answer(done, self.capture(request).await);
-            }
+            VmCommand::Capture { request, done } => answer(done, self.capture(request).await),
             VmCommand::SaveWorkingSet(stream) => self.save_working_set(stream).await,
             VmCommand::Prefault => {
                 if let Some(machine) = &mut self.machine {

@@ -140,14 +140,10 @@ impl Task {
                 let raised = expected.map(|(expected, id)| (expected, priorities.first(id, None)));
                 answer(done, raised.map_err(CaptureError::from));
             }
-            VmCommand::Capture {
-                stream,
-                layer,
-                after_capture,
-                done,
-                ..
-            } => {
-                let captured = self.capture(&stream, &layer, after_capture).await;
+            VmCommand::Capture { request, done } => {
+                let captured = self
+                    .capture(&request.stream, &request.layer, request.after_capture)
+                    .await;
                 answer(done, captured.map_err(CaptureError::from));
             }
             VmCommand::FreezeDisk { layer, done, .. } => answer(done, self.freeze_disk(&layer)),
