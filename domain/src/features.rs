@@ -85,6 +85,14 @@ pub const CPU_FEATURES: &str = "cpu-features";
 pub const RELEASED_COPIES: &str = "released-copies";
 inventory::submit!(Feature(RELEASED_COPIES));
 
+/// A VM that is restored during a reset no longer counts as being reset.
+pub const ENDED_RESETS: &str = "ended-resets";
+inventory::submit!(Feature(ENDED_RESETS));
+
+/// A node's id in a command never means the node that has this number as its name.
+pub const NODE_IDS: &str = "node-ids";
+inventory::submit!(Feature(NODE_IDS));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
 use crate::{
-    features::TEMPLATES,
+    features::{NODE_IDS, TEMPLATES},
     ids::{
         BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId,
         VmId, VolumeId,
@@ -40,6 +40,18 @@ pub fn node<'a>(state: &'a State, text: &str) -> Result<&'a Arc<Node>, Rejection
     number
         .and_then(|number| state.nodes.get(&number))
         .ok_or_else(|| not_found(ObjectKind::Node, text))
+}
+
+/// Finds the node with this id. Until [`NODE_IDS`] is enabled, a node with this number as its name comes first.
+pub fn node_with_id(state: &State, id: NodeId) -> Result<&Arc<Node>, Rejection> {
+    let text = id.to_string();
+    if !state.has_feature(NODE_IDS) {
+        return node(state, &text);
+    }
+    state
+        .nodes
+        .get(&id)
+        .ok_or_else(|| not_found(ObjectKind::Node, &text))
 }
 
 /// Finds an image that `by` may see.

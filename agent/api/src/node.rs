@@ -282,7 +282,7 @@ impl NodeApi {
             return Err(unexpected(outcome));
         };
         let state = self.cluster.state();
-        let node = names::node(&state, &id.to_string())?;
+        let node = names::node_with_id(&state, id)?;
         Ok(self.node_message(&state, by, node))
     }
 }

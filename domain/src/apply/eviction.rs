@@ -89,7 +89,7 @@ pub(super) fn set_image_copies(state: &mut State, by: &Actor, command: &SetImage
     image.check_ruled_by(by)?;
     let id = image.id;
     for node in &command.nodes {
-        names::node(state, &node.to_string())?;
+        names::node_with_id(state, *node)?;
     }
 
     if let Some(image) = state.images.get_mut(&id) {

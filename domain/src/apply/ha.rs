@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
-    features::EGRESS,
+    features::{EGRESS, ENDED_RESETS},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
@@ -204,6 +204,8 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         restarts: 0,
         next_start: None,
         failed_steps: Vec::new(),
+        // An open reset was ended above.
+        is_going_back: vm.is_going_back && !state.has_feature(ENDED_RESETS),
         restored: Some(Restored {
             from: vm.node,
             snapshot: snapshot.id,

@@ -46,7 +46,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
     } = command;
 
     check_fields(by, command)?;
-    let node = names::node(state, &node.to_string())?.id;
+    let node = names::node_with_id(state, *node)?.id;
     let namesake = state
         .images
         .values()

@@ -72,7 +72,7 @@ pub(super) fn import(
         name: Some(name),
         ownership: Ownership::of(by.owner.as_str()),
         parent: None,
-        nodes: BTreeSet::from([names::node(state, &node.to_string())?.id]),
+        nodes: BTreeSet::from([names::node_with_id(state, node)?.id]),
         spec,
         family: None,
         member,

@@ -182,6 +182,21 @@ fn what_was_being_done_to_it_has_ended() {
 }
 
 #[test]
+fn a_restore_ends_an_open_reset() {
+    let (mut world, _, moment) = world();
+    world.state.version = version::THIRD;
+    world.state.features = features::supported().clone();
+    let reset = world.reset_command("a", Some(&moment.snapshot().to_string()));
+    world.begun(reset);
+    assert!(world.find("a").is_going_back);
+
+    world.lose(1, [2, 3]);
+    let restored = world.find("a");
+    assert_eq!(restored.node, 2);
+    assert!(!restored.is_going_back);
+}
+
+#[test]
 fn what_it_could_be_restored_from_is_known() {
     let (mut world, vm, first) = world();
     let point = |world: &World| {

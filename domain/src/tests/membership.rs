@@ -398,3 +398,18 @@ fn the_oldest_agent_says_what_is_used() {
     world.ok(report(2, 3));
     world.wrong_state(raise(3));
 }
+
+#[test]
+fn a_node_whose_name_is_the_id_of_another_is_not_taken_for_it() {
+    let mut world = World::upgraded();
+    world.by = Actor::cluster();
+    assert_eq!(world.join("1"), 3);
+
+    let import = ImportImage {
+        node: 1,
+        ..world.image("base")
+    };
+    let id = import.id;
+    world.ok(import);
+    assert_eq!(world.state.images[&id].nodes, [1].into());
+}
