@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use os::files::if_there;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::Timestamp;
 use serde::Serialize;
@@ -167,13 +168,17 @@ impl Log {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        for number in (1..KEPT).rev() {
-            match fs::rename(self.rotated_path(number), self.rotated_path(number + 1)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
+        // The file is missing if someone has moved it, or if the last rotation could not create it.
+        if self.path.try_exists()? {
+            for number in (1..KEPT).rev() {
+                if_there(fs::rename(
+                    self.rotated_path(number),
+                    self.rotated_path(number + 1),
+                ))?;
             }
+            fs::rename(&self.path, self.rotated_path(1))?;
         }
-        fs::rename(&self.path, self.rotated_path(1))?;
+
         self.file = open(&self.path)?;
         self.bytes = 0;
         Ok(())
@@ -357,5 +362,20 @@ mod tests {
         }
         let aside = fs::read_dir(folder.path()).unwrap().count();
         assert_eq!((aside, lines(&path).len()), (KEPT as usize + 1, 1));
+    }
+
+    #[test]
+    fn a_log_that_was_moved_away_is_begun_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join(FILE);
+        let newest = folder.path().join(format!("{FILE}.1"));
+        let audit = Audit::open(folder.path()).unwrap();
+        fs::write(&newest, "earlier").unwrap();
+        fs::remove_file(&path).unwrap();
+
+        audit.log().bytes = MAX_BYTES;
+        audit.refused("10.0.0.1:4000".parse().unwrap(), "no certificate");
+        assert_eq!(lines(&path).len(), 1);
+        assert_eq!(fs::read_to_string(newest).unwrap(), "earlier");
     }
 }
