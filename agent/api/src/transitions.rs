@@ -79,7 +79,11 @@ impl Transitions {
         audit::about(|| format!("VM {vm}, Resume"));
         let state = self.cluster.read(deadline).await?;
         let found = names::vm(&state, by, vm)?;
-        if found.power != Power::Suspended && !boots_disk {
+        // The first attempt of a repeated request may have resumed the VM. Its operation then gives the answer.
+        let first = state.requests.get(&by.owner, &key.id);
+        let has_resumed =
+            first.is_some_and(|first| matches!(first.outcome, Ok(domain::Response::Operation(_))));
+        if found.power != Power::Suspended && !boots_disk && !has_resumed {
             return Ok(None);
         }
         if !self.cluster.is_repeated(by, &key) {

@@ -156,8 +156,11 @@ fn a_suspended_vm_resumes_after_a_host_restart() -> anyhow::Result<()> {
     cluster.node_mut(1).wait_answers()?;
     cluster.wait_vm(1, "a", "suspended")?;
     for name in ["a", "b"] {
-        cluster.node(1).fp(&["vm", "resume", name])?.success()?;
+        let resume = ["vm", "resume", name, "--request-id", name];
+        let resumed = cluster.node(1).json(&resume)?;
         assert_eq!(cluster.vm(1, name)?["state"], "running");
+        // A client repeats the request if the answer was lost.
+        assert_eq!(cluster.node(1).json(&resume)?["pid"], resumed["pid"]);
         cluster.wait_pulses(name, 2)?;
     }
     // Suspend from the paused state.
