@@ -11,6 +11,7 @@ mod containers;
 mod debian;
 mod disks;
 mod dockerfiles;
+mod doctor;
 mod egress;
 mod endings;
 mod everyday;

@@ -27,7 +27,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{args::DoctorArgs, context::Context};
+use crate::{args::DoctorArgs, context::Context, signals::Ending};
 
 /// Time limit for a running agent to answer. After that, the test starts its own agent.
 const IS_THERE: Duration = Duration::from_secs(5);
@@ -129,15 +129,18 @@ fn describe_qemu(qemu: &str) -> Result<CheckHostRequest, Failure> {
 async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<HostCheck>, Failure> {
     let guest = Tiny::read(guest)?;
     let _progress = Progress::spinner("booting and forking a small guest");
+    // From here on, a signal only ends the steps. Their VMs and the test's own agent must still be removed.
+    let mut ending = Ending::new()?;
+
     if let Ok(mut checks) = host(&context.reach_for(IS_THERE)?).await {
-        checks.extend(try_out(&guest, &Fpagent::of(context)?).await);
+        checks.extend(try_out(&guest, &Fpagent::of(context)?, &mut ending).await);
         return Ok(checks);
     }
     let node = OwnNode::start().await?;
     let checked = async {
         let own = [Address::Unix(node.folder.join(SOCKET))];
         let mut checks = host(&Reach::for_user(&own, None, TIMEOUT)?).await?;
-        checks.extend(try_out(&guest, &node.fpagent).await);
+        checks.extend(try_out(&guest, &node.fpagent, &mut ending).await);
         Ok(checks)
     };
     let checked = checked.await;
@@ -145,8 +148,8 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<HostCheck>, Fa
     checked
 }
 
-/// Runs the steps until one fails, and deletes what they created.
-async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<HostCheck> {
+/// Runs the steps until one fails or a signal arrives, and deletes what they created.
+async fn try_out(guest: &Tiny, fpagent: &Fpagent, ending: &mut Ending) -> Vec<HostCheck> {
     let name = format!("doctor-{}", std::process::id());
     let fork = format!("{name}-fork");
 
@@ -181,7 +184,11 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<HostCheck> {
 
     let mut checks = Vec::new();
     for (what, words) in steps {
-        let check = fpagent.step(what, words).await;
+        let check = tokio::select! {
+            biased;
+            _ = ending.next() => finding(what, HostCheckResult::Failed, "interrupted".to_owned(), "run it again"),
+            check = fpagent.step(what, words) => check,
+        };
         let has_failed = check.result() == HostCheckResult::Failed;
         checks.push(check);
         if has_failed {
@@ -282,13 +289,17 @@ impl Fpagent {
                 "see the agent's log; `fpagent doctor` names what the host lacks",
             ),
         };
-        HostCheck {
-            name: name.to_owned(),
-            result: result.into(),
-            found,
-            hint: hint.to_owned(),
-            objects: Vec::new(),
-        }
+        finding(name, result, found, hint)
+    }
+}
+
+fn finding(name: &str, result: HostCheckResult, found: String, hint: &str) -> HostCheck {
+    HostCheck {
+        name: name.to_owned(),
+        result: result.into(),
+        found,
+        hint: hint.to_owned(),
+        objects: Vec::new(),
     }
 }
 
