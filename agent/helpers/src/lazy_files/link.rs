@@ -249,17 +249,22 @@ impl Arriving {
             group,
         };
         served.tell(show).await;
-        match timeout(TIMEOUT, answer).await {
-            Ok(Ok(None)) => {}
-            Ok(Ok(Some(problem))) => return Err(ShowError(problem)),
-            _ => {
-                let tail = self.server.log_tail();
-                return Err(ShowError(format!("the page server does not answer{tail}")));
-            }
+        let shown = match timeout(TIMEOUT, answer).await {
+            Ok(Ok(None)) => self
+                .place_link(&name, path)
+                .map_err(|error| format!("cannot create {path}: {error}")),
+            Ok(Ok(Some(problem))) => Err(problem),
+            _ => Err(format!(
+                "the page server does not answer{}",
+                self.server.log_tail()
+            )),
+        };
+        if let Err(problem) = shown {
+            // The download continues without the server. If the file stayed listed here, it would count as incomplete
+            // for ever, and the failure of another download that needs it would delete it.
+            self.give_up(&name).await;
+            return Err(ShowError(problem));
         }
-
-        let placed = self.place_link(&name, path);
-        placed.map_err(|error| ShowError(format!("cannot create {path}: {error}")))?;
         Ok(served)
     }
 
