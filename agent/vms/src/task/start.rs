@@ -68,18 +68,25 @@ impl VmTask {
         launch
     }
 
-    /// Starts the guest of a new process. If its limits fail or the fencing does not allow it, kills the process.
-    async fn admit_and_resume(&self, machine: &mut Machine) -> Result<(), CannotRun> {
-        if let Err(error) = limit_disks(machine, &self.guest).await {
+    /// Starts the guest of a new process, or only claims the process if `paused` is set. Kills the process if this
+    /// fails: its guest may run already, and nothing else would end it.
+    async fn admit(&self, machine: &mut Machine, paused: bool) -> Result<(), CannotRun> {
+        let admitting = async {
+            if paused {
+                return Ok(machine.claim().await?);
+            }
+            limit_disks(machine, &self.guest).await?;
+            let allowed = self.fence.admit(&self.name, machine.process()).await;
+            allowed.map_err(CannotRun::Fenced)?;
+            machine.resume().await?;
+            Ok(())
+        };
+
+        let admitted = admitting.await;
+        if admitted.is_err() {
             machine.kill().await?;
-            return Err(error.into());
         }
-        if let Err(problem) = self.fence.admit(&self.name, machine.process()).await {
-            machine.kill().await?;
-            return Err(CannotRun::Fenced(problem));
-        }
-        machine.resume().await?;
-        Ok(())
+        admitted
     }
 
     pub(super) async fn begin_boot(
@@ -134,7 +141,7 @@ impl VmTask {
             {
                 Ok(mut machine) => {
                     failpoint::reached("starter.loaded");
-                    self.admit_and_resume(&mut machine).await?;
+                    self.admit(&mut machine, false).await?;
                     failpoint::reached("starter.resumed");
                     return Ok(Booting {
                         machine,
@@ -202,7 +209,7 @@ impl VmTask {
             return Err(error.into());
         }
 
-        self.admit_and_resume(&mut machine).await?;
+        self.admit(&mut machine, false).await?;
         Ok(Booting {
             machine,
             agent,
@@ -259,7 +266,10 @@ impl VmTask {
             self.guest.expect_agent(self.guest.answers());
         }
         self.detach_seed().await;
-        self.publish_running();
+        // If the process did not answer, the VM's condition stays unknown until the task has reconnected.
+        if self.machine.is_some() {
+            self.publish_running();
+        }
     }
 
     pub(super) async fn boot_timed_out(&mut self) {
@@ -352,11 +362,7 @@ impl VmTask {
             return Err(error.into());
         }
 
-        if paused {
-            machine.claim().await?;
-        } else {
-            self.admit_and_resume(&mut machine).await?;
-        }
+        self.admit(&mut machine, paused).await?;
         Ok(machine)
     }
 
