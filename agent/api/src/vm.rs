@@ -378,7 +378,7 @@ impl VmService for VmApi {
             return Ok(while_seen(&self.cluster, &by, vm.id, answers));
         }
 
-        let mut client = self.cluster.client(&state, vm.node).await?;
+        let mut client = self.cluster.stream_client_of(vm.node).await?;
         let carried = ConsoleRequest {
             vm: vm.id.to_string(),
             ..first
@@ -410,7 +410,7 @@ impl VmService for VmApi {
             vm: vm.id.to_string(),
             follow: request.follow,
         };
-        let mut client = self.cluster.client(&state, vm.node).await?;
+        let mut client = self.cluster.stream_client_of(vm.node).await?;
         let chunks = client.read_console(console).await?.into_inner();
         let chunks = chunks.map(|part| Ok(ReadLogsResponse { chunk: part?.chunk }));
         Ok(while_seen(&self.cluster, &by, vm.id, chunks.boxed()))

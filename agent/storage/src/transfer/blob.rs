@@ -72,7 +72,10 @@ impl Storage {
             early,
         };
         self.ensure_file(&wanted, &Progress::default()).await?;
-        sync_folder(&self.layout.images()).map_err(file_error("sync the images to disk"))
+        let images = self.layout.images();
+        blocking(move || sync_folder(&images))
+            .await
+            .map_err(file_error("sync the images to disk"))
     }
 
     /// True if a file of a layered image is here, but has changed since it was stored. Files of other images may be from

@@ -9,6 +9,7 @@ use std::{
 };
 
 use client::failure::chain;
+use common::blocking::blocking;
 use common::host::admission::Need;
 use domain::{Content, FileId, HoldSnapshot, Snapshot, SnapshotId, State, VmId};
 use futures::future::try_join_all;
@@ -341,7 +342,7 @@ impl Storage {
             _ => self.sync_file(&path).await?,
         }
         match folder {
-            Some(folder) => sync_folder(&folder),
+            Some(folder) => blocking(move || sync_folder(&folder)).await,
             None => Ok(()),
         }
     }
