@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use domain::{Actor, NodeId, ObjectKind, Owned as _, Rejection, VmId, names};
-use futures::{StreamExt as _, future::BoxFuture};
+use futures::{Stream, StreamExt as _, future::BoxFuture};
 use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
@@ -57,7 +57,7 @@ pub(super) async fn carry<Q: Send + 'static, A: Send + 'static>(
     cluster: &ClusterAccess,
     node: NodeId,
     first: Q,
-    mut inputs: Streaming<Q>,
+    mut inputs: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
     call: impl FnOnce(Requests<Q>) -> Answering<A>,
 ) -> Result<Answers<A>, Status> {
     let (sender, receiver) = mpsc::channel(AHEAD);
@@ -70,7 +70,7 @@ pub(super) async fn carry<Q: Send + 'static, A: Send + 'static>(
     // A task of its own: requests are forwarded even while the caller does not read answers. It ends with either
     // side, and when the caller's stream is dropped.
     let carrying = AbortOnDropHandle::new(tokio::spawn(async move {
-        while let Ok(Some(next)) = inputs.message().await {
+        while let Some(Ok(next)) = inputs.next().await {
             if sender.send(next).await.is_err() {
                 return;
             }

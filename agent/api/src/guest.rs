@@ -52,10 +52,19 @@ impl GuestService for GuestApi {
         let found = self.find_awake(&by, start.vm(), deadline).await?;
 
         let answers = if found.node == self.cluster.here() {
-            exec::open(&self.guests, &found, start, inputs, deadline).await?
+            exec::open(
+                &self.guests,
+                &found,
+                start,
+                inputs,
+                exec::Caller::Client,
+                deadline,
+            )
+            .await?
         } else {
             let mut client = self.cluster.stream_client(&found).await?;
             let first = start.for_node(found.vm.to_string());
+            let inputs = exec::with_input_end(inputs);
             let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
                 Box::pin(async move { client.exec(inputs).await })
             });
@@ -162,7 +171,15 @@ impl GuestApi {
         let mut inputs = request.into_inner();
         let start = exec::First::new(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(start.vm())?;
-        let answers = exec::open(&self.guests, &found, start, inputs, deadline).await?;
+        let answers = exec::open(
+            &self.guests,
+            &found,
+            start,
+            inputs,
+            exec::Caller::Node,
+            deadline,
+        )
+        .await?;
         Ok(answers)
     }
 

@@ -100,6 +100,29 @@ fn a_program_continues_when_agents_restart() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_end_of_a_forwarding_agent_is_not_the_end_of_the_input() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(2)?;
+    boot(&cluster, 1, &[("v", &["--node", "node2"])])?;
+    let mut program = Program::start(&cluster, 1, "v", &[], &["cat"])?;
+
+    // The end of the forwarded requests races with the end of their connection.
+    for round in 0..4 {
+        program.say(&round.to_string())?;
+        assert_eq!(program.line()?, round.to_string());
+
+        cluster.node_mut(1).terminate()?;
+        cluster.node_mut(1).start()?;
+        cluster.node_mut(1).wait_answers()?;
+    }
+
+    program.say("last")?;
+    assert_eq!(program.line()?, "last");
+    program.close_input();
+    assert_eq!(program.end()?, (Some(0), String::new()));
+    Ok(())
+}
+
+#[test]
 fn a_program_ends_with_its_client() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
     boot(&cluster, 1, &[("v", &[])])?;

@@ -4,6 +4,7 @@
 //! also through another agent.
 
 use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, stream};
 use guest::channel::{
     link::Stream,
     message::{self, FromProgram, Received, ToProgram, program, request},
@@ -17,7 +18,7 @@ use proto::{
     },
 };
 use tokio::time::{Duration, Instant, sleep};
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 use vms::guest::{AtRest, Contact, Guest, GuestUnreachable};
 
 use super::{access::Guests, exec_qemu};
@@ -121,12 +122,30 @@ fn check(start: &ExecStart) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Who has made a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caller {
+    Client,
+    /// Another node, for its client. Its requests also end when it shuts down, so their end says nothing about the
+    /// program's input: see [`with_input_end`].
+    Node,
+}
+
+/// Returns a client's requests for the VM's node. If the client ends them, a last one ends the input.
+pub(super) fn with_input_end(
+    inputs: Streaming<ExecRequest>,
+) -> impl futures::Stream<Item = Result<ExecRequest, Status>> + Unpin {
+    let part = Some(In::InputEnd(true));
+    inputs.chain(stream::iter([Ok(ExecRequest { part })]))
+}
+
 /// Runs a program in a VM on this node, or continues the call of one.
 pub(super) async fn open(
     guests: &Guests,
     found: &Found,
     first: First,
     inputs: Streaming<ExecRequest>,
+    caller: Caller,
     deadline: Instant,
 ) -> Result<Answers<ExecResponse>, ApiError> {
     let guest = super::access::guest(guests, found, deadline).await;
@@ -166,6 +185,13 @@ pub(super) async fn open(
     let stream = guest?
         .open(what)
         .map_err(|problem| found.unheard(problem))?;
+    // A program with a key outlives the forwarding node's call, and its input must stay open for the next one.
+    let inputs = if has_key && caller == Caller::Node {
+        inputs.chain(stream::pending()).boxed()
+    } else {
+        inputs.boxed()
+    };
+
     let mut call = Call { stream, has_key };
     Ok(super::access::attended(
         guests,
@@ -240,14 +266,11 @@ fn size(size: TerminalSize) -> message::Size {
     }
 }
 
+type Inputs = stream::BoxStream<'static, Result<ExecRequest, Status>>;
 type Answer = super::access::Answer<ExecResponse>;
 
 /// Forwards a program's input and output until the program has ended.
-async fn attend(
-    stream: &Stream,
-    inputs: Streaming<ExecRequest>,
-    answers: &Answer,
-) -> Result<(), Broken> {
+async fn attend(stream: &Stream, inputs: Inputs, answers: &Answer) -> Result<(), Broken> {
     let outputs = async {
         let ((), (), reported) = tokio::try_join!(
             output(stream, 1, Out::Output, answers),
@@ -319,7 +342,7 @@ async fn output(
 ///
 /// Reads ahead of the program, because other messages follow the input: a program may wait until its caller has
 /// reported the output.
-async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<(), Broken> {
+async fn input(stream: &Stream, mut inputs: Inputs) -> Result<(), Broken> {
     let mut buffer = BytesMut::new();
     let mut next = None;
     let mut ended = false;
@@ -333,7 +356,7 @@ async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<()
         }
 
         let request = tokio::select! {
-            request = inputs.message(), if buffer.len() < AHEAD => request,
+            request = inputs.next(), if buffer.len() < AHEAD => request.transpose(),
             // Ignore an error: a program may close its input and continue to run.
             _sent = stream.send(0, next.clone().unwrap_or_default()), if next.is_some() => {
                 next = None;
