@@ -66,7 +66,7 @@ impl Transitions {
     }
 
     /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended,
-    /// unless it is to boot its saved disk: that is refused.
+    /// unless this request has resumed it already. A boot of the saved disk of such a VM is refused.
     pub(super) async fn resume_suspended(
         &self,
         by: &Actor,

@@ -204,7 +204,7 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         restarts: 0,
         next_start: None,
         failed_steps: Vec::new(),
-        // An open reset was ended above.
+        // `end_work_on` has ended an open reset, but `vm` is from before that.
         is_going_back: vm.is_going_back && !state.has_feature(ENDED_RESETS),
         restored: Some(Restored {
             from: vm.node,

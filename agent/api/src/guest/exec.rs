@@ -126,12 +126,12 @@ fn check(start: &ExecStart) -> Result<(), ApiError> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caller {
     Client,
-    /// Another node, for its client. Its requests also end when it shuts down, so their end says nothing about the
-    /// program's input: see [`with_input_end`].
+    /// A node that forwards a client's call. Its requests also end when it shuts down, so it marks the end of the
+    /// program's input explicitly: see [`with_input_end`].
     Node,
 }
 
-/// Returns a client's requests for the VM's node. If the client ends them, a last one ends the input.
+/// Appends `InputEnd` to a client's requests, unless they break off. For forwarding to the VM's node.
 pub(super) fn with_input_end(
     inputs: Streaming<ExecRequest>,
 ) -> impl futures::Stream<Item = Result<ExecRequest, Status>> + Unpin {

@@ -1,4 +1,4 @@
-//! The guest of a VM, its network, and its published ports.
+//! The network of a VM, and its published ports.
 
 use proto::v1;
 use serde::Serialize;
