@@ -10,6 +10,8 @@ pci_modules="virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci"
 # The initrd loads these modules before it mounts the disk. pvpanic is one of them, to report early panics to the host.
 disk_modules="virtio_ring virtio virtio_mmio $pci_modules pvpanic pvpanic-mmio pvpanic-pci virtio_blk"
 modules="$disk_modules virtio-rng virtio_console failover net_failover virtio_net virtio_balloon evdev button"
+# The pointer of a screen. Loaded only in VMs that have one.
+screen_module=virtio_input
 # Loaded only for application layers. Which modules erofs needs depends on the kernel, so these may be missing.
 layer_modules="libcrc32c netfs erofs overlay"
 
@@ -168,7 +170,7 @@ make_busybox_tree() { # ROOT DISK_MODULES
     for applet in $("$busybox" --list-full); do
         [ "$applet" = bin/busybox ] || ln -sf /bin/busybox "$root/$applet"
     done
-    for module in $modules; do
+    for module in $modules $screen_module; do
         file=$(module_file "$module")
         # objcopy drops the module's signature, whose check takes a tenth of a boot without KVM. The check protects
         # nothing here, because kernel and modules come from the same image. The kernel reports itself as tainted (E).

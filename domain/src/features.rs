@@ -93,6 +93,9 @@ inventory::submit!(Feature(ENDED_RESETS));
 pub const NODE_IDS: &str = "node-ids";
 inventory::submit!(Feature(NODE_IDS));
 
+/// VMs can have screens, and images plain hardware. A guest without an agent keeps the drive for its first boot.
+pub const SCREENS: &str = "screens";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -125,6 +125,11 @@ problems! {
     56: BadCpuModel => "may hold letters, digits and _.,=+- only";
     57: DiskSmallerThanImage { bytes: u64 } => "must be at least the image's {}", size(*bytes);
     58: UnalignedDisk { sector: u64 } => "must be a multiple of {sector} bytes";
+    264: BadScreen => "must be 640x480 to 2560x1600 or as many pixels upright, with a width that is a multiple of 8";
+    265: ScreenNeedsQ35 => "a screen needs the machine q35";
+    266: HardwareWithKernel => "is only for a disk or a CD that boots by itself, without a kernel";
+    267: AgentOnCd => "must be none for a CD";
+    268: NoSettings { name: String } => "{name:?} has plain hardware and no guest agent, so its VMs take no settings";
 
     // Ports, sleep and sandboxes
     59: TooManyPorts { max: usize } => "must be at most {max} ports";

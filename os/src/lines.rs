@@ -28,12 +28,21 @@ pub struct Line {
 
 /// Sends `text`, which ends with its only newline.
 pub async fn send(to: &mut UnixStream, text: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let sending = to.async_io(Interest::WRITABLE, || send_start(to, text, files));
-    let count = sending.await?;
+    let count = send_start(to, text, files).await?;
     to.write_all(&text[count..]).await
 }
 
-fn send_start(to: &UnixStream, text: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
+/// Sends the descriptors with as much of `text` as fits. Returns the number of bytes that were sent.
+pub async fn send_start(
+    to: &UnixStream,
+    text: &[u8],
+    files: &[BorrowedFd<'_>],
+) -> io::Result<usize> {
+    to.async_io(Interest::WRITABLE, || try_send(to, text, files))
+        .await
+}
+
+fn try_send(to: &UnixStream, text: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !files.is_empty() && !control.push(SendAncillaryMessage::ScmRights(files)) {

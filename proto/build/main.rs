@@ -26,6 +26,7 @@ const FILES: &[&str] = &[
     "forkypig/v1/node.proto",
     "forkypig/v1/operation.proto",
     "forkypig/v1/owner.proto",
+    "forkypig/v1/screen.proto",
     "forkypig/v1/snapshot.proto",
     "forkypig/v1/space.proto",
     "forkypig/v1/store.proto",

@@ -34,6 +34,7 @@ const MESSAGES: &[&str] = &[
     "Quota",
     "Rates",
     "Restored",
+    "ScreenSize",
     "Secret",
     "SetKeepResponse",
     "Sharing",

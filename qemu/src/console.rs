@@ -316,6 +316,9 @@ pub enum ReadyLine {
     /// The guest is ready once it asks for a login, unless cloud-init runs in it. cloud-init continues after that, and
     /// installs the agent at its end, which then says that the guest is ready.
     Login,
+    /// The guest is ready once it asks for a login. It may not know the console, so the owner of the machine also takes a
+    /// long silence for the end of the boot.
+    LoginOrSilence,
 }
 
 /// Text that every login prompt contains.
@@ -336,6 +339,7 @@ impl Watcher {
         let (line, unless) = match line {
             ReadyLine::None => return None,
             ReadyLine::Text(text) => (text.as_str(), None),
+            ReadyLine::LoginOrSilence => (LOGIN, None),
             ReadyLine::Login => (LOGIN, Some(LineWatcher::new(CLOUD_INIT))),
         };
         Some(Self {

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::screen::Resolution;
+
 /// How guest code is executed. There is no `auto`: the caller has already decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -118,8 +120,13 @@ impl MachineType {
                 }
                 properties
             }
-            // The HPET would use five times as much processor time as the rest of an idle guest.
-            Self::Q35(_) => ",hpet=off,sata=off,smbus=off,usb=off,vmport=off".to_owned(),
+            Self::Q35(_) => {
+                let needs_sata =
+                    devices.contains(&Device::Sata) || devices.contains(&Device::Cdrom);
+                let sata = if needs_sata { "on" } else { "off" };
+                // The HPET would use five times as much processor time as the rest of an idle guest.
+                format!(",hpet=off,sata={sata},smbus=off,usb=off,vmport=off")
+            }
         }
     }
 
@@ -193,15 +200,44 @@ pub enum Device {
     SmallDisplay,
     /// A `q35` reports panics through the ISA bus instead of PCI. Red Hat's QEMU has only that device.
     IsaPanic,
+    /// A VGA card that tells the guest this size, and a VNC server for it. The keyboard is the one that every `q35` has.
+    Screen(Resolution),
+    /// A pointer with absolute positions.
+    Tablet,
+    /// The same on a USB controller, for guests without virtio drivers.
+    UsbTablet,
+    /// The root disk is a SATA disk.
+    Sata,
+    /// The card of [`Self::Network`] is Intel's 82574L.
+    E1000e,
+    /// A SATA drive with the image's CD.
+    Cdrom,
+    /// The real-time clock shows the host's local time instead of UTC.
+    LocalTime,
+    /// The processor announces interfaces of Hyper-V. Needs KVM.
+    HyperV,
+    /// A disk for the settings of the first boot that stays, and is empty afterwards. Removing a disk would need the
+    /// guest's help.
+    SeedDrive,
 }
 
 /// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU
 /// loads a snapshot only with firmware of the same size.
 pub const UEFI_FIRMWARE: &str = "/usr/share/ovmf/OVMF.fd";
 
+/// The name of a screen is this and its size.
+const SCREEN_PREFIX: &str = "screen-";
+
+/// The interfaces of Hyper-V that guests get: tolerance of long pauses, a cheaper APIC, spinlocks that yield, and a clock.
+const HYPER_V: &str = ",hv-relaxed,hv-vapic,hv-spinlocks=0x1fff,hv-time";
+
 impl Device {
     /// The device with this [name](Self::name), if this version knows it.
     pub fn named(name: &str) -> Option<Self> {
+        if let Some(size) = name.strip_prefix(SCREEN_PREFIX) {
+            return Resolution::parse(size).map(Self::Screen);
+        }
+
         let all = [
             Self::Disk,
             Self::Rng,
@@ -221,13 +257,21 @@ impl Device {
             Self::Display,
             Self::SmallDisplay,
             Self::IsaPanic,
+            Self::Tablet,
+            Self::UsbTablet,
+            Self::Sata,
+            Self::E1000e,
+            Self::Cdrom,
+            Self::LocalTime,
+            Self::HyperV,
+            Self::SeedDrive,
         ];
         all.into_iter().find(|device| device.name() == name)
     }
 
     /// Name of the device in a snapshot's record.
-    pub fn name(self) -> &'static str {
-        match self {
+    pub fn name(self) -> String {
+        let name = match self {
             Self::Disk => "virtio-blk",
             Self::Rng => "virtio-rng",
             Self::Port => "virtio-serial",
@@ -246,14 +290,24 @@ impl Device {
             Self::Display => "vga-16m",
             Self::SmallDisplay => "vga",
             Self::IsaPanic => "pvpanic-isa",
-        }
+            Self::Screen(size) => return format!("{SCREEN_PREFIX}{size}"),
+            Self::Tablet => "virtio-tablet",
+            Self::UsbTablet => "usb-tablet",
+            Self::Sata => "sata",
+            Self::E1000e => "e1000e",
+            Self::Cdrom => "cdrom",
+            Self::LocalTime => "local-time",
+            Self::HyperV => "hyper-v",
+            Self::SeedDrive => "virtio-blk-seed",
+        };
+        name.to_owned()
     }
 
     /// QEMU's names of the devices that [`crate::spec`] adds for this one.
     pub(crate) fn drivers(self, machine: &MachineType) -> Vec<String> {
         let virtio = |kind: &str| format!("virtio-{kind}-{}", machine.virtio_bus());
         match self {
-            Self::Disk | Self::AppLayerDisk => vec![virtio("blk")],
+            Self::Disk | Self::AppLayerDisk | Self::SeedDrive => vec![virtio("blk")],
             Self::Rng => vec![virtio("rng")],
             Self::Port | Self::QemuPort | Self::VolumePort => {
                 vec![virtio("serial"), "virtserialport".to_owned()]
@@ -261,9 +315,20 @@ impl Device {
             Self::Network | Self::GroupNetwork => vec![virtio("net")],
             Self::Balloon => vec![virtio("balloon")],
             Self::Generation => vec!["vmgenid".to_owned()],
-            Self::Display | Self::SmallDisplay => vec!["VGA".to_owned()],
+            Self::Display | Self::SmallDisplay | Self::Screen(_) => vec!["VGA".to_owned()],
             Self::IsaPanic => vec!["pvpanic".to_owned()],
-            Self::FewPorts | Self::MemorySlots | Self::Pit | Self::Rtc | Self::Uefi => Vec::new(),
+            Self::Tablet => vec![virtio("tablet")],
+            Self::UsbTablet => vec!["qemu-xhci".to_owned(), "usb-tablet".to_owned()],
+            Self::Sata => vec!["ide-hd".to_owned()],
+            Self::E1000e => vec!["e1000e".to_owned()],
+            Self::Cdrom => vec!["ide-cd".to_owned()],
+            Self::FewPorts
+            | Self::HyperV
+            | Self::LocalTime
+            | Self::MemorySlots
+            | Self::Pit
+            | Self::Rtc
+            | Self::Uefi => Vec::new(),
         }
     }
 }
@@ -306,8 +371,18 @@ impl GuestFeatures {
 impl Hardware {
     /// The value of QEMU's option `-cpu`. A word with a minus wins over all others.
     pub(crate) fn cpu_option(&self) -> String {
+        let mut model = self.cpu_model.clone();
+        if self.devices.contains(&Device::HyperV) {
+            model.push_str(HYPER_V);
+        }
+
         let hidden = self.cpu_features.hidden.split_terminator(',');
-        hidden.fold(self.cpu_model.clone(), |option, name| option + ",-" + name)
+        hidden.fold(model, |option, name| option + ",-" + name)
+    }
+
+    pub fn has_screen(&self) -> bool {
+        let mut devices = self.devices.iter();
+        devices.any(|device| matches!(device, Device::Screen(_)))
     }
 
     pub fn has_volume_port(&self) -> bool {

@@ -32,6 +32,7 @@ pub mod preload;
 pub mod program;
 pub mod qmp;
 pub mod record;
+pub mod screen;
 pub mod shared_memory;
 mod slirp_state;
 pub mod sparse;

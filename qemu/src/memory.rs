@@ -396,9 +396,10 @@ impl Memory {
         vm_read::read(self.pid, &mut [(self.address(first), content)])
     }
 
-    /// Reads all other RAM blocks, which contain firmware and tables. Empty blocks have empty content.
-    pub fn read_others(&self) -> io::Result<Vec<(Block, Vec<u8>)>> {
-        read_blocks(self.pid, &self.others)
+    /// Reads all other RAM blocks, which contain firmware, tables and the picture. Empty blocks have empty content. Uses
+    /// the buffers of an `earlier` result, which may be empty.
+    pub fn read_others(&self, earlier: Vec<(Block, Vec<u8>)>) -> io::Result<Vec<(Block, Vec<u8>)>> {
+        read_blocks(self.pid, &self.others, earlier)
     }
 
     fn address(&self, page: u32) -> u64 {
@@ -427,7 +428,7 @@ impl MainMemory {
 
     /// Reads all other RAM blocks that a snapshot includes: firmware and tables.
     pub fn firmware(&self) -> io::Result<Vec<(Block, Vec<u8>)>> {
-        read_blocks(self.pid, &self.others)
+        read_blocks(self.pid, &self.others, Vec::new())
     }
 
     /// Address of main memory in the process.
@@ -500,11 +501,17 @@ fn or_older<T>(result: io::Result<T>, older: impl FnOnce() -> io::Result<T>) -> 
     }
 }
 
-fn read_blocks(pid: u32, blocks: &[RamBlock]) -> io::Result<Vec<(Block, Vec<u8>)>> {
-    let mut contents: Vec<_> = blocks
-        .iter()
-        .map(|block| (block.block.clone(), vec![0; block.block.used as usize]))
-        .collect();
+/// `contents` is empty, or an earlier result for the same blocks.
+fn read_blocks(
+    pid: u32,
+    blocks: &[RamBlock],
+    mut contents: Vec<(Block, Vec<u8>)>,
+) -> io::Result<Vec<(Block, Vec<u8>)>> {
+    if contents.is_empty() {
+        let empty = |block: &RamBlock| (block.block.clone(), vec![0; block.block.used as usize]);
+        contents = blocks.iter().map(empty).collect();
+    }
+
     let mut parts: Vec<(u64, &mut [u8])> = blocks
         .iter()
         .zip(&mut contents)
@@ -516,7 +523,7 @@ fn read_blocks(pid: u32, blocks: &[RamBlock]) -> io::Result<Vec<(Block, Vec<u8>)
 }
 
 /// Upper limit for the total size of all RAM blocks except main memory, bytes. They are copied completely, and contain
-/// only firmware and tables.
+/// only firmware, tables and the picture.
 const MAX_OTHERS: u64 = 64 << 20;
 /// Bytes of an invalid table that are shown in the error.
 const SHOWN: usize = 2048;

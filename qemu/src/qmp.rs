@@ -17,6 +17,7 @@ mod events;
 use std::{
     collections::VecDeque,
     io,
+    os::fd::BorrowedFd,
     path::Path,
     pin::pin,
     sync::{
@@ -45,12 +46,13 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 
 pub use self::{
     commands::{
-        BlockResize, BlockSetIoThrottle, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen,
-        BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel, ExpandedCpu,
-        HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
-        MigrateSetCapabilities, QmpCapabilities, QmpCommand, QomList, QomSet, QueryBlock,
-        QueryBlockstats, QueryCpuModelExpansion, QueryJobs, QueryMigrate, QueryRamblock,
-        QueryStatus, RunState, SaveDevicesState, Stop, SystemPowerdown,
+        AddClient, BlockResize, BlockSetIoThrottle, BlockStream, BlockdevAdd, BlockdevDel,
+        BlockdevReopen, BlockdevSetActive, BlockdevSnapshot, Capability, Cont, DeviceAdd,
+        DeviceDel, ExpandedCpu, GetFd, HumanMonitorCommand, Job, JobDismiss, JobFinalize,
+        JobStatus, MigrateIncoming, MigrateSetCapabilities, QmpCapabilities, QmpCommand, QomList,
+        QomSet, QueryBlock, QueryBlockstats, QueryCpuModelExpansion, QueryJobs, QueryMigrate,
+        QueryRamblock, QueryStatus, RunState, SaveDevicesState, Screendump, SendInput, Stop,
+        SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };
@@ -318,12 +320,25 @@ impl Qmp {
     pub async fn run<C: QmpCommand>(&self, command: C) -> Result<C::Answer, QmpError> {
         let arguments =
             serde_json::to_value(&command).map_err(|error| failed(C::NAME, error.into()))?;
-        let answer = self.execute(C::NAME, arguments).await?;
+        let answer = self.execute(C::NAME, arguments, None).await?;
         serde_json::from_value(answer).map_err(|error| failed(C::NAME, error.into()))
     }
 
+    /// Gives QEMU a copy of a descriptor.
+    pub async fn pass(&self, command: GetFd, fd: BorrowedFd<'_>) -> Result<(), QmpError> {
+        let arguments =
+            serde_json::to_value(&command).map_err(|error| failed(GetFd::NAME, error.into()))?;
+        self.execute(GetFd::NAME, arguments, Some(fd)).await?;
+        Ok(())
+    }
+
     /// The part of [`Self::run`] that is compiled only once for all commands.
-    async fn execute(&self, command: &'static str, arguments: Value) -> Result<Value, QmpError> {
+    async fn execute(
+        &self,
+        command: &'static str,
+        arguments: Value,
+        fd: Option<BorrowedFd<'_>>,
+    ) -> Result<Value, QmpError> {
         if self.is_broken.load(Ordering::Relaxed) {
             return Err(failed(
                 command,
@@ -331,7 +346,7 @@ impl Qmp {
             ));
         }
 
-        match self.exchange_in_time(command, arguments).await? {
+        match self.exchange_in_time(command, arguments, fd).await? {
             Ok(value) => Ok(value),
             Err(refusal) => Err(QmpError::Refused {
                 command,
@@ -346,8 +361,9 @@ impl Qmp {
         &self,
         command: &'static str,
         arguments: Value,
+        fd: Option<BorrowedFd<'_>>,
     ) -> Result<Answer, QmpError> {
-        let mut answer = pin!(self.exchange(command, arguments));
+        let mut answer = pin!(self.exchange(command, arguments, fd));
         let mut paging = Paging::of(self.pid);
         let begun = Instant::now();
         for _ in 0..MAX_PERIODS {
@@ -368,7 +384,12 @@ impl Qmp {
     }
 
     /// Sends a command and waits for its answer.
-    async fn exchange(&self, command: &'static str, arguments: Value) -> io::Result<Answer> {
+    async fn exchange(
+        &self,
+        command: &'static str,
+        arguments: Value,
+        fd: Option<BorrowedFd<'_>>,
+    ) -> io::Result<Answer> {
         let has_any = arguments.as_object().is_some_and(|all| !all.is_empty());
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mut line = serde_json::to_vec(&EncodedCommand {
@@ -383,7 +404,8 @@ impl Qmp {
             // Register the command while holding the write lock: answers arrive in the order in which the commands were
             // written.
             let answer = self.waiting.add(id).ok_or(io::ErrorKind::NotConnected)?;
-            write.write_all(&line).await?;
+            let sent = os::lines::send_start(write.as_ref(), &line, fd.as_slice()).await?;
+            write.write_all(&line[sent..]).await?;
             answer
         };
         answer

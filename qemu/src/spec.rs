@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     hardware::{Accelerator, Device, Hardware, UEFI_FIRMWARE},
     layer_disk,
+    screen::Resolution,
 };
 
 /// Number of free PCIe ports of a `q35`, for devices that are added while the VM runs.
@@ -37,8 +38,15 @@ pub fn is_boot_rom(block: &str) -> bool {
 /// Id of the device of the VM's own disk.
 pub(crate) const ROOT_DISK: &str = "disk";
 
+/// Id of the card on the VM's own network.
+const OWN_CARD: &str = "nic";
+
 /// Id of the device and of the block node of [`CommandLine::seed`].
 pub const SEED: &str = "seed";
+/// Name of the block node that a [`Device::SeedDrive`] has without settings.
+pub(crate) const NO_SEED: &str = "no-seed";
+/// Id of the device and of the block node of [`CommandLine::cdrom`].
+const CDROM: &str = "cdrom";
 
 /// Name in the guest of the serial port for Forky Pig's agent.
 pub const PORT: &str = "org.forkypig.agent";
@@ -50,7 +58,8 @@ pub const QEMU_PORT: &str = "org.qemu.guest_agent.0";
 /// Network configuration of a machine with a network card.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NetworkLine {
-    /// MAC address of the card. If a stream is loaded, the address comes from the stream.
+    /// MAC address of the card. If a stream is loaded, the address comes from the stream. An e1000e also has it as its
+    /// serial number, and QEMU refuses a stream with another one.
     pub mac: [u8; 6],
     /// MAC address of the card on the group's network.
     pub group_mac: [u8; 6],
@@ -142,6 +151,8 @@ pub struct CommandLine<'a> {
     /// Path of a second disk that is only attached while the guest boots for the first time: see
     /// [`crate::machine::Machine::detach_seed`].
     pub seed: Option<String>,
+    /// Path of the qcow2 file with the content of a CD.
+    pub cdrom: Option<String>,
     /// Network configuration, for machines with a network card.
     pub network: NetworkLine,
     /// Whether the kernel may merge equal pages of guest memory. QEMU's default is yes.
@@ -172,6 +183,10 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
     // one.
     args.push("action", "reboot=shutdown".to_owned());
     args.push("display", "none".to_owned());
+    if line.hardware.has_screen() {
+        // The server listens nowhere. It gets a socket for each viewer.
+        args.push("vnc", "none".to_owned());
+    }
 
     let Arguments(mut words) = args;
     words.extend(["-nodefaults", "-no-user-config", "-S"].map(str::to_owned));
@@ -210,6 +225,9 @@ impl Arguments {
         );
         self.push("cpu", hardware.cpu_option());
         self.push("smp", hardware.cpus.to_string());
+        if hardware.devices.contains(&Device::LocalTime) {
+            self.push("rtc", "base=localtime".to_owned());
+        }
 
         self.push("m", format!("{}k", hardware.memory_bytes / 1024));
         // The preloaded library maps files over this memory.
@@ -251,6 +269,17 @@ impl Arguments {
             let file = json!({"driver": "file", "filename": path});
             let node = json!({"driver": "raw", "node-name": SEED, "read-only": true, "file": file});
             self.push("blockdev", node.to_string());
+        }
+        if line.hardware.devices.contains(&Device::SeedDrive) {
+            let node = json!({"driver": "null-co", "node-name": NO_SEED, "read-only": true, "read-zeroes": true, "size": 1 << 20});
+            self.push("blockdev", node.to_string());
+        }
+        if let Some(path) = &line.cdrom {
+            let disk = DiskNode {
+                node: CDROM.to_owned(),
+                path: path.clone(),
+            };
+            self.push("blockdev", backed_node(&disk, false, None).to_string());
         }
         if line.hardware.devices.contains(&Device::AppLayerDisk) {
             self.push("blockdev", layer_disk::empty_node().to_string());
@@ -336,7 +365,9 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
                 );
             }
             Device::QemuPort => devices.extend(serial_port(hardware, QEMU_PORT)),
-            Device::Network => devices.push(network_card(hardware, "nic", "net", line.network.mac)),
+            Device::Network => {
+                devices.push(network_card(hardware, OWN_CARD, "net", line.network.mac))
+            }
             Device::GroupNetwork => {
                 let mac = line.network.group_mac;
                 devices.push(network_card(hardware, "group-nic", "group", mac));
@@ -344,9 +375,21 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
             Device::Generation => {
                 devices.push(json!({"driver": "vmgenid", "id": "generation", "guid": "auto"}));
             }
+            Device::Screen(size) => devices.push(screen(*size)),
+            Device::Tablet => devices.push(virtio(hardware, "tablet", "tablet")),
+            Device::UsbTablet => devices.extend([
+                json!({"driver": "qemu-xhci", "id": "usb"}),
+                json!({"driver": "usb-tablet", "id": "tablet"}),
+            ]),
+            Device::Cdrom => devices.push(cd_drive(line)),
+            Device::SeedDrive => devices.push(seed_disk(line)),
             // These are properties of the machine or of another device, not `-device` options.
-            Device::FewPorts
+            Device::E1000e
+            | Device::FewPorts
+            | Device::HyperV
             | Device::IsaPanic
+            | Device::LocalTime
+            | Device::Sata
             | Device::MemorySlots
             | Device::Pit
             | Device::Rtc
@@ -354,10 +397,9 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
         }
     }
 
-    if line.seed.is_some() {
+    if line.seed.is_some() && !hardware.devices.contains(&Device::SeedDrive) {
         // In the last free port, from which it can be removed while the guest runs.
-        let mut seed = virtio(hardware, "blk", SEED);
-        seed["drive"] = json!(SEED);
+        let mut seed = seed_disk(line);
         seed["bus"] = json!(format!("port{}", FREE_PORTS - 1));
         devices.push(seed);
     }
@@ -375,11 +417,30 @@ fn virtio(hardware: &Hardware, kind: &str, id: &str) -> Value {
 }
 
 fn root_disk(line: &CommandLine<'_>, top: &DiskNode) -> Value {
-    let mut disk = virtio(line.hardware, "blk", ROOT_DISK);
+    let mut disk = if line.hardware.devices.contains(&Device::Sata) {
+        json!({"driver": "ide-hd", "id": ROOT_DISK, "bus": "ide.0"})
+    } else {
+        virtio(line.hardware, "blk", ROOT_DISK)
+    };
     disk["drive"] = json!(top.node);
     if line.start == Start::Firmware {
         disk["bootindex"] = json!(0);
     }
+    disk
+}
+
+fn cd_drive(line: &CommandLine<'_>) -> Value {
+    let mut drive = json!({"driver": "ide-cd", "id": CDROM, "bus": "ide.1", "drive": CDROM});
+    if line.start == Start::Firmware {
+        // After the disk, so that the installer runs only until the disk has a system.
+        drive["bootindex"] = json!(1);
+    }
+    drive
+}
+
+fn seed_disk(line: &CommandLine<'_>) -> Value {
+    let mut disk = virtio(line.hardware, "blk", SEED);
+    disk["drive"] = json!(if line.seed.is_some() { SEED } else { NO_SEED });
     disk
 }
 
@@ -395,6 +456,13 @@ fn disk_for_layers(hardware: &Hardware) -> Value {
 
 fn display(memory_mib: u32) -> Value {
     json!({"driver": "VGA", "id": "display", "vgamem_mb": memory_mib})
+}
+
+fn screen(size: Resolution) -> Value {
+    let mut card = display(size.memory_mib());
+    card["xres"] = json!(size.width);
+    card["yres"] = json!(size.height);
+    card
 }
 
 fn balloon(hardware: &Hardware) -> Value {
@@ -416,12 +484,17 @@ fn serial_port(hardware: &Hardware, name: &str) -> [Value; 2] {
 }
 
 fn network_card(hardware: &Hardware, id: &str, netdev: &str, mac: [u8; 6]) -> Value {
-    let mut card = virtio(hardware, "net", id);
+    let mut card = if id == OWN_CARD && hardware.devices.contains(&Device::E1000e) {
+        json!({"driver": "e1000e", "id": id})
+    } else {
+        let mut card = virtio(hardware, "net", id);
+        // Otherwise QEMU would make a fork announce itself on the network as its first action, in vain and with its
+        // parent's address.
+        card["guest_announce"] = json!(false);
+        card
+    };
     card["netdev"] = json!(netdev);
     card["mac"] = json!(mac_text(mac));
-    // Otherwise QEMU would make a fork announce itself on the network as its first action, in vain and with its
-    // parent's address.
-    card["guest_announce"] = json!(false);
     if hardware.machine.has_pci() {
         // VMs do not boot from the network, and every process would hold a copy of the ROM.
         card["romfile"] = json!("");

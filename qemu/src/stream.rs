@@ -271,7 +271,7 @@ fn whole_block(out: &mut Vec<u8>, block: &Block, content: &[u8]) -> Result<(), S
         let same_block = if i == 0 { 0 } else { RAM_FLAG_CONTINUE };
         // Pages of zeros must be written as well: the process that loads the stream has already filled this block with
         // its own firmware and tables.
-        let zero = page.iter().all(|byte| *byte == 0);
+        let zero = *page == [0; PAGE][..page.len()];
         let kind = if zero { RAM_FLAG_ZERO } else { RAM_FLAG_PAGE };
         out.extend_from_slice(&((i * PAGE) as u64 | kind | same_block).to_be_bytes());
         if i == 0 {

@@ -38,6 +38,7 @@ pub mod random;
 pub mod rates;
 pub mod raw;
 pub mod requests;
+pub mod screens;
 pub mod secrecy;
 pub mod session;
 #[cfg(test)]

@@ -33,7 +33,7 @@ use trust::{
 use self::{
     check::check_call,
     lasting::while_valid,
-    table::{Permission, VIEWER, permission_for},
+    table::{Permission, SCREEN_SERVICE, VIEWER, permission_for},
 };
 use super::{call::actor, metrics};
 use crate::errors::ApiError;
@@ -193,10 +193,12 @@ impl IncomingCall {
     }
 
     fn is_audited(&self, outcome: &str) -> bool {
-        let is_always_audited = !matches!(
+        let is_change = !matches!(
             self.permission,
             Some(VIEWER | Permission::Node | Permission::RaftMember)
         );
+        // A screen shows what its user reads and types.
+        let is_always_audited = is_change || self.path.starts_with(SCREEN_SERVICE);
         // A caller who cannot see all objects may get "not found" for somebody else's object: record that.
         let may_be_hidden = self.role().and_then(actor).is_some_and(|by| !by.is_admin);
         is_always_audited || is_refusal(outcome) || (may_be_hidden && outcome == NOT_FOUND)

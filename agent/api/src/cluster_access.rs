@@ -9,7 +9,7 @@ use domain::{Actor, Command, NodeId, RequestKey, Response, State, Vm, VmId};
 use raft::node::upgrade_blockers;
 use tokio::time::Instant;
 use trust::audit;
-use vms::guest::GuestUnreachable;
+use vms::{guest::GuestUnreachable, screen::ScreenError};
 
 use super::subjects::subject;
 use crate::{errors::ApiError, parts::FromNode};
@@ -187,6 +187,13 @@ impl Found {
             vm: vm.id,
             name: vm.name.clone(),
             node: vm.node,
+        }
+    }
+
+    pub fn screen_failed(&self, problem: ScreenError) -> ApiError {
+        ApiError::Screen {
+            vm: self.name.clone(),
+            problem,
         }
     }
 

@@ -17,6 +17,7 @@ pub mod isolation;
 mod map;
 mod node;
 pub mod rates;
+pub mod screen;
 mod snapshot;
 pub mod spec;
 pub mod steps;
@@ -130,6 +131,7 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
         single_copy: state.has_single_copy(domain::Holding::Image(image.id)),
         created_at: Some(timestamp(image.created_at)),
         guest_agent: guest_agent_message(image.guest_agent).into(),
+        hardware: screen::hardware_message(&image.hardware),
         firmware: match image.firmware {
             None => v1::Firmware::Unspecified,
             Some(Firmware::Bios) => v1::Firmware::Bios,
@@ -152,13 +154,15 @@ pub fn disk_layer(layer: &domain::DiskLayer) -> v1::DiskLayer {
 }
 
 fn image_files(image: &Image) -> Vec<v1::ImageFile> {
-    use v1::ImageFileKind::{Disk, Initrd, Kernel, Layer};
+    use v1::ImageFileKind::{Cdrom, Disk, Initrd, Kernel, Layer};
 
     let kernel = image.kernel.iter().map(|blob| image_file(Kernel, blob, 0));
     let initrd = image.initrd.iter().map(|blob| image_file(Initrd, blob, 0));
     let disk = image.disk.iter().map(|disk| {
         if image.is_layer {
             image_file(Layer, &disk.blob, 0)
+        } else if image.is_cdrom() {
+            image_file(Cdrom, &disk.blob, 0)
         } else {
             image_file(Disk, &disk.blob, disk.virtual_bytes)
         }

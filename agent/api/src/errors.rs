@@ -16,7 +16,7 @@ use common::cluster::queue::{LIMIT, OWNER_LIMIT};
 use domain::{BadPosition, NodeId, OperationId, Rejection};
 use guest::files::protocol::Violation;
 use raft::node::{ProposeError, Unavailable};
-use vms::{guest::GuestUnreachable, secrets::BadSecrets};
+use vms::{guest::GuestUnreachable, screen::ScreenError, secrets::BadSecrets};
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +111,12 @@ pub enum ApiError {
         vm: String,
         problem: GuestUnreachable,
     },
+    /// A VM's screen, keyboard or pointer cannot be used.
+    #[error("VM {vm:?}: {}", client::failure::chain(problem))]
+    Screen { vm: String, problem: ScreenError },
+    /// The deadline passed while a call waited for a picture or sent input.
+    #[error("VM {vm:?}: {problem}")]
+    ScreenTimeout { vm: String, problem: String },
     /// The caller does not have the necessary permission.
     #[error("{0}")]
     NotAllowed(String),

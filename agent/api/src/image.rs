@@ -102,7 +102,7 @@ impl ImageService for ImageApi {
         let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
         self.check_files(&header, &files, deadline).await?;
         let key = import_key(&header, &files);
-        let command = self.import_command(header, files).into();
+        let command = self.import_command(header, files)?.into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
         std::mem::forget(cleanup);
         Ok(self.changed_image(&by, outcome)?)
@@ -299,10 +299,17 @@ impl ImageApi {
         Ok(())
     }
 
-    fn import_command(&self, header: ImportImageHeader, files: UploadedFiles) -> ImportImage {
+    fn import_command(
+        &self,
+        header: ImportImageHeader,
+        files: UploadedFiles,
+    ) -> Result<ImportImage, ApiError> {
+        let mut hardware = convert::screen::hardware(&header.hardware)?;
+        hardware.extend(files.is_cdrom.then_some(domain::PlainHardware::Cdrom));
         let guest_agent = convert::spec::guest_agent(header.guest_agent());
         let firmware = files.boot_firmware();
-        ImportImage {
+
+        Ok(ImportImage {
             id: ImageId(Ulid::new().0),
             name: header.name,
             kernel: files.kernel,
@@ -318,8 +325,9 @@ impl ImageApi {
             guest_agent,
             firmware,
             is_layer: files.is_layer,
+            hardware,
             node: self.cluster.here(),
-        }
+        })
     }
 
     /// Builds the message for the image that a command has created or changed.

@@ -51,6 +51,7 @@ mod reachable;
 mod replicate;
 mod resize;
 mod resized;
+mod screen;
 mod secrets;
 mod session;
 mod snapshot;
@@ -87,7 +88,7 @@ use proto::{
         layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
         map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
         operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
-        session_service_server::SessionServiceServer,
+        screen_service_server::ScreenServiceServer, session_service_server::SessionServiceServer,
         snapshot_service_server::SnapshotServiceServer, space_service_server::SpaceServiceServer,
         store_service_server::StoreServiceServer, template_service_server::TemplateServiceServer,
         vm_service_server::VmServiceServer,
@@ -116,6 +117,7 @@ use self::{
     owner::OwnerApi,
     parts::FromNode as _,
     peer::PeerApi,
+    screen::ScreenApi,
     session::SessionApi,
     snapshot::SnapshotApi,
     space::SpaceApi,
@@ -163,6 +165,7 @@ pub fn routes(
         .add_service(OperationServiceServer::new(OperationApi::from_node(node)))
         .add_service(OwnerServiceServer::new(OwnerApi::from_node(node)))
         .add_service(PeerServiceServer::new(PeerApi::from_node(node)))
+        .add_service(ScreenServiceServer::new(ScreenApi::from_node(node)))
         .add_service(SessionServiceServer::new(SessionApi::from_node(node)))
         .add_service(SnapshotServiceServer::new(SnapshotApi::from_node(node)))
         .add_service(SpaceServiceServer::new(SpaceApi::from_node(node)))

@@ -22,8 +22,9 @@ use proto::{
     v1::{
         Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
         CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, NodeSpace,
-        ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
-        UploadArchiveResponse,
+        ReadBuildRequest, ReadBuildResponse, ScreenshotRequest, ScreenshotResponse,
+        SendInputRequest, SendInputResponse, StartBuildRequest, UploadArchiveRequest,
+        UploadArchiveResponse, VncRequest, VncResponse,
     },
 };
 use storage::{Storage, transfer};
@@ -45,6 +46,7 @@ use super::{
     moving::receive,
     observe::{self, Observer},
     replicate::Replicator,
+    screen::{Right, ScreenApi},
     space::SpaceApi,
     wait::{self, Waiter},
 };
@@ -63,9 +65,11 @@ from_node! {
         resizer: Resizer,
         egress: EgressNode,
         builds: BuildNode,
-        replicator: Replicator, space: SpaceApi,
+        replicator: Replicator,
+        space: SpaceApi,
         heartbeats: Heartbeats,
         guest_api: GuestApi,
+        screens: ScreenApi,
     }
 }
 
@@ -115,6 +119,34 @@ impl PeerService for PeerApi {
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Answers<ForwardResponse>, Status> {
         self.guest_api.forward_here(request).await
+    }
+
+    async fn screenshot(
+        &self,
+        request: Request<ScreenshotRequest>,
+    ) -> Result<ScreenshotResponse, Status> {
+        self.screens.screenshot_here(request).await
+    }
+
+    async fn send_input(
+        &self,
+        request: Request<SendInputRequest>,
+    ) -> Result<SendInputResponse, Status> {
+        self.screens.send_input_here(request).await
+    }
+
+    async fn watch_screen(
+        &self,
+        request: Request<Streaming<VncRequest>>,
+    ) -> Result<Answers<VncResponse>, Status> {
+        self.screens.vnc_here(request, Right::Watch).await
+    }
+
+    async fn control_screen(
+        &self,
+        request: Request<Streaming<VncRequest>>,
+    ) -> Result<Answers<VncResponse>, Status> {
+        self.screens.vnc_here(request, Right::Control).await
     }
 
     async fn copy_in(

@@ -39,7 +39,8 @@ pub fn segment(file: Key, part: u32) -> String {
     format!("{file}-{}", part / SEGMENT_PARTS)
 }
 
-/// The oldest version of the format that can express a manifest. Readers of version 1 know no layers of images.
+/// The oldest version of the format that can express a manifest. Readers of version 1 know no layers of images, and
+/// those of version 2 no plain hardware.
 pub fn version_of(json: &[u8]) -> u32 {
     #[derive(Deserialize)]
     struct ImageField {
@@ -47,6 +48,7 @@ pub fn version_of(json: &[u8]) -> u32 {
     }
 
     match serde_json::from_slice::<ImageField>(json) {
+        Ok(field) if !field.image.hardware.is_empty() => 3,
         Ok(field) if field.image.is_layered() => 2,
         _ => 1,
     }
@@ -129,6 +131,21 @@ pub struct Image {
     pub guest_agent: GuestAgent,
     /// Whether an image without a kernel boots with UEFI.
     pub uefi: bool,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub hardware: BTreeSet<PlainHardware>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PlainHardware {
+    Sata,
+    E1000e,
+    UsbTablet,
+    Vga,
+    LocalTime,
+    HyperV,
+    /// The image's `disk` is a CD, which does not lie below the snapshot's disk.
+    Cdrom,
 }
 
 impl Image {
@@ -304,6 +321,14 @@ impl Manifest {
 
     fn check_image(&self) -> Result<(), &'static str> {
         let image = &self.image;
+        let mut devices = self.machine.devices.iter();
+        let has_drive = devices.any(|device| *device == Device::Cdrom.name());
+        require(
+            has_drive == image.hardware.contains(&PlainHardware::Cdrom)
+                && !(has_drive && image.is_layered()),
+            "it needs both a CD in one file and a drive for it, or neither",
+        )?;
+
         if !image.is_layered() {
             return require(
                 image.disk_bytes.is_none(),
@@ -345,7 +370,7 @@ impl Manifest {
             .machine
             .devices
             .iter()
-            .any(|device| device == Device::MemorySlots.name());
+            .any(|device| *device == Device::MemorySlots.name());
         require(
             has_slots == self.machine.resizable.is_some(),
             "it needs both maxima and memory slots, or neither",

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The newest version of the format. An archive states the oldest one that can express it.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// The magic number and the length of the skippable frame, and our own mark.
 const START: &[u8] = b"\x50\x2a\x4d\x18\x18\0\0\0FORKPIG";
 const HEADER: usize = 32;

@@ -1,4 +1,4 @@
-//! Finds the owner's image of a container image, and imports it if there is none. For `vm create` and for workers.
+//! Finds the owner's image of a container image or of a CD, and imports it if there is none. For `vm create` and for workers.
 
 use std::path::Path;
 
@@ -11,6 +11,7 @@ use ulid::Ulid;
 
 use crate::{
     import::{Container, FREE_BYTES, kernel, name_ports},
+    upload::{self, LocalFile},
     work::refused,
 };
 
@@ -95,6 +96,29 @@ impl ImagePull<'_> {
         name_ports(config);
         Ok(image)
     }
+}
+
+/// Returns the image of the CD in `file`. `header` lacks only the name and the request id.
+pub async fn find_or_import_cd(
+    reach: &Reach,
+    header: ImportImageHeader,
+    file: LocalFile,
+    sha256: &str,
+) -> Result<Image, Failure> {
+    let prefix = NamePrefix::of_file(&file.path().canonicalize().map_err(refused)?, None);
+    let name = prefix.name(sha256);
+    let versions = Versions::list(reach, &header.owner, &prefix).await?;
+    if let Some(image) = versions.current_named(&name) {
+        return Ok(image);
+    }
+
+    let header = ImportImageHeader {
+        name: versions.free_name(&name),
+        request_id: Ulid::new().to_string(),
+        ..header
+    };
+    eprintln!("importing the image {}", header.name);
+    upload::send(reach, &header, &[file]).await
 }
 
 /// The images that an owner has from one source.

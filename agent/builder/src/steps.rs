@@ -35,6 +35,7 @@ pub struct VmOptions {
     pub cpu_model: String,
     /// Whether the build asks for nested virtualization and a PMU.
     pub is_nested: bool,
+    pub screen: Option<proto::v1::ScreenSize>,
     pub publish: Vec<u32>,
     pub egress: Option<EgressPolicy>,
 }
@@ -52,6 +53,7 @@ impl VmOptions {
             accelerator: self.accelerator.into(),
             cpu_model: self.cpu_model.clone(),
             nested: self.is_nested,
+            screen: self.screen,
             publish: self.publish.clone(),
             network: Some(Network {
                 egress: self.egress.clone(),
@@ -123,6 +125,7 @@ impl<'a> Steps<'a> {
         inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
         inputs.extend((!vm.cpu_model.is_empty()).then(|| json!(vm.cpu_model)));
         inputs.extend(vm.is_nested.then(|| json!("nested")));
+        inputs.extend(vm.screen.map(|size| json!({"screen": size})));
         // Steps from before a stricter limit have a processor that new VMs no longer get.
         let allowance = cluster.nested_allowance().await?;
         inputs.extend((allowance != Allowance::Always).then(|| json!(allowance.as_str_name())));

@@ -1,7 +1,7 @@
 //! Detects agents that are too old for an option. Such an agent would ignore the option's field in the request.
 
 use client::{ask, failure::Failure};
-use domain::features::{COPY_OWNERS, ISOLATION, VOLUMES};
+use domain::features::{COPY_OWNERS, ISOLATION, SCREENS, VOLUMES};
 use proto::v1::{ListNodesRequest, Node};
 
 use crate::context::Context;
@@ -14,6 +14,11 @@ pub(crate) async fn require_volumes_and_sizes(context: &Context) -> Result<(), F
 /// Fails unless all agents know `--nested`.
 pub(crate) async fn require_isolation(context: &Context) -> Result<(), Failure> {
     require(context, ISOLATION, "--nested needs").await
+}
+
+/// Fails unless all agents know `--screen`, `--hardware` and `--cdrom`.
+pub(crate) async fn require_screens(context: &Context) -> Result<(), Failure> {
+    require(context, SCREENS, "screens, plain hardware and CDs need").await
 }
 
 /// Fails unless all agents know `cp --chown`.

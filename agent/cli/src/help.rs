@@ -11,7 +11,7 @@ use crate::args::{Cli, Global};
 const MAX_WIDTH: usize = 110;
 
 /// The titles and commands of the main help, in their order there.
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 10] = [
     (
         "daily work",
         &[
@@ -22,6 +22,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         "reach and watch VMs",
         &["logs", "console", "forward", "open", "top", "events", "op"],
     ),
+    ("screens", &["screenshot", "input", "vnc"]),
     (
         "many VMs, and their lifetimes",
         &["map", "maps", "group", "keep", "lease"],

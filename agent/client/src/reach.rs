@@ -22,10 +22,10 @@ use proto::v1::{
     layer_service_client::LayerServiceClient, lease_service_client::LeaseServiceClient,
     map_service_client::MapServiceClient, node_service_client::NodeServiceClient,
     operation_service_client::OperationServiceClient, owner_service_client::OwnerServiceClient,
-    session_service_client::SessionServiceClient, snapshot_service_client::SnapshotServiceClient,
-    space_service_client::SpaceServiceClient, store_service_client::StoreServiceClient,
-    template_service_client::TemplateServiceClient, vm_service_client::VmServiceClient,
-    volume_content_service_client::VolumeContentServiceClient,
+    screen_service_client::ScreenServiceClient, session_service_client::SessionServiceClient,
+    snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
+    store_service_client::StoreServiceClient, template_service_client::TemplateServiceClient,
+    vm_service_client::VmServiceClient, volume_content_service_client::VolumeContentServiceClient,
     volume_service_client::VolumeServiceClient,
 };
 use rustls::ClientConfig;
@@ -142,6 +142,7 @@ impl Attempt {
         nodes: NodeServiceClient,
         /// Work inside VMs.
         guests: GuestServiceClient,
+        screens: ScreenServiceClient,
         images: ImageServiceClient,
         /// Application layers.
         layers: LayerServiceClient,
@@ -323,6 +324,33 @@ impl Reach {
         call: impl AsyncFn(Attempt) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
         self.answer(&|attempt| Box::pin(call(attempt)), None).await
+    }
+
+    /// Like [`Reach::call`], for a request that must not be repeated. Tries the next agent only if one has not got it.
+    pub async fn call_once<T>(
+        &self,
+        call: impl AsyncFn(Attempt) -> Result<Response<T>, Status>,
+    ) -> Result<T, Failure> {
+        let called = self.call(async |attempt| match call(attempt).await {
+            Err(status)
+                if matches!(
+                    classify(&status),
+                    CallFailure::NotConnected | CallFailure::Distrust
+                ) =>
+            {
+                Err(status)
+            }
+            outcome => Ok(Response::new(outcome)),
+        });
+
+        match called.await? {
+            Ok(answer) => Ok(answer.into_inner()),
+            Err(status) if matches!(classify(&status), CallFailure::Broken) => Err(broken(
+                &status,
+                "a part of the request may have been carried out",
+            )),
+            Err(status) => Err(status.into()),
+        }
     }
 
     /// Like [`Reach::call`], for a request that changes something. Every try must carry the same

@@ -10,14 +10,15 @@ use qemu::{
     checksum::{CheckedStream, StreamRef},
     layer_disk::AppLayerDisk,
     machine::{
-        Launch, MachineError,
+        Delivery, Launch, MachineError,
         capture::{CaptureError, CaptureRequest, Captured, Expected, Mode, PageOut},
     },
     memory_slots::Grant,
     names::{DiskLayerName, StreamName, VmName},
+    screen::InputEvent,
 };
 use storage::Storage;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{net::UnixStream, sync::oneshot, time::Instant};
 
 use super::{starter::Starter, status::Throttle};
 
@@ -211,6 +212,21 @@ pub enum VmCommand {
         /// Answered when the guest has ejected them.
         done: oneshot::Sender<Result<(), CommandError>>,
     },
+    /// Write the screen's picture to a file.
+    DumpScreen {
+        done: oneshot::Sender<Result<std::fs::File, CommandError>>,
+    },
+    /// Open a connection to the screen's VNC server.
+    ConnectViewer {
+        done: oneshot::Sender<Result<UnixStream, CommandError>>,
+    },
+    /// Send as many events as fit into the keyboard's queue, unless the guest is busy.
+    SendInput {
+        events: Vec<InputEvent>,
+        done: oneshot::Sender<Result<Delivery, CommandError>>,
+    },
+    /// Release all keys and buttons.
+    ReleaseInput,
     /// Start a process that waits for a stream.
     Prestart {
         /// How to start the process.

@@ -36,7 +36,7 @@ pub struct VmHandle {
     pub(super) attached: Arc<Attached>,
 }
 
-/// What the tasks share that give a VM its layers, devices and size.
+/// What the tasks share that give a VM its layers, devices, size and input.
 #[derive(Debug, Default)]
 pub(super) struct Attached {
     /// Locked by the one task that does this in the background.
@@ -46,6 +46,8 @@ pub(super) struct Attached {
     /// Why the devices could not be attached.
     pub warning: watch::Sender<Option<String>>,
     pub size: SizeStatus,
+    /// Locked by the call that sends input.
+    pub typing: Mutex<()>,
 }
 
 /// The VM's task has ended, because the VM is being deleted.

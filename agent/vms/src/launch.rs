@@ -7,7 +7,7 @@ mod machine;
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use common::host::fitness::Fitness;
-use domain::{AppLayers, FileId, Image, State, Vm, VmId, VmSpec};
+use domain::{AppLayers, FileId, GuestAgent, Image, PlainHardware, State, Vm, VmId, VmSpec};
 use os::cgroups::Limits;
 use qemu::{
     console::{LOGIN, ReadyLine},
@@ -31,6 +31,9 @@ use super::{
 pub use self::errors::{Incompatible, image};
 
 pub use self::machine::{guest_size, hardware, hardware_of, snapshot_hardware};
+
+/// The address of every e1000e, because a fork's card must be created with that of its parent's. No two share a network.
+const E1000E_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
 
 /// Boot timeout. Applies only to images with a ready line.
 pub fn timeout(image: &Image) -> Duration {
@@ -116,6 +119,11 @@ fn boot_start(
         cmdline = format!("{} {cmdline}", spec::delay_word(khz));
     }
 
+    // A kernel without a driver for the card cannot ask it for its size.
+    if let Some(screen) = vm.spec.screen {
+        cmdline = format!("video={}x{} {cmdline}", screen.width, screen.height);
+    }
+
     match &image.kernel {
         Some(kernel) => Ok(Start::Boot {
             kernel: layout::image(&hex(&kernel.sha256)),
@@ -141,8 +149,9 @@ fn with_counter_rate(cmdline: &str, accelerator: Accelerator, fitness: &Fitness)
 fn ready_line(image: &Image, vm: &Vm, start: &Start) -> ReadyLine {
     match &image.ready_line {
         Some(line) => ReadyLine::Text(line.clone()),
-        None if *start == Start::Firmware => match &vm.first_boot {
+        None if *start == Start::Firmware && !image.is_black_box() => match &vm.first_boot {
             Some(first) if first.installs_agent => ReadyLine::Login,
+            _ if image.guest_agent == GuestAgent::None => ReadyLine::LoginOrSilence,
             // No agent will follow, or the guest has one already, which answers earlier.
             _ => ReadyLine::Text(LOGIN.to_owned()),
         },
@@ -152,8 +161,9 @@ fn ready_line(image: &Image, vm: &Vm, start: &Start) -> ReadyLine {
 
 /// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
 pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Incompatible> {
+    let image = image(state, &vm.spec)?;
     let first = match &vm.first_boot {
-        Some(first) if state.boots_from_disk(&vm.spec) => first,
+        Some(first) if image.firmware.is_some() && !image.is_black_box() => first,
         _ => return Ok(None),
     };
     let agent = if first.installs_agent {
@@ -161,7 +171,8 @@ pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>
     } else {
         Vec::new()
     };
-    Ok(Some(Arc::new(first_boot::disk(vm, first, &agent))))
+    let mac = card_mac(image, vm.id);
+    Ok(Some(Arc::new(first_boot::disk(vm, mac, first, &agent))))
 }
 
 /// Returns the system that installs the guest agent on a disk without cloud-init, if this boot is the disk's first.
@@ -221,7 +232,7 @@ pub fn installer(
 fn may_lack_agent(image: &Image) -> bool {
     let is_ours = image.ready_line.as_deref() == Some("forkypig-guest ready")
         || image.cmdline.split(' ').any(|word| word.starts_with("fp."));
-    !is_ours && image.disk.is_some() && image.guest_agent == domain::GuestAgent::ForkyPig
+    !is_ours && image.disk.is_some() && image.guest_agent == GuestAgent::ForkyPig
 }
 
 /// Changes `launch` for a VM that has never run on this node, and whose disk came from another node.
@@ -269,11 +280,11 @@ pub fn layer_disk(state: &State, layers: &AppLayers) -> AppLayerDisk {
     layers
         .slots
         .iter()
-        .filter_map(|(slot, layer)| Some((*slot, image_disk(state.images.get(layer)?)?)))
+        .filter_map(|(slot, layer)| Some((*slot, image_file(state.images.get(layer)?)?)))
         .collect()
 }
 
-fn image_disk(image: &Image) -> Option<String> {
+fn image_file(image: &Image) -> Option<String> {
     image.disk.as_ref().map(|disk| hex(&disk.blob.sha256))
 }
 
@@ -284,11 +295,30 @@ fn image_layers(image: &Image) -> Vec<String> {
 
 /// Parameters for a VM whose disk is based on its image's disk.
 fn of_image(vm: &Child, hardware: Hardware, image: &Image, wiring: VmWiring) -> Launch {
+    let (image_disk, cdrom) = if image.is_cdrom() {
+        (None, image_file(image))
+    } else {
+        (image_file(image), None)
+    };
+
+    let mut launch = skeleton(vm.id, vm.boot, hardware, limits(&vm.spec), wiring);
+    launch.network.mac = card_mac(image, vm.id);
+
     Launch {
         disk_bytes: vm.spec.disk_bytes,
-        image_disk: image_disk(image),
+        image_disk,
+        cdrom,
         image_layers: image_layers(image),
-        ..skeleton(vm.id, vm.boot, hardware, limits(&vm.spec), wiring)
+        ..launch
+    }
+}
+
+/// The address with which a VM's network card is created.
+fn card_mac(image: &Image, vm: VmId) -> [u8; 6] {
+    if image.hardware.contains(&PlainHardware::E1000e) {
+        E1000E_MAC
+    } else {
+        identity::mac(vm)
     }
 }
 
@@ -319,6 +349,7 @@ pub(super) fn skeleton(
         image_layers: Vec::new(),
         ready_line: ReadyLine::None,
         seed: None,
+        cdrom: None,
         console: wiring.console,
         network: NetworkLine {
             mac: identity::mac(id),

@@ -17,6 +17,7 @@ pub mod pager;
 pub mod pool;
 mod registry;
 pub mod report;
+pub mod screen;
 pub mod secrets;
 pub mod size_status;
 pub mod starter;

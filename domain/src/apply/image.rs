@@ -10,7 +10,7 @@ use crate::{
     command::ImportImage,
     ids::{ImageId, NodeId},
     kind::ObjectKind,
-    model::{Image, MAX_DISK_LAYERS, Millis, ObjectId, State},
+    model::{GuestAgent, Image, MAX_DISK_LAYERS, Millis, ObjectId, PlainHardware, State},
     names,
     owners::{Actor, Owned as _, Ownership},
     problem::Problem,
@@ -42,6 +42,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         guest_agent,
         firmware,
         is_layer,
+        hardware,
         node,
     } = command;
 
@@ -79,6 +80,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         created_at: now,
         firmware: if kernel.is_none() { *firmware } else { None },
         is_layer: *is_layer,
+        hardware: hardware.clone(),
     };
     state.check_image_space(&image)?;
     state.images.insert(*id, Arc::new(image));
@@ -106,6 +108,12 @@ fn check_fields(by: &Actor, command: &ImportImage) -> Result<(), Rejection> {
     }
     if initrd.is_some() && kernel.is_none() {
         return Err(invalid("initrd", Problem::InitrdWithoutKernel));
+    }
+    if !command.hardware.is_empty() && (kernel.is_some() || command.is_layer) {
+        return Err(invalid("hardware", Problem::HardwareWithKernel));
+    }
+    if command.hardware.contains(&PlainHardware::Cdrom) && command.guest_agent != GuestAgent::None {
+        return Err(invalid("guestAgent", Problem::AgentOnCd));
     }
     if disk.as_ref().is_some_and(|disk| disk.virtual_bytes == 0) {
         return Err(invalid("disk", Problem::EmptyDisk));

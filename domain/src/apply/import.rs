@@ -152,6 +152,7 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
 
     size::check(spec.size(), spec.maxima)?;
     new_vm::check_cpu_model(&content.cpu_model)?;
+    new_vm::check_screen(spec)?;
     for (field, count, max) in [
         ("devices", content.devices.len(), MAX_DEVICES),
         (

@@ -33,6 +33,8 @@ const MIN_PIDS: u32 = 16;
 const MAX_PIDS: u32 = 4_194_304;
 /// Maximum `self_fork` limit of a family.
 const MAX_SELF_FORK: u32 = 1_000;
+/// Default size of the empty disk of a VM that boots a CD, bytes.
+const EMPTY_DISK: u64 = 16 << 30;
 /// Maximum size of what a guest gets when it boots for the first time, bytes.
 const MAX_FIRST_BOOT: usize = 64 << 10;
 
@@ -114,6 +116,7 @@ fn check_fields(
     }
     isolation::check_request(state, &by.owner, spec)?;
     check_limits(&spec.limits)?;
+    check_screen(spec)?;
     check_labels(labels)?;
     expiry::check(state, by, &by.owner, now, command.life)?;
     placement::check(constraints)?;
@@ -285,6 +288,13 @@ fn check_start(
     let Some(first_boot) = first_boot else {
         return Ok(());
     };
+    if image.is_black_box() && *first_boot != FirstBoot::default() {
+        return Err(invalid(
+            "firstBoot",
+            Problem::NoSettings { name: name.clone() },
+        ));
+    }
+
     let has_agent = first_boot.installs_agent && image.guest_agent == GuestAgent::ForkyPig;
     let is_script = first_boot.user_data.is_empty() || first_boot.user_data.starts_with("#!");
     if image.kernel.is_some() && !(has_agent && is_script) {
@@ -307,6 +317,16 @@ fn check_start(
         check_line("firstBoot", line)?;
     }
     Ok(())
+}
+
+pub(super) fn check_screen(spec: &VmSpec) -> Result<(), Rejection> {
+    match spec.screen {
+        Some(screen) if !screen.is_supported() => Err(invalid("screen", Problem::BadScreen)),
+        Some(_) if spec.machine != MachineModel::Q35 => {
+            Err(invalid("machine", Problem::ScreenNeedsQ35))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses limits that QEMU cannot work with.
@@ -354,9 +374,13 @@ pub(super) fn check_cpu_model(model: &str) -> Result<(), Rejection> {
 
 /// The disk's size in bytes; 0 for no disk.
 fn disk_size(image: &Image, requested_bytes: u64) -> Result<u64, Rejection> {
-    let image_bytes = image.disk.as_ref().map_or(0, |disk| disk.virtual_bytes);
+    let image_bytes = image.root_disk().map_or(0, |disk| disk.virtual_bytes);
     if requested_bytes == 0 {
-        return Ok(image_bytes);
+        return Ok(if image.is_cdrom() {
+            EMPTY_DISK
+        } else {
+            image_bytes
+        });
     }
     if requested_bytes < image_bytes {
         return Err(invalid(

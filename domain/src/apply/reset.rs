@@ -267,6 +267,7 @@ fn is_same_machine(version: u32, one: &VmSpec, other: &VmSpec) -> bool {
         && one.image == other.image
         && other.can_take_size_of(one)
         && one.machine == other.machine
+        && one.screen == other.screen
 }
 
 /// Refuses a snapshot that neither the bucket nor an online node has. A VM that cannot leave its node may wait for it.

@@ -1,9 +1,11 @@
 //! Commands for images.
 
+use std::collections::BTreeSet;
+
 use crate::{
     ids::{ImageId, NodeId},
     layout::layouts,
-    model::{Blob, DiskBlob, Firmware, GuestAgent},
+    model::{Blob, DiskBlob, Firmware, GuestAgent, PlainHardware},
 };
 
 /// Adds an image whose files are on `node`.
@@ -21,6 +23,7 @@ pub struct ImportImage {
     /// The firmware that starts the disk, if the image has no kernel.
     pub firmware: Option<Firmware>,
     pub is_layer: bool,
+    pub hardware: BTreeSet<PlainHardware>,
     pub node: NodeId,
 }
 
@@ -47,7 +50,7 @@ pub struct SetBootTimeout {
 layouts! {
     struct ImportImage {
         id, name, kernel, initrd, disk, cmdline, ready_line, boot_timeout_ms, guest_agent, node;
-        1: firmware in base, 2: is_layer in base,
+        1: firmware in base, 2: is_layer in base, 3: hardware in "screens",
     }
     struct ReportImage { image, node }
     struct DeleteImage { image }

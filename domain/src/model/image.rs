@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Millis;
+use super::{Millis, PlainHardware};
 use crate::{
     ids::{ImageId, NodeId},
     layout::layouts,
@@ -46,6 +46,8 @@ pub struct Image {
     pub firmware: Option<Firmware>,
     /// True for an application layer: its disk is a file system for guests to mount.
     pub is_layer: bool,
+    /// Empty for an image with a kernel.
+    pub hardware: BTreeSet<PlainHardware>,
 }
 
 impl Image {
@@ -69,6 +71,25 @@ impl Image {
     /// True if VMs of the image can have [maxima](crate::VmSpec::maxima).
     pub fn allows_maxima(&self) -> bool {
         self.guest_agent == GuestAgent::ForkyPig && self.kernel.is_some()
+    }
+
+    /// True if `disk` is a CD.
+    pub fn is_cdrom(&self) -> bool {
+        self.hardware.contains(&PlainHardware::Cdrom)
+    }
+
+    /// The disk that lies below the disks of the image's VMs.
+    pub fn root_disk(&self) -> Option<&DiskBlob> {
+        if self.is_cdrom() {
+            return None;
+        }
+        self.disk.as_ref()
+    }
+
+    /// True if nothing is known about the guests: they get no settings, and need not show that they have booted.
+    pub fn is_black_box(&self) -> bool {
+        self.guest_agent == GuestAgent::None
+            && (self.is_cdrom() || self.hardware.contains(&PlainHardware::Sata))
     }
 
     pub fn has_blob(&self, sha256: &[u8; 32]) -> bool {
@@ -154,6 +175,7 @@ layouts! {
     struct Image {
         id, name, ownership, kernel, initrd, disk, cmdline, ready_line, boot_timeout_ms, guest_agent, nodes, created_at;
         1: firmware in base, 2: is_layer in base, 3: copies in "eviction", 4: is_in_bucket in "bucket",
+        5: hardware in "screens",
     }
     enum GuestAgent { 0: ForkyPig, 1: Qemu, 2: None }
     enum Firmware { 0: Bios, 1: Uefi }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{AppLayers, DeviceRequest, Nested, Rates, Size, VolumeMounts};
+use super::{AppLayers, DeviceRequest, Nested, Rates, Screen, Size, VolumeMounts};
 use crate::{
     egress::{Policy, Scope},
     estimates::{memory_of_boot, memory_of_fork},
@@ -50,6 +50,8 @@ pub struct VmSpec {
     pub cpu_model: Option<String>,
     /// Whether the processor has nested virtualization and a PMU.
     pub nested: Nested,
+    /// `None` for a VM without a screen, keyboard and pointer.
+    pub screen: Option<Screen>,
     /// Appended to the image's kernel command line.
     pub cmdline: String,
     /// Resource limits of the QEMU process.
@@ -84,6 +86,7 @@ impl Default for VmSpec {
             accelerator: Accelerator::Auto,
             cpu_model: None,
             nested: Nested::Unstated,
+            screen: None,
             cmdline: String::new(),
             limits: Limits::default(),
             rates: Rates::default(),
@@ -282,7 +285,7 @@ layouts! {
         image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
         publish, self_fork, unready;
         1: attachments in base, 2: egress in "egress", 3: maxima in "sizes", 4: rates in "rates",
-        5: nested in "isolation",
+        5: nested in "isolation", 6: screen in "screens",
     }
     struct Attachments { layers, devices; 1: volumes in "volumes" }
     struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }

@@ -152,6 +152,7 @@ impl World {
             firmware: None,
             node: 1,
             is_layer: false,
+            hardware: Default::default(),
         }
     }
 

@@ -125,6 +125,7 @@ pub fn state() -> State {
         created_at: 30,
         firmware: None,
         is_layer: false,
+        hardware: Default::default(),
     };
     state.images.insert(image.id, Arc::new(image));
     state.quotas.insert("bob".into(), quota());

@@ -1,5 +1,5 @@
-//! The root folder of QEMU processes. It has copies of QEMU's firmware and of its module for emulation, and nothing of
-//! the host or of any VM. Only root can change it.
+//! The root folder of QEMU processes. It has copies of QEMU's firmware, its module for emulation and the time zone, and
+//! nothing else of the host or of any VM. Only root can change it.
 
 use std::{
     collections::BTreeMap,
@@ -23,9 +23,11 @@ use crate::{
 const FOLDER: &str = "/qemu";
 
 /// The firmware that our machines load. Each version of QEMU has some of these files.
-const FIRMWARE: [&str; 10] = [
+const FIRMWARE: [&str; 11] = [
     "bios-256k.bin",
     "bios-microvm.bin",
+    // The VNC server does not start without a layout, although it gets no keys.
+    "keymaps/en-us",
     "kvmvapic.bin",
     "linuxboot.bin",
     "linuxboot_dma.bin",
@@ -35,6 +37,9 @@ const FIRMWARE: [&str; 10] = [
     "qboot.rom",
     "vgabios-stdvga.bin",
 ];
+
+/// The host's time zone, for clocks that show local time.
+const TIME_ZONE: &str = "/etc/localtime";
 
 #[derive(Debug)]
 pub(super) struct Root {
@@ -81,10 +86,12 @@ impl Root {
             let name = module.path.file_name().unwrap_or_default().to_owned();
             self.copy(module, &folder.join(name))?;
         }
-        match FileId::of(UEFI_FIRMWARE.into()) {
-            Some(uefi) => self.copy(uefi, Path::new(UEFI_FIRMWARE)),
-            None => Ok(()),
+        for path in [UEFI_FIRMWARE, TIME_ZONE] {
+            if let Some(original) = FileId::of(path.into()) {
+                self.copy(original, Path::new(path))?;
+            }
         }
+        Ok(())
     }
 
     fn copy(&self, original: FileId, inside: &Path) -> io::Result<()> {

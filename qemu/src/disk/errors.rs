@@ -13,10 +13,16 @@ pub enum NotADisk {
     Compressed(Compression),
     /// A CD or DVD.
     #[error(
-        "the file is the image of a CD, such as an installer; import the system's cloud image, or a disk on which the \
+        "the file is the image of a CD, such as an installer; give it as --cdrom, or import a disk on which the \
          system is installed"
     )]
     Cd,
+    #[error(
+        "the file is not the image of a CD or DVD (ISO 9660); if it is compressed, decompress it first"
+    )]
+    NoCd,
+    #[error("the CD's image is shorter than its file system; download it again")]
+    CutCd,
     /// An archive that may contain a disk.
     #[error("the file is {0}; unpack it and import the disk in it")]
     Archive(&'static str),

@@ -146,6 +146,27 @@ impl Format {
         })
     }
 
+    /// Recognizes the image of a CD or DVD, which is raw, and checks that it is as long as its file system says.
+    pub fn of_cd(file: &mut (impl Read + Seek)) -> Result<Self, NotADisk> {
+        const SECTOR: u64 = 2048;
+        /// Position of the number of sectors in the first volume descriptor.
+        const SECTORS: usize = 0x8050;
+
+        let mut head = Vec::new();
+        file.by_ref()
+            .take(BEGINNING as u64)
+            .read_to_end(&mut head)?;
+        let sectors = head.get(SECTORS..).and_then(|rest| rest.first_chunk());
+        let (true, Some(sectors)) = (has(&head, CD_MARK), sectors) else {
+            return Err(NotADisk::NoCd);
+        };
+
+        if file.seek(SeekFrom::End(0))? < u64::from(u32::from_le_bytes(*sectors)) * SECTOR {
+            return Err(NotADisk::CutCd);
+        }
+        Ok(Self::Raw)
+    }
+
     /// Recognizes a disk file, and checks that it is complete as far as its own tables tell.
     pub fn of_file(file: &mut (impl Read + Seek)) -> Result<Self, NotADisk> {
         let length = file.seek(SeekFrom::End(0))?;

@@ -19,7 +19,8 @@ pub(super) async fn set(vm: &Instance, rates: DiskRates) -> Result<(), MachineEr
 
     for disk in disks.into_iter().flatten() {
         // A PCI device only wraps the virtio device that has the disk.
-        let id = if vm.record.hardware.machine.has_pci() {
+        let is_virtio = disk != ROOT_DISK || !vm.has_device(Device::Sata);
+        let id = if is_virtio && vm.record.hardware.machine.has_pci() {
             format!("{disk}/virtio-backend")
         } else {
             disk.to_owned()

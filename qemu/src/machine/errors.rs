@@ -93,7 +93,7 @@ pub enum NotReady {
     NoKernel,
     #[error(
         "the guest still uses the disk with the settings for its first boot; unmount the disk labelled CIDATA in the \
-         guest and try again"
+         guest and try again, or import a system that cannot release disks with --guest-agent none"
     )]
     SeedInUse,
     #[error("devices of the host are plugged in")]

@@ -42,6 +42,8 @@ pub struct Launch {
     pub stream: Option<StreamName>,
     /// Content of a disk that is attached only while the guest boots for the first time.
     pub seed: Option<Arc<Vec<u8>>>,
+    /// SHA-256 of the image's file that is in the CD drive.
+    pub cdrom: Option<String>,
     /// The priority of the process until its guest runs.
     pub priority: StartPriority,
     /// Layers of the disk, the writable one first. Empty without a disk.

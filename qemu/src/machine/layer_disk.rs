@@ -11,14 +11,14 @@ use serde_json::json;
 use super::{
     errors::{MachineError, system},
     instance::Instance,
-    nodes::{block_nodes, used_node},
+    nodes::{block_nodes, switch_node, used_node},
 };
 use crate::{
     hardware::Device,
     layer_disk::{self, AppLayerDisk, EMPTY, ID, WINDOW_BYTES},
     layout::{LAYER_DISK, share, write_whole},
     loan::{Loan, Mode},
-    qmp::{BlockdevAdd, BlockdevDel, QomSet},
+    qmp::{BlockdevAdd, BlockdevDel},
 };
 
 /// Names of the block node that the device uses, and of the next one, by turns.
@@ -57,7 +57,7 @@ impl AppLayerFiles {
         };
 
         if old.unwrap_or(ID) != new {
-            switch_to(vm, new).await?;
+            switch_node(&vm.qmp, ID, new).await?;
         }
         if let Some(node_name) = old.map(str::to_owned) {
             vm.qmp.run(BlockdevDel { node_name }).await?;
@@ -76,22 +76,12 @@ impl AppLayerFiles {
         self.has_window = true;
         if remove_unused_nodes(vm).await?.is_none() {
             let node = open_node(vm, None, &AppLayerDisk::default()).await?;
-            switch_to(vm, node).await?;
+            switch_node(&vm.qmp, ID, node).await?;
         }
         window_file(vm)
             .map(Some)
             .map_err(system("cannot open the window for volumes"))
     }
-}
-
-async fn switch_to(vm: &Instance, node: &str) -> Result<(), MachineError> {
-    let switch = QomSet {
-        path: format!("/machine/peripheral/{ID}"),
-        property: "drive".to_owned(),
-        value: node.into(),
-    };
-    vm.qmp.run(switch).await?;
-    Ok(())
 }
 
 /// Removes a node that a killed agent has left. Returns the node that the device uses, unless that is the empty one.

@@ -25,6 +25,7 @@ mod prefault;
 mod recorder;
 mod rescue;
 mod rest;
+mod screen;
 mod seed;
 mod size;
 mod spawn;
@@ -36,6 +37,7 @@ use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc};
 
 use os::{failpoint, priority::RaisedPriority, process::ProcessId, vfio::Passed};
 use tokio::{
+    net::UnixStream,
     sync::{broadcast, watch},
     time::Instant,
 };
@@ -53,6 +55,7 @@ use self::{
     merge::Merger,
     prefault::Scope,
     recorder::Recorder,
+    screen::InputDevices,
 };
 use crate::{
     checksum::CheckedStream,
@@ -67,6 +70,7 @@ use crate::{
     port::Line,
     qmp::{QueryRamblock, SystemPowerdown},
     record::VmRecord,
+    screen::InputEvent,
     sparse,
     spec::Start,
 };
@@ -79,6 +83,7 @@ pub use self::{
     launch::{Launch, StartPriority},
     rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
+    screen::Delivery,
     start::new_record,
 };
 
@@ -91,6 +96,7 @@ pub struct Machine {
     capturer: Capturer,
     merger: Merger,
     layer_files: AppLayerFiles,
+    input: InputDevices,
     /// Whether the guest's kernel is known to have started, or needs nothing from QEMU to start.
     kernel_ran: bool,
 }
@@ -124,6 +130,7 @@ impl Machine {
             capturer: Capturer::new(&vm, &launch.start),
             merger: Merger::default(),
             layer_files: AppLayerFiles::new(Some(AppLayerDisk::default())),
+            input: InputDevices::default(),
             kernel_ran: !matches!(launch.start, Start::Boot { .. }),
             vm,
         })
@@ -150,8 +157,9 @@ impl Machine {
             capturer: Capturer::adopt(&vm),
             merger: Merger::adopt(&mut vm).await?,
             layer_files: AppLayerFiles::new(None),
-            // A snapshot is only created when the kernel runs.
-            kernel_ran: vm.record.base.is_some(),
+            input: InputDevices::default(),
+            // A snapshot is only created when the kernel runs. Only guests that boot from their disk have that device.
+            kernel_ran: vm.record.base.is_some() || vm.has_device(Device::Generation),
             vm,
         }))
     }
@@ -451,6 +459,35 @@ impl Machine {
     /// host cannot keep the guest from using more processors.
     pub fn limit_cpus(&self, cpus: u32, own_percent: Option<u32>) -> Result<bool, MachineError> {
         size::limit_cpus(&self.vm, cpus, own_percent)
+    }
+}
+
+/// The screen, the keyboard and the pointer.
+impl Machine {
+    /// Returns a file with the screen's picture, for [`crate::screen::picture::Picture::read`]. A process that waits for
+    /// a stream must not be asked: it would lose the files that it was lent for the load.
+    pub async fn dump_screen(&self) -> Result<std::fs::File, MachineError> {
+        screen::dump(&self.vm).await
+    }
+
+    /// Returns a connection to the screen's VNC server. Its data is untrusted, and what is sent to it must pass
+    /// [`crate::screen::rfb::ViewerFilter`].
+    pub async fn connect_viewer(&self) -> Result<UnixStream, MachineError> {
+        screen::connect_viewer(&self.vm).await
+    }
+
+    /// Sends at most [`crate::screen::KEY_EVENTS_AT_ONCE`] events, unless the guest is busy. The guest must run.
+    pub async fn send_input(&mut self, events: &[InputEvent]) -> Result<Delivery, MachineError> {
+        self.input.send(&self.vm, events).await
+    }
+
+    /// Releases all keys and buttons, if the machine has a screen and its guest runs. Call this before a pause that a
+    /// capture may follow: QEMU takes no input then, and a fork would repeat a key for ever.
+    pub async fn release_input(&mut self) -> Result<(), MachineError> {
+        if self.vm.record.hardware.has_screen() && self.vm.is_running().await? {
+            self.input.release_all(&self.vm).await?;
+        }
+        Ok(())
     }
 }
 

@@ -6,7 +6,7 @@ use super::{errors::MachineError, instance::Instance};
 use crate::{
     disk,
     loan::{Loan, Mode},
-    qmp::{BlockdevDel, BlockdevReopen, Qmp, QmpError, QueryBlock, QueryBlockstats},
+    qmp::{BlockdevDel, BlockdevReopen, Qmp, QmpError, QomSet, QueryBlock, QueryBlockstats},
     spec::{DiskNode, backed_node},
 };
 
@@ -28,6 +28,17 @@ pub(super) async fn used_node(qmp: &Qmp, prefix: &str) -> Result<Option<String>,
     let devices = qmp.run(QueryBlock).await?.into_iter();
     let mut nodes = devices.filter_map(|device| device.inserted?.node_name);
     Ok(nodes.find(|node| node.starts_with(prefix)))
+}
+
+/// Puts another block node behind the device with the id `device`.
+pub(super) async fn switch_node(qmp: &Qmp, device: &str, node: &str) -> Result<(), QmpError> {
+    let switch = QomSet {
+        path: format!("/machine/peripheral/{device}"),
+        property: "drive".to_owned(),
+        value: node.into(),
+    };
+    qmp.run(switch).await?;
+    Ok(())
 }
 
 /// Returns the names of the disk's block nodes.

@@ -1,5 +1,5 @@
-//! The disk with the settings for the first boot of a guest. It is removed when the guest runs, so that forks and
-//! snapshots need no copy of it.
+//! The disk with the settings for the first boot of a guest. It is removed or emptied when the guest runs, so that
+//! forks and snapshots need no copy of it.
 
 use std::{
     fs,
@@ -13,11 +13,13 @@ use tokio::time::Instant;
 use super::{
     errors::{MachineError, NotReady, system},
     instance::Instance,
+    nodes::{block_nodes, switch_node},
 };
 use crate::{
+    hardware::Device,
     layout::VmDir,
     qmp::{BlockdevDel, DeviceDel, QomList},
-    spec::SEED,
+    spec::{NO_SEED, SEED},
 };
 
 /// How long the guest may take to release the disk. Linux needs a tenth of a second, in emulation up to two seconds.
@@ -50,6 +52,23 @@ pub(super) async fn detach(vm: &mut Instance) -> Result<(), MachineError> {
         return Ok(());
     }
 
+    if vm.has_device(Device::SeedDrive) {
+        switch_node(&vm.qmp, SEED, NO_SEED).await?;
+    } else {
+        unplug(vm).await?;
+    }
+
+    // An earlier agent may have removed the node already.
+    if block_nodes(&vm.qmp).await?.contains(SEED) {
+        let node_name = SEED.to_owned();
+        vm.qmp.run(BlockdevDel { node_name }).await?;
+    }
+    remove_if_there(&vm.dir.seed()).map_err(system("cannot remove the disk for the first boot"))?;
+    vm.update_record(|record| record.has_seed = false)
+}
+
+/// Asks the guest to release the device, and waits for that.
+async fn unplug(vm: &mut Instance) -> Result<(), MachineError> {
     // QEMU refuses a second request while the guest still handles the first one.
     let requested = vm
         .qmp
@@ -76,9 +95,5 @@ pub(super) async fn detach(vm: &mut Instance) -> Result<(), MachineError> {
         })?;
         vm.note(&event);
     }
-
-    let node_name = SEED.to_owned();
-    vm.qmp.run(BlockdevDel { node_name }).await?;
-    remove_if_there(&vm.dir.seed()).map_err(system("cannot remove the disk for the first boot"))?;
-    vm.update_record(|record| record.has_seed = false)
+    Ok(())
 }

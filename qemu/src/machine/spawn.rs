@@ -25,7 +25,7 @@ use crate::{
     disk,
     hardware::{Accelerator, Device},
     kvm,
-    layout::{SocketPath, VmDir},
+    layout::{self, SocketPath, VmDir},
     loan::{Loan, Mode},
     memory::Tracking,
     network_link, preload,
@@ -144,6 +144,7 @@ fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
 
     let mut read_only: Vec<String> = disk.collect();
     read_only.extend(launch.seed.as_ref().map(|_| dir.seed_for_qemu()));
+    read_only.extend(launch.cdrom.as_deref().map(layout::image));
     if let Start::Boot { kernel, initrd, .. } = &launch.start {
         read_only.push(kernel.clone());
         read_only.extend(initrd.clone());
@@ -188,6 +189,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         start: launch.start.clone(),
         disk: &disk_chain(launch),
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
+        cdrom: launch.cdrom.as_deref().map(layout::image),
         network: launch.network,
         merge_memory: engine.merge_memory,
         can_overcommit: !os::memory_limit::is_overcommit_forbidden(),

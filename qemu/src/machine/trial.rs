@@ -26,6 +26,7 @@ use crate::{
     network_link::NetworkLink,
     program::{Program, Qemu, Wanted},
     qmp::HumanMonitorCommand,
+    screen::Resolution,
     spec::{NetworkLine, Start},
     working_sets::WorkingSets,
 };
@@ -137,7 +138,11 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
             Device::GroupNetwork,
             Device::AppLayerDisk,
             Device::Balloon,
-            Device::Display,
+            Device::Screen(Resolution {
+                width: 640,
+                height: 480,
+            }),
+            Device::Tablet,
         ],
     };
     hardware
@@ -160,6 +165,7 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
         start: Start::Firmware,
         stream: None,
         seed: None,
+        cdrom: None,
         priority: StartPriority::Normal,
         layers: vec![DiskLayerName(PARENT.to_owned())],
         disk_bytes: DISK_BYTES,

@@ -4,7 +4,9 @@
 //! out if they have QEMU's default. Values that a newer QEMU may add, such as another [`RunState`], become `Other`.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
+
+use crate::screen::{InputEvent, Stroke};
 
 /// A command. It is serialized as the command's arguments.
 pub trait QmpCommand: Serialize {
@@ -28,6 +30,7 @@ macro_rules! commands {
 }
 
 commands! {
+    AddClient = "add_client" -> Done;
     BlockResize = "block_resize" -> Done;
     BlockSetIoThrottle = "block_set_io_throttle" -> Done;
     BlockStream = "block-stream" -> Done;
@@ -39,6 +42,7 @@ commands! {
     Cont = "cont" -> Done;
     DeviceAdd = "device_add" -> Done;
     DeviceDel = "device_del" -> Done;
+    GetFd = "getfd" -> Done;
     HumanMonitorCommand = "human-monitor-command" -> String;
     JobDismiss = "job-dismiss" -> Done;
     JobFinalize = "job-finalize" -> Done;
@@ -55,6 +59,8 @@ commands! {
     QueryRamblock = "x-query-ramblock" -> Text;
     QueryStatus = "query-status" -> Status;
     SaveDevicesState = "xen-save-devices-state" -> Done;
+    Screendump = "screendump" -> Done;
+    SendInput = "input-send-event" -> Done;
     Stop = "stop" -> Done;
     SystemPowerdown = "system_powerdown" -> Done;
 }
@@ -98,6 +104,55 @@ pub enum RunState {
     /// It does not run for another reason.
     #[serde(other)]
     Other,
+}
+
+/// Writes the screen's picture to a file, as PPM.
+#[derive(Debug, Serialize)]
+pub struct Screendump {
+    pub filename: &'static str,
+}
+
+/// Changes the keyboard and the pointer. The guest sees all events at once.
+#[derive(Debug, Serialize)]
+pub struct SendInput {
+    events: Vec<Value>,
+}
+
+impl SendInput {
+    pub fn of(input: &[InputEvent]) -> Self {
+        let mut events = Vec::new();
+        for event in input {
+            match *event {
+                InputEvent::Key(key, stroke) => {
+                    let key = json!({"type": "number", "data": key.0});
+                    let down = stroke == Stroke::Press;
+                    events.push(json!({"type": "key", "data": {"key": key, "down": down}}));
+                }
+                InputEvent::Button(button, stroke) => {
+                    let down = stroke == Stroke::Press;
+                    events.push(json!({"type": "btn", "data": {"button": button, "down": down}}));
+                }
+                InputEvent::Move(to) => events.extend([
+                    json!({"type": "abs", "data": {"axis": "x", "value": to.x}}),
+                    json!({"type": "abs", "data": {"axis": "y", "value": to.y}}),
+                ]),
+            }
+        }
+        Self { events }
+    }
+}
+
+/// Names the descriptor that comes with the command: see [`super::Qmp::pass`].
+#[derive(Debug, Serialize)]
+pub struct GetFd {
+    pub fdname: &'static str,
+}
+
+/// Gives a server of QEMU a connected socket, which [`GetFd`] has named.
+#[derive(Debug, Serialize)]
+pub struct AddClient {
+    pub protocol: &'static str,
+    pub fdname: &'static str,
 }
 
 /// Adds a block node. Takes its options as JSON in the same form as the command line, so that [`crate::spec`] is the

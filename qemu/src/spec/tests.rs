@@ -34,6 +34,7 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
             group_mac: [2, 0, 0, 0, 1, 3],
         },
         seed: None,
+        cdrom: None,
         merge_memory: false,
         can_overcommit: true,
         fds: Descriptors {

@@ -269,6 +269,7 @@ impl World {
             guest_agent: GuestAgent::None,
             firmware: None,
             is_layer: false,
+            hardware: Default::default(),
             node: 1,
         };
         self.propose(image)

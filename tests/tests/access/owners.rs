@@ -186,6 +186,7 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         _ if call.starts_with("VolumeContentService/") => {
             vec![json!({"volume": volume, "path": "/file"})]
         }
+        _ if call.starts_with("ScreenService/") => vec![json!({"vm": vm})],
         _ if call.starts_with("VolumeService/") => vec![json!({"volume": volume})],
         "VmService/SetVmPower" => (1..=6)
             .map(|action| json!({"vm": vm, "action": action}))

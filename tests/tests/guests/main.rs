@@ -41,6 +41,7 @@ mod qemu_upgrades;
 mod rates;
 mod reconnecting;
 mod registries;
+mod screens;
 mod selffork;
 mod shared_layers;
 mod sizes;

@@ -2,7 +2,14 @@
 
 use std::fs;
 
-use harness::{cluster::Cluster, containers::save, gateway::Gateways, pages::Page, repository};
+use harness::{
+    cluster::Cluster,
+    containers::save,
+    gateway::Gateways,
+    pages::Page,
+    repository,
+    screens::{installer_cd, painter_disk},
+};
 use serde_json::json;
 
 const WEB: &str = "fpagent vm create web --image tiny --node node1 --wait";
@@ -109,6 +116,28 @@ fn console() -> anyhow::Result<()> {
         printed.starts_with(&format!("http://{}/#/?link=fp_", addresses[0])),
         "{printed}"
     );
+    Ok(())
+}
+
+#[test]
+fn screens() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let printed = Page::read("guides/screens.md")?
+        .replace(&[
+            ("system.vdi", &painter_disk(&cluster)?),
+            ("installer.iso", &installer_cd(&cluster)?),
+            ("--memory 4G", "--memory 64M"),
+            ("640,400", "320,200"),
+            (
+                "--wait\n",
+                "--wait; until fpagent logs desk | grep -q '>'; do sleep 0.1; done\n",
+            ),
+            ("-n 10", "-n 1"),
+            ("fpagent vnc desk", "endless fpagent vnc desk --port 0"),
+        ])?
+        .run(&cluster)?;
+    assert!(printed.contains("desk-1.png: "), "{printed}");
+    assert!(printed.contains("vnc://127.0.0.1:"), "{printed}");
     Ok(())
 }
 

@@ -23,6 +23,8 @@ const TOKEN: Permission = Permission::Token;
 const NODE: Permission = Permission::Node;
 const RAFT_MEMBER: Permission = Permission::RaftMember;
 
+pub(super) const SCREEN_SERVICE: &str = "forkypig.v1.ScreenService";
+
 /// The methods of all services, each with the permission that it needs. Calls that are not listed are always refused.
 pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
     (
@@ -109,6 +111,15 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("Forward", OPERATOR),
             ("CopyIn", OPERATOR),
             ("CopyOut", OPERATOR),
+        ],
+    ),
+    (
+        SCREEN_SERVICE,
+        &[
+            ("Screenshot", VIEWER),
+            ("WatchScreen", VIEWER),
+            ("SendInput", OPERATOR),
+            ("ControlScreen", OPERATOR),
         ],
     ),
     (
@@ -301,6 +312,10 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("EnforceEgress", NODE),
             ("ReadJournal", NODE),
             ("Forward", NODE),
+            ("Screenshot", NODE),
+            ("SendInput", NODE),
+            ("WatchScreen", NODE),
+            ("ControlScreen", NODE),
             ("CopyIn", NODE),
             ("CopyOut", NODE),
             ("UploadArchive", NODE),

@@ -6,7 +6,7 @@ use archive::manifest::{self, Key, Manifest};
 use domain::{
     Accelerator, Blob, Content, DiskBlob, DiskLayer, FileId, FileUse, Firmware, GuestAgent,
     HistoryStep, Image, ImageId, ImportImage, ImportSnapshot, MachineModel, Mount, Network, NodeId,
-    Note, OperationId, Safety, Size, SnapshotFiles, State, VmSpec,
+    Note, OperationId, PlainHardware, Safety, Screen, Size, SnapshotFiles, State, VmSpec,
 };
 use qemu::hardware::Device;
 use storage::{archive::keys::new_id, blobs::unhex, transfer::FileName};
@@ -71,6 +71,7 @@ impl Draft {
             guest_agent: GuestAgent::default(),
             firmware: None,
             is_layer: false,
+            hardware: Default::default(),
             node: self.node,
         }
     }
@@ -93,6 +94,7 @@ impl Draft {
             } else {
                 Firmware::Bios
             }),
+            hardware: image.hardware.iter().map(plain_hardware).collect(),
             ..self.plain_image(self.disk(manifest))
         }
     }
@@ -185,6 +187,29 @@ fn is_same(old: &Image, new: &ImportImage) -> bool {
         && (&old.kernel, &old.initrd, old.is_layer) == (&new.kernel, &new.initrd, new.is_layer)
         && (&old.cmdline, &old.ready_line, old.guest_agent, old.firmware)
             == (&new.cmdline, &new.ready_line, new.guest_agent, new.firmware)
+        && old.hardware == new.hardware
+}
+
+fn plain_hardware(hardware: &manifest::PlainHardware) -> PlainHardware {
+    match hardware {
+        manifest::PlainHardware::Sata => PlainHardware::Sata,
+        manifest::PlainHardware::E1000e => PlainHardware::E1000e,
+        manifest::PlainHardware::UsbTablet => PlainHardware::UsbTablet,
+        manifest::PlainHardware::Vga => PlainHardware::Vga,
+        manifest::PlainHardware::LocalTime => PlainHardware::LocalTime,
+        manifest::PlainHardware::HyperV => PlainHardware::HyperV,
+        manifest::PlainHardware::Cdrom => PlainHardware::Cdrom,
+    }
+}
+
+fn screen(device: &str) -> Option<Screen> {
+    match Device::named(device)? {
+        Device::Screen(size) => Some(Screen {
+            width: size.width,
+            height: size.height,
+        }),
+        _ => None,
+    }
 }
 
 /// The machine of an archive, without its application layers.
@@ -193,7 +218,7 @@ fn vm_spec(manifest: &Manifest, image: ImageId, accelerator: Accelerator) -> VmS
     let has_network = machine
         .devices
         .iter()
-        .any(|device| device == Device::Network.name());
+        .any(|device| *device == Device::Network.name());
 
     VmSpec {
         image,
@@ -213,6 +238,7 @@ fn vm_spec(manifest: &Manifest, image: ImageId, accelerator: Accelerator) -> VmS
         },
         accelerator,
         cpu_model: Some(machine.cpu_model.clone()),
+        screen: machine.devices.iter().find_map(|device| screen(device)),
         cmdline: machine.cmdline.clone(),
         network: if has_network {
             Network::User { egress: false }

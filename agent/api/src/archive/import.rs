@@ -208,6 +208,16 @@ impl SnapshotImporter {
         if manifest.disk.is_empty() && manifest.image.disk.is_none() {
             return Err(invalid("diskOnly", "the snapshot has no disk"));
         }
+        if manifest
+            .image
+            .hardware
+            .contains(&archive::manifest::PlainHardware::Cdrom)
+        {
+            let problem =
+                "the snapshot has a CD: import all of it, and then use `fpagent image commit`";
+            return Err(invalid("diskOnly", problem));
+        }
+
         let mut command = ImportImage {
             name: draft.name.clone(),
             ..draft.image(manifest)

@@ -35,7 +35,7 @@ pub fn of_request(
         default.memory_bytes = DISTRIBUTION_MEMORY;
     }
     let has_devices = attach.devices.as_ref().is_some_and(|all| !all.is_empty());
-    if boots_from_disk || has_devices {
+    if boots_from_disk || has_devices || request.screen.is_some() {
         default.machine = MachineModel::Q35;
     }
 
@@ -61,6 +61,7 @@ pub fn of_request(
         } else {
             Nested::Unstated
         },
+        screen: request.screen.map(super::screen::screen),
         cmdline: request.cmdline.clone(),
         limits: limits(request.limits.unwrap_or_default()),
         rates: super::rates::settings(request.rates).into(),
@@ -119,6 +120,7 @@ pub(super) fn message(spec: &VmSpec) -> v1::Vm {
             model => model.unwrap_or_default().to_owned(),
         },
         nested: Some(spec.may_nest()),
+        screen: spec.screen.map(super::screen::screen_message),
         limits: Some(limits_message(&spec.limits)),
         restart: restart_policy_message(spec.restart).into(),
         network: Some(v1::Network {

@@ -5,7 +5,11 @@ use guest::channel::mux::Broken;
 use proto::v1::Reason;
 use raft::node::ProposeError;
 use tonic::Code;
-use vms::guest::{AtRest, GuestUnreachable};
+use vms::{
+    command::CommandError,
+    guest::{AtRest, GuestUnreachable},
+    screen::ScreenError,
+};
 
 use super::ApiError;
 
@@ -116,6 +120,13 @@ impl ApiError {
                 ResourceExhausted,
                 Reason::NoCapacity,
                 "try again later, stop or delete VMs, or add a node; see `fpagent top`",
+            ),
+
+            Self::Screen { vm, problem } => for_screen(vm, problem),
+            Self::ScreenTimeout { .. } => Answer::new(
+                DeadlineExceeded,
+                Reason::Pending,
+                "look at the screen with `fpagent screenshot`, or use a longer --timeout",
             ),
 
             Self::HostIncompatible { hint, .. } => {
@@ -423,6 +434,27 @@ fn list_command(kind: ObjectKind) -> &'static str {
         ObjectKind::Bucket => "store show",
         ObjectKind::Volume => "volume ls",
     }
+}
+
+fn for_screen(vm: &str, problem: &ScreenError) -> Answer {
+    let hint = match problem {
+        ScreenError::Missing => "create a VM with --screen 1280x800".to_owned(),
+        ScreenError::Gone(_)
+        | ScreenError::Command(CommandError::NoProcess | CommandError::NotRunning) => {
+            format!("`fpagent vm show {vm}` shows its state; start or resume it")
+        }
+        ScreenError::KeysUnread | ScreenError::Picture(_) => {
+            format!("the guest may hang; `fpagent vm restart {vm}` boots it again")
+        }
+        ScreenError::Command(_) => {
+            return Answer::new(
+                Code::Aborted,
+                Reason::WorkFailed,
+                "the agent's log has the details",
+            );
+        }
+    };
+    Answer::new(Code::FailedPrecondition, Reason::WrongState, hint)
 }
 
 fn for_proposal(error: &ProposeError) -> Answer {

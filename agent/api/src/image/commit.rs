@@ -157,8 +157,12 @@ impl Committer {
                 .collect(),
         });
 
+        let mut hardware = image.hardware.clone();
+        hardware.remove(&domain::PlainHardware::Cdrom);
+
         ImportImage {
             is_layer: false,
+            hardware,
             id: ImageId(Ulid::new().0),
             name: name.to_owned(),
             kernel: image.kernel.clone(),
@@ -212,8 +216,8 @@ impl Committer {
             .iter()
             .map(|id| layout.layer(&layer_name(*id)));
         let below = image
-            .disk
-            .iter()
+            .root_disk()
+            .into_iter()
             .flat_map(DiskBlob::files)
             .map(|blob| layout.image(&hex(&blob.sha256)));
         let files: io::Result<Vec<File>> = layers.chain(below).map(File::open).collect();

@@ -12,7 +12,7 @@ use os::failpoint;
 use proto::v1::{ImageFileKind, ImportImageRequest, import_image_request::Part};
 use qemu::disk::{
     DiskError,
-    format::{BEGINNING, Format, check_layer, qcow2_virtual_bytes},
+    format::{BEGINNING, Format, NotADisk, check_layer, qcow2_virtual_bytes},
     import::Importer,
     partitions,
 };
@@ -51,6 +51,8 @@ pub struct UploadedFiles {
     pub received_disk: Option<[u8; 32]>,
     /// True if `disk` is an application layer.
     pub is_layer: bool,
+    /// True if `disk` is a CD.
+    pub is_cdrom: bool,
     /// The layers below `disk`, lowest first.
     pub disk_layers: Vec<DiskLayer>,
     /// The key of the last disk layer, until its outline has arrived.
@@ -232,6 +234,9 @@ impl Uploads {
         if !is_first && (files.is_layer || kind == ImageFileKind::Layer) {
             return Err(invalid("beginFile", "a layer must be the only file"));
         }
+        if !is_first && (files.is_cdrom || kind == ImageFileKind::Cdrom) {
+            return Err(invalid("beginFile", "a CD must be the only file"));
+        }
 
         match kind {
             ImageFileKind::Layer => {
@@ -265,9 +270,17 @@ impl Uploads {
             }
             ImageFileKind::Disk => {
                 files.received_disk = Some(incoming.received());
-                let (disk, firmware) = self.keep_disk(incoming, pin).await?;
+                let (disk, firmware) = self.keep_disk(incoming, Format::of_file, pin).await?;
                 files.disk = Some(disk);
                 files.firmware = firmware;
+            }
+            ImageFileKind::Cdrom => {
+                files.received_disk = Some(incoming.received());
+                let (disk, firmware) = self.keep_disk(incoming, Format::of_cd, pin).await?;
+                files.disk = Some(disk);
+                // A CD needs no partition table to boot with a BIOS.
+                files.firmware = firmware.or(Some(Firmware::Bios));
+                files.is_cdrom = true;
             }
             ImageFileKind::Outline => {
                 let Some((layer, key)) = files.disk_layers.last_mut().zip(files.open_key.take())
@@ -283,7 +296,7 @@ impl Uploads {
             ImageFileKind::Unspecified => {
                 return Err(invalid(
                     "beginFile",
-                    "must be kernel, initrd, disk or layer",
+                    "must be kernel, initrd, disk, cdrom or layer",
                 ));
             }
         }
@@ -333,11 +346,12 @@ impl Uploads {
     async fn keep_disk(
         &self,
         incoming: Incoming,
+        recognize: fn(&mut File) -> Result<Format, NotADisk>,
         pin: &FilePin,
     ) -> Result<(DiskBlob, Option<Firmware>), ApiError> {
         let importer = self.importer();
         let path = incoming.path().to_owned();
-        let format = spawn_blocking(move || Format::of_file(&mut File::open(path)?));
+        let format = spawn_blocking(move || recognize(&mut File::open(path)?));
         let format = format
             .await
             .map_err(|panic| ApiError::Internal(panic.to_string()))?;

@@ -66,6 +66,7 @@ impl<'a> Recipe<'a> {
             accelerator: v1::Accelerator::Unspecified,
             cpu_model: job.cpu_model.clone(),
             is_nested: job.nested,
+            screen: None,
             publish: Vec::new(),
             egress: job.public_only.then(|| v1::EgressPolicy {
                 scope: v1::EgressScope::Public.into(),

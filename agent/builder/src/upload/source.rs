@@ -74,6 +74,12 @@ impl LocalFile {
                     return Err(Failure::refused(message, hint));
                 }
             },
+            ImageFileKind::Cdrom => {
+                Format::of_cd(&mut &file).map_err(|problem| {
+                    Failure::refused(format!("{}: {}", path.display(), chain(&problem)), "")
+                })?;
+                Reading::Whole
+            }
             _ => Reading::Whole,
         };
         Ok(Self {

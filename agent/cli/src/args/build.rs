@@ -99,6 +99,9 @@ pub struct BuildArgs {
     /// kernel. Forks inherit them.
     #[arg(long)]
     pub nested: bool,
+    /// Give the VM a screen of this size, a keyboard and a pointer. Forks inherit them.
+    #[arg(long, value_name = "WIDTHxHEIGHT", value_parser = super::screen::size)]
+    pub screen: Option<proto::v1::ScreenSize>,
     /// TCP port that the VM and each of its forks publish on a free port of their node; repeatable.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65535))]
     pub publish: Vec<u32>,

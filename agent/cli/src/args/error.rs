@@ -49,6 +49,8 @@ pub enum ValueError {
     HeaderRule,
     #[error("must be like http://127.0.0.1:7480")]
     GatewayUrl,
+    #[error("must be like 1280x800")]
+    ScreenSize,
     #[error("must be like web:/srv/app")]
     InGuest,
     #[error("must be numbers, like 1000:1000")]

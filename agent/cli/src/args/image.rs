@@ -11,6 +11,7 @@ use super::{
     error::ValueError,
     guest::GuestAgent,
     owner::OwnerArg,
+    screen::HardwareArg,
 };
 
 /// Help of `image`.
@@ -23,7 +24,7 @@ Examples:
 /// Subcommands of `image`.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// Import an image: a disk, a kernel with an optional initrd, both, or a container image.
+    /// Import an image: a disk, a kernel with an optional initrd, both, a CD, or a container image.
     ///
     /// The disk can be a raw, qcow2, VMDK, VDI, VHD or VHDX file, also compressed with gzip, xz, zstd or bzip2.
     /// The file must contain the whole disk.
@@ -33,6 +34,8 @@ Examples:
   fpagent image import nginx docker://nginx:stable
   fpagent image import app docker-archive:app.tar
   fpagent image import appliance appliance.vmdk.xz
+  fpagent image import old old.vdi --hardware plain,local-time    # no virtio drivers
+  fpagent image import installer --cdrom installer.iso --hardware plain
   fpagent image import tiny --kernel vmlinuz --initrd initrd --disk disk.qcow2 \\
       --cmdline 'console=ttyS0' \\
       --ready-line 'forkypig-guest ready' --boot-timeout 30s")]
@@ -123,7 +126,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "HEX", value_parser = sha256)]
     pub sha256: Option<[u8; 32]>,
     /// Linux kernel.
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["disk", "file"])]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["disk", "file", "cdrom"])]
     pub kernel: Option<PathBuf>,
     /// Initial RAM file system (initrd) for the kernel.
     #[arg(long, value_name = "FILE", requires = "kernel")]
@@ -141,6 +144,12 @@ pub struct ImportArgs {
     /// Root disk; the same as DISK.
     #[arg(long, value_name = "FILE")]
     pub disk: Option<PathBuf>,
+    /// CD or DVD. VMs of the image have it in a drive, and begin with an empty disk.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["disk", "file", "kernel", "guest_agent"])]
+    pub cdrom: Option<PathBuf>,
+    /// Hardware for a system without virtio drivers, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', conflicts_with = "kernel")]
+    pub hardware: Vec<HardwareArg>,
     /// Line that the guest prints on its console when it has booted.
     #[arg(
         long,
@@ -153,9 +162,9 @@ pub struct ImportArgs {
     /// Time that a guest may take to boot [default: 60s; 15m for an image that boots from its disk].
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub boot_timeout: Option<Duration>,
-    /// Agent program in the guests.
-    #[arg(long, value_enum, default_value_t)]
-    pub guest_agent: GuestAgent,
+    /// Agent program in the guests [default: forkypig; none with --hardware or --cdrom].
+    #[arg(long, value_enum)]
+    pub guest_agent: Option<GuestAgent>,
     #[command(flatten)]
     pub tiny: TinyArg,
     #[command(flatten)]

@@ -24,6 +24,7 @@ pub mod map;
 pub mod owner;
 pub mod recovery;
 pub mod resources;
+pub mod screen;
 pub mod snapshot;
 pub mod space;
 pub mod store;
@@ -360,6 +361,15 @@ means that a check failed.")]
     /// Forward local TCP ports to a VM, until interrupted.
     #[command(after_help = work::FORWARD_EXAMPLES)]
     Forward(ForwardArgs),
+    /// Save the picture of a VM's screen, at once or when it has changed or is still.
+    #[command(after_help = screen::SCREENSHOT_EXAMPLES)]
+    Screenshot(screen::ScreenshotArgs),
+    /// Click, drag, scroll, press keys and type in a VM with a screen.
+    #[command(after_help = screen::INPUT_EXAMPLES)]
+    Input(screen::InputArgs),
+    /// Serve a VM's screen to a VNC viewer on this computer, until interrupted.
+    #[command(after_help = screen::VNC_EXAMPLES)]
+    Vnc(screen::VncArgs),
     /// Manage snapshots of VMs.
     #[command(subcommand, after_help = snapshot::SNAPSHOT_EXAMPLES)]
     Snapshot(SnapshotCommand),

@@ -20,7 +20,7 @@ use super::{
     layer::{LayerArgs, stacked},
     owner::OwnerArg,
     resources::{MaximaArgs, RESIZE_EXAMPLES, RateArgs, ResizeArgs},
-    volume,
+    screen, volume,
 };
 
 /// Help of `vm`.
@@ -47,6 +47,8 @@ Examples:
   fpagent vm create dev --image tiny --volume /work=work --volume /data=samples:ro
   fpagent vm create job --image tiny --max-cpus 4 --max-memory 4G    # forks can be larger
   fpagent vm create ci --image debian --nested    # the guest can run VMs itself
+  fpagent vm create desk --image desktop --memory 2G --screen 1280x800
+  fpagent vm create new --cdrom installer.iso --disk 20G    # then: fpagent vnc new
   fpagent vm create pg --image postgres --env POSTGRES_PASSWORD=test -- postgres -c fsync=off
   fpagent vm create db --image tiny --group app    # shares a network with group app
   fpagent vm create job --image tiny --allow-self-fork 39    # the guest may fork its own VM
@@ -292,8 +294,20 @@ pub struct CreateArgs {
     pub name: String,
     /// Name or id of the image, or a container image, which is imported if it is missing: docker://REGISTRY/NAME:TAG,
     /// docker-archive:FILE, oci:DIR or oci-archive:FILE.
-    #[arg(long)]
+    #[arg(
+        long,
+        required_unless_present = "cdrom",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub image: String,
+    /// Boot this CD or DVD with an empty disk, plain hardware and a screen. Imports it if it is missing. Once the disk
+    /// has a system, that boots instead.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["image", "pull"])]
+    pub cdrom: Option<PathBuf>,
+    /// Give the VM a screen of this size, a keyboard and a pointer. Forks inherit them.
+    #[arg(long, value_name = "WIDTHxHEIGHT", value_parser = screen::size)]
+    pub screen: Option<v1::ScreenSize>,
     /// Ask the registry for the container image, also if it was pulled before.
     #[arg(long)]
     pub pull: bool,
@@ -303,7 +317,7 @@ pub struct CreateArgs {
     /// Memory size, such as 256M or 2G [default: 256M; 1G for an image that boots from its disk].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     pub memory: Option<u64>,
-    /// Disk size, such as 2G [default: the size of the image's disk].
+    /// Disk size, such as 2G [default: the size of the image's disk; 16G with a CD].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     pub disk: Option<u64>,
     #[command(flatten)]
@@ -330,7 +344,7 @@ pub struct CreateArgs {
         hide_default_value = true
     )]
     pub group: String,
-    /// Machine type [default: microvm; q35 for an image that boots from its disk].
+    /// Machine type [default: microvm; q35 with a screen, or for an image that boots from its disk].
     #[arg(long, value_enum)]
     pub machine: Option<MachineArg>,
     /// Accelerator that runs the guest's code. Software emulation is no security boundary.
@@ -445,6 +459,7 @@ impl CreateArgs {
             accelerator: accelerator(self.accel).into(),
             cpu_model: self.cpu_model,
             nested: self.nested,
+            screen: self.screen,
             cmdline: self.cmdline,
             limits: Some(v1::Limits {
                 cpu_percent: self.cpu_limit.unwrap_or(0),

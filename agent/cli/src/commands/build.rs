@@ -107,6 +107,7 @@ fn read_inputs(args: BuildArgs) -> Result<DockerfileBuild, Failure> {
             accelerator: accelerator(args.accel),
             cpu_model: args.cpu_model.unwrap_or_default(),
             is_nested: args.nested,
+            screen: args.screen,
             publish: args.publish,
             egress: args.policy.policy(),
         },

@@ -15,8 +15,8 @@ use client::{failure::Failure, progress::Progress};
 use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 
-/// Fails if the SHA-256 of a file is not `expected`.
-pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Failure> {
+/// Returns the SHA-256 of a file.
+pub(super) async fn of(file: &LocalFile) -> Result<[u8; 32], Failure> {
     let shown = file.path().display();
     let progress = Progress::bytes(format!("checking {shown}"), file.size);
     let read = Arc::new(AtomicU64::new(0));
@@ -31,9 +31,13 @@ pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Fa
             _ = tick.tick() => progress.at(read.load(Ordering::Relaxed)),
         }
     };
-    let found =
-        found.map_err(|error| Failure::refused(format!("{shown} cannot be read: {error}"), ""))?;
+    found.map_err(|error| Failure::refused(format!("{shown} cannot be read: {error}"), ""))
+}
 
+/// Fails if the SHA-256 of a file is not `expected`.
+pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Failure> {
+    let shown = file.path().display();
+    let found = of(file).await?;
     if found == expected {
         return Ok(());
     }
@@ -48,7 +52,7 @@ pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Fa
     ))
 }
 
-fn hex(hash: [u8; 32]) -> String {
+pub(super) fn hex(hash: [u8; 32]) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -16,10 +16,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Streaming};
 
-use crate::{
-    args::work::{ForwardArgs, PortPair},
-    context::Context,
-};
+use crate::{args::work::ForwardArgs, context::Context};
 use client::{
     failure::{Failure, FailureKind},
     reach::Reach,
@@ -43,13 +40,22 @@ pub(crate) async fn run(context: &Context, args: ForwardArgs) -> Result<(), Fail
             "forwarding {address} to port {} of {}; Ctrl-C ends it",
             pair.guest, args.vm
         ))?;
-        all.spawn_local(listen(Rc::clone(&reach), args.vm.clone(), pair, listener));
+
+        let reach = Rc::clone(&reach);
+        let vm = args.vm.clone();
+        let port = pair.guest;
+        all.spawn_local(listen(listener, move |connection| {
+            carry(Rc::clone(&reach), vm.clone(), port, connection)
+        }));
     }
     all.run_until(async { Ok(ctrl_c().await?) }).await
 }
 
-/// Accepts connections until the command ends.
-async fn listen(reach: Rc<Reach>, vm: String, pair: PortPair, listener: TcpListener) {
+/// Accepts connections until the command ends, and runs `carry` for each in a local task.
+pub(super) async fn listen<F>(listener: TcpListener, carry: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = Result<(), Failure>> + 'static,
+{
     loop {
         let (connection, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -59,11 +65,9 @@ async fn listen(reach: Rc<Reach>, vm: String, pair: PortPair, listener: TcpListe
                 continue;
             }
         };
-        let reach = Rc::clone(&reach);
-        let vm = vm.clone();
-        let port = pair.guest;
+        let carrying = carry(connection);
         tokio::task::spawn_local(async move {
-            if let Err(failure) = carry(&reach, &vm, port, connection).await {
+            if let Err(failure) = carrying.await {
                 print_failure(peer, &failure);
             }
         });
@@ -99,8 +103,13 @@ async fn open(reach: &Reach, vm: &str, port: u16) -> Result<Opened, Failure> {
 }
 
 /// Forwards one connection until both sides have closed it.
-async fn carry(reach: &Reach, vm: &str, port: u16, connection: TcpStream) -> Result<(), Failure> {
-    let (requests, mut answers) = open(reach, vm, port).await?;
+async fn carry(
+    reach: Rc<Reach>,
+    vm: String,
+    port: u16,
+    connection: TcpStream,
+) -> Result<(), Failure> {
+    let (requests, mut answers) = open(&reach, &vm, port).await?;
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
     let (mut from, mut to) = connection.into_split();

@@ -1,10 +1,10 @@
 //! `fpagent image`: imports, shows, copies and deletes images.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use builder::{
     import::{Container, FREE_BYTES, kernel, name_ports, pull},
-    pull::ImagePull,
+    pull::{ImagePull, find_or_import_cd},
     upload::{self, LocalFile},
     work::about,
 };
@@ -18,8 +18,10 @@ use super::{build, checksum};
 use crate::{
     args::{
         image::{ImageCommand, ImportArgs},
+        screen::HardwareArg,
         vm::CreateArgs,
     },
+    compatibility::require_screens,
     context::Context,
     signals::interruptible,
     views::image::ImageView,
@@ -144,8 +146,11 @@ pub(super) async fn delete(
     context.data(&serde_json::json!({ "name": request.image, "deleted": true }))
 }
 
-/// Returns the name or id of the image for a new VM. Imports a container image that is missing.
+/// Returns the name or id of the image for a new VM. Imports a container image or a CD that is missing.
 pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<String, Failure> {
+    if let Some(path) = &args.cdrom {
+        return for_cd(context, args, path).await;
+    }
     let Some(location) = Location::parse(&args.image) else {
         if args.pull || args.image.contains(':') {
             return Err(Failure::usage(
@@ -168,7 +173,28 @@ pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<Strin
     Ok(pulled.map_err(|failure| about(&args.image, &failure))?.id)
 }
 
+async fn for_cd(context: &Context, args: &CreateArgs, path: &Path) -> Result<String, Failure> {
+    trust::names::check_name(&args.name).map_err(|error| Failure::usage(error, ""))?;
+    let file = LocalFile::check(ImageFileKind::Cdrom, path).await?;
+    let sha256 = checksum::hex(checksum::of(&file).await?);
+
+    let header = ImportImageHeader {
+        guest_agent: GuestAgent::None.into(),
+        hardware: HardwareArg::Plain.numbers().collect(),
+        owner: args.owner.owner.clone(),
+        ..ImportImageHeader::default()
+    };
+    let reach = context.reach_for(COPIED_WITHIN)?;
+    Ok(find_or_import_cd(&reach, header, file, &sha256).await?.id)
+}
+
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
+    let mut default_agent = GuestAgent::Forkypig;
+    if args.cdrom.is_some() || !args.hardware.is_empty() {
+        require_screens(context).await?;
+        default_agent = GuestAgent::None;
+    }
+
     let header = ImportImageHeader {
         name: args.name.clone(),
         cmdline: args.cmdline,
@@ -178,7 +204,15 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
                 .unwrap_or(u64::MAX)
                 .max(1)
         }),
-        guest_agent: GuestAgent::from(args.guest_agent).into(),
+        guest_agent: args
+            .guest_agent
+            .map_or(default_agent, GuestAgent::from)
+            .into(),
+        hardware: args
+            .hardware
+            .into_iter()
+            .flat_map(HardwareArg::numbers)
+            .collect(),
         owner: args.owner.owner,
         request_id: args.change.id(),
         ..ImportImageHeader::default()
@@ -188,10 +222,11 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
     if let Some((source, location)) = source.zip(source.and_then(Location::parse)) {
         if args.kernel.is_some()
             || args.sha256.is_some()
+            || !header.hardware.is_empty()
             || header.guest_agent() != GuestAgent::Forkypig
         {
             return Err(Failure::usage(
-                "--kernel, --sha256 and --guest-agent do not apply to container images",
+                "--kernel, --sha256, --hardware and --guest-agent do not apply to container images",
                 "NAME@sha256:HEX selects an image by its digest",
             ));
         }
@@ -203,6 +238,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         (ImageFileKind::Kernel, &args.kernel),
         (ImageFileKind::Initrd, &args.initrd),
         (ImageFileKind::Disk, &args.disk.or(args.file)),
+        (ImageFileKind::Cdrom, &args.cdrom),
     ];
     let mut checked = Vec::new();
     for (kind, path) in files {
@@ -213,7 +249,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
     if let Some(expected) = args.sha256 {
         let disk = checked
             .iter()
-            .find(|file| file.kind() == ImageFileKind::Disk);
+            .find(|file| matches!(file.kind(), ImageFileKind::Disk | ImageFileKind::Cdrom));
         let disk = disk.ok_or_else(|| Failure::usage("--sha256 needs a disk", ""))?;
         checksum::check(disk, expected).await?;
     }

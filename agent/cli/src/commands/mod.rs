@@ -24,6 +24,7 @@ pub mod group;
 mod history;
 pub mod image;
 pub mod init;
+mod input;
 mod isolation;
 pub mod join;
 pub mod keep;
@@ -36,6 +37,7 @@ pub mod owner;
 pub mod recover;
 mod removal;
 pub mod restore;
+mod screenshot;
 mod secret;
 pub mod snapshot;
 mod space;
@@ -47,6 +49,7 @@ pub mod token;
 mod top;
 pub mod tree;
 pub mod vm;
+mod vnc;
 mod volume;
 pub mod wait;
 
@@ -103,6 +106,9 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Maps(command) => maps::run(&context, command).await,
         CliCommand::Cp(args) => copy::run(&context, args).await,
         CliCommand::Forward(args) => forward::run(&context, args).await,
+        CliCommand::Screenshot(args) => screenshot::run(&context, args).await,
+        CliCommand::Input(args) => input::run(&context, args).await,
+        CliCommand::Vnc(args) => vnc::run(&context, args).await,
         CliCommand::Fork(args) => fork::run(&context, *args).await,
         CliCommand::Group(command) => group::run(&context, command).await,
         CliCommand::Snapshot(command) => snapshot::run(&context, command).await,

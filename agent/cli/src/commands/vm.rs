@@ -14,9 +14,10 @@ use crate::{
     args::{
         Change,
         resources::ResizeArgs,
+        screen,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
-    compatibility::{require_isolation, require_volumes_and_sizes},
+    compatibility::{require_isolation, require_screens, require_volumes_and_sizes},
     context::Context,
     first_boot,
     signals::interruptible,
@@ -182,6 +183,12 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     }
     if args.nested {
         require_isolation(context).await?;
+    }
+    if args.cdrom.is_some() {
+        args.screen.get_or_insert(screen::DEFAULT_SIZE);
+    }
+    if args.screen.is_some() {
+        require_screens(context).await?;
     }
     args.image = image::for_vm(context, &args).await?;
 

@@ -32,6 +32,8 @@ pub struct ImageView {
     /// Present only if the image boots from its disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub firmware: Option<&'static str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hardware: Vec<v1::PlainHardware>,
 }
 
 /// A layer of an image's disk.
@@ -46,12 +48,14 @@ impl From<v1::Image> for ImageView {
     fn from(image: v1::Image) -> Self {
         let guest_agent = image.guest_agent().word();
         let firmware = stated(image.firmware()).map(v1::Firmware::word);
+        let hardware = image.hardware().collect();
         let file_bytes: u64 = image.files.iter().map(|file| file.size_bytes).sum();
         let layer_bytes: u64 = image.disk_layers.iter().map(|layer| layer.size_bytes).sum();
 
         Self {
             guest_agent,
             firmware,
+            hardware,
             id: image.id,
             name: image.name,
             owner: image.owner,

@@ -97,6 +97,12 @@ impl Summary for VmView {
                         "virtualization and performance counters, if the host has them".to_owned(),
                     ),
                 ),
+                (
+                    "screen",
+                    joined(&self.screen, |size| {
+                        format!("{}x{}", size.width, size.height)
+                    }),
+                ),
                 ("memory", size(self.memory_bytes)),
                 (
                     "on the host",

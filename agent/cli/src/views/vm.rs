@@ -54,6 +54,8 @@ pub struct VmView {
     pub isolation: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nested: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub screen: Option<v1::ScreenSize>,
     pub cpu_model: String,
     pub machine: String,
     pub labels: BTreeMap<String, String>,
@@ -146,6 +148,7 @@ impl From<v1::Vm> for VmView {
             emulated: vm.emulated,
             isolation: vm.emulated.map(isolation_text),
             nested: vm.nested,
+            screen: vm.screen,
             cpu_model: vm.cpu_model,
             machine: vm.machine,
             labels: vm.labels,

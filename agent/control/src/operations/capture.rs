@@ -133,7 +133,7 @@ fn content_of(
         devices: hardware
             .devices
             .iter()
-            .map(|device| device.name().to_owned())
+            .map(|device| device.name())
             .collect(),
         agent,
         base_bytes: files.memory.iter().map(|used| used.bytes).sum(),

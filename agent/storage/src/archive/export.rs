@@ -10,7 +10,8 @@ use archive::{
 use bytes::Bytes;
 use common::blocking::in_parallel;
 use domain::{
-    Accelerator, Blob, Content, DiskBlob, Firmware, GuestAgent, Image, Snapshot, State, VmId,
+    Accelerator, Blob, Content, DiskBlob, Firmware, GuestAgent, Image, PlainHardware, Snapshot,
+    State, VmId,
 };
 use futures::{TryStreamExt as _, stream::BoxStream};
 use os::PAGE;
@@ -274,6 +275,19 @@ fn describe(image: &Image) -> manifest::Image {
             GuestAgent::None => manifest::GuestAgent::None,
         },
         uefi: image.firmware == Some(Firmware::Uefi),
+        hardware: image.hardware.iter().map(plain_hardware).collect(),
+    }
+}
+
+fn plain_hardware(hardware: &PlainHardware) -> manifest::PlainHardware {
+    match hardware {
+        PlainHardware::Sata => manifest::PlainHardware::Sata,
+        PlainHardware::E1000e => manifest::PlainHardware::E1000e,
+        PlainHardware::UsbTablet => manifest::PlainHardware::UsbTablet,
+        PlainHardware::Vga => manifest::PlainHardware::Vga,
+        PlainHardware::LocalTime => manifest::PlainHardware::LocalTime,
+        PlainHardware::HyperV => manifest::PlainHardware::HyperV,
+        PlainHardware::Cdrom => manifest::PlainHardware::Cdrom,
     }
 }
 

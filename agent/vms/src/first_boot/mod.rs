@@ -10,8 +10,6 @@ mod iso;
 use domain::{FirstBoot, Network, Vm};
 use serde_json::{Value, json};
 
-use super::guest::identity;
-
 /// Label by which cloud-init finds the disk.
 const LABEL: &str = "CIDATA";
 /// Installs the agent in a running guest.
@@ -34,8 +32,9 @@ pub fn installer(agent: &[u8]) -> Vec<u8> {
     qemu::cpio::archive(&[("install", INSTALL_OFFLINE.as_bytes()), ("fpguest", agent)])
 }
 
-/// Returns the content of the disk. `agent` is the program `fpguest`.
-pub fn disk(vm: &Vm, first: &FirstBoot, agent: &[u8]) -> Vec<u8> {
+/// Returns the content of the disk. `mac` is the address of the VM's card, and `agent` the program `fpguest`.
+pub fn disk(vm: &Vm, mac: [u8; 6], first: &FirstBoot, agent: &[u8]) -> Vec<u8> {
+    let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
     let about = json!({
         "instance-id": vm.id.to_string(),
         "local-hostname": vm.name,
@@ -47,11 +46,11 @@ pub fn disk(vm: &Vm, first: &FirstBoot, agent: &[u8]) -> Vec<u8> {
     }
     files.extend([
         ("meta-data", text(&about)),
-        ("network-config", text(&network(vm))),
+        ("network-config", text(&network(vm, &mac))),
         ("user-data", first.user_data.clone().into_bytes()),
         (
             "vendor-data",
-            [b"#cloud-config-archive\n", &text(&ours(vm, first))[..]].concat(),
+            [b"#cloud-config-archive\n", &text(&ours(&mac, first))[..]].concat(),
         ),
     ]);
     let files: Vec<_> = files
@@ -70,9 +69,9 @@ fn text(value: &Value) -> Vec<u8> {
 ///
 /// Only netplan can match the card by a pattern. For its other renderers, cloud-init finds the card's name by its
 /// hardware address, which [`UNPIN`] removes later. Older versions take the entry's name instead.
-fn network(vm: &Vm) -> Value {
+fn network(vm: &Vm, mac: &str) -> Value {
     let card = json!({
-        "match": {"name": "e*", "macaddress": mac(vm)},
+        "match": {"name": "e*", "macaddress": mac},
         "dhcp4": true,
         // The guest's agent configures the card on the group's network, which has no DHCP.
         "optional": vm.group.is_some(),
@@ -83,14 +82,8 @@ fn network(vm: &Vm) -> Value {
     }
 }
 
-fn mac(vm: &Vm) -> String {
-    identity::mac(vm.id)
-        .map(|byte| format!("{byte:02x}"))
-        .join(":")
-}
-
 /// Our own settings. Those of the user have priority.
-fn ours(vm: &Vm, first: &FirstBoot) -> Value {
+fn ours(mac: &str, first: &FirstBoot) -> Value {
     let mut parts = Vec::new();
     if !first.password.is_empty() {
         let settings = json!({
@@ -110,7 +103,7 @@ fn ours(vm: &Vm, first: &FirstBoot) -> Value {
     parts.push(json!({
         "type": "text/x-shellscript",
         "filename": "forkypig-network",
-        "content": UNPIN.replace("@MAC@", &mac(vm)),
+        "content": UNPIN.replace("@MAC@", mac),
     }));
     Value::Array(parts)
 }

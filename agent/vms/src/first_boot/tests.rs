@@ -39,7 +39,7 @@ fn the_disk_has_the_settings_for_cloud_init() {
     let agent: Vec<u8> = (0..5_000u32).map(|n| n as u8).collect();
     let vm = vm();
     let path = folder.path().join("disk.iso");
-    fs::write(&path, disk(&vm, &first, &agent)).unwrap();
+    fs::write(&path, disk(&vm, [2, 0, 0, 0, 0, 7], &first, &agent)).unwrap();
 
     let read = |name: &str| {
         let read = Command::new("bsdtar")

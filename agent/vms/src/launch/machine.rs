@@ -4,16 +4,17 @@ use std::path::Path;
 
 use common::host::fitness::Fitness;
 use domain::{
-    Accelerator, Allowance, Content, CpuFeatures, Firmware, GuestAgent, MachineModel, Nested,
-    Network, State, Vm, VmSpec,
+    Accelerator, Allowance, Content, CpuFeatures, Firmware, GuestAgent, Image, MachineModel,
+    Nested, Network, PlainHardware, State, Vm, VmSpec,
     compatible::{self, Misfit},
     cpu_model,
-    features::{CPU_FEATURES, DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, VOLUMES},
+    features::{CPU_FEATURES, DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, SCREENS, VOLUMES},
 };
 use qemu::{
     hardware::{self, Device, GuestFeatures, Hardware, MachineType, UEFI_FIRMWARE},
     memory_slots::{self, GuestSize},
     program::{Program, Wanted},
+    screen::Resolution,
 };
 
 use super::{Incompatible, image};
@@ -52,16 +53,56 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
     if state.has_feature(MEMORY_LAYERS) {
         hardware.devices.push(Device::Balloon);
     }
-    if image.firmware == Some(Firmware::Bios) && state.has_feature(DISPLAY_CARD) {
-        hardware.devices.push(if state.has_feature(DISPLAY_MEMORY) {
-            Device::Display
-        } else {
-            Device::SmallDisplay
-        });
+    hardware.devices.extend(display_devices(state, spec, image));
+    hardware
+        .devices
+        .extend(plain_devices(image, hardware.accelerator));
+
+    // Without an agent, nothing says that the guest could release a disk.
+    let has_seed = image.firmware.is_some() && !image.is_black_box();
+    if has_seed && image.guest_agent == GuestAgent::None && state.has_feature(SCREENS) {
+        hardware.devices.push(Device::SeedDrive);
     }
 
     check_devices(&hardware.machine, &hardware.devices, program(fitness)?)?;
     Ok(hardware)
+}
+
+/// The display card, and with a screen also the pointer.
+fn display_devices(state: &State, spec: &VmSpec, image: &Image) -> Vec<Device> {
+    if let Some(domain::Screen { width, height }) = spec.screen {
+        let pointer = if image.hardware.contains(&PlainHardware::UsbTablet) {
+            Device::UsbTablet
+        } else {
+            Device::Tablet
+        };
+        return vec![Device::Screen(Resolution { width, height }), pointer];
+    }
+
+    let needs_card =
+        image.firmware == Some(Firmware::Bios) || image.hardware.contains(&PlainHardware::Vga);
+    if !needs_card || !state.has_feature(DISPLAY_CARD) {
+        Vec::new()
+    } else if state.has_feature(DISPLAY_MEMORY) {
+        vec![Device::Display]
+    } else {
+        vec![Device::SmallDisplay]
+    }
+}
+
+/// The rest of the hardware that an image names.
+fn plain_devices(
+    image: &Image,
+    accelerator: hardware::Accelerator,
+) -> impl Iterator<Item = Device> {
+    image.hardware.iter().filter_map(move |plain| match plain {
+        PlainHardware::Sata => Some(Device::Sata),
+        PlainHardware::E1000e => Some(Device::E1000e),
+        PlainHardware::Cdrom => Some(Device::Cdrom),
+        PlainHardware::LocalTime => Some(Device::LocalTime),
+        PlainHardware::HyperV if accelerator == hardware::Accelerator::Kvm => Some(Device::HyperV),
+        PlainHardware::HyperV | PlainHardware::UsbTablet | PlainHardware::Vga => None,
+    })
 }
 
 /// The machine for the next boot of a VM on this host.
@@ -76,15 +117,14 @@ pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware
     }
 
     if vm.group.is_some() {
-        let before_layer_disk = hardware.devices.partition_point(|device| {
-            ![
-                Device::AppLayerDisk,
-                Device::Balloon,
-                Device::Display,
-                Device::SmallDisplay,
-            ]
-            .contains(device)
-        });
+        let later = [
+            Device::AppLayerDisk,
+            Device::Balloon,
+            Device::Display,
+            Device::SmallDisplay,
+        ];
+        let earlier = hardware.devices.iter();
+        let before_layer_disk = earlier.take_while(|device| !later.contains(device)).count();
         hardware
             .devices
             .insert(before_layer_disk, Device::GroupNetwork);

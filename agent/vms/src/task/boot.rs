@@ -7,14 +7,20 @@ use qemu::{
     machine::Launch,
 };
 use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
+    sync::{
+        broadcast::{self, error::RecvError},
+        watch,
+    },
+    time::{Instant, sleep, timeout_at},
 };
 
 use crate::{command::BootAttachments, guest::Contact};
 
 /// How long after a login prompt a new guest agent may answer. OpenRC starts it just before the prompt.
 const AGENT_AFTER_LOGIN: Duration = Duration::from_secs(15);
+
+/// How long the console of a guest without an agent must be silent for its boot to count as complete.
+const SILENCE: Duration = Duration::from_secs(30);
 
 /// A boot in progress.
 #[derive(Debug)]
@@ -29,6 +35,33 @@ pub(super) struct Boot {
     pub ready: watch::Receiver<bool>,
     pub contact: watch::Receiver<Contact>,
     pub agent: AgentAnswer,
+    /// Set if a silent console ends the boot.
+    pub silence: Option<Silence>,
+}
+
+/// Watches a console for a long time without output.
+#[derive(Debug)]
+pub(super) struct Silence {
+    output: broadcast::Receiver<Vec<u8>>,
+    since: Instant,
+}
+
+impl Silence {
+    pub fn new(output: broadcast::Receiver<Vec<u8>>) -> Self {
+        let since = Instant::now();
+        Self { output, since }
+    }
+
+    /// Returns false if the console is closed first. Cancellation safe.
+    async fn wait(&mut self) -> bool {
+        loop {
+            match timeout_at(self.since + SILENCE, self.output.recv()).await {
+                Ok(Ok(_) | Err(RecvError::Lagged(_))) => self.since = Instant::now(),
+                Ok(Err(RecvError::Closed)) => return false,
+                Err(_) => return true,
+            }
+        }
+    }
 }
 
 /// What an answer of the guest's agent means for a boot.
@@ -54,10 +87,15 @@ impl Boot {
     /// True if a login prompt ends the boot. `fpguest` would have answered before it.
     pub fn ends_at_login(&self) -> bool {
         match &self.launch.ready_line {
-            ReadyLine::Login => true,
+            ReadyLine::Login | ReadyLine::LoginOrSilence => true,
             ReadyLine::Text(line) => self.agent == AgentAnswer::Sufficient && line == LOGIN,
             ReadyLine::None => false,
         }
+    }
+
+    /// True if only the silence has ended the boot. The guest may then just be slow.
+    pub fn is_only_silent(&self) -> bool {
+        self.silence.is_some() && !*self.ready.borrow()
     }
 
     pub fn lacks_only_agent(&self) -> bool {
@@ -73,6 +111,7 @@ impl Boot {
             AgentAnswer::Sufficient => tokio::select! {
                 printed = printed => printed,
                 answers = any_agent(&mut self.contact) => answers,
+                is_silent = silence(self.silence.as_mut()) => is_silent,
             },
         };
 
@@ -90,6 +129,13 @@ async fn ready_line(ready: &mut watch::Receiver<bool>, line: &ReadyLine) -> bool
         sleep(AGENT_AFTER_LOGIN).await;
     }
     is_printed
+}
+
+async fn silence(silence: Option<&mut Silence>) -> bool {
+    match silence {
+        Some(silence) => silence.wait().await,
+        None => pending().await,
+    }
 }
 
 /// Waits until `fpguest` answers.

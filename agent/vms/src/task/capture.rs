@@ -50,6 +50,7 @@ impl VmTask {
     ) -> Result<Captured, CaptureError> {
         let running = self.is_guest_running();
         let after_capture = request.after_capture;
+        self.release_input().await;
 
         let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
         let _priority = make_capturable(machine).await?;

@@ -116,6 +116,11 @@ impl VmTask {
             VmCommand::Plug { devices, done } => answer(done, self.plug_devices(&devices).await),
             VmCommand::HasDevices { done } => answer(done, self.has_devices().await),
             VmCommand::Unplug { done } => answer(done, self.unplug_devices().await),
+
+            VmCommand::DumpScreen { done } => answer(done, self.dump_screen().await),
+            VmCommand::ConnectViewer { done } => answer(done, self.connect_viewer().await),
+            VmCommand::SendInput { events, done } => answer(done, self.send_input(&events).await),
+            VmCommand::ReleaseInput => self.release_input().await,
         }
 
         if is_action {
@@ -175,6 +180,7 @@ impl VmTask {
     }
 
     async fn pause(&mut self) -> Result<(), MachineError> {
+        self.release_input().await;
         let Some(machine) = &self.machine else {
             return Ok(());
         };

@@ -10,6 +10,7 @@ mod end;
 mod halt;
 mod paging;
 mod rates;
+mod screen;
 mod size;
 mod start;
 

@@ -8,6 +8,10 @@ use crate::status::{Throttle, VmPhase};
 
 impl VmTask {
     pub(super) async fn throttle(&mut self, throttle: Throttle) {
+        if throttle != Throttle::Off {
+            self.release_input().await;
+        }
+
         let seen = self.seen.borrow().clone();
         let (Some(machine), VmPhase::Running { .. }) = (&mut self.machine, seen.phase) else {
             return;

@@ -8,7 +8,7 @@ use helpers::fence::FenceError;
 use os::failpoint;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
-    console,
+    console::{self, ReadyLine},
     exits::Cause,
     layer_disk::AppLayerDisk,
     machine::{Launch, LoadProblem, Machine, MachineError, Rescue, RescueOutcome, StartPriority},
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::{
     VmTask,
-    boot::{AgentAnswer, Boot, BootMethod},
+    boot::{AgentAnswer, Boot, BootMethod, Silence},
     devices,
     rates::limit_disks,
 };
@@ -106,6 +106,8 @@ impl VmTask {
                 method,
             }) => {
                 let ready = machine.ready();
+                let silence = (launch.ready_line == ReadyLine::LoginOrSilence)
+                    .then(|| Silence::new(machine.follow_console()));
                 self.set_machine(machine);
                 self.boot = Some(Boot {
                     launch,
@@ -117,6 +119,7 @@ impl VmTask {
                     ready,
                     contact: self.guest.watch(),
                     agent,
+                    silence,
                 });
             }
             Err(error) => self.record_end(boot, Cause::StartFailed, chain(&error)),
@@ -259,13 +262,16 @@ impl VmTask {
     }
 
     pub(super) async fn finish_boot(&mut self) {
-        if let Some(boot) = &self.boot {
-            self.note_success(boot);
-        }
-        if self.boot.take().is_some_and(|boot| boot.ends_at_login()) {
+        let Some(boot) = self.boot.take() else { return };
+        self.note_success(&boot);
+        if boot.ends_at_login() {
             self.guest.expect_agent(self.guest.answers());
         }
-        self.detach_seed().await;
+
+        // A slow guest may not have read its settings yet. They then stay until its first capture.
+        if !boot.is_only_silent() {
+            self.detach_seed().await;
+        }
         // If the process did not answer, the VM's condition stays unknown until the task has reconnected.
         if self.machine.is_some() {
             self.publish_running();

@@ -27,6 +27,7 @@ pub(super) fn import_image() -> impl Strategy<Value = Command> {
             firmware: None,
             node,
             is_layer: false,
+            hardware: Default::default(),
         }
         .into()
     })

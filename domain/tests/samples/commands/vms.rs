@@ -20,6 +20,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             firmware: None,
             node: 1,
             is_layer: false,
+            hardware: Default::default(),
         }
         .into()
     };

@@ -21,6 +21,7 @@ use crate::{
     qmp::QueryRamblock,
     shared_memory::SharedMemory,
     sparse,
+    stream::Block,
 };
 
 /// Access to the memory of one process.
@@ -155,6 +156,15 @@ impl GuestMemory {
         )
         .await
     }
+}
+
+/// Runs [`Memory::read_others`] in another thread.
+pub(super) async fn read_other_blocks(
+    guest: Arc<Mutex<Memory>>,
+    earlier: Vec<(Block, Vec<u8>)>,
+) -> Result<Vec<(Block, Vec<u8>)>, CaptureError> {
+    let failed = memory("read the guest's firmware");
+    blocking(move || guest.lock().read_others(earlier).map_err(failed)).await
 }
 
 /// Runs `work` while neither the guest nor its devices write to its memory. A guest that ran continues afterwards,

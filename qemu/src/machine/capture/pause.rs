@@ -12,11 +12,10 @@ use tokio::{
 
 use super::{
     copier::{Step, copy},
-    errors::{CaptureError, memory},
-    guest_memory::GuestMemory,
+    errors::CaptureError,
+    guest_memory::{GuestMemory, read_other_blocks},
     overlay,
     prepared::Prepared,
-    tasks::blocking,
     together::{Stage, Ticket, wait_for_others},
 };
 use crate::{
@@ -173,7 +172,7 @@ async fn stop_and_save(
 async fn stop_and_read_memory(
     vm: &Instance,
     guest: Arc<Mutex<Memory>>,
-    prepared: Prepared,
+    mut prepared: Prepared,
     notify_stopped: oneshot::Sender<()>,
 ) -> Result<SavedMemory, CaptureError> {
     let stopped = vm.qmp.run(Stop).await;
@@ -184,13 +183,9 @@ async fn stop_and_read_memory(
     stopped.map_err(MachineError::from)?;
 
     // Main memory does not change any more, so it is read while the disk and the devices are saved.
+    let buffers = std::mem::take(&mut prepared.other_blocks);
     let main = copy(Arc::clone(&guest), prepared, Step::Last);
-    let firmware = blocking(move || {
-        guest
-            .lock()
-            .read_others()
-            .map_err(memory("read the guest's firmware"))
-    });
+    let firmware = read_other_blocks(guest, buffers);
     let (prepared, firmware) = tokio::join!(main, firmware);
     failpoint::reached("capture.memory-read");
 

@@ -10,7 +10,7 @@ use super::{
     copier::{Step, copy},
     draft::{Draft, Target},
     errors::{CaptureError, write},
-    guest_memory::GuestMemory,
+    guest_memory::{GuestMemory, read_other_blocks},
     overlay,
     prepared::{LONGEST_COPY, Prepared, Round},
     report::Report,
@@ -60,12 +60,17 @@ pub(super) async fn begin(
         unread: Changes::default(),
         unsifted: Vec::new(),
         last_round: Round::default(),
+        other_blocks: Vec::new(),
         report: Report {
             live: is_tracked && mode != Mode::Paused,
             ..Report::default()
         },
     };
 
+    // Most of the time for copying a screen's memory goes to page faults, so this takes them before the pause.
+    if vm.record.hardware.has_screen() {
+        prepared.other_blocks = read_other_blocks(guest.opened()?, Vec::new()).await?;
+    }
     if prepared.copies_ahead() {
         guest.remove_many_marks(vm).await?;
         prepared = copy(guest.opened()?, prepared, Step::Begin).await?;

@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use super::{draft::Draft, report::Report, seal::MemoryPlan};
-use crate::{memory::Changes, names::StreamName};
+use crate::{memory::Changes, names::StreamName, stream::Block};
 
 /// The longest that a guest should stand still for the copy of its memory.
 pub(super) const LONGEST_COPY: Duration = Duration::from_millis(20);
@@ -39,6 +39,8 @@ pub(super) struct Prepared {
     /// Pages that were read during the pause and not compared with the files yet.
     pub(super) unsifted: Vec<Range<u32>>,
     pub(super) last_round: Round,
+    /// Buffers for the RAM blocks beside main memory, whose page faults are taken already. May be empty.
+    pub(super) other_blocks: Vec<(Block, Vec<u8>)>,
     pub(super) report: Report,
 }
 

@@ -259,6 +259,7 @@ impl Host {
             network_link: Default::default(),
             port: self.port.clone(),
             seed: None,
+            cdrom: None,
             priority: qemu::machine::StartPriority::Normal,
         }
     }

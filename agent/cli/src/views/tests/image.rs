@@ -32,6 +32,7 @@ fn an_image_is_printed() {
         created_at: Some(TIME),
         guest_agent: v1::GuestAgent::Qemu.into(),
         firmware: v1::Firmware::Unspecified.into(),
+        hardware: Vec::new(),
         owner: "ann".into(),
         sharing: Some(v1::Sharing {
             everyone: true,

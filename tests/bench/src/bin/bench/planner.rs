@@ -194,6 +194,7 @@ impl World {
                 firmware: None,
                 node: 1,
                 is_layer: false,
+                hardware: Default::default(),
             }
             .into(),
         )?;

@@ -43,6 +43,7 @@ impl FakeHost {
                 firmware: None,
                 node: self.id,
                 is_layer: false,
+                hardware: Default::default(),
             }
             .into(),
         )

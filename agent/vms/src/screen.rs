@@ -1,0 +1,139 @@
+//! The screen, keyboard and pointer of a VM on this node, for calls. All waiting happens here, so that the VM's task
+//! stays free.
+
+use std::time::Duration;
+
+use qemu::{
+    machine::Delivery,
+    screen::{
+        InputEvent, KEY_EVENTS_AT_ONCE,
+        picture::{Picture, PictureError},
+    },
+};
+use tokio::{
+    net::UnixStream,
+    sync::MutexGuard,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    command::{CommandError, VmCommand},
+    handle::{Gone, VmHandle},
+};
+
+/// Time between two pictures while a call waits for one.
+const PICTURE_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two attempts to send input to a busy guest. It doubles up to [`MAX_BUSY_PAUSE`].
+const BUSY_PAUSE: Duration = Duration::from_millis(1);
+const MAX_BUSY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a guest may leave keys unread.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why a VM's screen, keyboard or pointer cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ScreenError {
+    #[error("it has no screen")]
+    Missing,
+    #[error("its guest has not read its keyboard for {} s", BUSY_TIMEOUT.as_secs())]
+    KeysUnread,
+    #[error(transparent)]
+    Gone(#[from] Gone),
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error(transparent)]
+    Picture(#[from] PictureError),
+}
+
+/// The screen of one VM.
+#[derive(Debug, Clone)]
+pub struct Screen(VmHandle);
+
+impl VmHandle {
+    pub fn screen(&self) -> Screen {
+        Screen(self.clone())
+    }
+}
+
+impl Screen {
+    pub async fn picture(&self) -> Result<Picture, ScreenError> {
+        let file = self.0.ask(|done| VmCommand::DumpScreen { done }).await??;
+        let read = spawn_blocking(move || Picture::read(&file)).await;
+        Ok(read.map_err(|panic| PictureError::Read(panic.into()))??)
+    }
+
+    /// Waits for a picture with another checksum than `checksum`.
+    pub async fn changed_picture(&self, checksum: &str) -> Result<Picture, ScreenError> {
+        loop {
+            let picture = self.picture().await?;
+            if picture.checksum() != checksum {
+                return Ok(picture);
+            }
+            sleep(PICTURE_INTERVAL).await;
+        }
+    }
+
+    /// Waits until, for the time `still`, no more than `ignored_pixels` have differed from one picture. Returns the
+    /// latest picture.
+    pub async fn still_picture(
+        &self,
+        still: Duration,
+        ignored_pixels: usize,
+    ) -> Result<Picture, ScreenError> {
+        let mut reference = self.picture().await?;
+        let mut since = Instant::now();
+        loop {
+            sleep(PICTURE_INTERVAL.min(still)).await;
+            let picture = self.picture().await?;
+
+            if picture.count_differences(&reference) > ignored_pixels {
+                reference = picture;
+                since = Instant::now();
+            } else if since.elapsed() >= still {
+                return Ok(picture);
+            }
+        }
+    }
+
+    /// Returns a connection to the screen's VNC server: see [`qemu::machine::Machine::connect_viewer`].
+    pub async fn connect_viewer(&self) -> Result<UnixStream, ScreenError> {
+        let connected = self.0.ask(|done| VmCommand::ConnectViewer { done });
+        Ok(connected.await??)
+    }
+
+    /// Waits until no other call types. Two texts would otherwise be mixed.
+    pub async fn turn(&self) -> MutexGuard<'_, ()> {
+        self.0.attached.typing.lock().await
+    }
+
+    /// Sends events as fast as the guest reads them.
+    pub async fn send(&self, events: &[InputEvent]) -> Result<(), ScreenError> {
+        for some in events.chunks(KEY_EVENTS_AT_ONCE) {
+            self.send_at_once(some).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_at_once(&self, events: &[InputEvent]) -> Result<(), ScreenError> {
+        let deadline = Instant::now() + BUSY_TIMEOUT;
+        let mut pause = BUSY_PAUSE;
+        loop {
+            let events = events.to_vec();
+            let sending = self.0.ask(|done| VmCommand::SendInput { events, done });
+            if sending.await?? == Delivery::Sent {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                return Err(ScreenError::KeysUnread);
+            }
+
+            sleep(pause).await;
+            pause = MAX_BUSY_PAUSE.min(pause * 2);
+        }
+    }
+
+    /// Releases all keys and buttons, unless the VM is gone.
+    pub async fn release_all(&self) {
+        let _gone = self.0.tell(VmCommand::ReleaseInput).await;
+    }
+}

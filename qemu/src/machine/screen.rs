@@ -1,0 +1,156 @@
+//! Reaches a machine's screen, keyboard and pointer through QMP, and remembers which keys are down.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io,
+    os::fd::{AsFd as _, AsRawFd as _},
+    time::Duration,
+};
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use tokio::{
+    net::UnixStream,
+    time::{Instant, sleep},
+};
+
+use super::{
+    errors::{MachineError, system},
+    instance::Instance,
+};
+use crate::{
+    loan::{Loan, Mode},
+    qmp::{AddClient, GetFd, HumanMonitorCommand, QmpError, Screendump, SendInput},
+    screen::{
+        Button, InputEvent, KEY_EVENTS_AT_ONCE, Key, Stroke,
+        picture::{self, PictureError},
+    },
+};
+
+/// The path by which QEMU asks for the file of a picture.
+const PICTURE: &str = "picture.ppm";
+/// QEMU's name for the socket of a new viewer.
+const VIEWER: &str = "viewer";
+/// How long the release of keys waits for a guest that does not read its keyboard.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What has become of input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    Sent,
+    /// Nothing was sent: the guest has not read the earlier keys yet.
+    Busy,
+}
+
+/// The keyboard and the pointer of one process.
+#[derive(Debug, Default)]
+pub(super) struct InputDevices {
+    held: BTreeSet<Key>,
+}
+
+impl InputDevices {
+    /// Sends events, of which at most [`KEY_EVENTS_AT_ONCE`] are of keys. The guest must run.
+    ///
+    /// QEMU drops keys if the keyboard's queue is full. So nothing is sent until the guest has emptied it, which also
+    /// keeps a click behind the keys before it.
+    pub async fn send(
+        &mut self,
+        vm: &Instance,
+        events: &[InputEvent],
+    ) -> Result<Delivery, MachineError> {
+        if has_unread_keys(vm).await? {
+            return Ok(Delivery::Busy);
+        }
+        self.send_now(vm, events).await?;
+        Ok(Delivery::Sent)
+    }
+
+    async fn send_now(&mut self, vm: &Instance, events: &[InputEvent]) -> Result<(), MachineError> {
+        let mut held = self.held.clone();
+        let mut effective = events.to_vec();
+        effective.retain(|event| match event {
+            InputEvent::Key(key, Stroke::Press) => {
+                held.insert(*key);
+                true
+            }
+            // Linux takes the release of a Shift that is not down for a keyboard that was just plugged in.
+            InputEvent::Key(key, Stroke::Release) => held.remove(key),
+            InputEvent::Button(..) | InputEvent::Move(_) => true,
+        });
+
+        vm.qmp.run(SendInput::of(&effective)).await?;
+        self.held = held;
+        Ok(())
+    }
+
+    /// Releases all keys and buttons. The guest must run.
+    pub async fn release_all(&mut self, vm: &Instance) -> Result<(), MachineError> {
+        let release = |key: &Key| InputEvent::Key(*key, Stroke::Release);
+        let releases: Vec<_> = self.held.iter().map(release).collect();
+
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        for some in releases.chunks(KEY_EVENTS_AT_ONCE) {
+            while Instant::now() < deadline && has_unread_keys(vm).await? {
+                sleep(Duration::from_millis(1)).await;
+            }
+            self.send_now(vm, some).await?;
+        }
+
+        // Viewers press buttons through QEMU's own server, so it is not known which are down.
+        let buttons = [Button::Left, Button::Middle, Button::Right];
+        let releases = buttons.map(|button| InputEvent::Button(button, Stroke::Release));
+        self.send_now(vm, &releases).await
+    }
+}
+
+/// Reads the status port of the keyboard's controller, which has no effect on it.
+async fn has_unread_keys(vm: &Instance) -> Result<bool, QmpError> {
+    const COMMAND: &str = "i /b 0x64";
+    const OUTPUT_IS_FULL: u8 = 1;
+
+    let command_line = COMMAND.to_owned();
+    let answer = vm.qmp.run(HumanMonitorCommand { command_line }).await?;
+    let digits = answer.trim_end().rsplit_once("= 0x");
+    match digits.and_then(|(_, digits)| u8::from_str_radix(digits, 16).ok()) {
+        Some(status) => Ok(status & OUTPUT_IS_FULL != 0),
+        None => Err(QmpError::Refused {
+            command: COMMAND,
+            reason: format!("it answered {answer:.80?}"),
+        }),
+    }
+}
+
+/// Has QEMU write the screen's picture, for [`picture::Picture::read`].
+pub(super) async fn dump(vm: &Instance) -> Result<File, MachineError> {
+    let file = picture_file().map_err(system("cannot create a file for a picture"))?;
+    let loan = Loan::once(PICTURE, Mode::Write).of(format!("/proc/self/fd/{}", file.as_raw_fd()));
+
+    let dumped = vm
+        .run_with(vec![loan], Screendump { filename: PICTURE })
+        .await;
+    // QEMU fails at the end of the file. Its reader reports the cause.
+    if !matches!(picture::read_header(&file), Err(PictureError::TooLarge(_))) {
+        dumped?;
+    }
+    Ok(file)
+}
+
+/// Creates a file in memory that QEMU cannot enlarge.
+fn picture_file() -> io::Result<File> {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let file = File::from(memfd_create(PICTURE, flags)?);
+    file.set_len(picture::MAX_FILE)?;
+    fcntl_add_seals(&file, SealFlags::GROW | SealFlags::SEAL)?;
+    Ok(file)
+}
+
+/// Opens a connection to QEMU's VNC server, which listens nowhere.
+pub(super) async fn connect_viewer(vm: &Instance) -> Result<UnixStream, MachineError> {
+    let (ours, theirs) = UnixStream::pair().map_err(system("cannot create a socket pair"))?;
+
+    let fdname = VIEWER;
+    vm.qmp.pass(GetFd { fdname }, theirs.as_fd()).await?;
+    let protocol = "vnc";
+    vm.qmp.run(AddClient { protocol, fdname }).await?;
+    Ok(ours)
+}
