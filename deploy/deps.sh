@@ -97,6 +97,8 @@ install_clients() (
         say "installing Python packages"
         [ -x .local/python/bin/pip ] || python3 -m venv .local/python
         .local/python/bin/python -m pip install --quiet --disable-pip-version-check --no-compile "${packages[@]}" -e clients/python
+        # The tests use only the interface of its providers. The rest needs gigabytes.
+        [ "$with_all_tests" != 1 ] || .local/python/bin/python -m pip install --quiet --disable-pip-version-check --no-deps desktop-env==1.0.2
         rm -f .local/python/{checker,clients}-*
         touch "$stamp" ".local/python/checker-$sum"
     fi

@@ -19,6 +19,9 @@ pub enum Error {
     /// An agent is too old for the call, with this explanation.
     #[error("{0}")]
     Unimplemented(String),
+    /// The deadline has passed, with this explanation.
+    #[error("{0}")]
+    TimedOut(String),
     /// The gateway or the guest refused, with this explanation.
     #[error("{0}")]
     Refused(String),
@@ -118,9 +121,9 @@ fn refusal(error: &Value) -> Error {
         .as_str()
         .map_or_else(|| error.to_string(), str::to_owned);
 
-    if error["code"] == "unimplemented" {
-        Error::Unimplemented(message)
-    } else {
-        Error::Refused(message)
+    match error["code"].as_str() {
+        Some("unimplemented") => Error::Unimplemented(message),
+        Some("deadline_exceeded") => Error::TimedOut(message),
+        _ => Error::Refused(message),
     }
 }

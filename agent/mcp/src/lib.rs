@@ -3,6 +3,7 @@
 
 mod api;
 mod command;
+mod screen;
 mod tools;
 
 use rmcp::ServiceExt as _;

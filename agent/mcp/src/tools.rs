@@ -5,7 +5,8 @@ use rmcp::{
     ErrorData, RoleServer, ServerHandler,
     handler::server::{tool::ToolCallContext, wrapper::Parameters},
     model::{
-        CallToolRequestParams, CallToolResponse, Implementation, ServerCapabilities, ServerConfig,
+        CallToolRequestParams, CallToolResponse, CallToolResult, Implementation,
+        ServerCapabilities, ServerConfig,
     },
     schemars::{self, JsonSchema},
     service::RequestContext,
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     api::{Api, Error},
     command::{MOST, run},
+    screen::{self, Input, Screenshot},
 };
 
 /// Default time limit of a program, in seconds.
@@ -50,6 +52,8 @@ struct Create {
     minutes: Option<u32>,
     /// What the VM may connect to.
     network: Option<Network>,
+    /// Give the VM a screen of 1280x800, a keyboard and a pointer, for `screenshot` and `input`.
+    screen: Option<bool>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -312,6 +316,7 @@ impl Tools {
             "volumes": new.volumes,
             "keep": keep(new.minutes),
             "wait": true,
+            "screen": (new.screen == Some(true)).then(|| json!({"width": 1280, "height": 800})),
             "network": {"egress": new.network.map(Network::policy)},
         });
         Ok(brief(
@@ -408,6 +413,21 @@ impl Tools {
             .await?
             .successful()?;
         Ok(json!({"bytes": args.text.len()}).to_string())
+    }
+
+    /// Shows the screen of a VM that has one.
+    #[tool(annotations(read_only_hint = true))]
+    async fn screenshot(
+        &self,
+        Parameters(args): Parameters<Screenshot>,
+    ) -> Result<CallToolResult, Error> {
+        screen::screenshot(&self.0, args).await
+    }
+
+    /// Clicks, drags, scrolls, presses keys and types in a VM with a screen. Then shows the screen, once it is still.
+    #[tool]
+    async fn input(&self, Parameters(args): Parameters<Input>) -> Result<CallToolResult, Error> {
+        screen::input(&self.0, args).await
     }
 
     /// Saves a VM's memory, processes and disk under a name, for `reset` and `fork`. The VM continues to run.
@@ -550,6 +570,7 @@ fn brief(object: &Value) -> Value {
         "maxCpus",
         "maxMemoryBytes",
         "volumes",
+        "screen",
         "readOnly",
         "expiresAt",
         "reason",

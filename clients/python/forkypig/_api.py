@@ -19,8 +19,8 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from ._results import Error
 from .v1 import (
-    archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, map_grpc, node_grpc, node_pb2, snapshot_grpc,
-    vm_grpc, volume_content_grpc, volume_grpc,
+    archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, map_grpc, node_grpc, node_pb2, screen_grpc,
+    snapshot_grpc, vm_grpc, volume_content_grpc, volume_grpc,
 )
 
 Request = TypeVar("Request")
@@ -59,6 +59,7 @@ class Api:
 
     vms = _Service(vm_grpc.VmServiceStub)
     guests = _Service(guest_grpc.GuestServiceStub)
+    screens = _Service(screen_grpc.ScreenServiceStub)
     snapshots = _Service(snapshot_grpc.SnapshotServiceStub)
     archives = _Service(archive_grpc.ArchiveServiceStub)
     history = _Service(history_grpc.HistoryServiceStub)

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from . import aio
+from ._screen import Screen as _AsyncScreen
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -92,6 +93,25 @@ class Snapshot(_Object[aio.Snapshot]):
     delete = _plain(aio.Snapshot.delete)
 
 
+class Screen:
+    """The screen, keyboard and pointer of a VM. A point is (x, y), from the top left."""
+
+    def __init__(self, inner: _AsyncScreen) -> None:
+        self._inner = inner
+
+    screenshot = _plain(_AsyncScreen.screenshot)
+    move = _plain(_AsyncScreen.move)
+    click = _plain(_AsyncScreen.click)
+    drag = _plain(_AsyncScreen.drag)
+    scroll = _plain(_AsyncScreen.scroll)
+    press = _plain(_AsyncScreen.press)
+    type = _plain(_AsyncScreen.type)
+    key_down = _plain(_AsyncScreen.key_down)
+    key_up = _plain(_AsyncScreen.key_up)
+    button_down = _plain(_AsyncScreen.button_down)
+    button_up = _plain(_AsyncScreen.button_up)
+
+
 class Vm(_Object[aio.Vm]):
     """A virtual machine. Leaving its `with` block deletes it."""
 
@@ -112,6 +132,10 @@ class Vm(_Object[aio.Vm]):
     suspend = _plain(aio.Vm.suspend)
     resume = _plain(aio.Vm.resume)
     delete = _plain(aio.Vm.delete)
+
+    def screen(self, max_width: int = 0) -> Screen:
+        """Returns the screen, keyboard and pointer. With `max_width`, pictures and points are scaled down alike."""
+        return Screen(self._inner.screen(max_width))
 
     def reset(self, snapshot: Snapshot | str, *, boot_disk: bool = False) -> None:
         """Puts memory, processes and disk back to a snapshot. `boot_disk` takes only the disk, and boots it."""

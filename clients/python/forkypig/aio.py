@@ -20,9 +20,10 @@ from ._api import Api, call
 from ._egress import Egress
 from ._rates import Rates
 from ._results import CommandError, Error, Output, Result
+from ._screen import Screen
 from .v1 import (
-    archive_pb2, egress_pb2, gateway_pb2, guest_pb2, history_pb2, lease_pb2, map_pb2, snapshot_pb2, template_pb2,
-    vm_pb2, volume_content_pb2, volume_pb2,
+    archive_pb2, egress_pb2, gateway_pb2, guest_pb2, history_pb2, lease_pb2, map_pb2, screen_pb2, snapshot_pb2,
+    template_pb2, vm_pb2, volume_content_pb2, volume_pb2,
 )
 
 Command = str | Sequence[str]
@@ -67,18 +68,21 @@ class Cluster:
         self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
         ttl: float | None = None, sleep_after: float | None = None, egress: Egress | None = None,
         volumes: Mounts | None = None, max_cpus: int = 0, max_memory_mib: int = 0, rates: Rates | None = None,
-        nested: bool = False,
+        nested: bool = False, screen: tuple[int, int] | None = None,
     ) -> Vm:
         """Boots a VM, and waits until it runs. It is deleted after `ttl`.
 
         `image` is a name, or docker://NAME:TAG, which is imported if it is missing: see `pull_image`.
         Within `max_cpus` and `max_memory_mib`, the VM and its forks can change their size without a boot.
         With `nested`, the guest gets nested virtualization and performance counters, which weaken its isolation.
+        `screen` is a width and a height, and gives the VM `Vm.screen`.
         """
         if volumes or max_cpus or max_memory_mib or rates:
             await self.api.require_volumes_and_sizes()
         if nested:
             await self.api.require("isolation", "nested needs")
+        if screen:
+            await self.api.require("screens", "screen needs")
         if ":" in image:
             image = await self.pull_image(image)
 
@@ -87,6 +91,7 @@ class Cluster:
             sleep_after_ms=_ms(sleep_after), network=vm_pb2.Network(egress=_egress.message(egress)),
             volumes=_mounts(volumes), max_cpus=max_cpus, max_memory_bytes=max_memory_mib << 20,
             rates=_rates.message(rates), nested=nested,
+            screen=screen_pb2.ScreenSize(width=screen[0], height=screen[1]) if screen else None,
         )
         vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
         await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)
@@ -309,6 +314,10 @@ class Snapshot(Source):
 
 class Vm(Source):
     """A virtual machine."""
+
+    def screen(self, max_width: int = 0) -> Screen:
+        """Returns the screen, keyboard and pointer. With `max_width`, pictures and points are scaled down alike."""
+        return Screen(self._api, self.id, max_width)
 
     async def info(self) -> vm_pb2.Vm:
         """Returns the VM's current state and settings."""
