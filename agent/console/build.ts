@@ -6,13 +6,16 @@ import { relative } from "node:path";
 import { build } from "esbuild";
 
 const { outputFiles, metafile } = await build({
-  entryPoints: ["src/main.tsx", "src/xterm.ts", "src/index.html", "src/icon.svg"],
+  entryPoints: ["src/main.tsx", "src/xterm.ts", "src/novnc.ts", "src/index.html", "src/icon.svg"],
   loader: { ".html": "copy", ".svg": "copy" },
   plugins: [
     {
-      name: "lazy terminal",
+      name: "lazy libraries",
       setup: (bundler) =>
-        bundler.onResolve({ filter: /^\.\.\/xterm$/ }, () => ({ path: "./xterm.js", external: true })),
+        bundler.onResolve({ filter: /^\.\.\/(xterm|novnc)$/ }, ({ path }) => ({
+          path: `${path.slice(1)}.js`,
+          external: true,
+        })),
     },
   ],
   outdir: "dist",
@@ -32,6 +35,11 @@ const licenses = [...packages].sort().map((folder) => {
   const file = readdirSync(folder).find((name) => /^licen[cs]e/i.test(name));
   return `## ${folder.replace("node_modules/", "")}\n\n${readFileSync(`${folder}/${file}`, "utf8")}`;
 });
+// noVNC's own file only names its licences.
+for (const file of ["docs/LICENSE.MPL-2.0", "vendor/pako/LICENSE"]) {
+  const text = readFileSync(`node_modules/@novnc/novnc/${file}`, "utf8");
+  licenses.push(`## @novnc/novnc/${file}\n\nThe source is at https://github.com/novnc/noVNC.\n\n${text}`);
+}
 
 const bundle = [...outputFiles, { path: "dist/licenses.txt", text: licenses.join("\n") }];
 

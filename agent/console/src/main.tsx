@@ -12,6 +12,7 @@ import "./ui/parts.css";
 import "./shell.css";
 import "./tree/tree.css";
 import "./machine/panel.css";
+import "./machine/screen.css";
 
 function App(): VNode {
   const link = parameter("link");

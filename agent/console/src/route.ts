@@ -7,6 +7,12 @@ addEventListener("hashchange", () => {
   fragment.value = location.hash;
 });
 
+/** A guest's page can send the browser to any URL of the console, so a URL alone must not run anything. */
+export const hasClicked = signal(false);
+addEventListener("click", () => {
+  hasClicked.value = true;
+});
+
 export const route = computed(() => {
   const [path = "", query] = fragment.value.split("?");
   const [, page = "", id = "", tab = ""] = path.split("/");

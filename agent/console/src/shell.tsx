@@ -13,6 +13,7 @@ import { Hosts } from "./pages/hosts";
 import { Images } from "./pages/images";
 import { Operations } from "./pages/operations";
 import { Volumes } from "./pages/volumes";
+import { Wall } from "./pages/wall";
 import { route } from "./route";
 import { ActionDialog, openAction } from "./ui/action";
 import { IconButton } from "./ui/parts";
@@ -27,9 +28,11 @@ const PAGES = [
   { path: "events", title: "Events", Icon: Activity, Page: Events },
   { path: "access", title: "Access", Icon: KeyRound, Page: Access },
 ];
+/** Belongs to one VM, so it is not in the navigation. */
+const WALL = { path: "wall", title: "Screens", Page: Wall };
 
 export function Shell(): VNode {
-  const current = PAGES.find(({ path }) => path === route.value.page) ?? START;
+  const current = [...PAGES, WALL].find(({ path }) => path === route.value.page) ?? START;
   useEffect(() => {
     const stop = new AbortController();
     follow(stop.signal);

@@ -46,10 +46,11 @@ macro_rules! asset {
     };
 }
 
-static ASSETS: [Asset; 6] = [
+static ASSETS: [Asset; 7] = [
     asset!("index.html", "text/html"),
     asset!("main.js", "text/javascript"),
     asset!("xterm.js", "text/javascript"),
+    asset!("novnc.js", "text/javascript"),
     asset!("main.css", "text/css"),
     asset!("icon.svg", "image/svg+xml"),
     asset!("licenses.txt", "text/plain"),

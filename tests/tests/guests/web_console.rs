@@ -3,12 +3,13 @@
 use std::process::Command;
 
 use anyhow::Context as _;
-use harness::{fpagent, gateway::Gateways, repository};
+use harness::{fpagent, gateway::Gateways, repository, screens::import_painter};
 
 #[test]
 fn the_console_works_in_a_browser() -> anyhow::Result<()> {
     let Gateways { cluster, addresses } = Gateways::start(3, &["--http-domain", "vms.localhost"])?;
     cluster.import("tiny", "")?;
+    import_painter(&cluster)?;
     let status = Command::new("npm")
         .arg("test")
         .current_dir(repository().join("agent/console"))

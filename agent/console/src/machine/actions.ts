@@ -5,7 +5,7 @@ import { type Api, call } from "../api/client";
 import { hosts, snapshots, vms } from "../api/cluster";
 import { isOperator, mayChange, nameOf } from "../api/session";
 import { word } from "../format";
-import { href } from "../route";
+import { href, route } from "../route";
 import { type Action, action, bytes, type Field, option, sizeOption } from "../ui/action";
 import {
   type Maxima,
@@ -192,5 +192,9 @@ const remove = (object: string, effect: string, words: string[], run: () => Prom
   icon: Trash2,
   style: "danger",
   command: () => [...words, object],
-  run: () => run().then(() => location.assign(href("#/"))),
+  async run() {
+    await run();
+    // Closes the object's panel. The wall stays.
+    if (route.value.page !== "wall") location.assign(href("#/"));
+  },
 });

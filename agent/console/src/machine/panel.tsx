@@ -1,12 +1,11 @@
 // The panel of the selected VM or snapshot.
 
-import { signal } from "@preact/signals";
 import { X } from "lucide-preact";
 import type { VNode } from "preact";
 import type { Api } from "../api/client";
 import { snapshots, vms } from "../api/cluster";
 import { isOperator, nameOf } from "../api/session";
-import { href, parameter, route } from "../route";
+import { hasClicked, href, parameter, route } from "../route";
 import { snapshotName } from "../tree/forest";
 import { Actions } from "../ui/action";
 import { Empty, IconButton, State } from "../ui/parts";
@@ -16,16 +15,11 @@ import { Files } from "./files";
 import { Diff, Log } from "./history";
 import { Connections, Ports } from "./network";
 import { SnapshotOverview, VmOverview } from "./overview";
+import { ScreenTab } from "./screen";
 import { Terminal } from "./terminal";
 
 /** These tabs run programs in the guest or in its forks. */
 const ACTIVE = ["Terminal", "Files", "Ports", "Diff"];
-
-/** A guest's page can send the browser to any URL of the console, so a URL alone must not run anything. */
-const hasClicked = signal(false);
-addEventListener("click", () => {
-  hasClicked.value = true;
-});
 
 const historyTabs = (source: string): Record<string, VNode> => ({
   Log: <Log source={source} />,
@@ -34,6 +28,7 @@ const historyTabs = (source: string): Record<string, VNode> => ({
 
 const vmTabs = (vm: Api["Vm"]): Record<string, VNode> => ({
   Overview: <VmOverview vm={vm} />,
+  ...(vm.screen && { Screen: <ScreenTab vm={vm} /> }),
   Terminal: <Terminal vm={vm} />,
   Console: <ConsoleLog vm={vm} />,
   Files: <Files key={parameter("path")} vm={vm} path={parameter("path") || "/"} />,

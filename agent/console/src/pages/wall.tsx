@@ -1,0 +1,58 @@
+// The live screens of a VM and of all its forks.
+
+import type { VNode } from "preact";
+import type { Api } from "../api/client";
+import { vms } from "../api/cluster";
+import { nameOf } from "../api/session";
+import { vmActions } from "../machine/actions";
+import { LiveScreen } from "../machine/screen";
+import { route } from "../route";
+import { Actions } from "../ui/action";
+import { Empty, State } from "../ui/parts";
+
+const VERBS = ["Fork", "Delete"];
+
+export function Wall(): VNode {
+  const shown = lineage(route.value.id).filter((vm) => vm.screen);
+  if (shown.length === 0) return <Empty>This VM has no screen, was deleted, or you may not see it.</Empty>;
+  return (
+    <ul class="wall">
+      {shown.map((vm) => (
+        <Tile key={vm.id} vm={vm} />
+      ))}
+    </ul>
+  );
+}
+
+function Tile({ vm }: { vm: Api["Vm"] }): VNode {
+  return (
+    <li>
+      <a href={`#/vm/${vm.id}/screen`} aria-label={`Open ${nameOf(vm)}`}>
+        <LiveScreen vm={vm} />
+      </a>
+      <div class="caption">
+        <strong>{vm.name}</strong>
+        <State of={vm.state} />
+        <span class="muted">{vm.node}</span>
+        <Actions of={vmActions(vm).filter((one) => one && VERBS.includes(one.verb))} />
+      </div>
+    </li>
+  );
+}
+
+/** A VM, then its forks, then theirs. The forks of a deleted VM still name it. */
+function lineage(id: string): Api["Vm"][] {
+  const forks = new Map<string, Api["Vm"][]>();
+  for (const vm of vms.value.values()) {
+    const siblings = forks.get(vm.parent ?? "") ?? [];
+    siblings.push(vm);
+    forks.set(vm.parent ?? "", siblings);
+  }
+
+  const ids = id ? [id] : [];
+  for (const parent of ids) ids.push(...(forks.get(parent) ?? []).sort(byName).map((vm) => vm.id ?? ""));
+  return ids.flatMap((one) => vms.value.get(one) ?? []);
+}
+
+const byName = (one: Api["Vm"], other: Api["Vm"]): number =>
+  (one.name ?? "").localeCompare(other.name ?? "", "en", { numeric: true });
