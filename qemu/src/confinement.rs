@@ -126,7 +126,7 @@ impl Confinement {
         if let Ok(Namespaces { root, .. }) = &self.namespaces {
             root.furnish(program)?;
             spawn.args.extend(Root::ARGUMENTS.map(OsString::from));
-            spawn.env.push(Root::modules_variable());
+            spawn.env.extend(Root::variables());
             mounts = add_descriptor(spawn, root.descriptor()?);
         }
 

@@ -122,13 +122,26 @@ fn only_an_image_with_layers_needs_the_second_version() {
         let mut record = Record::Manifest(json.into()).encode().unwrap().to_vec();
         assert_eq!(record[VERSION_AT], version);
 
-        for (stated, is_read) in [(version, true), (0, false), (3, false)] {
+        for (stated, is_read) in [(version, true), (0, false), (4, false)] {
             record[VERSION_AT] = stated;
             let mut decoder = Decoder::default();
             decoder.push(&record);
             assert_eq!(decoder.take().is_ok(), is_read);
         }
     }
+}
+
+#[test]
+fn plain_hardware_needs_the_third_version_and_a_cd_needs_its_drive() {
+    let with = |hardware: &str| {
+        let mut manifest: serde_json::Value = FIRST.parse().unwrap();
+        manifest["image"]["hardware"] = serde_json::json!([hardware]);
+        manifest.to_string()
+    };
+
+    assert!(Manifest::parse(with("sata").as_bytes()).is_ok());
+    assert_eq!(crate::manifest::version_of(with("sata").as_bytes()), 3);
+    assert!(Manifest::parse(with("cdrom").as_bytes()).is_err());
 }
 
 #[test]

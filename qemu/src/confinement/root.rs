@@ -40,6 +40,8 @@ const FIRMWARE: [&str; 11] = [
 
 /// The host's time zone, for clocks that show local time.
 const TIME_ZONE: &str = "/etc/localtime";
+/// Its copy. The root folder has no /etc.
+const TIME_ZONE_COPY: &str = "/qemu/localtime";
 
 #[derive(Debug)]
 pub(super) struct Root {
@@ -52,9 +54,12 @@ impl Root {
     /// The arguments with which QEMU finds the firmware.
     pub const ARGUMENTS: [&str; 2] = ["-L", FOLDER];
 
-    /// The environment variable with which QEMU finds the module.
-    pub fn modules_variable() -> (&'static str, OsString) {
-        ("QEMU_MODULE_DIR", FOLDER.into())
+    /// The environment variables with which QEMU finds the module and the time zone.
+    pub fn variables() -> [(&'static str, OsString); 2] {
+        [
+            ("QEMU_MODULE_DIR", FOLDER.into()),
+            ("TZ", TIME_ZONE_COPY.into()),
+        ]
     }
 
     /// Creates the root folder, with an empty folder at the path of the data directory.
@@ -86,9 +91,9 @@ impl Root {
             let name = module.path.file_name().unwrap_or_default().to_owned();
             self.copy(module, &folder.join(name))?;
         }
-        for path in [UEFI_FIRMWARE, TIME_ZONE] {
+        for (path, inside) in [(UEFI_FIRMWARE, UEFI_FIRMWARE), (TIME_ZONE, TIME_ZONE_COPY)] {
             if let Some(original) = FileId::of(path.into()) {
-                self.copy(original, Path::new(path))?;
+                self.copy(original, Path::new(inside))?;
             }
         }
         Ok(())

@@ -21,12 +21,13 @@ use super::{
 const BASE_ID: u32 = 1_879_048_192;
 
 /// Environment variables that the agent gives to QEMU.
-const ENVIRONMENT: [&str; 5] = [
+const ENVIRONMENT: [&str; 6] = [
     "FP_CONFINEMENT",
     "FP_MEMORY",
     "GLIBC_TUNABLES",
     "LD_PRELOAD",
     "QEMU_MODULE_DIR",
+    "TZ",
 ];
 
 /// Returns the values of a field of `/proc/PID/status`.
