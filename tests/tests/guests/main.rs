@@ -9,6 +9,7 @@ mod container_programs;
 mod container_trees;
 mod containers;
 mod debian;
+mod desktop;
 mod disks;
 mod dockerfiles;
 mod doctor;
