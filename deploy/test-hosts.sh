@@ -254,7 +254,8 @@ fi
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
     gather "$work/in" fp-qemu:engine:{forks,layers,sharing,chains,stream,echo}:: fp-tests:guests:lifecycle:: \
-        fp-tests:forking:zygotes::copies fp-tests:guests:{sizes::one_snapshot,volumes::open_files::a_fork}
+        fp-tests:forking:zygotes::copies fp-tests:guests:{sizes::one_snapshot,volumes::open_files::a_fork} \
+        fp-tests:guests:screens::{a_picture,a_cd,fast_typing,the_pointer,watching}
     for name in noble trixie sid; do
         make_root "$name"
         say "testing the engine with $name's QEMU"
@@ -297,7 +298,8 @@ if [ "${1:-}" = --quick ]; then
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}:: \
         fp-tests:guests:starters::vms_of_one_starter fp-tests:guests:sizes::one_snapshot fp-qemu:engine:sharing:: \
-        fp-tests:guests:volumes::open_files::a_fork_reads fp-qemu:engine:clocks:: fp-tests:guests:huge_pages::
+        fp-tests:guests:volumes::open_files::a_fork_reads fp-qemu:engine:clocks:: fp-tests:guests:huge_pages:: \
+        fp-tests:guests:screens::{a_guest_and_its_fork,a_program,the_pointer}
     gather "$work/in-two-agents" fp-tests:guests:clocks::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
     say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"

@@ -2,8 +2,10 @@
 //! id, signals cannot reach the wrong process.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -198,15 +200,8 @@ pub(crate) fn is_alive(id: ProcessId) -> bool {
     start_time(id.pid).is_ok_and(|started| started == id.started) && !is_zombie(id.pid)
 }
 
-/// Returns field 22 of `/proc/PID/stat` (proc_pid_stat(5)). Field 2, the name, may contain spaces and parentheses, so
-/// fields are counted from its closing parenthesis.
 fn start_time(pid: u32) -> io::Result<u64> {
-    stat_field(pid, 22)?.parse().map_err(|_| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("/proc/{pid}/stat has no start time"),
-        )
-    })
+    Stat::of_process(pid)?.number(22)
 }
 
 fn is_zombie(pid: u32) -> bool {
@@ -215,11 +210,44 @@ fn is_zombie(pid: u32) -> bool {
 
 /// Processor time that a process has used.
 pub fn cpu_time(pid: u32) -> io::Result<Duration> {
-    let user_ticks: u64 = stat_field(pid, 14)?.parse().map_err(io::Error::other)?;
-    let system_ticks: u64 = stat_field(pid, 15)?.parse().map_err(io::Error::other)?;
-    Ok(Duration::from_millis(
-        (user_ticks + system_ticks) * 1000 / rustix::param::clock_ticks_per_second(),
-    ))
+    Stat::of_process(pid)?.cpu_time()
+}
+
+/// What a thread does now, and how long it has run.
+#[derive(Debug, Clone, Copy)]
+pub struct Thread {
+    pub state: ThreadState,
+    pub cpu_time: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ThreadState {
+    /// The thread runs, or waits for a processor.
+    Runnable,
+    WaitsForFile,
+    /// The thread has nothing to do, or is stopped.
+    Asleep,
+}
+
+/// Returns the threads of a process by their ids.
+pub fn threads(pid: u32) -> io::Result<BTreeMap<u32, Thread>> {
+    let mut threads = BTreeMap::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let folder = entry?.path();
+        let stat = match Stat::read(folder.join("stat")) {
+            Err(error) if is_gone(&error) => continue,
+            stat => stat?,
+        };
+
+        let state = match stat.field(3)? {
+            "R" => ThreadState::Runnable,
+            "D" => ThreadState::WaitsForFile,
+            _ => ThreadState::Asleep,
+        };
+        let cpu_time = stat.cpu_time()?;
+        threads.insert(stat.id()?, Thread { state, cpu_time });
+    }
+    Ok(threads)
 }
 
 /// Tells whether a process is slow because it waits for pages of files, such as those that are still being downloaded.
@@ -242,25 +270,61 @@ impl Paging {
 
     /// True if a thread of the process waits for a file now.
     pub fn is_waiting(&self) -> bool {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.pid));
-        threads.into_iter().flatten().flatten().any(|thread| {
-            let id = thread.file_name().to_str().and_then(|id| id.parse().ok());
-            id.is_some_and(|id| stat_field(id, 3).is_ok_and(|state| state == "D"))
-        })
+        let threads = threads(self.pid).unwrap_or_default();
+        let waits = |thread: &Thread| thread.state == ThreadState::WaitsForFile;
+        threads.values().any(waits)
     }
 }
 
 fn stat_field(pid: u32, field: usize) -> io::Result<String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    stat.rsplit_once(')')
-        .and_then(|(_, rest)| rest.split_ascii_whitespace().nth(field - 3))
-        .map(str::to_owned)
-        .ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("/proc/{pid}/stat is incomplete"),
-            )
-        })
+    Ok(Stat::of_process(pid)?.field(field)?.to_owned())
+}
+
+/// The file `stat` of a process or a thread (proc_pid_stat(5)).
+struct Stat {
+    path: PathBuf,
+    text: String,
+}
+
+impl Stat {
+    fn of_process(pid: u32) -> io::Result<Self> {
+        Self::read(format!("/proc/{pid}/stat").into())
+    }
+
+    fn read(path: PathBuf) -> io::Result<Self> {
+        let text = fs::read_to_string(&path)?;
+        Ok(Self { path, text })
+    }
+
+    fn id(&self) -> io::Result<u32> {
+        let first = self.text.split(' ').next();
+        let id = first.and_then(|id| id.parse().ok());
+        id.ok_or_else(|| self.incomplete())
+    }
+
+    /// Returns a field from the third on. Field 2, the name, may contain spaces and parentheses, so fields are counted
+    /// from its closing parenthesis.
+    fn field(&self, number: usize) -> io::Result<&str> {
+        let after_name = self.text.rsplit_once(')');
+        after_name
+            .and_then(|(_, rest)| rest.split_ascii_whitespace().nth(number - 3))
+            .ok_or_else(|| self.incomplete())
+    }
+
+    fn number(&self, field: usize) -> io::Result<u64> {
+        self.field(field)?.parse().map_err(|_| self.incomplete())
+    }
+
+    fn cpu_time(&self) -> io::Result<Duration> {
+        let ticks = self.number(14)? + self.number(15)?;
+        let milliseconds = ticks * 1000 / rustix::param::clock_ticks_per_second();
+        Ok(Duration::from_millis(milliseconds))
+    }
+
+    fn incomplete(&self) -> io::Error {
+        let problem = format!("{} is incomplete", self.path.display());
+        io::Error::new(io::ErrorKind::InvalidData, problem)
+    }
 }
 
 fn is_gone(error: &io::Error) -> bool {

@@ -27,6 +27,14 @@ const INSTALLER: &[u8] = &[
     0xb0, 0xfe, 0xe6, 0x64, 0xf4, // reset
 ];
 
+/// A boot sector that prints the first letter of its hypervisor's name, at its start and after each key.
+const DETECTOR: &[u8] = &[
+    0x66, 0xb8, 0x00, 0x00, 0x00, 0x40, 0x0f, 0xa2, // cpuid 0x40000000
+    0x88, 0xd8, 0xba, 0xf8, 0x03, 0xee, // print bl
+    0x30, 0xe4, 0xcd, 0x16, // wait for a key
+    0xeb, 0xec, // back to the start
+];
+
 const CD_SECTOR: usize = 2048;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,9 +47,18 @@ fn boot_sector(code: &[u8]) -> Vec<u8> {
 
 /// Writes a disk with the painter.
 pub fn painter_disk(cluster: &Cluster) -> anyhow::Result<String> {
-    let mut disk = boot_sector(PAINTER);
+    write_disk(cluster.folder().join("painter.raw"), PAINTER)
+}
+
+/// Writes a disk that prints the first letter of its hypervisor's name, at its start and after each key.
+pub fn detector_disk(cluster: &Cluster) -> anyhow::Result<String> {
+    write_disk(cluster.folder().join("detector.raw"), DETECTOR)
+}
+
+fn write_disk(path: PathBuf, code: &[u8]) -> anyhow::Result<String> {
+    let mut disk = boot_sector(code);
     disk.resize(1 << 20, 0);
-    write(cluster.folder().join("painter.raw"), &disk)
+    write(path, &disk)
 }
 
 /// Writes a CD that installs the painter (El Torito, without emulation).

@@ -1,13 +1,14 @@
 //! Reaches a machine's screen, keyboard and pointer through QMP, and remembers which keys are down.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     io,
     os::fd::{AsFd as _, AsRawFd as _},
     time::Duration,
 };
 
+use os::process::{Thread, ThreadState, threads};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use tokio::{
     net::UnixStream,
@@ -19,6 +20,7 @@ use super::{
     instance::Instance,
 };
 use crate::{
+    hardware::Accelerator,
     loan::{Loan, Mode},
     qmp::{AddClient, GetFd, HumanMonitorCommand, QmpError, Screendump, SendInput},
     screen::{
@@ -33,6 +35,9 @@ const PICTURE: &str = "picture.ppm";
 const VIEWER: &str = "viewer";
 /// How long the release of keys waits for a guest that does not read its keyboard.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of events of keys after which the guest's programs must catch up. Linux keeps 21 for a program that does not
+/// read them, and then drops them all.
+const BURST: usize = 12;
 
 /// What has become of input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,22 +51,43 @@ pub enum Delivery {
 #[derive(Debug, Default)]
 pub(super) struct InputDevices {
     held: BTreeSet<Key>,
+    /// Number of events of keys since the guest's programs have last caught up.
+    unconfirmed: usize,
+    /// The process's threads at the end of a full burst.
+    after_burst: Option<BTreeMap<u32, Thread>>,
 }
 
 impl InputDevices {
     /// Sends events, of which at most [`KEY_EVENTS_AT_ONCE`] are of keys. The guest must run.
     ///
     /// QEMU drops keys if the keyboard's queue is full. So nothing is sent until the guest has emptied it, which also
-    /// keeps a click behind the keys before it.
+    /// keeps a click behind the keys before it. The guest's kernel has a short queue too, so keys come in bursts.
     pub async fn send(
         &mut self,
         vm: &Instance,
         events: &[InputEvent],
     ) -> Result<Delivery, MachineError> {
+        // A release never waits for this, or the guest would repeat the key meanwhile.
+        if let Some(earlier) = &self.after_burst
+            && matches!(events, [InputEvent::Key(_, Stroke::Press), ..])
+        {
+            if !has_caught_up(vm, earlier)? {
+                return Ok(Delivery::Busy);
+            }
+            self.after_burst = None;
+            self.unconfirmed = 0;
+        }
         if has_unread_keys(vm).await? {
             return Ok(Delivery::Busy);
         }
+
         self.send_now(vm, events).await?;
+
+        let is_key = |event: &&InputEvent| matches!(event, InputEvent::Key(..));
+        self.unconfirmed += events.iter().filter(is_key).count();
+        if self.unconfirmed >= BURST && self.after_burst.is_none() {
+            self.after_burst = Some(threads_of(vm)?);
+        }
         Ok(Delivery::Sent)
     }
 
@@ -101,6 +127,24 @@ impl InputDevices {
         let releases = buttons.map(|button| InputEvent::Button(button, Stroke::Release));
         self.send_now(vm, &releases).await
     }
+}
+
+/// Returns whether the guest's programs have had the time to read all keys: each thread of QEMU sleeps, or has run for
+/// a while since `earlier`. Time on the clock would say nothing on a busy host.
+fn has_caught_up(vm: &Instance, earlier: &BTreeMap<u32, Thread>) -> Result<bool, MachineError> {
+    let enough = match vm.record.hardware.accelerator {
+        Accelerator::Kvm => Duration::from_millis(30),
+        Accelerator::Tcg => Duration::from_millis(500),
+    };
+
+    Ok(threads_of(vm)?.iter().all(|(id, thread)| {
+        let before = earlier.get(id).map_or(Duration::ZERO, |one| one.cpu_time);
+        thread.state == ThreadState::Asleep || thread.cpu_time >= before + enough
+    }))
+}
+
+fn threads_of(vm: &Instance) -> Result<BTreeMap<u32, Thread>, MachineError> {
+    threads(vm.process.id().pid).map_err(system("cannot read the threads of QEMU"))
 }
 
 /// Reads the status port of the keyboard's controller, which has no effect on it.

@@ -12,7 +12,10 @@ use harness::{
     cluster::Cluster,
     gateway::Gateways,
     guests::{boot, shell},
-    screens::{Screenshot, boot_painter, import_painter, installer_cd, painter_disk, wait_printed},
+    screens::{
+        Screenshot, boot_painter, detector_disk, import_painter, installer_cd, painter_disk,
+        wait_printed,
+    },
     session::Session,
     users::Users,
     wait_for,
@@ -161,6 +164,25 @@ fn a_guest_with_a_silent_console_runs_and_is_forked() -> anyhow::Result<()> {
     cluster.node_mut(1).restart_with(&[])?;
     cluster.wait_vm(1, "p", "running")?;
     fp(&cluster, 1, "fork p --name copy")
+}
+
+#[test]
+fn a_guest_and_its_fork_see_hyper_v_under_kvm() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let disk = detector_disk(&cluster)?;
+    let import = format!("image import d {disk} --hardware plain,hyper-v");
+    fp(&cluster, 1, &import)?;
+    let options = "--image d --memory 64M --screen 640x480 --wait";
+    fp(&cluster, 1, &format!("vm create d {options}"))?;
+
+    // "TCGTCGTCGTCG" or "Microsoft Hv".
+    let is_emulated = cluster.vm(1, "d")?["emulated"] == true;
+    let letter = if is_emulated { "T" } else { "M" };
+    wait_printed(&cluster, "d", letter)?;
+
+    fp(&cluster, 1, "fork d --name copy")?;
+    fp(&cluster, 1, "input copy type abc")?;
+    wait_printed(&cluster, "copy", &letter.repeat(3))
 }
 
 /// A connection to `fpagent vnc`, after its handshake.
@@ -332,6 +354,34 @@ fn the_pointer_of_a_fork_hits_the_pixels_of_scaled_screenshots() -> anyhow::Resu
     });
     assert_eq!(seen, expected);
     waited
+}
+
+/// Records the keyboard's events, and computes between two reads, as an X server on a busy machine does.
+const SLOW_READER: &str = r#"
+set -e
+keyboard=$(basename $(dirname $(dirname $(grep -l keyboard /sys/class/input/event*/device/name))))
+exec 3</dev/input/$keyboard
+setsid sh -c 'while dd bs=4080 count=1 <&3; do awk "BEGIN { while (i < 10000) i++ }"; done' >/tmp/keys 2>/dev/null &
+"#;
+
+#[test]
+fn a_program_that_reads_its_keys_slowly_loses_none() -> anyhow::Result<()> {
+    const PRESS_OF_A: &str = "1966081 1";
+
+    let cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("v", &["--screen", "640x480"])])?;
+    shell(&cluster, 1, "v", SLOW_READER)?;
+
+    let text = "a".repeat(100);
+    fp(&cluster, 1, &format!("input v --key-delay 0ms type {text}"))?;
+
+    let count = format!("od -An -v -td4 -w24 /tmp/keys | tr -s ' ' | grep -c ' {PRESS_OF_A}$'; :");
+    let mut seen = String::new();
+    let waited = wait_for("all keys", Duration::from_secs(30), || {
+        seen = shell(&cluster, 1, "v", &count)?;
+        Ok((seen.trim() == "100").then_some(()))
+    });
+    waited.with_context(|| format!("the program has read {seen}"))
 }
 
 #[test]
