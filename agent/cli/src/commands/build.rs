@@ -14,7 +14,7 @@ use container::dockerfile::{Dockerfile, Scope, Variables};
 
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
-    compatibility::{require_isolation, require_volumes_and_sizes},
+    compatibility::{require_isolation, require_screens, require_volumes_and_sizes},
     context::Context,
     signals::interruptible,
     text,
@@ -32,6 +32,9 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     }
     if inputs.vm.is_nested {
         require_isolation(context).await?;
+    }
+    if inputs.vm.screen.is_some() {
+        require_screens(context).await?;
     }
 
     let lease_reach = context.reach()?;
