@@ -236,7 +236,8 @@ class Source(Object):
             volumes=_mounts(volumes), no_volumes=not inherit_volumes, cpus=cpus, memory_bytes=memory_mib << 20,
             disk_bytes=disk_mib << 20, rates=_rates.message(rates),
         )
-        children = (await call(self._api.vms.Fork, request)).children
+        # After the default deadline, the forks would still start, and nobody would delete them.
+        children = (await call(partial(self._api.vms.Fork, timeout=3600), request)).children
         vms = [Vm(self._api, child.id, child.name) for child in children]
         await _all_or_none(vms, (child.error for child in children))
         return vms
