@@ -15,6 +15,8 @@ Files in OUT_DIR:
   uefi.raw      the same disk, without the boot loader for a BIOS
   networkd.raw  the same system as cloud.raw, whose cloud-init writes settings for systemd-networkd
   plain.raw     the same system, without cloud-init. The user root has the password "test"
+  sata.raw      like plain.raw, with Debian's kernel for PCs, without its virtio drivers and a serial console. Its
+                screen is blue at the login, and green in the shell of root, who has no password
   openrc.raw    the same system, with OpenRC and busybox's init instead of systemd, as Alpine has
   bare.raw      the same system, with an init that only prints a login prompt
 USAGE
@@ -149,6 +151,37 @@ NET
 chmod 600 "$root/etc/netplan/all.yaml"
 file_system
 disk "$out/plain.raw" bios
+
+# Writes the disk from a copy of the system. The kernel for clouds has no drivers for plain hardware.
+sata_disk() {
+    local system_root=$root root=$work/sata package version
+    cp -a "$system_root" "$root"
+    rm -r "$root"/boot/{vmlinuz,initrd.img,config,System.map}-* "$root"/usr/lib/modules/*
+
+    package=$(apt-cache depends linux-image-amd64/bookworm | awk '$1 == "Depends:" { print $2; exit }')
+    version=${package#linux-image-}
+    (cd "$root" && apt-get download -qq -o APT::Sandbox::User=root "$package")
+    dpkg-deb --fsys-tarfile "$root/$package"_*.deb | tar -x --keep-directory-symlink -C "$root" \
+        --exclude='*virtio*' --exclude='*/kernel/sound' --exclude='*/drivers/'{gpu,iio,infiniband,media,net/wireless,staging}
+    rm "$root/$package"_*.deb
+
+    chroot "$root" passwd -qd root
+    printf '\033[44m\033[2J' >"$root/etc/issue"
+    echo 'setterm --background green --cursor off --clear all' >"$root/root/.bash_profile"
+
+    echo MODULES=list >"$root/etc/initramfs-tools/conf.d/few"
+    printf '%s\n' ahci sd_mod ext4 crc32c_generic >>"$root/etc/initramfs-tools/modules"
+    chroot "$root" sh -ec 'depmod "$0"; mkinitramfs -o "/boot/initrd.img-$0" "$0"' "$version"
+    cat >"$root/boot/grub/grub.cfg" <<GRUB
+linux /boot/vmlinuz-$version root=UUID=$uuid ro quiet cryptomgr.notests noreplace-smp
+initrd /boot/initrd.img-$version
+boot
+GRUB
+    file_system
+    disk "$out/sata.raw" bios
+    rm -r "$root"
+}
+sata_disk
 
 # Debian cannot install OpenRC beside systemd's init.
 (cd "$work" && apt-get download -qq -o APT::Sandbox::User=root openrc libeinfo1 librc1)

@@ -1,7 +1,9 @@
 //! Disks as distributions publish them for clouds: they bring their own kernel and boot loader, and cloud-init applies
 //! the settings of the VM.
 
-use std::{env, fs, path::PathBuf, process::Command};
+use std::{
+    env, fs, io::Read as _, net::TcpListener, path::PathBuf, process::Command, time::Duration,
+};
 
 use anyhow::Context as _;
 use harness::{
@@ -9,6 +11,8 @@ use harness::{
     guests::{published, ready, shell},
     pages::Page,
     repository,
+    screens::Screenshot,
+    wait_for,
 };
 
 /// Directory with the disks that deploy/build-cloud-disk.sh builds.
@@ -233,5 +237,53 @@ fn a_foreign_disk_with_a_separate_kernel_gets_an_agent() -> anyhow::Result<()> {
     ))?;
     fp("fork v --name copy")?;
     assert_eq!(shell(&cluster, 1, "copy", "hostname")?.trim(), "copy");
+    Ok(())
+}
+
+#[test]
+fn a_disk_without_virtio_and_our_agent_takes_keys_and_is_forked() -> anyhow::Result<()> {
+    const TIMEOUT: Duration = Duration::from_secs(600);
+    const GREEN: usize = 1;
+    const BLUE: usize = 2;
+
+    let cluster = Cluster::start(2)?;
+    let fp = |words: &[&str]| cluster.node(1).fp(words)?.success();
+    fp(&["image", "import", "d", &disk("sata"), "--hardware", "plain"])?;
+    let create = "vm create p --image d --screen 800x600 --node node1 --wait";
+    fp(&Vec::from_iter(create.split(' ')))?;
+
+    let wait_for_colour = |channel: usize| {
+        wait_for("the screen's colour", TIMEOUT, || {
+            let picture =
+                Screenshot::take(&cluster, 1, "p", &["--still", "2s", "--timeout", BOOT])?;
+            let corner = picture.pixel(picture.size.0 - 20, picture.size.1 - 40);
+            Ok((corner[channel] > 100 && corner[0] == 0).then_some(()))
+        })
+    };
+    wait_for_colour(BLUE)?;
+    fp(&["input", "p", "type", "root", "key", "enter"])?;
+    wait_for_colour(GREEN)?;
+
+    // The command is half typed at the fork.
+    let server = TcpListener::bind("127.0.0.1:0")?;
+    server.set_nonblocking(true)?;
+    let port = server.local_addr()?.port();
+    let first_half = format!(
+        "echo disk >note; sync; until ip route | grep -q default; do sleep 1; done; \
+         echo >/dev/tcp/10.0.2.2/{port} $(cat note) $(ls /sys/bus | grep -c virtio) \
+         $(grep -c 'Name=.*USB Tablet' /proc/bus/input/devices) "
+    );
+    fp(&["input", "p", "--timeout", BOOT, "type", &first_half])?;
+    let picture = Screenshot::take(&cluster, 1, "p", &["--still", "5s"])?;
+    fp(&["fork", "p", "--name", "copy", "--node", "node2"])?;
+    assert_eq!(Screenshot::take(&cluster, 1, "copy", &[])?, picture);
+
+    for vm in ["copy", "p"] {
+        fp(&["input", vm, "type", vm, "key", "enter"])?;
+        let (mut connection, _) = wait_for("a connection", TIMEOUT, || Ok(server.accept().ok()))?;
+        let mut sent = String::new();
+        connection.read_to_string(&mut sent)?;
+        assert_eq!(sent, format!("disk 0 1 {vm}\n"));
+    }
     Ok(())
 }
