@@ -12,5 +12,7 @@ COPY chromium.sh /etc/chromium.d/desktop
 COPY xfwm4.xml /etc/xdg/xfce4/xfconf/xfce-perchannel-xml/
 ENV DISPLAY=:0 LANG=C.UTF-8 NO_AT_BRIDGE=1
 WORKDIR /home/user
+# Forks then find the files of E2B's stream in memory.
+RUN websockify --help >/dev/null && x11vnc -version
 CMD ["desktop"]
 READY desktop-ready
