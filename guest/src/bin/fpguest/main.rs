@@ -8,6 +8,7 @@ mod ask;
 mod init;
 mod options;
 mod record;
+mod sftp;
 mod survey;
 mod volumes;
 
@@ -26,7 +27,7 @@ usage: fpguest agent
        fpguest wait [CHILD...]
        fpguest get KEY
        fpguest identity | watch | up
-       fpguest init | entrypoint | volumes
+       fpguest init | entrypoint | volumes | sftp
 
 agent  serves the host through the virtio-serial port org.forkypig.agent, and programs in this VM
        through the socket /run/forkypig/agent.sock
@@ -46,6 +47,7 @@ entrypoint
        is process 1 of a container image until it becomes the image's program; init starts it
 volumes
        mounts the volumes of this VM; the agent starts it
+sftp   serves files to scp and sftp on standard input and output; fpagent ssh starts it
 ";
 
 fn main() -> ExitCode {
@@ -71,6 +73,7 @@ fn main() -> ExitCode {
         options::Command::Entrypoint => init::entrypoint::run(),
         options::Command::Ask(ask) => ask::run(&ask),
         options::Command::Record { program } => record::run(&program, &rest[1..]),
+        options::Command::Sftp => sftp::run(),
         options::Command::Survey => survey::run(rest),
         options::Command::Volumes => volumes::run(),
         options::Command::Up => ask::wait_until_known(),

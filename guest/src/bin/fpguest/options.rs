@@ -15,6 +15,8 @@ pub enum Command {
     Up,
     /// `fpguest record PROGRAM [ARGUMENT...]`
     Record { program: String },
+    /// `fpguest sftp`
+    Sftp,
     /// `fpguest survey`, which reads its own arguments
     Survey,
     /// `fpguest volumes`
@@ -67,13 +69,16 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
         "get" => Ask::Get {
             key: only_argument(command, words, "KEY")?,
         },
-        "agent" | "entrypoint" | "identity" | "watch" | "up" | "volumes" if !words.is_empty() => {
+        "agent" | "entrypoint" | "identity" | "watch" | "up" | "volumes" | "sftp"
+            if !words.is_empty() =>
+        {
             return Err(UsageError::ExtraArguments(command.to_owned()));
         }
         "identity" => Ask::Identity,
         "watch" => Ask::Watch,
         "up" => return Ok(Command::Up),
         "volumes" => return Ok(Command::Volumes),
+        "sftp" => return Ok(Command::Sftp),
         "agent" => return Ok(Command::Agent),
         "entrypoint" => return Ok(Command::Entrypoint),
         _ => return Err(UsageError::UnknownCommand(command.to_owned())),
