@@ -96,6 +96,10 @@ inventory::submit!(Feature(NODE_IDS));
 /// VMs can have screens, and images plain hardware. A guest without an agent keeps the drive for its first boot.
 pub const SCREENS: &str = "screens";
 
+/// Nodes build Dockerfiles and Compose projects.
+pub const PROJECTS: &str = "projects";
+inventory::submit!(Feature(PROJECTS));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -12,7 +12,7 @@ use domain::{Actor, AdvanceBuild, Build, BuildState, names};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use proto::v1::{
     self, ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
-    UploadArchiveResponse, build_step::Action,
+    UploadArchiveResponse, build_step::Action, start_build_request::Base,
 };
 use tokio::{
     io::AsyncWriteExt as _,
@@ -201,23 +201,50 @@ impl BuildNode {
             return Err(invalid("steps", &format!("must be at most {MAX_STEPS}")));
         }
 
+        if let Some(Base::Project(project)) = &recipe.base {
+            if recipe.login.is_some()
+                || !recipe.steps.is_empty()
+                || !recipe.start_command.is_empty()
+            {
+                return Err(invalid(
+                    "project",
+                    "takes no login, steps and start command",
+                ));
+            }
+            return Ok(vec![self.uploaded(
+                build,
+                &project.archive,
+                "project",
+                "the project",
+            )?]);
+        }
+
         let mut archives = BTreeSet::new();
         for step in &recipe.steps {
             if let Some(Action::Copy(copy)) = &step.action {
-                let path = self.archive(build, &copy.archive)?;
-                if !BuildFiles::touch(&path) {
-                    return Err(invalid(
-                        "steps",
-                        &format!(
-                            "the files for {} were not uploaded",
-                            names::shown(&copy.source)
-                        ),
-                    ));
-                }
-                archives.insert(path);
+                let source = names::shown(&copy.source).to_string();
+                archives.insert(self.uploaded(build, &copy.archive, "steps", &source)?);
             }
         }
         Ok(archives.into_iter().collect())
+    }
+
+    /// Returns the path of an archive that the request's `field` needs for `purpose`.
+    fn uploaded(
+        &self,
+        build: &Build,
+        name: &str,
+        field: &'static str,
+        purpose: &str,
+    ) -> Result<PathBuf, ApiError> {
+        let path = self.archive(build, name)?;
+        if !BuildFiles::touch(&path) {
+            return Err(invalid(
+                field,
+                &format!("the files for {purpose} were not uploaded"),
+            ));
+        }
+        Ok(path)
     }
 
     pub(super) async fn read(

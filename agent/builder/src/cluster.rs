@@ -62,7 +62,7 @@ impl<'a> Cluster<'a> {
             error => Err(Failure::refused(
                 error,
                 "--no-cache, or skip_cache in the API, builds without the snapshots of earlier builds",
-            )),
+            ).with_reason(Reason::WorkFailed)),
         }
     }
 

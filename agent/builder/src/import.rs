@@ -7,14 +7,17 @@ mod known;
 mod lock;
 mod stack;
 
-use std::{ops::Range, path::Path};
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+};
 
 use client::{
     failure::{Failure, chain},
     reach::Reach,
 };
 use container::{
-    image::{Image, Location, Login, Pull},
+    image::{self, Image, Location, Login, Pull},
     root::{self, TopSettings, Touched},
 };
 use guest::container::Config;
@@ -165,6 +168,19 @@ impl Container {
             boot_files: [sha256(&tiny.kernel)?, sha256(&tiny.initrd)?],
         };
         Box::pin(importer.run()).await
+    }
+
+    /// Writes an archive for `docker load`, in which the image is called `name`. The file is deleted with `self`.
+    pub async fn save(&self, name: String) -> Result<PathBuf, Failure> {
+        let all = 0..self.image.digests().len();
+        let layers = download::layers(&self.image, all, &self.work).await?;
+        let blobs: Vec<_> = layers.into_iter().map(|layer| layer.blob).collect();
+
+        let config = self.image.document.clone();
+        let saving = self.work.run("packing the image", move |scratch| {
+            image::save(&name, &config, &blobs, scratch)
+        });
+        saving.await
     }
 
     /// Returns how many of the lowest layers the owner has. `None` if the cluster knows no disk layers.

@@ -1,11 +1,11 @@
 //! The build engine. It is a client of the public API, and writes its progress to standard error.
 //!
-//! It has two front ends: [`dockerfile`] for `fpagent image build`, and `template` for builds on a node. Both run their
-//! work as cached [`steps`]. docs/internals/containers.md has the design. [`snapshots`] moves the results between
-//! clusters.
+//! Its front ends are [`dockerfile`], [`compose`], and `template` for builds on a node. All run their work as cached
+//! [`steps`]. docs/internals/containers.md has the design. [`snapshots`] moves the results between clusters.
 
 mod base;
 pub mod cluster;
+pub mod compose;
 mod copy;
 pub mod dockerfile;
 pub mod import;

@@ -11,7 +11,7 @@ use client::{exec, failure::Failure, reach::Reach};
 use container::dockerfile::Scope;
 use guest::container::BUSYBOX;
 use proto::v1::{
-    ExecRequest, ExecStart, ReadLogsRequest, exec_end::How, exec_request::Part as In,
+    ExecRequest, ExecStart, ReadLogsRequest, Reason, exec_end::How, exec_request::Part as In,
     exec_response::Part as Out,
 };
 use tokio::{io::AsyncReadExt as _, sync::mpsc};
@@ -139,10 +139,10 @@ impl<'a> RunningVm<'a> {
                     _ => {}
                 }
             }
-            Err(Failure::refused(
-                "the agent did not say how the command ended",
-                "",
-            ))
+            Err(
+                Failure::refused("the agent did not say how the command ended", "")
+                    .with_reason(Reason::WorkFailed),
+            )
         };
         tokio::select! {
             how = hear => how,

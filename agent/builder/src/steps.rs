@@ -77,7 +77,6 @@ pub struct CacheOptions {
 pub(crate) struct Steps<'a> {
     cluster: Cluster<'a>,
     pub cache: CacheOptions,
-    /// The id of the snapshot after the last step.
     snapshot: String,
     /// A VM in the state of the snapshot. `None` until this build needs one.
     machine: Option<RunningVm<'a>>,
@@ -186,6 +185,11 @@ impl<'a> Steps<'a> {
 
         self.save(machine, &name).await?;
         Ok(true)
+    }
+
+    /// The id of the snapshot after the last step.
+    pub fn snapshot(&self) -> &str {
+        &self.snapshot
     }
 
     /// Returns a VM in the state after the last step. The caller must not change it.

@@ -17,6 +17,7 @@ pub fn refused(error: impl Error) -> Failure {
 /// Says what a failure is about.
 pub fn about(what: impl Display, failure: &Failure) -> Failure {
     Failure::new(failure.kind, format!("{what}: {}", failure.message()), "")
+        .with_reason(failure.reason)
 }
 
 /// A temporary folder. Dropping it stops the threads that work in it.

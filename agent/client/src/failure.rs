@@ -81,6 +81,10 @@ impl Failure {
         Self::new(FailureKind::Usage, message, hint)
     }
 
+    pub fn with_reason(self, reason: Reason) -> Self {
+        Self { reason, ..self }
+    }
+
     /// Appends another sentence to the message.
     pub fn and(mut self, more: &str) -> Self {
         self.message = format!("{}; {more}", self.message);

@@ -1,31 +1,46 @@
 //! The folder from which a build copies files, without those that its `.dockerignore` names.
 
 use std::{
-    fs, io,
+    fs::{self, File, Permissions},
+    io,
+    os::{
+        fd::AsRawFd as _,
+        unix::fs::{PermissionsExt as _, symlink},
+    },
     path::{Path, PathBuf},
 };
 
 use glob::Pattern;
+use rustix::fs::{Mode, OFlags};
+use tar::EntryType;
 
 use crate::{
-    archive::{about, invalid},
+    archive::{self, about, inside, invalid},
     ignore::{Ignore, MATCHING, pattern},
+    scratch::Scratch,
 };
 
 /// The folder of a build. All paths are relative to it.
 #[derive(Debug)]
 pub struct Context {
     root: PathBuf,
+    /// `root` without links. A node's worker cannot use this path, because it may not enter the folders above its own.
+    real_root: PathBuf,
     ignore: Ignore,
 }
 
 impl Context {
     /// `ignore` is the text of `.dockerignore`.
     pub fn new(root: &Path, ignore: &str) -> io::Result<Self> {
+        Self::at(&root.canonicalize()?, ignore)
+    }
+
+    fn at(root: &Path, ignore: &str) -> io::Result<Self> {
         let ignore = Ignore::new(ignore.lines())
             .map_err(|error| io::Error::other(format!(".dockerignore: {error}")))?;
         Ok(Self {
-            root: root.canonicalize()?,
+            root: root.to_owned(),
+            real_root: real_path(root)?,
             ignore,
         })
     }
@@ -57,14 +72,27 @@ impl Context {
         Ok(found)
     }
 
+    /// Unpacks a tar archive that nobody trusts into a new folder of `scratch`. Applies its `.dockerignore`, unless
+    /// `keeps_all` is set.
+    pub fn from_archive(archive: &Path, keeps_all: bool, scratch: &Scratch) -> io::Result<Self> {
+        let root = scratch.create()?.1.with_extension("folder");
+        unpack(archive, &root, scratch)?;
+
+        let all = Self::at(&root, "")?;
+        match all.resolve(".dockerignore".as_ref()) {
+            _ if keeps_all => Ok(all),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(all),
+            path => {
+                let text = fs::read_to_string(all.absolute(&path?));
+                let text = text.map_err(|error| about(".dockerignore".as_ref(), &error))?;
+                Self::at(&root, text.trim_start_matches('\u{feff}'))
+            }
+        }
+    }
+
     /// Follows the links in a path. They must not lead to other files of the user.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        match self
-            .root
-            .join(path)
-            .canonicalize()?
-            .strip_prefix(&self.root)
-        {
+        match real_path(&self.root.join(path))?.strip_prefix(&self.real_root) {
             Ok(real) if real == path || !self.ignore.ignores(real) => Ok(real.to_owned()),
             _ => Err(invalid(
                 "the link leads out of the folder of the build, or to an excluded file",
@@ -98,9 +126,77 @@ impl Context {
     }
 }
 
+/// Creates the files, folders and links of a tar archive in the new folder `root`.
+fn unpack(file: &Path, root: &Path, scratch: &Scratch) -> io::Result<()> {
+    let mut links = Vec::new();
+    fs::create_dir(root)?;
+    archive::for_each(
+        &mut archive::decompress(File::open(file)?)?,
+        |name, entry| {
+            let path = root.join(name);
+            fs::create_dir_all(path.parent().unwrap_or(root))?;
+
+            let mode = entry.header.mode & 0o7777;
+            match entry.header.kind {
+                // The build must be able to read all, and to delete it.
+                EntryType::Directory => {
+                    fs::create_dir_all(&path)?;
+                    fs::set_permissions(path, Permissions::from_mode(mode | 0o700))
+                }
+                EntryType::Regular => {
+                    fs::rename(scratch.store(entry)?.0, &path)?;
+                    fs::set_permissions(path, Permissions::from_mode(mode | 0o400))
+                }
+                EntryType::Link => fs::hard_link(root.join(inside(&entry.header.target)?), path),
+                EntryType::Symlink => {
+                    links.push((entry.header.target.clone(), path));
+                    Ok(())
+                }
+                _ => Ok(()),
+            }
+        },
+    )?;
+
+    // Last, so that nothing is written through them. All their folders exist by now.
+    links
+        .into_iter()
+        .try_for_each(|(target, path)| symlink(target, path))
+}
+
+/// Like `canonicalize`, but needs no rights for the folders above.
+fn real_path(path: &Path) -> io::Result<PathBuf> {
+    let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_archive_writes_nothing_through_its_links() {
+        let outside = tempfile::tempdir().unwrap();
+        let scratch = Scratch::new().unwrap();
+        let (file, path) = scratch.create().unwrap();
+
+        let mut archive = tar::Builder::new(file);
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        header.set_entry_type(EntryType::Symlink);
+        archive
+            .append_link(&mut header, "a", outside.path())
+            .unwrap();
+        archive.append_link(&mut header, "a/link", "/").unwrap();
+        header.set_entry_type(EntryType::Regular);
+        archive
+            .append_data(&mut header, "a/file", io::empty())
+            .unwrap();
+        archive.finish().unwrap();
+
+        let error = Context::from_archive(&path, true, &scratch).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+    }
 
     #[test]
     fn ignored_files_and_files_outside_are_not_found() {
@@ -118,7 +214,7 @@ mod tests {
             fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
             fs::write(root.join(file), "").unwrap();
         }
-        std::os::unix::fs::symlink("../private", root.join("link")).unwrap();
+        symlink("../private", root.join("link")).unwrap();
         let context = Context::new(
             &root,
             "# comment\n\n*.md \n**.log\n/out/\n!out/keep\n../.env",

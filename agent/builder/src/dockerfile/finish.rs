@@ -6,8 +6,9 @@ use client::{
     failure::{Failure, FailureKind},
     progress::Progress,
 };
-use guest::container::{BUSYBOX, CONFIG};
+use guest::container::{BUSYBOX, CONFIG, Config};
 use proto::v1::{ExecStart, Image, Snapshot, exec_end::How};
+use serde_json::json;
 
 use super::stage::Built;
 use crate::{
@@ -25,7 +26,7 @@ const ADD_HOOK: &str =
 /// Pause between two runs of the command of `READY`.
 const READY_PAUSE: Duration = Duration::from_secs(1);
 /// Fails if the results would replace something that no build has made.
-pub(super) async fn check_name(cluster: Cluster<'_>, name: &str) -> Result<(), Failure> {
+pub(crate) async fn check_name(cluster: Cluster<'_>, name: &str) -> Result<(), Failure> {
     let kind = if cluster
         .image(name)
         .await?
@@ -51,18 +52,7 @@ pub(super) async fn finish(
 ) -> Result<(Snapshot, Image), Failure> {
     let Built { scope, steps } = built;
     let machine = cluster.fork(&steps.end().await?, last_vm(name)).await?;
-    let config = serde_json::to_string(&scope.config).map_err(refused)?;
-    machine
-        .run(tool(&[
-            BUSYBOX,
-            "sh",
-            "-c",
-            r#"printf %s "$1" >"$0" && rm -rf "$2" && sync"#,
-            CONFIG,
-            &config,
-            super::run::STORE,
-        ]))
-        .await?;
+    store_config(&machine, &scope.config).await?;
 
     // The image gets the disk as it is before the entry point has run.
     let cold = cluster.capture(&machine).await?;
@@ -91,6 +81,49 @@ pub(super) async fn finish(
     let snapshot = cluster.name(&warm, name, None).await?;
     base::remove_unused(cluster).await?;
     Ok((snapshot, image))
+}
+
+/// Starts the entry point as a last step, and returns its snapshot.
+pub(super) async fn start(
+    cluster: Cluster<'_>,
+    built: Built<'_>,
+    timeout: Duration,
+) -> Result<String, Failure> {
+    let Built { scope, mut steps } = built;
+    let ready = match &scope.ready {
+        Some(words) => Some(program(words, &scope)),
+        None if scope.config.program().is_empty() => None,
+        // An entry point that ends at once then fails the build.
+        None => Some(tool(&[BUSYBOX, "sleep", "1"])),
+    };
+
+    let inputs = json!(["start", scope.config, scope.ready]);
+    let starting = steps.step(inputs, async |machine| {
+        store_config(machine, &scope.config).await?;
+        match ready {
+            Some(ready) => wait_until_ready(cluster, machine, ready, timeout).await,
+            None => Ok(()),
+        }
+    });
+    starting.await?;
+    steps.end().await
+}
+
+/// Stores the settings of the result, and deletes the files of mounts.
+pub(crate) async fn store_config(machine: &RunningVm<'_>, config: &Config) -> Result<(), Failure> {
+    const STORE_CONFIG: &str = r#"printf %s "$1" >"$0" && rm -rf "$2" && sync"#;
+
+    let config = serde_json::to_string(config).map_err(refused)?;
+    let words = [
+        BUSYBOX,
+        "sh",
+        "-c",
+        STORE_CONFIG,
+        CONFIG,
+        &config,
+        super::run::STORE,
+    ];
+    machine.run(tool(&words)).await
 }
 
 /// Runs the entry point until `ready` succeeds. Shows the console if it does not.
@@ -123,10 +156,18 @@ async fn wait_until_ready(
 /// Starts the entry point, and repeats `ready` until it succeeds.
 async fn warm_up(
     machine: &RunningVm<'_>,
-    mut ready: ExecStart,
+    ready: ExecStart,
     timeout: Duration,
 ) -> Result<(), Failure> {
     machine.run(tool(&[START])).await?;
+    repeat_until_success(machine, ready, timeout).await
+}
+
+pub(crate) async fn repeat_until_success(
+    machine: &RunningVm<'_>,
+    mut ready: ExecStart,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let begun = Instant::now();
     while let Some(left) = timeout.checked_sub(begun.elapsed()) {
         ready.timeout_ms = units::millis(left).max(1);

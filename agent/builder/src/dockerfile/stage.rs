@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use client::failure::Failure;
 use container::{
     context::Context,
-    dockerfile::{Action, Dockerfile, Instruction, Scope, Stage, Transfer},
+    dockerfile::{Action, Dockerfile, Instruction, Scope, Stage, Transfer, TransferSource},
+    git,
     image::{Location, Pull},
 };
 
@@ -37,6 +38,8 @@ pub struct DockerfileBuild {
     pub vm: VmOptions,
     pub cache: CacheOptions,
     pub ready_timeout: Duration,
+    /// Whether the build runs for a remote user. It then reads no image of this host, and does not run its `git`.
+    pub is_on_node: bool,
 }
 
 /// A stage, as far as it is built.
@@ -144,6 +147,14 @@ impl<'a> Stages<'a> {
 
     /// Finds the files of a transfer in the stage `index`. Builds their stage if necessary.
     async fn files(&mut self, transfer: Transfer, index: usize) -> Result<CopiedFiles, Failure> {
+        let is_repository = |source: &TransferSource| matches!(source, TransferSource::Path(url) if git::is_repository(url));
+        if self.inputs.is_on_node && transfer.sources.iter().any(is_repository) {
+            return Err(Failure::refused(
+                "a node cannot ADD a Git repository",
+                "use RUN git clone",
+            ));
+        }
+
         let Some(name) = &transfer.from else {
             return CopiedFiles::here(transfer, &self.inputs.files).await;
         };
@@ -186,6 +197,12 @@ impl<'a> Stages<'a> {
         let pull = pull.clone();
         let container = match Location::parse(name) {
             _ if name == "scratch" => Container::empty()?,
+            Some(Location::Layout(..) | Location::Saved(..)) if self.inputs.is_on_node => {
+                return Err(Failure::refused(
+                    "a node cannot read an image in a file",
+                    "push it to a registry",
+                ));
+            }
             Some(location) => Container::find(&location, pull).await?,
             None => Container::find(&Location::Registry(name.to_owned()), pull).await?,
         };

@@ -1,7 +1,9 @@
 //! Builds a template, in a [`crate::worker`].
 
 mod disk;
+mod job;
 mod origin;
+mod project;
 mod recipe;
 mod script;
 mod start;
@@ -11,7 +13,7 @@ mod variables;
 use std::time::Duration;
 
 use client::{failure::Failure, map::lease::Lease, reach::Reach};
-use proto::peer::BuildJob;
+use proto::{peer::BuildJob, v1::start_build_request::Base};
 
 use self::recipe::Recipe;
 use crate::{base, cluster::Cluster};
@@ -27,6 +29,11 @@ pub async fn build(reach: &Reach, job: &BuildJob, step: &mut String) -> Result<S
         reach,
         lease: &lease,
     };
+
+    if let Some(Base::Project(folder)) = &request.base {
+        let built = project::build(cluster, job, &request, folder).await;
+        return built.inspect_err(|failure| project::blame(failure).clone_into(step));
+    }
 
     "base".clone_into(step);
     let mut recipe = Recipe::begin(cluster, job, &request).await?;

@@ -1,6 +1,6 @@
 //! Carries out the steps of a template, with the meaning that they have at E2B.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 use client::failure::Failure;
 use container::{
@@ -19,22 +19,20 @@ use proto::{
 use serde_json::json;
 
 use super::{
-    disk,
+    disk, job,
     origin::{OPEN_FOLDERS, Origin},
     script::{as_user, script},
     start::{self, Start},
     variables,
 };
 use crate::{
-    cluster::{Cluster, last_vm},
+    cluster::Cluster,
     copy,
     machine::{RunningVm, show},
-    steps::{CacheOptions, Steps, VmOptions},
+    steps::Steps,
     work::{Work, about, refused},
 };
 
-/// Time for which the snapshot of a step is kept after its last use.
-const CACHE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The user of an image that names none.
 const DEFAULT_USER: &str = "user";
 
@@ -57,26 +55,8 @@ impl<'a> Recipe<'a> {
         job: &'a BuildJob,
         request: &StartBuildRequest,
     ) -> Result<Self, Failure> {
-        let vm = VmOptions {
-            cpus: job.cpus,
-            memory_bytes: job.memory_bytes,
-            max_cpus: job.max_cpus,
-            max_memory_bytes: job.max_memory_bytes,
-            free_bytes: job.free_bytes,
-            accelerator: v1::Accelerator::Unspecified,
-            cpu_model: job.cpu_model.clone(),
-            is_nested: job.nested,
-            screen: None,
-            publish: Vec::new(),
-            egress: job.public_only.then(|| v1::EgressPolicy {
-                scope: v1::EgressScope::Public.into(),
-                ..Default::default()
-            }),
-        };
-        let cache = CacheOptions {
-            is_skipped: request.skip_cache,
-            ttl: CACHE_TTL,
-        };
+        let vm = job::vm_options(job);
+        let cache = job::cache_options(request);
 
         let Some(base @ (Base::Image(name) | Base::Template(name))) = &request.base else {
             return Err(Failure::refused("the build has no base", ""));
@@ -84,7 +64,7 @@ impl<'a> Recipe<'a> {
         eprintln!("==> FROM {name}");
         let opened = match base {
             Base::Image(_) => Origin::of_image(cluster, cache, &vm, name, job, request).await,
-            Base::Template(_) => Origin::of_template(cluster, cache, &vm, name).await,
+            _ => Origin::of_template(cluster, cache, &vm, name).await,
         };
         let Origin {
             steps,
@@ -281,13 +261,8 @@ impl<'a> Recipe<'a> {
             })
             .await?;
 
-        // The cache keeps its own snapshot, which other templates may share.
-        let last = steps.end().await?;
         let template = &build.template;
-        let name = last_vm(template.replace(['_', '.'], "-").trim_start_matches('-'));
-        let name = name.trim_start_matches('-');
-        cluster.lock(name).await?;
-        let machine = cluster.fork(&last, name.to_owned()).await?;
+        let machine = job::fork_for_result(cluster, &steps.end().await?, template).await?;
 
         let id = build.id.parse::<BuildId>().map_err(refused)?.to_uuid();
         machine.run(script(&["identify", template, &id])).await?;

@@ -16,6 +16,8 @@ Examples:
   fpagent image build -t web -f docker/Dockerfile --build-arg VERSION=2 --publish 80 .
   fpagent image build -t app --pull --secret id=token,env=TOKEN .
   fpagent image build -t job --max-cpus 16 --max-memory 64G .
+  fpagent image build --compose compose.yaml
+  fpagent image build --compose compose.yaml --compose test.yaml --profile debug --memory 4G
   fpagent fork @db -n 10
   fpagent vm create cold --image db --memory 1G";
 
@@ -42,9 +44,19 @@ pub struct TinyArg {
 /// Arguments of `image build`.
 #[derive(Debug, Args)]
 pub struct BuildArgs {
-    /// Directory with the files for COPY and ADD.
-    #[arg(value_name = "DIR")]
-    pub context: PathBuf,
+    /// Directory with the files for COPY and ADD. With --compose, the directory that the VM gets [default there: that
+    /// of the first file].
+    #[arg(value_name = "DIR", required_unless_present = "compose")]
+    pub context: Option<PathBuf>,
+    /// Start a Compose project in a VM with Docker, in place of a Dockerfile; repeatable, as Compose's -f. For a
+    /// directory, Compose finds the files. The result is only a snapshot.
+    ///
+    /// Variables that the files name come from the environment, from --build-arg, and from .env.
+    #[arg(long, value_name = "FILE|DIR", conflicts_with_all = ["file", "target", "secrets"])]
+    pub compose: Vec<PathBuf>,
+    /// Profile of the Compose project to enable; repeatable.
+    #[arg(long = "profile", value_name = "NAME", requires = "compose")]
+    pub profiles: Vec<String>,
     /// The Dockerfile [default: DIR/Dockerfile].
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
@@ -71,7 +83,7 @@ pub struct BuildArgs {
     /// Time for which the snapshot of a step is kept after its last use.
     #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "7d")]
     pub cache_ttl: Duration,
-    /// Time within which the command of READY must succeed.
+    /// Time within which the command of READY must succeed, or all services must be healthy.
     #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "5m")]
     pub ready_timeout: Duration,
     /// Virtual processors of the VM, and so of its forks.

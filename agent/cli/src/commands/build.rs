@@ -1,9 +1,12 @@
-//! `fpagent image build`: reads a Dockerfile and its options, and runs the build engine.
+//! `fpagent image build`: reads a Dockerfile or a Compose project and its options, and runs the build engine.
+
+mod compose;
 
 use std::{env, fs, io, path::Path, time::Duration};
 
 use builder::{
     cluster::{CALL_TIMEOUT, Cluster},
+    compose::{ComposeBuild, Project},
     dockerfile::{self, DockerfileBuild, Secrets},
     import::{kernel, pull},
     steps::{CacheOptions, VmOptions},
@@ -11,6 +14,8 @@ use builder::{
 };
 use client::{failure::Failure, map::lease::Lease};
 use container::dockerfile::{Dockerfile, Scope, Variables};
+use proto::v1::{Image, Snapshot};
+use serde_json::json;
 
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
@@ -26,14 +31,19 @@ const LEASE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
     let has_maxima = args.max_cpus.is_some() || args.max_memory.is_some();
-    let inputs = read_inputs(args)?;
+    let inputs = if args.compose.is_empty() {
+        Inputs::Dockerfile(read_inputs(&args)?.into())
+    } else {
+        let (project, folder) = compose::read_project(&args)?;
+        Inputs::Compose(read_compose(&args, project, &folder)?.into())
+    };
     if has_maxima {
         require_volumes_and_sizes(context).await?;
     }
-    if inputs.vm.is_nested {
+    if args.nested {
         require_isolation(context).await?;
     }
-    if inputs.vm.screen.is_some() {
+    if args.screen.is_some() {
         require_screens(context).await?;
     }
 
@@ -45,7 +55,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
         lease: &lease,
     };
     let built = tokio::select! {
-        built = interruptible(dockerfile::build(cluster, &inputs)) => built,
+        built = interruptible(inputs.build(cluster)) => built,
         lost = lease.keep() => Err(lost),
     };
 
@@ -54,24 +64,68 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     let (snapshot, image) = built?;
     ended?;
 
-    if !context.for_people() {
-        return context.data(&serde_json::json!({
-            "snapshot": SnapshotView::from(snapshot),
-            "image": ImageView::from(image),
-        }));
+    let name = snapshot.name.clone();
+    let mut result = json!({"snapshot": SnapshotView::from(snapshot)});
+    let mut advice = format!("fork it with `fpagent fork @{name}`");
+    if let Some(image) = image {
+        result["image"] = json!(ImageView::from(image));
+        advice += &format!(", or boot it with `fpagent vm create NAME --image {name}`");
     }
-    let name = &inputs.name;
-    context.say(format_args!(
-        "{name} built: fork it with `fpagent fork @{name}`, or boot it with `fpagent vm create NAME --image {name}`"
-    ))
+
+    if context.for_people() {
+        context.say(format_args!("{name} built: {advice}"))
+    } else {
+        context.data(&result)
+    }
 }
 
-/// Reads the Dockerfile and all that the options name, before any agent is called.
-fn read_inputs(args: BuildArgs) -> Result<DockerfileBuild, Failure> {
+/// All that the options name. It is read before any agent is called.
+enum Inputs {
+    Dockerfile(Box<DockerfileBuild>),
+    Compose(Box<ComposeBuild>),
+}
+
+impl Inputs {
+    async fn build(&self, cluster: Cluster<'_>) -> Result<(Snapshot, Option<Image>), Failure> {
+        match self {
+            Self::Dockerfile(inputs) => {
+                let (snapshot, image) = dockerfile::build(cluster, inputs).await?;
+                Ok((snapshot, Some(image)))
+            }
+            Self::Compose(inputs) => Ok((builder::compose::build(cluster, inputs).await?, None)),
+        }
+    }
+}
+
+fn read_compose(
+    args: &BuildArgs,
+    mut project: Project,
+    folder: &Path,
+) -> Result<ComposeBuild, Failure> {
+    project.variables.extend(arguments(&args.arguments));
+    let files = container::context::Context::new(folder, "**/.git");
+
+    Ok(ComposeBuild {
+        name: name(args, folder)?,
+        project,
+        files: files
+            .map_err(|error| about(folder.display(), &refused(error)))?
+            .into(),
+        ready: String::new(),
+        tiny: kernel(&args.tiny.folder)?,
+        pull: pull(&args.tiny.mirrors, args.pull),
+        vm: vm_options(args),
+        cache: cache_options(args),
+        ready_timeout: args.ready_timeout,
+    })
+}
+
+fn read_inputs(args: &BuildArgs) -> Result<DockerfileBuild, Failure> {
+    let folder = args.context.as_deref().unwrap_or(Path::new("."));
     let path = args
         .file
         .clone()
-        .unwrap_or_else(|| args.context.join("Dockerfile"));
+        .unwrap_or_else(|| folder.join("Dockerfile"));
     let in_file = |failure| about(path.display(), &failure);
     let text = read(&path)?.ok_or_else(|| {
         in_file(Failure::refused(
@@ -92,34 +146,43 @@ fn read_inputs(args: BuildArgs) -> Result<DockerfileBuild, Failure> {
     };
 
     Ok(DockerfileBuild {
-        files: files(&args.context, &path)?.into(),
+        files: files(folder, &path)?.into(),
         secrets: Secrets::read(&args.secrets)?,
-        name: name(&args)?,
+        name: name(args, folder)?,
         tiny: kernel(&args.tiny.folder)?,
         file,
         path: path.display().to_string(),
         target,
         global,
         pull: pull(&args.tiny.mirrors, args.pull),
-        vm: VmOptions {
-            cpus: args.cpus,
-            memory_bytes: args.memory,
-            max_cpus: args.max_cpus.unwrap_or(0),
-            max_memory_bytes: args.max_memory.unwrap_or(0),
-            free_bytes: args.disk,
-            accelerator: accelerator(args.accel),
-            cpu_model: args.cpu_model.unwrap_or_default(),
-            is_nested: args.nested,
-            screen: args.screen,
-            publish: args.publish,
-            egress: args.policy.policy(),
-        },
-        cache: CacheOptions {
-            is_skipped: args.no_cache,
-            ttl: args.cache_ttl,
-        },
+        vm: vm_options(args),
+        cache: cache_options(args),
         ready_timeout: args.ready_timeout,
+        is_on_node: false,
     })
+}
+
+fn vm_options(args: &BuildArgs) -> VmOptions {
+    VmOptions {
+        cpus: args.cpus,
+        memory_bytes: args.memory,
+        max_cpus: args.max_cpus.unwrap_or(0),
+        max_memory_bytes: args.max_memory.unwrap_or(0),
+        free_bytes: args.disk,
+        accelerator: accelerator(args.accel),
+        cpu_model: args.cpu_model.clone().unwrap_or_default(),
+        is_nested: args.nested,
+        screen: args.screen,
+        publish: args.publish.clone(),
+        egress: args.policy.policy(),
+    }
+}
+
+fn cache_options(args: &BuildArgs) -> CacheOptions {
+    CacheOptions {
+        is_skipped: args.no_cache,
+        ttl: args.cache_ttl,
+    }
 }
 
 /// Reads a text file, if it exists.
@@ -153,8 +216,8 @@ fn arguments(assignments: &[String]) -> Variables {
         .collect()
 }
 
-fn name(args: &BuildArgs) -> Result<String, Failure> {
-    let folder = args.context.canonicalize()?;
+fn name(args: &BuildArgs, folder: &Path) -> Result<String, Failure> {
+    let folder = folder.canonicalize()?;
     let default = folder.file_name().unwrap_or_default().to_string_lossy();
     let name = args
         .name

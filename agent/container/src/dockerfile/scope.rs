@@ -89,6 +89,31 @@ impl Scope {
         Ok(scope)
     }
 
+    /// Returns the images that the stages of `file` start from or copy from. Leaves out what has an error.
+    pub fn images_of(&self, file: &Dockerfile) -> Vec<String> {
+        let mut images = Vec::new();
+        for (index, stage) in file.stages.iter().enumerate() {
+            let mut names = Vec::from_iter(self.base_of(stage));
+            for instruction in &stage.instructions {
+                if let InstructionKind::Copy(Transfer {
+                    from: Some(from), ..
+                }) = &instruction.kind
+                {
+                    names.extend(self.word(from));
+                }
+            }
+
+            let is_stage =
+                |name: &str| name.parse::<usize>().is_ok() || file.stage(name, index).is_some();
+            images.extend(
+                names
+                    .into_iter()
+                    .filter(|name| name != "scratch" && !is_stage(name)),
+            );
+        }
+        images
+    }
+
     /// Returns the name of the image or stage from which `stage` starts.
     pub fn base_of(&self, stage: &Stage) -> Result<String, Problem> {
         match self.optional(stage.platform.as_deref())? {

@@ -1,5 +1,7 @@
 //! Finds the credentials for a registry.
 
+use std::collections::BTreeMap;
+
 use docker_credential::DockerCredential;
 
 use super::errors::{ImageError, LoginError, Refusal};
@@ -11,31 +13,38 @@ pub enum Login {
     Stored,
     /// A user and a password, or none.
     Given(Option<(String, String)>),
+    /// A user and a password for each `HOST[:PORT]`. Docker Hub is `docker.io`.
+    ByRegistry(BTreeMap<String, (String, String)>),
 }
+
+/// The hosts of Docker Hub.
+const HUB: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
 
 impl Login {
     /// Public images need no credentials, so only [`Login::denial`] says why they are missing.
     pub(super) fn find(&self, registry: &str) -> Option<DockerCredential> {
-        match self {
-            Self::Stored => stored_login(registry).ok(),
-            Self::Given(login) => login
-                .clone()
-                .map(|(user, password)| DockerCredential::UsernamePassword(user, password)),
-        }
+        let given = match self {
+            Self::Stored => return stored_login(registry).ok(),
+            Self::Given(login) => login.as_ref(),
+            Self::ByRegistry(logins) if HUB.contains(&registry) => logins.get("docker.io"),
+            Self::ByRegistry(logins) => logins.get(registry),
+        };
+        let (user, password) = given?.clone();
+        Some(DockerCredential::UsernamePassword(user, password))
     }
 
     /// The error for a registry that does not accept these credentials.
     pub(super) fn denial(&self, registry: &str, refusal: Refusal) -> ImageError {
         match self {
             Self::Stored => ImageError::Denied(refusal, stored_login(registry).err()),
-            Self::Given(_) => ImageError::WrongLogin(refusal),
+            Self::Given(_) | Self::ByRegistry(_) => ImageError::WrongLogin(refusal),
         }
     }
 
     /// Given credentials are meant for the image's own registry only.
     pub(super) fn for_other_host(&self) -> Self {
         match self {
-            Self::Stored => Self::Stored,
+            Self::Stored | Self::ByRegistry(_) => self.clone(),
             Self::Given(_) => Self::Given(None),
         }
     }
@@ -45,7 +54,7 @@ impl Login {
 fn stored_login(registry: &str) -> Result<DockerCredential, LoginError> {
     let key = match registry {
         // Credential helpers know Docker Hub only under this name.
-        "index.docker.io" | "registry-1.docker.io" => "https://index.docker.io/v1/",
+        hub if HUB.contains(&hub) => "https://index.docker.io/v1/",
         other => other,
     };
     docker_credential::get_credential(key)

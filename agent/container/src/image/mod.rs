@@ -8,6 +8,7 @@ mod files;
 mod login;
 mod registry;
 mod repository;
+mod save;
 
 use std::{ops::Range, path::PathBuf};
 
@@ -29,6 +30,7 @@ pub use self::{
     login::Login,
     registry::Pull,
     repository::Repository,
+    save::{save, tagged_name},
 };
 
 /// Number of layers that are downloaded at a time.
@@ -82,6 +84,8 @@ pub struct Image {
     pub id: String,
     /// How the image is run.
     pub config: Config,
+    /// The whole configuration, as the image has it.
+    pub document: Vec<u8>,
     digests: Vec<String>,
     blobs: Blobs,
 }
@@ -150,6 +154,7 @@ impl Image {
         Ok(Self {
             id: digest::of(&text),
             config: config.config.unwrap_or_default(),
+            document: text,
             digests: config.rootfs.diff_ids,
             blobs,
         })

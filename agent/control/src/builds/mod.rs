@@ -16,12 +16,12 @@ use std::{
 };
 
 use common::cluster::Cluster;
-use domain::{AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, Command, RenewLease};
+use domain::{AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, Command, LeaseId, RenewLease};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use proto::{
     peer::{BuildJob, PullImageJob, worker_job::Work},
-    v1::{PullImageRequest, StartBuildRequest},
+    v1::{PullImageRequest, StartBuildRequest, start_build_request::Base},
 };
 use tokio::time::{Instant, sleep};
 
@@ -82,11 +82,21 @@ impl Builds {
         archives: Vec<PathBuf>,
     ) -> io::Result<BuildState> {
         let log = BuildLog::create(&self.workers.files.log(build.id)?)?;
+        let mut leases = vec![build.lease()];
+        leases.extend(lease_of_client(&recipe)?);
         let job = self.job(build, recipe);
 
         let mut published = self.cluster.raft.published();
         let ended = published
-            .wait_for(|now| !now.view.leases.contains_key(&build.lease()))
+            .wait_for(|now| {
+                let is_kept = |id| {
+                    now.view
+                        .leases
+                        .get(id)
+                        .is_some_and(|lease| lease.owner == build.owner)
+                };
+                !leases.iter().all(is_kept)
+            })
             .map(drop);
         let user = user_for(&build.owner, build.spec.requester.as_ref());
         let result = self
@@ -148,6 +158,20 @@ impl Builds {
                 tracing::debug!(build = %build.id, %error, "cannot renew the lease of a build; trying again");
             }
         }
+    }
+}
+
+/// Returns the lease with which the client wants the build to end.
+fn lease_of_client(recipe: &StartBuildRequest) -> io::Result<Option<LeaseId>> {
+    match &recipe.base {
+        Some(Base::Project(project)) if !project.lease.is_empty() => {
+            let id = project
+                .lease
+                .parse()
+                .map_err(|_| io::Error::other("`lease` is no id"))?;
+            Ok(Some(id))
+        }
+        _ => Ok(None),
     }
 }
 

@@ -1,0 +1,121 @@
+#!/bin/sh
+# shellcheck shell=dash
+# The guest's part of a Compose project. The first argument names a function.
+set -eu
+# Has a file for each service, with its first container, its name and its folder. Asking Docker would slow each command down.
+services=/etc/forkypig/services
+
+# Functions for the build.
+
+start_docker() {
+    rm -f /run/docker.pid /run/docker.sock /run/docker/containerd/containerd.pid
+    setsid dockerd </dev/null >/var/log/docker.log 2>&1 &
+    daemon=$!
+    until [ -S /run/docker.sock ] && docker version >/dev/null 2>&1; do
+        kill -0 $daemon 2>/dev/null || { tail -n 20 /var/log/docker.log >&2 && exit 1; }
+        sleep 0.2
+    done
+}
+
+config() { docker compose config --format json; }
+
+# Snapshots would store the image's files a second time, as the guest's memory.
+load() { docker load --quiet && sync && echo 1 >/proc/sys/vm/drop_caches; }
+
+build() { docker compose --progress plain build; }
+
+up() { docker compose --progress plain up --detach --no-build --pull missing; }
+
+containers() { docker ps --all --filter label=com.docker.compose.service "$@"; }
+
+states() {
+    containers --quiet | xargs -r docker inspect --format '{{.Id}} {{index .Config.Labels "com.docker.compose.service"}}
+        {{- with .State}} {{.Status}} {{.ExitCode}} {{with index . "Health"}}{{.Status}}{{else}}none{{end}}{{end}}'
+}
+
+last_lines() { # CONTAINER
+    docker logs --tail 30 "$1" 2>&1
+    docker inspect --format '{{with index .State "Health"}}{{range .Log}}{{println "health check:" .Output}}{{end}}{{end}}' "$1" |
+        sed '/^$/d' | tail -n 10
+}
+
+record_services() {
+    mkdir -p $services
+    containers --quiet | xargs docker inspect --format \
+        '{{slice .Name 1}} {{index .Config.Labels "com.docker.compose.service"}} {{.Config.WorkingDir}}' |
+        sort -rV | while read -r container service folder; do
+            echo "$container $service $folder" >"$services/$service"
+        done
+    sync
+}
+
+# The entry point. Only a VM that boots the project's disk runs it.
+boot() {
+    start_docker
+    trap 'kill $daemon; wait $daemon; exit' TERM
+    up || echo "the services have not started" >&2
+    wait $daemon
+}
+
+# Functions for clients.
+
+# Prints each service and the folder of its programs.
+folders() { cat $services/* | cut -d ' ' -f 2-; }
+
+# Sets `container`.
+check() { # SERVICE
+    [ -f "$services/$1" ] || { echo "there is no service $1; the VM has $(cd $services && echo *)" >&2 && exit 1; }
+    read -r container _ <"$services/$1"
+}
+
+# Runs a program. Docker would leave it running when its client ends, so its processes are marked with a variable.
+execute() { # SERVICE USER FOLDER [NAME=VALUE...] -- PROGRAM...
+    check "$1"
+    local user="$2" folder="$3" mark terminal=false word part=variables
+    shift 3
+    [ ! -t 0 ] || terminal=true
+    mark=FORKYPIG_EXEC=$(cat /proc/sys/kernel/random/uuid)
+
+    for word; do
+        shift
+        case $part:$word in
+            variables:--) part=program && set -- "$@" "$container" ;;
+            variables:*) set -- "$@" --env "$word" ;;
+            *) set -- "$@" "$word" ;;
+        esac
+    done
+
+    # The second half has a session of its own, so it outlives the first, however that is ended.
+    exec 3>&1
+    {
+        docker exec --interactive --tty=$terminal --user "$user" --workdir "$folder" --env "$mark" "$@" >&3 3>&- && echo 0 || echo $?
+    } | setsid sh -c 'read -r code && exit "$code"; kill -KILL $(grep -lszxF "$0" /proc/[0-9]*/environ | cut -d / -f 3)' \
+        "$mark" >/dev/null 2>&1 3>&-
+}
+
+logs() { check "$1" && shift && exec docker logs "$@" "$container"; }
+
+stop() { check "$1" && docker stop "$container" >/dev/null; }
+
+# Prints the address of a service, or nothing if it shares the guest's network.
+address() {
+    check "$1"
+    local mode address
+    mode=$(docker inspect --format '{{.HostConfig.NetworkMode}}' "$container")
+    case $mode in
+        host) return ;;
+        container:*) container=${mode#*:} ;;
+    esac
+    address=$(docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}' "$container")
+    [ -n "${address%% *}" ] || { echo "the service $1 does not run, or has no network" >&2 && exit 1; }
+    echo "${address%% *}"
+}
+
+# As with `docker cp`, the guest's side may be `-` for a tar archive.
+get() { check "$1" && exec docker cp --quiet --follow-link "$container:$2" "$3"; }
+put() { check "$1" && exec docker cp --quiet "$2" "$container:$3"; }
+
+create_folder() { mktemp -d /var/tmp/fpservice.XXXXXX; }
+remove_folder() { rm -rf "$2"; }
+
+"$@"

@@ -1,0 +1,54 @@
+//! Brings images from their registries into a guest's Docker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::{failure::Failure, progress::Progress};
+use container::image::{Location, Pull};
+use serde_json::{Value, json};
+
+use super::docker::script;
+use crate::{
+    import::Container,
+    machine::{RunningVm, check, show},
+    work::about,
+};
+
+/// Images by their full names. Their layers are not downloaded yet.
+pub(super) struct Images(BTreeMap<String, Container>);
+
+impl Images {
+    pub async fn find(names: BTreeSet<String>, pull: &Pull) -> Result<Self, Failure> {
+        let mut images = BTreeMap::new();
+        for name in names {
+            let found = Container::find(&Location::Registry(name.clone()), pull.clone()).await;
+            let found = found.map_err(|failure| about(&name, &failure))?;
+            images.insert(name, found);
+        }
+        Ok(Self(images))
+    }
+
+    /// Changes whenever the result of [`Self::load`] may change.
+    pub fn key(&self) -> Value {
+        let ids = self
+            .0
+            .iter()
+            .map(|(name, container)| (name, &container.image.id));
+        json!(["images", Vec::from_iter(ids)])
+    }
+
+    pub async fn load(self, machine: &RunningVm<'_>) -> Result<(), Failure> {
+        for (name, container) in self.0 {
+            let loaded = async {
+                let archive = container.save(name.clone()).await?;
+                let _progress = Progress::spinner(format!("loading {name}"));
+                check(
+                    machine
+                        .exec(script(&["load"]), Some(&archive), &mut show)
+                        .await?,
+                )
+            };
+            loaded.await.map_err(|failure| about(&name, &failure))?;
+        }
+        Ok(())
+    }
+}

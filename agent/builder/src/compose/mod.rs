@@ -1,0 +1,190 @@
+//! Builds a Compose project into a snapshot in which its services run. Debian's Docker and Compose do the work, in one
+//! guest. This side downloads the images, so that no guest gets a login.
+
+mod docker;
+mod health;
+mod images;
+mod model;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use client::failure::Failure;
+use container::{
+    context::Context,
+    dockerfile::{Transfer, TransferSource, absolute},
+    image::Pull,
+};
+use guest::container::{Config, PATH};
+use proto::v1::Snapshot;
+use serde_json::json;
+
+pub use self::docker::SCRIPT;
+use self::{docker::script, images::Images, model::Model};
+use crate::{
+    base,
+    cluster::{Cluster, last_vm, new_name},
+    copy::CopiedFiles,
+    dockerfile::{check_name, repeat_until_success, store_config},
+    machine::{RunningVm, tool},
+    steps::{CacheOptions, VmOptions},
+    tiny::Tiny,
+    work::about,
+};
+
+/// The project's folder is in this one in the guest.
+const PROJECTS: &str = "/project";
+
+/// What selects and configures the services.
+pub struct Project {
+    /// Name of the folder, from which Compose derives that of the project.
+    pub folder_name: String,
+    /// The place in that folder at which Compose runs.
+    pub working_folder: String,
+    /// Paths in that folder. Without any, Compose finds its files.
+    pub files: Vec<String>,
+    pub profiles: Vec<String>,
+    pub variables: BTreeMap<String, String>,
+}
+
+impl Project {
+    /// The path of the folder in the guest.
+    fn folder(&self) -> String {
+        let name = self
+            .folder_name
+            .trim_start_matches('.')
+            .replace(['/', ':'], "");
+        absolute(PROJECTS, if name.is_empty() { "default" } else { &name })
+    }
+
+    /// The settings of the guest. With them, `docker compose` also works for its users.
+    fn config(&self) -> Config {
+        let folder = self.folder();
+        let mut config = Config {
+            cmd: vec![SCRIPT.to_owned(), "boot".to_owned()],
+            working_dir: absolute(&folder, &self.working_folder),
+            ..Config::default()
+        };
+
+        for (name, value) in &self.variables {
+            config.set_variable(name, value);
+        }
+        config.set_variable("PATH", PATH);
+        if !self.files.is_empty() {
+            let files = Vec::from_iter(self.files.iter().map(|file| absolute(&folder, file)));
+            config.set_variable("COMPOSE_FILE", &files.join(":"));
+        }
+        if !self.profiles.is_empty() {
+            config.set_variable("COMPOSE_PROFILES", &self.profiles.join(","));
+        }
+        config
+    }
+}
+
+/// All inputs of the build of a Compose project.
+pub struct ComposeBuild {
+    /// The name of the result.
+    pub name: String,
+    pub project: Project,
+    pub files: Arc<Context>,
+    /// A shell command for the guest that must succeed once the services are healthy, or empty.
+    pub ready: String,
+    pub tiny: Tiny,
+    pub pull: Pull,
+    pub vm: VmOptions,
+    pub cache: CacheOptions,
+    pub ready_timeout: Duration,
+}
+
+/// Runs the build, and names its snapshot. The caller renews and ends the cluster's lease.
+pub async fn build(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<Snapshot, Failure> {
+    let name = &inputs.name;
+    check_name(cluster, name).await?;
+    let last_step = build_warm(cluster, inputs).await?;
+
+    let machine = cluster.fork(&last_step, last_vm(name)).await?;
+    let warm = cluster.capture(&machine).await?;
+    cluster.remove(machine).await?;
+
+    check_name(cluster, name).await?;
+    let snapshot = cluster.name(&warm, name, None).await?;
+    base::remove_unused(cluster).await?;
+    Ok(snapshot)
+}
+
+/// Runs the build, and returns a snapshot of the cache.
+pub(crate) async fn build_warm(
+    cluster: Cluster<'_>,
+    inputs: &ComposeBuild,
+) -> Result<String, Failure> {
+    eprintln!("==> starting Docker");
+    let mut steps = docker::start(
+        cluster,
+        &inputs.pull,
+        &inputs.tiny,
+        &inputs.vm,
+        inputs.cache,
+    )
+    .await?;
+
+    // The images come before the project's files, so that projects share them, and so do the versions of one. A fork that
+    // is discarded tells which are needed.
+    eprintln!("==> reading the project");
+    let reader = cluster.fork(steps.snapshot(), new_name()).await?;
+    install(cluster, &reader, files(inputs).await?, &inputs.project).await?;
+    let model = Model::read(&reader).await?;
+    model.check_paths(PROJECTS, &inputs.project.folder())?;
+    let names = model.images(&reader).await?;
+    cluster.remove(reader).await?;
+
+    eprintln!("==> loading the images");
+    let images = Images::find(names, &inputs.pull).await?;
+    steps
+        .step(images.key(), async |machine| images.load(machine).await)
+        .await?;
+
+    eprintln!("==> building the services");
+    let files = files(inputs).await?;
+    let key = json!(["compose", files.key(), inputs.project.config()]);
+    let building = steps.step(key, async |machine| {
+        install(cluster, machine, files, &inputs.project).await?;
+        if model.has_builds() {
+            let built = machine.run(script(&["build"])).await;
+            built.map_err(|failure| about("docker compose build", &failure))?;
+        }
+        Ok(())
+    });
+    building.await?;
+
+    eprintln!("==> starting the services");
+    let starting = steps.step(json!(["up", inputs.ready]), async |machine| {
+        health::start_services(machine, inputs.ready_timeout).await?;
+        if !inputs.ready.is_empty() {
+            let ready = tool(&["sh", "-c", &inputs.ready]);
+            let waited = repeat_until_success(machine, ready, inputs.ready_timeout).await;
+            waited.map_err(|failure| about("the ready command", &failure))?;
+        }
+        machine.run(script(&["record_services"])).await
+    });
+    starting.await?;
+    steps.end().await
+}
+
+async fn files(inputs: &ComposeBuild) -> Result<CopiedFiles, Failure> {
+    let transfer = Transfer {
+        sources: vec![TransferSource::Path(".".to_owned())],
+        destination: inputs.project.folder() + "/",
+        ..Transfer::default()
+    };
+    CopiedFiles::here(transfer, &inputs.files).await
+}
+
+/// Gives a guest the project's files and settings.
+async fn install(
+    cluster: Cluster<'_>,
+    machine: &RunningVm<'_>,
+    files: CopiedFiles,
+    project: &Project,
+) -> Result<(), Failure> {
+    files.deliver(machine, cluster).await?;
+    store_config(machine, &project.config()).await
+}

@@ -1,0 +1,210 @@
+//! What the build needs to know of a project, from Compose's own reading of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use client::failure::{Failure, chain};
+use container::{
+    dockerfile::{Dockerfile, Scope, SyntaxError, absolute},
+    image::tagged_name,
+};
+use serde::Deserialize;
+
+use super::docker::script;
+use crate::{
+    machine::{RunningVm, tool},
+    work::{about, refused},
+};
+
+/// The output of `docker compose config`. It has only the services of the enabled profiles.
+#[derive(Deserialize)]
+pub(super) struct Model {
+    name: String,
+    #[serde(default)]
+    services: BTreeMap<String, Service>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Service {
+    image: Option<String>,
+    build: Option<Build>,
+    volumes: Vec<Mount>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Build {
+    context: String,
+    dockerfile: Option<String>,
+    dockerfile_inline: Option<String>,
+    args: BTreeMap<String, Option<String>>,
+    additional_contexts: BTreeMap<String, String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Mount {
+    source: String,
+}
+
+impl Model {
+    pub async fn read(machine: &RunningVm<'_>) -> Result<Self, Failure> {
+        let text = machine.ask(script(&["config"])).await;
+        let text = text.map_err(|failure| about("Compose cannot read the project", &failure))?;
+        let model: Self = serde_json::from_str(&text).map_err(refused)?;
+        if model.services.is_empty() {
+            return Err(Failure::refused(
+                "the project has no service to start",
+                "enable a profile",
+            ));
+        }
+        Ok(model)
+    }
+
+    pub fn has_builds(&self) -> bool {
+        self.services
+            .values()
+            .any(|service| service.build.is_some())
+    }
+
+    /// Refuses paths that lead from `folder` up into `parent`. Docker would mount an empty folder in their place.
+    pub fn check_paths(&self, parent: &str, folder: &str) -> Result<(), Failure> {
+        for (name, service) in &self.services {
+            let mounts = service.volumes.iter().map(|mount| &mount.source);
+            let paths = mounts.chain(service.build.iter().map(|build| &build.context));
+
+            for path in paths
+                .map(Path::new)
+                .filter(|path| !path.starts_with(folder))
+            {
+                if let Ok(beside) = path.strip_prefix(parent) {
+                    return Err(Failure::refused(
+                        format!(
+                            "the service {name} needs ../{}, which is outside the project's folder",
+                            beside.display()
+                        ),
+                        "build from a folder that has all of its files",
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the full names of the images that the project does not build itself.
+    pub async fn images(&self, machine: &RunningVm<'_>) -> Result<BTreeSet<String>, Failure> {
+        let mut needed = Vec::new();
+        let mut built = BTreeSet::new();
+        for (name, service) in &self.services {
+            let Some(build) = &service.build else {
+                needed.extend(service.image.clone());
+                continue;
+            };
+            let result = service
+                .image
+                .clone()
+                .unwrap_or_else(|| format!("{}-{name}", self.name));
+            built.extend(tagged_name(&result).ok().flatten());
+
+            let bases = build.images(name, machine).await;
+            needed.extend(
+                bases.map_err(|failure| about(format_args!("the service {name}"), &failure))?,
+            );
+        }
+
+        let mut images = BTreeSet::new();
+        for name in needed {
+            match tagged_name(&name).map_err(|error| about(&name, &refused(error)))? {
+                Some(full) if built.contains(&full) => {}
+                Some(full) => drop(images.insert(full)),
+                None => warn_of_pull(&name, "it is named by a digest"),
+            }
+        }
+        Ok(images)
+    }
+}
+
+impl Build {
+    async fn images(&self, service: &str, machine: &RunningVm<'_>) -> Result<Vec<String>, Failure> {
+        let subject = format!("the images of {service}");
+        let text = match &self.dockerfile_inline {
+            Some(text) => text.replace("$$", "$"),
+            None if !self.context.starts_with('/') => {
+                warn_of_pull(&subject, "its context is remote");
+                return Ok(Vec::new());
+            }
+            None => {
+                let path = absolute(
+                    &self.context,
+                    self.dockerfile.as_deref().unwrap_or("Dockerfile"),
+                );
+                machine.ask(tool(&["cat", &path])).await?
+            }
+        };
+
+        Ok(self.images_in(&text).unwrap_or_else(|error| {
+            warn_of_pull(&subject, &chain(&error));
+            Vec::new()
+        }))
+    }
+
+    fn images_in(&self, dockerfile: &str) -> Result<Vec<String>, SyntaxError> {
+        let text = dockerfile
+            .trim_start_matches('\u{feff}')
+            .replace("\r\n", "\n");
+        let file = Dockerfile::parse(&text)?;
+        let arguments = self
+            .args
+            .clone()
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
+
+        let mut images = Scope::global(&file, arguments.collect())?.images_of(&file);
+        images.retain(|name| !self.additional_contexts.contains_key(name));
+        Ok(images)
+    }
+}
+
+fn warn_of_pull(what: &str, why: &str) {
+    let warning =
+        format!("Docker in the guest must pull {what}, without your logins and mirrors: {why}");
+    eprintln!("warning: {}", warning.replace(char::is_control, " "));
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_images_of_a_dockerfile_are_neither_stages_nor_contexts() {
+        let build =
+            json!({"args": {"V": "2", "UNSET": null}, "additional_contexts": {"docs": "/x"}});
+        let build: Build = serde_json::from_value(build).unwrap();
+        let text = "\u{feff}ARG V=1\r\nFROM go:$V AS tool\r\nFROM tool\r\nFROM scratch\r\n\
+                    COPY --from=0 a a\r\nCOPY --from=docs b b\r\nCOPY --from=uv c c\r\n";
+        assert_eq!(build.images_in(text).unwrap(), ["go:2", "uv"]);
+    }
+
+    #[test]
+    fn a_mount_beside_the_folder_is_refused() {
+        let check = |source: &str| {
+            let model = json!({"name": "a", "services": {"db": {"volumes": [{"source": source}]}}});
+            let model: Model = serde_json::from_value(model).unwrap();
+            model.check_paths("/project", "/project/a")
+        };
+        for source in ["/project/a/init.sql", "/var/run/docker.sock", "data"] {
+            assert!(check(source).is_ok(), "{source}");
+        }
+        assert!(
+            check("/project/ab")
+                .unwrap_err()
+                .message()
+                .contains("db needs ../ab")
+        );
+    }
+}
