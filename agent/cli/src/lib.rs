@@ -15,6 +15,7 @@ pub mod offline;
 pub mod output;
 mod secrets;
 mod signals;
+mod talk;
 mod terminal;
 mod text;
 pub mod tree;

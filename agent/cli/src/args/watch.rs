@@ -71,4 +71,7 @@ pub struct LogsArgs {
     /// Keep printing new output.
     #[arg(long, short)]
     pub follow: bool,
+    /// Print the log of this service of the VM's Compose project, in place of the console's.
+    #[arg(long, short, value_name = "NAME")]
+    pub service: Option<String>,
 }

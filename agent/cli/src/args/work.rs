@@ -21,6 +21,7 @@ Examples:
   fpagent exec demo -it -- sh
   echo 'select 1' | fpagent exec demo -i -- psql
   fpagent exec demo --env LANG=C --cwd /srv --user www-data --timeout 30s -- ./check
+  fpagent exec shop-1 --service db -- psql -c 'select 1'
   fpagent exec demo --detach -- python3 -m http.server 8000
 
 The exit code is the program's own. It is 128 plus the signal's number if a signal ended
@@ -82,9 +83,12 @@ pub struct ExecArgs {
     /// Working directory of the program [default: the user's home directory, or that of a container image].
     #[arg(long, value_name = "DIR")]
     pub cwd: Option<PathBuf>,
-    /// Name or number of the user that runs the program, optionally with `:GROUP`.
-    #[arg(long, short, default_value = "root")]
-    pub user: String,
+    /// Name or number of the user that runs the program, optionally with `:GROUP` [default: root, or the service's user].
+    #[arg(long, short)]
+    pub user: Option<String>,
+    /// Run the program in this service of the VM's Compose project.
+    #[arg(long, short, value_name = "NAME")]
+    pub service: Option<String>,
     /// Program to run, with its arguments.
     #[arg(required = true, last = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
@@ -104,6 +108,9 @@ pub struct CpArgs {
     /// keeps its owner].
     #[arg(long, value_name = FILE_OWNER, value_parser = file_owner)]
     pub chown: Option<FilePermissions>,
+    /// The path in the VM is one in this service of its Compose project.
+    #[arg(long, short, value_name = "NAME")]
+    pub service: Option<String>,
 }
 
 /// The name or id of what holds the files in the cluster.
@@ -192,6 +199,9 @@ pub struct ForwardArgs {
     /// Ports to forward, as LOCAL:GUEST or ADDRESS:LOCAL:GUEST.
     #[arg(required = true, value_name = "LOCAL:GUEST", value_parser = port_pair)]
     pub ports: Vec<PortPair>,
+    /// Forward to this service of the VM's Compose project, which need not publish the ports.
+    #[arg(long, short, value_name = "NAME")]
+    pub service: Option<String>,
 }
 
 /// A local port, and the port of the guest that it leads to.

@@ -28,6 +28,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
+use super::service::Service;
 use crate::{
     args::work::{CopySide, CpArgs, Remote, name_at},
     compatibility::require_copy_owners,
@@ -62,39 +63,15 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
         args.destination.to_string_lossy()
     ));
     let to_standard_output = destination == CopySide::Standard;
-    let limit = context.global.timeout;
 
-    let view = match (source, destination) {
-        (CopySide::Here(path), CopySide::In { remote, path: to }) => {
-            let name = name_at(path.as_os_str().as_bytes());
-            check_here(&path)?;
-            let start = start_in(&remote, to, name, args.chown);
-            copy_in(context, Source::Path(path), remote, start, limit, &progress).await?
-        }
-        (CopySide::Standard, CopySide::In { remote, path: to }) => {
-            let input = Input {
-                pieces: terminal::input(),
-                rest: Vec::new(),
-            };
-            let source = Source::Reader(Box::new(input));
-            let start = start_in(&remote, to, Vec::new(), args.chown);
-            copy_in(context, source, remote, start, limit, &progress).await?
-        }
-        (CopySide::In { remote, path }, CopySide::Here(to)) => {
-            let name = name_at(&path);
-            let to = To::Path { path: to, name };
-            copy_out(context, remote, path, to, limit, &progress).await?
-        }
-        (CopySide::In { remote, path }, CopySide::Standard) => {
-            let to = To::Writer(Box::new(io::stdout()));
-            copy_out(context, remote, path, to, limit, &progress).await?
-        }
-        _ => {
-            return Err(Failure::usage(
-                "exactly one of SRC and DST must be in a VM or a volume",
-                "write it VM:PATH or volume@NAME:PATH",
-            ));
-        }
+    let copy = Transfer {
+        context,
+        owner: args.chown,
+        progress: &progress,
+    };
+    let view = match args.service {
+        None => copy.run(source, destination).await?,
+        Some(service) => copy.with_service(service, source, destination).await?,
     };
     drop(progress);
 
@@ -105,6 +82,118 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
         (true, _) => Ok(()),
         (false, true) => context.say(view.line()),
         (false, false) => context.data(&view),
+    }
+}
+
+/// The settings of a copy.
+struct Transfer<'a> {
+    context: &'a Context,
+    owner: Option<FilePermissions>,
+    progress: &'a Progress,
+}
+
+impl Transfer<'_> {
+    async fn run(&self, source: CopySide, destination: CopySide) -> Result<CopyView, Failure> {
+        let Self {
+            context,
+            owner,
+            progress,
+        } = *self;
+        let limit = context.global.timeout;
+
+        match (source, destination) {
+            (CopySide::Here(path), CopySide::In { remote, path: to }) => {
+                let name = name_at(path.as_os_str().as_bytes());
+                check_here(&path)?;
+                let start = start_in(&remote, to, name, owner);
+                copy_in(context, Source::Path(path), remote, start, limit, progress).await
+            }
+            (CopySide::Standard, CopySide::In { remote, path: to }) => {
+                let input = Input {
+                    pieces: terminal::input(),
+                    rest: Vec::new(),
+                };
+                let source = Source::Reader(Box::new(input));
+                let start = start_in(&remote, to, Vec::new(), owner);
+                copy_in(context, source, remote, start, limit, progress).await
+            }
+            (CopySide::In { remote, path }, CopySide::Here(to)) => {
+                let name = name_at(&path);
+                let to = To::Path { path: to, name };
+                copy_out(context, remote, path, to, limit, progress).await
+            }
+            (CopySide::In { remote, path }, CopySide::Standard) => {
+                let to = To::Writer(Box::new(io::stdout()));
+                copy_out(context, remote, path, to, limit, progress).await
+            }
+            _ => Err(Failure::usage(
+                "exactly one of SRC and DST must be in a VM or a volume",
+                "write it VM:PATH or volume@NAME:PATH",
+            )),
+        }
+    }
+
+    /// Copies through a temporary folder of the VM. Only Docker follows a container's links as the container does.
+    async fn with_service(
+        &self,
+        name: String,
+        source: CopySide,
+        destination: CopySide,
+    ) -> Result<CopyView, Failure> {
+        let (vm, path, file_name) = match (&source, &destination) {
+            (
+                CopySide::In {
+                    remote: Remote::Vm(vm),
+                    path,
+                },
+                CopySide::Here(_) | CopySide::Standard,
+            ) => (vm, path.clone(), name_at(path)),
+            (
+                CopySide::Here(from),
+                CopySide::In {
+                    remote: Remote::Vm(vm),
+                    path,
+                },
+            ) => (vm, path.clone(), name_at(from.as_os_str().as_bytes())),
+            (
+                CopySide::Standard,
+                CopySide::In {
+                    remote: Remote::Vm(vm),
+                    path,
+                },
+            ) => (vm, path.clone(), name_at(path)),
+            _ => {
+                let problem = "with --service, exactly one of SRC and DST must be in a VM";
+                return Err(Failure::usage(problem, "write it VM:PATH"));
+            }
+        };
+
+        let reach = self.context.reach()?;
+        let service = Service::find(&reach, vm, name).await?;
+        let folder = service.create_folder(&reach).await?;
+        let last = if file_name.is_empty() {
+            b"."
+        } else {
+            &file_name[..]
+        };
+        let staged = [folder.as_bytes(), b"/", last].concat();
+        let in_vm = CopySide::In {
+            remote: Remote::Vm(vm.clone()),
+            path: staged.clone(),
+        };
+
+        let copied = async {
+            if matches!(source, CopySide::In { .. }) {
+                service.get(&reach, &path, &staged).await?;
+                return self.run(in_vm, destination).await;
+            }
+            let view = self.run(source, in_vm).await?;
+            service.put(&reach, &staged, &path).await?;
+            Ok(view)
+        };
+        let copied = copied.await;
+        let removed = service.remove_folder(&reach, &folder).await;
+        copied.and_then(|view| removed.map(|()| view))
     }
 }
 

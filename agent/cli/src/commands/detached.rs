@@ -98,7 +98,7 @@ fn start_script(args: ExecArgs, log: &str, limit: Option<Duration>) -> Program {
             .into_iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect(),
-        user: args.user,
+        user: args.user.unwrap_or_default(),
         limit,
         input: None,
         most_output: MAX_OUTPUT,

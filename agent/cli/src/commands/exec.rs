@@ -1,6 +1,6 @@
 //! `fpagent exec`: runs a program in a VM.
 
-mod talk;
+mod standard;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -12,13 +12,16 @@ use client::{
     failure::{Failure, FailureKind},
 };
 use proto::v1::{ExecEnd, ExecStart, exec_end};
-use ulid::Ulid;
 
-use self::talk::{Talk, size};
-use super::detached;
-use crate::{args::work::ExecArgs, context::Context, terminal::Raw};
+use self::standard::{Standard, size};
+use super::{detached, service::Service};
+use crate::{args::work::ExecArgs, context::Context, talk::Talk, terminal::Raw};
 
-pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
+pub(crate) async fn run(context: &Context, mut args: ExecArgs) -> Result<(), Failure> {
+    if let Some(name) = args.service.take() {
+        let service = Service::find(&context.reach()?, &args.vm, name).await?;
+        args = service.exec(args);
+    }
     if args.detach {
         return detached::start(context, args).await;
     }
@@ -48,17 +51,23 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
             .cwd
             .map(|folder| folder.into_os_string().into_vec().into())
             .unwrap_or_default(),
-        user: args.user,
+        user: args.user.unwrap_or_default(),
         terminal: wants_terminal.then(size),
         timeout_ms: limit.map_or(0, |limit| limit.as_millis() as u64),
         input: args.interactive,
-        // 80 of the 128 bits are random.
-        key: Ulid::new().to_bytes().to_vec().into(),
+        ..ExecStart::default()
     };
+    attend(context, start).await
+}
 
+/// Runs a program with this command's standard streams, and ends as it does.
+pub(super) async fn attend(context: &Context, start: ExecStart) -> Result<(), Failure> {
     let reach = context.reach()?;
-    let (talk, opened) = Talk::start(&reach, start).await?;
-    let raw = wants_terminal.then(Raw::enter).transpose()?;
+    let has_terminal = start.terminal.is_some();
+    let mut streams = Standard::new(start.input, has_terminal)?;
+
+    let (talk, opened) = Talk::start(&reach, &mut streams, start).await?;
+    let raw = has_terminal.then(Raw::enter).transpose()?;
     let end = talk.until_end(opened).await;
     drop(raw);
     outcome(end?)

@@ -7,7 +7,7 @@ use proto::v1::{
     forward_response::Part as Out,
 };
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     signal::ctrl_c,
     sync::mpsc,
@@ -16,6 +16,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Streaming};
 
+use super::service::Service;
 use crate::{args::work::ForwardArgs, context::Context};
 use client::{
     failure::{Failure, FailureKind},
@@ -29,6 +30,16 @@ const READ: usize = 32 << 10;
 
 pub(crate) async fn run(context: &Context, args: ForwardArgs) -> Result<(), Failure> {
     let reach = Rc::new(context.reach()?);
+    let host = match args.service {
+        Some(name) => {
+            Service::find(&reach, &args.vm, name)
+                .await?
+                .address(&reach)
+                .await?
+        }
+        None => String::new(),
+    };
+
     let all = LocalSet::new();
     for pair in args.ports {
         let listener = TcpListener::bind(&pair.local).await.map_err(|error| {
@@ -42,10 +53,14 @@ pub(crate) async fn run(context: &Context, args: ForwardArgs) -> Result<(), Fail
         ))?;
 
         let reach = Rc::clone(&reach);
-        let vm = args.vm.clone();
-        let port = pair.guest;
+        let target = ForwardStart {
+            vm: args.vm.clone(),
+            host: host.clone(),
+            port: pair.guest.into(),
+            sandbox: false,
+        };
         all.spawn_local(listen(listener, move |connection| {
-            carry(Rc::clone(&reach), vm.clone(), port, connection)
+            forward(Rc::clone(&reach), target.clone(), connection)
         }));
     }
     all.run_until(async { Ok(ctrl_c().await?) }).await
@@ -79,19 +94,14 @@ fn print_failure(peer: SocketAddr, failure: &Failure) {
     eprintln!("{line} (connection from {peer})");
 }
 
-type Opened = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
+pub(super) type Opened = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
 
-async fn open(reach: &Reach, vm: &str, port: u16) -> Result<Opened, Failure> {
+/// Connects to a port in a VM.
+pub(super) async fn open(reach: &Reach, target: &ForwardStart) -> Result<Opened, Failure> {
     let opened = reach.call(async |attempt| {
         let (sender, inputs) = mpsc::channel(AHEAD);
-        let start = ForwardStart {
-            sandbox: false,
-            vm: vm.to_owned(),
-            host: String::new(),
-            port: u32::from(port),
-        };
         let first = ForwardRequest {
-            part: Some(In::Start(start)),
+            part: Some(In::Start(target.clone())),
         };
         // The channel is empty, so this cannot fail.
         let _kept = sender.try_send(first);
@@ -102,18 +112,24 @@ async fn open(reach: &Reach, vm: &str, port: u16) -> Result<Opened, Failure> {
     opened.await
 }
 
-/// Forwards one connection until both sides have closed it.
-async fn carry(
+async fn forward(
     reach: Rc<Reach>,
-    vm: String,
-    port: u16,
+    target: ForwardStart,
     connection: TcpStream,
 ) -> Result<(), Failure> {
-    let (requests, mut answers) = open(&reach, &vm, port).await?;
+    let opened = open(&reach, &target).await?;
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
-    let (mut from, mut to) = connection.into_split();
+    let (from, to) = connection.into_split();
+    carry(opened, from, to).await
+}
 
+/// Carries one connection until both sides have closed it.
+pub(super) async fn carry(
+    (requests, mut answers): Opened,
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+) -> Result<(), Failure> {
     let inward = async {
         let mut buffer = vec![0; READ];
         loop {

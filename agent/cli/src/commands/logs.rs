@@ -8,6 +8,7 @@ use std::{
 use proto::v1::{ReadLogsRequest, ReadLogsResponse};
 use tonic::{Request, Streaming};
 
+use super::{exec, service::Service};
 use crate::{args::watch::LogsArgs, context::Context, follow::Followed};
 use client::{failure::Failure, reach::broken};
 
@@ -18,6 +19,11 @@ const SEAM: usize = 256;
 const SEAM_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(context: &Context, args: LogsArgs) -> Result<(), Failure> {
+    if let Some(name) = args.service {
+        let service = Service::find(&context.reach()?, &args.vm, name).await?;
+        return exec::attend(context, service.logs(args.follow)).await;
+    }
+
     let mut vm = Followed::of(context, &args.vm).await?;
     let mut printed = Printed::default();
     loop {

@@ -39,6 +39,7 @@ mod removal;
 pub mod restore;
 mod screenshot;
 mod secret;
+mod service;
 pub mod snapshot;
 mod space;
 pub mod status;

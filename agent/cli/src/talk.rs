@@ -1,10 +1,7 @@
-//! Passes input and output between this command and a program in a guest. When a connection breaks,
+//! Passes input and output between a [`Peer`] and a program in a guest. When a connection breaks,
 //! because an agent restarts or the VM moves, the program continues, and so does the call.
 
-use std::{
-    io::{self, IsTerminal as _, Write as _},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use bytes::Bytes;
 use client::{
@@ -17,13 +14,10 @@ use proto::v1::{
     ExecContinue, ExecEnd, ExecReceived, ExecRequest, ExecResponse, ExecStart, Reason,
     TerminalSize, exec_request::Part as In, exec_response::Part as Out,
 };
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    sync::mpsc,
-    time::{Instant, sleep, sleep_until, timeout},
-};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use ulid::Ulid;
 
-use crate::{signals::Ending, terminal};
+use crate::signals::Ending;
 
 /// The largest piece of input, bytes: the limit of agents.
 const PIECE: usize = 64 << 10;
@@ -40,19 +34,35 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// How long to wait for the program to be ended.
 const ABORT: Duration = Duration::from_secs(5);
 
+/// The user's side of a program: this command's standard streams, or a session of SSH.
+pub trait Peer {
+    /// Waits for what the user does next. Without `takes_input`, leaves input unread. Safe to cancel.
+    async fn next(&mut self, takes_input: bool) -> Result<PeerEvent, Failure>;
+    async fn write_output(&mut self, bytes: Bytes) -> io::Result<()>;
+    async fn write_errors(&mut self, bytes: Bytes) -> io::Result<()>;
+    /// Whether a person reads the errors.
+    fn has_terminal(&self) -> bool;
+}
+
+pub enum PeerEvent {
+    Input(Bytes),
+    InputEnd,
+    Resized(TerminalSize),
+}
+
 /// The call of one program.
-pub(super) struct Talk<'a> {
+pub struct Talk<'a, P> {
     reach: &'a Reach,
+    peer: &'a mut P,
     vm: String,
     key: Bytes,
-    /// Standard input, until its end.
-    keys: Option<mpsc::Receiver<io::Result<Vec<u8>>>>,
+    has_input_ended: bool,
     /// Input that the guest may not have.
     input: Replay,
     /// Whether the end of the input must be sent after it.
     tells_input_end: bool,
-    /// Changes of the terminal's size; none without a terminal.
-    resized: Option<Signal>,
+    /// The terminal's size, if the program has one.
+    size: Option<TerminalSize>,
     tells_size: bool,
     received: ExecReceived,
     /// The state of `received` that the guest was told last.
@@ -78,30 +88,32 @@ impl<E: Into<Failure>> From<E> for Cut {
     }
 }
 
-impl<'a> Talk<'a> {
-    /// Starts a program.
-    pub async fn start(reach: &'a Reach, start: ExecStart) -> Result<(Self, Opened), Failure> {
-        let ending = Ending::new()?;
-        let resized = start.terminal.map(|_| signal(SignalKind::window_change()));
-        let mut talk = Self {
+impl<'a, P: Peer> Talk<'a, P> {
+    /// Starts a program that can be continued.
+    pub async fn start(
+        reach: &'a Reach,
+        peer: &'a mut P,
+        mut start: ExecStart,
+    ) -> Result<(Self, Opened), Failure> {
+        // 80 of the 128 bits are random.
+        start.key = Ulid::new().to_bytes().to_vec().into();
+        let talk = Self {
             reach,
+            peer,
             vm: start.vm.clone(),
             key: start.key.clone(),
-            keys: None,
+            has_input_ended: !start.input,
             input: Replay::default(),
             tells_input_end: false,
-            resized: resized.transpose()?,
+            size: start.terminal,
             tells_size: false,
             received: ExecReceived::default(),
             reported: ExecReceived::default(),
             begun: Instant::now(),
             can_resume: false,
-            ending,
+            ending: Ending::new()?,
         };
-        let reads_input = start.input;
-        let opened = open(reach, start).await?;
-        talk.keys = reads_input.then(terminal::input);
-        Ok((talk, opened))
+        Ok((talk, open(reach, start).await?))
     }
 
     /// Passes input and output on until the program has ended.
@@ -123,9 +135,10 @@ impl<'a> Talk<'a> {
     async fn attend(&mut self, (requests, mut answers): Opened) -> Result<ExecEnd, Cut> {
         loop {
             let has_part = self.has_part();
+            let is_unreported = self.is_unreported();
             tokio::select! {
                 answer = answers.message() => {
-                    if let Some(end) = self.receive(answer.map_err(cut_by)?)? {
+                    if let Some(end) = self.receive(answer.map_err(cut_by)?).await? {
                         return Ok(end);
                     }
                 }
@@ -135,25 +148,32 @@ impl<'a> Talk<'a> {
                         room.send(ExecRequest { part: Some(part) });
                     }
                 }
-                key = next(&mut self.keys), if self.input.kept() < MAX_INPUT => match key.transpose()? {
-                    Some(bytes) => self.input.push(&bytes),
-                    None => {
-                        self.keys = None;
-                        self.tells_input_end = true;
-                    }
-                },
-                () = sleep_until(self.begun + REPORTS), if self.is_unreported() => {
+                event = self.peer.next(self.input.kept() < MAX_INPUT) => self.note(event?),
+                () = sleep_until(self.begun + REPORTS), if is_unreported => {
                     // The agent is of an earlier version, which does not report input.
                     self.input.free_sent();
                 }
-                () = changed(&mut self.resized) => self.tells_size = true,
                 signal = self.ending.next() => return Err(by_signal(signal).into()),
             }
         }
     }
 
+    fn note(&mut self, event: PeerEvent) {
+        match event {
+            PeerEvent::Input(bytes) => self.input.push(&bytes),
+            PeerEvent::InputEnd => {
+                self.has_input_ended = true;
+                self.tells_input_end = true;
+            }
+            PeerEvent::Resized(size) => {
+                self.size = Some(size);
+                self.tells_size = true;
+            }
+        }
+    }
+
     /// Handles the next answer of the call. Returns the program's end, if the answer has it.
-    fn receive(&mut self, answer: Option<ExecResponse>) -> Result<Option<ExecEnd>, Cut> {
+    async fn receive(&mut self, answer: Option<ExecResponse>) -> Result<Option<ExecEnd>, Cut> {
         let Some(ExecResponse { part }) = answer else {
             return Err(Cut::Lost(Failure::refused(
                 "the agent ended the call without saying how the program ended",
@@ -163,13 +183,12 @@ impl<'a> Talk<'a> {
 
         match part {
             Some(Out::Output(bytes)) => {
-                io::stdout().write_all(&bytes)?;
-                io::stdout().flush()?;
                 self.received.output += bytes.len() as u64;
+                self.peer.write_output(bytes).await?;
             }
             Some(Out::Errors(bytes)) => {
-                io::stderr().write_all(&bytes)?;
                 self.received.errors += bytes.len() as u64;
+                self.peer.write_errors(bytes).await?;
             }
             Some(Out::InputTaken(taken)) => {
                 self.can_resume = true;
@@ -201,7 +220,7 @@ impl<'a> Talk<'a> {
     /// Returns the next message to the guest.
     fn next_part(&mut self) -> Option<In> {
         if std::mem::take(&mut self.tells_size) {
-            return Some(In::Size(size()));
+            return self.size.map(In::Size);
         }
         if self.owes_report() {
             self.reported = self.received;
@@ -222,9 +241,9 @@ impl<'a> Talk<'a> {
             received: Some(self.received),
             abort: false,
         };
-        let has_terminal = io::stderr().is_terminal();
-        if has_terminal {
-            eprint!("\r\nfpagent: the connection broke; reconnecting\r\n");
+        if self.peer.has_terminal() {
+            let notice = "\r\nfpagent: the connection broke; reconnecting\r\n";
+            self.peer.write_errors(notice.into()).await?;
         }
 
         loop {
@@ -238,8 +257,8 @@ impl<'a> Talk<'a> {
             let failure = match continued {
                 Ok((opened, taken)) if self.input.resume(taken) => {
                     self.reported = self.received;
-                    self.tells_size = self.resized.is_some();
-                    self.tells_input_end = self.keys.is_none();
+                    self.tells_size = self.size.is_some();
+                    self.tells_input_end = self.has_input_ended;
                     return Ok(opened);
                 }
                 Ok(_) => {
@@ -292,30 +311,8 @@ fn cut_by(status: tonic::Status) -> Cut {
     }
 }
 
-/// Returns the next bytes of standard input, or `None` at its end. Waits forever without an input.
-async fn next(
-    keys: &mut Option<mpsc::Receiver<io::Result<Vec<u8>>>>,
-) -> Option<io::Result<Vec<u8>>> {
-    match keys {
-        Some(keys) => keys.recv().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn changed(signal: &mut Option<Signal>) {
-    match signal {
-        Some(signal) => drop(signal.recv().await),
-        None => std::future::pending().await,
-    }
-}
-
 /// Creates the failure for a signal that ended this command.
 fn by_signal(signal: i32) -> Failure {
     let code = u8::try_from(BY_SIGNAL + signal).unwrap_or(u8::MAX);
     Failure::new(FailureKind::Guest(code), "", "")
-}
-
-pub(super) fn size() -> TerminalSize {
-    let (rows, columns) = terminal::size();
-    TerminalSize { rows, columns }
 }
