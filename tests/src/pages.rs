@@ -51,6 +51,12 @@ impl Page {
         Ok(Self { script })
     }
 
+    /// Takes commands that are on no page.
+    pub fn of(script: &str) -> Self {
+        let script = script.to_owned();
+        Self { script }
+    }
+
     /// Position of the first line that begins with `start`.
     fn find(&self, start: &str) -> anyhow::Result<usize> {
         let found = self.script.find(&format!("\n{start}"));

@@ -20,7 +20,17 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ),
     (
         "reach and watch VMs",
-        &["logs", "console", "forward", "open", "top", "events", "op"],
+        &[
+            "ssh",
+            "ssh-config",
+            "logs",
+            "console",
+            "forward",
+            "open",
+            "top",
+            "events",
+            "op",
+        ],
     ),
     ("screens", &["screenshot", "input", "vnc"]),
     (

@@ -46,6 +46,7 @@ mod screens;
 mod selffork;
 mod shared_layers;
 mod sizes;
+mod ssh;
 mod starters;
 mod templates;
 mod terminal;

@@ -230,6 +230,8 @@ fn vms() -> anyhow::Result<()> {
             ),
             ("fpagent console", r"on_terminal '\035' fpagent console"),
             ("fpagent logs", "endless fpagent logs"),
+            // OpenSSH ignores `$HOME`.
+            ("scp -r", "scp -F ~/.ssh/config -r"),
         ])?
         .run(&Cluster::with_image(1)?)
         .map(drop)

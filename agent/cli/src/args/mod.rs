@@ -27,6 +27,7 @@ pub mod resources;
 pub mod screen;
 pub mod snapshot;
 pub mod space;
+pub mod ssh;
 pub mod store;
 pub mod template;
 pub mod vm;
@@ -361,6 +362,20 @@ means that a check failed.")]
     /// Forward local TCP ports to a VM, until interrupted.
     #[command(after_help = work::FORWARD_EXAMPLES)]
     Forward(ForwardArgs),
+    /// Log in to a VM with OpenSSH. The VM needs no SSH server, key or network.
+    #[command(after_help = ssh::SSH_EXAMPLES)]
+    Ssh(ssh::SshArgs),
+    /// Print settings with which ssh, scp, rsync, git and editors reach all VMs.
+    #[command(after_help = ssh::CONFIG_EXAMPLES)]
+    SshConfig(ssh::ConfigArgs),
+    /// Serve one connection of SSH on standard input and output. OpenSSH starts this command.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  ssh -o 'ProxyCommand=fpagent ssh-server demo' root@demo"
+    )]
+    SshServer(ssh::ServerArgs),
     /// Save the picture of a VM's screen, at once or when it has changed or is still.
     #[command(after_help = screen::SCREENSHOT_EXAMPLES)]
     Screenshot(screen::ScreenshotArgs),

@@ -42,6 +42,7 @@ mod secret;
 mod service;
 pub mod snapshot;
 mod space;
+mod ssh;
 pub mod status;
 mod store;
 mod store_restore;
@@ -107,6 +108,9 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Maps(command) => maps::run(&context, command).await,
         CliCommand::Cp(args) => copy::run(&context, args).await,
         CliCommand::Forward(args) => forward::run(&context, args).await,
+        CliCommand::Ssh(args) => ssh::connect(&context, args),
+        CliCommand::SshConfig(args) => ssh::config(&context, &args),
+        CliCommand::SshServer(args) => ssh::serve(&context, args).await,
         CliCommand::Screenshot(args) => screenshot::run(&context, args).await,
         CliCommand::Input(args) => input::run(&context, args).await,
         CliCommand::Vnc(args) => vnc::run(&context, args).await,
