@@ -23,7 +23,8 @@ Options:
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
            promtool in .local, for the alert rules and the dashboard, and Squid as an upstream proxy. If this
-           machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local)
+           machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local), and
+           Python 3.12 with Harbor, Inspect and LangChain (in .local/frameworks)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
   --release
@@ -57,7 +58,7 @@ if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip
+        mmdebstrap:mmdebstrap rsync:rsync sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
     # Ubuntu has Chromium only as a snap.
@@ -227,5 +228,21 @@ if [ "$with_all_tests" = 1 ]; then
     [ -x "$repo/.local/prometheus/usr/bin/promtool" ] || unpack_server promtool promtool
 fi
 if [ "$with_tests" = 1 ]; then install_clients; fi
+
+# Installs Harbor, Inspect and LangChain apart from the other clients. Harbor needs a newer Python than Debian 12 has.
+install_frameworks() (
+    cd "$repo"
+    requirements=tests/clients/frameworks/requirements.txt
+    stamp=.local/frameworks/installed-$(cat $requirements clients/python/pyproject.toml | sha256sum | cut -c 1-16)
+    [ ! -e "$stamp" ] || return 0
+    install_from_conda_forge frameworks python3.12 python=3.12 pip
+    [ -x .local/frameworks/bin/python ] || return 0
+
+    say "installing Harbor, Inspect and LangChain"
+    .local/frameworks/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --root-user-action ignore \
+        -r $requirements -e clients/python
+    touch "$stamp"
+)
+if [ "$with_all_tests" = 1 ]; then install_frameworks; fi
 if [ "$with_bench" = 1 ]; then unpack_server etcd etcd-server; fi
 say "all required packages are installed"

@@ -48,6 +48,8 @@ These environment variables say how much the tests do:
   FP_SPREAD                 3      30  forks that one request creates on three hosts
   FP_MAP                    8     200  items that `fpagent map` processes while a host is killed
   FP_SANDBOXES             12     100  sandboxes that E2B's client uses while the leader is killed
+  FP_DESKTOPS               4      20  forks of a desktop that each submit a form
+  FP_STACKS                 1       4  tasks of Harbor and of Inspect with a database, beside twice as many without
   FP_DRAIN                  4      50  VMs on a node that is drained
   FP_HA_ROUNDS              3      20  hosts that fail, one after the other
   FP_PAUSED                 6      50  paused Debian sandboxes whose hosts are destroyed
@@ -105,7 +107,7 @@ if [ "$size" = full ]; then
     export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
     export FP_TEST_GUESTS=${FP_TEST_GUESTS:-tiny} FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
-    export FP_PAUSED=${FP_PAUSED:-50} FP_SUSPENSIONS=${FP_SUSPENSIONS:-200}
+    export FP_PAUSED=${FP_PAUSED:-50} FP_SUSPENSIONS=${FP_SUSPENSIONS:-200} FP_DESKTOPS=${FP_DESKTOPS:-20} FP_STACKS=${FP_STACKS:-4}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
     say "FP_SEED=$FP_SEED"
 fi
@@ -272,6 +274,10 @@ fi
 if is_complete && [ ! -x "$repo/.local/seaweedfs/bin/weed" ]; then
     skip "the store with an S3 service: it needs micromamba, with which deploy/deps.sh --test installs SeaweedFS" \
         '(binary(durability) and test(s3))'
+fi
+if is_complete && [ ! -x "$repo/.local/frameworks/bin/harbor" ]; then
+    skip "Compose, Harbor, Inspect and LangChain: they need micromamba, with which deploy/deps.sh --test installs Python 3.12" \
+        'test(/^evaluations::/)'
 fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
 

@@ -1,6 +1,6 @@
 //! Clusters with HTTP gateways, and the tests in `tests/clients`, which use them from Python and TypeScript.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use anyhow::Context as _;
 
@@ -37,7 +37,12 @@ impl Gateways {
 
     /// Prepares a run of Python with the packages of `deploy/deps.sh --test`. See `tests/clients/support.py`.
     pub fn python(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(repository().join(".local/python/bin/python"));
+        self.with_python(&repository().join(".local/python/bin/python"), arguments)
+    }
+
+    /// Like [`Self::python`], with another interpreter.
+    pub fn with_python(&self, python: &Path, arguments: &[&str]) -> Command {
+        let mut command = Command::new(python);
         command
             .arg("-B")
             .args(arguments)

@@ -24,7 +24,8 @@ const NOBODY: &str = "02:00:00:00:00:ff";
 pub struct Namespace(File);
 
 impl Namespace {
-    pub(crate) fn new() -> anyhow::Result<Self> {
+    /// Creates a namespace that has only loopback.
+    pub fn new() -> anyhow::Result<Self> {
         // `unshare` creates the namespace. This process opens it before `unshare` ends.
         let mut maker = Command::new("unshare")
             .args(["--net", "--", "sh", "-c", "echo; read -r _"])

@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
-from google.rpc.error_details_pb2 import ErrorInfo
+from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from grpclib.client import Channel
 from grpclib.config import Configuration
 from grpclib.events import SendRequest, listen
@@ -19,8 +19,8 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from ._results import Error
 from .v1 import (
-    archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, map_grpc, node_grpc, node_pb2, screen_grpc,
-    snapshot_grpc, vm_grpc, volume_content_grpc, volume_grpc,
+    archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, lease_grpc, map_grpc, node_grpc, node_pb2,
+    screen_grpc, snapshot_grpc, template_grpc, vm_grpc, volume_content_grpc, volume_grpc,
 )
 
 Request = TypeVar("Request")
@@ -63,6 +63,8 @@ class Api:
     snapshots = _Service(snapshot_grpc.SnapshotServiceStub)
     archives = _Service(archive_grpc.ArchiveServiceStub)
     history = _Service(history_grpc.HistoryServiceStub)
+    templates = _Service(template_grpc.TemplateServiceStub)
+    leases = _Service(lease_grpc.LeaseServiceStub)
     maps = _Service(map_grpc.MapServiceStub)
     egress = _Service(egress_grpc.EgressServiceStub)
     gateway = _Service(gateway_grpc.GatewayServiceStub)
@@ -131,9 +133,10 @@ def translated() -> Iterator[None]:
     try:
         yield
     except GRPCError as error:
+        may_pass = any(isinstance(detail, RetryInfo) for detail in error.details or ())
         for detail in error.details or ():
             if isinstance(detail, ErrorInfo):
-                raise Error(f"{error.message}; {detail.metadata['hint']}", detail.reason) from None
+                raise Error(f"{error.message}; {detail.metadata['hint']}", detail.reason, may_pass) from None
         raise Error(str(error.message), error.status.name) from None
     except (OSError, StreamTerminatedError) as error:
         raise Error(f"the connection to the gateway failed: {error}", "UNAVAILABLE") from error

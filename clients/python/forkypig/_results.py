@@ -28,9 +28,19 @@ class Result:
 class Error(Exception):
     """A call failed. `reason` is a name from the API's `Reason`, such as NOT_FOUND, or else of gRPC's status code."""
 
-    def __init__(self, message: str, reason: str = "WORK_FAILED") -> None:
+    def __init__(self, message: str, reason: str = "WORK_FAILED", may_pass: bool = False) -> None:
         super().__init__(message)
         self.reason = reason
+        self.may_pass = may_pass
+        """True if the cluster has said that the same call may succeed later."""
+
+
+class BuildError(Error):
+    """A project cannot be built, or does not get healthy. The message has the end of the build's log."""
+
+
+class ClusterError(Error):
+    """In a trial of Harbor or Inspect: the cluster has failed, and the task has no part in it."""
 
 
 class CommandError(Error):

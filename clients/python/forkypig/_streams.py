@@ -1,9 +1,10 @@
 """The calls that stream in both directions: programs and forwarded connections."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, closing
-from typing import Any
+from typing import IO, Any
 
 from ._api import Api, translated
 from ._results import Error, Output, Result
@@ -11,6 +12,7 @@ from .v1.guest_pb2 import ExecRequest, ExecStart, ForwardRequest, ForwardStart
 
 PIECE = 64 << 10
 """The largest data in one message, in bytes."""
+TIMED_OUT = "timed out"
 
 
 @asynccontextmanager
@@ -28,30 +30,44 @@ class _Over(Exception):
     """Leaves a stream at once. Otherwise grpclib insists that all requests were sent."""
 
 
-async def run(api: Api, start: ExecStart, stdin: bytes) -> Result:
-    """Runs a program. It may end without reading all of its input."""
+async def run(
+    api: Api, start: ExecStart, stdin: IO[bytes], *, stdout: IO[bytes] | None = None, max_output: int = sys.maxsize,
+) -> Result:
+    """Runs a program. It may end without reading all of its input. The result has the end of each longer output."""
 
     async def send() -> None:
-        for offset in range(0, len(stdin), PIECE):
-            await stream.send_message(ExecRequest(input=stdin[offset:offset + PIECE]))
+        while piece := stdin.read(PIECE):
+            await stream.send_message(ExecRequest(input=piece))
         await stream.end()
 
-    stdout, stderr = bytearray(), bytearray()
+    output, errors = bytearray(), bytearray()
+    truncated = False
     try:
         with translated():
             async with api.guests.Exec.open() as stream:
                 await stream.send_message(ExecRequest(start=start))
                 async with _meanwhile(send()):
                     async for answer in stream:
-                        stdout += answer.output
-                        stderr += answer.errors
+                        if stdout:
+                            stdout.write(answer.output)
+                        else:
+                            truncated |= _append(output, answer.output, max_output)
+                        truncated |= _append(errors, answer.errors, max_output)
                         if answer.HasField("end"):
                             raise _Over
     except _Over:
         end = answer.end
         code = {"code": end.code, "signal": 128 + end.signal}.get(end.WhichOneof("how") or "")
-        return Result(code, Output(stdout), Output(stderr), "timed out" if end.timed_out else end.not_started)
+        return Result(code, Output(output), Output(errors), TIMED_OUT if end.timed_out else end.not_started, truncated)
     raise Error("the agent ended while the program ran", "UNAVAILABLE")
+
+
+def _append(kept: bytearray, piece: bytes, limit: int) -> bool:
+    """Returns whether the beginning had to be dropped."""
+    kept += piece
+    excess = max(len(kept) - limit, 0)
+    del kept[:excess]
+    return excess > 0
 
 
 async def forward(api: Api, start: ForwardStart, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

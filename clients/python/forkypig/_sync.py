@@ -195,6 +195,7 @@ class Cluster:
     import_disk = _plain(aio.Cluster.import_disk)
     pull = _wrapped(aio.Cluster.pull, Snapshot)
     pull_image = _plain(aio.Cluster.pull_image)
+    build = _wrapped(aio.Cluster.build, Snapshot)
     group = _wrapped(aio.Cluster.group, Group)
     create_volume = _wrapped(aio.Cluster.create_volume, Volume)
     volume = _wrapped(aio.Cluster.volume, Volume)

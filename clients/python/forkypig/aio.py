@@ -15,11 +15,12 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol, Self
 
-from . import _archives, _egress, _images, _rates, _streams, _volumes
+from . import _archives, _egress, _images, _projects, _rates, _streams, _volumes
 from ._api import Api, call
 from ._egress import Egress
 from ._rates import Rates
 from ._results import CommandError, Error, Output, Result
+from ._sandbox import SERVICES
 from ._screen import Screen
 from .v1 import (
     archive_pb2, egress_pb2, gateway_pb2, guest_pb2, history_pb2, lease_pb2, map_pb2, screen_pb2, snapshot_pb2,
@@ -139,6 +140,18 @@ class Cluster:
         """
         request = archive_pb2.PullImageRequest(reference=_images.reference(image), refresh=refresh, login=_login(login))
         return await call(partial(_images.pull, self.api, progress), request)
+
+    async def build(
+        self, name: str, project: _projects.Project, *, logins: _projects.Logins | None = None,
+        skip_cache: bool = False, progress: _images.Progress | None = _images.print_progress,
+    ) -> Snapshot:
+        """Makes a node build and start a `Compose` project or a `Dockerfile`, and returns the warm snapshot.
+
+        Unchanged steps do not run again. `logins` has a user and a password for each registry's HOST[:PORT], which
+        no guest gets. Raises BuildError if the project is at fault.
+        """
+        built = await _projects.build(self.api, project, name, logins=logins, skip_cache=skip_cache, progress=progress)
+        return Snapshot(self.api, built, name)
 
     async def group(self, name: str) -> Group:
         """Finds a group. `create(..., group=name)` makes one."""
@@ -326,14 +339,23 @@ class Vm(Source):
 
     async def run(
         self, command: Command, *, stdin: str | bytes = b"", env: Mapping[str, str] | None = None, cwd: str = "",
-        user: str = "", timeout: float | None = None, check: bool = True,
+        user: str = "", timeout: float | None = None, check: bool = True, service: str = "",
     ) -> Result:
-        """Runs a command, as root by default. With `check`, raises CommandError unless it exits with 0."""
+        """Runs a command, as root by default. With `check`, raises CommandError unless it exits with 0.
+
+        In a `service` of the VM's Compose project, the defaults are the service's user and folder.
+        """
+        argv = _argv(command)
+        variables = [f"{name}={value}".encode() for name, value in (env or {}).items()]
+        if service:
+            argv = [*_argv([SERVICES, "execute", service, user, cwd]), *variables, b"--", *argv]
+            variables, user, cwd = [], "", ""
+
         start = guest_pb2.ExecStart(
-            vm=self.id, argv=_argv(command), env=[f"{name}={value}".encode() for name, value in (env or {}).items()],
-            cwd=cwd.encode(), user=user, timeout_ms=_ms(timeout), input=bool(stdin),
+            vm=self.id, argv=argv, env=variables, cwd=cwd.encode(), user=user, timeout_ms=_ms(timeout),
+            input=bool(stdin),
         )
-        result = await _streams.run(self._api, start, _bytes(stdin))
+        result = await _streams.run(self._api, start, io.BytesIO(_bytes(stdin)))
         if check and result.exit_code != 0:
             raise CommandError(result)
         return result

@@ -15,6 +15,7 @@ mod dockerfiles;
 mod doctor;
 mod egress;
 mod endings;
+mod evaluations;
 mod everyday;
 mod examples;
 mod exec;

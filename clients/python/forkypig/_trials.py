@@ -1,0 +1,215 @@
+"""What the adapters for Harbor and Inspect share: a project is warmed once, and each trial gets a fork of it."""
+
+import asyncio
+import base64
+import json
+import logging
+import os
+import re
+import uuid
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from . import _egress, _projects, _sandbox, aio
+from ._api import call
+from ._egress import Egress
+from ._projects import Compose, Logins, Project
+from ._results import BuildError, Error
+from ._sandbox import Sandbox, cluster_faults
+from .v1 import lease_pb2, snapshot_pb2, vm_pb2
+
+T = TypeVar("T")
+
+_KEPT_SECONDS = 7 * 24 * 3600
+"""How long a warm snapshot stays after its last use, and a trial's final state after its end."""
+_QUEUE_SECONDS = 300
+_RETRY_SECONDS = 5
+
+_log = logging.getLogger("forkypig")
+_failed: dict[str, BuildError] = {}
+"""By the template and its tag. Otherwise each waiting trial would repeat the failing step."""
+_rebuilt: set[str] = set()
+_sandboxes: dict[str, dict[str, Sandbox]] = {}
+"""By the id of the warm snapshot. All its forks have the same services, users and folders."""
+
+
+class Trial:
+    """One fork. It has a lease of its own, so it ends by itself if this process does."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.sandboxes: dict[str, Sandbox] = {}
+        """By the name of their service. A VM without Docker has one, with an empty name."""
+        self._cluster = aio.Cluster()
+        self._api = self._cluster.api
+        self._lease = ""
+        self._renewal: asyncio.Task[None] | None = None
+        self._vm: aio.Vm | None = None
+
+    async def start(self, task: str, project: Project, *, egress: Egress | None, rebuild: bool = False) -> None:
+        """Forks the warm snapshot of a project, which is built first if the owner lacks it."""
+        try:
+            with cluster_faults():
+                await self._take_lease()
+                snapshot = await self._warm(_valid_name(task), project, rebuild)
+                self._vm = await _when_room(partial(self._fork, snapshot, egress))
+
+                if snapshot not in _sandboxes:
+                    _sandboxes[snapshot] = await _sandbox.find(self._api, self._vm.id, isinstance(project, Compose))
+                for service, sandbox in _sandboxes[snapshot].items():
+                    self.sandboxes[service] = replace(sandbox, api=self._api, vm_id=self._vm.id)
+        except BaseException:
+            await self.end()
+            raise
+
+    async def set_egress(self, egress: Egress) -> None:
+        assert self._vm, "the trial has not started"
+        with cluster_faults():
+            await self._vm.set_egress(egress)
+
+    async def end(self, *, keep: bool = False) -> str | None:
+        """Deletes the fork. With `keep`, first takes a snapshot of it, and returns that one's name."""
+        try:
+            if not (keep and self._vm):
+                return None
+            name = f"{_valid_name(self.name)}-{uuid.uuid4().hex[:6]}"
+            with cluster_faults():
+                await self._vm.snapshot(name, ttl=_KEPT_SECONDS, message=f"The end of the trial {self.name}")
+            _log.warning("the end of %s is kept for a week: fpagent fork @%s", self.name, name)
+            return name
+        finally:
+            await self._end_lease()
+
+    async def _take_lease(self) -> None:
+        seconds = float(os.environ.get("FORKYPIG_LEASE_SECONDS", 120))
+        request = lease_pb2.CreateLeaseRequest(ttl_ms=int(seconds * 1000))
+        self._lease = (await call(self._api.leases.CreateLease, request)).id
+        self._renewal = asyncio.create_task(self._renew(seconds / 5))
+
+    async def _renew(self, interval: float) -> None:
+        request = lease_pb2.RenewLeaseRequest(lease=self._lease)
+        while True:
+            await asyncio.sleep(interval)
+            try:
+                await call(partial(self._api.leases.RenewLease, timeout=interval), request)
+            except Error as error:
+                _log.warning("cannot renew the lease of %s: %s", self.name, error)
+                if error.reason == "NOT_FOUND":
+                    return
+
+    async def _end_lease(self) -> None:
+        if not self._renewal:
+            return await self._cluster.close()
+        self._renewal.cancel()
+        self._renewal = self._vm = None
+
+        # The lease also ends without this, so a failure must not cost the trial its result.
+        with suppress(Error):
+            await call(self._api.leases.EndLease, lease_pb2.EndLeaseRequest(lease=self._lease))
+        await self._cluster.close()
+
+    async def _warm(self, template: str, project: Project, rebuild: bool) -> str:
+        """Returns the id of the warm snapshot. A lock lets one trial of all processes build it."""
+        digest = (await asyncio.to_thread(_projects.digest, project))[:24]
+        reference = f"{template}:{digest}"
+        has_lock = False
+        while True:
+            must_rebuild = rebuild and reference not in _rebuilt
+            if reference in _failed:
+                raise BuildError(str(_failed[reference]))
+            if not must_rebuild and (snapshot := await self._find(reference)):
+                break
+            if has_lock:
+                snapshot = await self._build(template, digest, project, must_rebuild)
+                break
+            has_lock = await self._lock(f"warm-{digest}")
+
+        keep = lease_pb2.Keep(ttl_ms=_KEPT_SECONDS * 1000)
+        await call(self._api.leases.SetKeep, lease_pb2.SetKeepRequest(snapshot=snapshot, keep=keep))
+        if has_lock:
+            await self._lock("")
+        return snapshot
+
+    async def _find(self, reference: str) -> str | None:
+        try:
+            found = await call(self._api.snapshots.GetSnapshot, snapshot_pb2.GetSnapshotRequest(snapshot=reference))
+        except Error as error:
+            if error.reason == "NOT_FOUND":
+                return None
+            raise
+        # For example, a new QEMU may not load it.
+        is_usable = found.loadable_from_store or set(found.nodes) - set(found.unsuitable_nodes)
+        return found.id if is_usable else None
+
+    async def _lock(self, name: str) -> bool:
+        """Waits a while for a lock. An empty name releases it."""
+        try:
+            await call(self._api.leases.SetLock, lease_pb2.SetLockRequest(lease=self._lease, lock=name, wait=True))
+        except Error as error:
+            if error.reason == "NAME_TAKEN":
+                return False
+            raise
+        return True
+
+    async def _build(self, template: str, digest: str, project: Project, skip_cache: bool) -> str:
+        _log.info("building %s; `fpagent template builds` shows it", template)
+        build = partial(
+            _projects.build, self._api, project, template, tag=digest, logins=_logins(), lease=self._lease,
+            skip_cache=skip_cache, progress=_log.debug,
+        )
+        try:
+            snapshot = await _when_room(build)
+        except BuildError as error:
+            _failed[f"{template}:{digest}"] = error
+            raise
+        if skip_cache:
+            _rebuilt.add(f"{template}:{digest}")
+        return snapshot
+
+    async def _fork(self, snapshot: str, egress: Egress | None) -> aio.Vm:
+        request = vm_pb2.ForkRequest(
+            source=f"@{snapshot}", count=1, spread=True, keep=lease_pb2.Keep(lease=self._lease),
+            egress=_egress.message(egress), labels={"trial": _valid_name(self.name)}, queue_ms=_QUEUE_SECONDS * 1000,
+        )
+        [child] = (await call(partial(self._api.vms.Fork, timeout=3600), request)).children
+        if child.error:
+            raise Error(f"the fork has failed: {child.error}")
+        return aio.Vm(self._api, child.id, child.name)
+
+
+async def _when_room(work: Callable[[], Awaitable[T]]) -> T:
+    """Repeats `work` while the cluster or the owner's quota is full."""
+    has_warned = False
+    while True:
+        try:
+            return await work()
+        except Error as error:
+            if not (error.reason == "OVER_QUOTA" or error.reason == "NO_CAPACITY" and error.may_pass):
+                raise
+            if not has_warned:
+                _log.warning("waiting for room: %s", error)
+            has_warned = True
+        await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _valid_name(name: str) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", name.lower())[:48].strip("-") or "task"
+
+
+def _logins() -> Logins:
+    """Reads the file that `docker login` has written, if the user has named it."""
+    if not (path := os.environ.get("FORKYPIG_DOCKER_CONFIG")):
+        return {}
+
+    logins = {}
+    for address, entry in json.loads(_projects.read_text(Path(path))).get("auths", {}).items():
+        if not entry.get("auth"):
+            raise ValueError(f"{path} has no password for {address}; write it with `docker --config DIR login`")
+        host = address.split("://")[-1].split("/")[0].removeprefix("index.")
+        user, _, password = base64.b64decode(entry["auth"]).decode().partition(":")
+        logins[host] = (user, password)
+    return logins

@@ -1,0 +1,188 @@
+"""The sandbox provider `forkypig` for Inspect, which finds it by its entry point. Needs the extra `inspect`."""
+
+import errno
+import os
+import shlex
+from pathlib import Path
+from typing import Any, Literal, overload
+
+import yaml
+from inspect_ai.log._samples import sample_active
+from inspect_ai.util import (
+    ComposeConfig, ExecResult, OutputLimitExceededError, SandboxConnection, SandboxEnvironment,
+    SandboxEnvironmentConfigType, SandboxEnvironmentLimits, SandboxTimeoutError, SandboxUnavailableError,
+    is_dockerfile, sandboxenv,
+)
+
+from ._egress import Egress
+from ._projects import Compose, Dockerfile, Project, read_text
+from ._results import BuildError, Result
+from ._sandbox import Sandbox, SandboxEnded
+from ._trials import Trial
+
+_COMPOSE_FILES = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"]
+_DEFAULT_IMAGE = "python:3.12-bookworm"
+_IDLE_COMMAND = ["tail", "-f", "/dev/null"]
+_FILE_SECONDS = 600
+_FILE_ERRORS = [errno.EACCES, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM]
+
+_open_trials: set[Trial] = set()
+
+
+@sandboxenv(name="forkypig")
+class Provider(SandboxEnvironment):
+    """Builds and warms each configuration once. Each sample gets a fork of it, with a sandbox for each service."""
+
+    def __init__(self, trial: Trial, sandbox: Sandbox) -> None:
+        super().__init__()
+        self._trial = trial
+        self._sandbox = sandbox
+
+    @classmethod
+    def config_files(cls) -> list[str]:
+        return [*_COMPOSE_FILES, "Dockerfile"]
+
+    @classmethod
+    def config_deserialize(cls, config: dict[str, Any]) -> ComposeConfig:
+        return ComposeConfig.model_validate(config)
+
+    @classmethod
+    async def sample_init(
+        cls, task_name: str, config: SandboxEnvironmentConfigType | None, metadata: dict[str, str],
+    ) -> dict[str, SandboxEnvironment]:
+        project, default = _project(config, metadata)
+        active = sample_active()
+        trial = Trial(f"{task_name:.24}-{active.sample.id}-{active.epoch}" if active else task_name)
+        # As with Docker, only a Compose file can give a sandbox a network.
+        await trial.start(task_name, project, egress=None if isinstance(project, Compose) else Egress("none"))
+        if default not in trial.sandboxes:
+            await trial.end()
+            raise BuildError("the project must have a service named `default`, or one with `x-default: true`")
+
+        _open_trials.add(trial)
+        names = [default, *(name for name in trial.sandboxes if name != default)]
+        return {name or "default": cls(trial, trial.sandboxes[name]) for name in names}
+
+    @classmethod
+    async def sample_cleanup(
+        cls, task_name: str, config: SandboxEnvironmentConfigType | None, environments: dict[str, SandboxEnvironment],
+        interrupted: bool,
+    ) -> None:
+        for trial in {environment.as_type(cls)._trial for environment in environments.values()}:
+            await trial.end(keep=os.environ.get("FORKYPIG_KEEP") == "1")
+            _open_trials.discard(trial)
+
+    @classmethod
+    async def task_cleanup(cls, task_name: str, config: SandboxEnvironmentConfigType | None, cleanup: bool) -> None:
+        """Inspect calls this when all tasks have ended. With --no-sandbox-cleanup, all samples are still open."""
+        while _open_trials:
+            await _open_trials.pop().end(keep=not cleanup)
+
+    def default_polling_interval(self) -> float:
+        return 0.2
+
+    async def connection(self, *, user: str | None = None) -> SandboxConnection:
+        sandbox = self._sandbox
+        options = {"--service": sandbox.service, "--user": user or sandbox.user}
+        words = [word for option in options.items() if option[1] for word in option]
+        command = ["fpagent", "exec", sandbox.vm_id, "-it", *words, "--", "bash", "-l"]
+        return SandboxConnection(type="forkypig", command=shlex.join(command))
+
+    async def exec(
+        self, cmd: list[str], input: str | bytes | None = None, cwd: str | None = None,
+        env: dict[str, str] | None = None, user: str | None = None, timeout: int | None = None,
+        timeout_retry: bool = True, concurrency: bool = True,
+    ) -> ExecResult[str]:
+        limit = SandboxEnvironmentLimits.MAX_EXEC_OUTPUT_SIZE
+        code, result = await self._run(cmd, input or b"", user, timeout, limit, cwd=cwd or "", env=env)
+
+        # A shell that cannot start another program also ends with 126, and that is an ordinary result.
+        output = result.error or result.stdout.text + result.stderr.text
+        if code == 126 and "permission denied" in output.lower() and (result.error or "OCI runtime exec" in output):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), cmd[0])
+        return ExecResult(success=code == 0, returncode=code, stdout=result.stdout.text, stderr=result.stderr.text)
+
+    async def write_file(self, file: str, contents: str | bytes, *, user: str | None = None) -> None:
+        script = 'mkdir -p "$(dirname "$1")" && tee "$1" >/dev/null'
+        await self._access(script, file, contents, user, SandboxEnvironmentLimits.MAX_EXEC_OUTPUT_SIZE)
+
+    @overload
+    async def read_file(self, file: str, text: Literal[True] = True, *, user: str | None = None) -> str: ...
+
+    @overload
+    async def read_file(self, file: str, text: Literal[False], *, user: str | None = None) -> bytes: ...
+
+    async def read_file(self, file: str, text: bool = True, *, user: str | None = None) -> str | bytes:
+        limit = SandboxEnvironmentLimits.MAX_READ_FILE_SIZE
+        script = f'[ ! -d "$1" ] || {{ echo "Is a directory" >&2; exit 1; }}; head -c {limit + 1} "$1"'
+        content = await self._access(script, file, b"", user, limit + 1)
+        if len(content) > limit:
+            raise OutputLimitExceededError(SandboxEnvironmentLimits.MAX_READ_FILE_SIZE_STR, None)
+        return content.decode() if text else content
+
+    async def _access(self, script: str, file: str, stdin: str | bytes, user: str | None, limit: int) -> bytes:
+        """Runs a script for a file with a user's rights. Raises the error that Python's `open` would."""
+        command = self._sandbox.own_script(script, self._sandbox.path(file))
+        code, result = await self._run(command, stdin, user, _FILE_SECONDS, limit, cwd="/")
+        if code == 0:
+            return bytes(result.stdout)
+
+        problem = result.stderr.text.strip() or result.stdout.text.strip()
+        for number in _FILE_ERRORS:
+            if problem.endswith(os.strerror(number)):
+                raise OSError(number, os.strerror(number), file)
+        raise RuntimeError(f"cannot access {file}: {problem:.2000}")
+
+    async def _run(
+        self, command: list[str], stdin: str | bytes, user: str | None, timeout: int | None, limit: int, *, cwd: str,
+        env: dict[str, str] | None = None,
+    ) -> tuple[int, Result]:
+        stdin = stdin.encode() if isinstance(stdin, str) else stdin
+        try:
+            result = await self._sandbox.run(
+                command, stdin=stdin, cwd=cwd, env=env, user=user or "", timeout=timeout, max_output=limit,
+            )
+        except SandboxEnded as error:
+            raise SandboxUnavailableError(str(error)) from error
+
+        if result.exit_code is None:
+            output = result.stdout.text + result.stderr.text
+            raise SandboxTimeoutError(f"Command timed out after {timeout} seconds", output or None, reason="command")
+        return result.exit_code, result
+
+
+def _project(config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]) -> tuple[Project, str]:
+    """Returns what to build, and the name of the default sandbox."""
+    common: dict[str, Any] = {
+        "cpus": int(os.environ.get("FORKYPIG_CPUS", Compose.cpus)),
+        "memory_mib": int(os.environ.get("FORKYPIG_MEMORY_MIB", Compose.memory_mib)),
+        # Inspect's logs are often in the task's folder, and change with each sample.
+        "exclude": [*Compose.exclude, "logs", "*.eval"],
+    }
+
+    if config is None:
+        return Dockerfile(None, text=f"FROM {_DEFAULT_IMAGE}", idle_command=_IDLE_COMMAND, **common), ""
+    if isinstance(config, ComposeConfig):
+        text = config.model_dump_json(by_alias=True, exclude_none=True)
+        folder = Path.cwd() if any(service.build or service.volumes for service in config.services.values()) else None
+        # Inspect has made the paths in the task's folder absolute.
+        added = {".inspect.json": text.replace(f'"{Path.cwd()}', '".')}
+        return Compose(folder, files=list(added), added_files=added, **common), _default_service(text)
+    if not isinstance(config, str):
+        raise ValueError(f"forkypig takes a Dockerfile, a Compose file or a ComposeConfig, not {type(config).__name__}")
+
+    file = Path(config).resolve()
+    text = read_text(file)
+    if is_dockerfile(file.name):
+        return Dockerfile(file.parent, text=text, idle_command=_IDLE_COMMAND, **common), ""
+
+    of_sample = {f"SAMPLE_METADATA_{key.replace(' ', '_').upper()}": str(value) for key, value in metadata.items()}
+    variables = {name: value for name, value in of_sample.items() if name in text}
+    return Compose(file.parent, files=[file.name], variables=variables, **common), _default_service(text)
+
+
+def _default_service(compose_text: str) -> str:
+    # This loader only makes texts, lists and dictionaries, and accepts the tags of Compose.
+    services = yaml.load(compose_text, yaml.BaseLoader).get("services", {})
+    marked = (name for name, service in services.items() if service and service.get("x-default") in ("true", "True"))
+    return next(marked, "default")

@@ -1,0 +1,132 @@
+"""Compose projects, through the command line and the Python package."""
+
+import base64
+import json
+import os
+import subprocess
+import urllib.request
+
+import forkypig
+import pytest
+
+from frameworks.projects import LOGIN, MIRROR, PRIVATE, SECONDS, write
+from support import data, fp, until
+
+SIZE = {"cpus": 1, "memory_mib": 1280}
+# As an editor on Windows saves them.
+SHOP = {
+    "compose.yaml": f"""\ufeff# The shop
+services:
+  web:
+    build: {{context: web, args: {{COLOUR: "${{COLOUR}}"}}}}
+    environment: {{WORD: "${{WORD:?}}", PLACE: base}}
+    depends_on: {{setup: {{condition: service_completed_successfully}}}}
+
+  setup:
+    image: {PRIVATE}/secret
+    command: "true"
+  debug:
+    image: small
+    command: sleep infinity
+    profiles: [debug]
+  unused:
+    image: missing
+    profiles: [other]
+""",
+    "compose.override.yaml": "services:\n  web:\n    environment: {PLACE: override}\n",
+    ".env": "# Defaults\nCOLOUR=pink\n\nWORD=file\n",
+    "web/Dockerfile": f"""ARG REGISTRY={PRIVATE}
+FROM $REGISTRY/secret
+ARG COLOUR
+RUN mkdir /srv && echo $COLOUR >/srv/colour && ln -s /srv /link
+USER user
+WORKDIR /home/user
+CMD echo started; exec httpd -f -p 8080 -h /srv
+""",
+}
+
+
+def run(*words, stdin="", **variables):
+    command = [os.environ["FPAGENT"], *map(str, words)]
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, env=os.environ | variables)
+
+
+def test_a_project_is_built_once_and_its_services_are_reached(tmp_path):
+    shop = write(tmp_path / "shop", {name: text.replace("\n", "\r\n") for name, text in SHOP.items()})
+    login = base64.b64encode(":".join(LOGIN).encode()).decode()
+    write(tmp_path, {"config.json": json.dumps({"auths": {PRIVATE: {"auth": login}}})})
+
+    def build():
+        built = run(
+            "image", "build", "--compose", shop, "--profile", "debug", "--memory", "1280M", "--egress", "public",
+            "--registry-mirror", f"http://{MIRROR}", "--ready-timeout", f"{SECONDS}s",
+            WORD="shell", UNRELATED="private", DOCKER_CONFIG=str(tmp_path), XDG_CACHE_HOME=str(tmp_path),
+        )
+        assert built.returncode == 0, built.stderr
+        return built.stderr
+
+    build()
+    assert build().count("unchanged") == 4
+
+    fp("fork", "@shop", "--name", "v", "--node", "node2")
+    try:
+        reach_services(tmp_path)
+        everything = fp("exec", "v", "--", "sh", "-c", "env; grep -rs . /root /etc/forkypig /etc/docker /project; :")
+        assert not [secret for secret in (LOGIN[1], login, "private") if secret in everything]
+    finally:
+        fp("vm", "rm", "--force", "v")
+
+
+def reach_services(folder):
+    script = "echo $(whoami) $PWD $WORD $PLACE $ADDED $(cat); exit 3"
+    ran = run("exec", "v", "-is", "web", "-e", "ADDED=a b", "--", "sh", "-c", script, stdin="input")
+    assert (ran.returncode, ran.stdout) == (3, "user /home/user shell override a b input\n"), ran.stderr
+    assert "the VM has debug setup web" in run("exec", "v", "-s", "unused", "--", "true").stderr
+    assert fp("logs", "v", "-s", "web") == "started\n"
+
+    assert run("exec", "v", "-s", "debug", "--timeout", "20s", "--", "sh", "-c", "sleep 777; :").returncode == 124
+    until(lambda: "sleep 777" not in fp("exec", "v", "-s", "debug", "--", "ps"))
+
+    # The link is absolute, so it must be followed within the container.
+    fp("cp", "-s", "web", write(folder / "pages", {"page": "oink\n"}), "v:/link/")
+    fp("cp", "-s", "web", "v:/srv/.", folder / "copy")
+    assert (folder / "copy/pages/page").read_text() == "oink\n"
+    assert fp("cp", "-s", "web", "v:/link/colour", "-") == "pink\n"
+
+    command = [os.environ["FPAGENT"], "forward", "v", "-s", "web", "8099:8080"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as forward:
+        try:
+            assert b"forwarding" in forward.stdout.readline()
+            assert urllib.request.urlopen("http://127.0.0.1:8099/pages/page").read() == b"oink\n"
+        finally:
+            forward.terminate()
+
+
+def test_python_builds_with_a_login_and_reports_a_sick_service(tmp_path):
+    service = {"image": f"{PRIVATE}/secret", "command": ["sh", "-c", "echo the last words; exec sleep infinity"]}
+
+    def build(check, logins):
+        health = {"test": ["CMD", check], "interval": "3s", "retries": 1, "timeout": "2m"}
+        write(tmp_path, {"compose.yaml": json.dumps({"services": {"app": service | {"healthcheck": health}}})})
+        return cluster.build("app", forkypig.Compose(tmp_path, ready_timeout=SECONDS, **SIZE), logins=logins)
+
+    with forkypig.Cluster() as cluster:
+        with pytest.raises(forkypig.BuildError, match=f"{PRIVATE}/secret"):
+            build("true", {"docker.io": LOGIN})
+        with pytest.raises(forkypig.BuildError, match="(?s)the last words.*the service app is unhealthy"):
+            build("false", {PRIVATE: LOGIN})
+
+        with build("true", {PRIVATE: LOGIN}).fork()[0] as vm:
+            assert vm.run("whoami", service="app", user="user").stdout == b"user\n"
+    assert data("snapshot", "show", "app")["replicas"] == 2
+
+
+@pytest.mark.parametrize("text, words", [
+    ("FROM docker-archive:/etc/passwd", "push it to a registry"),
+    ("FROM small\nADD git://127.0.0.1/a.git /a", "RUN git clone"),
+    ("FROM small\nCOPY link /a", "leads out of the folder"),
+])
+def test_a_node_builds_nothing_from_its_own_files(tmp_path, text, words):
+    (tmp_path / "link").symlink_to("/etc/passwd")
+    with forkypig.Cluster() as cluster, pytest.raises(forkypig.BuildError, match=words):
+        cluster.build("nosy", forkypig.Dockerfile(tmp_path, text=text, cpus=1, memory_mib=256))

@@ -1,0 +1,113 @@
+"""Harbor, unchanged, with our environment."""
+
+import os
+import time
+
+import pytest
+
+from frameworks import harbor_runs
+from frameworks.harbor_runs import outcomes
+from frameworks.projects import write, write_harbor_task
+from support import data, fp, shell, unique, until
+
+STACKS = int(os.environ.get("FP_STACKS", 1))
+"""Tasks with a database and a web server. There are as many with a Dockerfile, and with only an image."""
+
+
+def builds_of(name):
+    return [build for build in data("template", "builds")["items"] if build["template"].startswith(name)]
+
+
+def trials():
+    return [vm for vm in data("vm", "ls")["items"] if "trial" in vm["labels"] and vm["state"] == "running"]
+
+
+@pytest.fixture
+def task(tmp_path):
+    return write_harbor_task(tmp_path / unique(), 7, "image")
+
+
+def test_each_task_is_built_once_and_each_trial_has_its_own_data(tmp_path):
+    kinds = ["compose", "dockerfile", "image"] * STACKS
+    for number, kind in enumerate(kinds, 1):
+        write_harbor_task(tmp_path / f"tasks/harbor-{number}", number, kind)
+
+    harbor = harbor_runs.start(tmp_path / "tasks", tmp_path / "jobs", "-k", 4, "-n", 4)
+    nodes = set()
+    while harbor.poll() is None:
+        nodes |= {vm["node"] for vm in trials()}
+        time.sleep(2)
+
+    assert outcomes(harbor_runs.results(harbor, tmp_path / "jobs")) == [1] * 4 * len(kinds)
+    assert len(builds_of("harbor-")) == len(kinds)
+    assert len(nodes) > 1
+
+
+def test_fifty_trials_of_two_runs_share_one_build_and_wait_for_a_quota(task, tmp_path):
+    fp("quota", "set", "admin", "--vms", 6)
+    try:
+        runs = {jobs: harbor_runs.start(task, jobs, "-k", 25, "-n", 25) for jobs in (tmp_path / "a", tmp_path / "b")}
+        for jobs, harbor in runs.items():
+            assert outcomes(harbor_runs.results(harbor, jobs)) == [1] * 25
+    finally:
+        fp("quota", "rm", "admin")
+    assert len(builds_of(task.name)) == 1
+
+
+def test_trials_wait_for_nodes_and_keep_their_end(task, tmp_path):
+    assert outcomes(harbor_runs.run(task, tmp_path / "first")) == [1]
+    nodes = [node["name"] for node in data("node", "ls")["items"]]
+    for node in nodes:
+        fp("node", "cordon", node)
+    try:
+        harbor = harbor_runs.start(task, tmp_path / "jobs", "--no-delete")
+        until(lambda: data("lease", "ls")["items"])
+        time.sleep(3)
+        assert harbor.poll() is None
+    finally:
+        for node in nodes:
+            fp("node", "uncordon", node)
+    assert outcomes(harbor_runs.results(harbor, tmp_path / "jobs")) == [1]
+
+    [note] = tmp_path.glob("jobs/*/*/snapshot.txt")
+    fp("fork", f"@{note.read_text().strip()}", "--name", "end")
+    assert shell("end", "cat /tmp/answer") == "7"
+    fp("vm", "rm", "--force", "end")
+
+
+def test_a_killed_run_leaves_nothing_and_a_lost_vm_is_a_fault_of_the_cluster(task, tmp_path):
+    write(task, {"solution/solve.sh": "#!/bin/bash\nsleep 600\n"})
+    harbor = harbor_runs.start(task, tmp_path / "killed", FORKYPIG_LEASE_SECONDS="20")
+    until(trials)
+    harbor.kill()
+    harbor.wait()
+    until(lambda: not trials())
+
+    harbor = harbor_runs.start(task, tmp_path / "jobs")
+    [vm] = until(trials)
+    until(lambda: "sleep 600" in shell(vm["id"], "ps"))
+    fp("vm", "rm", "--force", vm["id"])
+    [outcome] = outcomes(harbor_runs.results(harbor, tmp_path / "jobs"))
+    assert outcome.startswith("ClusterError: Forky Pig has failed, not the task")
+
+
+def test_a_task_that_cannot_be_built_fails_once_for_all_trials(tmp_path):
+    task = write_harbor_task(tmp_path / unique(), 1, "dockerfile")
+    write(task, {"environment/Dockerfile": "FROM small\nRUN echo no luck; false\n"})
+    failures = outcomes(harbor_runs.run(task, tmp_path / "jobs", "-k", 3))
+    assert [failure.split(":")[0] for failure in failures] == ["SandboxBuildFailedError"] * 3
+    assert all("no luck" in failure for failure in failures)
+    assert len(builds_of(task.name)) == 1
+
+
+def test_the_network_rules_of_a_task_hold(task, tmp_path):
+    settings = (task / "task.toml").read_text() + 'network_mode = "allowlist"\nallowed_hosts = ["10.0.2.2"]\n'
+    settings = settings.replace("[verifier]\n", '[verifier]\nnetwork_mode = "no-network"\n')
+    reaches_registry = "timeout 20 wget -qO- http://10.0.2.2:5000/v2/"
+    write(task, {
+        "task.toml": settings,
+        "solution/solve.sh": f"#!/bin/bash\n{reaches_registry} >/tmp/answer\n",
+        "tests/test.sh": f"#!/bin/bash\n[ -s /tmp/answer ] && ! {reaches_registry}\n"
+                         "echo $((!$?)) >/logs/verifier/reward.txt\n",
+    })
+    assert outcomes(harbor_runs.run(task, tmp_path / "jobs")) == [1]
