@@ -71,6 +71,8 @@ def settle(vm):
 def test_each_fork_has_the_half_filled_form_and_submits_its_own_text(desk, server):
     screen = desk.screen()
     screen.press("ctrl+l")
+    # A page gets all keys until it has passed this one on to the browser.
+    settle(desk)
     screen.type(f"http://10.0.2.2:{server.server_port}/\n")
     desk.run("xdotool search --sync --name '^Form'", timeout=SECONDS)
     settle(desk)
