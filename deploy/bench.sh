@@ -15,6 +15,8 @@ usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh http [--quick]
        deploy/bench.sh soak [--quick] [--at-once N] [--interval SECONDS] [--out DIR]
        deploy/bench.sh paused [--quick] [--out DIR]
+       deploy/bench.sh desktop [--out DIR]
+       deploy/bench.sh trials [--out DIR]
        deploy/bench.sh volumes [--out DIR]
        deploy/bench.sh egress --beside PROGRAM [--out DIR]
        deploy/bench.sh start --beside PROGRAM [--beside-images DIR] [--only IMAGE] [--out DIR]
@@ -70,6 +72,10 @@ Commands:
                      --quick, runs for two minutes and does not compare resources. Copies the agents' logs to DIR
   paused             compares creates and changes on a node with 10,000 paused sandboxes (--quick: 500) and with
                      none; about half an hour, and 2 GB of disk. Copies the agent's log to DIR
+  desktop            compares forks and resets of deploy/templates/desktop with its boot and with QEMU's loadvm,
+                     and measures what a screen costs; about 15 minutes. Only prints the results
+  trials             compares a further trial of Harbor with a start of its Compose project, and with one through
+                     Harbor's adapter for E2B; about ten minutes. Only prints the results
   volumes            compares large and small files in a volume and on a Debian guest's own disk; about five
                      minutes. Only prints the results
   egress             measures the egress proxy's memory with 1,000 VMs and 10,000 connections, and compares forks
@@ -119,7 +125,7 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | rates | sizes | egress | archives | soak | paused | start | volumes)
+    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | rates | sizes | egress | archives | soak | paused | start | volumes | desktop | trials)
         what=$1; shift ;;
 esac
 mode=continue beside='' beside_images='' out='' prototypes='' arguments=() products=()
@@ -127,7 +133,7 @@ while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
         failover*) usage >&2; exit 2 ;;
-        work--quick | archives--quick | rates--quick | sizes--quick | start--quick) usage >&2; exit 2 ;;
+        work--quick | archives--quick | rates--quick | sizes--quick | start--quick | desktop--quick | trials--quick) usage >&2; exit 2 ;;
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
         forks--only | work--only | start--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
@@ -244,23 +250,30 @@ end_cluster() {
     "$repo/deploy/local-cluster.sh" down --vms --dir "$work" && rm -rf "$work"
 }
 
-if [ "$what" = soak ] || [ "$what" = paused ]; then
+if [[ $what =~ ^(soak|paused|desktop|trials)$ ]]; then
     "$repo/deploy/deps.sh" --test
+    [[ $what =~ soak|paused ]] || "$repo/deploy/build-container.sh" "$repo/.local/image/container"
     "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
     find_fpagent "${FP_PROFILE:-dist}"
     nodes=3 port=7871
     [ "$what" = soak ] || nodes=1 port=7875
 
+    python=$repo/.local/python/bin/python
+    if [ "$what" = trials ]; then
+        python=$repo/.local/frameworks/bin/python
+        export FPAGENT_REGISTRY_MIRRORS=http://127.0.0.1:5000
+    fi
+
     mkdir -p "$out"
     work=$(mktemp -d /var/tmp/fpb.XXXXXX)
-    export FPAGENT=$fpagent FPAGENT_ADDR=unix://$work/node1/agent.sock
+    export FPAGENT=$fpagent FPAGENT_ADDR=unix://$work/node1/agent.sock FPAGENT_GUEST=$repo/.local/image/tiny
     trap end_cluster EXIT
     "$repo/deploy/local-cluster.sh" up --dir "$work" --nodes $nodes --base-port $port --http
     import_image tiny "$repo/.local/image/tiny"
 
     gateways=$(seq -f '127.0.0.1:%g' $((port + 100)) $((port + 99 + nodes)))
     FP_GATEWAYS=$gateways FP_DATA_DIR=$work/node1 PYTHONPATH=$repo/tests/clients \
-        "$repo/.local/python/bin/python" -Bu -m "bench.$what" "${arguments[@]}"
+        "$python" -Bu -m "bench.$what" "${arguments[@]}"
     exit
 fi
 
