@@ -17,7 +17,7 @@ your own rights, as `exec` does, and wakes a sleeping VM. For scp and others, se
 /// Help of `ssh-config`.
 pub const CONFIG_EXAMPLES: &str = "\
 Examples:
-  fpagent ssh-config >>~/.ssh/config
+  fpagent ssh-config >> ~/.ssh/config
   fpagent ssh-config --domain lab --addr https://10.0.0.2:7400 --certs ./ann
 
 The VM `demo` is then the host demo.fp, and the VM `demo` of the owner `ann` is demo.ann.fp.
