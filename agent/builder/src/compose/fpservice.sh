@@ -7,14 +7,30 @@ services=/etc/forkypig/services
 
 # Functions for the build.
 
-start_docker() {
-    rm -f /run/docker.pid /run/docker.sock /run/docker/containerd/containerd.pid
-    setsid dockerd </dev/null >/var/log/docker.log 2>&1 &
+# Sets `daemon`, and waits until it listens.
+start_daemon() { # SOCKET COMMAND...
+    local socket="$1"
+    shift
+    rm -f "$socket"
+    setsid "$@" </dev/null >>/var/log/docker.log 2>&1 &
     daemon=$!
-    until [ -S /run/docker.sock ] && docker version >/dev/null 2>&1; do
+    wait_until test -S "$socket"
+}
+
+wait_until() { # COMMAND...
+    until "$@" >/dev/null 2>&1; do
         kill -0 $daemon 2>/dev/null || { tail -n 20 /var/log/docker.log >&2 && exit 1; }
         sleep 0.2
     done
+}
+
+start_docker() {
+    rm -f /run/docker.pid /var/log/docker.log
+    # Docker could start containerd itself, but gives it only 15 seconds. On a busy host that is too few.
+    local runtime=/run/containerd/containerd.sock
+    start_daemon $runtime containerd
+    start_daemon /run/docker.sock dockerd --containerd $runtime
+    wait_until docker version
 }
 
 config() { docker compose config --format json; }
