@@ -12,8 +12,8 @@ Needs root, and takes a few minutes.
 Files in OUT_DIR:
   debian.tar   with Docker, Node.js, Python and git. Its entry point is systemd, and its apt has no sources
   docker.tar   Debian 13 with Docker and Compose, in place of debian:13 for Compose projects
-  small.tar    only busybox and bash, and the user `user`
-  postgres.tar the same with PostgreSQL, an empty database, and the user `postgres`
+  small.tar    only busybox, bash and install, and the user `user`
+  postgres.tar busybox and bash with PostgreSQL, an empty database, and the user `postgres`
   desktop.tar  with the packages of deploy/templates/desktop, as the base for that template
 USAGE
 }
@@ -59,7 +59,7 @@ debian() { # SUITE PACKAGES
 # a whole system.
 few_files() { # PATH...
     local all=$work/all root=$work/root libraries
-    [ -d "$all" ] || mmdebstrap --quiet --variant=extract --include=bash,busybox,libc-bin,postgresql-15 bookworm "$all" \
+    [ -d "$all" ] || mmdebstrap --quiet --variant=extract --include=bash,busybox,coreutils,libc-bin,postgresql-15 bookworm "$all" \
         "deb [trusted=yes] $(mirror bookworm) bookworm main" >&2
     rm -rf "$root"
     mkdir -p "$root"/{etc,root,tmp,usr/bin} "$root"/home/{postgres,user}
@@ -94,6 +94,6 @@ image desktop.tar '{"Cmd": ["bash"]}' debian bookworm "$(paste -sd , "$desktop_p
 image docker.tar '{"Cmd": ["bash"]}' debian trixie ca-certificates,docker-buildx,docker-cli,docker-compose,docker.io
 
 postgres=/usr/lib/postgresql/15 database=/home/postgres/data
-image small.tar '{"Cmd": ["bash"]}' few_files
+image small.tar '{"Cmd": ["bash"]}' few_files /usr/bin/install
 image postgres.tar '{"User": "postgres", "Env": ["PATH='$postgres'/bin:/usr/bin:/bin", "PGDATA='$database'"]}' \
     few_files $postgres/bin/{initdb,pg_isready,postgres,psql} $postgres/lib/{dict_snowball,plpgsql}.so /usr/share/postgresql

@@ -75,10 +75,12 @@ async def measure(folder):
 
 def main():
     use_new_key()
-    with TemporaryDirectory() as folder, projects.registries(Path(folder)):
-        asyncio.run(measure(Path(folder)))
-    for name, values in samples.items():
-        print(f"{name:48} {median(values):7.2f} s   {min(values):.2f} to {max(values):.2f} in {len(values)}")
+    try:
+        with TemporaryDirectory() as folder, projects.registries(Path(folder)):
+            asyncio.run(measure(Path(folder)))
+    finally:
+        for name, values in samples.items():
+            print(f"{name:48} {median(values):7.2f} s   {min(values):.2f} to {max(values):.2f} in {len(values)}")
 
 
 if __name__ == "__main__":
