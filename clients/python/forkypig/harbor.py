@@ -75,7 +75,8 @@ class Environment(BaseEnvironment):
         except BuildError as error:
             raise SandboxBuildFailedError(str(error)) from None
 
-        await self.ensure_dirs(self._mount_targets(writable_only=True))
+        if not self._uses_compose:
+            await self.ensure_dirs(self._mount_targets(writable_only=True))
         await self._upload_environment_dir_after_start()
 
     async def stop(self, delete: bool) -> None:
@@ -124,10 +125,14 @@ class Environment(BaseEnvironment):
             defaults["build"] = {"context": "."}
         if self._effective_memory_mb:
             defaults["mem_limit"] = f"{self._effective_memory_mb}m"
+        log_folders = self._mount_targets(writable_only=True)
         settings = {
             "environment": {name: value.replace("$", "$$") for name, value in self._startup_env().items()},
-            "volumes": [f"{target}:{target}" for target in self._mount_targets(writable_only=True)],
+            "volumes": [f"{folder}:{folder}" for folder in log_folders],
         }
+        # Docker creates the folders for root. Opening them in the snapshot saves each trial a `docker exec`.
+        open_folders = shlex.join(["chmod", "777", *log_folders]) if log_folders else ""
+        common = common | {"ready": " && ".join(filter(None, [open_folders, common["ready"]]))}
 
         first = {".harbor-defaults.json": json.dumps({"services": {MAIN_SERVICE_NAME: defaults}})}
         own = [COMPOSE_FILE_NAME] if (self.environment_dir / COMPOSE_FILE_NAME).exists() else []
