@@ -10,4 +10,6 @@ class TestSandbox(SandboxIntegrationTests):
     @pytest.fixture(scope="class")
     def sandbox(self):
         with Sandbox.create(timeout=3600) as sandbox:
+            # Two of the tests use this name, which Debian does not install.
+            sandbox.commands.run("ln -s python3 /usr/bin/python", user="root")
             yield E2BSandbox(sandbox=sandbox)
