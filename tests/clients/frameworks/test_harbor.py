@@ -7,7 +7,7 @@ import pytest
 
 from frameworks import harbor_runs
 from frameworks.harbor_runs import outcomes
-from frameworks.projects import write, write_harbor_task
+from frameworks.projects import AT_ONCE, write, write_harbor_task
 from support import data, fp, shell, unique, until
 
 STACKS = int(os.environ.get("FP_STACKS", 1))
@@ -29,17 +29,18 @@ def task(tmp_path):
 
 def test_each_task_is_built_once_and_each_trial_has_its_own_data(tmp_path):
     kinds = ["compose", "dockerfile", "image"] * STACKS
+    prefix = unique()
     for number, kind in enumerate(kinds, 1):
-        write_harbor_task(tmp_path / f"tasks/harbor-{number}", number, kind)
+        write_harbor_task(tmp_path / f"tasks/{prefix}-{number}", number, kind)
 
-    harbor = harbor_runs.start(tmp_path / "tasks", tmp_path / "jobs", "-k", 4, "-n", 4)
+    harbor = harbor_runs.start(tmp_path / "tasks", tmp_path / "jobs", "-k", 4, "-n", AT_ONCE)
     nodes = set()
     while harbor.poll() is None:
         nodes |= {vm["node"] for vm in trials()}
         time.sleep(2)
 
     assert outcomes(harbor_runs.results(harbor, tmp_path / "jobs")) == [1] * 4 * len(kinds)
-    assert len(builds_of("harbor-")) == len(kinds)
+    assert len(builds_of(prefix)) == len(kinds)
     assert len(nodes) > 1
 
 

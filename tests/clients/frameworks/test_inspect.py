@@ -15,7 +15,7 @@ from inspect_ai.tool import bash
 from inspect_ai.util._sandbox import self_check
 from inspect_ai.util._sandbox.registry import registry_find_sandboxenv
 
-from frameworks.projects import write, write_plain, write_stack
+from frameworks.projects import AT_ONCE, write, write_plain, write_stack
 from support import REPOSITORY, data
 
 STACKS = int(os.environ.get("FP_STACKS", 1))
@@ -53,7 +53,7 @@ def test_each_sample_is_built_once_and_each_epoch_has_its_own_data(tmp_path):
 
     task = Task(samples, solver=[use_tools(bash()), generate()], scorer=match("exact"), epochs=4, name="visits")
     model = get_model("mockllm/model", custom_outputs=reply)
-    [log] = eval(task, model, log_dir=str(tmp_path / "logs"), max_samples=4, display="none")
+    [log] = eval(task, model, log_dir=str(tmp_path / "logs"), max_samples=AT_ONCE, display="none")
 
     assert log.status == "success", log.error
     assert [sample.scores["match"].value for sample in log.samples] == ["C"] * 4 * len(samples)
