@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use client::failure::Failure;
+use client::{failure::Failure, installed};
 use guest::container::{WORD, WORD_WITH_SETTINGS, WORDS_WITH_STARTER};
 
 /// A folder with the tiny image.
@@ -28,8 +28,7 @@ impl Tiny {
         let text = fs::read_to_string(&file).map_err(|error| {
             Failure::refused(
                 format!("there is no guest to boot: {}: {error}", file.display()),
-                "give its directory with --guest; the fpagent package has one, and `deploy/build-image.sh \
-                 tiny DIR` builds one",
+                installed::HOW_TO_GET,
             )
         })?;
         let (Some(cmdline), Some(ready_line)) =
@@ -54,6 +53,20 @@ impl Tiny {
             }),
             modules: Some(folder.join("modules.tar.zst")).filter(|file| file.exists()),
         })
+    }
+
+    /// Returns the arguments of `fpagent` that import this image.
+    pub fn import_command(&self, name: &str) -> Vec<String> {
+        vec![
+            "image".to_owned(),
+            "import".to_owned(),
+            name.to_owned(),
+            format!("--kernel={}", self.kernel.display()),
+            format!("--initrd={}", self.initrd.display()),
+            format!("--disk={}", self.disk.display()),
+            format!("--cmdline={}", self.cmdline),
+            format!("--ready-line={}", self.ready_line),
+        ]
     }
 }
 

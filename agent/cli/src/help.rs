@@ -47,7 +47,10 @@ const GROUPS: [(&str, &[&str]); 10] = [
             "share", "unshare", "secret", "key", "cert", "quota", "limit",
         ],
     ),
-    ("set up a cluster", &["init", "run", "token", "join"]),
+    (
+        "set up a cluster",
+        &["quickstart", "init", "run", "token", "join"],
+    ),
     (
         "operate a cluster",
         &[

@@ -6,6 +6,7 @@ mod calls;
 pub mod diff;
 pub mod exec;
 pub mod failure;
+pub mod installed;
 pub mod map;
 pub mod progress;
 pub mod pulled;

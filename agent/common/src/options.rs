@@ -196,7 +196,7 @@ pub struct RunOptions {
         long,
         value_name = "PROGRAM",
         env = "FPAGENT_GUEST_PROGRAM",
-        default_value = "/usr/share/fpagent/fpguest"
+        default_value_os_t = client::installed::guest_program()
     )]
     pub guest_program: PathBuf,
     /// Directory with the tiny image. Its kernel runs templates, and installs fpguest on disks without cloud-init.
@@ -204,7 +204,7 @@ pub struct RunOptions {
         long,
         value_name = "DIR",
         env = "FPAGENT_GUEST",
-        default_value = "/usr/share/fpagent/tiny"
+        default_value_os_t = client::installed::tiny_image()
     )]
     pub guest: PathBuf,
     /// URL of a mirror of Docker Hub, for the builds of templates; repeatable [default: those in /etc/docker/daemon.json].

@@ -40,6 +40,7 @@ mod processors;
 mod pulls;
 mod qemu_agent;
 mod qemu_upgrades;
+mod quickstart;
 mod rates;
 mod reconnecting;
 mod registries;

@@ -13,7 +13,7 @@ pub mod untrusted;
 mod verdict;
 pub mod volumes;
 
-use client::failure::chain;
+use client::{failure::chain, installed};
 use control::node::Node;
 use domain::ObjectId;
 use proto::v1::{HostCheck, HostCheckResult};
@@ -30,6 +30,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
         ("write-tracking", write_tracking(node)),
         ("early-start", early()),
         ("disk", disk(node)),
+        ("guest-files", guest_files(node)),
     ];
     verdicts.extend(memory::check(node));
     verdicts.extend(size::check(node));
@@ -162,6 +163,24 @@ fn early() -> Verdict {
                  {error}"
             ),
             "load the kernel module fuse",
+        ),
+    }
+}
+
+fn guest_files(node: &Node) -> Verdict {
+    let settings = &node.settings;
+    let files = [
+        settings.guest.join("vmlinuz"),
+        settings.guest_program.clone(),
+    ];
+    match files.iter().find(|file| !file.exists()) {
+        None => Verdict::ok(format!("the tiny image is in {}", settings.guest.display())),
+        Some(file) => Verdict::warning(
+            format!(
+                "{} is missing, so this node cannot build templates or give a cloud image its guest agent",
+                file.display()
+            ),
+            installed::HOW_TO_GET,
         ),
     }
 }

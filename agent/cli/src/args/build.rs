@@ -28,7 +28,7 @@ pub struct TinyArg {
         long = "guest",
         value_name = "DIR",
         env = "FPAGENT_GUEST",
-        default_value = "/usr/share/fpagent/tiny"
+        default_value_os_t = client::installed::tiny_image()
     )]
     pub folder: PathBuf,
     /// URL of a mirror of Docker Hub; repeatable [default: those in /etc/docker/daemon.json].

@@ -22,6 +22,7 @@ pub mod keep;
 pub mod layer;
 pub mod map;
 pub mod owner;
+pub mod quickstart;
 pub mod recovery;
 pub mod resources;
 pub mod screen;
@@ -61,8 +62,7 @@ use self::{
 
 const EXAMPLES: &str = "\
 Examples:
-  fpagent init --data-dir /var/lib/fpagent --name host-a --listen 10.0.0.1:7400
-  fpagent run --data-dir /var/lib/fpagent
+  fpagent quickstart
   fpagent vm create demo --image tiny --wait
   fpagent fork demo -n 3
   fpagent tree
@@ -164,7 +164,7 @@ pub struct DoctorArgs {
         long,
         value_name = "DIR",
         env = "FPAGENT_GUEST",
-        default_value = "/usr/share/fpagent/tiny"
+        default_value_os_t = client::installed::tiny_image()
     )]
     pub guest: PathBuf,
 }
@@ -265,6 +265,9 @@ Examples:
 Expects a socket with its job as file descriptor 3."
     )]
     BuildWorker,
+    /// Go from a fresh host to a running node and the first forks.
+    #[command(after_help = quickstart::EXAMPLES)]
+    Quickstart(quickstart::QuickstartArgs),
     /// Create a new cluster with this host as its first node.
     #[command(after_help = cluster::INIT_EXAMPLES)]
     Init(InitArgs),

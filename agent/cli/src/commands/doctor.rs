@@ -5,7 +5,7 @@
 //! test starts one with a data directory of its own.
 
 use std::{
-    env, fs,
+    fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Stdio,
@@ -22,19 +22,18 @@ use client::{
 use proto::v1::{CheckHostRequest, HostCheck, HostCheckResult};
 use qemu::program::Qemu;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::{
-    process::{Child, Command},
-    time::sleep,
-};
+use tokio::process::Child;
 
+use super::subprocess::Fpagent;
 use crate::{args::DoctorArgs, context::Context, signals::Ending};
 
 /// Time limit for a running agent to answer. After that, the test starts its own agent.
 const IS_THERE: Duration = Duration::from_secs(5);
 /// Socket of the test's own agent, in its directory.
 const SOCKET: &str = "agent.sock";
-/// Time limit for the test's own agent to start, and to stop.
+/// Time limit for the test's own agent to answer, and to stop.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     let checks = if let Some(qemu) = &args.qemu {
@@ -133,7 +132,7 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<HostCheck>, Fa
     let mut ending = Ending::new()?;
 
     if let Ok(mut checks) = host(&context.reach_for(IS_THERE)?).await {
-        checks.extend(try_out(&guest, &Fpagent::of(context)?, &mut ending).await);
+        checks.extend(try_out(&guest, &Fpagent::of(context, STEP_TIMEOUT)?, &mut ending).await);
         return Ok(checks);
     }
     let node = OwnNode::start().await?;
@@ -153,24 +152,8 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent, ending: &mut Ending) -> Vec<Ho
     let name = format!("doctor-{}", std::process::id());
     let fork = format!("{name}-fork");
 
-    let kernel = guest.kernel.to_string_lossy();
-    let initrd = guest.initrd.to_string_lossy();
-    let disk = guest.disk.to_string_lossy();
-    let import = [
-        "image",
-        "import",
-        &name,
-        "--kernel",
-        &kernel,
-        "--initrd",
-        &initrd,
-        "--disk",
-        &disk,
-        "--cmdline",
-        &guest.cmdline,
-        "--ready-line",
-        &guest.ready_line,
-    ];
+    let import = guest.import_command(&name);
+    let import = Vec::from_iter(import.iter().map(String::as_str));
     let create = [
         "vm", "create", &name, "--image", &name, "--memory", "256M", "--wait",
     ];
@@ -187,7 +170,7 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent, ending: &mut Ending) -> Vec<Ho
         let check = tokio::select! {
             biased;
             _ = ending.next() => finding(what, HostCheckResult::Failed, "interrupted".to_owned(), "run it again"),
-            check = fpagent.step(what, words) => check,
+            check = step(fpagent, what, words) => check,
         };
         let has_failed = check.result() == HostCheckResult::Failed;
         checks.push(check);
@@ -200,96 +183,24 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent, ending: &mut Ending) -> Vec<Ho
     for vm in [&fork, &name] {
         let _missing = fpagent.call(&["vm", "rm", "--force", vm]).await;
     }
-    checks.push(fpagent.step("boot: remove", &["image", "rm", &name]).await);
+    checks.push(step(fpagent, "boot: remove", &["image", "rm", &name]).await);
     checks
 }
 
-/// Why a command of [`Fpagent`] failed.
-#[derive(Debug, thiserror::Error)]
-enum CallError {
-    #[error("not done within {} s", .0.as_secs())]
-    Timeout(Duration),
-    #[error(transparent)]
-    Start(#[from] std::io::Error),
-    /// Holds the last line that the command printed.
-    #[error("{0}")]
-    Failed(String),
-    #[error("it failed without a message")]
-    Silent,
-}
-
-/// This program as a subprocess, with the address of one agent.
-struct Fpagent {
-    address: String,
-    certs: Option<PathBuf>,
-    /// Time limit for each command.
-    timeout: Duration,
-}
-
-impl Fpagent {
-    fn of(context: &Context) -> Result<Self, Failure> {
-        let global = &context.global;
-        let address = global.addr.first().map(ToString::to_string);
-        Ok(Self {
-            address: address.ok_or_else(|| Failure::usage("--addr names no agent", ""))?,
-            certs: global.certs.clone(),
-            timeout: global.timeout.unwrap_or(Duration::from_secs(300)),
-        })
-    }
-
-    fn command(&self, words: &[&str]) -> std::io::Result<Command> {
-        let mut command = Command::new(env::current_exe()?);
-        command
-            .args(words)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null());
-        Ok(command)
-    }
-
-    /// Runs a command, and waits for its end.
-    async fn call(&self, words: &[&str]) -> Result<(), CallError> {
-        let run = async {
-            let mut command = self.command(words)?;
-            command
-                .env("FPAGENT_ADDR", &self.address)
-                .stderr(Stdio::piped())
-                .kill_on_drop(true);
-            if let Some(certs) = &self.certs {
-                command.env("FPAGENT_CERTS", certs);
-            }
-            command.output().await
-        };
-        match tokio::time::timeout(self.timeout, run).await {
-            Err(_) => Err(CallError::Timeout(self.timeout)),
-            Ok(Err(error)) => Err(error.into()),
-            Ok(Ok(output)) if output.status.success() => Ok(()),
-            Ok(Ok(output)) => {
-                let stderr = String::from_utf8_lossy(&output.stderr);
-                Err(match stderr.lines().last() {
-                    Some(line) => CallError::Failed(line.to_owned()),
-                    None => CallError::Silent,
-                })
-            }
+/// Runs a command as one check: whether it succeeded, and how long it took.
+async fn step(fpagent: &Fpagent, name: &str, words: &[&str]) -> HostCheck {
+    let begun = Instant::now();
+    match fpagent.call(words).await {
+        Ok(()) => {
+            let took = format!("{:.3} s", begun.elapsed().as_secs_f64());
+            finding(name, HostCheckResult::Ok, took, "")
         }
-    }
-
-    /// Runs a command as one check: whether it succeeded, and how long it took.
-    async fn step(&self, name: &str, words: &[&str]) -> HostCheck {
-        let begun = Instant::now();
-        let result = self.call(words).await;
-        let (result, found, hint) = match result {
-            Ok(()) => (
-                HostCheckResult::Ok,
-                format!("{:.3} s", begun.elapsed().as_secs_f64()),
-                "",
-            ),
-            Err(problem) => (
-                HostCheckResult::Failed,
-                problem.to_string(),
-                "see the agent's log; `fpagent doctor` names what the host lacks",
-            ),
-        };
-        finding(name, result, found, hint)
+        Err(problem) => finding(
+            name,
+            HostCheckResult::Failed,
+            problem.to_string(),
+            "see the agent's log; `fpagent doctor` names what the host lacks",
+        ),
     }
 }
 
@@ -331,7 +242,7 @@ impl OwnNode {
         let fpagent = Fpagent {
             address: format!("unix://{socket}"),
             certs: None,
-            timeout: Duration::from_secs(300),
+            timeout: STEP_TIMEOUT,
         };
 
         let port = std::net::TcpListener::bind("127.0.0.1:0")?
@@ -355,6 +266,7 @@ impl OwnNode {
         let log = fs::File::create(folder.join("agent.log"))?;
         let agent = fpagent
             .command(&["run", "--data-dir", &data, "--socket", &socket])?
+            .stdout(Stdio::null())
             .stderr(log)
             // Ctrl-C must only reach this command, which then shuts the agent down.
             .process_group(0)
@@ -370,18 +282,14 @@ impl OwnNode {
 
     /// Waits for the agent's first answer. Ends the node if there is none.
     async fn wait_until_ready(mut self) -> Result<Self, Failure> {
-        let deadline = Instant::now() + TIMEOUT;
-        while self.fpagent.call(&["status"]).await.is_err() {
-            if self.agent.try_wait()?.is_some() || Instant::now() > deadline {
-                let log = fs::read_to_string(self.folder.join("agent.log")).unwrap_or_default();
-                let last_line = log.lines().last().unwrap_or("it does not answer");
-                let folder = self.folder.clone();
-                self.end().await;
-                return Err(abandon(&folder, last_line));
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-        Ok(self)
+        let log = self.folder.join("agent.log");
+        let Err(last_line) = self.fpagent.wait_for_agent(&mut self.agent, &log).await else {
+            return Ok(self);
+        };
+
+        let folder = self.folder.clone();
+        self.end().await;
+        Err(abandon(&folder, &last_line))
     }
 
     /// Stops the agent and deletes its directory.

@@ -56,11 +56,11 @@ pub fn check_args(args: &InitArgs) -> Result<String, Failure> {
 
 /// Refuses an address that another program listens on, because the agent could not start there.
 /// Other errors are ignored: whether the address belongs to this host shows when the agent starts.
-pub fn check_free(listen: &str) -> Result<(), Failure> {
+pub fn check_free(listen: &str, option: &str) -> Result<(), Failure> {
     match TcpListener::bind(listen) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => Err(Failure::refused(
             format!("{listen} is in use by another program"),
-            "stop that program, or choose another address with --listen",
+            &format!("stop that program, or choose another address with {option}"),
         )),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -72,7 +72,7 @@ pub(crate) fn run(context: &Context, args: InitArgs) -> Result<(), Failure> {
     if let Some(identity) = dir.check(None, &args.name)? {
         return print_unchanged(context, &identity, &dir);
     }
-    check_free(&args.listen)?;
+    check_free(&args.listen, "--listen")?;
 
     let cluster = Ulid::new();
     let authority = Authority::create(cluster)?;

@@ -41,7 +41,7 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
     // Check this host first, so that the cluster is not asked for a node that could not be stored
     // here.
     dir.check(None, &args.node.name)?;
-    check_free(&args.node.listen)?;
+    check_free(&args.node.listen, "--listen")?;
     let reserved = dir.reserve()?;
 
     let reach = Reach::for_joiner(&token, context.global.timeout())?;

@@ -34,6 +34,7 @@ pub mod maps;
 pub mod node;
 pub mod operation;
 pub mod owner;
+mod quickstart;
 pub mod recover;
 mod removal;
 pub mod restore;
@@ -46,6 +47,7 @@ mod ssh;
 pub mod status;
 mod store;
 mod store_restore;
+mod subprocess;
 mod template;
 pub mod token;
 mod top;
@@ -81,6 +83,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         | CliCommand::Switch { .. } => {
             Err(Failure::usage("this command belongs to the daemon", ""))
         }
+        CliCommand::Quickstart(args) => quickstart::run(&context, args).await,
         CliCommand::Init(args) => init::run(&context, args),
         CliCommand::Join(args) => join::run(&context, args).await,
         CliCommand::Recover(args) => recover::run(&context, args),
