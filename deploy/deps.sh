@@ -5,6 +5,7 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/deps.sh [--test-default | --test] [--bench] [--release]
+       deploy/deps.sh --run
 
 Installs the packages that building and running Forky Pig needs, if they are missing: QEMU 8.2 or newer,
 static busybox, cpio, e2fsprogs, a C compiler and a few small tools. Installs Rust with rustup if it is
@@ -14,6 +15,7 @@ Works on Debian 12, Debian 13 and Ubuntu 24.04. On Debian 12, installs QEMU from
 them to apt's sources if necessary. On other systems, only lists what is missing.
 
 Options:
+  --run    install only what the files of a release need: no compiler and no Rust
   --test-default
            also install what deploy/test.sh needs without options: cargo-nextest, linters for shell scripts
            and Python, ip for network namespaces, strace to record disk writes, and a few small tools
@@ -26,16 +28,17 @@ Options:
            machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local), and
            Python 3.12 with Harbor, Inspect and LangChain (in .local/frameworks)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
-           .local/etcd instead of installing it, because the package would start a service. Also installs wrk
+           .local/etcd instead of installing it, because the package would start a service
   --release
            also install what deploy/release.sh needs: Python's venv
 USAGE
 }
 
-with_tests=0 with_all_tests=0 with_bench=0 with_release=0
+with_build=1 with_tests=0 with_all_tests=0 with_bench=0 with_release=0
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
+        --run) with_build=0 ;;
         --test-default) with_tests=1 ;;
         --test) with_tests=1 with_all_tests=1 ;;
         --bench) with_bench=1 ;;
@@ -46,9 +49,10 @@ while [ $# -gt 0 ]; do
 done
 
 # Required commands and files, each with the Debian package that contains it.
-needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util-linux lz4:lz4 mke2fs:e2fsprogs
-    mkfs.erofs:erofs-utils modprobe:kmod qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86
-    xz:xz-utils zstd:zstd)
+needed=(flock:util-linux mkfs.erofs:erofs-utils modprobe:kmod qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils)
+if [ "$with_build" = 1 ]; then
+    needed+=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl lz4:lz4 mke2fs:e2fsprogs zstd:zstd)
+fi
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools flake8:flake8 git:git ip:iproute2 jq:jq mypy:mypy shellcheck:shellcheck
         ssh-keyscan:openssh-client strace:strace)
@@ -64,7 +68,6 @@ if [ "$with_all_tests" = 1 ]; then
     # Ubuntu has Chromium only as a snap.
     [ "$(codename)" = noble ] || needed+=(chromium:chromium /usr/share/doc/fonts-inter/copyright:fonts-inter)
 fi
-if [ "$with_bench" = 1 ]; then needed+=(wrk:wrk); fi
 
 missing_packages() {
     local one
@@ -119,7 +122,7 @@ case $(codename) in
     *)
         mapfile -t missing < <(missing_packages)
         qemu_is_new_enough || missing+=("QEMU 8.2 or newer")
-        rust_is_new_enough || missing+=("Rust $wanted or newer (https://rustup.rs)")
+        [ "$with_build" = 0 ] || rust_is_new_enough || missing+=("Rust $wanted or newer (https://rustup.rs)")
         [ ${#missing[@]} = 0 ] || die "cannot install packages on this system. Install these (Debian's names): $(printf '%s, ' "${missing[@]}" | sed 's/, $//')"
         if [ "$with_tests" = 1 ]; then install_clients; fi
         say "all required packages are installed"
@@ -161,6 +164,7 @@ if [ ${#missing[@]} != 0 ]; then
     install_packages ca-certificates "${missing[@]}"
 fi
 qemu_is_new_enough || die "$(command -v qemu-system-x86_64) is older than QEMU 8.2"
+[ "$with_build" = 1 ] || exit 0
 
 # Installs the toolchain that rust-toolchain.toml names, if rustup is installed without it. If this fails, the next step
 # installs rustup again and reports errors.

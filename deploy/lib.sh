@@ -16,11 +16,6 @@ export FP_BEGUN
 say() { printf '==> %d:%02d %s\n' $(((EPOCHSECONDS - FP_BEGUN) / 60)) $(((EPOCHSECONDS - FP_BEGUN) % 60)) "$*" >&2; }
 die() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
 
-# The commit that `fpagent --version` shows. Sources without a clone may lie inside another repository.
-if [ -z "${FP_COMMIT:-}" ] && [ -e "$repo/.git" ] && FP_COMMIT=$(git -C "$repo" rev-parse --short=7 HEAD 2>/dev/null); then
-    export FP_COMMIT
-fi
-
 # Prints the version in Cargo.toml. Fails if the Python package has another one.
 product_version() {
     local line
@@ -28,6 +23,10 @@ product_version() {
     grep -qFx "$line" "$repo/clients/python/pyproject.toml" || die "set $line in clients/python/pyproject.toml"
     cut -d '"' -f 2 <<<"$line"
 }
+
+# Exists while the local cluster uses a release instead of a build (deploy/quickstart.sh --release).
+# shellcheck disable=SC2034 # used by the scripts that source this file
+unpacked_release=$repo/.local/release
 
 target_dir() { printf '%s\n' "${CARGO_TARGET_DIR:-$repo/target}"; }
 

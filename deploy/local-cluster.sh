@@ -34,7 +34,8 @@ Options:
   --vms              with `down`: first delete all VMs, and leave no process behind
 
 Environment:
-  FPAGENT   the agent's program. By default, `up` brings a quick build up to date and uses it
+  FPAGENT   the agent's program. By default, `up` brings a quick build up to date and uses it. After
+            `deploy/quickstart.sh --release`, it uses that release
 USAGE
 }
 
@@ -126,10 +127,14 @@ failed() { # NODE MESSAGE
     die "$2"
 }
 
-# The agent that is installed in guests of cloud images. Building a guest image builds it.
-guest_program=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest
-if [ -z "${FPAGENT_GUEST_PROGRAM:-}" ] && [ -x "$guest_program" ]; then export FPAGENT_GUEST_PROGRAM=$guest_program; fi
-[ ! -d "$repo/.local/image/tiny" ] || export FPAGENT_GUEST=${FPAGENT_GUEST:-$repo/.local/image/tiny}
+# The files for guests. Building a guest image also builds fpguest.
+tiny=$repo/.local/image/tiny guest_program=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest
+if [ -d "$unpacked_release" ]; then
+    FPAGENT=${FPAGENT:-$unpacked_release/usr/bin/fpagent}
+    tiny=$unpacked_release/usr/share/fpagent/tiny guest_program=$unpacked_release/usr/share/fpagent/fpguest
+fi
+[ ! -x "$guest_program" ] || export FPAGENT_GUEST_PROGRAM=${FPAGENT_GUEST_PROGRAM:-$guest_program}
+[ ! -d "$tiny" ] || export FPAGENT_GUEST=${FPAGENT_GUEST:-$tiny}
 
 # Clients refuse a certificate for *.localhost, because a wildcard needs two labels after it.
 tls_domain=vms.localhost
@@ -311,7 +316,7 @@ env_lines() {
             printf 'export %s=%q\n' "$variable" "$dir/tls/bundle.pem"
         done
     fi
-    [ ! -d "$repo/.local/image/tiny" ] || printf 'export FPAGENT_GUEST=%q\n' "$repo/.local/image/tiny"
+    [ ! -d "$tiny" ] || printf 'export FPAGENT_GUEST=%q\n' "$tiny"
 }
 
 if [ "$command" = env ]; then

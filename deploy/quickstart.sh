@@ -4,127 +4,131 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/quickstart.sh [--dir DIR] [--nodes N] [--base-port PORT]
+usage: deploy/quickstart.sh [--release FILES] [--dir DIR] [--nodes N] [--base-port PORT]
 
 Starts a cluster on this machine and forks a running VM. Skips the steps that are already done:
   1. installs missing packages (deploy/deps.sh; needs root if any are missing)
-  2. builds fpagent
-  3. meanwhile builds the tiny guest image in .local/image/tiny (deploy/build-image.sh)
-  4. starts a cluster of three agents with HTTP gateways (deploy/local-cluster.sh up --http)
-  5. imports the image as `tiny` and creates the VM `parent` on node 2, with requests to node 1
-  6. forks the VM three times, with a request to node 3. Each run of this script adds three forks
+  2. builds fpagent, and meanwhile the tiny guest image in .local/image/tiny (deploy/build-image.sh)
+  3. starts a cluster of three agents with HTTP gateways (deploy/local-cluster.sh up --http)
+  4. runs `fpagent quickstart` through node 3. That imports the image as `tiny`, creates the VM `parent` on
+     node 2, and forks it three times. Each run of this script adds three forks
 
-Then shows the nodes, the tree of VMs, how long the fork took, and a link to the web console. The options
-are passed to deploy/local-cluster.sh, whose --help describes them.
+Then prints the next steps, and a link to the web console.
+
+Options:
+  --release FILES   build nothing, and use a release: its archive, its Debian package, or a folder with one of
+                    them. Checks the file if a SHA256SUMS lies beside it, and unpacks it in .local/release.
+                    deploy/local-cluster.sh then uses that program, until this script runs without the option
+
+The other options are passed to deploy/local-cluster.sh, whose --help describes them.
 USAGE
 }
 
-case "${1:-}" in
-    -h | --help) usage; exit 0 ;;
-esac
-cluster=("$repo/deploy/local-cluster.sh")
-options=("$@")
+release='' options=()
+while [ $# -gt 0 ]; do
+    case $1 in
+        -h | --help) usage; exit 0 ;;
+        --release) release=${2:?--release needs a file or a folder}; shift ;;
+        *) options+=("$1") ;;
+    esac
+    shift
+done
+cluster=$repo/deploy/local-cluster.sh
 
-"$repo/deploy/deps.sh"
-hash -r
-image=$repo/.local/image/tiny
-log=$(mktemp)
-say "building fpagent and the guest image: takes minutes the first time, then seconds"
-# At the same time, because large crates keep only one processor busy. Job control gives the build of the image a process
-# group of its own, which can be ended as a whole.
-set -m
-"$repo/deploy/build-image.sh" tiny "$image" >"$log" 2>&1 </dev/null &
-builder=$!
-set +m
-trap 'kill -- -"$builder" 2>/dev/null || true; rm -f "$log"' EXIT
-trap 'exit 130' INT TERM
-find_fpagent
-say "fpagent is built"
-if ! wait "$builder"; then
-    cat "$log" >&2
-    die "the guest image could not be built; the lines above say why"
-fi
-say "the guest image is built"
-trap - EXIT
-rm -f "$log"
+# Sets `fpagent`, and builds the guest image.
+build() {
+    local log builder
+    "$repo/deploy/deps.sh"
+    hash -r
+    log=$(mktemp)
+    say "building fpagent and the guest image: takes minutes the first time, then seconds"
+
+    # At the same time, because large crates keep only one processor busy. Job control gives the build of the image a process
+    # group of its own, which can be ended as a whole.
+    set -m
+    "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny" >"$log" 2>&1 </dev/null &
+    builder=$!
+    set +m
+    # shellcheck disable=SC2064 # the variables are local
+    trap "kill -- -$builder 2>/dev/null || true; rm -f '$log'" EXIT
+    trap 'exit 130' INT TERM
+    find_fpagent
+    say "fpagent is built"
+
+    if ! wait "$builder"; then
+        cat "$log" >&2
+        die "the guest image could not be built; the lines above say why"
+    fi
+    say "the guest image is built"
+    trap - EXIT
+    rm -rf "$log" "$unpacked_release"
+}
+
+# Prints the path of the archive or the package that --release means.
+release_file() {
+    local files
+    [ -e "$release" ] || die "$release does not exist"
+    [ -d "$release" ] || { realpath "$release" && return; }
+
+    shopt -s nullglob
+    files=("$release"/fpagent-*.tar.xz)
+    [ ${#files[@]} != 0 ] || files=("$release"/fpagent_*.deb)
+    [ ${#files[@]} != 0 ] || die "$release has no fpagent-*.tar.xz and no fpagent_*.deb"
+    [ ${#files[@]} = 1 ] || die "$release has several releases; name one of ${files[*]}"
+    realpath "${files[0]}"
+}
+
+# Sets `fpagent`.
+unpack_release() {
+    local file sum sums new=$unpacked_release.new
+    file=$(release_file)
+    sum=$(sha256sum <"$file" | cut -d ' ' -f 1)
+    sums=${file%/*}/SHA256SUMS
+    [ ! -e "$sums" ] || grep -qi "$sum" "$sums" || die "$sums lacks the checksum of $file; download both again"
+    "$repo/deploy/deps.sh" --run
+
+    fpagent=$unpacked_release/usr/bin/fpagent
+    [ "$(cat "$unpacked_release/.stamp" 2>/dev/null)" != "$sum" ] || return 0
+
+    say "unpacking $file"
+    rm -rf "$new"
+    mkdir -p "$new"
+    case $file in
+        *.deb) dpkg-deb --extract "$file" "$new" ;;
+        *) tar --extract --file "$file" --directory "$new" --strip-components 1 ;;
+    esac || die "$file is neither the archive nor the package of a release"
+    "$new/usr/bin/fpagent" quickstart --help >/dev/null || die "$file has no fpagent of version 0.5.0 or newer that runs here"
+
+    printf '%s\n' "$sum" >"$new/.stamp"
+    rm -rf "$unpacked_release"
+    mv "$new" "$unpacked_release"
+}
+
+if [ -n "$release" ]; then unpack_release; else build; fi
 export FPAGENT=$fpagent
+
 gateway=(--http)
-case "$("${cluster[@]}" env "${options[@]}" 2>/dev/null || true)" in
+case "$("$cluster" env "${options[@]}" 2>/dev/null || true)" in
     "") ;;
     *FORKYPIG_URL=*) gateway=() ;; # keeps the choice between HTTP and TLS
-    *) "${cluster[@]}" down "${options[@]}" ;; # agents get a gateway only when they start; their VMs keep running
+    *) "$cluster" down "${options[@]}" ;; # agents get a gateway only when they start; their VMs keep running
 esac
-"${cluster[@]}" up "${gateway[@]}" "${options[@]}"
-eval "$("${cluster[@]}" env "${options[@]}")"
+"$cluster" up "${gateway[@]}" "${options[@]}"
+eval "$("$cluster" env "${options[@]}")"
+
+# Any node answers any request, so the last one is asked, over the network.
 read -r -a addresses <<<"$FPAGENT_NODES"
-last=${#addresses[@]}
-
-# Runs fpagent as an administrator, with requests to node $1 over the network.
-through() {
-    local n=$1
-    shift
-    FPAGENT_ADDR=${addresses[n - 1]} "$fpagent" "$@"
-}
-
-has() { # image|vm NAME
-    through 1 "$1" ls -o json | json_strings name | grep -Fx -- "$2" >/dev/null
-}
-
-if ! has image tiny; then
-    say "importing the image"
-    # shellcheck disable=SC1091
-    . "$image/image.env"
-    through 1 image import tiny --kernel "$image/vmlinuz" --initrd "$image/initrd" --cmdline "$CMDLINE fp.pulse" \
-        --disk "$image/disk.qcow2" --ready-line "$READY_LINE" >&2
-fi
-
-if ! has vm parent; then
-    home=$([ "$last" -ge 2 ] && echo node2 || echo node1)
-    say "creating the VM parent on $home and waiting until it has booted"
-    through 1 vm create parent --image tiny --memory 256M --node "$home" --wait >&2
-fi
-state=$(through 1 vm show parent -o json | json_strings state | head -n 1)
-case "$state" in
-    running) ;;
-    stopped | failed)
-        say "starting parent, which is $state"
-        through 1 vm start parent >&2
-        ;;
-    paused) through 1 vm resume parent >&2 ;;
-    *) die "parent is ${state:-missing}; \`fpagent vm show parent\` shows details" ;;
-esac
-
-say "forking parent three times, with a request to node $last"
-answer=$(through "$last" fork parent -n 3 -o json)
-
-printf '\nfpagent node ls\n'
-through 1 node ls -o table
-printf '\nfpagent tree\n'
-through 1 tree
-printf '\nDuration of the fork, in milliseconds:\n'
-# The answer is one JSON object: pauseMs comes first, then name and runningMs of each child.
-grep -oE '"(pauseMs|name|runningMs|error)": *("[^"]*"|[0-9.]+)' <<<"$answer" | tr -d '" ' | awk -F: '
-    $1 == "pauseMs" { printf "  %-14s was paused for %s\n", "parent", $2 }
-    $1 == "name" { child = $2 }
-    $1 == "runningMs" { printf "  %-14s was running %s after the request\n", child, $2 }
-    $1 == "error" && $2 != "" { printf "  %-14s failed: %s\n", child, $2 }'
+home=node$((${#addresses[@]} >= 2 ? 2 : 1))
+FPAGENT_ADDR=${addresses[-1]} "$fpagent" quickstart --node "$home"
 
 cat <<NEXT
 
-Next steps:
+To use these commands, first run:
   export PATH="$(dirname "$fpagent"):\$PATH"
   eval "\$(deploy/local-cluster.sh env ${options[*]})"
-  fpagent vm ls                       list the VMs and their nodes
-  fpagent top                         watch the hosts and the tree
-  fpagent logs parent                 show its console; each fork prints different pulse records
-  fpagent fork parent -n 5            create five more forks; a fork can be forked, too
-  fpagent snapshot create parent s1   create a snapshot to fork from later
-  fpagent doctor --boot --guest $image    check this host
-The HTTP gateway is at $FORKYPIG_URL; docs/e2b.md shows how E2B's clients use it.
 To stop:
   deploy/local-cluster.sh down        stop the agents; the VMs keep running
   deploy/local-cluster.sh down --vms  stop everything; then \`rm -r .local\` deletes all files
-NEXT
 
-printf '\nThe web console (`fpagent open` prints another link):\n'
-through 1 open
+NEXT
+"$fpagent" open

@@ -9,7 +9,7 @@ usage: deploy/release.sh [DIR]
 Makes the files of a release in DIR (default: target/release-files), and prints their paths. Publishes nothing.
 
   fpagent_VERSION+TIME.COMMIT_amd64.deb   the Debian package (deploy/package.sh)
-  fpagent-VERSION-x86_64-linux.tar.xz     the package's files, for systems without dpkg
+  fpagent-VERSION-x86_64-linux.tar.xz     the package's files, for any system with glibc 2.34 or newer
   forkypig-VERSION-py3-none-any.whl       the Python package
   SHA256SUMS                              their checksums, for `sha256sum --check`
 
@@ -34,6 +34,12 @@ version=$(product_version)
 hash -r
 find_fpagent dist
 [ "$("$fpagent" --version | cut -d ' ' -f 2)" = "$version" ] || die "$fpagent is not of version $version"
+
+# That of RHEL 9 and Ubuntu 22.04, and older than those of the systems that package QEMU 8.2.
+oldest_glibc=2.34
+needed_glibc=$(objdump --dynamic-syms "$fpagent" | grep -oP 'GLIBC_\K[0-9.]+' | sort --version-sort | tail -n 1)
+printf '%s\n' "$needed_glibc" $oldest_glibc | sort --check=quiet --version-sort ||
+    die "$fpagent needs glibc $needed_glibc, and a release only $oldest_glibc; build it on Debian 12"
 
 # DIR gets the files only when all of them are complete.
 work=$(mktemp -d)

@@ -11,7 +11,6 @@ use helpers::{fence, lazy_files, log::say, switch, volume_server};
 const WRONG_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    // The build scripts set the variable. Only this file reads it, so that a new commit recompiles nothing else.
     let Cli { global, command } = cli::help::parse(option_env!("FP_COMMIT"));
     match command {
         CliCommand::Run(options) => run_daemon(*options),
