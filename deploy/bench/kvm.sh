@@ -6,7 +6,7 @@
 #   PRODUCT-N.log           its output
 #   PRODUCT-N.TIME.failed   the output of an attempt that failed
 #
-# usage: deploy/bench/kvm.sh OUT_DIR PASSES continue|again PRODUCT...
+# usage: FPAGENT=PROGRAM deploy/bench/kvm.sh OUT_DIR PASSES continue|again PRODUCT...
 . "$(dirname "$0")/../lib.sh"
 
 out=$1 passes=$2 mode=$3 products=("${@:4}")
@@ -64,23 +64,17 @@ JSON
     rm -r "$dir"
 }
 
-# Builds or installs a product. Discards its earlier passes if they have measured something else.
+# Installs a peer. Discards a product's earlier passes if they have measured something else.
 prepare() { # PRODUCT
     local version
     case $1 in
-        fp) build_ours; version=$(cat "$fpagent" "$image/.stamp" | sha256sum) ;;
+        fp) version=$(cat "$fpagent" "$image/.stamp" | sha256sum) ;;
         *) install_peers; version=${peer_packages[*]} ;;
     esac
     if [ "$mode" = again ] || [ "$(cat "$results/$1.stamp" 2>/dev/null)" != "$version" ]; then
         rm -f "$results/$1"-*
     fi
     printf '%s\n' "$version" >"$results/$1.stamp"
-}
-
-build_ours() {
-    [ -n "${FPAGENT:-}" ] || "$repo/deploy/build-image.sh" tiny "$image"
-    [ -s "$image/image.env" ] || die "the guest image is missing; \`deploy/build-image.sh tiny $image\` builds it"
-    find_fpagent "${FP_PROFILE:-dist}"
 }
 
 gather() { # PRODUCT
@@ -151,10 +145,8 @@ case $clock in
         ;;
     *) die "FP_CLOCK must be instructions or real" ;;
 esac
-if [ -z "${FPAGENT:-}" ]; then
-    "$repo/deploy/deps.sh" --test
-    hash -r
-fi
+find_fpagent
+[ -s "$image/image.env" ] || die "the guest image is missing; \`deploy/build-image.sh tiny $image\` builds it"
 
 mkdir -p "$results"
 setting="scenario $scenario, clock $clock"
@@ -176,6 +168,6 @@ for ((number = 1; number <= passes; number++)); do
     products=("${products[@]:1}" "${products[0]}")
 done
 
-PYTHONPATH=$repo/tests/bench python3 -B -m kvm.report "$out" --docs "$repo/docs" \
+PYTHONPATH=$repo/tests/bench python3 -B -m kvm.report "$out" \
     --condition clock "$clock_text" --condition peers "${peer_packages[*]/==/ }"
 [ ${#failures[@]} = 0 ] || die "not all passes have finished: see ${failures[*]}. Another run repeats only these"

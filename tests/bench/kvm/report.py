@@ -1,20 +1,13 @@
-"""Writes the saved passes as Markdown tables and as a chart. Complete results also go into the manual."""
+"""Writes the saved passes as Markdown tables and as a chart."""
 import argparse
 import sys
 from pathlib import Path
 
+from page.figures import table
+
 from . import chart
 from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, TITLES
 from .results import ROWS, Results, Row, Summary, advantage
-
-PUBLISHED_PASSES = 3
-START_MARK = "<!-- bench.sh kvm writes the following tables. -->\n"
-END_MARK = "<!-- end of the tables -->"
-
-
-def table(header: list[str], rows: list[list[str]]) -> str:
-    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
-    return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
 
 
 def cell(row: Row, summary: Summary | None) -> str:
@@ -61,21 +54,9 @@ def describe(results: Results, more_conditions: dict[str, str]) -> str:
     return "\n".join(["```", *(f"{name:12} {value}" for name, value in conditions.items()), "```\n"])
 
 
-def publish(docs: Path, tables: str, picture: str) -> None:
-    page = docs / "benchmarks.md"
-    text = page.read_text()
-    if START_MARK not in text or END_MARK not in text:
-        sys.exit(f"{page} has no place for the tables; add these lines:\n{START_MARK}{END_MARK}")
-
-    page.write_text(text[:text.index(START_MARK)] + START_MARK + tables + text[text.index(END_MARK):])
-    (docs / "peers.svg").write_text(picture)
-    print(f"wrote benchmarks.md and peers.svg in {docs}", file=sys.stderr)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("out", type=Path, help="folder that has the passes in kvm/, and gets kvm.md and kvm.svg")
-    parser.add_argument("--docs", type=Path, required=True, help="folder of the manual")
     parser.add_argument("--condition", nargs=2, action="append", default=[], metavar=("NAME", "VALUE"),
                         help="a condition that the measuring host does not know")
     arguments = parser.parse_args()
@@ -89,9 +70,6 @@ def main() -> None:
     (arguments.out / "kvm.md").write_text(tables)
     (arguments.out / "kvm.svg").write_text(picture)
     print(f"wrote kvm.md and kvm.svg in {arguments.out}", file=sys.stderr)
-
-    if all(len(results.passes_of(product)) >= PUBLISHED_PASSES for product in TITLES):
-        publish(arguments.docs, tables, picture)
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Forks and snapshots of guests that work, on one node. `deploy/bench.sh work` runs this."""
+"""The benchmarks of `deploy/bench.sh` that need one agent and its command line."""

@@ -1,24 +1,35 @@
-"""Runs scenarios, each with an agent of its own."""
+"""Runs the scenarios of a benchmark, each with an agent of its own."""
 
 import argparse
 from pathlib import Path
 
-from . import scenarios
+from . import busy, forks, images, network, volumes
 from .node import running
 
-SCENARIOS = {one.__name__: one for one in (scenarios.job, scenarios.first, scenarios.writer, scenarios.history)}
+BENCHMARKS = {
+    "forks": [forks.idle],
+    "work": [busy.job, busy.first, busy.writer, busy.history],
+    "images": [images.tasks],
+    "volumes": [volumes.files],
+    "network": [network.transfers],
+}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("benchmark", choices=BENCHMARKS)
     parser.add_argument("fpagent", type=Path)
-    parser.add_argument("images", type=Path, help="the folder with the images tiny and debian")
+    parser.add_argument("images", type=Path, help="the folder with the images tiny, debian and container")
     parser.add_argument("out", type=Path, help="the folder for the agent's log")
-    parser.add_argument("--only", choices=SCENARIOS, action="append")
+    parser.add_argument("--only", metavar="SCENARIO", action="append")
     options = parser.parse_args()
-    for name in options.only or SCENARIOS:
+
+    scenarios = {scenario.__name__: scenario for scenario in BENCHMARKS[options.benchmark]}
+    if not set(options.only or ()) <= set(scenarios):
+        parser.error(f"choose the scenario from {', '.join(scenarios)}")
+    for name in options.only or scenarios:
         with running(options.fpagent, options.out) as node:
-            SCENARIOS[name](node, options.images)
+            scenarios[name](node, options.images)
 
 
 main()

@@ -1,64 +1,26 @@
-"""The measurements of `deploy/bench.sh egress`: forks and throughput beside another program, and the proxy's memory.
+"""The measurements of `deploy/bench.sh egress`: the proxy's memory with many VMs and connections.
 
-Arguments: the program, the program to compare with, the folder of the tiny image, and a folder for logs. Runs in a
-network namespace of its own.
+The argument is the program. Runs in a network namespace of its own.
 """
 
 import itertools
 import json
 import resource
 import socket
-import statistics
 import struct
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from pathlib import Path
 
-from .node import MIB, kibibytes, running, timed
+from .node import kibibytes
 
-ROUNDS, FORKS, TRANSFERS, TRANSFER_MIB = 3, 10, 2, 100
 VMS, DESCRIPTORS = 1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 CONNECTIONS = min(10, DESCRIPTORS // VMS // 2)
 """For each VM. The proxy gives half of its descriptors to the first connections."""
-SOURCE, SINK, IDLE = 7001, 7002, 7003
+IDLE = 7003
 SYN, ACK = 0x02, 0x10
-
-
-def serve(port: int) -> None:
-    """Sends zeros to each client, or takes all that it sends."""
-    listener = socket.create_server(("127.0.0.1", port))
-    while True:
-        with listener.accept()[0] as client:
-            for _ in range(TRANSFER_MIB if port == SOURCE else 0):
-                client.sendall(bytes(MIB))
-            while port == SINK and client.recv(MIB):
-                pass
-
-
-def compare(programs: list[Path], image: Path, logs: Path) -> None:
-    for port in SOURCE, SINK:
-        threading.Thread(target=serve, args=[port], daemon=True).start()
-    scripts = {
-        "download, MiB/s": f"busybox nc 10.0.2.2 {SOURCE} -e dd of=/dev/null bs=1M",
-        "upload, MiB/s": f"busybox nc 10.0.2.2 {SINK} -e dd if=/dev/zero bs=1M count={TRANSFER_MIB}",
-    }
-    names = ["fork, ms", *scripts]
-    samples: dict[str, dict[Path, list[float]]] = {name: {one: [] for one in programs} for name in names}
-    for program in programs * ROUNDS:
-        with running(program, logs) as node:
-            node.boot("parent", image, "256M")
-            for name, script in list(scripts.items()) * TRANSFERS:
-                samples[name][program].append(TRANSFER_MIB / timed(node.shell, "parent", script))
-            node.call("snapshot", "create", "parent", "warm")
-            for _ in range(FORKS):
-                time.sleep(0.3)
-                samples["fork, ms"][program].append(1000 * timed(node.call, "fork", "@warm", "--paused"))
-    for name, by_program in samples.items():
-        own, other = (statistics.median(by_program[program]) for program in programs)
-        print(f"{name}: {own:.1f} beside {other:.1f}, ratio {own / other:.2f}")
 
 
 def segment(port: int, flags: int, sequence: int, acknowledgment: int, data: bytes = b"") -> bytes:
@@ -131,11 +93,10 @@ def memory(program: Path, folder: Path) -> None:
 
 
 def main() -> None:
-    program, other, image, logs = (Path(argument).resolve() for argument in sys.argv[1:])
+    program = Path(sys.argv[1]).resolve()
     resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
     with tempfile.TemporaryDirectory() as folder:
         memory(program, Path(folder))
-    compare([program, other], image, logs)
 
 
 if __name__ == "__main__":

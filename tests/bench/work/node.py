@@ -23,6 +23,14 @@ def timed(work: Callable[..., object], *arguments: object) -> float:
     return time.monotonic() - begun
 
 
+def import_command(image: Path) -> list[str]:
+    """Returns the arguments of `fpagent` that import a folder of deploy/build-image.sh."""
+    settings = dict(re.findall(r'(\w+)="(.*)"', (image / "image.env").read_text()))
+    files = (f"--kernel={image}/vmlinuz", f"--initrd={image}/initrd", f"--disk={image}/disk.qcow2")
+    lines = (f"--cmdline={settings['CMDLINE']}", f"--ready-line={settings['READY_LINE']}")
+    return ["image", "import", image.name, *files, *lines, "--boot-timeout=10m"]
+
+
 class Node:
     """An agent with the data directory `data`."""
 
@@ -49,29 +57,30 @@ class Node:
         """Runs a script in a guest."""
         return self.call("exec", vm, "--", "sh", "-ec", script)
 
-    def boot(self, name: str, image: Path, memory: str, words: str = "", options: Sequence[str] = ()) -> None:
-        """Boots a VM from the image in a folder. `words` are for the kernel, and `options` for `vm create`."""
+    def ask(self, vm: str) -> None:
+        """Waits until a guest has answered a command."""
+        self.call("exec", vm, "--", "true")
+
+    def boot(self, name: str, image: Path, memory: str, words: str = "", options: Sequence[str] = ()) -> float:
+        """Boots a VM from the image in a folder, and returns the seconds without the import.
+
+        `words` are for the kernel, and `options` for `vm create`.
+        """
         if all(known["name"] != image.name for known in self.json("image", "ls")["items"]):
-            settings = dict(re.findall(r'(\w+)="(.*)"', (image / "image.env").read_text()))
-            files = (f"--kernel={image}/vmlinuz", f"--initrd={image}/initrd", f"--disk={image}/disk.qcow2")
-            lines = (f"--cmdline={settings['CMDLINE']}", f"--ready-line={settings['READY_LINE']}")
-            self.call("image", "import", image.name, *files, *lines, "--boot-timeout=10m")
+            self.call(*import_command(image))
         machine = ("--image", image.name, "--memory", memory, f"--cmdline={words}")
-        self.call("vm", "create", name, *machine, *options, "--wait")
+        seconds = timed(self.call, "vm", "create", name, *machine, *options, "--wait")
+
         deadline = time.monotonic() + LIMIT
         while "fp.fill" in words and "fp.fill done" not in self.call("logs", name):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{name} did not fill its memory")
             time.sleep(0.2)
+        return seconds
 
     def snapshot(self, vm: str, name: str) -> None:
         """Creates a snapshot, and waits until it is on disk."""
         self.call("snapshot", "create", vm, name, "--replicas", "1", "--wait")
-
-    def fork_and_ask(self, parent: str, name: str) -> None:
-        """Forks a VM or a snapshot, and waits until the fork has answered a command."""
-        self.call("fork", parent, "--name", name)
-        self.call("exec", name, "--", "true")
 
     def remove_vms(self) -> None:
         """Deletes all VMs."""
@@ -82,6 +91,11 @@ class Node:
         """Returns the MiB that the data directory takes."""
         used = subprocess.run(["du", "-skx", self.data], capture_output=True, text=True, check=False).stdout
         return int(used.split()[0]) / 1024
+
+    def private_memory(self, vm: str) -> float:
+        """Returns the MiB that only this VM's process has."""
+        pid = self.json("vm", "show", vm)["pid"]
+        return kibibytes(Path(f"/proc/{pid}/smaps_rollup"), "Pss_Anon") / 1024
 
     def memory(self) -> float:
         """Returns the MiB that all VMs take: their private memory, each mapped page once, and shared memory."""

@@ -1,30 +1,27 @@
-"""The measurements of `deploy/bench.sh volumes`: the same work in a volume and on the guest's own disk.
-
-Arguments: the program, the folder of the Debian image, and a folder for logs.
-"""
+"""The same work in a volume and on the guest's own disk."""
 
 import io
 import random
 import statistics
-import sys
 import tarfile
 import tempfile
 from pathlib import Path
 
-from .node import Node, running
+from page.figures import report
+
+from .node import Node
 
 ROUNDS = 3
-LARGE_MIB = 512
-FILES, FILES_PER_FOLDER, MAX_FILE_BYTES = 10_000, 100, 8192
+LARGE_MIB = 128
+FILES, FILES_PER_FOLDER, MAX_FILE_BYTES = 1_000, 100, 8192
 DISK, VOLUME = "/var/tmp", "/volume"
 
 STEPS = {
-    f"write {LARGE_MIB} MiB and sync": f"dd if=/dev/zero of=large bs=1M count={LARGE_MIB} conv=fsync status=none",
-    f"read {LARGE_MIB} MiB": "dd if=large of=/dev/null bs=1M status=none",
-    "write 32 MiB in pieces of 4 KiB and sync": "dd if=/dev/zero of=pieces bs=4k count=8192 conv=fsync status=none",
-    f"unpack {FILES} files": "tar -x -f /root/small.tar",
-    "read these files": "tar -c -f /dev/zero small",
-    "delete these files": "rm -r small",
+    f"Write {LARGE_MIB} MiB and sync": f"dd if=/dev/zero of=large bs=1M count={LARGE_MIB} conv=fsync status=none",
+    f"Read {LARGE_MIB} MiB": "dd if=large of=/dev/null bs=1M status=none",
+    f"Unpack {FILES:,} files of up to 8 KiB": "tar -x -f /root/small.tar",
+    "Read these files": "tar -c -f /dev/zero small",
+    "Delete these files": "rm -r small",
 }
 
 
@@ -50,27 +47,22 @@ def compare(node: Node) -> None:
     for folder in [DISK, VOLUME] * ROUNDS:
         for name, command in STEPS.items():
             samples.setdefault((name, folder), []).append(seconds(node, folder, command))
-        node.shell("guest", f"cd {folder}; rm large pieces")
+        node.shell("guest", f"cd {folder}; rm large")
 
     for name in STEPS:
         disk, volume = (statistics.median(samples[name, folder]) for folder in (DISK, VOLUME))
-        print(f"{name}: {volume:.2f} s in the volume, {disk:.2f} s on the disk, ratio {volume / disk:.2f}")
+        report(name, volume, "s", disk, "the guest's disk")
 
 
-def main() -> None:
-    program, image, logs = (Path(argument).resolve() for argument in sys.argv[1:])
-    with running(program, logs) as node, tempfile.TemporaryDirectory() as folder:
+def files(node: Node, images: Path) -> None:
+    with tempfile.TemporaryDirectory() as folder:
         archive = Path(folder) / "small.tar"
         pack_small_files(archive)
         node.call("volume", "create", "bench", "--size", "1G")
         try:
-            node.boot("guest", image, "1G", options=["--volume", f"{VOLUME}=bench"])
+            node.boot("guest", images / "debian", "1G", options=["--volume", f"{VOLUME}=bench"])
             node.call("cp", str(archive), "guest:/root/small.tar")
             compare(node)
         finally:
             # Ends the volume's server, which would outlive the agent.
             node.call("volume", "rm", "--force", "bench")
-
-
-if __name__ == "__main__":
-    main()

@@ -8,7 +8,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from support import REPOSITORY, fp
+from work.node import import_command
+
+from support import REPOSITORY, fp, until
 
 HOME = Path(os.environ["FP_DATA_DIR"]).parent
 NODES = sorted(HOME.glob("node*"))
@@ -16,7 +18,8 @@ MIB = 1 << 20
 
 
 def make_template(image: str, memory: str) -> None:
-    """Creates the snapshot `base` on all nodes."""
+    """Imports an image of deploy/build-image.sh, and creates the snapshot `base` of it on all nodes."""
+    fp(*import_command(REPOSITORY / ".local/image" / image))
     fp("vm", "create", "base", "--image", image, "--memory", memory, "--wait", "--timeout", "10m")
     fp("snapshot", "create", "base", "base", "--replicas", len(NODES), "--wait", "--timeout", "10m")
     fp("vm", "rm", "--force", "base")
@@ -35,6 +38,18 @@ def processor_seconds(node: Path) -> float:
 def kill_and_restart(node: Path) -> None:
     os.kill(int(agent(node).name), signal.SIGKILL)
     time.sleep(2)
+    start_agents()
+
+
+def restart(node: Path) -> None:
+    """Starts the program of FPAGENT when the old agent has ended, as systemd does."""
+    process = agent(node)
+    os.kill(int(process.name), signal.SIGTERM)
+    until(lambda: not (process / "exe").exists())
+    start_agents()
+
+
+def start_agents() -> None:
     command = [REPOSITORY / "deploy/local-cluster.sh", "up", "--dir", HOME]
     subprocess.run(command, check=True, capture_output=True)
 

@@ -1,4 +1,4 @@
-"""Measures how soon a desktop is usable, and what its screen costs. All that is compared takes turns."""
+"""Measures how soon a desktop is usable, and what it costs. All that is compared takes turns."""
 
 import io
 import os
@@ -12,13 +12,14 @@ from pathlib import Path
 from statistics import median
 
 import forkypig
+from page.figures import report
 from PIL import Image
 
 from bench import cluster
 from bench.bare_desktop import BareDesktop, bare_desktop
-from support import REPOSITORY, data, fp, shell, use_new_key
+from support import REPOSITORY, data, fp, use_new_key
 
-ROUNDS = 5
+ROUNDS = 3
 SHORT_ROUNDS = 25
 IDLE_SECONDS = 20
 TIMEOUT = 900
@@ -27,12 +28,6 @@ BOOT_POLL_SECONDS = 2
 # The page is green, and turns red at a key.
 PAGE = "<body bgcolor=lime onkeydown=\"document.bgColor='red'\">"
 GREEN, RED = (0, 255, 0), (255, 0, 0)
-# The host has no memory behind the parts of a card that were never written.
-PAINT_CARD = """
-card=$(dirname $(grep -l 0x030000 /sys/bus/pci/devices/*/class))
-memory=$(sed -n '1s/ .*//p' $card/resource)
-for page in $(seq 0 999); do devmem $((memory + page * 4096)) 32 1; done
-"""
 
 samples: dict[str, list[float]] = defaultdict(list)
 
@@ -73,17 +68,17 @@ def wait_for_colour(desktop: Desktop | BareDesktop, colour: tuple[int, int, int]
 def use(kind: str, desktop: Desktop | BareDesktop, begun: float, pause: float = 0.05) -> None:
     """Notes when the page is shown, and when the browser has answered a key."""
     wait_for_colour(desktop, GREEN, pause)
-    samples[f"{kind}: page shown, s"].append(time.monotonic() - begun)
+    samples[f"{kind} shown"].append(time.monotonic() - begun)
     desktop.press("a")
     wait_for_colour(desktop, RED, 0.05)
-    samples[f"{kind}: key answered, s"].append(time.monotonic() - begun)
+    samples[f"{kind} answered"].append(time.monotonic() - begun)
 
 
 @contextmanager
 def timed(name: str) -> Iterator[None]:
     begun = time.monotonic()
     yield
-    samples[f"{name}, ms"].append(1000 * (time.monotonic() - begun))
+    samples[name].append(time.monotonic() - begun)
 
 
 def measure_boot(client: forkypig.Cluster) -> None:
@@ -97,8 +92,8 @@ def export_disk(template: forkypig.Snapshot, disk: Path) -> None:
         # Without a node, nothing gives the guest an id, which D-Bus needs.
         vm.run("mkdir -p /var/lib/dbus && cat /etc/machine-id >/var/lib/dbus/machine-id")
         vm.run("pkill -9 chromium; sleep 1; rm -rf /home/user/.config/browser; sync")
-        with vm.snapshot("disk") as snapshot:
-            snapshot.export(disk, disk_only=True)
+        with vm.snapshot("disk"):
+            fp("snapshot", "export", "disk", disk, "--disk-only", "--timeout", f"{TIMEOUT}s")
 
 
 def save_bare_desktop(disk: Path, is_emulated: bool) -> None:
@@ -132,64 +127,49 @@ def measure_idle_fork(template: forkypig.Snapshot, disk: Path, is_emulated: bool
     with template.fork()[0] as vm:
         time.sleep(IDLE_SECONDS)
         process = Path(f"/proc/{vm.info().pid}/smaps_rollup").read_text()
-        samples["idle fork: private memory, MiB"].append(kibibytes(process, "Pss_Anon") / 1024)
+        samples["private"].append(kibibytes(process, "Pss_Anon") / 1024)
         guest = vm.read("/proc/meminfo").decode()
-        samples["guest: used memory, MiB"].append((kibibytes(guest, "MemTotal") - kibibytes(guest, "MemFree")) / 1024)
+        samples["used"].append((kibibytes(guest, "MemTotal") - kibibytes(guest, "MemFree")) / 1024)
 
         with bare_desktop(disk, is_emulated, "-loadvm", "warm", "-S") as bare:
             for _ in range(SHORT_ROUNDS):
                 with timed("screenshot"):
                     vm.screen().screenshot()
-                with timed("screendump as PNG"):
+                with timed("screendump"):
                     bare.png()
 
 
-def processor_ms(vm: str) -> float:
-    threads = Path(f"/proc/{data('vm', 'show', vm)['pid']}/task").glob("*/schedstat")
-    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e6
+def report_all() -> None:
+    def beside(what: str, name: str, unit: str, baseline: str, label: str) -> None:
+        report(what, median(samples[name]), unit, median(samples[baseline]), label)
 
-
-def measure_screen() -> None:
-    """Compares two small guests, of which one has a screen."""
-    common = ("--image", "tiny", "--memory", "2G", "--machine", "q35", "--wait", "--timeout", "5m")
-    fp("vm", "create", "with-screen", *common, "--screen", "1280x800")
-    fp("vm", "create", "without-screen", *common)
-    shell("with-screen", PAINT_CARD)
-
-    for _ in range(SHORT_ROUNDS):
-        for vm in "with-screen", "without-screen":
-            time.sleep(0.5)
-            samples[f"{vm}: pause, ms"].append(data("fork", vm, "--paused", "--name", "child")["pauseMs"])
-            fp("vm", "rm", "--force", "child")
-
-    time.sleep(IDLE_SECONDS / 4)
-    before = {vm: processor_ms(vm) for vm in ("with-screen", "without-screen")}
-    time.sleep(IDLE_SECONDS)
-    for vm, used in before.items():
-        samples[f"{vm}: idle processor time, ms a second"].append((processor_ms(vm) - used) / IDLE_SECONDS)
-    fp("vm", "rm", "--force", *before)
+    beside("A fork shows the page", "fork shown", "s", "boot shown", "a boot")
+    beside("The same", "fork shown", "s", "loadvm shown", "QEMU's `loadvm`")
+    beside("A fork has answered a key", "fork answered", "s", "boot answered", "a boot")
+    beside("The same", "fork answered", "s", "loadvm answered", "QEMU's `loadvm`")
+    beside("A reset shows the page", "reset shown", "s", "loadvm shown", "QEMU's `loadvm`")
+    beside("A reset has answered a key", "reset answered", "s", "loadvm answered", "QEMU's `loadvm`")
+    beside(f"Private memory of a fork after {IDLE_SECONDS} idle seconds", "private", "MiB", "used", "the guest uses")
+    beside("A screenshot from Python", "screenshot", "s", "screendump", "QEMU's `screendump` as PNG")
 
 
 def main() -> None:
     use_new_key()
     client = forkypig.Cluster()
     disk = cluster.HOME / "bare.qcow2"
-    try:
-        measure_screen()
-        build_template()
-        template = client.snapshot("desktop")
-        with template.fork()[0] as vm:
-            is_emulated = data("vm", "show", vm.name)["emulated"]
+    build_template()
+    template = client.snapshot("desktop")
+    with template.fork()[0] as vm:
+        is_emulated = data("vm", "show", vm.name)["emulated"]
 
-        measure_boot(client)
-        export_disk(template, disk)
-        save_bare_desktop(disk, is_emulated)
-        for _ in range(ROUNDS):
-            measure_starts(template, disk, is_emulated)
-        measure_idle_fork(template, disk, is_emulated)
-    finally:
-        for name, values in samples.items():
-            print(f"{name:52} {median(values):9.2f}   {min(values):.2f} to {max(values):.2f} in {len(values)}")
+    measure_boot(client)
+    export_disk(template, disk)
+    save_bare_desktop(disk, is_emulated)
+
+    for _ in range(ROUNDS):
+        measure_starts(template, disk, is_emulated)
+    measure_idle_fork(template, disk, is_emulated)
+    report_all()
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 from e2b import Sandbox
+from page.figures import report
 
 from bench import cluster
 from support import URL, use_new_key
@@ -27,7 +28,7 @@ def add_paused(_: int) -> float:
 
 
 def measure() -> dict[str, float]:
-    """Returns times in milliseconds."""
+    """Returns times in seconds."""
     (node,) = cluster.NODES
 
     creates = []
@@ -46,9 +47,9 @@ def measure() -> dict[str, float]:
             sandbox.set_timeout(3600)
 
     return {
-        "median create": 1000 * statistics.median(creates),
-        "agent's processor time for a create and a kill": 1000 * (before_changes - before_creates) / CREATES,
-        "agent's processor time for a change": 1000 * (cluster.processor_seconds(node) - before_changes) / CHANGES,
+        "A create": statistics.median(creates),
+        "The agent's processor time for a create and a kill": (before_changes - before_creates) / CREATES,
+        "The agent's processor time for a change": (cluster.processor_seconds(node) - before_changes) / CHANGES,
     }
 
 
@@ -64,7 +65,7 @@ def main() -> None:
     print(f"{count} forks: median {statistics.median(seconds):.2f} s, longest {max(seconds):.2f} s")
 
     for name, value in measure().items():
-        print(f"{name}: {without[name]:.2f} ms, with {count} paused {value:.2f} ms ({value / without[name]:.2f} times)")
+        report(name, value, "s", without[name], f"without the {count:,} paused sandboxes")
 
 
 if __name__ == "__main__":

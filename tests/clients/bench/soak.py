@@ -2,135 +2,29 @@
 
 import argparse
 import itertools
-import re
-import statistics
 import sys
-import threading
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from typing import TypeVar
 
-import httpx
-from e2b import Sandbox, SandboxQuery
+from e2b import Sandbox
 
 from bench import cluster
-from support import URLS, data, use_new_key
+from bench.episodes import Stage
+from support import URLS, data
 
-T = TypeVar("T")
-SHELL = ["sh", "-c"]
-HTTP = httpx.Client(headers={"X-API-Key": use_new_key()}, timeout=60)
 KILLS = 8
 REST = 130
 """Seconds after which an idle node has given up its ready forks and has searched for unused files."""
 KEPT_OPERATIONS = 1_000
 KEPT_REQUESTS = 10_000
-BROKEN = re.compile(r"connect|broke|reset|closed|unavailable|error sending request|reading a body", re.IGNORECASE)
 
 
-class EpisodeFailed(Exception):
-    """A call has failed for another reason than a killed agent."""
-
-
-class Stage:
-    """A part of the run, with the results of its calls."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.seconds: dict[str, list[float]] = defaultdict(list)
-        self.broken: Counter[str] = Counter()
-        self.failed: Counter[str] = Counter()
-        self.all_up = threading.Event()
-        self.all_up.set()
-        self.back_at = dict.fromkeys(URLS, 0.0)
-
-    def call(self, kind: str, agents: list[str], action: Callable[[], T]) -> T:
-        """Makes a call through `agents`. Repeats it only if its connection broke because one of them was killed."""
-        while True:
-            begun = time.monotonic()
-            try:
-                result = action()
-                self.seconds[kind].append(time.monotonic() - begun)
-                return result
-            except Exception as error:
-                text = f"{kind}: {type(error).__name__}: {re.sub('[0-9A-Za-z]{20,}', 'ID', str(error))[:200]}"
-                print(time.strftime("%T"), text, file=sys.stderr)
-                if not BROKEN.search(text) or all(self.back_at[agent] < begun for agent in agents):
-                    self.failed[text] += 1
-                    raise EpisodeFailed from error
-                self.broken[kind] += 1
-                self.all_up.wait(120)
-
-    def run(self, episodes: Iterator[int], at_once: int, interval: float) -> None:
-        """Runs episodes, each at least `interval` seconds after the previous one."""
-        places = threading.Semaphore(at_once)
-        with ThreadPoolExecutor(at_once) as pool:
-            running = []
-            for number in episodes:
-                places.acquire()
-                running.append(pool.submit(self.episode, number))
-                running[-1].add_done_callback(lambda _: places.release())
-                time.sleep(interval)
-        for episode in running:
-            with suppress(EpisodeFailed):
-                episode.result()
-
-    def episode(self, number: int) -> None:
-        url = URLS[number % len(URLS)]
-        api = {"api_url": url, "sandbox_url": url}
-        tag = {"episode": f"{self.name} {number}"}
-
-        parent = self.call("create", [url], lambda: Sandbox.create(timeout=3600, metadata=tag, **api))
-        agents = [url, self.call("info", [url], lambda: node_of(parent, url))]
-        write = f"echo {number} | dd of=/dev/shm/state bs=8M conv=sync 2>&1; echo {number} >/note"
-        self.call("run", agents, lambda: parent.commands.run(write, shell=SHELL, user="root"))
-
-        child = self.call("fork", [url], lambda: fork(parent))
-        self.call("pause", [url], child.pause)
-        self.call("resume", [url], lambda: child.connect(timeout=3600))
-        check = f'[ "$(head -n 1 /dev/shm/state) $(cat /note)" = "{number} {number}" ]'
-        self.call("check", agents, lambda: child.commands.run(check, shell=SHELL))
-
-        # A killed gateway may have created a sandbox without answering.
-        listed = self.call("list", [url], lambda: Sandbox.list(SandboxQuery(metadata=tag), **api).next_items())
-        ids = {sandbox.sandbox_id for sandbox in listed}
-        if not ids >= {parent.sandbox_id, child.sandbox_id}:
-            self.failed["a sandbox was lost"] += 1
-        for sandbox in ids:
-            self.call("kill", [url], lambda: Sandbox.kill(sandbox, **api))
-
-    def kill_agents(self, seconds: float) -> None:
-        for node, url in itertools.islice(itertools.cycle(zip(cluster.NODES, URLS)), KILLS):
-            time.sleep(seconds / (KILLS + 1))
-            self.all_up.clear()
-            self.back_at[url] = float("inf")
+def kill_agents(stage: Stage, seconds: float) -> None:
+    for node, url in itertools.islice(itertools.cycle(zip(cluster.NODES, URLS)), KILLS):
+        time.sleep(seconds / (KILLS + 1))
+        with stage.outage(url):
             cluster.kill_and_restart(node)
-            self.back_at[url] = time.monotonic()
-            self.all_up.set()
-
-    def report(self) -> None:
-        calls = sum(map(len, self.seconds.values()))
-        print(f"{self.name}: {len(self.seconds['check'])} episodes, {calls} calls, {self.failed.total()} failed")
-        for kind, seconds in self.seconds.items():
-            times = f"median {statistics.median(seconds or [0]):5.2f} s, longest {max(seconds, default=0):5.2f} s"
-            print(f"  {kind:7}{times}, {self.broken[kind]} broken by a kill")
-        for text, count in self.failed.most_common():
-            print(f"  {count} x {text}")
-
-
-def node_of(sandbox: Sandbox, url: str) -> str:
-    """Returns the gateway of a sandbox's node. E2B's client does not show this field."""
-    answer = HTTP.get(f"{url}/sandboxes/{sandbox.sandbox_id}")
-    return URLS[int(answer.raise_for_status().json()["clientID"]) - 1]
-
-
-def fork(parent: Sandbox) -> Sandbox:
-    (child,) = parent.fork(count=1, timeout=3600)
-    if isinstance(child, Exception):
-        raise child
-    return child
 
 
 def numbers_for(seconds: float) -> Iterator[int]:
@@ -170,7 +64,7 @@ def main() -> bool:
     print(f"agents' memory before the first kill: {sum(map(cluster.memory_mib, cluster.NODES)):.1f} MiB")
 
     with ThreadPoolExecutor() as pool:
-        kills = pool.submit(faulty.kill_agents, half)
+        kills = pool.submit(kill_agents, faulty, half)
         faulty.run(numbers_for(half), options.at_once, options.interval)
         kills.result()
     faulty.report()

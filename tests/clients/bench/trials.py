@@ -11,12 +11,14 @@ from forkypig.harbor import Environment
 from harbor.environments.e2b import E2BEnvironment
 from harbor.models.task.task import Task
 from harbor.models.trial.paths import TrialPaths
+from page.figures import report
 
 from frameworks import projects
 from support import data, fp, unique, use_new_key
 
 ROUNDS = 5
 STACK_ROUNDS = 2
+VISIT = "wget -qO- http://web:8080/cgi-bin/visit"
 LOG_FOLDERS = [{"type": "bind", "source": "/", "target": f"/logs/{name}"} for name in ("agent", "verifier")]
 
 samples: dict[str, list[float]] = defaultdict(list)
@@ -31,13 +33,15 @@ def environment(kind, folder):
 
 
 async def trial(name, kind, folder, command):
-    """Notes the time until a first command has succeeded."""
+    """Notes the time until Harbor has its environment, and until a first command has succeeded."""
     started = environment(kind, folder)
     begun = time.monotonic()
     await started.start(force_build=False)
+    samples[f"{name} started"].append(time.monotonic() - begun)
+
     result = await started.exec(command)
     assert result.return_code == 0, result
-    samples[name].append(time.monotonic() - begun)
+    samples[f"{name} answered"].append(time.monotonic() - begun)
     await started.stop(delete=True)
 
 
@@ -51,7 +55,11 @@ async def start_stack(folder):
 
     begun = time.monotonic()
     await asyncio.to_thread(fp, *compose, "up", "--detach", "--wait")
-    samples["stack: docker compose up --wait"].append(time.monotonic() - begun)
+    samples["compose started"].append(time.monotonic() - begun)
+
+    result = await started.exec(VISIT)
+    assert result.return_code == 0, result
+    samples["compose answered"].append(time.monotonic() - begun)
     await started.stop(delete=True)
 
 
@@ -59,12 +67,12 @@ async def measure(folder):
     stack = projects.write_harbor_task(folder / "stack", 1, "compose")
     plain = projects.write_harbor_task(folder / "plain", 1, "image")
     trials = [
-        ("stack: trial", Environment, stack, "wget -qO- http://web:8080/cgi-bin/visit | grep -x 1"),
-        ("plain: trial", Environment, plain, "true"),
-        ("plain: trial through E2B's adapter", E2BEnvironment, plain, "true"),
+        ("stack", Environment, stack, VISIT),
+        ("plain", Environment, plain, "true"),
+        ("e2b", E2BEnvironment, plain, "true"),
     ]
-    for name, *arguments in trials:
-        await trial(f"{name}, the first", *arguments)
+    for _, *arguments in trials:
+        await trial("build", *arguments)
 
     for number in range(ROUNDS):
         for arguments in trials:
@@ -75,12 +83,15 @@ async def measure(folder):
 
 def main():
     use_new_key()
-    try:
-        with TemporaryDirectory() as folder, projects.registries(Path(folder)):
-            asyncio.run(measure(Path(folder)))
-    finally:
-        for name, values in samples.items():
-            print(f"{name:48} {median(values):7.2f} s   {min(values):.2f} to {max(values):.2f} in {len(values)}")
+    with TemporaryDirectory() as folder, projects.registries(Path(folder)):
+        asyncio.run(measure(Path(folder)))
+
+    for what, name, baseline, beside in [
+        ("PostgreSQL and a web server: a trial has started", "stack started", "compose started", "`docker compose up`"),
+        ("Its first command has added a row", "stack answered", "compose answered", "the same after `up`"),
+        ("Only an image: the first command has succeeded", "plain answered", "e2b answered", "E2B's adapter"),
+    ]:
+        report(what, median(samples[name]), "s", median(samples[baseline]), beside)
 
 
 if __name__ == "__main__":

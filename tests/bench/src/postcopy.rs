@@ -15,15 +15,16 @@ use std::{
 use harness::cluster::TIMEOUT;
 use serde_json::json;
 
-use crate::bare::{Bare, Qemu};
+use crate::{
+    bare::{Bare, Qemu},
+    figure::seconds_since,
+};
 
 /// Size of the pieces that the link passes on, in bytes.
 const PIECE: usize = 16 << 10;
 
-/// Times since the start of the migration, in milliseconds.
+/// Times since the start of the migration, in seconds.
 pub struct Moved {
-    /// Time until the guest runs at the destination.
-    pub running: f64,
     /// Time until the guest prints something at the destination.
     pub printed: f64,
     /// Time until all memory is at the destination.
@@ -56,19 +57,16 @@ pub fn once(bare: &Bare, stream: &Path, rate: u64) -> anyhow::Result<Moved> {
     )?;
     let port = link(socket, rate)?;
     let begun = Instant::now();
-    let millis = || begun.elapsed().as_secs_f64() * 1e3;
     from.ask("migrate", json!({"uri": format!("tcp:127.0.0.1:{port}")}))?;
     until(&mut from, "query-migrate", &["active"])?;
     from.ask("migrate-start-postcopy", json!({}))?;
     until(&mut to, "query-status", &["running"])?;
-    let running = millis();
     wait_printed(&receiver.console())?;
-    let printed = millis();
+    let printed = seconds_since(begun);
     from.wait_migrated()?;
     Ok(Moved {
-        running,
         printed,
-        whole: millis(),
+        whole: seconds_since(begun),
     })
 }
 

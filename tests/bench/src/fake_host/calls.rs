@@ -14,8 +14,9 @@ use proto::{
     v1::{
         Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
         CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse,
-        ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
-        UploadArchiveResponse, VmState,
+        ReadBuildRequest, ReadBuildResponse, ScreenshotRequest, ScreenshotResponse,
+        SendInputRequest, SendInputResponse, StartBuildRequest, UploadArchiveRequest,
+        UploadArchiveResponse, VmState, VncRequest, VncResponse,
     },
 };
 use raft::node::Handle;
@@ -261,6 +262,31 @@ impl PeerService for Calls {
         &self,
         _: Request<Streaming<CopyOutRequest>>,
     ) -> Result<Answers<CopyOutResponse>, Status> {
+        without_guests()
+    }
+
+    async fn screenshot(
+        &self,
+        _: Request<ScreenshotRequest>,
+    ) -> Result<ScreenshotResponse, Status> {
+        without_guests()
+    }
+
+    async fn send_input(&self, _: Request<SendInputRequest>) -> Result<SendInputResponse, Status> {
+        without_guests()
+    }
+
+    async fn watch_screen(
+        &self,
+        _: Request<Streaming<VncRequest>>,
+    ) -> Result<Answers<VncResponse>, Status> {
+        without_guests()
+    }
+
+    async fn control_screen(
+        &self,
+        _: Request<Streaming<VncRequest>>,
+    ) -> Result<Answers<VncResponse>, Status> {
         without_guests()
     }
 }

@@ -1,5 +1,5 @@
 //! Measures for how long clients notice the failure of an agent. Kills the leader and stops a follower several times,
-//! while a client writes through each node. `deploy/bench.sh failover` builds and runs this program.
+//! while a client writes through each node.
 
 use std::{
     sync::{
@@ -11,7 +11,6 @@ use std::{
 };
 
 use anyhow::Context as _;
-use clap::Parser;
 use client::reach::Reach;
 use harness::{
     cluster::{Cluster, signal},
@@ -20,6 +19,8 @@ use harness::{
 };
 use proto::v1::LabelNodeRequest;
 use rustix::process::Signal;
+
+use crate::figure::{Figure, median};
 
 /// Time for which an agent is stopped.
 const STOPPED: Duration = Duration::from_secs(5);
@@ -30,16 +31,6 @@ const LATE: Duration = Duration::from_millis(1_500);
 /// Time limit for a write. No failure should delay a write for this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-#[derive(Parser)]
-struct Options {
-    /// Number of times to kill the leader.
-    #[arg(long, default_value_t = 30)]
-    kills: u32,
-    /// Number of times to stop a follower.
-    #[arg(long, default_value_t = 10)]
-    stops: u32,
-}
-
 /// An answered write.
 #[derive(Clone, Copy)]
 struct Write {
@@ -49,10 +40,15 @@ struct Write {
     ended: Instant,
 }
 
+impl Write {
+    fn seconds(&self) -> f64 {
+        (self.ended - self.begun).as_secs_f64()
+    }
+}
+
 type Writes = Arc<Mutex<Vec<Write>>>;
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+pub fn run(quick: bool) -> anyhow::Result<()> {
     let mut cluster = Cluster::start_apart(3)?;
     cluster.prints_logs = false;
     let writes = Writes::default();
@@ -70,7 +66,7 @@ fn main() -> anyhow::Result<()> {
             }))
         })
         .collect::<anyhow::Result<_>>()?;
-    let measured = measure(&mut cluster, &options, &writes);
+    let measured = measure(&mut cluster, if quick { 3 } else { 11 }, &writes);
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         let ended = writer.join();
@@ -79,58 +75,82 @@ fn main() -> anyhow::Result<()> {
     measured
 }
 
-fn measure(cluster: &mut Cluster, options: &Options, writes: &Writes) -> anyhow::Result<()> {
+fn measure(cluster: &mut Cluster, rounds: u32, writes: &Writes) -> anyhow::Result<()> {
     thread::sleep(CALM);
-    let mut felt = Vec::new();
-    for _ in 0..options.kills {
-        let leader = cluster.leader()?;
-        let killed = Instant::now();
-        cluster.node_mut(leader).kill()?;
-        let first = wait_for("a write after the leader was killed", TIMEOUT, || {
-            let all = all(writes).into_iter();
-            // A write that started before the kill may also have been committed before.
-            let since = all.filter(|write| write.node != leader && write.begun > killed);
-            Ok(since.map(|write| write.ended - killed).min())
-        });
-        let first = first?;
-        if first > LATE {
-            eprintln!(
-                "{first:?} after the kill of node{leader}:\n{}",
-                cluster.logs()
-            );
+    let calm = Vec::from_iter(all(writes).iter().map(Write::seconds));
+
+    let mut after_kill = Vec::new();
+    let mut during_stop = Vec::new();
+    for _ in 0..rounds {
+        after_kill.push(kill_leader(cluster, writes)?);
+        during_stop.push(stop_follower(cluster, writes)?);
+    }
+
+    for (what, seconds) in [
+        (
+            "The leader is killed: the next write through another node",
+            after_kill,
+        ),
+        (
+            "A follower stands still for 5 s: the longest write through another node",
+            during_stop,
+        ),
+    ] {
+        Figure {
+            what,
+            value: median(&seconds)?,
+            unit: "s",
+            baseline: median(&calm)?,
+            beside: "a write without a fault",
         }
-        felt.push(first);
-        cluster.node_mut(leader).start()?;
-        cluster.node_mut(leader).wait_answers()?;
-        cluster.wait_online(3)?;
-        thread::sleep(CALM);
+        .print()?;
     }
-    print_times(
-        "leader killed: until the first write through another node",
-        felt,
-    );
-    let mut longest = Vec::new();
-    for _ in 0..options.stops {
-        let follower = cluster.leader()? % 3 + 1;
-        let pid = cluster
-            .node(follower)
-            .pid()
-            .context("the agent does not run")?;
-        let begun = Instant::now();
-        signal(pid, Signal::STOP)?;
-        thread::sleep(STOPPED);
-        signal(pid, Signal::CONT)?;
-        thread::sleep(CALM);
-        let others = all(writes).into_iter();
-        let others = others.filter(|write| write.node != follower && write.ended > begun);
-        let took = others.map(|write| write.ended - write.begun).max();
-        longest.push(took.context("nothing was written")?);
-    }
-    print_times(
-        "follower stopped for 5 s: the longest write through another node",
-        longest,
-    );
     Ok(())
+}
+
+/// Returns the seconds from the kill until another node has answered a write.
+fn kill_leader(cluster: &mut Cluster, writes: &Writes) -> anyhow::Result<f64> {
+    let leader = cluster.leader()?;
+    let killed = Instant::now();
+    cluster.node_mut(leader).kill()?;
+    let first = wait_for("a write after the leader was killed", TIMEOUT, || {
+        let all = all(writes).into_iter();
+        // A write that started before the kill may also have been committed before.
+        let since = all.filter(|write| write.node != leader && write.begun > killed);
+        Ok(since.map(|write| write.ended - killed).min())
+    })?;
+    if first > LATE {
+        eprintln!(
+            "{first:?} after the kill of node{leader}:\n{}",
+            cluster.logs()
+        );
+    }
+
+    cluster.node_mut(leader).start()?;
+    cluster.node_mut(leader).wait_answers()?;
+    cluster.wait_online(3)?;
+    thread::sleep(CALM);
+    Ok(first.as_secs_f64())
+}
+
+/// Returns the seconds of the longest write through another node.
+fn stop_follower(cluster: &Cluster, writes: &Writes) -> anyhow::Result<f64> {
+    let follower = cluster.leader()? % 3 + 1;
+    let pid = cluster
+        .node(follower)
+        .pid()
+        .context("the agent does not run")?;
+
+    let begun = Instant::now();
+    signal(pid, Signal::STOP)?;
+    thread::sleep(STOPPED);
+    signal(pid, Signal::CONT)?;
+    thread::sleep(CALM);
+
+    let others = all(writes).into_iter();
+    let others = others.filter(|write| write.node != follower && write.ended > begun);
+    let longest = others.map(|write| write.seconds()).reduce(f64::max);
+    longest.context("nothing was written")
 }
 
 fn all(writes: &Writes) -> Vec<Write> {
@@ -138,20 +158,6 @@ fn all(writes: &Writes) -> Vec<Write> {
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .clone()
-}
-
-fn print_times(what: &str, mut times: Vec<Duration>) {
-    times.sort();
-    let Some(last) = times.len().checked_sub(1) else {
-        return;
-    };
-    println!(
-        "{what}: {} times, least {:.0} ms, median {:.0} ms, most {:.0} ms",
-        times.len(),
-        times[0].as_secs_f64() * 1e3,
-        times[times.len() / 2].as_secs_f64() * 1e3,
-        times[last].as_secs_f64() * 1e3
-    );
 }
 
 /// Writes through one node until `stop` is set. Repeats failed calls as any client does.

@@ -17,10 +17,7 @@ use harness::{
     space, wait_for,
 };
 
-use crate::{
-    host,
-    report::{Held, Report, Series},
-};
+use crate::figure::{Figure, median, seconds_since};
 
 const DELAY: Duration = Duration::from_millis(30);
 /// Incompressible data in the guest's memory.
@@ -30,8 +27,7 @@ const CHANGED_MIB: u64 = 32;
 /// Lets the background work of one step end before the next one is timed.
 const REST: Duration = Duration::from_secs(1);
 
-/// Runs the measurements and adds the results to `report`.
-pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
+pub fn run(quick: bool) -> anyhow::Result<()> {
     let bucket = TestBucket::seaweed()?;
     bucket.relay().set(Faults {
         delay: DELAY,
@@ -41,7 +37,6 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     eprintln!("==> two clusters, each with a paused sandbox");
     let mut plain = with_paused_sandbox()?;
     let mut copied = with_paused_sandbox()?;
-    report.machine = host::describe(plain.folder())?;
     bucket.set(&copied, &[])?;
     buckets::sync(&copied)?;
 
@@ -52,7 +47,7 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     }
 
     eprintln!("==> pauses with the store");
-    let rounds = if quick { 3 } else { 11 };
+    let rounds = if quick { 3 } else { 5 };
     for _ in 0..rounds {
         let before = bucket.relay().traffic().uploaded;
         results.with_store.measure(&plain, &copied)?;
@@ -70,38 +65,46 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         results.with_second_copy.measure(&plain, &copied)?;
     }
 
-    report.held.extend(results.held()?);
+    results.print()?;
     plain.prints_logs = false;
     copied.prints_logs = false;
     Ok(())
 }
 
+/// Seconds of each round.
 #[derive(Default)]
 struct Pauses {
-    local_answer_ms: Vec<f64>,
-    plain_ms: Vec<f64>,
-    copied_ms: Vec<f64>,
+    local_answer: Vec<f64>,
+    plain: Vec<f64>,
+    copied: Vec<f64>,
 }
 
 impl Pauses {
     /// Resumes, changes and pauses the sandbox of each cluster.
     fn measure(&mut self, plain: &Cluster, copied: &Cluster) -> anyhow::Result<()> {
-        self.local_answer_ms.push(first_answer(plain)?);
-        self.plain_ms.push(change_and_pause(plain)?);
+        self.local_answer.push(first_answer(plain)?);
+        self.plain.push(change_and_pause(plain)?);
 
         first_answer(copied)?;
-        self.copied_ms.push(change_and_pause(copied)?);
+        self.copied.push(change_and_pause(copied)?);
         wait_for_copy(copied)
     }
 
-    fn held(&self, what: &str) -> anyhow::Result<Held> {
-        ratio(what, &self.copied_ms, &self.plain_ms, 1.1, "ms")
+    fn print(&self, what: &str) -> anyhow::Result<()> {
+        Figure {
+            what,
+            value: median(&self.copied)?,
+            unit: "s",
+            baseline: median(&self.plain)?,
+            beside: "without copies",
+        }
+        .print()
     }
 }
 
 #[derive(Default)]
 struct Results {
-    empty_ms: Vec<f64>,
+    empty_answer: Vec<f64>,
     fetched_mib: Vec<f64>,
     with_store: Pauses,
     with_second_copy: Pauses,
@@ -112,7 +115,7 @@ impl Results {
     fn resume_on_empty_node(&mut self, bucket: &TestBucket) -> anyhow::Result<()> {
         let before = bucket.relay().traffic();
         let mut empty = bucket.rebuild(1, &["--trial"])?;
-        self.empty_ms.push(first_answer(&empty)?);
+        self.empty_answer.push(first_answer(&empty)?);
         let after = bucket.relay().traffic();
         self.fetched_mib
             .push((after.downloaded - before.downloaded) as f64 / MIB as f64);
@@ -127,52 +130,40 @@ impl Results {
         Ok(())
     }
 
-    fn held(&self) -> anyhow::Result<[Held; 5]> {
-        Ok([
-            ratio(
-                "first answer, empty node to local",
-                &self.empty_ms,
-                &self.with_store.local_answer_ms,
-                3.0,
-                "ms",
-            )?,
-            ratio(
-                "fetched until then, to data in use",
-                &self.fetched_mib,
-                &[USED_MIB as f64],
-                0.2,
-                "MiB",
-            )?,
-            self.with_store.held("pause, with the store to without")?,
-            self.with_second_copy
-                .held("pause, with a second copy to without")?,
-            ratio(
-                "uploaded to changed",
-                &self.uploaded_mib,
-                &[CHANGED_MIB as f64],
-                1.5,
-                "MiB",
-            )?,
-        ])
-    }
-}
+    fn print(&self) -> anyhow::Result<()> {
+        let Self {
+            with_store,
+            with_second_copy,
+            ..
+        } = self;
+        Figure {
+            what: "A resumed sandbox answers on an empty node",
+            value: median(&self.empty_answer)?,
+            unit: "s",
+            baseline: median(&with_store.local_answer)?,
+            beside: "its own node",
+        }
+        .print()?;
+        Figure {
+            what: "Fetched until then",
+            value: median(&self.fetched_mib)?,
+            unit: "MiB",
+            baseline: USED_MIB as f64,
+            beside: "the guest's data",
+        }
+        .print()?;
 
-/// Compares the ratio of two medians with its limit.
-fn ratio(
-    what: &str,
-    measured: &[f64],
-    baseline: &[f64],
-    most: f64,
-    unit: &str,
-) -> anyhow::Result<Held> {
-    let value = Series::of(measured.to_vec())
-        .context("nothing measured")?
-        .median;
-    let base = Series::of(baseline.to_vec())
-        .context("nothing measured")?
-        .median;
-    let note = format!("{value:.0} to {base:.0} {unit}; all: {measured:.0?} to {baseline:.0?}");
-    Ok(Held::at_most("bucket", what, value / base, most, "times").noted(note))
+        with_store.print("A pause with a store")?;
+        with_second_copy.print("A pause with a second copy on a node")?;
+        Figure {
+            what: "Uploaded for a pause",
+            value: median(&self.uploaded_mib)?,
+            unit: "MiB",
+            baseline: CHANGED_MIB as f64,
+            beside: "changed data",
+        }
+        .print()
+    }
 }
 
 /// Starts two nodes that make no copies.
@@ -211,16 +202,16 @@ fn wait_for_copy(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-/// Returns the milliseconds from the request to resume until a command has run.
+/// Returns the seconds from the request to resume until a command has run.
 fn first_answer(cluster: &Cluster) -> anyhow::Result<f64> {
     sleep(REST);
     let begun = Instant::now();
     fp(cluster, "vm resume sandbox")?;
     exec(cluster, 1, "sandbox", &["true"])?;
-    Ok(begun.elapsed().as_secs_f64() * 1e3)
+    Ok(seconds_since(begun))
 }
 
-/// Returns the milliseconds of the pause.
+/// Returns the seconds of the pause.
 fn change_and_pause(cluster: &Cluster) -> anyhow::Result<f64> {
     let change =
         format!("dd if=/dev/urandom of=/mnt/2 bs=1M count={CHANGED_MIB} conv=notrunc status=none");
@@ -228,7 +219,7 @@ fn change_and_pause(cluster: &Cluster) -> anyhow::Result<f64> {
 
     let begun = Instant::now();
     fp(cluster, "vm suspend sandbox")?;
-    Ok(begun.elapsed().as_secs_f64() * 1e3)
+    Ok(seconds_since(begun))
 }
 
 fn fp(cluster: &Cluster, words: &str) -> anyhow::Result<()> {

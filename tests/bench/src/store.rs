@@ -5,43 +5,31 @@ use std::{
     fs, io,
     path::Path,
     sync::atomic::{AtomicU32, Ordering},
-    time::Instant,
 };
 
 use futures::future::try_join_all;
 use tokio::runtime::Runtime;
 
 use crate::{
-    host,
-    report::{Held, Report},
+    figure::{Figure, largest},
     state::Claimed,
 };
 
 /// Number of forks in a day with one fork per second.
 const FORKS: u32 = 24 * 3600;
-/// Number of writes per fork: commit, capture, result, deletion of the child, and deletion of its files.
-const WRITES: u32 = 5;
 /// Number of VMs in the cluster.
 const VMS: u32 = 1_000;
 /// Number of forks that run at the same time. With more, one log entry would contain several writes.
 const SIDE_BY_SIDE: u32 = 2;
 /// Number of times that the disk space is measured.
 const SAMPLES: u32 = 40;
-/// Upper limit for the ratio of the largest size in the second half of the day to that in the first half. The size
-/// varies, because old log entries are deleted from time to time.
-const MAX_GROWTH: f64 = 1.1;
-/// Upper limit for the size, in MiB.
-const MAX_MIB: f64 = 64.0;
 
-/// Runs the measurement and adds the results to `report`.
-pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
+pub fn run(quick: bool) -> anyhow::Result<()> {
     let runtime = Runtime::new()?;
     let _entered = runtime.enter();
     let claimed = Claimed::new(&runtime, VMS)?;
-    report.machine = host::describe(claimed.cluster.folder())?;
     let forks = if quick { FORKS / 10 } else { FORKS };
-    let begun = Instant::now();
-    let first = claimed.host.applied();
+
     let mut sizes = Vec::new();
     for look in 1..=SAMPLES {
         let left = AtomicU32::new(forks / SAMPLES);
@@ -58,34 +46,24 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             anyhow::Ok(())
         });
         runtime.block_on(async { try_join_all(work).await })?;
-        let mut largest = 0;
+        let mut bytes = 0;
         for agent in &claimed.cluster.agents {
-            largest = largest.max(size(&agent.data.join("raft"))?);
+            bytes = bytes.max(size(&agent.data.join("raft"))?);
         }
-        eprintln!("    {look} of {SAMPLES}: {:.1} MiB", mib(largest));
-        sizes.push(mib(largest));
+        eprintln!("    {look} of {SAMPLES}: {:.1} MiB", mib(bytes));
+        sizes.push(mib(bytes));
     }
-    let entries = claimed.host.applied() - first;
-    let took = begun.elapsed().as_secs_f64();
+
+    // The size varies, because old log entries are deleted from time to time.
     let (early, late) = sizes.split_at(sizes.len() / 2);
-    let most = |sizes: &[f64]| sizes.iter().copied().fold(0.0, f64::max);
-    let writes = forks / SAMPLES * SAMPLES * WRITES;
-    let note = format!("{writes} writes in {entries} entries, in {took:.0} s");
-    let growth = Held::at_most(
-        "store",
-        "the largest in the day's second half, as a part of the first's",
-        most(late) / most(early),
-        MAX_GROWTH,
-        "",
-    );
-    let largest = Held::at_most(
-        "store",
-        "DATA/raft, the largest",
-        most(&sizes),
-        MAX_MIB,
-        "MiB",
-    );
-    report.held.extend([growth.noted(note), largest]);
+    Figure {
+        what: "`DATA/raft` at its largest, in the day's second half",
+        value: largest(late),
+        unit: "MiB",
+        baseline: largest(early),
+        beside: "the first half",
+    }
+    .print()?;
     runtime.block_on(claimed.host.stop())
 }
 

@@ -16,8 +16,8 @@ use harness::{
 
 use crate::{
     bare::Bare,
-    host, postcopy,
-    report::{Held, Report, Row, Series},
+    figure::{Figure, median, seconds_since},
+    postcopy,
 };
 
 /// A link between hosts.
@@ -26,28 +26,18 @@ struct Link {
     name: &'static str,
     /// Bytes per second.
     rate: u64,
-    /// Upper limits for a fork onto a host without data of the VM, in milliseconds: until the child runs, and until the
-    /// first answer of `exec`. Without them, the limit is the time that the link needs for all bytes of the fork, plus
-    /// [`MAX_BEYOND_LINK_MS`].
-    most: Option<(f64, f64)>,
 }
 
 const LINKS: [Link; 2] = [
     Link {
         name: "1 Gbit/s",
         rate: 119 << 20,
-        most: Some((400.0, 1_000.0)),
     },
     Link {
         name: "100 Mbit/s",
         rate: 12 << 20,
-        most: None,
     },
 ];
-// Upper limits in milliseconds and MiB.
-const MAX_BEYOND_LINK_MS: f64 = 100.0;
-const MAX_KNOWN_MS: f64 = 60.0;
-const MAX_KNOWN_MIB: f64 = 2.5;
 // Incompressible data in the guest's memory, in MiB, and data that the guest writes between two forks, in KiB.
 const NOISE_MIB: u32 = 80;
 const WRITTEN_KIB: u32 = 1_300;
@@ -56,88 +46,48 @@ const TICKS: &str =
     "setsid sh -c 'while :; do echo tick; usleep 20000; done' > /dev/console 2>&1 < /dev/null &";
 const MIB: f64 = 1_048_576.0;
 
-/// Runs the measurements and adds the results to `report`.
-pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    let rounds = if quick { 2 } else { 5 };
+pub fn run(quick: bool) -> anyhow::Result<()> {
+    let rounds = if quick { 1 } else { 3 };
     for link in LINKS {
-        let name = link.name;
-        let (mut early, mut other) = (Early::default(), Early::default());
+        let mut fork = Arrivals::default();
+        let mut postcopy = Arrivals::default();
         for round in 1..=rounds {
-            eprintln!("==> {name}, {round} of {rounds}");
+            eprintln!("==> {}, {round} of {rounds}", link.name);
             // Uses a new cluster each time, so that the destination has no data of the VM.
             let hosts = Hosts::new(link.rate)?;
-            report.machine = host::describe(hosts.cluster.folder())?;
-            hosts.early(&mut early)?;
-            hosts.postcopy(&mut other, link.rate)?;
+            hosts.early(&mut fork)?;
+            hosts.postcopy(&mut postcopy, link.rate)?;
         }
-        report.held.extend(early.held(link)?);
-        report
-            .rows
-            .push(early.row(format!("{name}: a fork, in a FUSE file")));
-        report
-            .rows
-            .push(other.row(format!("{name}: QEMU's postcopy of a running guest")));
+        fork.print(link, &postcopy)?;
     }
+
     eprintln!("==> a host that has the base");
-    let hosts = Hosts::new(LINKS[0].rate)?;
-    report.held.extend(hosts.known(if quick { 5 } else { 15 })?);
-    Ok(())
+    Hosts::new(LINKS[0].rate)?.known(if quick { 5 } else { 15 })
 }
 
-/// Results: times since the request in milliseconds, and sizes in bytes.
+/// Seconds since the request, for each round.
 #[derive(Default)]
-struct Early {
-    running: Vec<f64>,
-    answer: Vec<f64>,
+struct Arrivals {
     printed: Vec<f64>,
     whole: Vec<f64>,
-    bytes: Vec<f64>,
 }
 
-impl Early {
-    fn held(&self, link: Link) -> anyhow::Result<Vec<Held>> {
-        let bytes = Series::of(self.bytes.clone()).context("nothing measured")?;
-        let on_link = bytes.median / link.rate as f64 * 1e3;
-        let held = |what: &str, figures: &[f64], bound, note: &str| {
-            let what = format!(
-                "{}, onto a host that has nothing: {what}, median",
-                link.name
-            );
-            let series = Series::of(figures.to_vec()).context("nothing measured")?;
-            let all: Vec<String> = figures.iter().map(|ms| format!("{ms:.0}")).collect();
-            let note = format!("{}{note}", all.join(", "));
-            anyhow::Ok(Held::at_most("hosts", &what, series.median, bound, "ms").noted(note))
-        };
-        let come = format!(
-            "; {:.1} MiB come, which take {on_link:.0} ms",
-            bytes.median / MIB
-        );
-        Ok(match link.most {
-            Some((running, answer)) => vec![
-                held("running", &self.running, running, &come)?,
-                held("first answer of exec", &self.answer, answer, "")?,
-            ],
-            None => {
-                let most = on_link + MAX_BEYOND_LINK_MS;
-                vec![held("running", &self.running, most, &come)?]
+impl Arrivals {
+    fn print(&self, link: Link, postcopy: &Self) -> anyhow::Result<()> {
+        for (event, fork, postcopy) in [
+            ("the guest prints a line", &self.printed, &postcopy.printed),
+            ("all data has arrived", &self.whole, &postcopy.whole),
+        ] {
+            Figure {
+                what: &format!("An empty host, {}: {event}", link.name),
+                value: median(fork)?,
+                unit: "s",
+                baseline: median(postcopy)?,
+                beside: "QEMU's postcopy",
             }
-        })
-    }
-
-    fn row(self, what: String) -> Row {
-        let median = |figures: Vec<f64>| Series::of(figures).map_or(0.0, |series| series.median);
-        Row {
-            scenario: "hosts".to_owned(),
-            what,
-            forks: 1,
-            running_ms: Series::of(self.running),
-            note: format!(
-                "printed after {:.0} ms, all there after {:.0}",
-                median(self.printed),
-                median(self.whole)
-            ),
-            ..Row::default()
+            .print()?;
         }
+        Ok(())
     }
 }
 
@@ -181,27 +131,22 @@ impl Hosts {
     }
 
     /// Forks a running VM onto a host that has none of its data, not even the image.
-    fn early(&self, early: &mut Early) -> anyhow::Result<()> {
+    fn early(&self, early: &mut Arrivals) -> anyhow::Result<()> {
         let data = self.cluster.node(2).data.clone();
         let begun = Instant::now();
         let printed = spawn(move || {
             wait_printed(&data)?;
-            anyhow::Ok(begun.elapsed())
+            anyhow::Ok(seconds_since(begun))
         });
         let fork = ["fork", "parent", "--node", "node2", "--name", "far"];
         let fork = self.cluster.node(3).json(&fork)?;
         let child = &fork["children"][0];
         anyhow::ensure!(child["error"] == "", "{child}");
-        self.fp(&["exec", "far", "--", "true"])?;
-        early.answer.push(millis(begun));
-        early
-            .running
-            .push(child["runningMs"].as_f64().context("no runningMs")?);
+
         let printed = printed.join().map_err(|_| anyhow!("it panicked"))??;
-        early.printed.push(printed.as_secs_f64() * 1e3);
+        early.printed.push(printed);
         self.until_whole()?;
-        early.whole.push(millis(begun));
-        early.bytes.push(self.bytes_of_last()?);
+        early.whole.push(seconds_since(begun));
         Ok(())
     }
 
@@ -229,7 +174,7 @@ impl Hosts {
     }
 
     /// Migrates a copy of the VM with QEMU's postcopy while the guest runs.
-    fn postcopy(&self, other: &mut Early, rate: u64) -> anyhow::Result<()> {
+    fn postcopy(&self, other: &mut Arrivals, rate: u64) -> anyhow::Result<()> {
         let data = &self.cluster.node(1).data;
         self.fp(&["snapshot", "create", "parent", "moment"])?;
         let local = [
@@ -251,14 +196,13 @@ impl Hosts {
         // The stream of the snapshot `moment` was written last.
         let (_, stream) = streams.into_iter().max().context("no stream")?;
         let moved = postcopy::once(&bare, &stream, rate)?;
-        other.running.push(moved.running);
         other.printed.push(moved.printed);
         other.whole.push(moved.whole);
         Ok(())
     }
 
     /// Measures forks onto a host that has the base, alternately with forks on the parent's own host.
-    fn known(&self, rounds: u32) -> anyhow::Result<[Held; 2]> {
+    fn known(&self, rounds: u32) -> anyhow::Result<()> {
         let (mut far, mut near, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
         let write =
             format!("dd if=/dev/urandom of=/dev/shm/written bs=1k count={WRITTEN_KIB} 2>&1");
@@ -274,7 +218,7 @@ impl Hosts {
                 let child = &fork["children"][0];
                 anyhow::ensure!(child["error"] == "", "{child}");
                 self.until_whole()?;
-                running.push(child["runningMs"].as_f64().context("no runningMs")?);
+                running.push(child["runningMs"].as_f64().context("no runningMs")? / 1e3);
                 if node == "node2" {
                     bytes.push(self.bytes_of_last()? / MIB);
                 }
@@ -282,34 +226,24 @@ impl Hosts {
                 sleep(Duration::from_millis(300));
             }
         }
-        let series = |figures| Series::of(figures).context("nothing measured");
-        let (far, near, bytes) = (series(far)?, series(near)?, series(bytes)?);
-        let what = "onto a host that has the base";
-        Ok([
-            Held::at_most(
-                "hosts",
-                &format!("{what}: running, median"),
-                far.median,
-                MAX_KNOWN_MS,
-                "ms",
-            )
-            .noted(format!(
-                "most of {} {:.0}; on its own host by turns {:.0}",
-                far.n, far.max, near.median
-            )),
-            Held::at_most(
-                "hosts",
-                &format!("{what}: come for {WRITTEN_KIB} KiB written, most"),
-                bytes.max,
-                MAX_KNOWN_MIB,
-                "MiB",
-            ),
-        ])
-    }
-}
 
-fn millis(begun: Instant) -> f64 {
-    begun.elapsed().as_secs_f64() * 1e3
+        Figure {
+            what: "A host with an earlier fork, 1 Gbit/s: the fork runs",
+            value: median(&far)?,
+            unit: "s",
+            baseline: median(&near)?,
+            beside: "the parent's host",
+        }
+        .print()?;
+        Figure {
+            what: "Sent for that fork",
+            value: median(&bytes)?,
+            unit: "MiB",
+            baseline: f64::from(WRITTEN_KIB) / 1024.0,
+            beside: "written since the earlier fork",
+        }
+        .print()
+    }
 }
 
 /// Waits until a guest of a node has printed something.

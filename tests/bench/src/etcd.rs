@@ -195,11 +195,6 @@ impl Etcd {
         Ok(started)
     }
 
-    /// The members' process ids.
-    pub fn pids(&self) -> Vec<u32> {
-        self.members.iter().map(Child::id).collect()
-    }
-
     /// Creates a separate connection to a member. Numbers start at 0. The connection is opened on first use.
     pub fn connect(&self, member: usize) -> anyhow::Result<Client> {
         let address = format!("https://127.0.0.1:{}", self.ports[member]);

@@ -26,7 +26,7 @@ pub struct Bare {
 
 /// A QEMU process. Dropping this value kills the process.
 pub struct Qemu {
-    pub process: Child,
+    process: Child,
     session: Session,
 }
 

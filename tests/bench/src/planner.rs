@@ -1,29 +1,21 @@
 //! Measures how long it takes to choose nodes for new VMs, in a state with 1,000 nodes and 100,000 VMs. The state is in
 //! memory only, without hosts.
 
-use std::{path::Path, time::Instant};
+use std::time::Instant;
 
-use anyhow::Context as _;
 use domain::*;
 
-use crate::{
-    host,
-    report::{Held, Report, Series},
-};
+use crate::figure::{Figure, median};
 
 const NODES: u64 = 1_000;
 /// VMs on each node: a booted VM and its forks.
 const VMS_EACH: u32 = 100;
 const ZONES: u64 = 10;
 const MIB: u64 = 1 << 20;
-/// Upper limit for a decision, in milliseconds.
-const MAX_MS: f64 = 50.0;
 
-/// Runs the measurement and adds the results to `report`.
-pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
+pub fn run(quick: bool) -> anyhow::Result<()> {
     let rounds = if quick { 20 } else { 200 };
     let world = World::new()?;
-    report.machine = host::describe(Path::new("."))?;
     let cases = [
         ("spread", Placing::Spread, Vec::new()),
         (
@@ -39,26 +31,16 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             apart_from: apart.into_iter().map(str::to_owned).collect(),
         };
         let (decided, applied) = world.fork(rounds, &placing, &constraints)?;
-        report.held.push(held(what, "decided", decided)?);
-        report
-            .held
-            .push(held(what, "in the state, with its copy", applied)?);
+        Figure {
+            what: &format!("Choose nodes for 1,000 forks: {what}"),
+            value: median(&decided)? / 1e3,
+            unit: "s",
+            baseline: median(&applied)? / 1e3,
+            beside: "adding them to the state",
+        }
+        .print()?;
     }
     Ok(())
-}
-
-fn held(placing: &str, step: &str, ms: Vec<f64>) -> anyhow::Result<Held> {
-    let ms = Series::of(ms).context("nothing was measured")?;
-    let what = format!("1,000 forks {placing}: {step}");
-    Ok(Held {
-        note: format!(
-            "median; {:.1} at most, of {}; {NODES} nodes, {} VMs",
-            ms.max,
-            ms.n,
-            NODES * u64::from(VMS_EACH)
-        ),
-        ..Held::at_most("planner", &what, ms.median, MAX_MS, "ms")
-    })
 }
 
 /// The state, and values that its commands need.

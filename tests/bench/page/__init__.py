@@ -1,0 +1,1 @@
+"""Turns the results of benchmarks into the tables of docs/benchmarks.md."""
