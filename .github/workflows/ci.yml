@@ -1,4 +1,4 @@
-# Tests each change, and makes the release files for a tag.
+# Tests each change, runs the long tests each night, and makes the release files for a tag.
 # This workflow has not run on GitHub. `deploy/test.sh --all` checks it with actionlint.
 name: CI
 
@@ -7,17 +7,20 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
   workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   test:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -32,6 +35,44 @@ jobs:
         run: sudo --set-home env FP_CACHE="$HOME/.cache/forkypig" .ci/run
       - name: Give root's files back to the runner, which saves the cache
         run: sudo chown -R "$USER" . "$HOME/.cache/forkypig"
+
+  nightly:
+    if: github.event_name == 'schedule'
+    name: nightly (${{ matrix.name }})
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: all tests
+            command: deploy/test.sh --all
+          # Each night begins at another seed. A failure prints the command that repeats it.
+          - name: simulation
+            command: >-
+              deploy/test.sh -E 'package(fp-simulation)' &&
+              target/debug/simulation "$((NIGHT * 1000000))" --search 1h
+          - name: fuzzing
+            command: deploy/deps.sh && deploy/fuzz.sh --time 3600s
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      # Without micromamba, deploy/test.sh would skip S3, the frameworks and two linters.
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.name == 'all tests'
+        with:
+          init-shell: none
+      - name: Run as root
+        env:
+          COMMAND: ${{ matrix.command }}
+        run: sudo --set-home env PATH="$PATH" NIGHT="$(($(date +%s) / 86400))" bash -ec "$COMMAND"
+      - uses: actions/upload-artifact@v4
+        if: failure() && matrix.name == 'fuzzing'
+        with:
+          name: fuzzing
+          path: .local/fuzz
+          include-hidden-files: true
 
   release:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
