@@ -16,6 +16,7 @@ it does not run with an older C library than the one it was built with.
 Install the package with:
   apt install ./fpagent_*.deb                          Debian 13, Ubuntu 24.04
   apt install -t bookworm-backports ./fpagent_*.deb    Debian 12, whose own QEMU is too old
+Then `fpagent quickstart` leads to a first fork.
 
 Environment:
   FPAGENT   the agent's program to package. By default, builds the optimized agent, which takes long
@@ -47,7 +48,7 @@ for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do
 done
 install -D -m 644 "$repo/deploy/package/fpagent.service" "$root/usr/lib/systemd/system/fpagent.service"
 install -D -m 644 "$repo/deploy/package/fpagent.conf" "$root/etc/fpagent/fpagent.conf"
-install -D -m 644 "$repo/README.md" "$root/usr/share/doc/fpagent/README.md"
+install -D -m 644 -t "$root/usr/share/doc/fpagent" "$repo"/{README,CHANGELOG}.md
 # Messages name pages in docs/.
 (cd "$repo" && find docs -name "*.md" -exec install -D -m 644 {} "$root/usr/share/doc/fpagent/{}" \;)
 install -D -m 644 "$repo/LICENSE" "$root/usr/share/doc/fpagent/copyright"
