@@ -105,8 +105,25 @@ execute() { # SERVICE USER FOLDER [NAME=VALUE...] -- PROGRAM...
     exec 3>&1
     {
         docker exec --interactive --tty=$terminal --user "$user" --workdir "$folder" --env "$mark" "$@" >&3 3>&- && echo 0 || echo $?
-    } | setsid sh -c 'read -r code && exit "$code"; kill -KILL $(grep -lszxF "$0" /proc/[0-9]*/environ | cut -d / -f 3)' \
-        "$mark" >/dev/null 2>&1 3>&-
+    } | setsid sh -c 'read -r code && exit "$code"; exec "$0" kill_marked "$1"' "$0" "$mark" >/dev/null 2>&1 3>&-
+}
+
+# Docker may be just starting the program, and does so even if its client has ended. So this waits for it.
+kill_marked() { # NAME=VALUE
+    local processes has_killed=false end
+    end=$(($(date +%s) + 30))
+    while [ "$(date +%s)" -lt $end ]; do
+        processes=$(grep -lszxF "$1" /proc/[0-9]*/environ | cut -d / -f 3)
+        if [ -n "$processes" ]; then
+            # shellcheck disable=SC2086 # one word for each process
+            kill -KILL $processes || true
+            has_killed=true
+        elif $has_killed; then
+            return
+        else
+            sleep 0.5
+        fi
+    done
 }
 
 logs() { check "$1" && shift && exec docker logs "$@" "$container"; }
