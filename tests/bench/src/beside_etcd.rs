@@ -99,8 +99,10 @@ pub fn run(quick: bool) -> anyhow::Result<()> {
         count,
         time,
     } = Extent::new(quick);
-    let [one, one_of_etcd] = measure(&runtime, &sides, rounds, 1, Until::Count(count))?;
-    let [many, many_of_etcd] = measure(&runtime, &sides, rounds, MANY, Until::Elapsed(time))?;
+    let numbers = Numbers::default();
+    let take_turns = |writers, until| measure(&runtime, &sides, &numbers, rounds, writers, until);
+    let [one, one_of_etcd] = take_turns(1, Until::Count(count))?;
+    let [many, many_of_etcd] = take_turns(MANY, Until::Elapsed(time))?;
     anyhow::ensure!(
         cluster.leader()? == leader && etcd.leader(&runtime)?.0 == etcd_leader,
         "the leader changed during the measurement, so the results are not valid"
@@ -152,18 +154,18 @@ fn ours(cluster: &Cluster, leading: usize) -> anyhow::Result<Vec<Writer>> {
 fn measure(
     runtime: &Runtime,
     sides: &[Side; 2],
+    numbers: &Numbers,
     rounds: u32,
     writers: u32,
     until: Until,
 ) -> anyhow::Result<[Writes; 2]> {
-    let numbers = Numbers::default();
     let mut all: [Writes; 2] = Default::default();
     for round in 0..=rounds as usize {
         for place in [round % 2, (round + 1) % 2] {
             let side = &sides[place];
             let some = &side.writers[..writers as usize];
             let Written { ms, took } = runtime
-                .block_on(writers::write(some, &numbers, until))
+                .block_on(writers::write(some, numbers, until))
                 .with_context(|| side.name)?;
 
             // The first round only opens the connections and warms up both clusters.

@@ -120,8 +120,9 @@ pub fn run(quick: bool) -> anyhow::Result<()> {
     compare("`vm ls`", "s", 20, list)?;
     compare("a fork's commit", "s", if quick { 50 } else { 300 }, commit)?;
     compare("an agent's memory", "MiB", 1, memory)?;
-    compare("a new node is in sync", "s", 1, join)?;
     compare("an agent's restart", "s", 1, restart)?;
+    // A fifth node lets the simulated host vote, which could then become the leader.
+    compare("a new node is in sync", "s", 1, join)?;
 
     runtime.block_on(few.host.stop())?;
     runtime.block_on(many.host.stop())
