@@ -17,8 +17,8 @@ LOGIN = ("ann", "sesame")
 PASSWORDS = "ann:$2b$04$NTSsXwtRnQf2mkzxa5tZwek46fcgtAwUl/sFi49zKjWsJ7xjc9RDa\n"
 # In emulation, and beside other builds.
 SECONDS = 3000
-# Trials, and so builds. Docker gives a health check 30 s to start, and leaves a late one running. An emulated guest with
-# a small share of a processor misses that, and never catches up.
+# Trials, and so builds. Docker gives a health check 30 s to start, and leaves a late one running. An emulated guest
+# with a small share of a processor misses that, and never catches up.
 AT_ONCE = 2
 
 # PostgreSQL, and a web server that adds a row for each request and answers with the sum of all rows.
