@@ -111,6 +111,9 @@ pub enum ApiError {
         vm: String,
         problem: GuestUnreachable,
     },
+    /// The deadline passed before the guest had the processor time to answer.
+    #[error("VM {vm:?}: the guest waits for a processor, because its host is overloaded")]
+    GuestStarved { vm: String },
     /// A VM's screen, keyboard or pointer cannot be used.
     #[error("VM {vm:?}: {}", client::failure::chain(problem))]
     Screen { vm: String, problem: ScreenError },

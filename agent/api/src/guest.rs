@@ -8,6 +8,7 @@ mod copy_qemu;
 mod exec;
 mod exec_qemu;
 mod forward;
+mod own_time;
 pub(super) mod resize;
 
 use domain::Actor;

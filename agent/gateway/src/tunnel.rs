@@ -1,6 +1,7 @@
 //! A byte stream into a guest on any node, over `GuestService.Forward`.
 
 use std::{
+    future::pending,
     io,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -8,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use domain::{State, VmId};
+use domain::{Published, State, VmId};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
@@ -16,12 +17,13 @@ use proto::v1::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::timeout,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::PollSender;
 use tonic::{Code, Status, Streaming};
+use tonic_types::StatusExt as _;
 
 use crate::{
     agent::retry,
@@ -53,8 +55,18 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// Connects. Wakes the VM if it sleeps, and follows it if it is being moved, reset or restored.
+    /// Connects. Waits for a guest on an overloaded host as long as the client does.
     pub async fn open(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
+        loop {
+            match Self::follow(caller, vm, end).await {
+                Err(status) if is_guest_late(&status) => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Connects. Wakes the VM if it sleeps, and follows it if it is being moved, reset or restored.
+    async fn follow(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
         retry(|| async {
             let before = caller
                 .agent
@@ -132,6 +144,12 @@ impl Tunnel {
     }
 }
 
+/// True if a guest has not answered yet, but is expected to.
+fn is_guest_late(status: &Status) -> bool {
+    let info = status.get_details_error_info();
+    status.code() == Code::Unavailable && info.is_some_and(|info| info.reason == "GUEST_UNHEARD")
+}
+
 const CUT: &str = "the VM was moved or deleted, or the access to it has ended";
 
 /// Returns when the caller loses access, or the VM leaves its node. A lost node would not end its streams.
@@ -139,12 +157,17 @@ async fn cut(caller: Caller, id: VmId, end: End) {
     let node = caller.agent.state().vms.get(&id).map(|vm| vm.node);
     let valid_for =
         Duration::from_millis(caller.user.expires_at.saturating_sub(caller.agent.now()));
-    let mut published = caller.agent.published();
-    let ended = published.wait_for(|now| {
-        now.view.vms.get(&id).map(|vm| vm.node) != node
-            || !is_permitted(&now.view, &caller, id, end)
+    let ended = until(caller.agent.published(), |state| {
+        state.vms.get(&id).map(|vm| vm.node) != node || !is_permitted(state, &caller, id, end)
     });
     drop(timeout(valid_for, ended).await);
+}
+
+/// Returns when the state meets a condition. An agent's shutdown says nothing about the state, so it is ignored.
+async fn until(mut published: watch::Receiver<Published>, is_met: impl Fn(&State) -> bool) {
+    if published.wait_for(|now| is_met(&now.view)).await.is_err() {
+        pending().await
+    }
 }
 
 fn is_permitted(state: &State, caller: &Caller, vm: VmId, end: End) -> bool {
@@ -200,5 +223,24 @@ impl AsyncWrite for Tunnel {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_send(context, || In::End(true))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn an_agents_shutdown_is_not_taken_for_a_change_of_the_state() {
+        let (agent, published) = watch::channel(Published {
+            index: 0,
+            view: Arc::new(State::default()),
+        });
+        assert!(until(published.clone(), |_| true).now_or_never().is_some());
+
+        drop(agent);
+        assert!(until(published, |_| false).now_or_never().is_none());
     }
 }

@@ -148,6 +148,11 @@ impl ApiError {
                 "import a valid file of the kind that you named",
             ),
             Self::Guest { vm, problem } => for_guest(vm, problem),
+            Self::GuestStarved { .. } => Answer::new(
+                Unavailable,
+                Reason::GuestUnheard,
+                "try again, or run fewer busy VMs on the host; see `fpagent top`",
+            ),
 
             Self::NotAllowed(_) => Answer::new(
                 PermissionDenied,

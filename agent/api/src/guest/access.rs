@@ -9,7 +9,7 @@ use guest::channel::mux::Broken;
 use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, sleep_until},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +21,7 @@ use vms::{
     status::VmPhase,
 };
 
+use super::own_time;
 use crate::{
     cluster_access::{ClusterAccess, Found},
     errors::ApiError,
@@ -28,8 +29,8 @@ use crate::{
     wake::Waker,
 };
 
-/// Time to wait for a guest's agent that does not answer yet. A fork takes its new identity in less time, and a
-/// restarted host agent reconnects in less.
+/// Time to wait for a guest's agent that does not answer yet, in the guest's [own time](own_time). A fork takes its new
+/// identity in less time, and a restarted host agent reconnects in less.
 pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same where silence means a busy host: for a sandbox, which is expected to have an agent, and for a VM that a
 /// restarted host agent has not taken over yet.
@@ -66,11 +67,19 @@ pub(super) async fn guest(
     } else {
         CONTACT_TIMEOUT
     };
-    let deadline = deadline.min(Instant::now() + timeout);
+    let is_due_before_deadline = Instant::now() + timeout < deadline;
     let mut contact = guest.watch();
-    let heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent));
-    // The guest's state is checked below.
-    let _in_time = tokio::time::timeout_at(deadline, heard).await.is_ok();
+    tokio::select! {
+        biased;
+        _heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent)) => {}
+        () = own_time::sleep_for(handle.pid(), timeout) => {}
+        () = sleep_until(deadline) => {
+            if is_due_before_deadline {
+                return Err(ApiError::GuestStarved { vm: found.name.clone() });
+            }
+        }
+    }
+
     if !guest.answers() {
         guest.session().map_err(|problem| found.unheard(problem))?;
     }
