@@ -91,16 +91,23 @@ impl Bare {
                 "-blockdev" => {
                     let mut disk: Value =
                         serde_json::from_str(rest.next().context("a disk without a value")?)?;
-                    let top = folder.join("bare.qcow2");
-                    let own = data.join(
-                        disk["file"]["filename"]
-                            .as_str()
-                            .context("a disk without a file")?,
-                    );
-                    fs::copy(own, &top)?;
-                    disk["file"]["filename"] = json!(top);
+                    // The empty disk for application layers has no file.
+                    if let Some(own) = disk["file"]["filename"].as_str() {
+                        let top = folder.join("bare.qcow2");
+                        fs::copy(data.join(own), &top)?;
+                        disk["file"]["filename"] = json!(top);
+                    }
                     arguments.extend([option.to_owned(), disk.to_string()]);
                 }
+                "-netdev" => {
+                    rest.next().context("a network without a value")?;
+                    arguments.extend([option, "hubport,id=net,hubid=0"].map(str::to_owned));
+                }
+                // These are only for a confined process, which has its firmware in another place.
+                "-L" => {
+                    rest.next().context("a firmware folder without a value")?;
+                }
+                "--needs-forkypig-library" => {}
                 other => arguments.push(other.to_owned()),
             }
         }
