@@ -32,7 +32,8 @@ Benchmarks of the page, with their minutes on two processors:
 Benchmarks that check a mechanism:
   soak      55   episodes on three nodes, with killed agents in the second half. Fails if a call fails or a
                  resource has grown by a tenth
-  upgrade    2   episodes while three nodes are upgraded one by one. Fails if a call fails or a sandbox is lost
+  upgrade    2   episodes while three nodes are upgraded by the steps of docs/upgrading.md. Fails if a call
+                 fails or a sandbox is lost
   start      8   a fork's first moments, beside another program
   paused    30   creates and changes on a node with 10,000 paused sandboxes
   store     10   the disk space of the replicated state during a day's writes
@@ -40,7 +41,7 @@ Benchmarks that check a mechanism:
   rates      6   what a guest reaches under rate limits. Fails if a rate is not within a fifth of its limit
   egress     1   the egress proxy's memory with 1,000 VMs and 10,000 connections
 
-soak and upgrade repeat a call whose connection broke while its own agent was away, and count it apart.
+soak repeats a call whose connection broke because its own agent was killed, and counts it apart.
 
 Options:
   --only BENCHMARKS    measure only these, separated by commas. The page keeps its other tables

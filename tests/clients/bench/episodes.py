@@ -10,7 +10,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
@@ -45,6 +45,10 @@ class Stage:
         self.all_up = threading.Event()
         self.all_up.set()
         self.back_at = dict.fromkeys(URLS, 0.0)
+        self.balancer = threading.Lock()
+        self.gateways = URLS
+        """The gateways that get new episodes, as behind a load balancer."""
+        self.begun: list[Future[None]] = []
 
     def call(self, kind: str, agents: list[str], action: Callable[[], T]) -> T:
         """Makes a call through `agents`. Repeats it only if its connection broke because one of them was away."""
@@ -67,18 +71,18 @@ class Stage:
         """Runs episodes, each at least `interval` seconds after the previous one."""
         places = threading.Semaphore(at_once)
         with ThreadPoolExecutor(at_once) as pool:
-            running = []
             for number in episodes:
                 places.acquire()
-                running.append(pool.submit(self.episode, number))
-                running[-1].add_done_callback(lambda _: places.release())
+                with self.balancer:
+                    url = self.gateways[number % len(self.gateways)]
+                    self.begun.append(pool.submit(self.episode, number, url))
+                self.begun[-1].add_done_callback(lambda _: places.release())
                 time.sleep(interval)
-        for episode in running:
+        for episode in self.begun:
             with suppress(EpisodeFailed):
                 episode.result()
 
-    def episode(self, number: int) -> None:
-        url = URLS[number % len(URLS)]
+    def episode(self, number: int, url: str) -> None:
         api = {"api_url": url, "sandbox_url": url, "request_timeout": self.timeout}
         command = {"shell": SHELL, "timeout": self.timeout}
         tag = {"episode": f"{self.name} {number}"}
@@ -112,6 +116,16 @@ class Stage:
         yield
         self.back_at[url] = time.monotonic()
         self.all_up.set()
+
+    @contextmanager
+    def without_gateway(self, url: str) -> Iterator[None]:
+        """Gives a gateway no new episodes, and first waits for all that have begun. Others begin meanwhile."""
+        with self.balancer:
+            self.gateways = [other for other in URLS if other != url]
+            earlier = list(self.begun)
+        wait(earlier)
+        yield
+        self.gateways = URLS
 
     def report(self) -> None:
         episodes = len(self.seconds["episode"])

@@ -1,4 +1,7 @@
-"""Upgrades the agents one by one while episodes run. The cluster has started with the old program."""
+"""Upgrades the agents by the steps of docs/upgrading.md, while episodes run. No call is repeated.
+
+The cluster has started with the old program.
+"""
 
 import argparse
 import itertools
@@ -11,7 +14,7 @@ from e2b import Sandbox
 
 from bench import cluster
 from bench.episodes import SHELL, Stage
-from support import URLS, data
+from support import URLS, data, fp
 
 AT_ONCE = 4
 INTERVAL = 20
@@ -22,8 +25,10 @@ def upgrade(stage: Stage, program: str) -> None:
     os.environ["FPAGENT"] = program
     for node, url in zip(cluster.NODES, URLS):
         time.sleep(INTERVAL)
-        with stage.outage(url):
+        fp("node", "cordon", node.name)
+        with stage.without_gateway(url):
             cluster.restart(node)
+            fp("node", "uncordon", node.name)
     time.sleep(INTERVAL)
 
 
