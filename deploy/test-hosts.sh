@@ -224,7 +224,8 @@ fi
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
 else
-    (cd "$repo" && cargo build --quiet --workspace --bin fpagent)
+    # Without the tests, the agent would be built a second time, with other features.
+    (cd "$repo" && cargo build --quiet --workspace --all-targets)
     fpagent=$(target_dir)/debug/fpagent
 fi
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
