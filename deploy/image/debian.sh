@@ -74,6 +74,8 @@ add_ours() { # ROOT
     add_agents_files "$root"
     : >"$root/etc/resolv.conf"
     : >"$root/etc/forkypig/ssh-host-keys"
+    # On an overloaded host, the console's automatic login would time out and begin again without end.
+    sed -i 's/^LOGIN_TIMEOUT.*/LOGIN_TIMEOUT 0/' "$root/etc/login.defs"
 
     for unit in $masked; do ln -sf /dev/null "$units/$unit"; done
     rm -rf "$units/timers.target.wants" "$units/getty.target.wants"

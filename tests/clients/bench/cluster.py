@@ -10,7 +10,7 @@ from pathlib import Path
 
 from work.node import import_command
 
-from support import REPOSITORY, fp, until
+from support import REPOSITORY, data, fp, until
 
 HOME = Path(os.environ["FP_DATA_DIR"]).parent
 NODES = sorted(HOME.glob("node*"))
@@ -21,6 +21,9 @@ def make_template(image: str, memory: str) -> None:
     """Imports an image of deploy/build-image.sh, and creates the snapshot `base` of it on all nodes."""
     fp(*import_command(REPOSITORY / ".local/image" / image))
     fp("vm", "create", "base", "--image", image, "--memory", memory, "--wait", "--timeout", "10m")
+    # Each fork would repeat the rest of the boot, such as the console's login.
+    guest = Path("/proc", str(data("vm", "show", "base")["pid"]))
+    until(lambda: is_idle(guest))
     fp("snapshot", "create", "base", "base", "--replicas", len(NODES), "--wait", "--timeout", "10m")
     fp("vm", "rm", "--force", "base")
 
@@ -30,8 +33,14 @@ def agent(node: Path) -> Path:
     return Path("/proc", (node / "agent.pid").read_text().strip())
 
 
-def processor_seconds(node: Path) -> float:
-    fields = (agent(node) / "stat").read_text().rsplit(")", 1)[1].split()
+def is_idle(process: Path) -> bool:
+    before = processor_seconds(process)
+    time.sleep(1)
+    return processor_seconds(process) - before < 0.1
+
+
+def processor_seconds(process: Path) -> float:
+    fields = (process / "stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 

@@ -29,17 +29,17 @@ def add_paused(_: int) -> float:
 
 def measure() -> dict[str, float]:
     """Returns times in seconds."""
-    (node,) = cluster.NODES
+    (agent,) = map(cluster.agent, cluster.NODES)
 
     creates = []
-    before_creates = cluster.processor_seconds(node)
+    before_creates = cluster.processor_seconds(agent)
     for _ in range(CREATES):
         begun = time.monotonic()
         sandbox = Sandbox.create()
         creates.append(time.monotonic() - begun)
         sandbox.kill()
 
-    before_changes = cluster.processor_seconds(node)
+    before_changes = cluster.processor_seconds(agent)
     with Sandbox.create(timeout=3600) as sandbox:
         begun = time.monotonic()
         for number in range(CHANGES):
@@ -49,7 +49,7 @@ def measure() -> dict[str, float]:
     return {
         "A create": statistics.median(creates),
         "The agent's processor time for a create and a kill": (before_changes - before_creates) / CREATES,
-        "The agent's processor time for a change": (cluster.processor_seconds(node) - before_changes) / CHANGES,
+        "The agent's processor time for a change": (cluster.processor_seconds(agent) - before_changes) / CHANGES,
     }
 
 
