@@ -136,12 +136,13 @@ fn stored_bytes(captured: &Captured) -> u64 {
     captured.stream_bytes + captured.new_memory_bytes
 }
 
-/// Compares the cheapest capture of the second half with the dearest of the first. Single captures differ, because
-/// changed pages collect in the stream until they are worth a layer. The guest may also touch some new pages.
+/// Compares the cheapest capture of the second half with the dearest of the first. Changed pages collect in the stream
+/// until they are worth a layer, so captures may grow up to that size. The guest may also touch some new pages.
 fn assert_no_growth(with: &str, bytes: &[u64]) {
+    const WORTH_A_LAYER: u64 = 4 << 20;
     const NEW_PAGES: u64 = 1 << 20;
     let (early, late) = bytes.split_at(bytes.len() / 2);
-    let limit = early.iter().copied().fold(0, u64::max) + NEW_PAGES;
+    let limit = early.iter().copied().fold(WORTH_A_LAYER, u64::max) + NEW_PAGES;
     assert!(
         late.iter().any(|bytes| *bytes <= limit),
         "captures grow with {with}: {bytes:?}"
