@@ -19,18 +19,18 @@ Commands:
   kvm      tests the fork engine and the most common uses under KVM. If this machine has no KVM, the tests
            run in an emulated Debian 13 host, whose processor has AMD's virtualization. KVM behaves there as
            on real hardware, but measured times mean nothing. Then tests the engine with the kernel of Debian 12,
-           which tracks writes in another way. Takes an hour; with --quick, runs only one test, in five
+           which tracks writes in another way. Takes 70 minutes; with --quick, runs only one test, in five
            minutes
   devices  tests PCI devices in guests, in an emulated host with KVM, an IOMMU and two NVMe disks. Takes
-           about five minutes
+           about ten minutes
   memory   lets forks write twice the memory of an emulated host with KVM and 1 GiB, and more than the limit of
            the agent's control group. Ends after an hour at most
   nfs      tests volumes on NFS 4.1 and 4.2, with the server and two clients of Linux in an emulated host. Takes
            about a quarter of an hour
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
-           machine's kernel. Also resumes a suspended VM with each of them. Takes ten minutes
+           machine's kernel. Also resumes a suspended VM with each of them. Takes 25 minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
-           and KVM, and upgrades it while VMs run. Takes ten minutes
+           and KVM, and upgrades it while VMs run. Takes a quarter of an hour
   run      runs DIR/run.sh in an emulated host with this SUITE of Debian, such as trixie. A copy of DIR is
            mounted there at /in. Exits with the script's exit code, or with 124 after SECONDS (default: 1200).
            QEMU_OPTIONs are added to the command line of the emulated host
