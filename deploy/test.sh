@@ -254,7 +254,10 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
 }
 
 failed=0 failed_steps=()
-step_failed() { failed=1 failed_steps+=("$1"); }
+# Runs a step that the runner's count does not include, and keeps its output for the report at the end.
+step() { # NAME COMMAND...
+    "${@:2}" > >(tee "$work/$1.log") 2>&1 || failed=1 failed_steps+=("$1")
+}
 # Development checkouts have the released programs and their data next to them.
 released=${FP_RELEASED:-$repo/../shared/released}
 if [ -d "$released" ]; then
@@ -298,30 +301,28 @@ has_linter() { # PROGRAM
 }
 if [ $# = 0 ] && is_complete && has_part units; then
     PATH+=:$repo/.local/linters/bin
-    if has_linter cargo-deny; then check_dependencies || step_failed cargo-deny; fi
-    if has_linter actionlint; then actionlint .github/workflows/*.yml || step_failed actionlint; fi
+    if has_linter cargo-deny; then step cargo-deny check_dependencies; fi
+    if has_linter actionlint; then step actionlint actionlint .github/workflows/*.yml; fi
 fi
 # nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
 if has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
     say "testing the examples in doc comments"
-    cargo test --quiet "${packages[@]}" --doc || step_failed "the examples in doc comments"
+    step "the examples in doc comments" cargo test --quiet "${packages[@]}" --doc
 fi
 # The build's files are still being written to disk, which would delay the tests' own writes for seconds.
 sync
 if [ $# = 0 ] && [ -d "$released" ] && has_part released; then
     say "checking the compatibility with released versions"
-    check_releases || step_failed "the checks of released versions"
+    step "the checks of released versions" check_releases
 fi
 if [ $# = 0 ] && is_complete && ! has_kvm && has_part kvm; then
-    if ! FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick; then
-        step_failed "the test in an emulated host with KVM"
-    fi
+    step "the test in an emulated host with KVM" \
+        env FP_TEST_RUN="$work" TMPDIR="$work" FPAGENT="$fpagent" "$repo/deploy/test-hosts.sh" kvm --quick
 fi
 if [ "$size" = full ]; then
-    FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" \
-        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)' ||
-        step_failed "the tests with the Debian image"
-    FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" devices || step_failed "the tests of PCI devices"
+    FP_TEST_GUESTS=debian step "the tests with the Debian image" run "running the tests of guests with the Debian image" \
+        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)'
+    step "the tests of PCI devices" env FPAGENT="$fpagent" "$repo/deploy/test-hosts.sh" devices
 fi
 
 # A second filter would add to the user's selection instead of narrowing it.
@@ -330,6 +331,9 @@ fi
 is_complete || say_skipped
 [ -z "$selected" ] || run "running the tests" "$@" || failed=1
 if is_complete; then say_skipped; fi
-# The runner's count does not include these steps, and their output is far above.
-for step in "${failed_steps[@]}"; do say "failed: $step"; done
+# The output of these steps is far above, and CI may show only the end of a log.
+for name in "${failed_steps[@]}"; do
+    say "failed: $name; the output ended with:"
+    tail -n 30 "$work/$name.log"
+done
 exit $failed
