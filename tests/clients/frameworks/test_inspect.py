@@ -15,7 +15,7 @@ from inspect_ai.tool import bash
 from inspect_ai.util._sandbox import self_check
 from inspect_ai.util._sandbox.registry import registry_find_sandboxenv
 
-from frameworks.projects import AT_ONCE, write, write_plain, write_stack
+from frameworks.projects import AT_ONCE, SECONDS, write, write_plain, write_stack
 from support import REPOSITORY, data
 
 STACKS = int(os.environ.get("FP_STACKS", 1))
@@ -70,9 +70,24 @@ CHECKED = {
 }
 
 
-@pytest.mark.parametrize("file", ["Dockerfile", "compose.yaml"])
-def test_self_check(tmp_path, file):
+@pytest.fixture
+def provider(monkeypatch):
+    """The checks give quick programs 10 or 30 s, which an emulated Docker may need to start them. These limits are
+    extended. The shorter ones are meant to expire."""
     provider = registry_find_sandboxenv("forkypig")
+    execute = provider.exec
+
+    async def execute_patiently(*arguments, timeout=None, **options):
+        if timeout is not None and timeout >= 10:
+            timeout = SECONDS
+        return await execute(*arguments, timeout=timeout, **options)
+
+    monkeypatch.setattr(provider, "exec", execute_patiently)
+    return provider
+
+
+@pytest.mark.parametrize("file", ["Dockerfile", "compose.yaml"])
+def test_self_check(tmp_path, provider, file):
     config = str(write(tmp_path / "checked", CHECKED) / file)
 
     async def check():
