@@ -72,8 +72,11 @@ CHECKED = {
 
 @pytest.fixture
 def provider(monkeypatch):
-    """The checks give quick programs 10 or 30 s, which an emulated Docker may need to start them. These limits are
-    extended. The shorter ones are meant to expire."""
+    """Our provider, with longer time limits.
+
+    The checks give a quick program 10 or 30 s, and an emulated Docker may need that long to start it. Shorter limits
+    stay, because the checks expect them to expire.
+    """
     provider = registry_find_sandboxenv("forkypig")
     execute = provider.exec
 
