@@ -181,6 +181,9 @@ if ! grep -q ' cgroup2 rw' /proc/mounts || [ "$EUID" != 0 ]; then
     skip "the checks of control groups: they need root and a writable cgroup v2" \
         'test(=cgroups::tests::a_process_is_started_in_its_group)'
 fi
+if [ ! -c /dev/fuse ] || [ "$EUID" != 0 ]; then
+    skip "the check of the page server's file system: it needs root and /dev/fuse" 'test(/^lazy_files::fuse::tests::/)'
+fi
 
 if [ "$size" = fast ]; then
     say_skipped

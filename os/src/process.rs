@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -242,12 +242,20 @@ pub fn threads(pid: u32) -> io::Result<BTreeMap<u32, Thread>> {
         let state = match stat.field(3)? {
             "R" => ThreadState::Runnable,
             "D" => ThreadState::WaitsForFile,
+            "S" if waits_for_fuse(&folder) => ThreadState::WaitsForFile,
             _ => ThreadState::Asleep,
         };
         let cpu_time = stat.cpu_time()?;
         threads.insert(stat.id()?, Thread { state, cpu_time });
     }
     Ok(threads)
+}
+
+/// Returns whether a sleeping thread waits for the server of a FUSE file system. A signal can end that wait, so the
+/// thread has the same state as an idle one. Only the kernel's function in which it sleeps tells them apart.
+fn waits_for_fuse(thread_folder: &Path) -> bool {
+    let function = fs::read_to_string(thread_folder.join("wchan"));
+    function.is_ok_and(|name| name.starts_with("request_wait_answer"))
 }
 
 /// Tells whether a process is slow because it waits for pages of files, such as those that are still being downloaded.

@@ -341,3 +341,58 @@ pub fn detach(folder: &std::path::Path) -> io::Result<()> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{process::Command, sync::mpsc::channel, thread::sleep};
+
+    use fuser::{Config, Session};
+    use os::process::{ThreadState, threads};
+
+    use super::*;
+
+    const PAGE: u64 = 4096;
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Returns the state of a process with one thread, as soon as that no longer runs.
+    fn state_at_rest(pid: u32) -> ThreadState {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let state = threads(pid).unwrap()[&pid].state;
+            if state != ThreadState::Runnable || Instant::now() > deadline {
+                return state;
+            }
+            sleep(Duration::from_millis(1));
+        }
+    }
+
+    #[test]
+    fn a_reader_of_a_missing_page_does_not_look_idle() {
+        let part = tempfile::tempfile().unwrap();
+        part.set_len(PAGE).unwrap();
+        let (agent, messages) = channel();
+        let shared = Shared::default();
+        shared.files().connect(agent);
+        shared.files().show("base".to_owned(), part, PAGE, None);
+
+        let folder = tempfile::tempdir().unwrap();
+        let session = Session::new(Folder(shared.clone()), folder.path(), &Config::default());
+        let _mount = session.unwrap().spawn().unwrap();
+
+        // A direct read waits as a page fault does once Linux has given up reading ahead.
+        let mut reader = Command::new("dd")
+            .arg(format!("if={}/base", folder.path().display()))
+            .arg(format!("bs={PAGE}"))
+            .args(["of=/dev/null", "iflag=direct", "count=1", "status=none"])
+            .spawn()
+            .unwrap();
+        let next_message = || messages.recv_timeout(TIMEOUT).unwrap();
+        assert!(matches!(next_message(), ToAgent::Shows { .. }));
+        assert!(matches!(next_message(), ToAgent::Wanted { .. }));
+        let state = state_at_rest(reader.id());
+
+        shared.files().came("base", 0..PAGE);
+        assert!(reader.wait().unwrap().success());
+        assert_eq!(state, ThreadState::WaitsForFile);
+    }
+}
