@@ -38,6 +38,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of events of keys after which the guest's programs must catch up. Linux keeps 21 for a program that does not
 /// read them, and then drops them all.
 const BURST: usize = 12;
+/// Number of events of keys, from the start of a process, for which each key is a burst of its own. A fork's programs
+/// are slowest at their first keys: their pages are not mapped yet, and an emulator has not translated their code.
+const SLOW_START: usize = 24;
 
 /// What has become of input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +54,8 @@ pub enum Delivery {
 #[derive(Debug, Default)]
 pub(super) struct InputDevices {
     held: BTreeSet<Key>,
+    /// Number of events of keys since the process has started.
+    sent: usize,
     /// Number of events of keys since the guest's programs have last caught up.
     unconfirmed: usize,
     /// The process's threads at the end of a full burst.
@@ -84,11 +89,18 @@ impl InputDevices {
         self.send_now(vm, events).await?;
 
         let is_key = |event: &&InputEvent| matches!(event, InputEvent::Key(..));
-        self.unconfirmed += events.iter().filter(is_key).count();
-        if self.unconfirmed >= BURST && self.after_burst.is_none() {
+        let key_events = events.iter().filter(is_key).count();
+        self.sent += key_events;
+        self.unconfirmed += key_events;
+        if self.is_burst_full() && self.after_burst.is_none() {
             self.after_burst = Some(threads_of(vm)?);
         }
         Ok(Delivery::Sent)
+    }
+
+    fn is_burst_full(&self) -> bool {
+        let has_whole_keys = self.unconfirmed > 0 && self.held.is_empty();
+        self.unconfirmed >= BURST || self.sent < SLOW_START && has_whole_keys
     }
 
     async fn send_now(&mut self, vm: &Instance, events: &[InputEvent]) -> Result<(), MachineError> {

@@ -356,21 +356,19 @@ fn the_pointer_of_a_fork_hits_the_pixels_of_scaled_screenshots() -> anyhow::Resu
     waited
 }
 
-/// Records the keyboard's events, and computes between two reads, as an X server on a busy machine does.
-const SLOW_READER: &str = r#"
-set -e
-keyboard=$(basename $(dirname $(dirname $(grep -l keyboard /sys/class/input/event*/device/name))))
-exec 3</dev/input/$keyboard
-setsid sh -c 'while dd bs=4080 count=1 <&3; do awk "BEGIN { while (i < 10000) i++ }"; done' >/tmp/keys 2>/dev/null &
-"#;
-
-#[test]
-fn a_program_that_reads_its_keys_slowly_loses_none() -> anyhow::Result<()> {
+/// Types 100 keys into a new VM, in which the script `reader` copies the keyboard's events from descriptor 3 to its
+/// output. Fails unless it gets them all.
+fn type_into(reader: &str, options: &[&str]) -> anyhow::Result<()> {
+    const OPEN_KEYBOARD: &str = "set -e
+        keyboard=$(basename $(dirname $(dirname $(grep -l keyboard /sys/class/input/event*/device/name))))
+        exec 3</dev/input/$keyboard";
     const PRESS_OF_A: &str = "1966081 1";
 
     let cluster = Cluster::with_guests(1)?;
-    boot(&cluster, 1, &[("v", &["--screen", "640x480"])])?;
-    shell(&cluster, 1, "v", SLOW_READER)?;
+    let options = [&["--screen", "640x480"], options].concat();
+    boot(&cluster, 1, &[("v", &options)])?;
+    let start = format!("{OPEN_KEYBOARD}\nsetsid sh -c '{reader}' >/tmp/keys 2>/dev/null &");
+    shell(&cluster, 1, "v", &start)?;
 
     let text = "a".repeat(100);
     fp(&cluster, 1, &format!("input v --key-delay 0ms type {text}"))?;
@@ -382,6 +380,21 @@ fn a_program_that_reads_its_keys_slowly_loses_none() -> anyhow::Result<()> {
         Ok((seen.trim() == "100").then_some(()))
     });
     waited.with_context(|| format!("the program has read {seen}"))
+}
+
+/// The reader computes between two reads, as an X server on a busy machine does.
+#[test]
+fn a_program_that_reads_its_keys_slowly_loses_none() -> anyhow::Result<()> {
+    let reader = r#"while dd bs=4080 count=1 <&3; do awk "BEGIN { while (i < 10000) i++ }"; done"#;
+    type_into(reader, &[])
+}
+
+/// The reader computes for two seconds after its first event, as an X server in a new emulated fork does.
+#[test]
+fn a_slow_first_key_does_not_lose_the_next_ones() -> anyhow::Result<()> {
+    let reader =
+        r#"dd bs=24 count=1 <&3; timeout 2 awk "BEGIN { while (1) i++ }"; exec dd bs=4080 <&3"#;
+    type_into(reader, &["--accel", "tcg"])
 }
 
 #[test]
