@@ -389,7 +389,7 @@ fn a_program_that_reads_its_keys_slowly_loses_none() -> anyhow::Result<()> {
     type_into(reader, &[])
 }
 
-/// The reader computes for two seconds after its first event, as an X server in a new emulated fork does.
+/// The reader computes for two seconds after its first event. That is longer than the wait after one burst.
 #[test]
 fn a_slow_first_key_does_not_lose_the_next_ones() -> anyhow::Result<()> {
     let reader =
