@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Compiles one crate of the workspace, with clippy's lints. deploy/test.sh sets this script as RUSTC_WORKSPACE_WRAPPER.
+# Compiles one crate of the workspace, with clippy's lints. deploy/lib.sh sets this script as RUSTC_WORKSPACE_WRAPPER.
 #
 # Optimizes the small libraries that process every byte of a guest's memory or files, but not their tests, which a
 # profile in Cargo.toml would optimize too. Optimizing the agent itself costs more time than it saves in the default

@@ -51,6 +51,17 @@ build_fpagent() { # PROFILE
     (cd "$repo" && cargo build --profile "$1" --package fpagent >&2)
 }
 
+# Sets how Cargo compiles the tests. Scripts with different settings would each build everything again.
+use_test_compiler() {
+    # Saving what makes the next build faster slows this one, and needs many codegen units, each with its own copy of inlined
+    # functions. Developers who build often set CARGO_INCREMENTAL=1.
+    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+    [ "$CARGO_INCREMENTAL" = 1 ] || export CARGO_PROFILE_DEV_CODEGEN_UNITS=2
+
+    # clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
+    export CLIPPY_ARGS=-Dwarnings RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
+}
+
 # Succeeds if guests can run under KVM on this machine. Requires KVM's module for Intel or AMD: some hosts have a
 # /dev/kvm of another module, with which no guest boots.
 has_kvm() { [ -e /dev/kvm ] && { [ -e /sys/module/kvm_intel ] || [ -e /sys/module/kvm_amd ]; }; }

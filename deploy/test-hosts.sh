@@ -221,6 +221,7 @@ if [ "$what" = package ]; then
     exit
 fi
 
+use_test_compiler
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
 else

@@ -144,12 +144,7 @@ cd "$repo"
 say "checking the format"
 cargo fmt --all --check
 
-# Saving what makes the next build faster slows this one, and needs many codegen units, each with its own copy of inlined
-# functions. Developers who build often set CARGO_INCREMENTAL=1.
-export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
-[ "$CARGO_INCREMENTAL" = 1 ] || export CARGO_PROFILE_DEV_CODEGEN_UNITS=2
-# clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
-export CLIPPY_ARGS=-Dwarnings RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
+use_test_compiler
 packages=(--workspace --exclude fp-bench) dependencies=--test-default
 if is_complete; then packages=(--workspace) dependencies=--test; fi
 # Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
