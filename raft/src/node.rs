@@ -256,15 +256,16 @@ impl Handle {
     }
 
     /// Waits until a feature is enabled or a node is known to lack it. A new or just upgraded cluster enables its
-    /// features within moments.
-    async fn wait_for_feature(&self, feature: &str, deadline: Instant) {
+    /// features within moments. Returns true if the feature is enabled.
+    pub async fn wait_for_feature(&self, feature: &str, deadline: Instant) -> bool {
         let mut published = self.published();
         let decided = published.wait_for(|now| {
             now.view.has_feature(feature) || now.view.lacking(feature).next().is_some()
         });
         let deadline = deadline.min(Instant::now() + FEATURE_TIMEOUT);
-        // The caller checks the state again, however the wait ends.
         drop(timeout_at(deadline, decided).await);
+
+        self.state().has_feature(feature)
     }
 
     /// Returns the state as this node has applied it.

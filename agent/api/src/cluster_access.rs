@@ -135,6 +135,19 @@ impl ClusterAccess {
         Ok(self.state())
     }
 
+    /// Returns true if the cluster has a feature. Waits for a new or just upgraded cluster to enable it.
+    pub(super) async fn has_feature(
+        &self,
+        feature: &str,
+        deadline: Instant,
+    ) -> Result<bool, ApiError> {
+        // A feature is never disabled, so only its absence can be out of date.
+        if !self.state().has_feature(feature) {
+            self.raft.read_barrier(deadline).await?;
+        }
+        Ok(self.raft.wait_for_feature(feature, deadline).await)
+    }
+
     /// Waits until the cluster uses at least the version `needed` of its records. Fails if an agent holds it back.
     /// `what` says what is not possible until then.
     pub(super) async fn require_version(

@@ -4,7 +4,7 @@ pub(super) mod commit;
 mod known;
 pub(super) mod upload;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use common::host::Host;
 use domain::{
@@ -56,8 +56,6 @@ const BOOT_TIMEOUT_MS: u64 = 60_000;
 /// The same for an image that boots a distribution from its disk. Without KVM this takes minutes.
 const DISTRIBUTION_BOOT_TIMEOUT_MS: u64 = 15 * 60_000;
 
-/// Time in which a new cluster enables its features.
-const FEATURE_WAIT: Duration = Duration::from_secs(3);
 /// Bytes of an outline in one message.
 const OUTLINE_CHUNK: usize = 256 << 10;
 
@@ -250,21 +248,16 @@ impl Drop for CollectOnDrop<'_> {
 }
 
 impl ImageApi {
-    /// Fails if an older agent keeps the cluster from using disk layers. A new cluster takes them up within moments.
+    /// Fails if an older agent keeps the cluster from using disk layers.
     async fn require_disk_layers(&self, deadline: Instant) -> Result<(), ApiError> {
-        let deadline = deadline.min(Instant::now() + FEATURE_WAIT);
-        self.cluster
-            .wait_for(deadline, |state| {
-                state.has_feature(DISK_LAYERS).then_some(())
-            })
-            .await;
-        if self.cluster.state().has_feature(DISK_LAYERS) {
+        if self.cluster.has_feature(DISK_LAYERS, deadline).await? {
             return Ok(());
         }
         Err(ApiError::Unsupported(
             "images cannot share layers before all agents of the cluster are upgraded".to_owned(),
         ))
     }
+
     /// Refuses files that do not fit together, or that the cluster cannot record yet.
     async fn check_files(
         &self,

@@ -104,7 +104,7 @@ impl SessionService for SessionApi {
     async fn create_link(&self, request: Request<CreateLinkRequest>) -> Result<Session, Status> {
         let (by, deadline) = asked(&request)?;
         let hash = key_hash(&request.get_ref().sha256)?;
-        if !self.cluster.read(deadline).await?.has_feature(SESSIONS) {
+        if !self.cluster.has_feature(SESSIONS, deadline).await? {
             return Err(ApiError::Unsupported(
                 "nobody can sign in to the console before all agents are upgraded and running"
                     .to_owned(),

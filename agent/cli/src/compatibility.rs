@@ -1,10 +1,20 @@
 //! Detects agents that are too old for an option. Such an agent would ignore the option's field in the request.
 
+use std::time::Duration;
+
 use client::{ask, failure::Failure};
-use domain::features::{COPY_OWNERS, ISOLATION, SCREENS, VOLUMES};
+use domain::{
+    features::{COPY_OWNERS, ISOLATION, SCREENS, VOLUMES},
+    version::THIRD,
+};
 use proto::v1::{ListNodesRequest, Node};
+use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
+
+/// Time that the nodes of a new or just upgraded cluster get to report their features.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fails unless all agents know volumes, the sizes of forks, and rate limits. These came with one release.
 pub(crate) async fn require_volumes_and_sizes(context: &Context) -> Result<(), Failure> {
@@ -29,29 +39,59 @@ pub(crate) async fn require_copy_owners(context: &Context) -> Result<(), Failure
 /// `subject` begins the sentence of the failure.
 async fn require(context: &Context, feature: &str, subject: &str) -> Result<(), Failure> {
     let reach = context.reach()?;
-    let listed = ask!(reach, nodes.list_nodes, ListNodesRequest {})?;
+    let deadline = Instant::now() + REPORT_TIMEOUT;
 
-    let outdated = nodes_without(feature, &listed.nodes);
-    if outdated.is_empty() {
-        return Ok(());
-    }
+    let problem = loop {
+        let listed = ask!(reach, nodes.list_nodes, ListNodesRequest {})?;
+        match support(feature, &listed.nodes) {
+            Support::Complete => return Ok(()),
+            Support::Lacking(nodes) => {
+                break format!("{subject} a newer agent on {}", nodes.join(", "));
+            }
+            Support::Unknown if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Support::Unknown => break format!("{subject} all agents to report their features"),
+        }
+    };
+
     Err(Failure::refused(
-        format!("{subject} a newer agent on {}", outdated.join(", ")),
+        problem,
         "upgrade and start the agents of all nodes, or leave out the option",
     ))
 }
 
-/// Leaves out nodes that have never started: they answer no request.
-fn nodes_without<'a>(feature: &str, nodes: &'a [Node]) -> Vec<&'a str> {
-    let mut names = Vec::new();
+/// Whether the agents of a cluster support a feature.
+#[derive(Debug, PartialEq, Eq)]
+enum Support<'a> {
+    Complete,
+    /// The agents of these nodes are too old.
+    Lacking(Vec<&'a str>),
+    /// A node has last reported in stored format 1 or 2, which cannot carry features. Every new cluster begins so.
+    Unknown,
+}
+
+fn support<'a>(feature: &str, nodes: &'a [Node]) -> Support<'a> {
+    let mut outdated = Vec::new();
+    let mut is_unknown = false;
     for node in nodes {
-        if let Some(capacity) = &node.capacity
-            && !capacity.features.iter().any(|known| known == feature)
-        {
-            names.push(node.name.as_str());
+        // A node that has never started answers no request.
+        let Some(capacity) = &node.capacity else {
+            continue;
+        };
+
+        if capacity.newest_version >= THIRD && capacity.features.is_empty() {
+            is_unknown = true;
+        } else if !capacity.features.iter().any(|known| known == feature) {
+            outdated.push(node.name.as_str());
         }
     }
-    names
+
+    if !outdated.is_empty() {
+        Support::Lacking(outdated)
+    } else if is_unknown {
+        Support::Unknown
+    } else {
+        Support::Complete
+    }
 }
 
 #[cfg(test)]
@@ -60,11 +100,12 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str, feature: Option<&str>) -> Node {
+    fn node(name: &str, newest_version: u32, feature: Option<&str>) -> Node {
         Node {
             name: name.into(),
-            capacity: feature.map(|feature| NodeCapacity {
-                features: vec![feature.into()],
+            capacity: Some(NodeCapacity {
+                newest_version,
+                features: Vec::from_iter(feature.map(String::from)),
                 ..Default::default()
             }),
             ..Default::default()
@@ -73,11 +114,20 @@ mod tests {
 
     #[test]
     fn only_a_started_node_without_the_feature_is_outdated() {
-        let nodes = [
-            node("new", Some(VOLUMES)),
-            node("old", Some("egress")),
-            node("joining", None),
-        ];
-        assert_eq!(nodes_without(VOLUMES, &nodes), ["old"]);
+        let joining = Node::default();
+        let mut nodes = vec![node("new", THIRD, Some(VOLUMES)), joining];
+        assert_eq!(support(VOLUMES, &nodes), Support::Complete);
+
+        nodes.push(node("old", THIRD, Some("egress")));
+        assert_eq!(support(VOLUMES, &nodes), Support::Lacking(vec!["old"]));
+    }
+
+    #[test]
+    fn a_node_that_has_yet_to_report_its_features_is_not_outdated() {
+        let mut nodes = vec![node("new", THIRD, None)];
+        assert_eq!(support(VOLUMES, &nodes), Support::Unknown);
+
+        nodes.push(node("old", THIRD - 1, None));
+        assert_eq!(support(VOLUMES, &nodes), Support::Lacking(vec!["old"]));
     }
 }

@@ -29,6 +29,8 @@ Stub = TypeVar("Stub")
 
 RETRY_SECONDS = 10
 """How long a call is repeated while the cluster elects a leader, or the gateway restarts."""
+_FORMAT_WITH_FEATURES = 3
+"""A new cluster begins with an older stored format, in which its nodes cannot report their features."""
 
 
 class _Channel(Channel):
@@ -111,10 +113,22 @@ class Api:
         if feature in self._features:
             return
 
-        for node in (await call(self.nodes.ListNodes, node_pb2.ListNodesRequest())).nodes:
-            if node.HasField("capacity") and feature not in node.capacity.features:
-                raise Error(f"{subject} a newer agent on {node.name}", "NOT_SUPPORTED")
+        deadline = time.monotonic() + RETRY_SECONDS
+        while not await self._is_confirmed(feature, subject):
+            if time.monotonic() > deadline:
+                raise Error(f"{subject} all agents to report their features: start them", "NOT_SUPPORTED")
+            await asyncio.sleep(0.1)
         self._features.add(feature)
+
+    async def _is_confirmed(self, feature: str, subject: str) -> bool:
+        """Fails if an agent lacks a feature. Returns false while an agent has yet to report its features."""
+        is_confirmed = True
+        for node in (await call(self.nodes.ListNodes, node_pb2.ListNodesRequest())).nodes:
+            if node.capacity.newest_version >= _FORMAT_WITH_FEATURES and not node.capacity.features:
+                is_confirmed = False
+            elif node.HasField("capacity") and feature not in node.capacity.features:
+                raise Error(f"{subject} a newer agent on {node.name}", "NOT_SUPPORTED")
+        return is_confirmed
 
 
 @cache

@@ -122,6 +122,9 @@ impl SnapshotImporter {
         records.decoder.push(&first.chunk);
         let (manifest, json) = records.manifest().await?;
         let name = snapshot_name(&first.name, &manifest)?;
+        if !first.disk_only {
+            self.require_feature(&manifest).await?;
+        }
 
         let pin = self.storage.pins.pin();
         let blobs = self.image_files.known(&by, &manifest, &pin).await;
@@ -172,6 +175,24 @@ impl SnapshotImporter {
         drop(pin);
         self.storage.left_over.notify_one();
         imported
+    }
+
+    /// Fails if an older agent keeps the cluster from recording the snapshot.
+    async fn require_feature(&self, manifest: &Manifest) -> Result<(), ApiError> {
+        let feature = if manifest.image.is_layered() {
+            DISK_LAYERS
+        } else {
+            HISTORY
+        };
+
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
+        if self.cluster.has_feature(feature, deadline).await? {
+            return Ok(());
+        }
+        Err(ApiError::Unsupported(
+            "this snapshot cannot be imported before all agents are upgraded and running"
+                .to_owned(),
+        ))
     }
 
     /// Refuses what would be refused at the end. Returns the files to collect.
@@ -236,19 +257,7 @@ impl SnapshotImporter {
         draft: &Draft,
         manifest: &Manifest,
     ) -> Result<(), ApiError> {
-        let state = self.cluster.state();
-        let feature = if manifest.image.is_layered() {
-            DISK_LAYERS
-        } else {
-            HISTORY
-        };
-        if !state.has_feature(feature) {
-            return Err(ApiError::Unsupported(
-                "this snapshot cannot be imported before all agents are upgraded and running"
-                    .to_owned(),
-            ));
-        }
-        let command = draft.snapshot(&state, manifest);
+        let command = draft.snapshot(&self.cluster.state(), manifest);
         self.cluster.try_out(by, None, command.into()).map(drop)
     }
 

@@ -26,8 +26,6 @@ const PROBES: &str = "probes";
 const PROBE_LIFETIME: Duration = Duration::from_secs(600);
 /// Time limit for the first write, after the store has answered a read. A new SeaweedFS holds writes back for 15 s.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(25);
-/// Time that a new or upgraded cluster gets to enable the feature.
-const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 from_node! {
     /// Carries out `SetStore`.
@@ -67,13 +65,7 @@ impl StoreSetup {
     /// Refuses before anything is written to the store.
     async fn require_feature(&self, deadline: Instant) -> Result<(), ApiError> {
         self.cluster.read(deadline).await?;
-        let until = deadline.min(Instant::now() + FEATURE_TIMEOUT);
-        if self
-            .cluster
-            .wait_for(until, |state| state.has_feature(BUCKET).then_some(()))
-            .await
-            .is_some()
-        {
+        if self.cluster.has_feature(BUCKET, deadline).await? {
             return Ok(());
         }
 

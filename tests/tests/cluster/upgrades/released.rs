@@ -2,6 +2,7 @@
 
 mod confinement;
 mod containers;
+mod early_requests;
 mod rates;
 
 use std::{
