@@ -18,8 +18,7 @@ const DELAY: Duration = Duration::from_secs(2);
 
 /// Creates the file of its argument right before the request, because the imports can take longer than [`DELAY`].
 const CREATE_WITH_PYTHON: &str = "
-import forkypig, pathlib, support, sys
-support.use_new_key()
+import forkypig, pathlib, sys
 pathlib.Path(sys.argv[1]).touch()
 forkypig.Cluster().create('by-python', 'minimal', screen=(640, 480))
 ";
@@ -61,6 +60,12 @@ fn requests_wait_until_the_cluster_has_its_features() -> anyhow::Result<()> {
 
     let cluster = Cluster::start_running(1, &unpack(RELEASE, folder.path())?)?;
     cluster.import_minimal("")?;
+    // A key needs stored format 2, which the last node would hold back.
+    let key = cluster
+        .node(1)
+        .fp(&["key", "create", "python", "--role", "admin"])?;
+    key.success()?;
+
     let mut last = cluster.newcomer("node2")?;
     Cluster::join(&last, &cluster.token(1, "5m")?)?.success()?;
     let mut gateways = upgrade(cluster)?;
@@ -69,7 +74,10 @@ fn requests_wait_until_the_cluster_has_its_features() -> anyhow::Result<()> {
     let import = format!("snapshot import {}", archive.display());
     let started = folder.path().join("started");
     let mut python = gateways.python(&["-c", CREATE_WITH_PYTHON]);
-    python.arg(&started);
+    python
+        .arg(&started)
+        .env("FORKYPIG_URL", format!("http://{}", gateways.addresses[0]))
+        .env("FORKYPIG_KEY", key.out.trim());
 
     let results = thread::scope(|scope| {
         let by_python = scope.spawn(|| Answer::from(python.output()?).success());
