@@ -227,6 +227,9 @@ pub enum ThreadState {
     WaitsForFile,
     /// The thread has nothing to do, or is stopped.
     Asleep,
+    /// The thread sleeps, and the kernel does not say why. On a busy processor, a sleep can begin so: since Linux 6.12,
+    /// the thread stays in the run queue until its next turn. A kernel without symbols never says why.
+    Unknown,
 }
 
 /// Returns the threads of a process by their ids.
@@ -242,7 +245,7 @@ pub fn threads(pid: u32) -> io::Result<BTreeMap<u32, Thread>> {
         let state = match stat.field(3)? {
             "R" => ThreadState::Runnable,
             "D" => ThreadState::WaitsForFile,
-            "S" if waits_for_fuse(&folder) => ThreadState::WaitsForFile,
+            "S" => state_of_sleeper(&folder),
             _ => ThreadState::Asleep,
         };
         let cpu_time = stat.cpu_time()?;
@@ -251,11 +254,14 @@ pub fn threads(pid: u32) -> io::Result<BTreeMap<u32, Thread>> {
     Ok(threads)
 }
 
-/// Returns whether a sleeping thread waits for the server of a FUSE file system. A signal can end that wait, so the
-/// thread has the same state as an idle one. Only the kernel's function in which it sleeps tells them apart.
-fn waits_for_fuse(thread_folder: &Path) -> bool {
-    let function = fs::read_to_string(thread_folder.join("wchan"));
-    function.is_ok_and(|name| name.starts_with("request_wait_answer"))
+/// Tells an idle thread from one that waits for the server of a FUSE file system. A signal can end that wait, so both
+/// have the same state in `stat`. Only the kernel's function in which they sleep differs.
+fn state_of_sleeper(thread_folder: &Path) -> ThreadState {
+    match fs::read_to_string(thread_folder.join("wchan")).as_deref() {
+        Ok("0") | Err(_) => ThreadState::Unknown,
+        Ok(function) if function.starts_with("request_wait_answer") => ThreadState::WaitsForFile,
+        Ok(_) => ThreadState::Asleep,
+    }
 }
 
 /// Tells whether a process is slow because it waits for pages of files, such as those that are still being downloaded.

@@ -149,10 +149,23 @@ fn has_caught_up(vm: &Instance, earlier: &BTreeMap<u32, Thread>) -> Result<bool,
         Accelerator::Tcg => Duration::from_millis(500),
     };
 
-    Ok(threads_of(vm)?.iter().all(|(id, thread)| {
+    let threads = threads_of(vm)?;
+    Ok(threads.iter().all(|(id, thread)| {
         let before = earlier.get(id).map_or(Duration::ZERO, |one| one.cpu_time);
-        thread.state == ThreadState::Asleep || thread.cpu_time >= before + enough
+        is_idle(thread, &threads) || thread.cpu_time >= before + enough
     }))
+}
+
+/// Returns whether one of QEMU's `threads` has nothing to do.
+fn is_idle(thread: &Thread, threads: &BTreeMap<u32, Thread>) -> bool {
+    match thread.state {
+        ThreadState::Asleep => true,
+        ThreadState::Runnable | ThreadState::WaitsForFile => false,
+        // Some threads of QEMU sleep all the time. If the kernel explains none of them, a later look would not help.
+        ThreadState::Unknown => threads
+            .values()
+            .all(|other| other.state != ThreadState::Asleep),
+    }
 }
 
 fn threads_of(vm: &Instance) -> Result<BTreeMap<u32, Thread>, MachineError> {
@@ -209,4 +222,22 @@ pub(super) async fn connect_viewer(vm: &Instance) -> Result<UnixStream, MachineE
     let protocol = "vnc";
     vm.qmp.run(AddClient { protocol, fdname }).await?;
     Ok(ours)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_first_idle(states: [ThreadState; 2]) -> bool {
+        let cpu_time = Duration::ZERO;
+        let threads =
+            BTreeMap::from_iter((1..).zip(states.map(|state| Thread { state, cpu_time })));
+        is_idle(&threads[&1], &threads)
+    }
+
+    #[test]
+    fn an_unexplained_sleep_is_idle_only_if_the_kernel_explains_none() {
+        assert!(!is_first_idle([ThreadState::Unknown, ThreadState::Asleep]));
+        assert!(is_first_idle([ThreadState::Unknown, ThreadState::Unknown]));
+    }
 }

@@ -354,12 +354,13 @@ mod tests {
     const PAGE: u64 = 4096;
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Returns the state of a process with one thread, as soon as that no longer runs.
+    /// Returns the state of a process with one thread, as soon as that has left the run queue.
     fn state_at_rest(pid: u32) -> ThreadState {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let state = threads(pid).unwrap()[&pid].state;
-            if state != ThreadState::Runnable || Instant::now() > deadline {
+            let is_queued = matches!(state, ThreadState::Runnable | ThreadState::Unknown);
+            if !is_queued || Instant::now() > deadline {
                 return state;
             }
             sleep(Duration::from_millis(1));
