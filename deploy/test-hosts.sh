@@ -19,7 +19,7 @@ Commands:
   kvm      tests the fork engine and the most common uses under KVM. If this machine has no KVM, the tests
            run in an emulated Debian 13 host, whose processor has AMD's virtualization. KVM behaves there as
            on real hardware, but measured times mean nothing. Then tests the engine with the kernel of Debian 12,
-           which tracks writes in another way. Takes 70 minutes; with --quick, runs only one test, in five
+           which tracks writes in another way. Takes 30 to 70 minutes; with --quick, runs only one test, in five
            minutes
   devices  tests PCI devices in guests, in an emulated host with KVM, an IOMMU and two NVMe disks. Takes
            about ten minutes
