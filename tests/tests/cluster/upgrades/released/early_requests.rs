@@ -13,7 +13,7 @@ use harness::{
 
 use super::{RELEASE, unpack};
 
-/// Time by which the last node starts later than the requests.
+/// How long the last node stays away after the requests have begun. No request may give up meanwhile.
 const DELAY: Duration = Duration::from_secs(2);
 
 /// Creates the file of its argument right before the request, because the imports can take longer than [`DELAY`].
