@@ -35,6 +35,14 @@ impl Accelerator {
             Self::Tcg => "max,la57=off,erms=off,fsrm=off",
         }
     }
+
+    /// Whether a guest with this CPU model certainly finds the kvmclock, which tells it the rate of its TSC.
+    pub fn offers_kvmclock(self, cpu_model: &str) -> bool {
+        let mut words = cpu_model
+            .split([',', '='])
+            .map(|word| word.trim_start_matches('-'));
+        self == Self::Kvm && !words.any(|word| ["hypervisor", "kvm", "kvmclock"].contains(&word))
+    }
 }
 
 /// A QEMU machine type, including its version.
@@ -171,9 +179,11 @@ pub enum Device {
     /// A network card on the network of the VM's group, if the VM is in one: see
     /// [`crate::machine::Machine::group_end`].
     GroupNetwork,
-    /// The programmable interval timer (PIT) of a `microvm`; a `q35` always has one. A kernel that knows the rates of
-    /// the TSC and the APIC timer never uses the PIT. It never stops the PIT either, which then wakes QEMU 36 times a
-    /// second for nothing.
+    /// The programmable interval timer (PIT) of a `microvm`; a `q35` always has one. It is the last resort for a kernel
+    /// that must measure the rate of its TSC, and otherwise only in snapshots of older agents.
+    ///
+    /// On a `microvm`, Linux neither stops the PIT nor sets up the legacy interrupt controller (PIC). A tick can then
+    /// arrive as vector 0 when the kernel first enables interrupts, and the kernel panics with a "divide error".
     Pit,
     /// The real-time clock of a `microvm` under KVM. In all other machines QEMU adds one by default. Without a clock,
     /// Linux polls the missing ports for two seconds during each boot, which causes 20,000 exits to QEMU.

@@ -122,7 +122,7 @@ pub struct Descriptors {
     pub network: Option<i32>,
 }
 
-/// Kernel parameters that tell an emulated guest the rate of its time stamp counter (TSC), which is the host's.
+/// Kernel parameters that tell a guest without kvmclock the rate of its time stamp counter (TSC), which is the host's.
 ///
 /// Without them the guest can measure the rate only with the PIT. On a busy host this fails, and the kernel hangs early
 /// in its boot. With several processors the kernel would also consider the TSC unsynchronized and use a clock with 4 ms

@@ -76,7 +76,7 @@ pub fn boot(
 ) -> Result<Launch, Incompatible> {
     let image = image(state, &vm.spec)?;
     let hardware = hardware_of(state, vm, fitness)?;
-    let start = boot_start(image, vm, hardware.accelerator, fitness)?;
+    let start = boot_start(image, vm, &hardware, fitness)?;
 
     let new_layer = layers.is_none();
     let launch = of_image(&Child::of(vm), hardware, image, wiring);
@@ -111,11 +111,13 @@ pub fn boot(
 fn boot_start(
     image: &Image,
     vm: &Vm,
-    accelerator: Accelerator,
+    hardware: &Hardware,
     fitness: &Fitness,
 ) -> Result<Start, Incompatible> {
     let mut cmdline = format!("{} {}", image.cmdline, vm.spec.cmdline);
-    if let (Some(_), Accelerator::Tcg, Some(khz)) = (vm.spec.maxima, accelerator, fitness.tsc_khz) {
+    if let (Some(_), Accelerator::Tcg, Some(khz)) =
+        (vm.spec.maxima, hardware.accelerator, fitness.tsc_khz)
+    {
         cmdline = format!("{} {cmdline}", spec::delay_word(khz));
     }
 
@@ -131,17 +133,18 @@ fn boot_start(
                 .initrd
                 .as_ref()
                 .map(|initrd| layout::image(&hex(&initrd.sha256))),
-            cmdline: with_counter_rate(cmdline.trim(), accelerator, fitness),
+            cmdline: with_counter_rate(cmdline.trim(), hardware, fitness),
         }),
         None if image.firmware.is_some() => Ok(Start::Firmware),
         None => Err(Incompatible::NoKernel(image.name.clone())),
     }
 }
 
-/// Adds the rate of the time stamp counter to the command line of an emulated guest's kernel.
-fn with_counter_rate(cmdline: &str, accelerator: Accelerator, fitness: &Fitness) -> String {
-    match (accelerator, fitness.tsc_khz) {
-        (Accelerator::Tcg, Some(khz)) => format!("{cmdline} {}", spec::counter_words(khz)),
+/// Adds the rate of the time stamp counter to the command line of a kernel that cannot learn it from KVM.
+fn with_counter_rate(cmdline: &str, hardware: &Hardware, fitness: &Fitness) -> String {
+    let has_kvmclock = hardware.accelerator.offers_kvmclock(&hardware.cpu_model);
+    match fitness.tsc_khz {
+        Some(khz) if !has_kvmclock => format!("{cmdline} {}", spec::counter_words(khz)),
         _ => cmdline.to_owned(),
     }
 }
@@ -223,7 +226,7 @@ pub fn installer(
         kernel,
         initrd,
         archive: first_boot::installer(&agent),
-        cmdline: with_counter_rate(&cmdline, launch.hardware.accelerator, fitness),
+        cmdline: with_counter_rate(&cmdline, &launch.hardware, fitness),
         done_line: first_boot::INSTALLED.to_owned(),
     }))
 }

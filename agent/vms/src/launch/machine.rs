@@ -165,15 +165,9 @@ fn hardware_with(
     });
     check_nested(spec, accelerator, fitness)?;
     let model = spec.cpu_model.as_deref().unwrap_or(accelerator.best_cpu());
-    let restricted = cpu_model::restricted(model);
 
-    // Other CPU models may lack features that a kernel needs to run without an interval timer. The model of an imported
-    // snapshot can be restricted already.
-    let knows_its_rates = [accelerator.best_cpu(), "max"]
-        .map(cpu_model::restricted)
-        .contains(&restricted)
-        && (accelerator == hardware::Accelerator::Kvm || fitness.tsc_khz.is_some());
-    if machine == MachineType::Microvm && !knows_its_rates {
+    let knows_tsc_rate = fitness.tsc_khz.is_some() || accelerator.offers_kvmclock(model);
+    if machine == MachineType::Microvm && !knows_tsc_rate {
         devices.push(Device::Pit);
     }
     if machine == MachineType::Microvm && accelerator == hardware::Accelerator::Kvm {
@@ -189,7 +183,7 @@ fn hardware_with(
         machine,
         accelerator,
         cpu_model: match spec.nested {
-            Nested::Off => restricted,
+            Nested::Off => cpu_model::restricted(model),
             Nested::On | Nested::Unstated => model.to_owned(),
         },
         cpu_features: GuestFeatures::default(),
@@ -441,12 +435,24 @@ mod tests {
             Accelerator::Kvm,
             None
         ));
-        assert!(has_pit(
-            MachineModel::Microvm,
-            Some("qemu64"),
-            Accelerator::Kvm,
-            known
-        ));
+        for model in ["qemu64", "EPYC-v2", "host,kvm=off"] {
+            for accelerator in [Accelerator::Kvm, Accelerator::Tcg] {
+                assert!(!has_pit(
+                    MachineModel::Microvm,
+                    Some(model),
+                    accelerator,
+                    known
+                ));
+            }
+        }
+        for model in ["host,kvm=off", "host,-kvmclock", "max,hypervisor=off"] {
+            assert!(has_pit(
+                MachineModel::Microvm,
+                Some(model),
+                Accelerator::Kvm,
+                None
+            ));
+        }
         assert!(!has_pit(
             MachineModel::Q35,
             Some("qemu64"),
