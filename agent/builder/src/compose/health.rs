@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use client::failure::{Failure, FailureKind};
-use proto::v1::exec_end::How;
+use proto::v1::{ExecStart, exec_end::How};
 use tokio::time::sleep;
 
 use super::docker::script;
@@ -14,6 +14,15 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for a question to Docker, whose daemon may hang.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
+
+fn query(arguments: &[&str]) -> ExecStart {
+    ExecStart {
+        timeout_ms: units::millis(QUERY_TIMEOUT),
+        ..script(arguments)
+    }
+}
 
 pub(super) async fn start_services(
     machine: &RunningVm<'_>,
@@ -26,7 +35,7 @@ pub(super) async fn start_services(
     let ending = machine.exec(up, None, &mut show).await?;
 
     loop {
-        let states = machine.ask(script(&["states"])).await?;
+        let states = machine.ask(query(&["states"])).await?;
         let containers = Vec::from_iter(states.lines().filter_map(Container::parse));
         let with = |health| containers.iter().filter(move |one| one.health() == health);
 
@@ -118,7 +127,7 @@ impl<'a> Container<'a> {
 
     async fn show_log(&self, machine: &RunningVm<'_>) -> Result<(), Failure> {
         eprintln!("==> the last lines of {}:", self.service.escape_debug());
-        machine.run(script(&["last_lines", self.id])).await
+        machine.run(query(&["last_lines", self.id])).await
     }
 }
 

@@ -180,6 +180,7 @@ pub(super) async fn wait_for_identity(
     let deadline = Instant::now() + pending_identities::TIMEOUT;
     let applied = tokio::select! {
         applied = handle.guest().identity_applied(&incarnation, deadline) => applied,
+        () = handle.gone() => return result.failed_steps.push("agent: the VM was deleted".to_owned()),
         never = run_first(job, handle) => match never {},
     };
 

@@ -366,6 +366,18 @@ impl Guest {
     }
 }
 
+/// The error for a request that a guest's agent has not answered within `timeout`.
+fn no_answer(timeout: Duration) -> GuestUnreachable {
+    let seconds = timeout.as_secs();
+    Broken::Failed(format!(
+        "the guest's agent did not answer within {seconds} s"
+    ))
+    .into()
+}
+
+/// Time limit for [`connect`]. The guest's kernel gives up after 127 s, and can then name a better reason.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(150);
+
 /// Connects to a port of a guest. Returns once the connection is open.
 pub async fn connect(guest: &Guest, host: &str, port: u32) -> Result<Stream, GuestUnreachable> {
     let forward = Forward {
@@ -373,7 +385,9 @@ pub async fn connect(guest: &Guest, host: &str, port: u32) -> Result<Stream, Gue
         port,
     };
     let stream = guest.open(request::What::Forward(forward))?;
-    match stream.hear::<Answer>().await? {
+
+    let answer = tokio::time::timeout(CONNECT_TIMEOUT, stream.hear::<Answer>()).await;
+    match answer.map_err(|_| no_answer(CONNECT_TIMEOUT))?? {
         Some(answer) if answer.error.is_empty() => Ok(stream),
         Some(answer) => {
             let why = shown(&answer.error, MAX_STEP);

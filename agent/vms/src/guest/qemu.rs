@@ -14,11 +14,11 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 pub(super) use self::contact::speak;
-use super::GuestUnreachable;
+use super::{GuestUnreachable, no_answer};
 
 /// Maximum input for a program, in bytes.
 pub const MAX_INPUT: usize = 1 << 20;
@@ -26,6 +26,8 @@ pub const MAX_INPUT: usize = 1 << 20;
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 /// Maximum of that interval.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// Time limit for a question including its wait in the queue, which stands still while the agent is silent.
+const QUEUED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of displayed text from the agent, in characters.
 const MAX_SHOWN: usize = 300;
 
@@ -51,12 +53,25 @@ enum QueuedCall {
     Clock,
 }
 
-/// A question to the agent, with the channel for the answer.
+/// A question to the agent, with the channel for the answer if a caller waits for it.
 #[derive(Debug)]
 struct Question {
     command: &'static str,
     arguments: Value,
-    answer: oneshot::Sender<Result<Value, GuestUnreachable>>,
+    answer: Option<oneshot::Sender<Result<Value, GuestUnreachable>>>,
+}
+
+impl Question {
+    fn is_abandoned(&self) -> bool {
+        self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
+    fn reply(self, result: Result<Value, GuestUnreachable>) {
+        if let Some(answer) = self.answer {
+            // The caller may have stopped waiting.
+            let _gone = answer.send(result);
+        }
+    }
 }
 
 /// The result of a program.
@@ -83,22 +98,25 @@ impl Qemu {
         let question = Question {
             command,
             arguments,
-            answer,
+            answer: Some(answer),
         };
-        self.asked
-            .send(QueuedCall::Question(question))
-            .await
-            .map_err(|_| GuestUnreachable::Silent)?;
-        answered.await.map_err(|_| GuestUnreachable::Silent)?
+
+        let asking = async {
+            self.asked.send(QueuedCall::Question(question)).await.ok()?;
+            answered.await.ok()
+        };
+        match timeout(QUEUED_TIMEOUT, asking).await {
+            Ok(answer) => answer.ok_or(GuestUnreachable::Silent)?,
+            Err(_) => Err(no_answer(QUEUED_TIMEOUT)),
+        }
     }
 
     /// Queues a command without waiting for the result.
     fn tell(&self, command: &'static str, arguments: Value) {
-        let (answer, _nobody_waits) = oneshot::channel();
         let question = Question {
             command,
             arguments,
-            answer,
+            answer: None,
         };
         if self.asked.try_send(QueuedCall::Question(question)).is_err() {
             tracing::debug!(command, "too many commands are waiting for a guest's agent");

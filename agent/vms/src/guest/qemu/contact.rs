@@ -16,7 +16,9 @@ use super::{
     clock::{set_clock, set_clock_again},
     wire::{TIMEOUT, Wire, question, synchronize},
 };
-use crate::guest::{Contact, GuestUnreachable, Introduction, introductions::Identities, shown};
+use crate::guest::{
+    Contact, GuestUnreachable, Introduction, introductions::Identities, no_answer, shown,
+};
 
 /// Capacity of the queue of questions.
 const WAITING: usize = 64;
@@ -92,20 +94,20 @@ async fn greet(wire: &mut Wire) -> io::Result<(Option<String>, Vec<String>)> {
 
 /// Asks the agent a queued question, and passes on the answer.
 async fn answer(wire: &mut Wire, asked: Question) -> io::Result<()> {
+    // A command must not run after its caller was told that it failed.
+    if asked.is_abandoned() {
+        return Ok(());
+    }
+
     let asking = question(wire, asked.command, &asked.arguments);
-    let answered = match timeout(TIMEOUT, asking).await {
-        Ok(answered) => answered?.map_err(|problem| {
-            GuestUnreachable::Broken(Broken::Failed(shown(&problem.to_string(), MAX_SHOWN)))
-        }),
-        Err(_) => {
-            synchronize(wire).await?;
-            Err(GuestUnreachable::Broken(Broken::Failed(format!(
-                "the guest's agent did not answer within {} s",
-                TIMEOUT.as_secs()
-            ))))
-        }
+    let Ok(answered) = timeout(TIMEOUT, asking).await else {
+        asked.reply(Err(no_answer(TIMEOUT)));
+        return synchronize(wire).await;
     };
-    // The caller may have stopped waiting.
-    let _gone = asked.answer.send(answered);
+
+    let answered = answered?.map_err(|problem| {
+        GuestUnreachable::Broken(Broken::Failed(shown(&problem.to_string(), MAX_SHOWN)))
+    });
+    asked.reply(answered);
     Ok(())
 }

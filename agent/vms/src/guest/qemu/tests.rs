@@ -80,6 +80,30 @@ async fn exec_returns_the_exit_code_and_the_output() {
 }
 
 #[tokio::test]
+async fn calls_fail_while_the_agent_is_silent() {
+    let (near, far) = UnixStream::pair().unwrap();
+    let greeting = vec![
+        ("guest-set-time", json!({"error": {"desc": "no clock"}})),
+        ("guest-get-time", json!({"return": 0})),
+        ("guest-info", json!({"return": {"version": "7.2"}})),
+    ];
+
+    // The agent keeps its connection, but does not run after the greeting.
+    let mut agent = Box::pin(fake_agent(far, greeting));
+    let (qemu, _speaking) = tokio::select! {
+        connected = connect(near) => connected,
+        () = &mut agent => unreachable!("the connection is open"),
+    };
+
+    tokio::time::pause();
+    for limit in ["20 s", "60 s"] {
+        let answer = timeout(10 * TIMEOUT, qemu.ask("guest-ping", json!({}))).await;
+        let error = format!("{:?}", answer.unwrap().unwrap_err());
+        assert!(error.contains(limit), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn files_are_copied_in_pieces_and_wrong_counts_are_errors() {
     let (near, far) = UnixStream::pair().unwrap();
     let fake = tokio::spawn(fake_agent(
