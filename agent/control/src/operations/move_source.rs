@@ -28,7 +28,7 @@ use super::{
     prepare::{Prepared, fresh_file},
 };
 
-/// Maximum number of captures that are sent while the VM runs. Each one contains fewer changes than the last.
+/// Maximum number of captures that are sent while the VM runs.
 const MAX_ROUNDS: u32 = 4;
 /// If a round was no longer than this, few pages have changed since, and no further round is needed.
 const SHORT_ROUND: Duration = Duration::from_secs(1);
@@ -36,8 +36,12 @@ const SHORT_ROUND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a target that does not answer, while the VM is stopped.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the VM may be stopped in total, if the target answers.
-const MAX_DOWNTIME: Duration = Duration::from_secs(30);
+/// How long the VM may be stopped if the target answers, apart from the time that its last changes need.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The last changes may take this many times as long as the round before them suggests.
+const TRANSFER_MARGIN: f64 = 4.0;
+/// How long the VM may be stopped in any case.
+const MAX_DOWNTIME: Duration = Duration::from_secs(3600);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Interval between two checks whether the operation has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,6 +62,23 @@ enum Transfer {
     Last { content: Content, stopped: Instant },
     /// The disk of a VM without a process, with its layers if it has any.
     Disk(Option<Vec<FileId>>),
+}
+
+/// One capture that was sent while the VM ran.
+#[derive(Clone, Copy)]
+struct Round {
+    bytes: u64,
+    took: Duration,
+}
+
+impl Round {
+    /// How long the VM may be stopped for a last capture of `bytes` that follows this round.
+    fn downtime_limit(self, bytes: u64) -> Duration {
+        let growth = (bytes as f64 / self.bytes.max(1) as f64).max(1.0);
+        let seconds =
+            HANDOVER_TIMEOUT.as_secs_f64() + self.took.as_secs_f64() * growth * TRANSFER_MARGIN;
+        Duration::from_secs_f64(seconds.min(MAX_DOWNTIME.as_secs_f64()))
+    }
 }
 
 impl<'a> MoveSource<'a> {
@@ -90,19 +111,13 @@ impl<'a> MoveSource<'a> {
         self.check_not_interrupted()?;
         job.admit()?;
 
-        for _ in 0..MAX_ROUNDS {
-            let begun = Instant::now();
-            let ahead = self.capture_ahead().await?;
-            priority.release();
-            self.send_ahead_to_peer(ahead).await?;
-            if begun.elapsed() < SHORT_ROUND {
-                break;
-            }
-        }
+        let round = self.send_rounds(&mut priority).await?;
 
         let _io = job.services.storage.snapshots.pause_background_io();
-        let last = self.capture_and_stay_paused().await?;
-        self.hand_over_to_peer(last).await
+        let (content, stopped) = self.capture_and_stay_paused().await?;
+        let limit = round.downtime_limit(content.files.added_bytes);
+        self.hand_over_to_peer(Transfer::Last { content, stopped }, limit)
+            .await
     }
 
     /// Fails if an earlier agent stopped the VM for this move. How much the target has received is then unknown.
@@ -114,25 +129,49 @@ impl<'a> MoveSource<'a> {
         Ok(())
     }
 
-    async fn capture_ahead(&mut self) -> Result<Transfer, OperationError> {
-        let content = capture(self.job, self.prepared, AfterCapture::Resume, None).await?;
-        failpoint::reached("move.captured-ahead");
-        Ok(Transfer::Ahead(content))
+    /// Sends captures of the running VM as long as that shortens its downtime. Returns the last round.
+    async fn send_rounds(
+        &mut self,
+        priority: &mut OperationPriority<'_>,
+    ) -> Result<Round, OperationError> {
+        let mut round = self.send_round(priority).await?;
+        let mut took_before = Duration::MAX;
+        for _ in 1..MAX_ROUNDS {
+            // A guest that writes faster than the link only adds to its disk in further rounds.
+            if round.took < SHORT_ROUND || round.took > took_before / 4 * 3 {
+                break;
+            }
+            took_before = round.took;
+            round = self.send_round(priority).await?;
+        }
+        Ok(round)
     }
 
-    async fn send_ahead_to_peer(&mut self, ahead: Transfer) -> Result<(), OperationError> {
+    async fn send_round(
+        &mut self,
+        priority: &mut OperationPriority<'_>,
+    ) -> Result<Round, OperationError> {
+        let begun = Instant::now();
+        let content = capture(self.job, self.prepared, AfterCapture::Resume, None).await?;
+        let bytes = content.files.added_bytes;
+        failpoint::reached("move.captured-ahead");
+        priority.release();
+
         self.job.enter(Phase::Peer);
         self.console.read_new().await;
-        self.send(ahead, TIMEOUT).await?;
+        self.send(Transfer::Ahead(content), TIMEOUT).await?;
         failpoint::reached("move.sent-ahead");
 
         // The next capture gets new files.
         self.prepared.release_capture(self.job.services).await;
-        Ok(())
+        Ok(Round {
+            bytes,
+            took: begun.elapsed(),
+        })
     }
 
-    /// Captures the VM for the last time, and leaves it stopped.
-    async fn capture_and_stay_paused(&mut self) -> Result<Transfer, OperationError> {
+    /// Captures the VM for the last time, and leaves it stopped. Also returns when it stopped.
+    async fn capture_and_stay_paused(&mut self) -> Result<(Content, Instant), OperationError> {
         let content = capture(self.job, self.prepared, AfterCapture::StayPaused, None).await?;
         let captured = Instant::now();
         failpoint::reached("move.stopped");
@@ -146,22 +185,26 @@ impl<'a> MoveSource<'a> {
         } else {
             captured
         };
-        Ok(Transfer::Last { content, stopped })
+        Ok((content, stopped))
     }
 
     /// Sends the last capture, and waits until the VM lives on the target.
-    async fn hand_over_to_peer(&mut self, last: Transfer) -> Result<(), OperationError> {
+    async fn hand_over_to_peer(
+        &mut self,
+        last: Transfer,
+        limit: Duration,
+    ) -> Result<(), OperationError> {
         self.job.enter(Phase::Peer);
         self.console.read_new().await;
 
         let handover = async {
             self.send(last, STOPPED_TIMEOUT).await?;
             failpoint::reached("move.handed");
-            self.wait_for_arrival(MAX_DOWNTIME).await
+            self.wait_for_arrival(limit).await
         };
-        timeout(MAX_DOWNTIME, handover)
+        timeout(limit, handover)
             .await
-            .unwrap_or(Err(OperationError::NotTakenOver(MAX_DOWNTIME)))
+            .unwrap_or(Err(OperationError::NotTakenOver(limit)))
     }
 
     /// Waits while the target fetches the snapshot of a suspended VM. The target gives up if its transfer stalls, so
@@ -284,14 +327,19 @@ impl<'a> MoveSource<'a> {
         }
     }
 
-    /// Waits until the operation has ended, or the VM lives on the target.
+    /// Waits until the operation has ended, or the VM lives on the target. Fails if the VM is deleted.
     async fn wait_for_arrival(&self, timeout: Duration) -> Result<(), OperationError> {
         let arrival = self.job.wait_for(timeout, |state| {
             let open = self.job.open_in(state);
-            open.is_none_or(|operation| operation.has_arrived())
-                .then_some(())
+            if open.is_none_or(|operation| operation.has_arrived()) {
+                return Some(Ok(()));
+            }
+            let is_deleted = !state.vms.contains_key(&self.vm.id);
+            is_deleted.then_some(Err(OperationError::VmDeleted))
         });
-        arrival.await?.ok_or(OperationError::NotTakenOver(timeout))
+        arrival
+            .await?
+            .ok_or(OperationError::NotTakenOver(timeout))?
     }
 }
 
