@@ -117,7 +117,9 @@ fn confinement(pid: u32) -> anyhow::Result<Vec<String>> {
     let environment = read(pid, "environ")?;
     let names = environment
         .split('\0')
-        .filter_map(|variable| variable.split('=').next());
+        .filter_map(|variable| variable.split('=').next())
+        // Under KVM, forks have this one, and their booted parent does not.
+        .filter(|name| *name != qemu::preload::LATE_HUGE_PAGES_VARIABLE);
     lines.extend(
         names
             .collect::<BTreeSet<_>>()

@@ -48,7 +48,7 @@ trap 'ssh -S control -O exit v.fp' EXIT
 curl -sS --unix-socket port http://v/moved | cmp - tree/large
 
 fpagent fork p --name sleeper --sleep-after 1s
-for _ in {1..300}; do [ "$(fpagent vm show sleeper -o json | jq -r .state)" = running ] || break; sleep 0.2; done
+for _ in {1..300}; do [ "$(fpagent vm show sleeper -o json | jq -r .state)" != suspended ] || break; sleep 0.2; done
 equal "$(fpagent vm show sleeper -o json | jq -r .state)" suspended
 equal "$(ssh sleeper.fp hostname)" sleeper
 

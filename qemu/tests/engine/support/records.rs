@@ -258,6 +258,7 @@ pub fn console_is_clean(host: &Host, name: &str) -> anyhow::Result<()> {
     let complaint = |line: &&str| {
         [
             "fpguest ",
+            "fptest ",
             "EXT4-fs",
             "I/O error",
             "Oops",

@@ -78,7 +78,9 @@ pub(super) fn check_process(node: &Node, vm: &str) -> anyhow::Result<()> {
     let environment = fs::read_to_string(proc.join("environ"))?;
     let names = environment
         .split_terminator('\0')
-        .filter_map(|one| one.split('=').next());
+        .filter_map(|one| one.split('=').next())
+        // Only forks under KVM have this one.
+        .filter(|name| *name != qemu::preload::LATE_HUGE_PAGES_VARIABLE);
     ensure!(
         BTreeSet::from_iter(names) == ENVIRONMENT.into(),
         "{environment:?}"

@@ -31,7 +31,8 @@ struct Sample {
 /// The samples so far.
 pub(super) struct Samples(Vec<Sample>);
 
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
+/// The time of a thread that has a CPU to itself grows only at the ticks of the kernel, which can be 10 ms apart.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 fn sample(cluster: &Cluster) -> anyhow::Result<Sample> {
     Ok(Sample {
