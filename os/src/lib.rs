@@ -14,6 +14,7 @@ pub mod memory_limit;
 pub mod mounts;
 pub mod numa;
 pub mod oom;
+pub mod own_time;
 pub mod priority;
 pub mod process;
 pub mod processor;

@@ -2,6 +2,8 @@
 
 use std::{sync::LazyLock, thread};
 
+use crate::failpoint;
+
 const MIB: u64 = 1 << 20;
 /// The most memory that a guest can take in a second on one processor, bytes.
 pub const FASTEST_GROWTH: u64 = 2_000_000_000;
@@ -60,8 +62,10 @@ pub struct Sizing {
 impl Sizing {
     /// The sizing for the processors that this process may use.
     pub fn here() -> &'static Self {
-        static HERE: LazyLock<Sizing> =
-            LazyLock::new(|| Sizing::of(thread::available_parallelism().map_or(1, usize::from)));
+        static HERE: LazyLock<Sizing> = LazyLock::new(|| {
+            let available = thread::available_parallelism().map_or(1, usize::from);
+            Sizing::of(failpoint::host_cpus().unwrap_or(available))
+        });
         &HERE
     }
 

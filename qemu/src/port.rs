@@ -76,7 +76,8 @@ impl Line {
 /// The state that a connection shares with its [`Port`].
 #[derive(Debug, Default)]
 struct Gate {
-    is_blocked: bool,
+    /// Number of [`PortBlock`]s.
+    blocks: usize,
     /// The tasks that wait to read or write.
     waiting: Vec<Waker>,
 }
@@ -110,7 +111,7 @@ impl Connection {
         act: impl FnOnce(&UnixStream) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
         let mut gate = lock(&self.gate);
-        if gate.is_blocked {
+        if gate.blocks > 0 {
             if !gate.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
                 gate.waiting.push(cx.waker().clone());
             }
@@ -176,14 +177,14 @@ pub struct Port {
     gates: Vec<Arc<Mutex<Gate>>>,
 }
 
-/// The connection is blocked until this is dropped.
+/// The connection is blocked until all its blocks are dropped.
 pub(crate) struct PortBlock(Vec<Arc<Mutex<Gate>>>);
 
 impl Drop for PortBlock {
     fn drop(&mut self) {
         for gate in &self.0 {
             let mut gate = lock(gate);
-            gate.is_blocked = false;
+            gate.blocks -= 1;
             for waker in gate.waiting.drain(..) {
                 waker.wake();
             }
@@ -201,7 +202,7 @@ impl Port {
     /// Stops all reads and writes of the connection.
     pub(crate) fn block(&self) -> PortBlock {
         for gate in &self.gates {
-            lock(gate).is_blocked = true;
+            lock(gate).blocks += 1;
         }
         PortBlock(self.gates.clone())
     }
@@ -242,6 +243,7 @@ mod tests {
         let mut connection = connections.recv().await.unwrap();
 
         let blocked = port.block();
+        drop(port.block());
         guest.write_all(b"from").await.unwrap();
         let mut heard = [0; 4];
         let short = Duration::from_millis(20);

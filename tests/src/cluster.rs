@@ -83,7 +83,33 @@ impl Cluster {
         // Each node learns from the others' lease renewals that they are online, and uses this to answer requests.
         cluster.wait_online(nodes)?;
         cluster.wait_all_voters()?;
+        cluster.check_accelerator()?;
         Ok(cluster)
+    }
+
+    /// Checks that all nodes offer the accelerator in `FP_TEST_ACCELERATOR`, if that is set. Without this, a run for KVM
+    /// would also pass in emulation.
+    fn check_accelerator(&self) -> anyhow::Result<()> {
+        let (Ok(accelerator), Some(agent)) =
+            (std::env::var("FP_TEST_ACCELERATOR"), self.agents.first())
+        else {
+            return Ok(());
+        };
+
+        wait_for(
+            &format!("all nodes to offer {accelerator}"),
+            TIMEOUT,
+            || {
+                let list = agent.json(&["node", "ls"])?;
+                let nodes = list["items"].as_array().context("no items")?;
+                let mut offers = nodes
+                    .iter()
+                    .map(|node| node["capacity"]["accelerators"].to_string());
+                Ok(offers
+                    .all(|offer| offer.contains(&accelerator))
+                    .then_some(()))
+            },
+        )
     }
 
     /// Starts a cluster and imports the tiny image as `tiny`.

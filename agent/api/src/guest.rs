@@ -8,7 +8,6 @@ mod copy_qemu;
 mod exec;
 mod exec_qemu;
 mod forward;
-mod own_time;
 pub(super) mod resize;
 
 use domain::Actor;

@@ -11,7 +11,7 @@ use qemu::{
     layer_disk::AppLayerDisk,
     machine::{
         Delivery, Launch, MachineError,
-        capture::{CaptureError, CaptureRequest, Captured, Expected, Mode, PageOut},
+        capture::{CaptureError, CaptureRequest, Captured, Expected, PageOut, PrepareRequest},
     },
     memory_slots::Grant,
     names::{DiskLayerName, StreamName, VmName},
@@ -263,13 +263,7 @@ pub enum VmCommand {
         done: oneshot::Sender<Result<(Expected, RaisedPriority), CaptureError>>,
     },
     /// Prepare a capture.
-    Prepare {
-        stream: StreamName,
-        /// Name of the new overlay for later writes. Must never have been used.
-        layer: DiskLayerName,
-        /// Mode of the capture.
-        mode: Mode,
-    },
+    Prepare(PrepareRequest),
     /// Discard the preparations for this snapshot.
     Unprepare(StreamName),
     /// Store the working set for the snapshot that was just captured.

@@ -82,3 +82,11 @@ pub enum Throttle {
     /// The guest stands still, because the disk is full, too.
     WaitsForDisk,
 }
+
+impl VmStatus {
+    /// True if the VM's process is known but does not answer. Such a process can only be killed. The phase is also
+    /// unknown for a VM whose record was never readable, but `has_run` comes from that record.
+    pub fn is_unresponsive(&self) -> bool {
+        self.phase == VmPhase::Unknown && self.has_run
+    }
+}

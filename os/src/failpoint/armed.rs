@@ -28,9 +28,17 @@ pub fn write(name: &'static str) -> io::Result<()> {
 
 /// Marks a step that is repeated many times. A test can make it slow.
 pub fn delay(name: &'static str) {
-    if take(name).is_some_and(|action| action == SLOW) {
-        sleep(Duration::from_millis(10));
+    let Some(action) = take(name) else { return };
+    match action.strip_prefix(SLOW).map(|time| time.trim().parse()) {
+        Some(Ok(milliseconds)) => sleep(Duration::from_millis(milliseconds)),
+        _ => abort(),
     }
+}
+
+/// The number of CPUs for which a test wants the host sized, from `FP_TEST_CPUS`.
+pub fn host_cpus() -> Option<usize> {
+    let count = env::var("FP_TEST_CPUS").ok()?;
+    Some(count.parse().unwrap_or_else(|_| abort()))
 }
 
 /// True while a test has neither stopped an agent nor armed a failpoint. A silent node is then only slow.
@@ -83,7 +91,7 @@ fn take(name: &str) -> Option<String> {
         return None;
     }
     let reached = file.with_extension(REACHED);
-    let noted = match action {
+    let noted = match action.split(' ').next()? {
         // Keeps the file, since a full disk stays full, and a slow step slow.
         FULL | SLOW => fs::copy(file, reached).map(drop),
         _ => fs::rename(file, reached),

@@ -24,3 +24,8 @@ pub fn is_undisturbed() -> bool {
 
 /// Does nothing in this build.
 pub fn delay(_name: &'static str) {}
+
+/// Returns `None`: only tests change the size of the host.
+pub fn host_cpus() -> Option<usize> {
+    None
+}

@@ -16,9 +16,9 @@ mod armed;
 mod inert;
 
 #[cfg(all(feature = "failpoints", debug_assertions))]
-pub use self::armed::{delay, is_undisturbed, reached, reached_by, write};
+pub use self::armed::{delay, host_cpus, is_undisturbed, reached, reached_by, write};
 #[cfg(not(all(feature = "failpoints", debug_assertions)))]
-pub use self::inert::{delay, is_undisturbed, reached, reached_by, write};
+pub use self::inert::{delay, host_cpus, is_undisturbed, reached, reached_by, write};
 
 /// Environment variable that names the file which arms a failpoint.
 pub const VARIABLE: &str = "FPAGENT_FAILPOINT";
@@ -34,5 +34,5 @@ pub const STOP: &str = "stop";
 pub const END: &str = "end";
 /// Action: makes the write fail because the disk is full.
 pub const FULL: &str = "full";
-/// Action: makes each step take 10 ms longer.
+/// Action, followed by a number: makes each step take that many milliseconds longer.
 pub const SLOW: &str = "slow";

@@ -81,11 +81,11 @@ fn out_of_memory(vm: &Instance, exit: Exit) -> Option<oom::Cause> {
     })
 }
 
-/// Kills a process whose start an earlier agent did not complete.
+/// Kills the process that a record names: one that does not answer, or whose start an earlier agent did not complete.
 ///
 /// Sends it no QMP commands: the process may be blocked on something that this agent only provides after it has
 /// handled all such processes.
-pub async fn kill_unclaimed(engine: &Engine, record: &VmRecord) -> Result<(), MachineError> {
+pub async fn kill_recorded(engine: &Engine, record: &VmRecord) -> Result<(), MachineError> {
     let Some(process) = find_process(engine, record)? else {
         return Ok(());
     };

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     errors::{MachineError, NotReady},
@@ -20,13 +21,17 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// The bit of the control register CR0 that turns paging on. Kernels do this early, SeaBIOS never does.
 const PAGING: u32 = 1 << 31;
 
-pub(super) async fn wait_for_kernel(vm: &Instance) -> Result<(), MachineError> {
-    let deadline = Instant::now() + TIMEOUT;
+pub(super) async fn wait_for_kernel(
+    vm: &Instance,
+    cancel: &CancellationToken,
+) -> Result<(), MachineError> {
+    // Most guests have long booted, and need no timer.
+    let mut timer = None;
     while !is_paging_on(&vm.qmp).await? {
         if !vm.is_running().await? {
             return Err(NotReady::PausedInFirmware.into());
         }
-        if Instant::now() > deadline {
+        if cancel.is_cancelled() || timer.get_or_insert_with(|| vm.timer(TIMEOUT)).has_expired() {
             return Err(NotReady::NoKernel.into());
         }
         sleep(PAUSE).await;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use os::{numa::Resident, priority::RaisedPriority, process::Process};
+use os::{numa::Resident, own_time::OwnTimer, priority::RaisedPriority, process::Process};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout, timeout_at},
@@ -218,6 +218,11 @@ impl Instance {
     pub fn raise_priority(&self) -> RaisedPriority {
         let cgroup = self.cgroup.as_deref();
         self.engine.priorities.first(self.process.id(), cgroup)
+    }
+
+    /// Starts a timeout for the guest, which leaves out the time in which the host starves it.
+    pub fn timer(&self, timeout: Duration) -> OwnTimer {
+        OwnTimer::start(self.pid(), self.cgroup.as_deref(), timeout)
     }
 
     /// Notes the features of a guest under KVM in its record, unless they are known. Without them, its snapshots load

@@ -33,19 +33,22 @@ mod start;
 pub mod starter;
 pub mod trial;
 
-use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc};
+use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc, time::Duration};
 
-use os::{failpoint, priority::RaisedPriority, process::ProcessId, vfio::Passed};
+use os::{
+    failpoint, own_time::OwnTimer, priority::RaisedPriority, process::ProcessId, vfio::Passed,
+};
 use tokio::{
     net::UnixStream,
     sync::{broadcast, watch},
     time::Instant,
 };
+use tokio_util::sync::CancellationToken;
 
 use self::{
     capture::{
-        CaptureError, CaptureRequest, Captured, Capturer, Expected, MemoryWork, Mode, PageOut,
-        ShareStep,
+        CaptureError, CaptureRequest, Captured, Capturer, Expected, MemoryWork, PageOut,
+        PrepareRequest, ShareStep,
     },
     chain::DiskChain,
     errors::system,
@@ -76,7 +79,7 @@ use crate::{
 };
 
 pub use self::{
-    end::{Ending, kill_unclaimed},
+    end::{Ending, kill_recorded},
     engine::Engine,
     errors::{LoadProblem, MachineError, NotReady},
     instance::{DiskRates, GuestState, refused_calls},
@@ -244,6 +247,11 @@ impl Machine {
         self.vm.raise_priority()
     }
 
+    /// Starts a timeout for the guest, which leaves out the time in which the host starves it.
+    pub fn timer(&self, timeout: Duration) -> OwnTimer {
+        self.vm.timer(timeout)
+    }
+
     /// Changes the record and saves it.
     pub fn update_record(
         &mut self,
@@ -335,10 +343,14 @@ impl Machine {
         self.vm.is_running().await
     }
 
-    /// Waits until the kernel runs. Returns immediately for machines that were started from a snapshot.
-    pub async fn wait_for_kernel(&mut self) -> Result<(), MachineError> {
+    /// Waits until the kernel runs. Returns immediately for machines that were started from a snapshot. `cancel`
+    /// ends the wait like its timeout.
+    pub async fn wait_for_kernel(
+        &mut self,
+        cancel: &CancellationToken,
+    ) -> Result<(), MachineError> {
         if !self.kernel_ran {
-            firmware::wait_for_kernel(&self.vm).await?;
+            firmware::wait_for_kernel(&self.vm, cancel).await?;
             self.kernel_ran = true;
         }
         Ok(())
@@ -360,15 +372,10 @@ impl Machine {
 
     /// Does the work for a capture that can be done before it is certain that the capture is wanted.
     ///
-    /// The parameters are those of [`CaptureRequest`]. Calling this again for the same snapshot has no effect.
-    pub async fn prepare(
-        &mut self,
-        stream: &StreamName,
-        layer: &DiskLayerName,
-        mode: Mode,
-    ) -> Result<(), CaptureError> {
+    /// Calling this again for the same snapshot has no effect.
+    pub async fn prepare(&mut self, request: PrepareRequest) -> Result<(), CaptureError> {
         self.capturer
-            .prepare(&mut self.vm, &mut self.disk, stream, layer, mode)
+            .prepare(&mut self.vm, &mut self.disk, request)
             .await
     }
 

@@ -10,7 +10,6 @@ use std::{
 };
 
 use os::files::remove_if_there;
-use tokio::time::timeout;
 
 use super::{
     Engine, Launch, Machine,
@@ -102,7 +101,8 @@ impl Rescue {
         let job = async {
             removed.map_err(system("cannot remove the copy of an initrd"))?;
             machine.vm.cont().await?;
-            timeout(TIMEOUT, machine.ended()).await.ok().transpose()
+            let timer = machine.timer(TIMEOUT);
+            timer.limit(machine.ended()).await.transpose()
         };
         let ended = job.await;
         if !matches!(ended, Ok(Some(_))) {

@@ -5,6 +5,7 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{PermissionsExt as _, fchown},
     sync::Arc,
+    time::Duration,
 };
 
 use os::failpoint;
@@ -45,16 +46,17 @@ pub struct CapturedStarter {
 }
 
 impl CapturedStarter {
-    /// Boots a guest, and captures it once it has printed its ready line. Gives up when `time_limit` ends. The process
-    /// never becomes a VM, so an agent that restarts kills it.
+    /// Boots a guest, and captures it once it has printed its ready line. Gives up after `boot_timeout`, or when
+    /// `abandoned` ends. The process never becomes a VM, so an agent that restarts kills it.
     pub async fn make(
         engine: &Arc<Engine>,
         launch: Launch,
         stream: StreamName,
-        time_limit: impl Future<Output = ()>,
+        boot_timeout: Duration,
+        abandoned: impl Future<Output = ()>,
     ) -> Result<Self, StarterError> {
         let mut machine = Machine::launch(engine, launch).await?;
-        let captured = boot_and_capture(&mut machine, &stream, time_limit).await;
+        let captured = boot_and_capture(&mut machine, &stream, boot_timeout, abandoned).await;
         machine.kill().await?;
         captured?;
         failpoint::reached("starter.captured");
@@ -106,7 +108,8 @@ impl CapturedStarter {
 async fn boot_and_capture(
     machine: &mut Machine,
     stream: &StreamName,
-    time_limit: impl Future<Output = ()>,
+    boot_timeout: Duration,
+    abandoned: impl Future<Output = ()>,
 ) -> Result<(), StarterError> {
     machine.vm.cont().await?;
     failpoint::reached("starter.booting");
@@ -114,7 +117,8 @@ async fn boot_and_capture(
     let mut ready = machine.ready();
     tokio::select! {
         printed = ready.wait_for(|is_ready| *is_ready) => printed.map(drop).map_err(|_| StarterError::Ended)?,
-        () = time_limit => return Err(StarterError::TimedOut),
+        () = machine.timer(boot_timeout).expired() => return Err(StarterError::TimedOut),
+        () = abandoned => return Err(StarterError::TimedOut),
     }
 
     // With a paused guest, all memory gets into the base.
@@ -126,6 +130,7 @@ async fn boot_and_capture(
         mode: Mode::Auto,
         after_capture: AfterCapture::StayPaused,
         ticket: None,
+        cancel: Default::default(),
     };
     machine.capture(request, false).await?;
     Ok(())

@@ -226,6 +226,7 @@ async fn run_and_capture(parent: &mut Machine) -> Result<StreamRef, TrialError> 
         mode: Mode::Auto,
         after_capture: AfterCapture::Resume,
         ticket: None,
+        cancel: Default::default(),
     };
     let captured = parent.capture(request, true).await?;
     parent.grow_disk(2 * DISK_BYTES).await?;

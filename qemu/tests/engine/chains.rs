@@ -24,7 +24,7 @@ use qemu::{
 };
 use serde_json::Value;
 
-use crate::support::{DISK, Host, memory::compare, merge};
+use crate::support::{DISK, Host, memory::compare, merge, preparation};
 use tokio::time::Instant;
 
 const IMAGE: &str = "disk.qcow2";
@@ -178,12 +178,7 @@ async fn captures_come_between_a_merge_and_a_fork_of_them_runs() -> anyhow::Resu
     }
     let mut number = 0;
     // Merging must not change the chain while a capture is prepared, since forks may wait for it.
-    vm.prepare(
-        &StreamName("held".into()),
-        &DiskLayerName("after-held".into()),
-        Mode::Auto,
-    )
-    .await?;
+    vm.prepare(preparation("held")).await?;
     merge(
         &mut vm,
         &mut number,

@@ -150,7 +150,7 @@ async fn a_guest_as_old_as_its_new_process_keeps_its_time_stamp_counter() -> any
     let mut parent = host.start("parent", 1.into(), "", true).await?;
     let parent_born = Instant::now();
     parent.resume().await?;
-    parent.wait_for_kernel().await?;
+    parent.wait_for_kernel(&Default::default()).await?;
     parent.pause().await?;
     let age = parent_born.elapsed();
     let captured = host

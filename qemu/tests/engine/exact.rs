@@ -17,13 +17,12 @@ use qemu::{
         Machine,
         capture::{AfterCapture, Mode},
     },
-    names::{DiskLayerName, StreamName},
 };
 
 use crate::support::{
     DISK, Host, Topology,
     memory::{compare, compare_firmware},
-    merge, q35,
+    merge, preparation, q35,
     random::Random,
     records::{self, Histories},
 };
@@ -107,9 +106,9 @@ impl Lineage {
         if another {
             // Prepares another capture, which the next preparation replaces. This happens when a machine is captured
             // for several clients at once.
-            let other = StreamName(format!("other{round}"));
-            let layer = DiskLayerName(format!("after-other{round}"));
-            self.vm.prepare(&other, &layer, Mode::Auto).await?;
+            self.vm
+                .prepare(preparation(&format!("other{round}")))
+                .await?;
             self.random.moment(Duration::from_millis(50)).await;
         }
         let captured = self

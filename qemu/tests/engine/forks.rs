@@ -8,10 +8,10 @@ use qemu::{
         MachineEvent,
         capture::{AfterCapture, Captured, Mode},
     },
-    names::{BaseName, DiskLayerName, StreamName},
+    names::{BaseName, StreamName},
 };
 
-use crate::support::{Host, memory::compare, records};
+use crate::support::{Host, memory::compare, preparation, records};
 
 /// The guest writes to random pages, zeroes pages, and writes to its disk at full speed.
 async fn exact_under_churn(cpus: u32) -> anyhow::Result<()> {
@@ -62,11 +62,11 @@ async fn a_child_is_exact_while_the_guest_writes_with_four_vcpus() -> anyhow::Re
 async fn a_child_of_a_guest_that_just_started_boots() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut parent = host.start("parent", 1.into(), "fp.pulse", true).await?;
-    let early = parent.wait_for_kernel().await;
+    let early = parent.wait_for_kernel(&Default::default()).await;
     let error = early.expect_err("the guest has no kernel yet").to_string();
     assert!(error.contains("resume it"), "{error}");
     parent.resume().await?;
-    parent.wait_for_kernel().await?;
+    parent.wait_for_kernel(&Default::default()).await?;
     let captured = host
         .capture(
             &mut parent,
@@ -213,13 +213,10 @@ async fn a_damaged_stream_is_not_loaded() -> anyhow::Result<()> {
 async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut parent = host.boot("parent", 1, "fp.pulse").await?;
-    let (one, other) = (StreamName("one".into()), StreamName("other".into()));
     let expected = parent.expected_capture()?;
     let mut child = host.wait("child", &expected, 1).await?;
-    for (stream, layer) in [(&one, "after-one"), (&other, "after-other")] {
-        parent
-            .prepare(stream, &DiskLayerName(layer.into()), Mode::Auto)
-            .await?;
+    for name in ["one", "other"] {
+        parent.prepare(preparation(name)).await?;
     }
     let captured = host
         .capture(

@@ -10,13 +10,13 @@ use qemu::{
         Machine, MachineEvent,
         capture::{AfterCapture, Mode, ShareStep},
     },
-    names::{DiskLayerName, StreamName},
+    names::StreamName,
     page_set::{PageSet, page_count},
     sparse::bytes,
 };
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Host, memory::compare, records};
+use crate::support::{Host, memory::compare, preparation, records};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pages that the guest's kernel does not know, so that only the test writes them: the last 40 MiB.
@@ -118,10 +118,8 @@ async fn a_parent_maps_its_layer_and_loses_no_write() -> anyhow::Result<()> {
     host.capture(&mut vm, "unforked", Mode::Auto, true, AfterCapture::Resume)
         .await?;
     spare.write(1..2, 4)?;
-    let dropped = StreamName("dropped".into());
-    vm.prepare(&dropped, &DiskLayerName("after-dropped".into()), Mode::Auto)
-        .await?;
-    vm.release(&dropped)?;
+    vm.prepare(preparation("dropped")).await?;
+    vm.release(&StreamName("dropped".into()))?;
     spare.write(2..3, 5)?;
 
     finish_layer(&mut vm).await?;

@@ -195,6 +195,11 @@ impl Agent {
         Ok(write_whole(&file, format!("{name} {action}").as_bytes())?)
     }
 
+    /// Makes a step take `milliseconds` longer each time, until the failpoint is disarmed.
+    pub fn slow_down(&self, name: &str, milliseconds: u64) -> anyhow::Result<()> {
+        self.arm(name, &format!("{} {milliseconds}", failpoint::SLOW))
+    }
+
     /// Disarms the failpoint.
     pub fn disarm(&self) -> anyhow::Result<()> {
         remove_if_exists(&self.failpoint())

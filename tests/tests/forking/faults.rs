@@ -240,6 +240,42 @@ fn a_parent_that_hangs_fails_the_capture_and_recovers() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_vm_that_hangs_can_be_stopped_reset_and_deleted() -> anyhow::Result<()> {
+    let (cluster, _) = captured()?;
+    let node = cluster.node(1);
+
+    for (vm, command) in [
+        ("a", "vm stop --force a"),
+        ("b", "vm reset b --to @kept"),
+        ("c", "vm rm --force c"),
+    ] {
+        node.fp(&["fork", "@kept", "--name", vm])?.success()?;
+        let pid = cluster.vm(1, vm)?["pid"].as_u64().context("no pid")?;
+        let pid = u32::try_from(pid)?;
+        node.arm("capture.prepared", STOP)?;
+        node.fp(&["snapshot", "create", vm, "made"])?
+            .refused(&["did not answer"])?;
+
+        node.fp(&Vec::from_iter(command.split(' ')))?.success()?;
+        wait_for(&format!("`{command}` to end the process"), TIMEOUT, || {
+            Ok((!cluster.processes()?.contains(&pid)).then_some(()))
+        })?;
+    }
+    cluster.wait_vm(1, "a", "stopped")?;
+    continues(&cluster, "b")
+}
+
+#[test]
+fn a_guest_continues_if_its_suspension_fails_after_the_pause() -> anyhow::Result<()> {
+    let cluster = cluster()?;
+    let node = cluster.node(1);
+
+    node.arm("capture.stream-written", FULL)?;
+    node.fp(&["vm", "suspend", "parent"])?.refused(&["disk"])?;
+    cluster.wait_pulses("parent", 3)
+}
+
+#[test]
 fn an_interrupted_fork_continues_and_can_be_awaited() -> anyhow::Result<()> {
     let (cluster, ground) = captured()?;
     let node = cluster.node(1);

@@ -19,5 +19,6 @@ mod ready;
 mod replicas;
 mod reset;
 mod schedules;
+mod slow_host;
 mod store;
 mod zygotes;

@@ -7,7 +7,6 @@ use harness::{
     guests::{ready, shell},
     processes::{forget_peak, memory},
 };
-use os::failpoint::SLOW;
 
 const MIB: u64 = 1 << 20;
 
@@ -27,7 +26,7 @@ fn a_guest_that_outruns_the_copy_is_slowed_down() -> anyhow::Result<()> {
     let agent = node.pid().context("the agent has ended")?;
     forget_peak(agent)?;
     let (_, before) = memory(agent)?;
-    node.arm("capture.chunk-copied", SLOW)?;
+    node.slow_down("capture.chunk-copied", 10)?;
     shell(&cluster, 1, "parent", "sleep 2")?;
     let fork = node.json(&["fork", "parent", "--name", "fork", "--timeout", "5m"])?;
     let (peak, _) = memory(agent)?;

@@ -1,7 +1,7 @@
 //! The most common operations in one test: boot, fork a running guest, reset, suspend, resume, and continue after the
 //! agent was killed. `deploy/test.sh --kvm` runs this test under KVM, on a host with Debian's kernel.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 use anyhow::{Context as _, ensure};
 use harness::{
@@ -95,4 +95,45 @@ fn a_microvm_with_two_processors_lives() -> anyhow::Result<()> {
 #[test]
 fn a_q35_with_two_processors_lives() -> anyhow::Result<()> {
     lives("q35", "2")
+}
+
+/// The product's main job. Without `--cpu-model`, a guest under KVM has the model `host`.
+fn forks_a_busy_guest_onto_three_nodes(options: &[&str]) -> anyhow::Result<()> {
+    let cluster = Cluster::start(3)?;
+    cluster.import("guest", "fp.churn=32 fp.churn-disk")?;
+    boot(&cluster, 1, &[("vm", options)])?;
+    write(&cluster, "vm", "first")?;
+
+    // The first capture of a guest copies nothing, so the fork is the second.
+    let follower = cluster.node(cluster.leader()? % 3 + 1);
+    follower
+        .fp(&["snapshot", "create", "vm", "first"])?
+        .success()?;
+    follower
+        .fp(&["fork", "vm", "-n", "3", "--spread"])?
+        .success()?;
+
+    let mut nodes = BTreeSet::new();
+    for fork in ["vm-1", "vm-2", "vm-3"] {
+        nodes.insert(cluster.vm(1, fork)?["node"].to_string());
+
+        // Each of the two writers ends at the first page or block that is wrong.
+        let script = "sleep 1; [ $(pidof fptest | wc -w) = 2 ] && killall fptest && hostname && cat /root/note /run/note";
+        assert_eq!(
+            shell(&cluster, 1, fork, script)?,
+            format!("{fork}\nfirst\nfirst\n")
+        );
+    }
+    assert_eq!(nodes.len(), 3, "{nodes:?}");
+    shell(&cluster, 1, "vm", "pidof fptest").map(drop)
+}
+
+#[test]
+fn three_nodes_fork_a_busy_guest_with_the_default_cpu() -> anyhow::Result<()> {
+    forks_a_busy_guest_onto_three_nodes(&[])
+}
+
+#[test]
+fn three_nodes_fork_a_busy_guest_with_the_portable_cpu() -> anyhow::Result<()> {
+    forks_a_busy_guest_onto_three_nodes(&["--cpu-model", "portable"])
 }

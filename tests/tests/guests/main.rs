@@ -50,6 +50,7 @@ mod shared_layers;
 mod sizes;
 mod ssh;
 mod starters;
+mod starved;
 mod templates;
 mod terminal;
 mod transfers;

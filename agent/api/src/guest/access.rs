@@ -6,6 +6,7 @@ use common::tasks::TaskTracker;
 use domain::{Phase, Power, VmId};
 use futures::StreamExt as _;
 use guest::channel::mux::Broken;
+use os::own_time::OwnTimer;
 use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
@@ -21,7 +22,6 @@ use vms::{
     status::VmPhase,
 };
 
-use super::own_time;
 use crate::{
     cluster_access::{ClusterAccess, Found},
     errors::ApiError,
@@ -29,7 +29,7 @@ use crate::{
     wake::Waker,
 };
 
-/// Time to wait for a guest's agent that does not answer yet, in the guest's [own time](own_time). A fork takes its new
+/// Time to wait for a guest's agent that does not answer yet, in the guest's [own time](OwnTimer). A fork takes its new
 /// identity in less time, and a restarted host agent reconnects in less.
 pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same where silence means a busy host: for a sandbox, which is expected to have an agent, and for a VM that a
@@ -72,7 +72,8 @@ pub(super) async fn guest(
     tokio::select! {
         biased;
         _heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent)) => {}
-        () = own_time::sleep_for(handle.pid(), timeout) => {}
+        // The block keeps the timer from reading /proc for a guest that answers already.
+        () = async { OwnTimer::start(handle.pid(), None, timeout).expired().await } => {}
         () = sleep_until(deadline) => {
             if is_due_before_deadline {
                 return Err(ApiError::GuestStarved { vm: found.name.clone() });

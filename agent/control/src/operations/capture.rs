@@ -1,5 +1,7 @@
 //! Captures the VM of an operation, and describes the result for the replicated state.
 
+use std::{pin::pin, time::Duration};
+
 use common::metrics;
 use domain::{
     Accelerator, Content, CpuFeatures, FileId, FileUse, OperationKind, Rejection, Safety,
@@ -11,14 +13,17 @@ use qemu::{
     names::StreamName,
 };
 use storage::names;
-use tokio::task::JoinHandle;
-use vms::{attach::devices, command::VmCommand, errors::OperationError, report};
+use tokio::{task::JoinHandle, time::sleep};
+use vms::{VmHandle, attach::devices, command::VmCommand, errors::OperationError, report};
 
 use super::{
     job::Job,
     phases::Phase,
-    prepare::{Prepared, engine_mode, fresh_file},
+    prepare::{PendingCapture, Prepared, engine_mode, fresh_file},
 };
+
+/// Interval between two checks whether the VM of a capture was deleted. A shorter capture completes even then.
+const DELETION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The task that reports a capture to the cluster while children load.
 pub(super) struct PendingReport(pub JoinHandle<Option<Result<(), Rejection>>>);
@@ -63,9 +68,9 @@ pub(super) async fn capture(
     devices::detach(job.state, vm, &handle).await?;
 
     let id = job.operation.id;
-    let (_, stream) = &*prepared
+    let PendingCapture { stream, cancel, .. } = &*prepared
         .capture
-        .get_or_insert_with(|| (vm.id, names::stream_name(fresh_file(id))));
+        .get_or_insert_with(|| PendingCapture::new(vm.id, id));
     let request = CaptureRequest {
         stream: stream.clone(),
         layer: names::layer_name(fresh_file(id)),
@@ -73,10 +78,9 @@ pub(super) async fn capture(
         mode: engine_mode(job.operation.mode),
         after_capture,
         ticket: with,
+        cancel: cancel.clone(),
     };
-    let captured = handle
-        .ask(|done| VmCommand::Capture { request, done })
-        .await??;
+    let captured = capture_while_wanted(job, vm.id, &handle, request).await?;
     metrics::capture(&captured.report);
 
     // The VM's task does this while the operation continues. The snapshots of forks and moves are used at once.
@@ -104,6 +108,36 @@ pub(super) async fn capture(
             .collect();
     }
     Ok(content)
+}
+
+/// Asks the VM's task for a capture, and stops it if the operation is cancelled or the VM is deleted.
+async fn capture_while_wanted(
+    job: &Job<'_>,
+    vm: VmId,
+    handle: &VmHandle,
+    request: CaptureRequest,
+) -> Result<Captured, OperationError> {
+    let cancel = request.cancel.clone();
+    let mut capturing = pin!(handle.ask(|done| VmCommand::Capture { request, done }));
+    let reason = tokio::select! {
+        biased;
+        captured = &mut capturing => return Ok(captured??),
+        () = job.cancel.cancelled() => OperationError::Cancelled,
+        () = deletion(job, vm) => OperationError::VmDeleted,
+    };
+
+    // The operation protects the capture's files, so it must not end first.
+    cancel.cancel();
+    capturing.await?.map_err(|_| reason)
+}
+
+async fn deletion(job: &Job<'_>, vm: VmId) {
+    loop {
+        sleep(DELETION_POLL_INTERVAL).await;
+        if !job.services.cluster.state().vms.contains_key(&vm) {
+            return;
+        }
+    }
 }
 
 /// Describes a capture for the replicated state. `agent` is true if the guest's agent answered. Returns `None` if a

@@ -12,9 +12,13 @@ use domain::{
     CaptureMode, DERIVED_IDS, FileId, MAX_CHILDREN, OperationId, SnapshotId, State, VmId, VmSpec,
 };
 use os::{failpoint, priority::RaisedPriority};
-use qemu::{hardware::Hardware, machine::capture::Mode, names::StreamName};
+use qemu::{
+    hardware::Hardware,
+    machine::capture::{Mode, PrepareRequest},
+    names::StreamName,
+};
 use storage::names;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use ulid::Ulid;
 use vms::{
     VmHandle,
@@ -46,8 +50,7 @@ pub struct ExpectedChildren {
 /// The results of preparations.
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
-    /// The VM whose capture was prepared, and the name of the snapshot's stream.
-    pub capture: Option<(VmId, StreamName)>,
+    pub capture: Option<PendingCapture>,
     /// Gives the parent the priority of its children until they are loaded. Otherwise its guest would stand still
     /// meanwhile on a host without an idle processor.
     pub parent_priority: Option<RaisedPriority>,
@@ -55,6 +58,25 @@ pub(super) struct Prepared {
     pub ready: Option<(SnapshotId, Vec<ReadyFork>)>,
     /// Children whose processes are being started, by number.
     pub starting: BTreeMap<u32, Starting>,
+}
+
+/// A capture that a VM's task has been asked for, and whose snapshot is not in the state yet.
+#[derive(Debug)]
+pub(super) struct PendingCapture {
+    vm: VmId,
+    pub stream: StreamName,
+    /// Stops the preparation as well as the capture.
+    pub cancel: CancellationToken,
+}
+
+impl PendingCapture {
+    pub fn new(vm: VmId, operation: OperationId) -> Self {
+        Self {
+            vm,
+            stream: names::stream_name(fresh_file(operation)),
+            cancel: CancellationToken::new(),
+        }
+    }
 }
 
 /// What the processes of an operation's children have in common.
@@ -139,13 +161,14 @@ impl Prepared {
         let parent_priority = (!children.numbers.is_empty()).then_some(priority);
 
         // Nothing waits for this command. The capture follows in the VM's queue, and handles all problems itself.
-        let stream = names::stream_name(fresh_file(operation));
-        let prepare = VmCommand::Prepare {
-            stream: stream.clone(),
+        let capture = PendingCapture::new(id, operation);
+        let request = PrepareRequest {
+            stream: capture.stream.clone(),
             layer: names::layer_name(fresh_file(operation)),
             mode: engine_mode(mode),
+            cancel: capture.cancel.clone(),
         };
-        handle.tell(prepare).await?;
+        handle.tell(VmCommand::Prepare(request)).await?;
 
         let template = ChildTemplate {
             operation,
@@ -159,7 +182,7 @@ impl Prepared {
             stream: None,
         };
         Ok(Self {
-            capture: Some((id, stream)),
+            capture: Some(capture),
             parent_priority,
             starting: template.start_all(services, &children.numbers),
             ..Self::default()
@@ -238,11 +261,12 @@ impl Prepared {
 
     /// Tells the captured VM that its snapshot has been recorded in the state, or never will be.
     pub async fn release_capture(&mut self, services: &Services) {
-        if let Some((vm, stream)) = self.capture.take()
-            && let Some(vm) = services.vms.get(vm)
+        if let Some(capture) = self.capture.take()
+            && let Some(vm) = services.vms.get(capture.vm)
         {
+            capture.cancel.cancel();
             // If its task has ended, there are no preparations left.
-            let _gone = vm.tell(VmCommand::Unprepare(stream)).await;
+            let _gone = vm.tell(VmCommand::Unprepare(capture.stream)).await;
         }
     }
 

@@ -169,13 +169,16 @@ impl Operations {
         preparing.insert(operation, Preparation { begun, work });
     }
 
-    /// Discards preparations for operations that were not committed in time, or have no part on this node.
-    pub async fn discard_stale(&self, state: &State) {
+    /// Discards preparations for operations that were not committed in time, or have no part on this node. Never
+    /// waits for a parent's task, which may be in a long capture: the reconciler calls this.
+    pub async fn discard_stale(self: &Arc<Self>, state: &State) {
         let stale: Vec<_> = self
             .preparing
             .lock()
             .extract_if(.., |id, preparation| {
-                preparation.begun.elapsed() > PREPARATION_TTL && self.open_here(state, id).is_none()
+                preparation.begun.elapsed() > PREPARATION_TTL
+                    && preparation.work.is_finished()
+                    && self.open_here(state, id).is_none()
             })
             .collect();
 
@@ -186,7 +189,11 @@ impl Operations {
                 let child = state.vms.get(&operation.child(*number));
                 child.is_none_or(|child| child.node != self.services.cluster.here())
             });
-            self.discard(operation, prepared).await;
+            prepared.discard_children(&self.services, operation).await;
+
+            let this = Arc::clone(self);
+            let releasing = async move { prepared.release_capture(&this.services).await };
+            self.services.tasks.spawn(releasing);
         }
     }
 

@@ -9,6 +9,7 @@ use super::{capture::capture_and_resume, job::Job, phases::Phase, prepare::Prepa
 pub(super) async fn run(job: &Job<'_>, prepared: &mut Prepared) -> Result<(), OperationError> {
     job.admit()?;
     let content = capture_and_resume(job, prepared).await?;
+    job.check_cancelled()?;
 
     // This report also ends the operation.
     job.enter(Phase::Report);

@@ -128,7 +128,8 @@ impl Planner<'_> {
         let tombstones = &self.state.tombstones;
         let captured = with_unreported_capture(self.state, self.node);
         for (id, status) in &self.observed.vms {
-            if status.busy || status.phase == VmPhase::Unknown || captured.contains(id) {
+            let is_unidentified = status.phase == VmPhase::Unknown && !status.is_unresponsive();
+            if status.busy || is_unidentified || captured.contains(id) {
                 continue;
             }
             let has_left = tombstones

@@ -1,6 +1,6 @@
 //! Makes new starters, and verifies stored ones.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use common::host::{
     Host,
@@ -67,7 +67,8 @@ impl Maker {
         &self,
         profile: &Profile,
         start: Start,
-        time_limit: impl Future<Output = ()>,
+        boot_timeout: Duration,
+        abandoned: impl Future<Output = ()>,
     ) -> Result<(), StarterProblem> {
         self.host.admit(Need {
             memory: 0,
@@ -87,8 +88,14 @@ impl Maker {
         let id = VmId(Ulid::new().0);
         let handle = self.vms.get_or_create(id, None)?;
         let launch = waiting_guest(id, profile, start, handle.place());
-        let captured =
-            CapturedStarter::make(&self.host.engine, launch, stream.clone(), time_limit).await;
+        let captured = CapturedStarter::make(
+            &self.host.engine,
+            launch,
+            stream.clone(),
+            boot_timeout,
+            abandoned,
+        )
+        .await;
         handle.destroy().await;
         let captured = captured?;
 

@@ -198,12 +198,12 @@ impl Starters {
         }
 
         let begun = Instant::now();
-        let time_limit = async {
-            while begun.elapsed() < timeout && self.is_awaited(profile) {
+        let abandoned = async {
+            while self.is_awaited(profile) {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        self.maker.make(profile, start, time_limit).await?;
+        self.maker.make(profile, start, timeout, abandoned).await?;
 
         tracing::info!(
             owner = profile.owner,

@@ -3,19 +3,18 @@
 use client::failure::chain;
 use qemu::{
     exits::Cause,
-    machine::{GuestState, Machine, kill_unclaimed},
+    machine::{GuestState, Machine, kill_recorded},
     record::{Stage, VmRecord},
 };
-use tokio::time::Instant;
 
-use super::{ASK_AGAIN, Next, VmTask, end::end_now};
+use super::{Next, VmTask, end::end_now};
 use crate::status::VmPhase;
 
 impl VmTask {
     /// Connects to the process in the VM's record, if it still exists. Called when the agent starts, and again while
     /// the process does not answer.
     pub(super) async fn adopt(&mut self) -> Next {
-        self.reconnect_at = None;
+        let earlier = self.unresponsive.take();
         let dir = self.engine.layout.vm(&self.name);
         let record = match VmRecord::load(&dir) {
             Ok(Some(record)) => record,
@@ -25,7 +24,10 @@ impl VmTask {
             Err(error) => {
                 // Without a readable record, the VM's process must not be touched.
                 tracing::error!(vm = %self.name, error = %chain(&error), "cannot read a VM's record");
-                self.publish(VmPhase::Unknown);
+                match earlier {
+                    Some(lost) => self.reconnect_later(lost.record),
+                    None => self.publish(VmPhase::Unknown),
+                }
                 return Next::Stay;
             }
         };
@@ -56,7 +58,7 @@ impl VmTask {
 
     /// Kills a process that never ran its guest. Nothing is lost if it is started again.
     async fn discard_unclaimed(&mut self, record: &VmRecord) -> Next {
-        if let Err(error) = kill_unclaimed(&self.engine, record).await {
+        if let Err(error) = kill_recorded(&self.engine, record).await {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot kill a process that was being started");
         }
         self.publish(VmPhase::Absent);
@@ -78,7 +80,7 @@ impl VmTask {
         let adopted = Machine::adopt(
             &self.engine,
             &self.name,
-            record,
+            record.clone(),
             console,
             Some(&line),
             &self.network_link,
@@ -106,8 +108,7 @@ impl VmTask {
             }
             Err(error) => {
                 tracing::warn!(vm = %self.name, error = %chain(&error), "a VM's process does not answer");
-                self.publish(VmPhase::Unknown);
-                self.reconnect_at = Some(Instant::now() + ASK_AGAIN);
+                self.reconnect_later(record);
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
+use os::own_time::OwnTimer;
 use qemu::{
     console::{LOGIN, ReadyLine},
     machine::Launch,
@@ -30,7 +31,7 @@ pub(super) struct Boot {
     pub timeout: Duration,
     pub attempt: u32,
     pub method: BootMethod,
-    pub deadline: Instant,
+    pub timer: OwnTimer,
     /// Becomes true when the guest has printed its ready line.
     pub ready: watch::Receiver<bool>,
     pub contact: watch::Receiver<Contact>,

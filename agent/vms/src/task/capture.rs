@@ -6,12 +6,14 @@ use qemu::{
     machine::{
         Machine, MachineError, NotReady,
         capture::{
-            AfterCapture, CaptureError, CaptureRequest, Captured, Expected, Mode, ShareStep,
+            AfterCapture, CaptureError, CaptureRequest, Captured, Expected, PrepareRequest,
+            ShareStep,
         },
     },
-    names::{DiskLayerName, StreamName},
+    names::StreamName,
 };
 use storage::names;
+use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
 use super::VmTask;
@@ -19,8 +21,16 @@ use crate::status::{Throttle, VmPhase};
 
 /// Waits until forks of the guest could run without its kernel's file and its disk for the first boot. Returns the
 /// priority for the capture.
-async fn make_capturable(machine: &mut Machine) -> Result<RaisedPriority, MachineError> {
-    machine.wait_for_kernel().await?;
+async fn make_capturable(
+    machine: &mut Machine,
+    cancel: &CancellationToken,
+) -> Result<RaisedPriority, CaptureError> {
+    let kernel = machine.wait_for_kernel(cancel).await;
+    if cancel.is_cancelled() {
+        return Err(CaptureError::Cancelled);
+    }
+    kernel?;
+
     let priority = machine.raise_priority();
     machine.detach_seed().await?;
     Ok(priority)
@@ -33,11 +43,11 @@ impl VmTask {
     }
 
     /// Prepares a capture that may still be cancelled. If this fails, the capture tries again.
-    pub(super) async fn prepare(&mut self, stream: &StreamName, layer: &DiskLayerName, mode: Mode) {
+    pub(super) async fn prepare(&mut self, request: PrepareRequest) {
         let preparing = async {
             let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
-            let _priority = make_capturable(machine).await?;
-            machine.prepare(stream, layer, mode).await
+            let _priority = make_capturable(machine, &request.cancel).await?;
+            machine.prepare(request).await
         };
         if let Err(error) = preparing.await {
             tracing::debug!(vm = %self.name, error = %chain(&error), "cannot prepare a capture");
@@ -53,7 +63,7 @@ impl VmTask {
         self.release_input().await;
 
         let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
-        let _priority = make_capturable(machine).await?;
+        let _priority = make_capturable(machine, &request.cancel).await?;
 
         if after_capture == AfterCapture::StayPaused {
             self.seen.send_modify(|seen| seen.stays_paused = true);
@@ -70,7 +80,33 @@ impl VmTask {
         if let Err(CaptureError::Machine(error)) = &result {
             self.disconnect_if_silent(error);
         }
+        if running
+            && after_capture == AfterCapture::StayPaused
+            && result.is_err()
+            && let Err(error) = self.settle_failed_capture().await
+        {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "cannot continue a VM after its capture failed");
+            self.disconnect_if_silent(&error);
+        }
         result
+    }
+
+    /// Handles a guest that was to stay paused after its capture. The capture may have failed before or after the pause.
+    async fn settle_failed_capture(&mut self) -> Result<(), MachineError> {
+        let Some(machine) = &mut self.machine else {
+            return Ok(());
+        };
+
+        if machine.is_running().await? {
+            self.seen.send_modify(|seen| seen.stays_paused = false);
+            self.guest.send_time();
+            return machine.update_record(|record| record.stays_paused = false);
+        }
+
+        // The reconciler resumes the guest when the operation has ended.
+        let boot = machine.record().boot;
+        self.publish(VmPhase::Paused { boot });
+        Ok(())
     }
 
     pub(super) async fn save_working_set(&mut self, stream: StreamName) {

@@ -64,11 +64,7 @@ impl VmTask {
 
             // The parent's part of a fork, in order.
             VmCommand::Expect { done } => answer(done, self.expected_capture()),
-            VmCommand::Prepare {
-                stream,
-                layer,
-                mode,
-            } => self.prepare(&stream, &layer, mode).await,
+            VmCommand::Prepare(request) => self.prepare(request).await,
             VmCommand::Capture { request, done } => answer(done, self.capture(request).await),
             VmCommand::SaveWorkingSet(stream) => self.save_working_set(stream).await,
             VmCommand::Prefault => {
@@ -208,7 +204,7 @@ impl VmTask {
         match &mut self.boot {
             // The guest had stopped for lack of disk space during its boot.
             Some(under_way) => {
-                under_way.deadline = Instant::now() + under_way.timeout;
+                under_way.timer = machine.timer(under_way.timeout);
                 let boot = under_way.launch.boot;
                 self.publish(VmPhase::Booting { boot });
             }

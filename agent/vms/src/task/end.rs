@@ -11,7 +11,7 @@ use os::{
 use qemu::{
     console,
     exits::{Cause, End},
-    machine::{Ending, Machine, MachineError},
+    machine::{Ending, Machine, MachineError, kill_recorded},
     names::DiskLayerName,
     record::{Stage, VmRecord},
 };
@@ -82,10 +82,13 @@ impl VmTask {
             return;
         }
         self.boot = None;
-        let boot = self
-            .machine
-            .as_ref()
-            .map_or(0, |machine| machine.record().boot);
+        let boot = match &self.machine {
+            Some(machine) => machine.record().boot,
+            None => self
+                .unresponsive
+                .as_ref()
+                .map_or(0, |lost| lost.record.boot),
+        };
         self.end_process().await;
         self.record_end(boot, Cause::Stopped, reason.to_owned());
     }
@@ -140,7 +143,7 @@ impl VmTask {
         self.boot = None;
         let killed = match &mut self.machine {
             Some(machine) => machine.start_kill().map_err(CommandError::from),
-            None => Ok(()),
+            None => self.kill_unresponsive().await.map_err(CommandError::from),
         };
         failpoint::reached("reset.struck");
 
@@ -168,12 +171,23 @@ impl VmTask {
 
     pub(super) async fn end_process(&mut self) {
         self.kill_at = None;
-        if let Some(machine) = &mut self.machine
-            && let Err(error) = machine.kill().await
-        {
+        let killed = match &mut self.machine {
+            Some(machine) => machine.kill().await.map(drop),
+            None => self.kill_unresponsive().await,
+        };
+        if let Err(error) = killed {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot kill a VM's process");
         }
         self.drop_machine();
+    }
+
+    /// Kills the process if the task has lost its connection to it.
+    async fn kill_unresponsive(&mut self) -> Result<(), MachineError> {
+        if let Some(lost) = &self.unresponsive {
+            kill_recorded(&self.engine, &lost.record).await?;
+            self.unresponsive = None;
+        }
+        Ok(())
     }
 
     /// Records that the VM's process has ended and why, so that a later agent can report it.

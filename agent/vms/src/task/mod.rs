@@ -25,6 +25,7 @@ use qemu::{
     machine::{Engine, Machine, MachineError, MachineEvent},
     names::VmName,
     network_link::NetworkLink,
+    record::VmRecord,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -56,7 +57,7 @@ impl Hypervisor for QemuHypervisor {
             machine: None,
             boot: None,
             kill_at: None,
-            reconnect_at: None,
+            unresponsive: None,
             check_disk_at: None,
             seen: setup.seen,
             process: setup.process,
@@ -78,8 +79,7 @@ struct VmTask {
     boot: Option<Boot>,
     /// Set after the power button event: the time at which the process is killed.
     kill_at: Option<Instant>,
-    /// Set if the process exists but did not answer: the time of the next attempt.
-    reconnect_at: Option<Instant>,
+    unresponsive: Option<Box<Unresponsive>>,
     /// Set if the guest waits for disk space: the time of the next check.
     check_disk_at: Option<Instant>,
     /// The condition of the VM, for other tasks.
@@ -89,6 +89,13 @@ struct VmTask {
     network_link: NetworkLink,
     guest: Guest,
     fence: Arc<Fence>,
+}
+
+/// A process that exists but did not answer.
+struct Unresponsive {
+    /// Identifies the process, so that it can still be killed.
+    record: VmRecord,
+    reconnect_at: Instant,
 }
 
 /// Whether the task continues after a command.
@@ -125,9 +132,10 @@ impl VmTask {
 
             // Time in which the guest waits for disk space does not count as boot time.
             let boot_deadline = match &self.boot {
-                Some(boot) if self.check_disk_at.is_none() => Some(boot.deadline),
+                Some(boot) if self.check_disk_at.is_none() => Some(boot.timer.earliest_expiry()),
                 _ => None,
             };
+            let reconnect_at = self.unresponsive.as_ref().map(|lost| lost.reconnect_at);
 
             let mut next = Next::Stay;
             tokio::select! {
@@ -137,13 +145,13 @@ impl VmTask {
                 },
                 event = next_event(self.machine.as_mut()) => Box::pin(self.handle_event(event)).await,
                 () = booted(self.boot.as_mut()) => Box::pin(self.finish_boot()).await,
-                () = at(boot_deadline) => Box::pin(self.boot_timed_out()).await,
+                () = at(boot_deadline) => Box::pin(self.check_boot_timeout()).await,
                 () = at(self.kill_at) => {
                     self.kill("its guest did not end within 30 s after its power button was pressed").await;
                 }
                 Ok(()) = disk_rates.changed() => {}
                 () = at(self.check_disk_at) => self.check_disk_space(),
-                () = at(self.reconnect_at) => next = Box::pin(self.adopt()).await,
+                () = at(reconnect_at) => next = Box::pin(self.adopt()).await,
             }
             if next == Next::Leave {
                 return;
@@ -201,11 +209,22 @@ impl VmTask {
     /// If the error means that the process does not answer, disconnects and tries again later. Until then, the VM's
     /// condition is unknown.
     fn disconnect_if_silent(&mut self, error: &MachineError) {
-        if error.is_unresponsive() {
+        if error.is_unresponsive()
+            && let Some(machine) = &self.machine
+        {
+            let record = machine.record().clone();
             self.drop_machine();
-            self.reconnect_at = Some(Instant::now() + ASK_AGAIN);
-            self.publish(VmPhase::Unknown);
+            self.reconnect_later(record);
         }
+    }
+
+    fn reconnect_later(&mut self, record: VmRecord) {
+        let reconnect_at = Instant::now() + ASK_AGAIN;
+        self.unresponsive = Some(Box::new(Unresponsive {
+            record,
+            reconnect_at,
+        }));
+        self.publish(VmPhase::Unknown);
     }
 
     fn publish_running(&self) {

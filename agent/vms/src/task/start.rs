@@ -105,6 +105,7 @@ impl VmTask {
                 agent,
                 method,
             }) => {
+                let timer = machine.timer(timeout);
                 let ready = machine.ready();
                 let silence = (launch.ready_line == ReadyLine::LoginOrSilence)
                     .then(|| Silence::new(machine.follow_console()));
@@ -115,7 +116,7 @@ impl VmTask {
                     timeout,
                     attempt,
                     method,
-                    deadline: Instant::now() + timeout,
+                    timer,
                     ready,
                     contact: self.guest.watch(),
                     agent,
@@ -278,8 +279,11 @@ impl VmTask {
         }
     }
 
-    pub(super) async fn boot_timed_out(&mut self) {
-        let Some(boot) = self.boot.take() else { return };
+    pub(super) async fn check_boot_timeout(&mut self) {
+        let Some(boot) = self.boot.take_if(|boot| boot.timer.has_expired()) else {
+            return;
+        };
+
         let waited = boot.timeout.as_secs_f64();
         if boot.lacks_only_agent()
             || (boot.launch.start == Start::Firmware && self.asks_for_login())

@@ -44,12 +44,17 @@ pub(super) async fn copy(
             breaks: Breaks::begin(),
             prepared,
         };
-        match step {
-            Step::Begin => copier.begin()?,
-            Step::CatchUp => copier.catch_up()?,
-            Step::Last => copier.last()?,
+        let copied = match step {
+            Step::Begin => copier.begin(),
+            Step::CatchUp => copier.catch_up(),
+            Step::Last => copier.last(),
+        };
+
+        match copied {
+            Ok(()) => Ok(copier.prepared),
+            Err(_) if copier.prepared.cancel.is_cancelled() => Err(CaptureError::Cancelled),
+            Err(error) => Err(error),
         }
-        Ok(copier.prepared)
     })
     .await
 }
@@ -165,9 +170,13 @@ impl Copier<'_> {
 
     /// With `sift`, skips pages that were reported as written but have not changed.
     fn store(&mut self, mut changes: Changes, sift: bool) -> Result<u64, CaptureError> {
-        let from = match self.step {
-            Step::Begin | Step::CatchUp => PageReader::Running(self.guest, &self.breaks),
-            Step::Last => PageReader::Guest(self.guest),
+        let from = PageReader::Guest {
+            memory: self.guest,
+            cancel: Some(&self.prepared.cancel),
+            breaks: match self.step {
+                Step::Begin | Step::CatchUp => Some(&self.breaks),
+                Step::Last => None,
+            },
         };
 
         let draft = &mut self.prepared.draft;

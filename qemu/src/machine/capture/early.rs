@@ -327,14 +327,9 @@ impl Copying {
     fn copy_part(mut self, guest: &mut Memory) -> Result<Step, CaptureError> {
         let part = take_pages(&mut self.left, STEP_PAGES);
         let placed: Vec<_> = part.iter().map(|run| (run.clone(), run.start)).collect();
-        copy_pages(
-            PageReader::Guest(guest),
-            &self.file,
-            &placed,
-            self.round == 0,
-        )
-        .and_then(|_| flush(&self.file, &part))
-        .map_err(write("base"))?;
+        copy_pages(PageReader::of(guest), &self.file, &placed, self.round == 0)
+            .and_then(|_| flush(&self.file, &part))
+            .map_err(write("base"))?;
 
         if self.left.is_empty() {
             let changes = guest.scan().map_err(memory("scan the guest's memory"))?;

@@ -39,6 +39,8 @@ pub enum CaptureError {
     /// The capture was part of a joint capture, and another machine failed.
     #[error("another member of its group {0}")]
     Together(MemberFailure),
+    #[error("the capture was cancelled")]
+    Cancelled,
     /// An operation on the machine failed.
     #[error(transparent)]
     Machine(#[from] MachineError),

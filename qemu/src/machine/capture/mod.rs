@@ -1,20 +1,22 @@
 //! Captures a running machine: memory, devices and disk at one instant, with a pause of a few milliseconds.
 //!
-//! 1. `prepare`, while the guest runs: opens the next overlay, flushes the disk, and copies memory. Pages that the
-//!    guest writes meanwhile are copied again until few are left. A guest that outruns the copy is slowed down
-//!    (`throttle`).
-//! 2. `pause`: stops the guest, switches the disk to the new overlay, saves the devices, reads the pages written since
+//! 1. `prepare`, while the guest runs: opens the next overlay, flushes the disk, and copies memory.
+//! 2. `catch_up`: copies the pages that the guest writes meanwhile, until few are left. A guest that outruns the copy is
+//!    slowed down (`throttle`).
+//! 3. `pause`: stops the guest, switches the disk to the new overlay, saves the devices, reads the pages written since
 //!    the last round, and lets the guest continue.
-//! 3. `snapshot`: writes the stream.
+//! 4. `snapshot`: writes the stream.
 //!
 //! The other work on a guest's memory is here too, because it must not disturb a prepared capture: `early` bases,
 //! `page_out`, `share` for layers that forks use, and `free` for sealed memory.
 
 mod breaks;
+mod catch_up;
 mod copier;
 mod draft;
 mod early;
 mod errors;
+mod flush;
 mod free;
 mod guest_memory;
 mod overlay;
@@ -43,12 +45,13 @@ use self::{
     pause::Pause,
     prepared::Prepared,
     share::Sharing,
+    tasks::unless_cancelled,
     throttle::Throttle,
     together::{Stage, wait_for_others},
 };
 use super::{chain::DiskChain, engine::Engine, errors::NotReady, instance::Instance};
 use crate::{
-    names::{BaseName, DiskLayerName, StreamName},
+    names::{BaseName, StreamName},
     record::VmRecord,
     spec::Start,
 };
@@ -59,7 +62,7 @@ pub use self::{
     errors::{CaptureError, MemberFailure},
     page_out::PageOut,
     report::Report,
-    request::{AfterCapture, CaptureRequest, Captured, Expected, Mode},
+    request::{AfterCapture, CaptureRequest, Captured, Expected, Mode, PrepareRequest},
     share::ShareStep,
     together::{Ticket, together},
 };
@@ -121,9 +124,9 @@ impl Capturer {
         is_running: bool,
     ) -> Result<Captured, CaptureError> {
         disk.ensure_size(vm, request.disk_bytes).await?;
-        self.prepare(vm, disk, &request.stream, &request.layer, request.mode)
-            .await?;
-        wait_for_others(request.ticket.as_ref(), Stage::Prepared).await?;
+        self.prepare(vm, disk, request.preparation()).await?;
+        let others = wait_for_others(request.ticket.as_ref(), Stage::Prepared);
+        unless_cancelled(&request.cancel, others).await?;
 
         let prepared = self.prepared.take().ok_or(NotReady::PreparationDiscarded)?;
         if request.after_capture == AfterCapture::StayPaused {
@@ -159,9 +162,9 @@ impl Capturer {
         pause: Pause,
         throttle: &mut Throttle,
     ) -> Result<Captured, CaptureError> {
+        prepare::lend_files_for_pause(vm).await?;
         let ticket = pause.ticket.as_ref();
-        let (prepared, port) =
-            prepare::catch_up_with_group(vm, &self.memory, prepared, throttle, ticket).await?;
+        let (prepared, port) = catch_up::run(vm, &self.memory, prepared, throttle, ticket).await?;
 
         let state = pause.run(vm, disk, &self.memory, prepared, port).await?;
 
@@ -172,16 +175,20 @@ impl Capturer {
         Ok(captured)
     }
 
-    /// Prepares the capture of `stream`, unless that was done. Replaces the preparation of another capture.
+    /// Prepares a capture, unless that was done. Replaces the preparation of another capture.
     pub async fn prepare(
         &mut self,
         vm: &mut Instance,
         disk: &mut DiskChain,
-        stream: &StreamName,
-        layer: &DiskLayerName,
-        mode: Mode,
+        request: PrepareRequest,
     ) -> Result<(), CaptureError> {
-        if matches!(&self.prepared, Some(prepared) if prepared.stream == *stream) {
+        if request.cancel.is_cancelled() {
+            return Err(CaptureError::Cancelled);
+        }
+        if let Some(prepared) = &mut self.prepared
+            && prepared.stream == request.stream
+        {
+            prepared.cancel = request.cancel;
             return Ok(());
         }
         if vm.record.has_devices {
@@ -192,8 +199,7 @@ impl Capturer {
         self.early_base.discard();
 
         let early_map = self.early_base.map();
-        let prepared =
-            prepare::begin(vm, disk, &mut self.memory, early_map, stream, layer, mode).await?;
+        let prepared = prepare::begin(vm, disk, &mut self.memory, early_map, request).await?;
         self.prepared = Some(prepared);
         Ok(())
     }

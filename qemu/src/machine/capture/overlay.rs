@@ -1,11 +1,8 @@
 //! The writable layer of the disk, as a capture sees it. A layer that the guest has not written stays in use.
 
-use std::fs::File;
-
 use super::{
     errors::{CaptureError, memory},
     request::Expected,
-    tasks::blocking,
 };
 use crate::machine::{chain::DiskChain, instance::Instance};
 
@@ -32,20 +29,6 @@ pub(super) fn is_untouched(vm: &Instance) -> Result<bool, CaptureError> {
             .overlays
             .is_untouched(top)
             .map_err(memory("read the size of the VM's disk"))?)
-}
-
-/// Flushes the disk's file from the page cache. Otherwise `stop` would do this during the pause.
-pub(super) async fn flush(vm: &Instance) -> Result<(), CaptureError> {
-    let Some(top) = vm.record.layers.first() else {
-        return Ok(());
-    };
-    let path = vm.engine.layout.layer(top);
-    blocking(move || {
-        File::open(&path)
-            .and_then(|file| file.sync_data())
-            .map_err(memory("flush the VM's disk"))
-    })
-    .await
 }
 
 /// Switches the disk to the next overlay if the current one was written. Returns whether it did. Call this while the

@@ -3,6 +3,7 @@
 use std::{fs::File, io, ops::Range, panic::resume_unwind, thread};
 
 use os::{PAGE, failpoint, sizing::Sizing};
+use tokio_util::sync::CancellationToken;
 
 use super::breaks::Breaks;
 use crate::{
@@ -18,21 +19,42 @@ const THREAD_PAGES: usize = 2048;
 /// Where the content of the guest's pages is read.
 #[derive(Clone, Copy)]
 pub(super) enum PageReader<'a> {
-    Guest(&'a Memory),
-    /// A guest that needs a processor during a long copy.
-    Running(&'a Memory, &'a Breaks),
+    Guest {
+        memory: &'a Memory,
+        /// Makes further reads fail.
+        cancel: Option<&'a CancellationToken>,
+        /// For a running guest, which needs a processor during a long copy.
+        breaks: Option<&'a Breaks>,
+    },
     /// Copies from the instant of the capture, for a guest that has continued.
     Buffered(&'a Pages),
 }
 
-impl PageReader<'_> {
+impl<'a> PageReader<'a> {
+    /// A reader for a copy that is too short to need breaks or cancellation.
+    pub fn of(memory: &'a Memory) -> Self {
+        Self::Guest {
+            memory,
+            cancel: None,
+            breaks: None,
+        }
+    }
+
     /// Fills a buffer with the guest's memory from a page on.
     pub fn read(self, first: u32, content: &mut [u8]) -> io::Result<()> {
         match self {
-            Self::Guest(guest) => guest.read(first, content),
-            Self::Running(guest, breaks) => {
-                breaks.take_if_due()?;
-                guest.read(first, content)
+            Self::Guest {
+                memory,
+                cancel,
+                breaks,
+            } => {
+                if cancel.is_some_and(CancellationToken::is_cancelled) {
+                    return Err(io::Error::from_raw_os_error(libc::ECANCELED));
+                }
+                if let Some(breaks) = breaks {
+                    breaks.take_if_due()?;
+                }
+                memory.read(first, content)
             }
             Self::Buffered(pages) => pages.read(first, content),
         }
@@ -59,9 +81,14 @@ pub(super) fn copy_pages(
     let pages: usize = chunks.iter().map(|(part, _)| part.len()).sum();
     let threads = Sizing::here().copy_threads.min(pages / THREAD_PAGES);
     match from {
-        PageReader::Guest(guest) | PageReader::Running(guest, _) if threads > 1 => {
+        PageReader::Guest { memory, cancel, .. } if threads > 1 => {
             in_threads(&chunks, threads, |share| {
-                copy_chunks(PageReader::Guest(guest), file, share, is_hole)
+                let from = PageReader::Guest {
+                    memory,
+                    cancel,
+                    breaks: None,
+                };
+                copy_chunks(from, file, share, is_hole)
             })
         }
         _ => copy_chunks(from, file, &chunks, is_hole),

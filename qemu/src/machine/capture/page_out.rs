@@ -192,7 +192,7 @@ async fn replace_blocks(
         guest.scan_within(&blocks)?;
 
         let places: Vec<_> = blocks.iter().map(|run| (run.clone(), run.start)).collect();
-        copy_pages(PageReader::Guest(&guest), &file, &places, false)?;
+        copy_pages(PageReader::of(&guest), &file, &places, false)?;
         failpoint::write("paging.written")?;
 
         guest.note_new_mappings();

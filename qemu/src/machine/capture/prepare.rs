@@ -1,23 +1,22 @@
-//! The part of a capture before the pause: opens the disk's next overlay, flushes the disk, and copies memory while the
-//! guest runs.
+//! The first part of a capture: opens the disk's next overlay, flushes the disk, and copies memory once while the guest
+//! runs.
 
-use std::{fs::File, os::unix::fs::fchown, pin::pin, sync::atomic::Ordering};
+use std::{fs::File, os::unix::fs::fchown, sync::atomic::Ordering};
 
 use os::{failpoint, files::remove_if_there};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{
     copier::{Step, copy},
     draft::{Draft, Target},
     errors::{CaptureError, write},
+    flush::flush,
     guest_memory::{GuestMemory, read_other_blocks},
-    overlay,
-    prepared::{LONGEST_COPY, Prepared, Round},
+    prepared::{Prepared, Round},
     report::Report,
-    request::Mode,
+    request::{Mode, PrepareRequest},
     seal::{self, MemoryPlan},
-    throttle::Throttle,
-    together::{Stage, Ticket, wait_for_others},
+    tasks::unless_cancelled,
 };
 use crate::{
     hardware::Device,
@@ -26,9 +25,7 @@ use crate::{
     machine::{chain::DiskChain, instance::Instance},
     memory::Changes,
     memory_map::MemoryMap,
-    names::{BaseName, DiskLayerName, StreamName},
-    page_set::page_count,
-    port::PortBlock,
+    names::BaseName,
 };
 
 /// Does the work that can be done long before the pause. `early_map` describes an early base that is still unused.
@@ -37,10 +34,15 @@ pub(super) async fn begin(
     disk: &mut DiskChain,
     guest: &mut GuestMemory,
     early_map: Option<MemoryMap>,
-    stream: &StreamName,
-    layer: &DiskLayerName,
-    mode: Mode,
+    request: PrepareRequest,
 ) -> Result<Prepared, CaptureError> {
+    let PrepareRequest {
+        stream,
+        layer,
+        mode,
+        cancel,
+    } = request;
+
     let begun = Instant::now();
     let is_tracked = guest.open(vm).await?.lock().is_tracked();
     if mode == Mode::Live && !is_tracked {
@@ -48,13 +50,14 @@ pub(super) async fn begin(
     }
 
     vm.learn_cpu_features().await;
-    disk.open_next_overlay(vm, layer).await?;
-    overlay::flush(vm).await?;
+    disk.open_next_overlay(vm, &layer).await?;
+    unless_cancelled(&cancel, flush(vm)).await?;
     failpoint::reached("capture.flushed");
 
     let (draft, plan) = begin_draft(vm, guest, early_map, BaseName(stream.0.clone())).await?;
     let mut prepared = Prepared {
-        stream: stream.clone(),
+        stream,
+        cancel,
         draft,
         plan,
         unread: Changes::default(),
@@ -81,73 +84,9 @@ pub(super) async fn begin(
     Ok(prepared)
 }
 
-/// Does the work immediately before the pause, and repeats it until the other machines of a joint capture are ready.
-/// Also returns the block of the guest's port, which must last until memory and devices are read.
-pub(super) async fn catch_up_with_group(
-    vm: &mut Instance,
-    guest: &GuestMemory,
-    mut prepared: Prepared,
-    throttle: &mut Throttle,
-    ticket: Option<&Ticket>,
-) -> Result<(Prepared, Option<PortBlock>), CaptureError> {
-    lend_files_for_pause(vm).await?;
-
-    let mut others = pin!(wait_for_others(ticket, Stage::Ready));
-    loop {
-        let port;
-        (prepared, port) = catch_up(vm, guest, prepared, throttle).await?;
-        if let Ok(arrived) = timeout(LONGEST_COPY, &mut others).await {
-            return arrived.map(|()| (prepared, port));
-        }
-    }
-}
-
-/// Flushes and copies what the guest has written, until little is left for the pause.
-async fn catch_up(
-    vm: &mut Instance,
-    guest: &GuestMemory,
-    mut prepared: Prepared,
-    throttle: &mut Throttle,
-) -> Result<(Prepared, Option<PortBlock>), CaptureError> {
-    let begun = Instant::now();
-    loop {
-        if prepared.copies_ahead() {
-            prepared.unread = prepared.unread.then(guest.remove_many_marks(vm).await?);
-        }
-
-        let (flushed, port) = tokio::join!(flush(vm, throttle), vm.block_port());
-        flushed?;
-        let port = port?;
-
-        if prepared.copies_ahead() {
-            let copying = copy(guest.opened()?, prepared, Step::CatchUp);
-            prepared = throttle.during(vm, copying).await??;
-        }
-
-        let round = prepared.last_round;
-        if !round.is_long()
-            || !throttle.note_long_round(round.pages, page_count(&prepared.unread.written))
-        {
-            prepared.report.ahead += begun.elapsed();
-            prepared.report.was_throttled = throttle.is_active();
-            return Ok((prepared, port));
-        }
-    }
-}
-
-/// Flushes the disk so that little is left to flush in the pause.
-async fn flush(vm: &Instance, throttle: &mut Throttle) -> Result<(), CaptureError> {
-    let begun = Instant::now();
-    overlay::flush(vm).await?;
-    if throttle.note_flush(vm, begun.elapsed()).await? {
-        overlay::flush(vm).await?;
-    }
-    Ok(())
-}
-
 /// Creates the file for the state of the devices. Lends it to QEMU, and also the writable layer, which QEMU opens again
 /// for reading when the disk switches to the next one.
-async fn lend_files_for_pause(vm: &Instance) -> Result<(), CaptureError> {
+pub(super) async fn lend_files_for_pause(vm: &Instance) -> Result<(), CaptureError> {
     // Remove the file instead of overwriting it: a file system writes a file to disk on close if its old content was
     // replaced.
     let devices = vm.dir.device_state();

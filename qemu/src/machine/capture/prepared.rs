@@ -2,6 +2,8 @@
 
 use std::{ops::Range, time::Duration};
 
+use tokio_util::sync::CancellationToken;
+
 use super::{draft::Draft, report::Report, seal::MemoryPlan};
 use crate::{memory::Changes, names::StreamName, stream::Block};
 
@@ -32,6 +34,7 @@ impl Round {
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) stream: StreamName,
+    pub(super) cancel: CancellationToken,
     pub(super) draft: Draft,
     pub(super) plan: MemoryPlan,
     /// Changes while the guest ran that were not read yet, although later scans do not return them.

@@ -38,8 +38,8 @@ pub struct Report {
     pub new_base: bool,
     /// Whether memory was copied while the guest ran.
     pub live: bool,
-    /// Whether the guest was slowed down before the pause.
-    pub was_throttled: bool,
+    /// For how long the guest was slowed down before the pause, if at all.
+    pub throttled: Option<Duration>,
     /// Reason why the pause was too long; empty if it was not.
     pub note: String,
 }
@@ -48,9 +48,10 @@ pub struct Report {
 pub(super) fn explain(report: &Report) -> String {
     const LONG: Duration = Duration::from_millis(12);
     let longest = report.pause.max(report.agent_pause);
-    if report.was_throttled {
+    if let Some(throttled) = report.throttled {
         return format!(
-            "the guest writes faster than its memory can be copied: it was slowed down, and {} MiB were left after {} rounds",
+            "the guest writes faster than its memory can be copied: it was slowed down for {:.2} s, and {} MiB were left after {} rounds",
+            throttled.as_secs_f64(),
             report.paused_bytes >> 20,
             report.rounds
         );
@@ -69,7 +70,7 @@ pub(super) fn explain(report: &Report) -> String {
         );
     }
     let steps = [
-        ("stopping the guest", report.stop),
+        ("stopping the guest and flushing its disk", report.stop),
         ("switching the disk to a new overlay", report.disk),
         ("saving the devices", report.devices),
         ("scanning memory", report.scan),

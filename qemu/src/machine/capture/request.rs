@@ -1,5 +1,7 @@
 //! What a caller asks of a capture, and what it gets.
 
+use tokio_util::sync::CancellationToken;
+
 use super::{report::Report, together::Ticket};
 use crate::{
     checksum::Checksum,
@@ -20,6 +22,28 @@ pub struct CaptureRequest {
     pub after_capture: AfterCapture,
     /// The machine's part in a joint capture: either all its machines are captured at the same instant, or none.
     pub ticket: Option<Ticket>,
+    /// Makes the capture fail soon, unless all memory is read already.
+    pub cancel: CancellationToken,
+}
+
+impl CaptureRequest {
+    pub(super) fn preparation(&self) -> PrepareRequest {
+        PrepareRequest {
+            stream: self.stream.clone(),
+            layer: self.layer.clone(),
+            mode: self.mode,
+            cancel: self.cancel.clone(),
+        }
+    }
+}
+
+/// Parameters of the work ahead of a capture. The fields are those of [`CaptureRequest`].
+#[derive(Debug)]
+pub struct PrepareRequest {
+    pub stream: StreamName,
+    pub layer: DiskLayerName,
+    pub mode: Mode,
+    pub cancel: CancellationToken,
 }
 
 /// How to copy memory.

@@ -1,8 +1,9 @@
-//! Runs the blocking parts of a capture.
+//! Runs the blocking and the cancellable parts of a capture.
 
 use std::io;
 
 use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 
 use super::errors::CaptureError;
 use crate::machine::errors::system;
@@ -16,4 +17,13 @@ pub(super) async fn blocking<T: Send + 'static>(
             "the capture's thread panicked",
         )(io::Error::other(panic))))
     })
+}
+
+/// Waits for `work`, or drops it when the capture is cancelled.
+pub(super) async fn unless_cancelled<T>(
+    cancel: &CancellationToken,
+    work: impl Future<Output = Result<T, CaptureError>>,
+) -> Result<T, CaptureError> {
+    let result = cancel.run_until_cancelled(work).await;
+    result.unwrap_or(Err(CaptureError::Cancelled))
 }

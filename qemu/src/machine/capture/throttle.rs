@@ -5,7 +5,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::prepared::LONGEST_COPY;
 use crate::machine::{
@@ -22,9 +22,9 @@ const LEVELS: [(Duration, Duration); 4] = [
     (Duration::from_millis(80), Duration::ZERO),
     (Duration::from_millis(300), Duration::ZERO),
 ];
-/// A flush that takes longer shows that the guest writes much to its disk.
-const LONG_FLUSH: Duration = Duration::from_millis(100);
-/// The limit for such a guest, bytes a second. Any disk keeps up with it.
+/// The most long rounds of one capture. Enough to try all levels, and to halve 1 TiB down to a short round.
+const MAX_LONG_ROUNDS: u32 = 20;
+/// The limit for a guest whose disk is flushed slowly, bytes a second. Any disk keeps up with it.
 const DISK_RATE: u64 = 16 << 20;
 
 /// How far one capture has slowed its guest down.
@@ -32,24 +32,36 @@ const DISK_RATE: u64 = 16 << 20;
 pub(super) struct Throttle {
     /// An index of [`LEVELS`]. `None` while the guest runs freely.
     level: Option<usize>,
+    /// When the first level began.
+    since: Option<Instant>,
+    long_rounds: u32,
+    /// Whether the guest has outrun the copy even at the last level.
+    has_failed: bool,
     is_disk_limited: bool,
 }
 
 impl Throttle {
     /// Slows the guest down further, unless it has written at most half as much during a long round as that has copied.
-    /// Returns false if the guest cannot be slowed down any more.
-    pub fn note_long_round(&mut self, copied_pages: usize, written_pages: usize) -> bool {
+    pub fn note_long_round(&mut self, copied_pages: usize, written_pages: usize) {
+        self.long_rounds += 1;
         if written_pages <= copied_pages / 2 {
-            return true;
+            return;
         }
 
         let next = self.level.map_or(0, |level| level + 1);
+        self.has_failed = next == LEVELS.len();
         self.level = Some(next.min(LEVELS.len() - 1));
-        next < LEVELS.len()
+        self.since.get_or_insert_with(Instant::now);
     }
 
-    pub fn is_active(&self) -> bool {
-        self.level.is_some()
+    /// Whether the capture must go on to the pause, however much is left to copy.
+    pub fn is_exhausted(&self) -> bool {
+        self.has_failed || self.long_rounds >= MAX_LONG_ROUNDS
+    }
+
+    /// For how long the guest has been slowed down, if at all.
+    pub fn duration(&self) -> Option<Duration> {
+        self.since.map(|since| since.elapsed())
     }
 
     /// Completes `work` while the guest is slowed down. A guest that ran continues afterwards.
@@ -81,13 +93,9 @@ impl Throttle {
         }
     }
 
-    /// Limits the guest's disks after a long flush. Returns whether it did, so that another flush would be shorter.
-    pub async fn note_flush(
-        &mut self,
-        vm: &Instance,
-        took: Duration,
-    ) -> Result<bool, MachineError> {
-        if took <= LONG_FLUSH || self.is_disk_limited {
+    /// Limits the guest's disks. Returns whether that has changed their rate, so that another flush would be shorter.
+    pub async fn limit_disks(&mut self, vm: &Instance) -> Result<bool, MachineError> {
+        if self.is_disk_limited {
             return Ok(false);
         }
         // Without known limits, they could not be restored.
@@ -129,12 +137,27 @@ mod tests {
     #[test]
     fn only_a_guest_that_keeps_up_with_the_copy_is_slowed_down() {
         let mut throttle = Throttle::default();
-        assert!(throttle.note_long_round(800, 400) && !throttle.is_active());
+        throttle.note_long_round(800, 400);
+        assert_eq!(throttle.duration(), None);
 
         for level in 0..LEVELS.len() {
-            assert!(throttle.note_long_round(800, 401) && throttle.note_long_round(800, 100));
+            throttle.note_long_round(800, 401);
+            throttle.note_long_round(800, 100);
             assert_eq!(throttle.level, Some(level));
+            assert!(!throttle.is_exhausted());
         }
-        assert!(!throttle.note_long_round(800, 800) && throttle.is_active());
+
+        throttle.note_long_round(800, 800);
+        assert!(throttle.is_exhausted() && throttle.duration().is_some());
+    }
+
+    #[test]
+    fn a_guest_that_writes_only_between_the_rounds_exhausts_the_throttle() {
+        let mut throttle = Throttle::default();
+        for _ in 0..MAX_LONG_ROUNDS {
+            assert!(!throttle.is_exhausted());
+            throttle.note_long_round(80_000, 0);
+        }
+        assert!(throttle.is_exhausted());
     }
 }

@@ -29,7 +29,9 @@ use qemu::{
     layout::Layout,
     machine::{
         Engine, Launch, Machine, MachineEvent,
-        capture::{AfterCapture, CaptureRequest, Captured, EarlyBases, Expected, Mode},
+        capture::{
+            AfterCapture, CaptureRequest, Captured, EarlyBases, Expected, Mode, PrepareRequest,
+        },
     },
     memory::Tracking,
     names::{BaseName, DiskLayerName, StreamName, VmName},
@@ -74,10 +76,13 @@ static QEMU: LazyLock<Arc<Program>> =
 
 /// KVM if this host supports it, so that test guests run like those of users.
 static ACCELERATOR: LazyLock<Accelerator> = LazyLock::new(|| {
+    let needs_kvm = std::env::var("FP_TEST_ACCELERATOR").as_deref() == Ok("kvm");
+
     // Runs in a separate thread: a thread inside an async runtime must not block on another runtime.
     let check = || check_kvm().unwrap_or_else(|error| panic!("cannot test KVM: {error}"));
     match std::thread::spawn(check).join() {
         Ok(Ok(())) => Accelerator::Kvm,
+        Ok(Err(problem)) if needs_kvm => panic!("{problem}"),
         Ok(Err(_)) => Accelerator::Tcg,
         Err(panic) => std::panic::resume_unwind(panic),
     }
@@ -91,6 +96,16 @@ fn check_kvm() -> anyhow::Result<Result<(), kvm::KvmProblem>> {
 
     let confinement = Confinement::new(&layout, Vec::new())?;
     Ok(Runtime::new()?.block_on(kvm::check(&QEMU, &confinement, Some((GID + 1, GID)))))
+}
+
+/// The request to prepare the capture `name`.
+pub fn preparation(name: &str) -> PrepareRequest {
+    PrepareRequest {
+        stream: StreamName(name.into()),
+        layer: DiskLayerName(format!("after-{name}")),
+        mode: Mode::Auto,
+        cancel: Default::default(),
+    }
 }
 
 /// The newest `q35` type of this host's QEMU.
@@ -324,6 +339,7 @@ impl Host {
             mode,
             after_capture,
             ticket: None,
+            cancel: Default::default(),
         };
         machine.capture(request, running).await
     }

@@ -161,7 +161,7 @@ impl Task {
             // The guest's disk has no size.
             VmCommand::GrowDisk { done, .. } => answer(done, Ok(())),
             // These only make a real machine faster.
-            VmCommand::Prepare { .. }
+            VmCommand::Prepare(_)
             | VmCommand::Unprepare(_)
             | VmCommand::SaveWorkingSet(_)
             | VmCommand::Prefault => {}

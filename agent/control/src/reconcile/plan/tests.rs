@@ -186,17 +186,17 @@ fn exits(phase: &VmPhase) -> ExitHistory {
 
 /// Changes the condition of a VM that has been started, within the same boot.
 fn change_phase(observed: &mut Observed, vm: VmId, to: impl Fn(u64) -> VmPhase) {
-    if let Some(VmStatus {
-        phase:
+    let boot = match observed.vms.get(&vm).map(|status| &status.phase) {
+        Some(
             VmPhase::Running { boot }
             | VmPhase::Paused { boot }
             | VmPhase::Booting { boot }
             | VmPhase::Ended { boot, .. },
-        ..
-    }) = observed.vms.get(&vm).cloned()
-    {
-        set_phase(observed, vm, to(boot));
-    }
+        ) => *boot,
+        Some(VmPhase::Unknown) => 1,
+        Some(VmPhase::Absent) | None => return,
+    };
+    set_phase(observed, vm, to(boot));
 }
 
 /// Returns an open fork of VM 1 on this node.

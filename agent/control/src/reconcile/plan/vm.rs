@@ -128,6 +128,9 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
         && matches!(vm.phase, Phase::Running | Phase::Paused)
         && matches!(vm.power, Power::Running | Power::Paused);
     let status = status.unwrap_or(&absent);
+    if !status.busy && status.is_unresponsive() && vm.power == (Power::Stopped { force: true }) {
+        return Step::act(Action::Kill(vm.id));
+    }
     if status.busy || status.phase == VmPhase::Unknown {
         return Step::default();
     }

@@ -15,8 +15,8 @@ use crate::{
     machine::{
         capture::{
             errors::CaptureError,
+            flush::flush,
             guest_memory::{GuestMemory, while_paused},
-            overlay,
         },
         errors::in_thread,
         instance::Instance,
@@ -110,7 +110,7 @@ impl Job {
         let file = Arc::clone(&self.file);
         let library = vm.library();
 
-        overlay::flush(vm).await?;
+        flush(vm).await?;
         let mapped = while_paused(vm, async move {
             Ok(in_thread("cannot share a memory layer", move || {
                 let mut guest = guest.lock();

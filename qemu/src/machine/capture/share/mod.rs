@@ -117,13 +117,16 @@ impl Sharing {
             return self.begin(vm, guest, freeing).await;
         };
 
+        let begun = Instant::now();
         freeing.shared.extend(&job.step(vm, guest).await?);
         if job.is_complete() {
             job.finish(vm)?;
             return Ok(ShareStep::Finished);
         }
 
-        self.job = Some((job, Instant::now() + STEP_INTERVAL));
+        // Each pause includes a flush of the disk. However slow that is, the guest keeps most of its time.
+        let interval = STEP_INTERVAL.max(2 * begun.elapsed());
+        self.job = Some((job, Instant::now() + interval));
         Ok(ShareStep::Continues)
     }
 

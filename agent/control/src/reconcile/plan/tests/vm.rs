@@ -163,12 +163,12 @@ proptest! {
         }
         prop_assert!(state.tombstones.keys().all(|object| matches!(
             object,
-            ObjectId::Vm(id) if observed.vms.get(id).is_some_and(|seen| seen.phase == VmPhase::Unknown)
+            ObjectId::Vm(id) if observed.vms.get(id).is_some_and(|seen| seen.phase == VmPhase::Unknown && !seen.has_run)
         )));
     }
 
     #[test]
-    fn busy_and_unknown_vms_are_left_alone(vms in proptest::collection::vec(any_vm_case(), 0..6)) {
+    fn busy_vms_are_left_alone_and_unknown_ones_only_ended(vms in proptest::collection::vec(any_vm_case(), 0..6)) {
         let (state, observed) = node_with(vms);
         for action in plan(&state, NODE, 0, &observed) {
             let about = match action {
@@ -181,7 +181,13 @@ proptest! {
                 _ => None,
             };
             let seen = about.and_then(|vm| observed.vms.get(&vm));
-            prop_assert!(seen.is_none_or(|seen| !seen.busy && seen.phase != VmPhase::Unknown));
+            let Some(seen) = seen else { continue };
+            let is_requested_end = match action {
+                Action::Kill(vm) => state.vms[&vm].power == Power::Stopped { force: true },
+                _ => matches!(action, Action::Destroy(_)),
+            };
+            prop_assert!(!seen.busy);
+            prop_assert!(seen.phase != VmPhase::Unknown || seen.has_run && is_requested_end);
         }
     }
 }
