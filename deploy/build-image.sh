@@ -54,6 +54,8 @@ The tiny guest has test programs, which words on its kernel command line start:
 Environment:
   FP_CACHE   directory that keeps downloaded kernel packages, fpguest and mmdebstrap's result
              (default: .local/cache in the repository)
+  FP_KERNEL_SUITE
+             the release of Debian whose kernel the tiny image gets, such as trixie (default: this system's)
   FP_PACKAGES
              further packages for the Debian image, such as postgresql
   TMPDIR     directory where the image is assembled (default: /tmp). The disk is a sparse file of 1 GiB,

@@ -62,7 +62,7 @@ if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        mmdebstrap:mmdebstrap rsync:rsync sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip
+        mmdebstrap:mmdebstrap rsync:rsync sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
     # Ubuntu has Chromium only as a snap.

@@ -15,16 +15,29 @@ screen_module=virtio_input
 # Loaded only for application layers. Which modules erofs needs depends on the kernel, so these may be missing.
 layer_modules="libcrc32c netfs erofs overlay"
 
+debian_keys=/usr/share/keyrings/debian-archive-keyring.gpg
+
+# Makes apt in this shell know only SUITE of Debian. The system's own package lists stay as they are.
+use_debian_suite() { # SUITE
+    local apt=$work/apt-$1
+    mkdir -p "$apt"/{lists,cache/archives}/partial
+    printf 'deb [signed-by=%s] %s %s main\n' "$debian_keys" "$(mirror "$1")" "$1" >"$apt/list"
+    printf '%s "%s";\n' APT::Sandbox::User root Dir::Etc::sourcelist "$apt/list" Dir::Etc::sourceparts - \
+        Dir::State::lists "$apt/lists" Dir::Cache "$apt/cache" >"$apt/config"
+    export APT_CONFIG=$apt/config
+    apt-get update -qq
+}
+
 # Sets `busybox` to the path of a static busybox whose wget accepts a time limit: Debian 12's crashes for `wget -T`. In
 # that case, downloads the one of Debian 13, if this system has Debian's keys.
 find_busybox() {
-    local status=0 deb keys=/usr/share/keyrings/debian-archive-keyring.gpg
+    local status=0 deb
     busybox=$(command -v busybox)
     ! LC_ALL=C ldd "$busybox" 2>/dev/null | grep '=>' >/dev/null || die "$busybox is not static; install busybox-static"
     # No server listens on port 0.
     { "$busybox" wget -T 1 -O /dev/null http://127.0.0.1:0/; } 2>/dev/null || status=$?
     [ "$status" = 139 ] || return 0
-    if [ ! -e "$keys" ]; then
+    if [ ! -e "$debian_keys" ]; then
         say "wget -T will crash in this image: install debian-archive-keyring to get Debian 13's busybox"
         return
     fi
@@ -32,13 +45,9 @@ find_busybox() {
     if [ -z "$deb" ]; then
         say "downloading Debian 13's busybox: wget -T crashes in this system's"
         (
-            mkdir -p "$work"/apt/{lists,cache/archives}/partial
-            printf 'deb [signed-by=%s] %s trixie main\n' "$keys" "$(mirror trixie)" >"$work/apt/list"
-            own=(-qq -o APT::Sandbox::User=root -o Dir::Etc::sourcelist="$work/apt/list" -o Dir::Etc::sourceparts=-
-                -o Dir::State::lists="$work/apt/lists" -o Dir::Cache="$work/apt/cache")
-            cd "$work/apt"
-            apt-get "${own[@]}" update
-            apt-get "${own[@]}" download busybox-static
+            use_debian_suite trixie
+            cd "$work"
+            apt-get download -qq busybox-static
             mv busybox-static_*.deb "$cache/"
         )
         deb=$(find "$cache" -name 'busybox-static_*.deb' | sort -V | tail -n 1)
@@ -86,6 +95,7 @@ kernel_packages() {
 # Prints the paths of the kernel's packages. Downloads those that the cache does not have.
 kernel_debs() {
     local packages package deb
+    [ -z "${FP_KERNEL_SUITE:-}" ] || use_debian_suite "$FP_KERNEL_SUITE"
     mapfile -t packages < <(kernel_packages)
     if [ ${#packages[@]} = 0 ]; then
         apt-get update -qq
