@@ -131,14 +131,15 @@ fn a_guest_that_outruns_the_link_is_moved_with_a_longer_pause() -> anyhow::Resul
         .restart_with(&["--transfer-rate", "2M"])?;
     cluster.wait_online(2)?;
 
-    // 40 MiB of page cache and 40 MiB of disk that do not compress need 40 s on this link.
-    let writer = "while dd if=/dev/urandom of=/root/noise bs=1M count=40 conv=notrunc,fsync; do sleep 10; done";
-    shell(
-        &cluster,
-        1,
-        "web",
-        &format!("({writer}) >/dev/null 2>&1 & echo $! >/run/writer"),
-    )?;
+    // 72 MiB that do not compress need 36 s on this link. Even a starved guest rewrites them within such a round.
+    let writer = "dd if=/dev/urandom of=/run/noise bs=1M count=8 iflag=fullblock
+        rewrite() {
+            for at in $(seq 0 8 64); do dd if=/run/noise of=/root/noise bs=1M seek=$at oflag=direct conv=notrunc; done
+        }
+        rewrite || exit
+        (while sleep 5; do rewrite; done) >/dev/null 2>&1 &
+        echo $! >/run/writer";
+    shell(&cluster, 1, "web", writer)?;
 
     let moved = cluster
         .node(1)
