@@ -28,10 +28,10 @@ Commands:
   default  runs every test of the default set that starts a guest under KVM, or those with a NAME in their name.
            Without KVM, emulated hosts share the tests, one host for each CPU and 6 GiB. Their clocks count
            instructions, so that time passes as on real hardware. Keeps the logs in .local/hosts/results.
-           --resume leaves out the tests that have passed, even if the code has changed since
+           --resume leaves out the tests that have passed, even if the code has changed since. Takes hours
   intel    takes guests through their whole life, and boots several CPU models, in an emulated host with Intel's
-           virtualization
-  variants does the same in two emulated hosts with AMD's virtualization: `xfs` has its data on XFS and runs
+           virtualization. Takes about an hour
+  variants takes guests through their life in two emulated AMD hosts: `xfs` has its data on XFS and runs
            QEMU 8.2; `btrfs` has its data on btrfs, and gives its guests Debian 13's kernel
   large    runs the tests of the fork engine and of transfers on this machine, with the threads and
            connections of a host with 64 CPUs
@@ -51,6 +51,8 @@ Commands:
 
 Environment:
   FPAGENT   the agent's program to test (default: target/debug/fpagent, brought up to date)
+  FP_TEST_FAILPOINTS_AGENT
+            the agent for the tests of `default` that need failpoints (default: target/debug/fpagent)
   FP_HOSTS  the number of emulated hosts for `default`
 USAGE
 }
@@ -191,7 +193,7 @@ if [ "$what" = large ]; then
     cd "$repo"
     FP_TEST_CPUS=64 FPAGENT=$fpagent FP_TEST_FAILPOINTS_AGENT=$fpagent FPAGENT_GUEST=$repo/.local/image/tiny TMPDIR=/var/tmp \
         cargo nextest run "${packages[@]}" --profile all "$@" -E 'binary(=engine) or test(/^moving::a_running/)
-            or binary(=forking) and test(/^(across_hosts|early|memory_layers|outrunning|replicas|slow_host)::/)'
+            or binary(=forking) and test(/^(across_hosts|early|memory_layers|outrunning|replicas)::/)'
     exit
 fi
 
