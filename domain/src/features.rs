@@ -106,14 +106,13 @@ inventory::collect!(Feature);
 
 /// Returns the features of this agent.
 ///
-/// With Cargo's feature `next-version`, debug assertions, and `FP_NEXT_VERSION` in the environment, the agent also has
+/// With debug assertions and `FP_NEXT_VERSION` in the environment, the agent also has
 /// the feature `next`, without any effect. Tests of upgrades use this as the newer program.
 #[expect(clippy::disallowed_methods, reason = "only tests set the variable")]
 pub fn supported() -> &'static BTreeSet<String> {
     static SUPPORTED: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         let declared = inventory::iter::<Feature>().map(|feature| feature.0);
-        let is_next = cfg!(all(feature = "next-version", debug_assertions))
-            && std::env::var_os("FP_NEXT_VERSION").is_some();
+        let is_next = cfg!(debug_assertions) && std::env::var_os("FP_NEXT_VERSION").is_some();
         let all = declared.chain(is_next.then_some("next"));
         all.map(str::to_owned).collect()
     });

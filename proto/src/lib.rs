@@ -1,4 +1,4 @@
-//! Forky Pig's gRPC interfaces, generated from the `.proto` files in this crate.
+//! Forky Pig's gRPC interfaces, generated from the `.proto` files in this crate by `deploy/generate.sh`.
 //!
 //! [`v1`] is the public API for clients. [`peer`] is the internal interface between agents and may change at any time.
 //! The comments in the `.proto` files are the documentation of the API.
@@ -15,18 +15,21 @@ mod secret;
 #[allow(clippy::all, unused_qualifications)]
 mod forkypig {
     pub mod v1 {
-        tonic::include_proto!("forkypig.v1");
-        include!(concat!(env!("OUT_DIR"), "/words.rs"));
+        include!("../generated/forkypig.v1.rs");
+        include!("../generated/words.rs");
     }
     pub mod peer {
         pub mod v1 {
-            tonic::include_proto!("forkypig.peer.v1");
+            include!("../generated/forkypig.peer.v1.rs");
         }
     }
 }
 
 /// Encoded file descriptors of all packages, for gRPC reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("../generated/descriptors.bin");
+
+/// Encoded file descriptors of the gateway's `sandbox.proto`, for E2B's clients.
+pub const SANDBOX_DESCRIPTOR_SET: &[u8] = include_bytes!("../generated/sandbox.bin");
 
 /// Start of the names of all VMs, snapshots and images that builds create for themselves.
 pub const BUILD_PREFIX: &str = "fpbuild-";

@@ -1,4 +1,4 @@
-//! Serializes the fields of messages that `fpagent` prints as text. `build/printed.rs` generates the callers.
+//! Serializes the fields of messages that `fpagent` prints as text. `generator/src/printed.rs` generates the callers.
 
 use prost_types::Timestamp;
 use serde::{Serialize, Serializer};

@@ -8,8 +8,10 @@
 
 use std::{collections::BTreeMap, env, fmt::Write as _, fs, path::Path};
 
+use prost::Message as _;
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+    FileDescriptorSet,
     field_descriptor_proto::{Label, Type},
 };
 
@@ -18,7 +20,7 @@ const INTRODUCTION: &str = r#"# The gRPC API `forkypig.v1`
 Every agent serves this API at its `--listen` address (mutual TLS) and on its Unix socket. Agents support gRPC
 reflection. The `.proto` files are in `proto/proto/forkypig/v1/`.
 
-This page is generated from their comments: correct them there, then run
+This page is generated from their comments: correct them there, then run `deploy/generate.sh` and
 `FP_WRITE_DOCS=1 cargo test -p fp-proto --test reference`.
 
 ## JSON
@@ -209,13 +211,8 @@ fn kind(field: &FieldDescriptorProto, message: &DescriptorProto) -> String {
 
 #[test]
 fn the_reference_of_the_api_is_up_to_date() {
-    let protos = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
-    let mut files: Vec<_> = fs::read_dir(protos.join("forkypig/v1"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
-    files.sort();
-    let compiled = protox::compile(&files, [&protos]).unwrap();
+    let mut compiled = FileDescriptorSet::decode(proto::FILE_DESCRIPTOR_SET).unwrap();
+    compiled.file.sort_by(|a, b| a.name.cmp(&b.name));
     let mut page = Page {
         text: INTRODUCTION.to_owned(),
         comments: BTreeMap::new(),

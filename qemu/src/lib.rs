@@ -26,7 +26,6 @@ pub mod memory_map;
 pub mod memory_slots;
 pub mod names;
 pub mod network_link;
-pub mod page_set;
 pub mod port;
 pub mod preload;
 pub mod program;
@@ -43,6 +42,8 @@ pub mod sys;
 pub mod working_set;
 pub mod working_sets;
 pub mod zygote;
+
+pub use bulk::page_set;
 
 /// Shared library that is preloaded into QEMU. It confines the process, maps the guest's memory, and opens the
 /// userfaultfd through which the agent tracks writes.

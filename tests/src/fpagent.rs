@@ -17,7 +17,7 @@ use crate::{network::Namespace, timeouts};
 /// Path of the `fpagent` program under test: `FPAGENT`, or the one that `deploy/quickstart.sh` builds.
 pub fn binary() -> PathBuf {
     std::env::var_os("FPAGENT").map_or_else(
-        || crate::repository().join("target/quick/fpagent"),
+        || crate::repository().join("target/debug/fpagent"),
         PathBuf::from,
     )
 }
@@ -104,12 +104,9 @@ pub fn run_on(
     args: &[&str],
 ) -> anyhow::Result<Answer> {
     let mut command = command(host, address, args);
-    let output = command.output().with_context(|| {
-        format!(
-            "{}: build it with `cargo build --profile quick -p fpagent`",
-            binary().display()
-        )
-    })?;
+    let output = command
+        .output()
+        .with_context(|| format!("{}: build it with `cargo build`", binary().display()))?;
     Ok(output.into())
 }
 

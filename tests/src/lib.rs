@@ -2,7 +2,7 @@
 //! `fpagent`. Every wait has a time limit, and its error says what was awaited.
 //!
 //! Needs root, QEMU, an `fpagent` program and the guest images. `deploy/test.sh` provides all of them and runs the
-//! tests. Without this script, `FPAGENT` names the program (default: `target/quick/fpagent`, which
+//! tests. Without this script, `FPAGENT` names the program (default: `target/debug/fpagent`, which
 //! `deploy/quickstart.sh` builds), and `FP_TEST_IMAGE` the directory with the tiny image (default: `.local/image/tiny`,
 //! created by `deploy/build-image.sh tiny .local/image/tiny`).
 
@@ -30,6 +30,8 @@ mod modules;
 pub mod nemesis;
 pub mod network;
 pub mod other_qemu;
+#[cfg(test)]
+mod packages;
 pub mod pages;
 pub mod panics;
 pub mod processes;

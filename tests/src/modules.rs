@@ -213,14 +213,12 @@ fn crates() -> Vec<PathBuf> {
 #[test]
 fn no_files_import_each_other() {
     let sources = crates().into_iter().map(|folder| folder.join("src"));
-    let cycles = sources
-        .chain([repository().join("guest/src/bin/fpguest")])
-        .map(|folder| {
-            let mut files = Crate::default();
-            files.read(&folder, &[]);
-            assert!(!files.0.is_empty(), "{folder:?}");
-            (folder, files.cycles())
-        });
+    let cycles = sources.map(|folder| {
+        let mut files = Crate::default();
+        files.read(&folder, &[]);
+        assert!(!files.0.is_empty(), "{folder:?}");
+        (folder, files.cycles())
+    });
     let cycles: BTreeMap<_, _> = cycles.filter(|(_, cycles)| !cycles.is_empty()).collect();
     assert!(cycles.is_empty(), "there are import cycles: {cycles:#?}");
 }

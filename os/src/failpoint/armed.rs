@@ -1,4 +1,4 @@
-//! Failpoints in test builds.
+//! Failpoints in development builds.
 
 use std::{
     env, fs, io, path::PathBuf, process::abort, sync::OnceLock, thread::sleep, time::Duration,

@@ -1,8 +1,8 @@
 //! Failpoints: named steps at which a test can cause a failure. It can kill the agent (as `kill -9` does), stop or kill
 //! a QEMU process, make a write fail because the disk is full, or make a step slow.
 //!
-//! Failpoints exist only in builds with the feature `failpoints` and debug assertions. In release builds they are empty
-//! functions, even with the feature. The calls in the source code are the list of failpoints:
+//! Failpoints exist only in builds with debug assertions, where they do nothing until a test arms them. In packages they
+//! are empty functions. The calls in the source code are the list of failpoints:
 //! `tests/tests/cluster/kills.rs` collects them from there, and fails if it does not know how to reach one.
 //!
 //! The environment variable [`VARIABLE`] names a file. A test arms a failpoint by writing `NAME ACTION` into that file,
@@ -10,14 +10,14 @@
 //! agent that was killed restarts without an armed failpoint. The actions `full` and `slow` stay armed until the
 //! file is removed, and the `.reached` file is a copy.
 
-#[cfg(all(feature = "failpoints", debug_assertions))]
+#[cfg(debug_assertions)]
 mod armed;
-#[cfg(not(all(feature = "failpoints", debug_assertions)))]
+#[cfg(not(debug_assertions))]
 mod inert;
 
-#[cfg(all(feature = "failpoints", debug_assertions))]
+#[cfg(debug_assertions)]
 pub use self::armed::{delay, host_cpus, is_undisturbed, reached, reached_by, write};
-#[cfg(not(all(feature = "failpoints", debug_assertions)))]
+#[cfg(not(debug_assertions))]
 pub use self::inert::{delay, host_cpus, is_undisturbed, reached, reached_by, write};
 
 /// Environment variable that names the file which arms a failpoint.

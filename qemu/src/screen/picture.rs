@@ -1,12 +1,12 @@
 //! Reads the picture that QEMU writes for `screendump`, scales and compares it, and encodes it as PNG. The file is
 //! hostile input: the guest chooses the size, and may control QEMU.
 
-use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+use std::{fs::File, io, os::unix::fs::FileExt as _};
+
+use bulk::pixels::{PIXEL, Pixels};
 
 use super::Resolution;
 
-/// Bytes of a pixel: red, green and blue.
-const PIXEL: usize = 3;
 /// Longest header of a PPM file from QEMU, bytes.
 const HEADER: usize = 32;
 
@@ -93,72 +93,31 @@ impl Picture {
             return usize::MAX;
         }
 
-        let rows = self.rows().zip(other.rows());
-        rows.filter(|(one, other)| one != other)
-            .flat_map(|(one, other)| one.chunks_exact(PIXEL).zip(other.chunks_exact(PIXEL)))
-            .filter(|(one, other)| one != other)
-            .count()
+        self.as_pixels().count_differences(&other.as_pixels())
     }
 
-    fn rows(&self) -> impl Iterator<Item = &[u8]> {
-        self.pixels.chunks_exact(self.size.width as usize * PIXEL)
+    fn as_pixels(&self) -> Pixels<'_> {
+        Pixels {
+            width: self.size.width,
+            height: self.size.height,
+            bytes: &self.pixels,
+        }
     }
 
-    /// Scales the picture down to [`Resolution::scaled`]. Each new pixel is the mean of those that it covers, so that
-    /// thin lines do not vanish.
+    /// Scales the picture down to [`Resolution::scaled`].
     pub fn scaled(self, max_width: u32) -> Self {
         let size = self.size.scaled(max_width);
         if size == self.size {
             return self;
         }
 
-        let mut pixels = Vec::with_capacity((size.width * size.height) as usize * PIXEL);
-        for y in 0..size.height {
-            let rows = covered(y, size.height, self.size.height);
-            for x in 0..size.width {
-                let columns = covered(x, size.width, self.size.width);
-                pixels.extend(self.mean(&rows, &columns));
-            }
-        }
+        let pixels = self.as_pixels().scale_down(size.width, size.height);
         Self { size, pixels }
     }
 
-    fn mean(&self, rows: &Range<usize>, columns: &Range<usize>) -> [u8; PIXEL] {
-        let mut sums = [0; PIXEL];
-        for row in rows.clone() {
-            let first = row * self.size.width as usize + columns.start;
-            let part = &self.pixels[first * PIXEL..(first + columns.len()) * PIXEL];
-            for pixel in part.chunks_exact(PIXEL) {
-                sums[0] += usize::from(pixel[0]);
-                sums[1] += usize::from(pixel[1]);
-                sums[2] += usize::from(pixel[2]);
-            }
-        }
-
-        let count = rows.len() * columns.len();
-        sums.map(|sum| ((sum + count / 2) / count) as u8)
-    }
-
     pub fn png(&self) -> Result<Vec<u8>, PictureError> {
-        let mut file = Vec::new();
-        let mut encoder = png::Encoder::new(&mut file, self.size.width, self.size.height);
-        encoder.set_color(png::ColorType::Rgb);
-        encoder.set_compression(png::Compression::Fast);
-        // On a screen, most rows resemble the one above. Trying each filter would take longer than all the rest.
-        encoder.set_filter(png::Filter::Up);
-
-        let mut writer = encoder.write_header()?;
-        writer.write_image_data(&self.pixels)?;
-        writer.finish()?;
-        Ok(file)
+        Ok(self.as_pixels().png()?)
     }
-}
-
-/// The pixels of a line of `old` pixels that the pixel `index` of a line of `new` pixels covers, wholly or in part.
-fn covered(index: u32, new: u32, old: u32) -> Range<usize> {
-    let start = index * old / new;
-    let end = ((index + 1) * old).div_ceil(new);
-    start as usize..end as usize
 }
 
 #[cfg(test)]

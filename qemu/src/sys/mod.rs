@@ -2,8 +2,9 @@
 
 pub mod descriptors;
 pub mod page_scan;
-pub mod pagemap;
 pub mod socket;
 pub mod tsc;
 pub mod uffd;
 pub mod vm_read;
+
+pub use bulk::pagemap;

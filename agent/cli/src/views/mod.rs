@@ -2,7 +2,7 @@
 //! the words for states.
 //!
 //! A message has a view only if it is printed with other fields, or with its fields in another order. The other
-//! messages derive `Serialize` in `proto/build/printed.rs`, which also generates the words for enums.
+//! messages derive `Serialize` in `proto/generator/src/printed.rs`, which also generates the words for enums.
 
 pub mod authority;
 pub mod bench;

@@ -20,9 +20,8 @@ use crate::{
 /// more memory than its JSON, which a guest could exploit.
 const MAX_VALUES: usize = 500_000;
 
-static DESCRIPTORS: LazyLock<Result<DescriptorPool, DescriptorError>> = LazyLock::new(|| {
-    DescriptorPool::decode(&include_bytes!(concat!(env!("OUT_DIR"), "/sandbox.bin"))[..])
-});
+static DESCRIPTORS: LazyLock<Result<DescriptorPool, DescriptorError>> =
+    LazyLock::new(|| DescriptorPool::decode(proto::SANDBOX_DESCRIPTOR_SET));
 
 /// The binary encoding of one method's messages.
 pub struct Binary(MethodDescriptor);

@@ -1,10 +1,16 @@
-//! Compiles the `.proto` files with protox, so that no system `protoc` is needed.
+//! Compiles the `.proto` files with protox, so that no system `protoc` is needed. `deploy/generate.sh` runs this.
+//!
+//! The results are committed, which saves every first build the compilation of a protobuf compiler.
 
 mod printed;
 mod services;
 
-use std::{env, error::Error, fs, path::PathBuf};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
 
+use anyhow::Context as _;
 use prost::Message as _;
 
 const FILES: &[&str] = &[
@@ -41,10 +47,16 @@ const FILES: &[&str] = &[
     "forkypig/peer/v1/volume.proto",
 ];
 
-fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(FILES, ["proto"])?;
-    let out = PathBuf::from(env::var("OUT_DIR")?);
+fn main() -> anyhow::Result<()> {
+    let out = PathBuf::from(env::args_os().nth(1).context("usage: generator OUT_DIR")?);
+    generate_api(&out)?;
+
+    let sandbox = protox::compile(["sandbox.proto"], ["agent/gateway/proto"])?;
+    Ok(fs::write(out.join("sandbox.bin"), sandbox.encode_to_vec())?)
+}
+
+fn generate_api(out: &Path) -> anyhow::Result<()> {
+    let descriptors = protox::compile(FILES, ["proto/proto"])?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
     fs::write(out.join("words.rs"), printed::words(&descriptors))?;
@@ -56,6 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Generate ordered maps, because requests are identified by the hash of their encoding. Omit `Debug` for messages
     // with secrets: `src/secret.rs` implements it.
     config
+        .out_dir(out)
         .service_generator(Box::new(services::Generator::default()))
         .bytes(["."])
         .btree_map(["."])

@@ -25,7 +25,7 @@ const PRESENT: u64 = 1 << 63;
 const ENTRIES: usize = 64 * 1024;
 
 /// Lists the private pages of `range`: those that are swapped out, or present and not part of a file. For parameters
-/// and result see [`super::page_scan::own`]. The kernel's shared page of zeros is included: copying it is unnecessary
+/// and result see `qemu::sys::page_scan::own`. The kernel's shared page of zeros is included: copying it is unnecessary
 /// but correct.
 pub fn own(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
     select(pagemap, range, is_own)
