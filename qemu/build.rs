@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 12] = [
     "preload/start.c",
     "preload/zygote.c",
     "preload/confinement.c",
@@ -19,6 +19,7 @@ const SOURCES: [&str; 11] = [
     "preload/page_cache.c",
     "preload/write_tracking.c",
     "preload/guest_memory.c",
+    "preload/hand_over.c",
     "preload/huge_pages.c",
     "preload/kvm_clocks.c",
 ];

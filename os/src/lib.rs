@@ -16,6 +16,7 @@ pub mod numa;
 pub mod oom;
 pub mod own_time;
 pub mod priority;
+pub mod privileges;
 pub mod process;
 pub mod processor;
 pub mod rate;

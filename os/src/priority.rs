@@ -14,6 +14,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
+    privileges::Privilege,
     process::{ProcessId, is_alive},
     sys::spawn::{GUEST_NICE, set_nice},
 };
@@ -182,8 +183,18 @@ impl Drop for RaisedPriority {
 }
 
 /// The nice value of the calling thread, which a new process may keep without any privilege.
-pub fn own_nice() -> i32 {
+fn own_nice() -> i32 {
     rustix::process::getpriority_process(None).unwrap_or(0)
+}
+
+/// The nice value with which a QEMU process starts. A thread waits until the program is executed, so the process must
+/// not wait for guests until then. But an agent that cannot change the value later gives it that of a guest at once.
+pub fn nice_at_start() -> i32 {
+    if Privilege::SysNice.is_held() {
+        own_nice()
+    } else {
+        own_nice().max(GUEST_NICE)
+    }
 }
 
 /// Sets the nice value of a process, unless it has ended.

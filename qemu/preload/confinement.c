@@ -86,6 +86,8 @@ void confine(void)
 
     answer_request(loans);
     close(loans);
+    if (getenv(HAND_OVER_VARIABLE))
+        require(open_own_memory(), "open its memory for the agent");
 
     if (mounts >= 0)
         enter_namespaces(mounts);

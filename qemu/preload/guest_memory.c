@@ -35,7 +35,7 @@ struct pre_fault { uint64_t address, size, flags, padding[5]; };
 #define PRE_FAULT_MEMORY _IOWR(0xae, 0xd5, struct pre_fault)
 
 /* Followed by `extents` extents. For LEND, their bytes are the paths of the files. For FREEZE_CLOCK, the first two words
- * are the low and the high half of the clock. */
+ * are the low and the high half of the clock. For HAND_OVER, the first word names the descriptor. */
 struct request { uint32_t operation, extents; };
 struct extent { uint32_t page, pages, file, file_page; };
 /* The guest cannot write to the pages from `page` on. `note` is only stored for the agent. */
@@ -274,6 +274,22 @@ static int has_hung_up(int agent)
     return poll(&(struct pollfd){.fd = agent}, 1, 0) > 0;
 }
 
+/* Attaches `file`, unless it is -1. */
+static void send_answer(int agent, struct answer *answer, size_t length, int file)
+{
+    union { char bytes[CMSG_SPACE(sizeof file)]; struct cmsghdr header; } control = {0};
+    struct iovec part = {answer, length};
+    struct msghdr message = {.msg_iov = &part, .msg_iovlen = 1};
+    if (file >= 0) {
+        control.header = (struct cmsghdr){.cmsg_len = CMSG_LEN(sizeof file), .cmsg_level = SOL_SOCKET,
+                                          .cmsg_type = SCM_RIGHTS};
+        memcpy(control.bytes + CMSG_LEN(0), &file, sizeof file);
+        message.msg_control = &control;
+        message.msg_controllen = sizeof control;
+    }
+    sendmsg(agent, &message, MSG_NOSIGNAL);
+}
+
 static void carry_out(int agent, const struct request *request, const struct extent *extents, const int *files,
                       size_t file_count)
 {
@@ -283,6 +299,7 @@ static void carry_out(int agent, const struct request *request, const struct ext
         return;
 
     char *aside = MAP_FAILED;
+    int handed_over = -1;
     pthread_mutex_lock(&lock);
     if (request->operation == GET_VERSION) {
         memcpy(answer + 1, &(uint32_t){VERSION}, sizeof(uint32_t));
@@ -305,6 +322,8 @@ static void carry_out(int agent, const struct request *request, const struct ext
         answer->error = replace_loans((const char *)extents, request->extents * sizeof *extents, files, file_count);
     } else if (request->operation == FREEZE_CLOCK && request->extents == 1) {
         freeze_clock((uint64_t)extents->pages << 32 | extents->page);
+    } else if (request->operation == HAND_OVER && request->extents == 1) {
+        handed_over = offered_descriptor(extents->page);
     } else if (request->operation == SEAL && file_count == 1) {
         aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
         answer->error = seal(extents, request->extents, files[0], aside);
@@ -315,7 +334,7 @@ static void carry_out(int agent, const struct request *request, const struct ext
     pthread_mutex_unlock(&lock);
 
     /* If the agent has ended, the next one asks for the status. */
-    send(agent, answer, length, MSG_NOSIGNAL);
+    send_answer(agent, answer, length, handed_over);
     free(answer);
 
     if (aside != MAP_FAILED) {

@@ -19,6 +19,13 @@ void answer_request(int agent);
 /* guest_memory.c: starts a thread that receives none of QEMU's signals. Returns an error number. */
 int start_thread(void *(*run)(void *));
 
+/* hand_over.c: opens the process's memory for the agent. Only possible before the process changes its user. Returns
+ * whether that worked. */
+int open_own_memory(void);
+
+/* hand_over.c: returns the descriptor that a HAND_OVER request names, or -1. */
+int offered_descriptor(uint32_t name);
+
 /* huge_pages.c: called by QEMU's main thread whenever the guest continues under KVM. */
 void note_guest_runs(void);
 
@@ -33,6 +40,9 @@ int restrict_system_calls(const char *more);
 
 /* write_tracking.c */
 void open_tracking(void);
+
+/* write_tracking.c: returns the userfaultfd, or -1. */
+int tracking_descriptor(void);
 
 /* zygote.c: serves the agent, and runs `start` in each copy. */
 _Noreturn void run_zygote(main_function *start);

@@ -12,11 +12,11 @@
 
 static main_function *qemu_main;
 
-/* Returns the position of MARKER, or 0. */
+/* Returns the position of the last argument that begins with MARKER, or 0. */
 static int find_marker(int count, char **arguments)
 {
     while (--count > 0)
-        if (strcmp(arguments[count], MARKER) == 0)
+        if (strncmp(arguments[count], MARKER, strlen(MARKER)) == 0)
             return count;
     return 0;
 }

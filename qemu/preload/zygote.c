@@ -220,11 +220,11 @@ static int receive(void)
 /* Unlike fork(3), makes the copy a child of the agent, which needs its exit status. */
 static pid_t create_copy(void)
 {
-    struct clone_args options = {.flags = CLONE_PARENT};
-    if (request->flags & HAS_CGROUP) {
-        options.flags |= CLONE_INTO_CGROUP;
-        options.cgroup = files[file_count - 1];
-    }
+    /* Docker's filter of system calls refuses clone3(2). */
+    if (!(request->flags & HAS_CGROUP))
+        return syscall(SYS_clone, CLONE_PARENT, NULL, NULL, NULL, 0);
+
+    struct clone_args options = {.flags = CLONE_PARENT | CLONE_INTO_CGROUP, .cgroup = files[file_count - 1]};
     return syscall(SYS_clone3, &options, sizeof options);
 }
 

@@ -19,6 +19,7 @@ use std::{
 
 use os::{
     jail::NetworkJail,
+    privileges::Privilege,
     sys::{
         spawn::{FIRST_FD, Spawn},
         writers::has_writers,
@@ -26,7 +27,7 @@ use os::{
 };
 
 use self::{
-    protocol::{MARKER, REFUSAL_PREFIX, SAME_USER},
+    protocol::{HAND_OVER_VARIABLE, MARKER, REFUSAL_PREFIX, SAME_USER},
     root::Root,
 };
 use crate::{
@@ -145,9 +146,22 @@ impl Confinement {
         let more_calls = self.more_calls.join(" ");
         let settings = format!("{uid} {gid} {max_file_bytes} {mounts} {loans} {more_calls}");
         spawn.env.push((SETTINGS_VARIABLE, settings.into()));
-        spawn.args.push(MARKER.into());
+
+        if Privilege::SysPtrace.is_held() {
+            spawn.args.push(MARKER.into());
+        } else {
+            spawn.env.push((HAND_OVER_VARIABLE, "1".into()));
+            spawn.args.push(marker_with_directory(&self.data));
+        }
         Ok(())
     }
+}
+
+/// The last argument of a process whose agent cannot read its working directory. It shows which node the process belongs to.
+pub(crate) fn marker_with_directory(data: &Path) -> OsString {
+    let mut marker = OsString::from(format!("{MARKER}="));
+    marker.push(data);
+    marker
 }
 
 /// Gives a process a further descriptor, and returns its number there.

@@ -11,6 +11,7 @@ use os::{process::Process, sys::spawn::Spawn};
 use tokio::time::sleep;
 
 use crate::{
+    confinement::marker_with_directory,
     memory::Tracking,
     sys::{page_scan, pagemap, tsc, uffd},
 };
@@ -180,9 +181,11 @@ pub fn tsc_khz() -> Option<u32> {
 }
 
 /// Returns the process ids of all QEMU processes whose data directory is `root`, including those that another agent
-/// started.
+/// started. Leaves out the processes of containers, where the same path names another directory.
 pub fn processes_of(root: &Path) -> io::Result<Vec<u32>> {
     let root = fs::canonicalize(root)?;
+    let marker = marker_with_directory(&root);
+    let own_depth = namespace_depth(Path::new("/proc/self"));
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
@@ -193,17 +196,67 @@ pub fn processes_of(root: &Path) -> io::Result<Vec<u32>> {
         else {
             continue;
         };
-        // Skips processes that end during the search, and kernel threads, which have neither a working directory nor a
-        // command line.
-        let Ok(cwd) = fs::read_link(entry.path().join("cwd")) else {
-            continue;
-        };
+        // Skips processes that end during the search.
         let Ok(command) = fs::read(entry.path().join("cmdline")) else {
             continue;
         };
-        if cwd == root && command.windows(4).any(|part| part == b"\0fp-") {
+
+        let arguments = || command.split(|byte| *byte == 0).skip(1);
+        let is_here = fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd == root)
+            || arguments().any(|argument| argument == marker.as_encoded_bytes());
+        if is_here
+            && arguments().any(|argument| argument.starts_with(b"fp-"))
+            && namespace_depth(&entry.path()) == own_depth
+        {
             found.push(pid);
         }
     }
     Ok(found)
+}
+
+/// The number of nested PID namespaces in which a process has an id. `None` if it has ended.
+fn namespace_depth(process: &Path) -> Option<usize> {
+    let status = fs::read(process.join("status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let ids = status
+        .lines()
+        .find_map(|line| line.strip_prefix("NSpid:"))?;
+    Some(ids.split_whitespace().count())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::Read as _,
+        process::{Child, Command, Stdio},
+    };
+
+    use super::*;
+
+    /// Starts a process that looks like a VM's, and ends when its input is closed.
+    fn start_lookalike(data: &Path, wrapper: &str) -> Child {
+        let mut child = Command::new("sh")
+            .args([
+                "-c",
+                &format!("exec {wrapper} sh -c 'exec sh -c \"echo; read _\" fp-vm'"),
+            ])
+            .current_dir(data)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        child
+    }
+
+    #[test]
+    fn the_vms_of_a_container_are_not_those_of_its_host() {
+        let data = tempfile::tempdir().unwrap();
+        let mut own = start_lookalike(data.path(), "");
+        let mut contained = start_lookalike(data.path(), "unshare --pid --fork");
+
+        assert_eq!(processes_of(data.path()).unwrap(), [own.id()]);
+        own.wait().unwrap();
+        contained.wait().unwrap();
+    }
 }

@@ -63,7 +63,10 @@ impl KvmProblem {
     /// Advice for the administrator.
     pub fn advice(&self) -> &'static str {
         match self {
-            Self::NoModule | Self::NoDevice => {
+            Self::NoDevice => {
+                "start the container with --device /dev/kvm; on a host, check that /dev is mounted"
+            }
+            Self::NoModule => {
                 "use a host with hardware virtualisation, enabled in its firmware, and load kvm_intel or kvm_amd"
             }
             Self::TurnedOff => "start the agent with --accel auto",

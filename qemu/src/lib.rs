@@ -28,6 +28,7 @@ pub mod names;
 pub mod network_link;
 pub mod port;
 pub mod preload;
+mod process_memory;
 pub mod program;
 pub mod qmp;
 pub mod record;

@@ -9,16 +9,22 @@
 //! whether later captures succeeded or not. After a restart of the agent, the delta starts with all private pages. This
 //! may be too many pages, but never too few.
 
-use std::{fs::File, io, ops::Range, os::fd::OwnedFd};
+use std::{
+    fs::File,
+    io,
+    ops::Range,
+    os::fd::{BorrowedFd, OwnedFd},
+};
 
-use os::{PAGE, process::Process};
+use os::PAGE;
 
 use crate::{
     memory_slots::MemorySlots,
     page_set::{PageSet, page_count},
     preload::Library,
+    process_memory::ProcessMemory,
     stream::{Block, Pages},
-    sys::{page_scan, pagemap, uffd, vm_read},
+    sys::{page_scan, pagemap, uffd},
 };
 
 /// Written pages up to this number are copied during the pause. Removing their marks would take longer.
@@ -100,7 +106,7 @@ impl Delta {
 /// The memory of a running machine, for captures.
 #[derive(Debug)]
 pub struct Memory {
-    pid: u32,
+    process: ProcessMemory,
     main: RamBlock,
     others: Vec<RamBlock>,
     pagemap: File,
@@ -134,8 +140,9 @@ impl Memory {
     /// - `balloon`: the process's library, if the guest can report free pages.
     /// - `merged`: whether KSM may merge pages of the process.
     /// - `fresh`: whether this process was never scanned or captured before.
-    pub fn open(
-        process: &Process,
+    pub(crate) fn open(
+        process: ProcessMemory,
+        pidfd: BorrowedFd<'_>,
         blocks: &str,
         tracking: Option<Tracking>,
         balloon: Option<Library>,
@@ -143,9 +150,8 @@ impl Memory {
         fresh: bool,
     ) -> io::Result<Self> {
         let (main, others) = parse_blocks(blocks)?;
-        let pid = process.id().pid;
         let uffd = match tracking {
-            Some(Tracking::Protection) => uffd::find(pid, process.pidfd())?,
+            Some(Tracking::Protection) => process.userfaultfd(pidfd)?,
             _ => None,
         };
         let tracking = tracking.filter(|tracking| match tracking {
@@ -154,10 +160,10 @@ impl Memory {
             Tracking::Marks => !merged,
         });
         Ok(Self {
-            pid,
+            pagemap: process.pagemap()?,
+            process,
             main,
             others,
-            pagemap: File::open(format!("/proc/{pid}/pagemap"))?,
             tracking,
             uffd,
             is_registered: false,
@@ -284,7 +290,7 @@ impl Memory {
     pub fn scan_paused(&mut self) -> io::Result<Changes> {
         let changes = self.scan()?;
         if self.tracking == Some(Tracking::Marks) && page_count(&changes.written) > FEW_MARKS {
-            pagemap::remove_marks(self.pid)?;
+            pagemap::remove_marks(self.process.pid())?;
         }
         Ok(changes)
     }
@@ -387,19 +393,19 @@ impl Memory {
             .into_iter()
             .map(|(page, bytes)| (self.address(page), bytes))
             .collect();
-        vm_read::read(self.pid, &mut parts)?;
+        self.process.read(&mut parts)?;
         Ok((parts.len() * PAGE) as u64)
     }
 
     /// Fills a buffer with the guest's memory from a page on.
     pub fn read(&self, first: u32, content: &mut [u8]) -> io::Result<()> {
-        vm_read::read(self.pid, &mut [(self.address(first), content)])
+        self.process.read(&mut [(self.address(first), content)])
     }
 
     /// Reads all other RAM blocks, which contain firmware, tables and the picture. Empty blocks have empty content. Uses
     /// the buffers of an `earlier` result, which may be empty.
     pub fn read_others(&self, earlier: Vec<(Block, Vec<u8>)>) -> io::Result<Vec<(Block, Vec<u8>)>> {
-        read_blocks(self.pid, &self.others, earlier)
+        read_blocks(&self.process, &self.others, earlier)
     }
 
     fn address(&self, page: u32) -> u64 {
@@ -410,17 +416,17 @@ impl Memory {
 /// Read-only access to a guest's main memory.
 #[derive(Debug)]
 pub struct MainMemory {
-    pid: u32,
+    process: ProcessMemory,
     main: RamBlock,
     others: Vec<RamBlock>,
 }
 
 impl MainMemory {
     /// Opens the memory of a machine. `blocks` is QEMU's answer to `x-query-ramblock`.
-    pub fn open(process: &Process, blocks: &str) -> io::Result<Self> {
+    pub(crate) fn open(process: ProcessMemory, blocks: &str) -> io::Result<Self> {
         let (main, others) = parse_blocks(blocks)?;
         Ok(Self {
-            pid: process.id().pid,
+            process,
             main,
             others,
         })
@@ -428,7 +434,7 @@ impl MainMemory {
 
     /// Reads all other RAM blocks that a snapshot includes: firmware and tables.
     pub fn firmware(&self) -> io::Result<Vec<(Block, Vec<u8>)>> {
-        read_blocks(self.pid, &self.others, Vec::new())
+        read_blocks(&self.process, &self.others, Vec::new())
     }
 
     /// Address of main memory in the process.
@@ -448,7 +454,7 @@ impl MainMemory {
 
     /// Lists the pages of the ascending `runs` that are in the process's page tables.
     pub fn touched(&self, runs: &[Range<u32>]) -> io::Result<Vec<Range<u32>>> {
-        let pagemap = File::open(format!("/proc/{}/pagemap", self.pid))?;
+        let pagemap = self.process.pagemap()?;
         let address = |page: u32| self.main.address + self.len().min(u64::from(page) * PAGE as u64);
 
         let mut touched = Vec::new();
@@ -464,7 +470,7 @@ impl MainMemory {
 
     /// Lists the private pages that are not swapped out.
     pub fn resident_pages(&self) -> io::Result<Vec<Range<u32>>> {
-        let pagemap = File::open(format!("/proc/{}/pagemap", self.pid))?;
+        let pagemap = self.process.pagemap()?;
         resident(&pagemap, self.main.address..self.main.address + self.len())
     }
 
@@ -476,7 +482,8 @@ impl MainMemory {
                 "the address is beyond the end of the guest's memory",
             ));
         }
-        vm_read::read(self.pid, &mut [(self.main.address + offset, bytes)])
+        self.process
+            .read(&mut [(self.main.address + offset, bytes)])
     }
 }
 
@@ -503,7 +510,7 @@ fn or_older<T>(result: io::Result<T>, older: impl FnOnce() -> io::Result<T>) -> 
 
 /// `contents` is empty, or an earlier result for the same blocks.
 fn read_blocks(
-    pid: u32,
+    process: &ProcessMemory,
     blocks: &[RamBlock],
     mut contents: Vec<(Block, Vec<u8>)>,
 ) -> io::Result<Vec<(Block, Vec<u8>)>> {
@@ -518,7 +525,7 @@ fn read_blocks(
         .filter(|(_, (_, bytes))| !bytes.is_empty())
         .map(|(block, (_, bytes))| (block.address, &mut bytes[..]))
         .collect();
-    vm_read::read(pid, &mut parts)?;
+    process.read(&mut parts)?;
     Ok(contents)
 }
 

@@ -10,19 +10,22 @@ mod tests;
 
 use std::{
     fs::{self, File},
-    io::{self, IoSlice, Read as _, Write as _},
+    io::{self, IoSlice, IoSliceMut, Read as _, Write as _},
     mem::MaybeUninit,
     ops::Range,
     os::{
-        fd::{AsFd, BorrowedFd, RawFd},
+        fd::{AsFd, BorrowedFd, OwnedFd, RawFd},
         unix::net::UnixStream,
     },
     path::Path,
     time::Duration,
 };
 
-use os::PAGE;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use os::{PAGE, privileges::Privilege};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
 
 pub use self::protocol::{BLOCK_PAGES, LATE_HUGE_PAGES_VARIABLE, VARIABLE, VERSION};
 use self::protocol::{FREED, MAX_FILES, NEWLY_FREED, NO_FILE, REUSABLE, SINGLE_USE};
@@ -56,6 +59,18 @@ enum Operation {
     LoadLimit = protocol::LOAD_LIMIT,
     Lend = protocol::LEND,
     FreezeClock = protocol::FREEZE_CLOCK,
+    HandOver = protocol::HAND_OVER,
+}
+
+/// A descriptor that a process can hand over.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Descriptor {
+    /// Its `/proc/PID/mem`.
+    Memory,
+    /// Its `/proc/PID/pagemap`.
+    Pagemap,
+    Userfaultfd,
+    Number(RawFd),
 }
 
 /// What a guest will do with a page.
@@ -72,6 +87,11 @@ pub fn settings(memory_bytes: u64, socket: RawFd, shared: Option<RawFd>) -> Stri
 
 /// Returns the number of the descriptor of a process's shared memory. `None` if it was not started with shared memory.
 pub fn shared_descriptor(pid: u32) -> io::Result<Option<RawFd>> {
+    // Such an agent can read no environment, and starts no process with shared memory.
+    if !Privilege::SysPtrace.is_held() {
+        return Ok(None);
+    }
+
     let environment = fs::read(format!("/proc/{pid}/environ"))?;
     let environment = String::from_utf8_lossy(&environment);
     let mut variables = environment.split('\0');
@@ -235,6 +255,31 @@ impl Library {
         receive(socket).map(drop)
     }
 
+    /// Asks for a copy of a descriptor. Returns `None` if the process has no such descriptor, or was not started to hand
+    /// any over. The caller must check what it gets.
+    pub(crate) fn hand_over(&self, descriptor: Descriptor) -> io::Result<Option<OwnedFd>> {
+        let name = match descriptor {
+            Descriptor::Memory => protocol::OWN_MEMORY,
+            Descriptor::Pagemap => protocol::OWN_PAGEMAP,
+            Descriptor::Userfaultfd => protocol::OWN_USERFAULTFD,
+            Descriptor::Number(number) => number.cast_unsigned(),
+        };
+
+        let socket = self.connect()?;
+        send(&socket, Operation::HandOver, &[name, 0, 0, 0], &[])?;
+        receive_descriptor(&socket).map_err(explain_silence)
+    }
+
+    /// Like [`Self::hand_over`], for a descriptor that the process must have.
+    pub(crate) fn demand(&self, descriptor: Descriptor) -> io::Result<OwnedFd> {
+        self.hand_over(descriptor)?.ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "this QEMU process needs an agent with CAP_SYS_PTRACE; grant that, or restart the VM",
+            )
+        })
+    }
+
     fn read_status(&self, operation: Operation) -> io::Result<Status> {
         let (is_shared, mut socket) = self.call(operation, Vec::new(), &[])?;
         let mut blocks = vec![0; self.pages.div_ceil(BLOCK_PAGES) as usize];
@@ -328,6 +373,26 @@ fn receive(mut socket: UnixStream) -> io::Result<(bool, UnixStream)> {
         [0, is_shared] => Ok((is_shared != 0, socket)),
         [error, _] => Err(io::Error::from_raw_os_error(error)),
     }
+}
+
+/// Reads an answer, and returns the descriptor that is attached to it.
+fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
+    let mut answer = [0; size_of::<[i32; 2]>()];
+    let mut parts = [IoSliceMut::new(&mut answer)];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+
+    let received = rustix::io::retry_on_intr(|| {
+        recvmsg(socket, &mut parts, &mut control, RecvFlags::CMSG_CLOEXEC)
+    })?;
+    if received.bytes == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+
+    Ok(control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    }))
 }
 
 /// Returns extents that refer to a request's only descriptor.

@@ -35,8 +35,15 @@ use crate::{preload, sparse};
 pub struct Tmpfs(OwnedFd);
 
 impl Tmpfs {
-    /// Creates the file system. Needs `CAP_SYS_ADMIN`.
+    /// Creates the file system. Needs `CAP_SYS_ADMIN`, and `CAP_SYS_PTRACE` to reach the files later.
     pub fn new() -> io::Result<Self> {
+        if !os::privileges::Privilege::SysPtrace.is_held() {
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "the agent lacks CAP_SYS_PTRACE",
+            ));
+        }
+
         let options = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         // No limit: admission limits the memory of guests.
         fsconfig_set_string(&options, "size", "0")?;

@@ -1,25 +1,34 @@
 //! Forks VMs that write records, and compares the records of parents and children.
 
 use anyhow::Context as _;
+use os::privileges::Privilege;
 use serde_json::Value;
 use test_guest::{history::common_prefix, record::Record};
 
 use crate::{cluster::Cluster, pulse};
 
 /// Stops VMs and returns their records. Reads a VM's memory while the VM is paused, and its disk after its process has
-/// ended. Fails if the two differ by more than one record.
+/// ended. Fails if the two differ by more than one record. Without `CAP_SYS_PTRACE`, as in a container, reads only the disk.
 pub fn histories(cluster: &Cluster, names: &[String]) -> anyhow::Result<Vec<Vec<Record>>> {
     let mut all = Vec::new();
     for name in names {
         cluster.node(1).fp(&["vm", "pause", name])?.success()?;
         let vm = cluster.vm(2.min(cluster.agents.len()), name)?;
         assert_eq!(vm["state"], "paused");
-        let memory = pulse::in_memory(&vm)?;
+        let memory = Privilege::SysPtrace
+            .is_held()
+            .then(|| pulse::in_memory(&vm))
+            .transpose()?;
         cluster
             .node(1)
             .fp(&["vm", "stop", "--force", name])?
             .success()?;
         let disk = pulse::on_disk(cluster.data_of(&vm["node"])?, &vm)?;
+        let Some(memory) = memory else {
+            all.push(disk);
+            continue;
+        };
+
         let run = disk[0].run;
         let memory = memory
             .into_iter()

@@ -283,7 +283,8 @@ impl Base<'_> {
             guest: options.guest.clone(),
             upstream: options.egress_proxy.clone(),
             first_user: User::FirstBuild.id(options),
-            can_isolate: self.host.engine.confinement.namespace_problem().is_none(),
+            can_isolate: self.host.engine.confinement.namespace_problem().is_none()
+                && os::privileges::Privilege::NetAdmin.is_held(),
             cancel: self.cancel.clone(),
             slots: Default::default(),
         };

@@ -18,7 +18,9 @@ use common::{
 };
 use control::node::Node;
 use egress::resolver::HostConfig;
-use os::{cgroups::Cgroups, memory_limit::MemoryLimits, numa::Numa, sys::spawn};
+use os::{
+    cgroups::Cgroups, memory_limit::MemoryLimits, numa::Numa, privileges::Privilege, sys::spawn,
+};
 use parking_lot::RwLock;
 use qemu::{
     bases::Bases,
@@ -175,6 +177,17 @@ pub(super) async fn open_host(
         fitness,
         write_tracking: setup.write_tracking,
     }))
+}
+
+/// Logs what is weaker or slower for lack of a capability, as in a container.
+pub(super) fn report_missing_privileges() {
+    for privilege in Privilege::missing() {
+        let name = privilege.name();
+        tracing::warn!(
+            "without CAP_{name}, {}; a container gets it with --cap-add {name}",
+            privilege.loss()
+        );
+    }
 }
 
 /// Gives the agent priority over guests: it answers their requests and starts them. Failures are only logged.

@@ -39,7 +39,7 @@ use vms::task::QemuHypervisor;
 use self::{
     addresses::save_addresses,
     assemble::{Assembled, Foundation, assemble, egress_settings},
-    host::{end_strays, inspect_host, open_host, raise_priority},
+    host::{end_strays, inspect_host, open_host, raise_priority, report_missing_privileges},
     logging::start_logging,
     membership::open_cluster,
     servers::Servers,
@@ -65,6 +65,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads) -> anyhow::Resu
 
     layout::be_private();
     forbid_core_dumps().context("cannot forbid core dumps")?;
+    report_missing_privileges();
     raise_priority();
     let data = DataDir::new(&options.data_dir);
     let (_lock, local) = lock_and_load(&data, &options)?;

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path};
 
+use os::privileges::Privilege;
 use parking_lot::Mutex;
 
 /// The device and the inode of each file.
@@ -16,11 +17,14 @@ impl DamagedFiles {
         }
     }
 
-    /// True if a process has a damaged file open that was removed or replaced.
+    /// True if a process has a damaged file open that was removed or replaced, or may have one.
     pub fn is_open_in(&self, pid: u32) -> bool {
         let damaged = self.0.lock().clone();
         if damaged.is_empty() {
             return false;
+        }
+        if !Privilege::SysPtrace.is_held() {
+            return true;
         }
 
         // A file with a name may be a new one that has got the inode.

@@ -20,6 +20,7 @@ struct request { uint32_t flags, argument_count, variable_count; char strings[25
 static int has_run_fork_handler;
 
 /* The other files of the library have tests of their own. */
+int open_own_memory(void) { return 1; }
 void open_tracking(void) {}
 void enlarge_descriptor_table(void) {}
 void answer_request(int agent) { (void)agent; }

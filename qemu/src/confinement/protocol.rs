@@ -7,6 +7,8 @@ pub const MARKER: &str = "--needs-forkypig-library";
 /// The environment variable with the settings: the user id, the group id, the limit for the size of files, the
 /// descriptor of the mount namespace or -1, the descriptor with the first loans, and further allowed system calls.
 pub const SETTINGS_VARIABLE: &str = "FP_CONFINEMENT";
+/// If this variable is set, the process hands its descriptors over to the agent on request.
+pub const HAND_OVER_VARIABLE: &str = "FP_HAND_OVER";
 /// The user id of a process that keeps the agent's user.
 pub const SAME_USER: u32 = 0xffffffff;
 

@@ -95,8 +95,7 @@ impl Engine {
         let mut spawn = self.confinement.spawn(program, output)?;
         spawn.env.push(("GLIBC_TUNABLES", ALLOCATION.into()));
         Ok(Spawn {
-            // A thread waits until the program is executed, so the process must not wait for guests until then.
-            nice: priority::own_nice(),
+            nice: priority::nice_at_start(),
             merge_memory: self.merge_memory,
             aslr: self.aslr,
             oom_score: Some(oom::WAITING),

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use os::{numa::Resident, own_time::OwnTimer, priority::RaisedPriority, process::Process};
+use os::{
+    numa::Resident, own_time::OwnTimer, priority::RaisedPriority, privileges::Privilege,
+    process::Process,
+};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout, timeout_at},
@@ -30,6 +33,7 @@ use crate::{
     network_link::Card,
     port::{Port, PortBlock},
     preload::Library,
+    process_memory::ProcessMemory,
     program::features::Supports,
     qmp::{
         Cont, Event, JobStatus, Qmp, QmpCommand, QmpError, QueryCpuModelExpansion, QueryStatus,
@@ -180,6 +184,20 @@ impl Instance {
     /// The library that is preloaded into the process. Processes of released agents do not answer.
     pub fn library(&self) -> Library {
         Library::new(self.dir.clone(), self.record.hardware.memory_bytes)
+    }
+
+    /// Opens the address space of the process.
+    pub async fn process_memory(&self) -> Result<ProcessMemory, MachineError> {
+        let pid = self.pid();
+        if Privilege::SysPtrace.is_held() {
+            return Ok(ProcessMemory::direct(pid));
+        }
+
+        let library = self.library();
+        in_thread("cannot open the guest's memory", move || {
+            ProcessMemory::handed_over(pid, &library)
+        })
+        .await
     }
 
     /// Lets the process open these files, instead of those that it was lent before. The process of an older agent opens

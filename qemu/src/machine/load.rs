@@ -74,7 +74,7 @@ impl Loader {
         let (blocks, started) =
             tokio::join!(biased; vm.qmp.run(QueryRamblock), start_migration(vm, stream));
         started?;
-        let memory = MainMemory::open(&vm.process, &blocks?.human_readable_text);
+        let memory = MainMemory::open(vm.process_memory().await?, &blocks?.human_readable_text);
         self.memory = Some(memory.map_err(system("cannot open the guest's memory"))?);
 
         // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.

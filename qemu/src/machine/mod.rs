@@ -437,7 +437,7 @@ impl Machine {
     /// Opens the guest's main memory for reading.
     pub async fn main_memory(&self) -> Result<MainMemory, MachineError> {
         let blocks = self.vm.qmp.run(QueryRamblock).await?;
-        MainMemory::open(&self.vm.process, &blocks.human_readable_text)
+        MainMemory::open(self.vm.process_memory().await?, &blocks.human_readable_text)
             .map_err(system("cannot open the guest's memory"))
     }
 }
@@ -578,7 +578,7 @@ impl Machine {
 
     /// Takes the switch's end of the group network from the QEMU process. Each message is one frame. The data is
     /// untrusted, since a guest may control the process.
-    pub fn group_end(&self) -> Result<OwnedFd, MachineError> {
-        network::switch_end(&self.vm)
+    pub async fn group_end(&self) -> Result<OwnedFd, MachineError> {
+        network::switch_end(&self.vm).await
     }
 }

@@ -37,7 +37,7 @@ pub(super) async fn run(
         return Ok(());
     }
 
-    // All processors use the same tables.
+    // All processors use the same tables. Without CAP_SYS_PTRACE none is found, and only the host's tables are filled.
     let vcpu = descriptors::find(vm.pid(), vm.process.pidfd(), "anon_inode:kvm-vcpu:0")
         .map_err(system("cannot open a processor of KVM"))?;
     let low_pages = vm

@@ -146,7 +146,7 @@ impl Recorder {
         let pages = mapped.pages();
 
         let blocks = vm.qmp.run(QueryRamblock).await?;
-        let memory = MainMemory::open(&vm.process, &blocks.human_readable_text)
+        let memory = MainMemory::open(vm.process_memory().await?, &blocks.human_readable_text)
             .map_err(system("cannot open the guest's memory"))?;
 
         let engine = Arc::clone(&vm.engine);

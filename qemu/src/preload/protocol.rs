@@ -4,7 +4,7 @@
 //! A process keeps its library through upgrades of the agent. So a new version only adds operations.
 
 /// The version of this build's library.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
@@ -36,6 +36,13 @@ pub const LOAD_LIMIT: u32 = 9;
 pub const LEND: u32 = 10;
 /// Since version 7.
 pub const FREEZE_CLOCK: u32 = 11;
+/// Since version 8.
+pub const HAND_OVER: u32 = 12;
+
+// What a [`HAND_OVER`] request can name, beside the number of a descriptor.
+pub const OWN_MEMORY: u32 = 0x80000000;
+pub const OWN_PAGEMAP: u32 = 0x80000001;
+pub const OWN_USERFAULTFD: u32 = 0x80000002;
 
 // The byte before each path of a [`LEND`] request.
 pub const SINGLE_USE: u8 = 1;

@@ -25,22 +25,24 @@ fn run(command: &mut Command) {
     );
 }
 
-/// Analyzes source files of the library, and runs the tests with the name of the first under ASan and UBSan.
-fn analyze_and_test(sources: &[&str]) {
+/// Only in CI's set: the findings depend on the version of gcc.
+#[test]
+fn the_static_analyzer_finds_nothing() {
+    // The library leaves the results of dup3(2) open on purpose. Its tests count descriptors instead.
+    let options = ["-fanalyzer", "-Wno-analyzer-fd-leak", "-S", "-o", "-"];
+
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/preload")).unwrap() {
+        let source = entry.unwrap().path();
+        if source.extension().is_some_and(|extension| extension == "c") {
+            run(gcc().args(options).arg(source));
+        }
+    }
+}
+
+/// Compiles source files of the library with the tests of the first, and runs these under ASan and UBSan.
+fn test_with_sanitizers(sources: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join("test");
-
-    // The library leaves the results of dup3(2) open on purpose. Its tests count descriptors instead.
-    for source in sources {
-        run(gcc().args([
-            "-fanalyzer",
-            "-Wno-analyzer-fd-leak",
-            "-S",
-            "-o",
-            "-",
-            source,
-        ]));
-    }
 
     // Older versions of ASan can collide with a program that is loaded at a random address.
     run(gcc()
@@ -54,33 +56,34 @@ fn analyze_and_test(sources: &[&str]) {
 
 #[test]
 fn the_library_maps_seals_and_frees_memory() {
-    analyze_and_test(&["guest_memory.c", "huge_pages.c", "kvm_clocks.c", "loans.c"]);
+    test_with_sanitizers(&[
+        "guest_memory.c",
+        "hand_over.c",
+        "huge_pages.c",
+        "kvm_clocks.c",
+        "loans.c",
+        "write_tracking.c",
+    ]);
 }
 
 #[test]
 fn the_library_tracks_writes() {
-    analyze_and_test(&["write_tracking.c"]);
+    test_with_sanitizers(&["write_tracking.c"]);
 }
 
 #[test]
 fn the_library_opens_lent_files() {
-    analyze_and_test(&["loans.c"]);
+    test_with_sanitizers(&["loans.c"]);
 }
 
 #[test]
 fn the_library_restricts_and_logs_system_calls() {
-    analyze_and_test(&["system_calls.c"]);
+    test_with_sanitizers(&["system_calls.c"]);
 }
 
 #[test]
 fn a_zygote_makes_confined_copies() {
-    analyze_and_test(&["zygote.c", "confinement.c", "system_calls.c"]);
-}
-
-/// Sanitizers replace the function in this file themselves, so it runs only in the tests with QEMU.
-#[test]
-fn the_start_of_the_library_passes_the_analyzer() {
-    run(gcc().args(["-fanalyzer", "-S", "-o", "-", "start.c"]));
+    test_with_sanitizers(&["zygote.c", "confinement.c", "system_calls.c"]);
 }
 
 fn read_word(socket: &mut UnixStream) -> io::Result<u32> {

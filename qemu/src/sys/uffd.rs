@@ -60,9 +60,12 @@ pub fn open() -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
+/// What the link of a userfaultfd in `/proc` reads.
+pub const NAME: &str = "anon_inode:[userfaultfd]";
+
 /// Duplicates the userfaultfd of process `pid` into this process. Returns `None` if the process has none.
 pub fn find(pid: u32, pidfd: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
-    descriptors::find(pid, pidfd, "anon_inode:[userfaultfd]")
+    descriptors::find(pid, pidfd, NAME)
 }
 
 /// Registers `range` for write protection. Registering it again has no effect.

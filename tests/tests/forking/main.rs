@@ -21,4 +21,5 @@ mod reset;
 mod schedules;
 mod slow_host;
 mod store;
+mod unprivileged;
 mod zygotes;

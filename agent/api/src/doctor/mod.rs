@@ -7,6 +7,7 @@ pub mod egress;
 mod isolation;
 mod memory;
 mod nfs;
+mod privileges;
 mod size;
 pub mod snapshots;
 pub mod untrusted;
@@ -16,6 +17,7 @@ pub mod volumes;
 use client::{failure::chain, installed};
 use control::node::Node;
 use domain::ObjectId;
+use os::privileges::Privilege;
 use proto::v1::{HostCheck, HostCheckResult};
 use qemu::memory::Tracking;
 
@@ -40,6 +42,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
         ("unknown-vms", strangers(node)),
         ("egress", egress::check(node)),
         ("confinement", confinement::check(node)),
+        ("privileges", privileges::check()),
     ]);
 
     let verdicts = verdicts.into_iter();
@@ -135,7 +138,8 @@ fn write_tracking(node: &Node) -> Verdict {
         Ok(tracking) => Verdict::ok(match tracking {
             Tracking::Protection => "the kernel tracks guests' writes",
             Tracking::Marks => {
-                "the kernel tracks guests' writes; Linux 6.7 and newer pause forked VMs for less time"
+                "the kernel tracks guests' writes; Linux 6.7 and newer pause forked VMs for less time, in a container only \
+                 with --security-opt seccomp=unconfined"
             }
         }),
         Err(problem) => Verdict::warning(
@@ -143,13 +147,20 @@ fn write_tracking(node: &Node) -> Verdict {
                 "VMs are paused while their memory is copied: {}",
                 chain(problem)
             ),
-            "use Linux 6.7 or newer with userfaultfd",
+            "use Linux 6.7 or newer with userfaultfd; a container needs --security-opt seccomp=unconfined for it",
         ),
     }
 }
 
 /// Checks whether forks can start on this host before all their data has arrived.
 fn early() -> Verdict {
+    if !Privilege::SysAdmin.is_held() {
+        return Verdict::warning(
+            "forks from other nodes start only when all of their memory has arrived: the agent cannot mount",
+            "start the container with --cap-add SYS_ADMIN --device /dev/fuse",
+        );
+    }
+
     // A FUSE mount opens the device in the same way.
     let opened = std::fs::File::options()
         .read(true)
@@ -162,7 +173,7 @@ fn early() -> Verdict {
                 "forks from other nodes start only when all of their memory has arrived: /dev/fuse cannot be opened: \
                  {error}"
             ),
-            "load the kernel module fuse",
+            "load the kernel module fuse; a container needs --device /dev/fuse",
         ),
     }
 }

@@ -337,6 +337,8 @@ pub fn detach(folder: &std::path::Path) -> io::Result<()> {
             Ok(()) => {}
             // Nothing is mounted there.
             Err(Errno::INVAL | Errno::NOENT) => return Ok(()),
+            // Nothing can have been mounted.
+            Err(Errno::PERM) if !os::privileges::Privilege::SysAdmin.is_held() => return Ok(()),
             Err(error) => return Err(error.into()),
         }
     }

@@ -77,7 +77,7 @@ impl VmTask {
             // The child's part, in order.
             VmCommand::Prestart { launch, done } => answer(done, self.prestart(*launch).await),
             VmCommand::Load { stream, done } => answer(done, self.load(&stream).await),
-            VmCommand::GroupEnd { done } => answer(done, self.group_end()),
+            VmCommand::GroupEnd { done } => answer(done, self.group_end().await),
             VmCommand::Go {
                 name,
                 boot,
@@ -142,9 +142,9 @@ impl VmTask {
         Ok(self.machine()?.load(stream).await?)
     }
 
-    fn group_end(&mut self) -> Result<(OwnedFd, u32), CommandError> {
+    async fn group_end(&mut self) -> Result<(OwnedFd, u32), CommandError> {
         let machine = self.machine()?;
-        Ok((machine.group_end()?, machine.process().pid))
+        Ok((machine.group_end().await?, machine.process().pid))
     }
 
     async fn open_window(&mut self) -> Result<Option<std::fs::File>, CommandError> {

@@ -58,7 +58,8 @@ impl GuestMemory {
             .await
             .map_err(MachineError::from)?;
         let mut opened = Memory::open(
-            &vm.process,
+            vm.process_memory().await?,
+            vm.process.pidfd(),
             &blocks.human_readable_text,
             vm.engine.tracking,
             vm.has_device(Device::Balloon).then(|| vm.library()),

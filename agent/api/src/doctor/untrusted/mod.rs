@@ -29,6 +29,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
         ("devices", cluster::devices(&state)),
         ("host-kvm", processes::accelerator(node)),
         ("confinement", processes::confinement(node)),
+        ("privileges", super::privileges::check_for_untrusted()),
         ("host-limits", processes::limits(node)),
         (
             "qemu-aslr",
