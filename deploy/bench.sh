@@ -102,6 +102,7 @@ if is_among "$benchmark" start upgrade && [ -z "$beside" ]; then die "name the o
 
 out=$(realpath -m "${out:-$(target_dir)/bench}")
 profile=${FP_PROFILE:-dist}
+[ "$profile" != quick ] || profile=dev # its name in earlier releases
 images=$repo/.local/image
 export FPAGENT_GUEST=$images/tiny PYTHONPATH=$repo/tests/bench
 
@@ -126,9 +127,9 @@ prepare() { # BENCHMARK...
     [ -n "${FPAGENT:-}" ] || programs+=(--bin fpagent)
     if is_among harness "${needs[@]}"; then programs+=(--bin bench); fi
     if [ ${#programs[@]} != 0 ]; then
-        (cd "$repo" && cargo build --profile "$profile" --package fpagent --package fp-bench "${programs[@]}")
+        cargo_build "$profile" --package fpagent --package fp-bench "${programs[@]}"
     fi
-    FPAGENT=${FPAGENT:-$(target_dir)/$profile/fpagent} find_fpagent
+    FPAGENT=${FPAGENT:-$(profile_dir "$profile")/fpagent} find_fpagent
     mkdir -p "$out"
 }
 
@@ -166,7 +167,7 @@ run() { # BENCHMARK [ONLY]
         paused) with_cluster 1 python paused "${quick[@]}" ;;
         desktop) with_cluster 1 python desktop ;;
         trials) FPAGENT_REGISTRY_MIRRORS=http://127.0.0.1:5000 with_cluster 1 frameworks trials ;;
-        *) FP_TEST_IMAGE=$images/tiny FP_TEST_DEBIAN=$images/debian "$(target_dir)/$profile/bench" "$1" "${quick[@]}" ;;
+        *) FP_TEST_IMAGE=$images/tiny FP_TEST_DEBIAN=$images/debian "$(profile_dir "$profile")/bench" "$1" "${quick[@]}" ;;
     esac
 }
 

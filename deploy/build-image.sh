@@ -79,7 +79,7 @@ mkdir -p "$cache"
 # shellcheck source=deploy/image/tiny.sh
 . "$repo/deploy/image/$kind.sh"
 
-for tool in apt-get dpkg-deb busybox cpio mke2fs qemu-img cargo flock lz4 objcopy readelf xz zstd; do
+for tool in apt-get dpkg-deb cpio mke2fs qemu-img cargo flock lz4 objcopy readelf xz zstd; do
     command -v "$tool" >/dev/null || die "$tool is missing; deploy/deps.sh installs it"
 done
 check_host
@@ -92,14 +92,15 @@ trap remove_work EXIT
 trap 'exit 130' INT TERM
 
 find_busybox
-say "building fpguest"
-fpguest=$(build_fpguest)
 mapfile -t debs < <(kernel_debs)
 [ ${#debs[@]} != 0 ] || exit 1
+say "building fpguest"
+fpguest=$(build_fpguest)
 stamp=$({
     basename -a "${debs[@]}"
     cat "$0" "$repo"/deploy/image/{common,"$kind"}.sh "$fpguest" "${fpguest%/*}/fptest" "$busybox" "${debs[@]}"
-    tar -c -C "$sources" --sort=name --mtime=@0 --owner=0 --group=0 initrd "$kind"
+    pack_sources initrd
+    pack_sources "$kind"
 } | sha256sum | cut -d ' ' -f 1)
 if [ "$(cat "$out/.stamp" 2>/dev/null)" = "$stamp" ] &&
     [ -s "$out/vmlinuz" ] && [ -s "$out/initrd" ] && [ -s "$out/disk.qcow2" ] && [ -s "$out/image.env" ]; then

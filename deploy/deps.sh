@@ -4,12 +4,12 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/deps.sh [--test-default | --test] [--bench] [--release]
+usage: deploy/deps.sh [--test-default | --lint | --test] [--bench] [--release]
        deploy/deps.sh --run
 
 Installs the packages that building and running Forky Pig needs, if they are missing: QEMU 8.2 or newer,
-static busybox, cpio, e2fsprogs, a C compiler and a few small tools. Installs Rust with rustup if it is
-missing or too old. Needs root only if packages must be installed.
+static busybox, cpio, e2fsprogs, a C compiler, libzstd, liblzma and a few small tools. Installs Rust with
+rustup if it is missing or too old. Needs root only if packages must be installed.
 
 Works on Debian 12, Debian 13 and Ubuntu 24.04. On Debian 12, installs QEMU from bookworm-backports, and adds
 them to apt's sources if necessary. On other systems, only lists what is missing.
@@ -17,8 +17,10 @@ them to apt's sources if necessary. On other systems, only lists what is missing
 Options:
   --run    install only what the files of a release need: no compiler and no Rust
   --test-default
-           also install what deploy/test.sh needs without options: cargo-nextest, linters for shell scripts
-           and Python, ip for network namespaces, strace to record disk writes, and a few small tools
+           also install what deploy/test.sh needs without options: cargo-nextest, E2B's Python client (in
+           .local/python), ip for network namespaces, strace to record disk writes, and a few small tools
+  --lint   like --test-default, and what deploy/lint.sh needs: linters for shell scripts and Python and, if this
+           machine has Node.js 20.18 or newer, the tools of the web console
   --test   also install what all tests need: mmdebstrap for the Debian guest image and for hosts with other
            QEMU versions, GRUB and OVMF for cloud disks, skopeo, umoci and a registry (in .local/docker-registry)
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
@@ -30,17 +32,18 @@ Options:
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service
   --release
-           also install what deploy/release.sh needs: Python's venv
+           also install what deploy/release.sh needs: Python's venv, buildah and mmdebstrap
 USAGE
 }
 
-with_build=1 with_tests=0 with_all_tests=0 with_bench=0 with_release=0
+with_build=1 with_tests=0 with_linters=0 with_all_tests=0 with_bench=0 with_release=0
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
         --run) with_build=0 ;;
         --test-default) with_tests=1 ;;
-        --test) with_tests=1 with_all_tests=1 ;;
+        --lint) with_tests=1 with_linters=1 ;;
+        --test) with_tests=1 with_linters=1 with_all_tests=1 ;;
         --bench) with_bench=1 ;;
         --release) with_release=1 ;;
         *) usage >&2; exit 2 ;;
@@ -51,18 +54,22 @@ done
 # Required commands and files, each with the Debian package that contains it.
 needed=(flock:util-linux mkfs.erofs:erofs-utils modprobe:kmod qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils)
 if [ "$with_build" = 1 ]; then
-    needed+=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl lz4:lz4 mke2fs:e2fsprogs zstd:zstd)
+    needed+=(cc:build-essential cpio:cpio curl:curl lz4:lz4 mke2fs:e2fsprogs pkg-config:pkgconf zstd:zstd
+        /usr/include/lzma.h:liblzma-dev /usr/include/stdio.h:libc6-dev /usr/include/zstd.h:libzstd-dev)
 fi
 if [ "$with_tests" = 1 ]; then
-    needed+=(bsdtar:libarchive-tools flake8:flake8 git:git ip:iproute2 jq:jq mypy:mypy shellcheck:shellcheck
-        ssh-keyscan:openssh-client strace:strace)
+    needed+=(bsdtar:libarchive-tools git:git ip:iproute2 jq:jq ssh-keyscan:openssh-client strace:strace)
+fi
+if [ "$with_linters" = 1 ]; then needed+=(flake8:flake8 mypy:mypy shellcheck:shellcheck); fi
+if [ "$with_release" = 1 ]; then
+    needed+=(buildah:buildah mmdebstrap:mmdebstrap /usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring)
 fi
 if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
     python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        mmdebstrap:mmdebstrap rsync:rsync sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
+        mmdebstrap:mmdebstrap rsync:rsync runc:runc sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
     # Ubuntu has Chromium only as a snap.
@@ -111,7 +118,7 @@ install_clients() (
         npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
         touch "tests/clients/node_modules/.clients-$sum"
     fi
-    if has_node && ! cmp -s agent/console/{package-lock.json,node_modules/.installed}; then
+    if [ "$with_linters" = 1 ] && has_node && ! cmp -s agent/console/{package-lock.json,node_modules/.installed}; then
         say "installing the tools of the web console"
         (cd agent/console && npm ci --loglevel error >/dev/null && cp package-lock.json node_modules/.installed)
     fi
@@ -122,6 +129,7 @@ case $(codename) in
     *)
         mapfile -t missing < <(missing_packages)
         qemu_is_new_enough || missing+=("QEMU 8.2 or newer")
+        [ "$with_build" = 0 ] || has_static_busybox || missing+=(busybox-static)
         [ "$with_build" = 0 ] || rust_is_new_enough || missing+=("Rust $wanted or newer (https://rustup.rs)")
         [ ${#missing[@]} = 0 ] || die "cannot install packages on this system. Install these (Debian's names): $(printf '%s, ' "${missing[@]}" | sed 's/, $//')"
         if [ "$with_tests" = 1 ]; then install_clients; fi
@@ -146,6 +154,20 @@ install_packages() { # APT_GET_ARGUMENT...
     apt-get install -y -qq --no-install-recommends "$@" >/dev/null
 }
 
+# Unpacks packages into .local/DIRECTORY, without installing them.
+unpack_packages() ( # DIRECTORY PACKAGE...
+    say "downloading $2"
+    fetched=$(mktemp -d)
+    trap 'rm -rf "$fetched"' EXIT
+    chmod 755 "$fetched"
+    cd "$fetched"
+    apt-get download -qq "${@:2}" 2>/dev/null || { update && apt-get download -qq "${@:2}"; }
+    for package in ./*.deb; do dpkg-deb -x "$package" root; done
+    mkdir -p "$repo/.local"
+    rm -rf "$repo/.local/${1:?}"
+    mv root "$repo/.local/$1"
+)
+
 # Debian 12 (bookworm) has QEMU 7.2, its backports have 10.0.
 if [ "$(codename)" = bookworm ] && ! qemu_is_new_enough; then
     if ! apt-get indextargets --format '$(CODENAME)' 2>/dev/null | grep -qx bookworm-backports; then
@@ -165,6 +187,9 @@ if [ ${#missing[@]} != 0 ]; then
 fi
 qemu_is_new_enough || die "$(command -v qemu-system-x86_64) is older than QEMU 8.2"
 [ "$with_build" = 1 ] || exit 0
+
+# An installed Debian has a dynamic busybox for its initrd, which installing the static one would remove.
+has_static_busybox || unpack_packages busybox busybox-static
 
 # Installs the toolchain that rust-toolchain.toml names, if rustup is installed without it. If this fails, the next step
 # installs rustup again and reports errors.
@@ -199,20 +224,10 @@ install_nextest() (
     fi
 )
 if [ "$with_tests" = 1 ] && ! cargo nextest --version >/dev/null 2>&1; then install_nextest; fi
-# Unpacks the package of a server into .local/PROGRAM. Installing it would also start a service.
-unpack_server() ( # PROGRAM PACKAGE...
-    if [ -d "$repo/.local/$1/usr" ] || command -v "$1" >/dev/null; then return; fi
-    say "downloading $2"
-    fetched=$(mktemp -d)
-    trap 'rm -rf "$fetched"' EXIT
-    chmod 755 "$fetched"
-    cd "$fetched"
-    apt-get download -qq "${@:2}" 2>/dev/null || { update && apt-get download -qq "${@:2}"; }
-    for package in ./*.deb; do dpkg-deb -x "$package" root; done
-    mkdir -p "$repo/.local"
-    rm -rf "$repo/.local/${1:?}"
-    mv root "$repo/.local/$1"
-)
+# Installing the package of a server would also start a service.
+unpack_server() { # PROGRAM PACKAGE...
+    [ -d "$repo/.local/$1/usr" ] || command -v "$1" >/dev/null || unpack_packages "$@"
+}
 # The supported systems do not package these programs, and building them takes long. deploy/test.sh skips a missing one.
 install_from_conda_forge() { # FOLDER PROGRAM PACKAGE...
     local prefix=$repo/.local/$1 program=$2

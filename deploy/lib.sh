@@ -6,9 +6,17 @@ set -euo pipefail
 shopt -s inherit_errexit
 
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-# deps.sh installs Rust in ~/.cargo. This directory comes first, because the distribution's Rust may be older. Debian
-# installs mke2fs in /usr/sbin or /sbin.
-PATH="${HOME:-/root}/.cargo/bin:$PATH:/usr/sbin:/sbin"
+# deps.sh installs Rust in ~/.cargo, and may unpack a static busybox in .local. These come first, because the
+# distribution's may not do. Debian installs mke2fs in /usr/sbin or /sbin.
+PATH="${HOME:-/root}/.cargo/bin:$repo/.local/busybox/usr/bin:$repo/.local/busybox/bin:$PATH:/usr/sbin:/sbin"
+
+# What the scripts create must be readable for the users of VMs, and for the user who has called sudo.
+umask 022
+
+# git refuses another user's clone, because its settings could run programs. But this script comes from that clone.
+if [ ! -O "$repo" ] && [ -z "${GIT_CONFIG_COUNT:-}" ]; then
+    export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0=$repo
+fi
 
 # Start of the outermost script. `say` prints the time since then, also in scripts that the first one calls.
 FP_BEGUN=${FP_BEGUN:-$EPOCHSECONDS}
@@ -30,36 +38,81 @@ unpacked_release=$repo/.local/release
 
 target_dir() { printf '%s\n' "${CARGO_TARGET_DIR:-$repo/target}"; }
 
-# Sets `fpagent` to the path of the agent's program: FPAGENT if it is set, or else a build with PROFILE of Cargo.toml
-# (default: quick), brought up to date. With `built`, an existing quick build is used even if it is out of date.
+# Sets `fpagent` to the path of the agent's binary: FPAGENT if it is set, or else a build with PROFILE of Cargo.toml
+# (default: dev), brought up to date. With `built`, an existing development build is used even if it is out of date.
 find_fpagent() { # [PROFILE | built]
-    local profile=${1:-quick}
-    [ "$profile" != built ] || profile=quick
     if [ -n "${FPAGENT:-}" ]; then
         fpagent=$(command -v "$FPAGENT") || die "FPAGENT is set to $FPAGENT, which is not an executable program"
         return
     fi
-    # shellcheck disable=SC2034 # used by the scripts that source this file
-    fpagent=$(target_dir)/$profile/fpagent
+
+    local profile=${1:-dev}
+    [ "$profile" != built ] || profile=dev
+    fpagent=$(profile_dir "$profile")/fpagent
     if [ "${1:-}" = built ] && [ -x "$fpagent" ]; then return; fi
-    build_fpagent "$profile"
+    cargo_build "$profile"
+}
+
+profile_dir() { # PROFILE
+    printf '%s/%s\n' "$(target_dir)" "${1/#dev/debug}"
 }
 
 # Builds the agent with a profile of Cargo.toml. Cargo prints the progress.
-build_fpagent() { # PROFILE
+cargo_build() ( # PROFILE [CARGO_OPTION...]
     command -v cargo >/dev/null || die "cargo is missing; deploy/deps.sh installs it"
-    (cd "$repo" && cargo build --profile "$1" --package fpagent >&2)
+    cd "$repo" || exit
+    # Huge pages save the compiler most of its page faults.
+    export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
+
+    if [ "$1" != dev ]; then
+        # A package has its own copies of the compression libraries, and no features for tests.
+        LZMA_API_STATIC=1 exec cargo build --no-default-features --profile "$@" >&2
+    fi
+    cargo build "${@:2}" >&2 || exit
+    # Helpers run it as other users, also if Cargo has built it under a private umask.
+    [ ! -e "$(profile_dir dev)/fpagent" ] || chmod a+rx "$(profile_dir dev)/fpagent"
+
+    # The tutorial of earlier releases put this directory on the PATH.
+    mkdir -p "$(target_dir)/quick"
+    ln -sf ../debug/fpagent "$(target_dir)/quick/"
+)
+
+# Succeeds if this process has a capability.
+has_capability() { # NAME
+    local -A numbers=([CHOWN]=0 [DAC_OVERRIDE]=1 [FOWNER]=3 [KILL]=5 [SETGID]=6 [SETUID]=7 [NET_ADMIN]=12 [SYS_CHROOT]=18
+        [SYS_PTRACE]=19 [SYS_ADMIN]=21 [SYS_NICE]=23)
+    (((0x$(awk '$1 == "CapEff:" { print $2 }' /proc/self/status) >> numbers[$1]) & 1))
 }
 
-# Sets how Cargo compiles the tests. Scripts with different settings would each build everything again.
-use_test_compiler() {
-    # Saving what makes the next build faster slows this one, and needs many codegen units, each with its own copy of inlined
-    # functions. Developers who build often set CARGO_INCREMENTAL=1.
-    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
-    [ "$CARGO_INCREMENTAL" = 1 ] || export CARGO_PROFILE_DEV_CODEGEN_UNITS=2
+# Exits with advice if agents cannot run here. Call this before any long step, with the script's own arguments.
+require_agent_host() { # ARGUMENT...
+    local capability command
+    [ "$(uname -sm)" = "Linux x86_64" ] || die "Forky Pig needs Linux on x86-64, and this is $(uname -sm)"
+    if [ "$EUID" != 0 ]; then
+        command=$(printf ' %q' "$0" "$@")
+        if command -v sudo >/dev/null; then command=sudo$command; else command=${command# } command="su -c ${command@Q}"; fi
+        die "agents need root, because each VM runs as its own user. Run: $command"
+    fi
 
-    # clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
-    export CLIPPY_ARGS=-Dwarnings RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
+    for capability in CHOWN DAC_OVERRIDE FOWNER KILL SETGID SETUID SYS_CHROOT; do
+        has_capability $capability || die "agents need CAP_$capability: start the container with --cap-add $capability"
+    done
+    # The default of `fpagent run --vm-uid-base`.
+    setpriv --reuid 1879048192 /bin/true 2>/dev/null ||
+        die "this user namespace lacks the user ids of VMs: start the container as root, with --userns host"
+    [[ ,$(findmnt --noheadings --output OPTIONS --target "$repo"), != *,noexec,* ]] ||
+        die "$repo is mounted with noexec: move the clone, or run: mount -o remount,exec $(stat -c %m "$repo")"
+}
+
+# Lets the owner of the clone build in it after root has built there. The data of clusters and test hosts
+# keeps its owners, which confine the VMs.
+return_build_to_owner() {
+    local path
+    [ "$EUID" = 0 ] && [ ! -O "$repo" ] || return 0
+    [ ! -d "$repo/.local" ] || chown --reference "$repo" "$repo/.local"
+    for path in "$repo"/{target,.local/{busybox,cache,image,python},clients/python/forkypig}; do
+        [ ! -e "$path" ] || chown -R --no-dereference --from root --reference "$repo" "$path"
+    done
 }
 
 # Succeeds if guests can run under KVM on this machine. Requires KVM's module for Intel or AMD: some hosts have a
@@ -71,6 +124,8 @@ has_node() {
     command -v npm >/dev/null && command -v node >/dev/null &&
         printf 'v20.18\n%s\n' "$(node --version)" | sort --check=quiet --version-sort
 }
+
+has_static_busybox() { command -v busybox >/dev/null && ! ldd "$(command -v busybox)" >/dev/null 2>&1; }
 
 # Prints the code name of the distribution's release, such as bookworm or noble, or nothing if there is none.
 codename() { (. /etc/os-release 2>/dev/null && printf '%s' "${VERSION_CODENAME:-}") || true; }

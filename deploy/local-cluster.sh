@@ -11,7 +11,7 @@ Runs a cluster of agents on this machine, for development and tests.
 
 Commands:
   up       create the cluster if it does not exist, start all agents that do not run, and wait until all
-           nodes are online
+           nodes are online. After sudo, gives the calling user the sockets and the administrator's certificate
   down     stop the agents. Their VMs keep running, and the agents find them again after the next `up`
   status   list the agents and the cluster's nodes. Exits with status 1 unless all agents run
   env      print the environment variables that a client needs, for
@@ -34,7 +34,7 @@ Options:
   --vms              with `down`: first delete all VMs, and leave no process behind
 
 Environment:
-  FPAGENT   the agent's program. By default, `up` brings a quick build up to date and uses it. After
+  FPAGENT   the agent's program. By default, `up` brings the development build up to date and uses it. After
             `deploy/quickstart.sh --release`, it uses that release
 USAGE
 }
@@ -46,7 +46,7 @@ number() { # OPTION VALUE
     printf '%s\n' "$2"
 }
 
-command=${1:-}
+typed=("$@") command=${1:-}
 case "$command" in
     -h | --help) usage; exit 0 ;;
     up | down | status | env) shift ;;
@@ -69,6 +69,7 @@ while [ $# -gt 0 ]; do
     esac
 done
 
+if [ "$command" = up ] || [ "$command" = down ]; then require_agent_host "${typed[@]}"; fi
 if [ "$command" = up ]; then
     mkdir -p "$dir"
     chmod 711 "$dir" # each guest runs as its own user and must reach its files
@@ -106,12 +107,14 @@ agent_pid() {
 }
 gone() { ! agent_pid "$1" >/dev/null; }
 
-# Prints the pids of this cluster's QEMU processes. Their working directory is in a node's data directory.
+# Prints the pids of this cluster's QEMU processes. Their working directory is in a node's data directory. Without
+# CAP_SYS_PTRACE it cannot be read, and their last argument names it.
 guests() {
     local process
     for process in /proc/[0-9]*; do
         case "$(readlink "$process/cwd" 2>/dev/null)" in
             "$dir"/node*) ;;
+            "") grep -qsF -- "--needs-forkypig-library=$dir/node" "$process/cmdline" || continue ;;
             *) continue ;;
         esac
         if tr '\0' '\n' <"$process/cmdline" 2>/dev/null | grep '^fp-' >/dev/null; then
@@ -206,6 +209,14 @@ all_online() {
     [ "$(client 1 node ls -o json 2>/dev/null | json_strings state | grep -cx online)" -ge "$nodes" ]
 }
 
+# Lets the user who has called sudo administer the cluster.
+admit_caller() {
+    local n
+    [ "${SUDO_UID:-0}" != 0 ] || return 0
+    for n in $(seq "$nodes"); do chown "$SUDO_UID" "$(node "$n")/agent.sock"; done
+    install -D -o "$SUDO_UID" -m 600 -t "$dir/certs" "$(node 1)"/certs/admin/*
+}
+
 up() {
     local n longest
     longest=$(node "$nodes")/agent.sock
@@ -230,6 +241,7 @@ up() {
         client 1 node ls >&2 || true
         failed 1 "not all $nodes nodes came online within 30 s"
     fi
+    admit_caller
     say "$nodes nodes are online; \`eval \"\$(deploy/local-cluster.sh env)\"\` sets up a client"
 }
 
@@ -305,11 +317,13 @@ status() {
 }
 
 env_lines() {
-    local n variable addresses=""
+    local n variable certs addresses=""
+    certs=$(node 1)/certs/admin
+    [ "$EUID" = 0 ] || certs=$dir/certs
     for n in $(seq "$nodes"); do addresses+="https://$(listen "$n") "; done
     printf 'export FPAGENT_ADDR=%q\n' "$(address 1)"
     printf 'export FPAGENT_NODES="%s"\n' "${addresses% }"
-    printf 'export FPAGENT_CERTS=%q\n' "$(node 1)/certs/admin"
+    printf 'export FPAGENT_CERTS=%q\n' "$certs"
     [ -z "$http" ] || printf 'export FORKYPIG_URL=%s://%s\n' "http${tls:+s}" "$(gateway 1)"
     if [ -n "$tls" ]; then
         for variable in SSL_CERT_FILE CURL_CA_BUNDLE REQUESTS_CA_BUNDLE NODE_EXTRA_CA_CERTS; do
@@ -323,7 +337,12 @@ if [ "$command" = env ]; then
     env_lines
     exit 0
 fi
-if [ "$command" = up ]; then find_fpagent; else find_fpagent built; fi
+if [ "$command" = up ]; then
+    find_fpagent
+    return_build_to_owner
+else
+    find_fpagent built
+fi
 if [ "$command" != status ]; then
     # The lock makes concurrent calls wait for each other.
     exec 9>"$dir/.lock"

@@ -7,13 +7,14 @@ usage() {
 usage: deploy/quickstart.sh [--release FILES] [--dir DIR] [--nodes N] [--base-port PORT]
 
 Starts a cluster on this machine and forks a running VM. Skips the steps that are already done:
-  1. installs missing packages (deploy/deps.sh; needs root if any are missing)
+  1. installs missing packages (deploy/deps.sh)
   2. builds fpagent, and meanwhile the tiny guest image in .local/image/tiny (deploy/build-image.sh)
   3. starts a cluster of three agents with HTTP gateways (deploy/local-cluster.sh up --http)
   4. runs `fpagent quickstart` through node 3. That imports the image as `tiny`, creates the VM `parent` on
      node 2, and forks it three times. Each run of this script adds three forks
 
-Then prints the next steps, and a link to the web console.
+Then prints the next steps, and a link to the web console. Needs root. After sudo, the calling user
+administers the cluster without it, which is as powerful as root.
 
 Options:
   --release FILES   build nothing, and use a release: its archive, its Debian package, or a folder with one of
@@ -24,7 +25,7 @@ The other options are passed to deploy/local-cluster.sh, whose --help describes 
 USAGE
 }
 
-release='' options=()
+typed=("$@") release='' options=()
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
@@ -33,35 +34,38 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
+require_agent_host "${typed[@]}"
 cluster=$repo/deploy/local-cluster.sh
+
+# Ends the builds that still run.
+end_builds() {
+    local group
+    for group in $(jobs -pr); do kill -- "-$group" 2>/dev/null || true; done
+    return_build_to_owner
+}
 
 # Sets `fpagent`, and builds the guest image.
 build() {
-    local log builder
+    local builds
     "$repo/deploy/deps.sh"
     hash -r
-    log=$(mktemp)
     say "building fpagent and the guest image: takes minutes the first time, then seconds"
 
-    # At the same time, because large crates keep only one processor busy. Job control gives the build of the image a process
-    # group of its own, which can be ended as a whole.
-    set -m
-    "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny" >"$log" 2>&1 </dev/null &
-    builder=$!
-    set +m
-    # shellcheck disable=SC2064 # the variables are local
-    trap "kill -- -$builder 2>/dev/null || true; rm -f '$log'" EXIT
+    # At the same time, because large crates keep only one processor busy. Job control gives each build a process group of
+    # its own, which can be ended as a whole. The first one that fails ends this script.
+    trap end_builds EXIT
     trap 'exit 130' INT TERM
-    find_fpagent
-    say "fpagent is built"
+    trap 'die "a build has failed; the lines above say why"' USR1
+    set -m
+    { "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny" || kill -USR1 $$; } </dev/null &
+    builds=($!)
+    { [ -n "${FPAGENT:-}" ] || cargo_build dev || kill -USR1 $$; } </dev/null &
+    builds+=($!)
+    set +m
+    wait "${builds[@]}"
 
-    if ! wait "$builder"; then
-        cat "$log" >&2
-        die "the guest image could not be built; the lines above say why"
-    fi
-    say "the guest image is built"
-    trap - EXIT
-    rm -rf "$log" "$unpacked_release"
+    find_fpagent built
+    rm -rf "$unpacked_release"
 }
 
 # Prints the path of the archive or the package that --release means.
@@ -121,14 +125,16 @@ read -r -a addresses <<<"$FPAGENT_NODES"
 home=node$((${#addresses[@]} >= 2 ? 2 : 1))
 FPAGENT_ADDR=${addresses[-1]} "$fpagent" quickstart --node "$home"
 
+script=$(printf %q "$(dirname "$0")/local-cluster.sh") sudo=${SUDO_UID:+sudo } arguments=''
+[ ${#options[@]} = 0 ] || arguments=$(printf ' %q' "${options[@]}")
 cat <<NEXT
 
 To use these commands, first run:
   export PATH="$(dirname "$fpagent"):\$PATH"
-  eval "\$(deploy/local-cluster.sh env ${options[*]})"
+  eval "\$($script env$arguments)"
 To stop:
-  deploy/local-cluster.sh down        stop the agents; the VMs keep running
-  deploy/local-cluster.sh down --vms  stop everything; then \`rm -r .local\` deletes all files
+  $sudo$script down$arguments        stop the agents; the VMs keep running
+  $sudo$script down$arguments --vms  stop everything; then \`${sudo}rm -r .local\` deletes all files
 
 NEXT
 "$fpagent" open

@@ -1,23 +1,25 @@
 #!/usr/bin/env bash
-# Runs the tests, in one of three sizes. Also works on a fresh machine. CI runs the default size.
+# Runs the tests, in one of four sizes. Also works on a fresh machine.
 . "$(dirname "$0")/lib.sh"
 
 usage() {
     cat <<'USAGE'
-usage: deploy/test.sh [--all | --full] [NEXTEST_ARGUMENT...]
+usage: deploy/test.sh [--ci | --all | --full] [NEXTEST_ARGUMENT...]
        deploy/test.sh --all --part PART
        deploy/test.sh --fast [NEXTEST_ARGUMENT...]
        deploy/test.sh --kvm
 
-Runs the unit and property tests, the checks of released versions, and the most telling tests of each
-capability with real agents and QEMU guests. First installs missing packages (deploy/deps.sh), checks the
-format and lints, and builds the agent and the guest image. Exits with an error if anything fails, or if a
-test leaves a process running. Guests run under KVM if this machine has it.
+Runs the unit and property tests, the simulation's fixed seeds, and a test of each main capability with real
+agents and QEMU guests. Needs root. First installs missing packages (deploy/deps.sh), and builds what
+deploy/quickstart.sh has not built yet. Exits with an error if anything fails, or if a test leaves a process
+running. Guests run under KVM if this machine has it. In a container, names the tests that it skips for lack
+of privileges. deploy/lint.sh checks the format and the lints.
 
 NEXTEST_ARGUMENTs are passed to `cargo nextest run`, whose last line is the number of passed and failed tests.
 With such arguments, only these tests run, without the checks of released versions and the emulated host.
 
 Options:
+  --ci     run what gates a change: also more tests of each capability, and the checks of released versions
   --all    run every test: also random faults, density, Debian and cloud guests, foreign clients, the guides,
            the examples, cargo-deny, actionlint, and a guest's life in an emulated host with KVM. Ends with
            a list of what it had to skip
@@ -28,7 +30,7 @@ Options:
              engine, access, cluster, durability, forking, guests    the test program of this name
   --full   test before a release: like --all, but repeat random tests more often, fuzz all parsers, and also
            run the tests of guests with the Debian image, and those of PCI devices. Takes hours
-  --fast   only check the format and lints and run the unit tests, without agents and guests
+  --fast   only run the unit tests, without agents and guests
   --kvm    only run the tests under KVM, in an emulated host if necessary (deploy/test-hosts.sh kvm)
 
 Examples:
@@ -78,11 +80,11 @@ whether Node.js is missing (FP_TEST_WITHOUT_NODE). It sets TMPDIR to a new direc
 USAGE
 }
 
-size=default
+typed=("$@") size=default
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
     --kvm) "$repo/deploy/deps.sh" --test; exec "$repo/deploy/test-hosts.sh" kvm ;;
-    --all | --full | --fast) size=${1#--}; shift ;;
+    --ci | --all | --full | --fast) size=${1#--}; shift ;;
 esac
 is_complete() { [ "$size" = all ] || [ "$size" = full ]; }
 
@@ -98,6 +100,7 @@ if [ "${1:-}" = --part ]; then
         *) die "there is no part '$part'; deploy/test.sh --help lists the parts" ;;
     esac
 fi
+[ "$size" = fast ] || require_agent_host "${typed[@]}"
 has_part() { [ -z "$part" ] || [ "$part" = "$1" ]; }
 
 if is_complete; then export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}; fi
@@ -115,20 +118,6 @@ fi
 # Property tests otherwise choose a new seed in each run.
 export PROPTEST_RNG_SEED=${FP_SEED:-1}
 
-lint_scripts() {
-    local cache=${FP_CACHE:-$repo/.local/cache}
-    say "running the linters of scripts"
-    git grep -lzE '^#!/.*sh$' -- .ci agent deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
-    git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
-    git ls-files -z '*.py' ':!clients' ':!examples' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
-    (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$cache/mypy-client" \
-        forkypig hatch_build.py ../../examples)
-    product_version >/dev/null
-    (cd agent/console && sha256sum --check --quiet --strict dist/SHA256SUMS) ||
-        die "the web console's bundle does not match its sources: run 'npm run build' in agent/console"
-    if has_node; then (cd agent/console && npm run --silent check); fi
-}
-
 image=$repo/.local/image/tiny debian=$repo/.local/image/debian cloud=$repo/.local/image/cloud
 build_images() {
     "$repo/deploy/build-image.sh" tiny "$image"
@@ -141,27 +130,20 @@ build_images() {
 "$repo/deploy/deps.sh"
 hash -r
 cd "$repo"
-say "checking the format"
-cargo fmt --all --check
+trap return_build_to_owner EXIT
 
-use_test_compiler
 packages=(--workspace --exclude fp-bench) dependencies=--test-default
 if is_complete; then packages=(--workspace) dependencies=--test; fi
-# Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
-build=(cargo build --quiet "${packages[@]}" --all-targets)
-if [ "$size" = fast ]; then build=(cargo test --quiet "${packages[@]}" --lib --bins --no-run); fi
 # Runs during the build, because these steps and a large crate each keep only one processor busy.
 (
-    # Our lints do not apply to cargo-nextest, which this may build.
-    env -u RUSTC_WORKSPACE_WRAPPER "$repo/deploy/deps.sh" $dependencies
-    lint_scripts
+    "$repo/deploy/deps.sh" $dependencies
     [ "$size" = fast ] || build_images
 ) &
 preparation=$!
-say "building, with clippy's lints and debug assertions"
+say "building the tests"
 built=0
-"${build[@]}" || built=$?
-wait "$preparation" || die "a package, a linter or a guest image failed: see above"
+[ "$size" = fast ] || cargo_build dev "${packages[@]}" --tests || built=$?
+wait "$preparation" || die "a package or a guest image failed: see above"
 [ "$built" = 0 ] || exit "$built"
 # Most tests wait much of their time. .config/nextest.toml allows only one test with Linux guests per processor.
 threads=$((5 * $(nproc) / 2))
@@ -172,24 +154,35 @@ skip() { # WHAT_AND_WHY [FILTER]
     excluded+="${2:+ or $2}"
 }
 say_skipped() { for what in "${skipped[@]}"; do say "skipped $what"; done; }
+is_privileged() { has_capability SYS_ADMIN && has_capability NET_ADMIN && has_capability SYS_PTRACE && has_capability SYS_NICE; }
+
+# Skips those of this run's tests that .config/privileged-tests names.
+skip_privileged_tests() {
+    local filter names name selection=(--profile "$size")
+    [ "$size" != fast ] || selection=(--lib --bins)
+    filter=$(grep -v '^#' .config/privileged-tests)
+    names=$(cargo nextest list --cargo-quiet --message-format oneline "${packages[@]}" "${selection[@]}" -E "$filter" | cut -d ' ' -f 2)
+
+    for name in $names; do skip "$name: it needs all privileges of root"; done
+    excluded+=" or $filter"
+}
+[ $# != 0 ] || is_privileged || skip_privileged_tests
+if [ "$EUID" != 0 ]; then skip "the check of other users' files: it needs root" 'test(/^sys::writers::/)'; fi
 if ! grep -q ' cgroup2 rw' /proc/mounts || [ "$EUID" != 0 ]; then
     skip "the checks of control groups: they need root and a writable cgroup v2" \
         'test(=cgroups::tests::a_process_is_started_in_its_group)'
 fi
-if [ ! -c /dev/fuse ] || [ "$EUID" != 0 ]; then
-    skip "the check of the page server's file system: it needs root and /dev/fuse" 'test(/^lazy_files::fuse::tests::/)'
+if [ ! -c /dev/fuse ] || ! has_capability SYS_ADMIN; then
+    skip "the check of the page server's file system: it needs CAP_SYS_ADMIN and /dev/fuse" 'test(/^lazy_files::fuse::tests::/)'
 fi
 
 if [ "$size" = fast ]; then
     say_skipped
     [ $# != 0 ] || set -- -E "not ($excluded)"
-    exec cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"
+    cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"
+    exit
 fi
-if [ -n "${FPAGENT:-}" ]; then
-    find_fpagent
-else
-    fpagent=$(target_dir)/debug/fpagent
-fi
+find_fpagent built
 FP_TEST_FAILPOINTS_AGENT=$(target_dir)/debug/fpagent
 export FP_TEST_FAILPOINTS_AGENT
 if [ "$size" = full ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
@@ -206,7 +199,7 @@ leftovers() {
         pid=${process#/proc/}
         if [ "$pid" = $$ ] || [ "$pid" = "$BASHPID" ]; then continue; fi
         if grep -qzFx "FP_TEST_RUN=$work" "$process/environ" 2>/dev/null ||
-            tr '\0' ' ' 2>/dev/null <"$process/cmdline" | grep -qF -- "$work/" ||
+            tr '\0' ' ' 2>/dev/null <"$process/cmdline" | grep -qF -e "$work/" -e "=$(target_dir)/tmp/" ||
             readlink "$process/cwd" 2>/dev/null | grep -qE -- "^($work|$(target_dir)/(tests|tmp))/"; then
             printf '%s\n' "$pid"
         fi
@@ -226,6 +219,7 @@ finish() {
         [ "$status" != 0 ] || status=1
     fi
     rm -rf "$work"
+    return_build_to_owner
     exit "$status"
 }
 trap finish EXIT
@@ -258,7 +252,12 @@ step() { # NAME COMMAND...
 }
 # Development checkouts have the released programs and their data next to them.
 released=${FP_RELEASED:-$repo/../shared/released}
-if [ -d "$released" ]; then
+if [ "$size" = default ]; then
+    released=''
+elif ! is_privileged; then
+    released=''
+    skip "the checks of released versions: they need all privileges of root" 'test(/^upgrades::released::/)'
+elif [ -d "$released" ]; then
     released=$(cd "$released" && pwd)
     export FP_RELEASED=$released
 else
@@ -268,7 +267,6 @@ if is_complete && ! has_node; then
     skip "E2B's TypeScript client: it needs Node.js 20.18 or newer, with npm"
     export FP_TEST_WITHOUT_NODE=1
 fi
-has_node || skip "the linter and unit tests of the web console: they need Node.js 20.18 or newer, with npm"
 if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then
     skip "the web console in a browser: it needs Node.js and /usr/bin/chromium" 'test(/^web_console::/)'
 fi
@@ -303,7 +301,7 @@ if [ $# = 0 ] && is_complete && has_part units; then
     if has_linter actionlint; then step actionlint actionlint .github/workflows/*.yml; fi
 fi
 # nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
-if has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
+if [ "$size" != default ] && has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
     say "testing the examples in doc comments"
     step "the examples in doc comments" cargo test --quiet "${packages[@]}" --doc
 fi

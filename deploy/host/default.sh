@@ -1,13 +1,13 @@
-# `test-hosts.sh default`: runs each test of the default set that starts a guest under KVM. Sourced by test-hosts.sh.
+# `test-hosts.sh default`: runs each test of CI's set that starts a guest under KVM. Sourced by test-hosts.sh.
 # shellcheck shell=bash disable=SC2154
 
 results=$hosts/results
 
-# Prints the program and the name of each selected test of the default set, and copies the programs to FOLDER.
+# Prints the program and the name of each selected test of CI's set, and copies the programs to FOLDER.
 list_tests() { # FOLDER NEXTEST_ARGUMENT...
     local suites='."rust-suites"[] | .tests = (.testcases | map_values(select(."filter-match".status == "matches")) | keys)'
     local program path
-    (cd "$repo" && cargo nextest list --cargo-quiet "${packages[@]}" --message-format json "${@:2}") >"$work/list.json"
+    (cd "$repo" && cargo nextest list --profile ci --cargo-quiet "${packages[@]}" --message-format json "${@:2}") >"$work/list.json"
 
     jq -r "$suites"' | select(.tests != []) | "\(."binary-name") \(."binary-path")"' "$work/list.json" |
         while read -r program path; do cp "$path" "$1/$program"; done
@@ -25,7 +25,7 @@ prepare_workers() { # FOLDER NEXTEST_ARGUMENT...
 
     copy_agent_and_image "$folder"
     list_tests "$folder" -E "kind(test) and (package(fp-tests) or package(fp-qemu)) and not ($excluded)" "${@:2}" >"$folder/tests"
-    [ -s "$folder/tests" ] || die "no test of the default set matches ${*:2}"
+    [ -s "$folder/tests" ] || die "no test of CI's set matches ${*:2}"
 
     cp "${FP_TEST_FAILPOINTS_AGENT:-$(target_dir)/debug/fpagent}" "$folder/fpagent-failpoints"
     ! cmp -s "$folder"/fpagent{,-failpoints} || ln -f "$folder"/fpagent{,-failpoints}

@@ -32,8 +32,8 @@ use_debian_suite() { # SUITE
 # that case, downloads the one of Debian 13, if this system has Debian's keys.
 find_busybox() {
     local status=0 deb
+    has_static_busybox || die "a static busybox is missing; deploy/deps.sh provides it"
     busybox=$(command -v busybox)
-    ! LC_ALL=C ldd "$busybox" 2>/dev/null | grep '=>' >/dev/null || die "$busybox is not static; install busybox-static"
     # No server listens on port 0.
     { "$busybox" wget -T 1 -O /dev/null http://127.0.0.1:0/; } 2>/dev/null || status=$?
     [ "$status" = 139 ] || return 0
@@ -70,8 +70,8 @@ build_fpguest() {
     else
         # Cargo must not take a program from the cache for its own result.
         rm -f "$folder"/{fpguest,fptest}
-        (cd "$repo" && RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static" \
-            cargo build --quiet --package fp-guest --package fp-test-guest --bins --profile guest --target $target)
+        RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static" \
+            cargo_build guest --quiet --package fpguest --package fp-test-guest --bins --target $target
         rm -rf "$cache"/fpguest-*
         install -D -t "$cache/fpguest.$$" "$folder"/{fpguest,fptest}
         mv -T "$cache/fpguest.$$" "$cache/fpguest-$key"
@@ -176,7 +176,7 @@ unpack_bzimage() { # BZIMAGE FILE
 make_busybox_tree() { # ROOT DISK_MODULES
     local root=$1 applet module file
     mkdir -p "$root"/{bin,sbin,usr/bin,usr/sbin,etc,proc,sys,dev,run,tmp,mnt,lib/modules}
-    cp "$busybox" "$root/bin/busybox"
+    install -m 755 "$busybox" "$root/bin/busybox"
     for applet in $("$busybox" --list-full); do
         [ "$applet" = bin/busybox ] || ln -sf /bin/busybox "$root/$applet"
     done
@@ -188,6 +188,12 @@ make_busybox_tree() { # ROOT DISK_MODULES
     done
     # shellcheck disable=SC2086 # one word per line
     printf '%s\n' $2 >"$root/etc/modules.disk"
+}
+
+# Writes an archive of a directory of deploy/guest. Its owners and modes depend neither on who has cloned the repository,
+# nor on their umask.
+pack_sources() { # DIRECTORY
+    tar -c -C "$sources/$1" --sort=name --mtime=@0 --owner=0 --group=0 --mode=u=rwX,go=rX,a-s .
 }
 
 # Creates the files that the guest agent expects.
@@ -207,10 +213,14 @@ make_initrd() { # ROOT
 }
 
 make_disk() { # ROOT SIZE INODES
+    # mke2fs copies the owners of the files. In a user namespace, the user's own files are root's.
+    local as_root=()
+    [ "$EUID" = 0 ] || as_root=(unshare --map-root-user)
+
     truncate -s "$2" "$work/disk.raw"
     # Initializes the whole file system now. Otherwise the guest's kernel would do so in the background, and write to
     # the disk layer of every fork.
-    mke2fs -q -t ext4 -d "$1" -L forkypig -m 0 -N "$3" -J size=16 \
+    "${as_root[@]}" mke2fs -q -t ext4 -d "$1" -L forkypig -m 0 -N "$3" -J size=16 \
         -E root_owner=0:0,lazy_itable_init=0,lazy_journal_init=0 "$work/disk.raw"
     qemu-img convert -f raw -O qcow2 "$work/disk.raw" "$work/disk.qcow2"
 }

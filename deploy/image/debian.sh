@@ -68,8 +68,7 @@ slim() { # ROOT
 add_ours() { # ROOT
     local root=$1 units=$1/etc/systemd/system unit version module file
     # Copies files as root's. Keeps the owners and modes of directories that Debian already has.
-    tar -c -C "$sources/debian" --owner=0 --group=0 --mode=u=rwX,go=rX . |
-        tar -x -p --no-overwrite-dir -C "$root"
+    pack_sources debian | tar -x --touch -p --no-overwrite-dir -C "$root"
     install -m 755 "$fpguest" "$root/usr/local/bin/fpguest"
     add_agents_files "$root"
     : >"$root/etc/resolv.conf"

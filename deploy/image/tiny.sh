@@ -18,6 +18,7 @@ binfmt_misc dummy fuse inet_diag ipvlan loop macvlan overlay squashfs tcp_diag t
 
 check_host() {
     command -v depmod >/dev/null || die "depmod is missing; deploy/deps.sh installs it"
+    [ "$EUID" = 0 ] || unshare --map-root-user true || die "without user namespaces, only root can build the image: use sudo"
 }
 
 # Writes an archive with these modules and all that they need. It has no folders, since /lib is a link in many images.
@@ -42,9 +43,10 @@ build_image() {
     local root=$work/root
     make_busybox_tree "$root" "$disk_modules"
     mkdir -p "$root"/{root,var/lib,var/log}
-    cp "$fpguest" "${fpguest%/*}/fptest" "$root/bin/"
+    install -m 755 "$fpguest" "${fpguest%/*}/fptest" "$root/bin/"
     ln -sf /bin/fpguest "$root/sbin/init"
-    cp -a "$sources/initrd/." "$sources/tiny/." "$root/"
+    pack_sources initrd | tar -x -C "$root"
+    pack_sources tiny | tar -x -C "$root"
     layer_module_files | xargs -r cp -t "$root/etc/container"
     add_agents_files "$root"
     # shellcheck disable=SC2086 # one word per line

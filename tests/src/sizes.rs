@@ -5,8 +5,9 @@ use std::{fs, path::PathBuf};
 
 use crate::repository;
 
-/// Folders of the integration tests whose modules the filters name.
-const PROGRAMS: [&str; 7] = [
+/// Folders of the tests whose modules the filters name.
+const PROGRAMS: [&str; 8] = [
+    "qemu/src",
     "qemu/tests/engine",
     "raft/tests/consensus",
     "tests/tests/access",
@@ -51,6 +52,33 @@ fn every_filter_of_the_runner_names_a_test() {
         assert!(
             is_matched(argument),
             "test({argument}) matches no test, or is neither =MODULE::TEST nor /^MODULE::/"
+        );
+    }
+}
+
+#[test]
+fn ci_runs_every_test_of_the_default_set() {
+    let settings = fs::read_to_string(repository().join(".config/nextest.toml")).unwrap();
+    let filter_of = |profile: &str| {
+        let (_, section) = settings
+            .split_once(&format!("[profile.{profile}]"))
+            .unwrap();
+        section.split(r#"""""#).nth(1).unwrap()
+    };
+    let ci = filter_of("ci");
+
+    for line in filter_of("default")
+        .lines()
+        .filter(|line| line.starts_with("or "))
+    {
+        let filter = line.trim_start_matches("or ");
+        let module = filter
+            .strip_prefix("test(=")
+            .and_then(|name| name.split("::").next());
+        let has_module = module.is_some_and(|module| ci.contains(&format!("test(/^{module}::/)")));
+        assert!(
+            has_module || ci.contains(filter),
+            "the profile `ci` lacks {filter}"
         );
     }
 }
