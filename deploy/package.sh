@@ -34,6 +34,10 @@ done
 
 [ -n "${FPAGENT:-}" ] || say "building the optimized agent"
 find_fpagent dist
+if grep -q FPAGENT_FAILPOINT "$fpagent"; then
+    [ -n "${FPAGENT:-}" ] || die "$fpagent has failpoints: turn debug assertions off for the profile dist"
+    say "warning: $fpagent is a development build with failpoints; do not publish this package"
+fi
 image=$repo/.local/image/tiny
 "$repo/deploy/build-image.sh" tiny "$image"
 
@@ -46,6 +50,7 @@ install -D -m 755 "$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest" "$root/
 for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do
     install -D -m 644 "$image/$file" "$root/usr/share/fpagent/tiny/$file"
 done
+install -D -m 755 "$repo/deploy/docker/container-init" "$root/usr/libexec/fpagent/container-init"
 install -D -m 644 "$repo/deploy/package/fpagent.service" "$root/usr/lib/systemd/system/fpagent.service"
 install -D -m 644 "$repo/deploy/package/fpagent.conf" "$root/etc/fpagent/fpagent.conf"
 install -D -m 644 -t "$root/usr/share/doc/fpagent" "$repo"/{README,CHANGELOG}.md

@@ -10,6 +10,8 @@ Makes the files of a release in DIR (default: target/release-files), and prints 
 
   fpagent_VERSION+TIME.COMMIT_amd64.deb   the Debian package (deploy/package.sh)
   fpagent-VERSION-x86_64-linux.tar.xz     the package's files, for any system with glibc 2.34 or newer
+  fpagent-VERSION-image.tar.gz            the container image, for `docker load`. Left out without CAP_SYS_ADMIN
+  Containerfile, compose.yaml             the image's recipe, and three nodes for Docker Compose
   forkypig-VERSION-py3-none-any.whl       the Python package
   SHA256SUMS                              their checksums, for `sha256sum --check`
 
@@ -52,11 +54,19 @@ name=fpagent-$version-x86_64-linux
 dpkg-deb --extract "$package" "$work/$name"
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | xz -T0 >"$files/$name.tar.xz"
 
+cp "$repo"/deploy/docker/{Containerfile,compose.yaml} "$files/"
+if has_capability SYS_ADMIN; then
+    "$repo/deploy/docker/build.sh" "$package" "$files/fpagent-$version-image.tar.gz"
+else
+    say "warning: leaving out the container image, whose build needs CAP_SYS_ADMIN"
+fi
+
 say "building the wheel"
 python3 -m venv "$work/python"
 "$work/python/bin/pip" wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$files" "$repo/clients/python" >&2
 
-(cd "$files" && sha256sum -- *.deb *.tar.xz *.whl >SHA256SUMS)
+(cd "$files" && sha256sum -- *) >"$work/SHA256SUMS"
+mv "$work/SHA256SUMS" "$files/"
 for file in "$files"/*; do
     mv "$file" "$out/"
     printf '%s\n' "$out/${file##*/}"

@@ -14,6 +14,8 @@ usage: deploy/test-hosts.sh kvm [--quick]
        deploy/test-hosts.sh nfs
        deploy/test-hosts.sh qemu
        deploy/test-hosts.sh package DEB
+       deploy/test-hosts.sh container | sudo
+       deploy/test-hosts.sh image | compose FILE
        deploy/test-hosts.sh run SUITE DIR [SECONDS [QEMU_OPTION...]]
 
 Runs tests on hosts with KVM and with other versions of QEMU than this machine has. Needs root. Builds the
@@ -23,9 +25,9 @@ Commands:
   kvm      tests the fork engine and the most common uses under KVM. If this machine has no KVM, the tests
            run in an emulated Debian 13 host, whose processor has AMD's virtualization. KVM behaves there as
            on real hardware, but measured times mean nothing. Then tests the engine with the kernel of Debian 12,
-           which tracks writes in another way. Takes 30 to 70 minutes; with --quick, runs only one test, in five
+           which tracks writes in another way. Takes one to two hours; with --quick, runs only one test, in five
            minutes
-  default  runs every test of the default set that starts a guest under KVM, or those with a NAME in their name.
+  default  runs every test of CI's set that starts a guest under KVM, or those with a NAME in their name.
            Without KVM, emulated hosts share the tests, one host for each CPU and 6 GiB. Their clocks count
            instructions, so that time passes as on real hardware. Keeps the logs in .local/hosts/results.
            --resume leaves out the tests that have passed, even if the code has changed since. Takes hours
@@ -45,6 +47,13 @@ Commands:
            machine's kernel. Also resumes a suspended VM with each of them. Takes 25 minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
            and KVM, and upgrades it while VMs run. Takes a quarter of an hour
+  container
+           runs the README's two commands from nothing, in a Debian 12 container with Docker's default
+           capabilities and seccomp profile. Tests the last commit. Takes half an hour
+  sudo     does the same as a user with sudo, in a Debian 13 with the packages of a standard installation
+  image    starts the container image FILE (deploy/docker/build.sh) in such a container, and replaces the
+           container while VMs run
+  compose  runs the Compose file with the image FILE and Docker itself, in an emulated host with KVM
   run      runs DIR/run.sh in an emulated host with this SUITE of Debian, such as trixie. A copy of DIR is
            mounted there at /in. Exits with the script's exit code, or with 124 after SECONDS (default: 1200).
            QEMU_OPTIONs are added to the command line of the emulated host
@@ -59,14 +68,15 @@ USAGE
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
-    kvm | default | intel | variants | large | devices | memory | nfs | qemu | package | run) what=$1; shift ;;
+    kvm | default | intel | variants | large | devices | memory | nfs | qemu | package | container | sudo | image | compose | run) what=$1; shift ;;
     *) usage >&2; exit 2 ;;
 esac
 
 . "$repo/deploy/host/hosts.sh"
 . "$repo/deploy/host/default.sh"
+. "$repo/deploy/host/newcomers.sh"
 
-# As in deploy/test.sh. Fewer packages would need a new build with other features.
+# With fewer packages, Cargo would compile their dependencies again, with fewer features.
 packages=(--workspace --exclude fp-bench)
 
 copy_agent_and_image() { # FOLDER [IMAGE]
@@ -106,9 +116,9 @@ gather() { # FOLDER TEST...
     } >"$folder/run.sh"
 }
 
-work=$(mktemp -d "${TMPDIR:-/tmp}/forkypig-hosts.XXXXXX")
+work=$(mktemp -d "${TMPDIR:-/var/tmp}/forkypig-hosts.XXXXXX")
 chmod 711 "$work"
-trap 'rm -rf "$work"' EXIT
+trap 'remove_container; rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
 
 for tool in mmdebstrap modprobe cpio mke2fs; do
@@ -132,14 +142,15 @@ if [ "$what" = package ]; then
     exit
 fi
 
-use_test_compiler
-if [ -n "${FPAGENT:-}" ]; then
-    find_fpagent
-else
-    # Without the tests, the agent would be built a second time, with other features.
-    (cd "$repo" && cargo build --quiet "${packages[@]}" --all-targets)
-    fpagent=$(target_dir)/debug/fpagent
-fi
+case $what:$# in
+    container:0) test_in_container; exit ;;
+    sudo:0) test_with_sudo; exit ;;
+    image:1) test_image "$1"; exit ;;
+    compose:1) test_compose "$1"; exit ;;
+    container:* | sudo:* | image:* | compose:*) usage >&2; exit 2 ;;
+esac
+
+find_fpagent
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
 
 # Runs a script of deploy/host in an emulated host, with the agent, the tiny image and what else is in $work/in.

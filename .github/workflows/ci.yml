@@ -79,7 +79,10 @@ jobs:
     needs: test
     runs-on: ubuntu-24.04
     # The supported system with the oldest C library.
-    container: debian:12
+    container:
+      image: debian:12
+      # Building the container image takes mounts.
+      options: --privileged
     timeout-minutes: 120
     steps:
       - name: Install git, so that the build knows its commit

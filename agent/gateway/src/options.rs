@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{SocketAddr, ToSocketAddrs as _},
+    net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _},
     num::NonZeroU32,
     path::PathBuf,
 };
@@ -22,6 +22,10 @@ pub struct Options {
     /// The private key of that certificate, as PEM.
     #[arg(long, value_name = "FILE")]
     pub http_key: Option<PathBuf>,
+    /// Allow plain HTTP beyond loopback, where API keys cross the network unencrypted. Meant for a container whose port
+    /// is published only on the host's loopback.
+    #[arg(long, value_name = "BOOL", default_value_t, action = clap::ArgAction::Set)]
+    pub http_insecure: bool,
     /// The domain of web addresses: 8000-web.DOMAIN leads to port 8000 of the VM web.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = domain)]
     pub http_domain: String,
@@ -57,7 +61,11 @@ impl Options {
     /// The address of the gateway for browsers. A certificate for web addresses covers the names below the domain, but
     /// not always the domain itself.
     pub fn url(&self) -> Option<String> {
-        let address = self.http?;
+        let mut address = self.http?;
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+
         Some(match (&self.http_cert, &*self.http_domain) {
             (None, _) => format!("http://{address}"),
             (Some(_), "localhost") => format!("https://localhost:{}", address.port()),
@@ -71,7 +79,7 @@ impl Options {
     /// TLS is needed, or configured only in part.
     pub fn check(&self) -> Result<(), StartError> {
         match (self.http, &self.http_cert, &self.http_key) {
-            (Some(address), None, None) if !address.ip().is_loopback() => {
+            (Some(address), None, None) if !address.ip().is_loopback() && !self.http_insecure => {
                 Err(StartError::Plain(address))
             }
             (_, None, None) | (Some(_), Some(_), Some(_)) => Ok(()),
