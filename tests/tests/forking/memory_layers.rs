@@ -143,11 +143,19 @@ fn private(cluster: &Cluster, vm: &str) -> anyhow::Result<u64> {
         .context("no memory")
 }
 
+/// A command that repeats one random MiB. In emulation, busybox's `head -c` would need minutes for as much.
+fn print_mebibytes(count: u64) -> String {
+    format!(
+        "dd if=/dev/urandom of=/dev/block-of-data bs=1M count=1 2>/dev/null; \
+         for _ in $(seq {count}); do cat /dev/block-of-data; done"
+    )
+}
+
 #[test]
 fn freed_memory_and_disk_return_to_the_host_and_are_not_stored() -> anyhow::Result<()> {
     const USED: u64 = 80;
     let cluster = with_parent(1)?;
-    let fill = format!("yes | head -c {} >/dev/shm/large", USED * MIB);
+    let fill = format!("{} >/dev/shm/large", print_mebibytes(USED));
     let expected = write(&cluster, "parent", "kept", 1)?;
     let free = |vm: &str, peak: u64| {
         shell(&cluster, 1, vm, "rm /dev/shm/large")?;
@@ -171,7 +179,7 @@ fn freed_memory_and_disk_return_to_the_host_and_are_not_stored() -> anyhow::Resu
         &cluster,
         1,
         "child",
-        &format!("yes n | head -c {} 1<>/dev/shm/large", USED * MIB),
+        &format!("{} 1<>/dev/shm/large", print_mebibytes(USED)),
     )?;
     free("child", private(&cluster, "child")?)?;
     cluster
@@ -192,7 +200,7 @@ fn freed_memory_and_disk_return_to_the_host_and_are_not_stored() -> anyhow::Resu
         &cluster,
         1,
         "parent",
-        "yes | head -c 32000000 >/root/large; sync",
+        &format!("{} >/root/large; sync", print_mebibytes(31)),
     )?;
     ensure!(on_disk()? > 30 * MIB);
     shell(&cluster, 1, "parent", "rm /root/large; sync")?;
