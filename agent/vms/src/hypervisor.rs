@@ -33,5 +33,6 @@ pub struct TaskSetup {
     pub(crate) console: Wire,
     pub(crate) network_link: NetworkLink,
     pub(crate) guest: Guest,
-    pub(crate) fence: Arc<Fence>,
+    /// Admits a process before its guest runs.
+    pub fence: Arc<Fence>,
 }

@@ -8,6 +8,13 @@ use rustix::process::{Pid, Signal, getpid, kill_process};
 
 use super::{END, FULL, KILL, REACHED, SLOW, STOP, UNDISTURBED, VARIABLE};
 
+static OBSERVER: OnceLock<fn(&str)> = OnceLock::new();
+
+/// Passes the name of each failpoint that is reached to `observer`. The simulation crashes its agents there.
+pub fn observe(observer: fn(&str)) {
+    OBSERVER.get_or_init(|| observer);
+}
+
 /// Marks a step of the agent. A test can kill the agent here.
 pub fn reached(name: &'static str) {
     act(name, None);
@@ -55,6 +62,10 @@ fn file() -> Option<&'static PathBuf> {
 
 /// Performs the armed action. Returns `true` if the caller must fail with `ENOSPC`.
 fn act(name: &str, pid: Option<u32>) -> bool {
+    if let Some(observer) = OBSERVER.get() {
+        observer(name);
+    }
+
     let Some(action) = take(name) else {
         return false;
     };

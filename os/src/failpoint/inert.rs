@@ -29,3 +29,5 @@ pub fn delay(_name: &'static str) {}
 pub fn host_cpus() -> Option<usize> {
     None
 }
+
+pub fn observe(_observer: fn(&str)) {}

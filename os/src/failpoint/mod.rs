@@ -16,9 +16,9 @@ mod armed;
 mod inert;
 
 #[cfg(debug_assertions)]
-pub use self::armed::{delay, host_cpus, is_undisturbed, reached, reached_by, write};
+pub use self::armed::{delay, host_cpus, is_undisturbed, observe, reached, reached_by, write};
 #[cfg(not(debug_assertions))]
-pub use self::inert::{delay, host_cpus, is_undisturbed, reached, reached_by, write};
+pub use self::inert::{delay, host_cpus, is_undisturbed, observe, reached, reached_by, write};
 
 /// Environment variable that names the file which arms a failpoint.
 pub const VARIABLE: &str = "FPAGENT_FAILPOINT";

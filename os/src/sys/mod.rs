@@ -1,5 +1,6 @@
 //! Kernel interfaces that no safe crate provides, one module for each. All `unsafe` code of this crate is here.
 
+pub mod boot_clock;
 pub mod cpuid;
 pub mod file_handle;
 pub mod icmp_errors;

@@ -23,8 +23,8 @@ const LET_GO: Duration = Duration::from_secs(2);
 pub async fn learned(node: &Node) -> Option<NodeId> {
     let mut removed = node.cluster.peers.removed();
     let reported = async {
-        match removed.wait_for(Option::is_some).await {
-            Ok(by) => *by,
+        match removed.wait_for(Option::is_some).await.map(|by| *by) {
+            Ok(by) => by,
             Err(_) => std::future::pending().await,
         }
     };

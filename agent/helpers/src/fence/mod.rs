@@ -20,7 +20,7 @@
 
 mod lead;
 pub mod watchdog;
-mod wire;
+pub mod wire;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +36,6 @@ use os::{process::ProcessId, ticks::next_tick};
 use parking_lot::Mutex;
 use qemu::{machine::Engine, names::VmName};
 use raft::node::Leading;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     net::{
@@ -70,10 +69,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// `CLOCK_BOOTTIME` in nanoseconds. All processes of a host share this clock, and it also counts while the host is
 /// suspended.
 pub fn boottime() -> u64 {
-    let now = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-    let rest = u64::try_from(now.tv_nsec).unwrap_or(0);
-    seconds.saturating_mul(1_000_000_000).saturating_add(rest)
+    nanos(os::sys::boot_clock::uptime())
 }
 
 fn nanos(span: Duration) -> u64 {
