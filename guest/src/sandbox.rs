@@ -158,6 +158,10 @@ pub struct Call {
     pub user: String,
     /// The operation.
     pub what: What,
+    /// True if the caller reports, in messages with a number, how many of a command's frames it has passed on. The guest keeps the
+    /// others for the next caller.
+    #[serde(default)]
+    pub confirms: bool,
 }
 
 /// An operation. Those without a comment are E2B's methods of the same name.

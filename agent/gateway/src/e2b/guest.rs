@@ -41,6 +41,7 @@ impl Call {
         call.tell(&sandbox::Call {
             user: user.to_owned(),
             what,
+            confirms: true,
         })
         .await?;
         Ok(call)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use guest::sandbox::{Frame, PayloadKind, What};
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::{binary::Binary, guest::Call};
@@ -21,6 +21,9 @@ use crate::{
 
 /// Interval of the messages that keep a quiet stream open in proxies.
 const KEEPALIVE: Duration = Duration::from_secs(25);
+
+/// Events are confirmed this long after the client's connection has taken them. A short command has ended by then.
+const CONFIRM_AFTER: Duration = Duration::from_millis(20);
 
 /// What a method sends and receives.
 #[derive(Clone, Copy)]
@@ -162,10 +165,46 @@ fn input(message: &Value) -> Result<Bytes, Status> {
 }
 
 fn events(call: Call) -> Messages {
-    let events = stream::try_unfold(call, |mut call| async move {
-        Ok(call.next().await?.map(|frame| (event(frame), call)))
+    let events = Events {
+        call,
+        count: 0,
+        confirm_at: None,
+    };
+    let events = stream::try_unfold(events, |mut events| async move {
+        Ok(events.next().await?.map(|frame| (event(frame), events)))
     });
     events.boxed()
+}
+
+/// Tells the guest which events it need not keep for a client that reconnects.
+struct Events {
+    call: Call,
+    count: u64,
+    confirm_at: Option<Instant>,
+}
+
+impl Events {
+    async fn next(&mut self) -> Result<Option<Frame>, Status> {
+        let frame = loop {
+            let Some(confirm_at) = self.confirm_at else {
+                break self.call.next().await;
+            };
+            tokio::select! {
+                biased;
+                () = sleep_until(confirm_at) => self.confirm_at = None,
+                frame = self.call.next() => break frame,
+            }
+            self.call.tell(&self.count).await?;
+        };
+
+        // Each caller gets a first event of its own.
+        self.count += 1;
+        if self.count > 1 {
+            self.confirm_at
+                .get_or_insert_with(|| Instant::now() + CONFIRM_AFTER);
+        }
+        frame
+    }
 }
 
 /// Adds `keepalive` to the pauses between events. Never before the first one: the clients require that it is `start`.

@@ -15,6 +15,7 @@ pub async fn flush(guest: &Guest) -> io::Result<()> {
     let call = Call {
         user: "root".to_owned(),
         what: What::Sync,
+        confirms: false,
     };
     let mut buffer = BytesMut::new();
     Frame::json(PayloadKind::Message, &call)?.put(&mut buffer);

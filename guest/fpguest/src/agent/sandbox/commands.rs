@@ -25,6 +25,7 @@ use super::{
     account::Account,
     environment,
     errors::{at, invalid},
+    follow::Output,
     output::Followers,
     talk::Talk,
 };
@@ -34,9 +35,18 @@ const KILLED: &str = "the command was killed at its time limit";
 const KEPT_OPEN: &str =
     "a background process kept the command's output open until the time limit: redirect its output";
 
-/// The running commands, by process id.
+/// How long the result of a command waits for a client that has lost its connection.
+const KEEP_RESULT: Duration = Duration::from_secs(300);
+/// A client that has got a result leaves within this time.
+const LEAVE_TIME: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Default)]
-pub struct Commands(Arc<Mutex<BTreeMap<u32, Arc<RunningCommand>>>>);
+pub struct Commands {
+    /// By process id.
+    running: Arc<Mutex<BTreeMap<u32, Arc<RunningCommand>>>>,
+    /// The commands that have ended, but whose results may not have arrived. The newest is last.
+    ended: Arc<Mutex<Vec<Arc<Output>>>>,
+}
 
 impl fmt::Debug for Commands {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -48,7 +58,7 @@ pub struct RunningCommand {
     request: Start,
     control: Control,
     input: sync::Mutex<Option<InputPipe>>,
-    followers: Followers,
+    output: Arc<Output>,
 }
 
 impl Commands {
@@ -58,25 +68,33 @@ impl Commands {
         account: Account,
         request: Start,
         offload: &Offload,
-    ) -> io::Result<Arc<RunningCommand>> {
+    ) -> io::Result<Arc<Output>> {
         let (exec, request) = offload
             .run(move || Ok((as_exec(&account, &request)?, request)))
             .await?;
         let program = runner::start(exec, offload)
             .await
             .map_err(|error| invalid(error.to_string()))?;
+        let output = Arc::new(Output {
+            pid: program.control.pid(),
+            tag: request.tag.clone(),
+            warnings: request
+                .pty
+                .map_or(PayloadKind::Errors, |_| PayloadKind::Terminal),
+            followers: Followers::default(),
+        });
         let command = Arc::new(RunningCommand {
             request,
             control: program.control,
             input: program.input.into(),
-            followers: Followers::default(),
+            output: Arc::clone(&output),
         });
         self.all().insert(command.pid(), Arc::clone(&command));
         tokio::spawn(
             self.clone()
-                .attend(Arc::clone(&command), program.process, program.outputs),
+                .attend(command, program.process, program.outputs),
         );
-        Ok(command)
+        Ok(output)
     }
 
     /// Passes a command's output and then its result to its followers.
@@ -86,7 +104,7 @@ impl Commands {
         process: Process,
         [output, errors]: [Option<OutputPipe>; 2],
     ) {
-        let followers = &command.followers;
+        let followers = &command.output.followers;
         let kind = match command.control.terminal {
             Some(_) => PayloadKind::Terminal,
             None => PayloadKind::Data,
@@ -112,6 +130,11 @@ impl Commands {
             Err(failure) => Frame::json(PayloadKind::Failed, &failure),
         };
         followers.end(last.ok());
+
+        let result = Arc::clone(&command.output);
+        drop(command);
+        result.stays_wanted(KEEP_RESULT).await;
+        self.ended().retain(|other| !Arc::ptr_eq(other, &result));
     }
 
     /// Waits for the end of a command and of its outputs, within its time limit. Each open output subscribes to
@@ -136,6 +159,7 @@ impl Commands {
             process.kill().await;
         }
         self.all().remove(&command.pid());
+        self.ended().push(Arc::clone(&command.output));
 
         // Children may write after the command has ended, as `tee` does. A terminal's session ends with its leader.
         if !timed_out && command.control.terminal.is_none() {
@@ -167,6 +191,24 @@ impl Commands {
         })
     }
 
+    /// Finds a running command, or one whose client has lost its connection before the end.
+    pub async fn find_output(&self, selector: &Selector) -> io::Result<Arc<Output>> {
+        let not_found = match self.find(selector) {
+            Ok(command) => return Ok(Arc::clone(&command.output)),
+            Err(error) => error,
+        };
+
+        let is_selected = |output: &&Arc<Output>| match selector {
+            Selector::Pid(pid) => output.pid == *pid,
+            Selector::Tag(tag) => output.tag.as_ref() == Some(tag),
+        };
+        let ended = self.ended().iter().rfind(is_selected).cloned();
+        match ended {
+            Some(output) if output.stays_wanted(LEAVE_TIME).await => Ok(output),
+            _ => Err(not_found),
+        }
+    }
+
     pub fn list(&self) -> Value {
         let processes: Value = self
             .all()
@@ -177,7 +219,11 @@ impl Commands {
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<RunningCommand>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn ended(&self) -> MutexGuard<'_, Vec<Arc<Output>>> {
+        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -188,21 +234,6 @@ impl RunningCommand {
 
     fn describe(&self) -> Value {
         json!({"pid": self.pid(), "tag": self.request.tag, "config": self.request.process})
-    }
-
-    /// Sends the output from now on, and how the command ends.
-    pub async fn follow(&self, talk: &Talk) -> Result<(), Failure> {
-        let mut frames = self.followers.add();
-        talk.tell(&json!({"event": {"start": {"pid": self.pid()}}}))
-            .await?;
-        loop {
-            let frame = tokio::select! {
-                frame = frames.next() => frame,
-                () = talk.left() => None,
-            };
-            let Some(frame) = frame else { return Ok(()) };
-            talk.send(&frame).await?;
-        }
     }
 
     /// Passes the caller's data to the command.

@@ -8,11 +8,13 @@ mod entries;
 mod environment;
 mod errors;
 mod files;
+mod follow;
 mod history;
 mod metrics;
 mod moves;
 mod output;
 mod talk;
+mod unconfirmed;
 mod watch;
 
 use std::io;
@@ -51,16 +53,22 @@ impl Service {
     }
 
     async fn carry_out(&self, talk: &mut Talk, offload: &Offload) -> Result<(), Failure> {
-        let Call { user, what } =
-            serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
+        let Call {
+            user,
+            what,
+            confirms,
+        } = serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
         let account = Account::find(&user)?;
 
         let answer = match what {
             What::Start(start) => {
-                let command = self.commands.start(account, start, offload).await?;
-                return command.follow(talk).await;
+                let output = self.commands.start(account, start, offload).await?;
+                return Ok(output.follow(talk, confirms).await?);
             }
-            What::Connect { process } => return self.commands.find(&process)?.follow(talk).await,
+            What::Connect { process } => {
+                let output = self.commands.find_output(&process).await?;
+                return Ok(output.follow(talk, confirms).await?);
+            }
             What::List {} => self.commands.list(),
             What::Update { process, pty } => empty(self.commands.find(&process)?.resize(pty))?,
             What::SendSignal { process, signal } => {

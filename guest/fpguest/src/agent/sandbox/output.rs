@@ -1,8 +1,11 @@
 //! Passes a command's output to its followers. The command waits for a slow follower, but not for one that has stopped
-//! reading. Without followers, output is discarded.
+//! reading. Without followers, output is discarded, unless a client may [return](super::unconfirmed).
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,12 +16,11 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
+use super::unconfirmed::{Unconfirmed, cost};
 use crate::agent::runner::{DRAIN, OutputPipe};
 
 /// Bytes that are buffered for a follower.
 const BACKLOG: usize = 4 << 20;
-/// Bytes that a buffered frame takes beside its payload.
-const OVERHEAD: usize = 128;
 /// A follower with a full backlog is cut off once it has taken nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const CUT_OFF: &str = "the command's output was not read for 30 s, so the rest was dropped; the command \
@@ -85,13 +87,13 @@ impl Drop for Backlog {
     }
 }
 
-fn cost(Frame(_, payload): &Frame) -> usize {
-    payload.len() + OVERHEAD
-}
-
 /// The callers that follow a command.
 #[derive(Default)]
-pub struct Followers(Mutex<Vec<Follower>>);
+pub struct Followers {
+    all: Mutex<Vec<Follower>>,
+    has_ended: AtomicBool,
+    pub unconfirmed: watch::Sender<Unconfirmed>,
+}
 
 impl Followers {
     pub fn add(&self) -> Backlog {
@@ -101,6 +103,10 @@ impl Followers {
             room: Arc::new(Semaphore::new(BACKLOG)),
             last_read: watch::Sender::new(Instant::now()),
         };
+        if self.has_ended.load(Ordering::Relaxed) {
+            return backlog;
+        }
+
         self.all().push(Follower {
             frames: sender,
             room: Arc::clone(&backlog.room),
@@ -137,12 +143,19 @@ impl Followers {
 
     /// Sends a last frame, and lets all followers go.
     pub fn end(&self, last: Option<Frame>) {
+        self.has_ended.store(true, Ordering::Relaxed);
+        if let Some(last) = &last {
+            self.unconfirmed.send_modify(|kept| kept.push(last.clone()));
+        }
+
         for follower in self.all().drain(..) {
             follower.end(last.clone());
         }
     }
 
     async fn send(&self, frame: Frame) {
+        self.unconfirmed
+            .send_modify(|kept| kept.push(frame.clone()));
         let all = self.all().clone();
         for follower in all {
             follower.send(frame.clone()).await;
@@ -150,7 +163,7 @@ impl Followers {
     }
 
     fn all(&self) -> MutexGuard<'_, Vec<Follower>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|follower| !follower.room.is_closed());
         all
     }

@@ -26,6 +26,11 @@ impl Talk {
         }
     }
 
+    /// Returns a second handle, to send while this one receives.
+    pub fn sender(&self) -> Self {
+        Self::new(self.stream.clone())
+    }
+
     /// Receives a frame.
     pub async fn next(&mut self) -> io::Result<Frame> {
         loop {
