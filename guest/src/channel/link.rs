@@ -84,7 +84,7 @@ impl Link {
         self.mux().is_idle()
     }
 
-    fn next_frame(&self, waker: &Waker) -> Option<Frame> {
+    pub(super) fn next_frame(&self, waker: &Waker) -> Option<Frame> {
         self.mux().next_frame(waker)
     }
 }

@@ -27,7 +27,7 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 15, 16, 17, 18"
     )]
     pub what: Option<request::What>,
 }
@@ -41,8 +41,8 @@ impl From<request::What> for Request {
 /// The operation of a [`Request`].
 pub mod request {
     use super::{
-        Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Resize,
-        Sandbox, Send, Trust, Wait,
+        Carry, Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive,
+        Resize, Sandbox, Send, Trust, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -87,6 +87,9 @@ pub mod request {
         /// Installs the egress proxy's authority. Answered by one [`super::Answer`].
         #[prost(message, tag = "11")]
         Trust(Trust),
+        /// Carries a [resumable stream](crate::channel::resumable) on lane 0.
+        #[prost(message, tag = "12")]
+        Carry(Carry),
         /// Changes the processors and the memory. Answered by one [`super::Resized`]. If the stream fails
         /// instead, nothing has changed.
         #[prost(message, tag = "15")]
@@ -147,6 +150,10 @@ impl Forward {
 /// Calls the sandbox service.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Sandbox {}
+
+/// Carries a resumable stream.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Carry {}
 
 /// Grows the root partition and file system to the end of their disk.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]

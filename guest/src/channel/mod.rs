@@ -18,6 +18,7 @@ pub mod message;
 pub mod mux;
 pub mod relay;
 pub mod replay;
+pub mod resumable;
 
 /// The port's name in the guest.
 pub const PORT: &str = "org.forkypig.agent";

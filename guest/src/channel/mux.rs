@@ -58,7 +58,7 @@ pub struct Mux {
     credits: VecDeque<(u32, u8)>,
     turns: VecDeque<u32>,
     lost: Option<Broken>,
-    /// Woken when there is a frame to send.
+    /// Woken when there is a frame to send, and when the last stream has ended.
     output: Option<Waker>,
 }
 
@@ -123,6 +123,9 @@ impl Mux {
         self.streams.remove(&id);
         self.credits.retain(|(stream, _)| *stream != id);
         self.turns.retain(|stream| *stream != id);
+        if self.is_idle() {
+            wake(&mut self.output);
+        }
     }
 
     /// Sends a note about the session. Drops the note if the other side does not read.

@@ -71,6 +71,17 @@ impl Replay {
         self.free(self.next);
     }
 
+    /// Frees the bytes before `position`, as far as they were sent on the current connection.
+    pub fn free_sent_before(&mut self, position: u64) {
+        self.free(position.min(self.next));
+    }
+
+    /// Sends all kept bytes again. Returns the position of the first.
+    pub fn rewind(&mut self) -> u64 {
+        self.next = self.start;
+        self.start
+    }
+
     /// Continues on another connection: frees the bytes before `position`, and sends from there.
     /// Returns `false` and changes nothing if this is not possible.
     pub fn resume(&mut self, position: u64) -> bool {

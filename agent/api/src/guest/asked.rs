@@ -110,6 +110,7 @@ impl GuestRequests {
             What::Wait(wait) => self.wait_for_children(vm, &wait.children, stream).await,
             What::Exec(_)
             | What::Continue(_)
+            | What::Carry(_)
             | What::Send(_)
             | What::Receive(_)
             | What::Forward(_)

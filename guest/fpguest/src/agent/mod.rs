@@ -16,6 +16,7 @@ mod layers;
 pub mod local;
 mod oom;
 mod port;
+mod resumable;
 mod runner;
 mod sandbox;
 mod settle;
@@ -154,8 +155,7 @@ async fn serve(
         match current.receive(frame) {
             Ok(FrameOutcome::Handled) => {}
             Ok(FrameOutcome::Opened { stream, request }) => {
-                let stream = current.stream(stream);
-                tokio::spawn(answer(Arc::clone(agent), stream, request));
+                begin_answer(agent, current.stream(stream), request);
             }
             Err(violation) => lose(agent, &mut wire, link.take(), &violation.to_string()),
         }
@@ -234,6 +234,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         settled: me.settled,
         mounts_volumes: true,
         max_streams: HOST_STREAMS as u32,
+        resumes_streams: true,
     };
     let answer = Frame {
         session: frame.session,
@@ -412,6 +413,10 @@ fn hear(agent: &Agent, link: &Link, payload: Bytes) {
     }
 }
 
+fn begin_answer(agent: &Arc<Agent>, stream: Stream, request: Bytes) {
+    tokio::spawn(answer(Arc::clone(agent), stream, request));
+}
+
 /// Handles a request of the host.
 async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
     let what = match Request::decode(request) {
@@ -422,6 +427,13 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
     match what {
         Some(request::What::Exec(exec)) => exec::run(agent, stream, exec).await,
         Some(request::What::Continue(asked)) => agent.calls.resume(stream, &asked),
+        Some(request::What::Carry(_)) => {
+            let begin = |stream, request| begin_answer(&agent, stream, request);
+            agent
+                .resumables
+                .carry(stream, begin, || exec::given_up(&agent))
+                .await;
+        }
         Some(request::What::Send(send)) => files::send(stream, send).await,
         Some(request::What::Receive(receive)) => files::receive(stream, receive).await,
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,

@@ -16,7 +16,9 @@ use tokio::sync::{oneshot, watch};
 use super::{
     exec,
     identity::{self, Root, Tools},
-    layers, sandbox,
+    layers,
+    resumable::Resumables,
+    sandbox,
     volumes::Volumes,
 };
 
@@ -37,6 +39,7 @@ pub(super) struct Agent {
     pub(super) identity: watch::Sender<Option<Arc<Identity>>>,
     /// The programs whose stream the host can continue.
     pub(super) calls: exec::Calls,
+    pub(super) resumables: Resumables,
     pub(super) sandbox: sandbox::Service,
     pub(super) volumes: Volumes,
 }
@@ -50,6 +53,7 @@ impl Agent {
             link: watch::Sender::new(None),
             identity: watch::Sender::new(None),
             calls: exec::Calls::default(),
+            resumables: Resumables::default(),
             sandbox: sandbox::Service::default(),
             volumes: Volumes::new(),
         }

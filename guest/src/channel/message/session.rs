@@ -188,6 +188,9 @@ pub struct Welcome {
     /// How many streams the host may have open. 0 in an older agent, which takes 256.
     #[prost(uint32, tag = "13")]
     pub max_streams: u32,
+    /// False in an older agent, which refuses [`super::Carry`].
+    #[prost(bool, tag = "14")]
+    pub resumes_streams: bool,
 }
 
 /// A step that failed while a guest applied its identity.

@@ -202,7 +202,7 @@ async fn serve(
 
 /// Waits until a stream that was lost will not be continued any more, or until this guest is a fork
 /// or was reset.
-async fn given_up(agent: &Agent) -> Broken {
+pub(super) async fn given_up(agent: &Agent) -> Broken {
     let mut link = agent.link.subscribe();
     let mut identity = agent.identity.subscribe();
     let before = incarnation(agent);
