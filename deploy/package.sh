@@ -51,7 +51,7 @@ for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do
     install -D -m 644 "$image/$file" "$root/usr/share/fpagent/tiny/$file"
 done
 install -D -m 755 "$repo/deploy/docker/container-init" "$root/usr/libexec/fpagent/container-init"
-install -D -m 644 "$repo/deploy/package/fpagent.service" "$root/usr/lib/systemd/system/fpagent.service"
+install -D -m 644 -t "$root/usr/lib/systemd/system" "$repo"/deploy/package/*.service
 install -D -m 644 "$repo/deploy/package/fpagent.conf" "$root/etc/fpagent/fpagent.conf"
 install -D -m 644 -t "$root/usr/share/doc/fpagent" "$repo"/{README,CHANGELOG}.md
 # Messages name pages in docs/.

@@ -15,6 +15,7 @@ mod life;
 mod map;
 mod membership;
 mod owner;
+mod reassignment;
 mod resume;
 mod snapshot;
 mod template;
@@ -23,7 +24,8 @@ mod volume;
 
 pub use self::{
     backups::*, bucket::*, egress::*, eviction::*, fields::*, gateway::*, image::*, life::*,
-    map::*, membership::*, owner::*, resume::*, snapshot::*, template::*, vm::*, volume::*,
+    map::*, membership::*, owner::*, reassignment::*, resume::*, snapshot::*, template::*, vm::*,
+    volume::*,
 };
 use crate::layout::layouts;
 
@@ -174,6 +176,8 @@ commands! {
     120: ReportDrainVolumes in "volumes",
     121: SetIsolationLimit in "isolation",
     122: ReportSize in "kept-sizes",
+    123: ClaimVms in "reassignment",
+    124: ReassignVms in "reassignment",
 }
 
 impl Command {

@@ -295,6 +295,7 @@ impl State {
             (
                 hints.failures.get(&node.id),
                 !self.is_held_by(object, node.id),
+                would_all_be_ephemeral(self, &holders, node),
                 count_in_zone(self, &holders, node.zone()),
                 !could_run(self.version, node, content),
                 !hints.preferred.contains(&node.id),
@@ -333,8 +334,8 @@ pub(crate) struct Picked {
     pub incompatible: Vec<Problem>,
 }
 
-/// Chooses up to `count` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
-/// few chosen nodes, nodes that could run the snapshot, [`Affinity`], low load, free disk space.
+/// Chooses up to `count` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, one
+/// permanent node, zones with few chosen nodes, nodes that could run the snapshot, [`Affinity`], low load, free disk space.
 pub(crate) fn pick(
     state: &State,
     copied: &Copied<'_>,
@@ -361,6 +362,7 @@ pub(crate) fn pick(
             (
                 !copied.first.contains(&node.id),
                 !copied.holders.contains(&node.id),
+                would_all_be_ephemeral(state, &chosen, node),
                 count_in_zone(state, &chosen, node.zone()),
                 !could_run(state.version, node, copied.content),
                 ranks.as_ref().and_then(|ranks| ranks.get(&node.id)),
@@ -386,6 +388,12 @@ pub(crate) fn pick(
         chosen,
         incompatible,
     }
+}
+
+/// Ephemeral nodes tend to vanish together, so one copy belongs on a permanent node.
+fn would_all_be_ephemeral(state: &State, chosen: &BTreeSet<NodeId>, next: &Node) -> bool {
+    let mut nodes = chosen.iter().filter_map(|node| state.nodes.get(node));
+    next.is_ephemeral && nodes.all(|node| node.is_ephemeral)
 }
 
 /// Number of the chosen nodes that are in a zone.

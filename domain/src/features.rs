@@ -110,6 +110,16 @@ pub const SEALED_TOKENS: &str = "sealed-tokens";
 /// Failed operations and children have a typed cause.
 pub const FAILURE_CAUSES: &str = "failure-causes";
 
+/// New VMs leave a node that stops answering before it has started them. Moves and suspensions of a lost node fail.
+pub const REASSIGNMENT: &str = "reassignment";
+
+/// Reusable join tokens, nodes that never vote, and drains with a deadline.
+pub const EPHEMERAL_NODES: &str = "ephemeral-nodes";
+
+/// Nodes carry streams that outlive the restart of an agent and the move of a VM.
+pub const RESUMABLE_STREAMS: &str = "resumable-streams";
+inventory::submit!(Feature(RESUMABLE_STREAMS));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

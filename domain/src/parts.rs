@@ -1,6 +1,7 @@
 //! Divides the work of an operation among nodes. A fork's children may be on several nodes.
 
 use crate::{
+    features::REASSIGNMENT,
     ids::{NodeId, OperationId},
     model::{Operation, OperationKind, OperationState, State},
 };
@@ -51,19 +52,25 @@ impl State {
             .filter(move |number| self.node_of_child(operation, *number) == node)
     }
 
-    /// Open captures and forks that wait for `node`.
+    /// Open operations that wait for `node`, and can end without it.
     pub fn parts_of(&self, node: NodeId) -> Vec<OperationId> {
         self.operations
             .values()
             .filter(|operation| operation.state == OperationState::Open)
-            .filter(|operation| {
-                matches!(
-                    operation.kind,
-                    OperationKind::Snapshot | OperationKind::Fork
-                )
-            })
+            .filter(|operation| self.can_end_without(operation, node))
             .filter(|operation| self.has_part(operation, node))
             .map(|operation| operation.id)
             .collect()
+    }
+
+    /// False if `node` may have passed the turning point of an operation, so that only it knows the state of the VM.
+    fn can_end_without(&self, operation: &Operation, node: NodeId) -> bool {
+        match operation.kind {
+            OperationKind::Snapshot | OperationKind::Fork => true,
+            _ if !self.has_feature(REASSIGNMENT) => false,
+            OperationKind::Move => !operation.has_arrived(),
+            OperationKind::Suspend => self.is_to_capture(operation, node),
+            OperationKind::Reset => false,
+        }
     }
 }

@@ -85,6 +85,7 @@ problems! {
     26: NeedsVersion { version: u32 } => "need version {version} of the cluster's records";
     27: LacksFeature { feature: String } => "does not support the feature {feature:?}";
     28: LastNode => "is the last node of the cluster: end its agent instead";
+    269: LastPermanentNode => "is the last node that can vote: first join a host with a token that is not ephemeral";
     29: KeyTaken => "belongs to another key: choose a new key";
     30: TooManyReaders { max: usize } => "it is shared with {max} owners already: share it with everyone";
     31: DrainLosesQuorum { voters: usize, needed: usize, away: Vec<(String, bool)> } =>

@@ -54,6 +54,8 @@ impl Command {
             | Self::Arrive(_)
             | Self::ClaimResume(_)
             | Self::ReassignResume(_)
+            | Self::ClaimVms(_)
+            | Self::ReassignVms(_)
             | Self::StayOnNode(_)
             | Self::ReportDrainCopies(_)
             | Self::BeginUploads(_)

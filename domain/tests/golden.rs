@@ -295,6 +295,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::cpu_features::proposals());
     all.extend(samples::resizing::proposals());
     all.extend(samples::failure_causes::proposals());
+    all.extend(samples::elastic::proposals());
     all
 }
 

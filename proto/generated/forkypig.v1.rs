@@ -6293,6 +6293,9 @@ pub struct Node {
     /// Progress of draining. Absent if the node is not drained.
     #[prost(message, optional, tag = "12")]
     pub drain: ::core::option::Option<NodeDrain>,
+    /// True if the node has joined with an ephemeral token: it never votes, and is removed when it stays silent.
+    #[prost(bool, tag = "22")]
+    pub ephemeral: bool,
 }
 /// Free resources of a node, on which the placement of new VMs is based.
 #[derive(serde::Serialize)]
@@ -6492,6 +6495,32 @@ pub struct DeleteNodeResponse {
     #[prost(string, repeated, tag = "7")]
     pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaveNodeRequest {
+    /// Name or id.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Time limit in milliseconds, from 5 seconds to 50 minutes. 0 selects two minutes.
+    #[prost(uint64, tag = "2")]
+    pub within_ms: u64,
+    /// Makes the call safe to repeat: see `ForkRequest.request_id`.
+    #[prost(string, tag = "3")]
+    pub request_id: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaveNodeResponse {
+    /// The removed node, and what could not be saved.
+    #[prost(message, optional, tag = "1")]
+    pub removed: ::core::option::Option<DeleteNodeResponse>,
+    /// Names of the VMs that were moved to other nodes.
+    #[prost(string, repeated, tag = "2")]
+    pub moved_vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the VMs that were suspended instead. They can resume on any node.
+    #[prost(string, repeated, tag = "3")]
+    pub suspended_vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// Availability of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -6575,6 +6604,8 @@ crate::rpc::codec::payload!(CordonNodeRequest);
 crate::rpc::codec::payload!(DrainNodeRequest);
 crate::rpc::codec::payload!(DeleteNodeRequest);
 crate::rpc::codec::payload!(DeleteNodeResponse);
+crate::rpc::codec::payload!(LeaveNodeRequest);
+crate::rpc::codec::payload!(LeaveNodeResponse);
 pub mod node_service_client {
     crate::rpc::client::client!(NodeServiceClient);
 
@@ -6660,6 +6691,23 @@ pub mod node_service_client {
                     .map(|message| crate::rpc::client::one(Box::new(message))),
             )
         }
+        /// Takes a node out of the cluster within a time limit, before its host is switched off for good. Moves its VMs,
+        /// suspends those that cannot move, copies what only this node holds, and removes the node. What is not safe at the end
+        /// of the time is given up. The call's deadline must be longer than the time limit.
+        ///
+        /// FAILED_PRECONDITION if no majority of the voters would remain. UNAVAILABLE if the node is offline at the end of the
+        /// time, and is still needed.
+        pub fn leave_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LeaveNodeRequest>,
+        ) -> crate::rpc::Reply<'_, super::LeaveNodeResponse> {
+            self.0.call_for_message(
+                "/forkypig.v1.NodeService/LeaveNode",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
     }
 }
 pub mod node_service_server {
@@ -6706,6 +6754,16 @@ pub mod node_service_server {
             &self,
             request: tonic::Request<super::DeleteNodeRequest>,
         ) -> impl Future<Output = Result<super::DeleteNodeResponse, tonic::Status>> + Send;
+        /// Takes a node out of the cluster within a time limit, before its host is switched off for good. Moves its VMs,
+        /// suspends those that cannot move, copies what only this node holds, and removes the node. What is not safe at the end
+        /// of the time is given up. The call's deadline must be longer than the time limit.
+        ///
+        /// FAILED_PRECONDITION if no majority of the voters would remain. UNAVAILABLE if the node is offline at the end of the
+        /// time, and is still needed.
+        fn leave_node(
+            &self,
+            request: tonic::Request<super::LeaveNodeRequest>,
+        ) -> impl Future<Output = Result<super::LeaveNodeResponse, tonic::Status>> + Send;
     }
 
     pub const SERVICE_NAME: &str = "forkypig.v1.NodeService";
@@ -6756,6 +6814,14 @@ pub mod node_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::delete_node(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.v1.NodeService/LeaveNode" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::leave_node(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))
@@ -6920,12 +6986,15 @@ pub struct HostCheck {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenRequest {
-    /// Validity in seconds, at most 30 days. 0 selects one hour.
+    /// Validity in seconds, at most 30 days. 0 selects one hour. For an ephemeral token, at most 365 days; 0 selects 30.
     #[prost(uint64, tag = "1")]
     pub ttl_seconds: u64,
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
+    /// Let any number of hosts join with this token, as nodes that never vote. Its holder has full control of the cluster.
+    #[prost(bool, tag = "3")]
+    pub ephemeral: bool,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -6969,6 +7038,9 @@ pub struct Token {
     /// Fingerprint of the authority that the token pins: see `AuthorityCertificate`.
     #[prost(string, tag = "4")]
     pub authority: ::prost::alloc::string::String,
+    /// True if any number of hosts can join with the token, as ephemeral nodes.
+    #[prost(bool, tag = "5")]
+    pub ephemeral: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeTokenRequest {

@@ -79,7 +79,7 @@ impl App for Replicated {
         for (id, node) in self.0.nodes.iter() {
             let member = Member {
                 zone: node.zone().to_owned(),
-                is_expected: !node.has_started(),
+                cannot_vote: !node.can_vote(),
             };
             members.insert(*id, member);
         }

@@ -50,6 +50,9 @@ const TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// Maximum lifetime of a join token.
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
+/// Maximum lifetime of an ephemeral token. Its default is [`MAX_TOKEN_TTL`].
+const MAX_EPHEMERAL_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// Size of the chunks in which a backup is sent, bytes.
 const BACKUP_CHUNK: usize = 1 << 20;
 
@@ -170,7 +173,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<CreateTokenResponse, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
-        let ttl = token_lifetime(request.ttl_seconds)?;
+        let ttl = token_lifetime(&request)?;
 
         let state = self.cluster.read(deadline).await?;
         let addresses = self.join_addresses(&state);
@@ -186,6 +189,7 @@ impl ClusterService for ClusterApi {
             key_hash,
             expires_at,
             authority,
+            is_ephemeral: request.ephemeral,
         }
         .into();
         self.cluster.change(&by, key, command, deadline).await?;
@@ -217,6 +221,7 @@ impl ClusterService for ClusterApi {
             created_at: Some(timestamp(token.created_at)),
             expires_at: Some(timestamp(token.expires_at)),
             authority: hex(&token.authority),
+            ephemeral: token.is_ephemeral,
         });
         Ok(ListTokensResponse {
             tokens: tokens.collect(),
@@ -338,17 +343,18 @@ impl ClusterApi {
         checks.map_err(|panic| ApiError::Internal(panic.to_string()))
     }
 
-    /// The addresses for a join token. This node comes first, because it knows the token before the others do.
+    /// The addresses for a token, this node's first. Ephemeral nodes may be gone when it is used.
     fn join_addresses(&self, state: &State) -> Vec<String> {
-        let mut addresses = vec![self.cluster.identity.advertise.clone()];
-        addresses.extend(
-            state
-                .nodes
-                .values()
-                .filter(|node| node.id != self.cluster.here())
-                .map(|node| node.address.clone()),
-        );
-        addresses
+        let here = self.cluster.here();
+        let others = state
+            .nodes
+            .values()
+            .filter(|node| node.id != here && !node.is_ephemeral);
+        let own = self.cluster.identity.advertise.clone();
+        [own]
+            .into_iter()
+            .chain(others.map(|node| node.address.clone()))
+            .collect()
     }
 
     /// Makes a backup of this node's copy of the state.
@@ -367,13 +373,14 @@ impl ClusterApi {
     }
 }
 
-fn token_lifetime(seconds: u64) -> Result<Duration, ApiError> {
-    match Duration::from_secs(seconds) {
+fn token_lifetime(request: &CreateTokenRequest) -> Result<Duration, ApiError> {
+    match Duration::from_secs(request.ttl_seconds) {
+        Duration::ZERO if request.ephemeral => Ok(MAX_TOKEN_TTL),
         Duration::ZERO => Ok(TOKEN_TTL),
-        ttl if ttl <= MAX_TOKEN_TTL => Ok(ttl),
+        ttl if ttl <= MAX_TOKEN_TTL || request.ephemeral && ttl <= MAX_EPHEMERAL_TTL => Ok(ttl),
         _ => Err(invalid(
             "ttlSeconds",
-            "a token can be valid for 30 days at most",
+            "a token can be valid for 30 days at most, and an ephemeral one for 365",
         )),
     }
 }

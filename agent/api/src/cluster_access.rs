@@ -3,11 +3,16 @@
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
-use common::cluster::{Cluster, peers::PeerClient};
+use common::cluster::{Cluster, heartbeats::OFFLINE_AFTER, peers::PeerClient};
 use control::node::Node;
-use domain::{Actor, Command, NodeId, RequestKey, Response, State, Vm, VmId};
+use domain::{
+    Actor, Command, NodeId, OperationId, OperationState, Outcome, Problem, Rejection, RequestKey,
+    Response, State, Vm, VmId,
+};
 use raft::node::upgrade_blockers;
-use tokio::time::Instant;
+use sha2::{Digest as _, Sha256};
+use storage::blobs::hex;
+use tokio::time::{Instant, sleep};
 use trust::audit;
 use vms::{guest::GuestUnreachable, screen::ScreenError};
 
@@ -17,13 +22,24 @@ use crate::{errors::ApiError, parts::FromNode};
 /// Time limit for the answer of a node that the leader considers offline.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a call still waits for a lost node. In this time, the leader ends the operations that it safely can.
+const LOST_MARGIN: Duration = Duration::from_secs(3);
+/// How long a change waits for the end of its VM's move.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The cluster, with the methods that calls need in addition.
 #[derive(Debug, Clone)]
-pub struct ClusterAccess(Arc<Cluster>);
+pub struct ClusterAccess {
+    cluster: Arc<Cluster>,
+    lost_after: Duration,
+}
 
 impl FromNode for ClusterAccess {
     fn from_node(node: &Arc<Node>) -> Self {
-        Self(Arc::clone(&node.cluster))
+        Self {
+            cluster: Arc::clone(&node.cluster),
+            lost_after: node.settings.lost_after,
+        }
     }
 }
 
@@ -31,7 +47,7 @@ impl Deref for ClusterAccess {
     type Target = Cluster;
 
     fn deref(&self) -> &Cluster {
-        &self.0
+        &self.cluster
     }
 }
 
@@ -72,16 +88,92 @@ impl ClusterAccess {
 
     /// Proposes `command` on behalf of `by`, and waits until it is applied. A repeated request with the same key
     /// returns the first answer.
+    ///
+    /// Users do not know when a drain moves their VM, so a change that a move prevents is proposed again after the move.
     pub(super) async fn change(
         &self,
         by: &Actor,
-        key: RequestKey,
+        mut key: RequestKey,
         command: Command,
         deadline: Instant,
     ) -> Result<Response, ApiError> {
         audit::about(|| subject(by, &command));
-        let outcome = self.propose_for(by, Some(key), command, deadline);
-        Ok(outcome.await??)
+        let moved_by = deadline.min(Instant::now() + MOVE_TIMEOUT);
+        loop {
+            let outcome = self
+                .propose_for(by, Some(key.clone()), command.clone(), deadline)
+                .await?;
+            let Some(id) =
+                blocking_move(&outcome).filter(|_| !matches!(command, Command::MoveVm(_)))
+            else {
+                return Ok(outcome?);
+            };
+
+            let ended = self.wait_for(moved_by, |state| {
+                let found = state.operations.get(&id);
+                found
+                    .is_none_or(|found| found.state != OperationState::Open)
+                    .then_some(())
+            });
+            if ended.await.is_none() {
+                return Ok(outcome?);
+            }
+            key.id = id_after_move(&key.id);
+        }
+    }
+
+    /// The outcome that this node knows of a request's last attempt.
+    pub(super) fn known_outcome(&self, by: &Actor, key: &RequestKey) -> Option<Outcome> {
+        let state = self.state();
+        let mut id = key.id.clone();
+        loop {
+            let outcome = &state.requests.get(&by.owner, &id)?.outcome;
+            if blocking_move(outcome).is_none() {
+                return Some(outcome.clone());
+            }
+            id = id_after_move(&id);
+        }
+    }
+
+    /// Returns a node for which `is_awaited` is true, once that node counts as lost.
+    pub(super) async fn lost_node(&self, is_awaited: impl Fn(&State, NodeId) -> bool) -> NodeId {
+        let mut last_hope = Instant::now();
+        loop {
+            sleep(OFFLINE_AFTER / 3).await;
+            let state = self.state();
+            let mut nodes = state.nodes.keys().copied();
+            let lost = nodes.find(|node| {
+                self.heartbeats.is_offline_for(*node, self.lost_after) && is_awaited(&state, *node)
+            });
+
+            match lost {
+                Some(node) if last_hope.elapsed() >= LOST_MARGIN => return node,
+                Some(_) => {}
+                None => last_hope = Instant::now(),
+            }
+        }
+    }
+
+    /// Waits for the `effect` of a committed change. Fails if a node for which `is_awaited` is true is lost.
+    pub(super) async fn unless_lost<T>(
+        &self,
+        effect: impl Future<Output = T>,
+        is_awaited: impl Fn(&State, NodeId) -> bool,
+    ) -> Result<T, ApiError> {
+        let node = tokio::select! {
+            biased;
+            outcome = effect => return Ok(outcome),
+            node = self.lost_node(is_awaited) => node,
+        };
+
+        let state = self.state();
+        let problem = format!(
+            "it has not answered for over {} s. The request may still take effect when the node returns; if its host is \
+             gone, use `fpagent node rm --force {}`",
+            self.lost_after.as_secs(),
+            state.node_name(node)
+        );
+        Err(offline(&state, node, problem))
     }
 
     /// Like [`Self::change`], for a command that is safe to repeat without a request id.
@@ -175,6 +267,27 @@ impl ClusterAccess {
             upgrade_blockers(&older)
         )))
     }
+}
+
+/// The move because of which a command was refused.
+fn blocking_move(outcome: &Outcome) -> Option<OperationId> {
+    match outcome {
+        Err(Rejection::WrongState {
+            problem: Problem::BeingMoved { operation },
+            ..
+        }) => Some(*operation),
+        _ => None,
+    }
+}
+
+/// The state remembers a refusal, so the next attempt needs another id. A repeated request derives the same one.
+fn id_after_move(id: &str) -> String {
+    hex(&Sha256::digest(format!("{id} after a move")))
+}
+
+/// Returns the test of [`ClusterAccess::unless_lost`] for a call that waits for the node of `vm`.
+pub(super) fn node_of(vm: VmId) -> impl Fn(&State, NodeId) -> bool {
+    move |state, node| state.vms.get(&vm).is_some_and(|vm| vm.node == node)
 }
 
 fn offline(state: &State, node: NodeId, problem: String) -> ApiError {

@@ -8,7 +8,7 @@ use domain::{ObjectId, ObjectKind, Phase, Power, Rejection, VmId};
 use proto::Cause;
 use tokio::time::Instant;
 
-use super::cluster_access::ClusterAccess;
+use super::cluster_access::{ClusterAccess, node_of};
 use crate::errors::ApiError;
 
 /// Longest time to wait until nodes have deleted an object's files.
@@ -29,7 +29,7 @@ pub(super) async fn wait_for_power_state(
         };
         power_outcome(vm)
     });
-    match reached.await {
+    match cluster.unless_lost(reached, node_of(id)).await? {
         Some(result) => result,
         None => Err(ApiError::Pending {
             what: format!("VM {id}"),

@@ -100,7 +100,11 @@ impl Coordinator {
                 Some(operation) if operation.state == OperationState::Open => None,
                 other => Some(other.cloned()),
             });
-        let Some(found) = ended.await else {
+        let ended = self.cluster.unless_lost(ended, |state, node| {
+            let found = state.operations.get(&id);
+            found.is_some_and(|operation| state.has_part(operation, node))
+        });
+        let Some(found) = ended.await? else {
             return Err(ApiError::Pending {
                 what: format!("operation {id}"),
                 operation: Some(id),

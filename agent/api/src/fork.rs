@@ -1,15 +1,20 @@
 //! Requests for forks and captures: notifies the nodes early, proposes the operation, waits for its end, and builds the
 //! answer.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, Size, State,
-    features::VOLUMES, names, places_of_boots, places_of_fork,
+    features::VOLUMES, memory_of_children, names, places_of_boots, places_of_fork,
 };
+use futures::future::OptionFuture;
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
 use tokio::{sync::oneshot, time::Instant};
 use trust::audit;
@@ -29,7 +34,7 @@ use super::{
     lease::lifetime,
     queue::{RoomRequest, is_shortage},
     reachable,
-    secrets::{send_ahead, send_to_remaining_nodes},
+    secrets::{follow_children, send_ahead},
     subjects::{forked, with_volumes},
     vault::policy_change,
     wake::Waker,
@@ -244,7 +249,8 @@ impl Forker {
             deadline,
         );
         loop {
-            room.wait_for_room(&|state, candidates| {
+            let memory_bytes = memory_of_children(&self.cluster.state(), by, &command).unwrap_or(0);
+            room.wait_for_room(memory_bytes, &|state, candidates| {
                 choose_placing(state, by, &command, candidates).map(drop)
             })
             .await?;
@@ -351,7 +357,7 @@ impl Forker {
     async fn attempt(
         &self,
         room: &mut RoomRequest<'_>,
-        command: Fork,
+        mut command: Fork,
         secrets: Option<&Arc<ForkSecrets>>,
         arrived: Instant,
     ) -> Result<ForkResponse, ApiError> {
@@ -361,16 +367,7 @@ impl Forker {
         // Secrets never enter the log, so they must reach the nodes before the entry does.
         let mut delivered = None;
         if let Some(secrets) = secrets {
-            delivered = send_ahead(
-                &self.cluster,
-                &self.vms,
-                (by, &room.key),
-                operation,
-                secrets,
-                deadline,
-                |state| expected_nodes(state, by, &command),
-            )
-            .await?;
+            delivered = self.send_secrets(room, &mut command, secrets).await?;
         }
         let announcements = self.announce(room, &command).unwrap_or_default();
 
@@ -379,22 +376,55 @@ impl Forker {
             other => return Err(unexpected(other)),
         };
         let committed = arrived.elapsed();
-        if let Some(secrets) = secrets {
-            let delivered = match delivered {
-                Some(delivered) if id == operation => delivered,
-                _ => Default::default(),
-            };
-            send_to_remaining_nodes(&self.cluster, &self.vms, id, &delivered, secrets, deadline)
-                .await?;
-        }
-
-        let ended = self.coordinator.wait_for_end(id, deadline).await?;
+        let delivered = delivered.filter(|_| id == operation).unwrap_or_default();
+        let following = secrets.map(|secrets| {
+            follow_children(&self.cluster, &self.vms, id, delivered, secrets, deadline)
+        });
+        let ended = tokio::select! {
+            ended = self.coordinator.wait_for_end(id, deadline) => ended?,
+            Some(error) = OptionFuture::from(following) => return Err(error),
+        };
         if room.may_wait() {
             self.withdraw_if_refused(by, &ended, deadline).await?;
         }
 
         let delays = NodeDelays::collect(announcements, arrived, committed).await;
         Ok(self.fork_message(by, &ended, |node| delays.of(node)))
+    }
+
+    /// Sends the secrets to the expected nodes of the children, and returns these. A node that does not answer is no longer a
+    /// candidate.
+    async fn send_secrets(
+        &self,
+        room: &RoomRequest<'_>,
+        command: &mut Fork,
+        secrets: &Arc<ForkSecrets>,
+    ) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
+        let RoomRequest { by, deadline, .. } = *room;
+        loop {
+            let sent = send_ahead(
+                &self.cluster,
+                &self.vms,
+                (by, &room.key),
+                command.operation,
+                secrets,
+                deadline,
+                |state| expected_nodes(state, by, command),
+            )
+            .await;
+            let Err(ApiError::NodeOffline { node, .. }) = &sent else {
+                return sent;
+            };
+
+            let state = self.cluster.state();
+            let count = command.candidates.len();
+            command
+                .candidates
+                .retain(|candidate| state.node_name(candidate.node) != *node);
+            if command.candidates.len() == count || matches!(command.placing, Placing::On(_)) {
+                return sent;
+            }
+        }
     }
 
     /// If the hosts had no room for any child, deletes the children and returns that error.

@@ -138,6 +138,7 @@ impl Heartbeats {
                 }
             }
             self.send_to_moved_nodes().await;
+            self.cluster.forget_removed_nodes();
 
             let pause = if self.cluster.clock.is_known() {
                 self.cluster.interval(HEARTBEAT_INTERVAL)

@@ -99,9 +99,11 @@ impl JoinApi {
             .map_err(|error| invalid("address", &error.to_string()))?;
 
         let state = self.cluster.state();
+        // A cloud gives the address of a dead host to a new one. Certificates keep the two nodes apart.
         let holder = state
             .nodes
             .values()
+            .filter(|node| !(node.is_ephemeral && self.cluster.heartbeats.is_offline(node.id)))
             .find(|node| node.address == request.address);
         if let Some(other) = holder
             && other.name != request.name

@@ -21,7 +21,7 @@ use vms::Vms;
 
 use super::{
     call::{asked, request_key, unexpected},
-    cluster_access::ClusterAccess,
+    cluster_access::{ClusterAccess, node_of},
     observe::Observer,
 };
 use crate::{convert::attach, errors::ApiError, parts::from_node};
@@ -145,7 +145,8 @@ pub(super) async fn wait_for_layers(
             ))),
         })
     });
-    mounted.await.unwrap_or_else(|| {
+    let mounted = cluster.unless_lost(mounted, node_of(id)).await?;
+    mounted.unwrap_or_else(|| {
         Err(ApiError::Pending {
             what: format!("VM {id}"),
             operation: None,

@@ -35,6 +35,7 @@ mod image;
 mod join;
 mod layer;
 mod lease;
+mod leave;
 mod lists;
 mod map;
 pub mod map_driver;

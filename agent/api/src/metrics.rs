@@ -25,6 +25,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 pub async fn text(node: &Arc<Node>) -> String {
     update_raft(node);
     update_work(node);
+    update_demand(node);
     update_host(node).await;
 
     // These visit all snapshots and files, which must not block other calls.
@@ -66,6 +67,17 @@ fn update_work(node: &Node) {
         &metrics::OPEN_OPERATIONS,
         node.operations.running().len() as u64,
     );
+}
+
+/// The sums over all nodes tell a scaler whether the cluster needs more hosts, or fewer.
+fn update_demand(node: &Node) {
+    let cluster = &node.cluster;
+    let placeable = node
+        .host
+        .room()
+        .map(|room| cluster.state().placeable_bytes(cluster.here(), room));
+    set(&metrics::PLACEABLE_MEMORY, placeable.unwrap_or(0));
+    set(&metrics::QUEUED_MEMORY, cluster.queue.memory_bytes());
 }
 
 async fn update_host(node: &Node) {

@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, time::Duration};
 use common::cluster::heartbeats::OFFLINE_AFTER;
 use domain::{
     Actor, CordonNode, DeleteNode, DrainNode, LabelNode, NodeId, ObjectKind, Problem, Rejection,
-    Response as Outcome, State, names,
+    RequestKey, Response as Outcome, State, names,
 };
 use proto::v1::{
     CordonNodeRequest, DeleteNodeRequest, DeleteNodeResponse, DrainNodeRequest, GetNodeRequest,
-    LabelNodeRequest, ListNodesRequest, ListNodesResponse, Node, NodeRoom,
-    node_service_server::NodeService,
+    LabelNodeRequest, LeaveNodeRequest, LeaveNodeResponse, ListNodesRequest, ListNodesResponse,
+    Node, NodeRoom, node_service_server::NodeService,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Status};
@@ -19,6 +19,7 @@ use trust::audit;
 use super::{
     call::{asked, request_key, unexpected},
     cluster_access::ClusterAccess,
+    leave::{self, Evacuation},
 };
 use crate::{convert, errors::ApiError, parts::from_node};
 
@@ -92,6 +93,7 @@ impl NodeService for NodeApi {
             silent,
             force: request.force,
             rest: request.suspend,
+            deadline: None,
         }
         .into();
         Ok(self.changed_node(&by, self.cluster.change(&by, key, command, deadline).await?)?)
@@ -115,28 +117,36 @@ impl NodeService for NodeApi {
         let command = DeleteNode {
             node: request.node,
             force: request.force,
-        }
-        .into();
-        let id = match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::DeletedNode(id) => id,
-            other => return Err(unexpected(other).into()),
         };
-        let removed = self.cluster.state().removed.get(&id).cloned();
-        let removed = removed.ok_or_else(|| {
-            ApiError::Internal(format!("the record of the removed node {id} is gone"))
-        })?;
-        tracing::info!(node = id, name = removed.name, "a node was removed");
+        Ok(self.remove(&by, key, command, deadline).await?)
+    }
 
-        self.until_let_go(id, &removed.name, deadline).await?;
-        Ok(DeleteNodeResponse {
-            rolled_back_vms: rolled_back_vms(&self.cluster.state(), id, removed.removed_at),
-            id,
-            name: removed.name.clone(),
-            vms: removed.vms.values().map(|vm| vm.name.clone()).collect(),
-            snapshots: removed.snapshots.values().cloned().collect(),
-            images: removed.images.values().cloned().collect(),
-            volumes: lost_volumes(&self.cluster.state(), id),
-        })
+    async fn leave_node(
+        &self,
+        request: Request<LeaveNodeRequest>,
+    ) -> Result<LeaveNodeResponse, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        audit::about(|| format!("node {}", request.node));
+        let key = request_key(&request, |request| &mut request.request_id);
+        let within = leave::time_limit(request.within_ms)?;
+
+        let before = self.cluster.read(deadline).await?;
+        let mut force = false;
+        if !self.cluster.is_repeated(&by, &key) {
+            self.check_majority_without(&request.node, deadline).await?;
+            let node =
+                leave::begin(&self.cluster, &by, &key, &request.node, within, deadline).await?;
+            force = leave::wait(&self.cluster, node, deadline).await? == Evacuation::Incomplete;
+            self.check_majority_without(&request.node, deadline).await?;
+        }
+
+        let command = DeleteNode {
+            node: request.node,
+            force,
+        };
+        let removed = self.remove(&by, key, command, deadline).await?;
+        Ok(leave::report(&before, &self.cluster.state(), removed))
     }
 }
 
@@ -163,6 +173,40 @@ fn rolled_back_vms(state: &State, node: NodeId, removed_at: domain::Millis) -> V
 }
 
 impl NodeApi {
+    /// Removes a node, and reports what was lost with it.
+    async fn remove(
+        &self,
+        by: &Actor,
+        key: RequestKey,
+        command: DeleteNode,
+        deadline: Instant,
+    ) -> Result<DeleteNodeResponse, ApiError> {
+        let id = match self
+            .cluster
+            .change(by, key, command.into(), deadline)
+            .await?
+        {
+            Outcome::DeletedNode(id) => id,
+            other => return Err(unexpected(other)),
+        };
+        let removed = self.cluster.state().removed.get(&id).cloned();
+        let removed = removed.ok_or_else(|| {
+            ApiError::Internal(format!("the record of the removed node {id} is gone"))
+        })?;
+        tracing::info!(node = id, name = removed.name, "a node was removed");
+
+        self.until_let_go(id, &removed.name, deadline).await?;
+        Ok(DeleteNodeResponse {
+            rolled_back_vms: rolled_back_vms(&self.cluster.state(), id, removed.removed_at),
+            id,
+            name: removed.name.clone(),
+            vms: removed.vms.values().map(|vm| vm.name.clone()).collect(),
+            snapshots: removed.snapshots.values().cloned().collect(),
+            images: removed.images.values().cloned().collect(),
+            volumes: lost_volumes(&self.cluster.state(), id),
+        })
+    }
+
     /// Refuses to remove a node if no majority of the other voters would be online. Right after an election no node
     /// counts as online yet: waits for up to [`OFFLINE_AFTER`].
     async fn check_majority_without(&self, node: &str, deadline: Instant) -> Result<(), ApiError> {
@@ -298,7 +342,7 @@ fn away_without(
     let others = state
         .nodes
         .values()
-        .filter(|other| other.id != node && other.has_started());
+        .filter(|other| other.id != node && (other.can_vote() || voters.contains(&other.id)));
     let (present, away): (Vec<_>, Vec<_>) = others.partition(|other| online.contains(&other.id));
     // For the last node, the replicated state returns the error.
     if present.is_empty() && away.is_empty() {

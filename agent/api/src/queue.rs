@@ -69,7 +69,12 @@ impl<'a> RoomRequest<'a> {
     }
 
     /// Waits until the next attempt should be made. Errors other than a lack of room are left to the attempt.
-    pub async fn wait_for_room(&mut self, place: &Prediction<'_>) -> Result<(), ApiError> {
+    /// `memory_bytes` is what the request needs, for the metrics.
+    pub async fn wait_for_room(
+        &mut self,
+        memory_bytes: u64,
+        place: &Prediction<'_>,
+    ) -> Result<(), ApiError> {
         if !self.may_wait() || self.cluster.is_repeated(self.by, &self.key) {
             return Ok(());
         }
@@ -84,7 +89,7 @@ impl<'a> RoomRequest<'a> {
         }
 
         if self.ticket.is_none() {
-            self.ticket = self.cluster.queue.join(&self.by.owner);
+            self.ticket = self.cluster.queue.join(&self.by.owner, memory_bytes);
         }
         let Some(ticket) = &self.ticket else {
             metrics::left_queue("full", Duration::ZERO);

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use domain::{Actor, NodeId, OperationId, OperationState, Rejection, RequestKey, State};
 use proto::peer::HandSecretsRequest;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use vms::{
     Vms,
     secrets::{self, ForkSecrets},
@@ -15,6 +15,8 @@ use crate::errors::ApiError;
 
 /// Time limit for a node to accept secrets.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between two looks at the nodes of a fork's children.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends secrets to the nodes in `places` before their fork is proposed, so that no child starts without them.
 /// Returns these nodes. Returns `None` if the request was already carried out: the source may be gone by now.
@@ -38,29 +40,36 @@ pub(super) async fn send_ahead(
     Ok(Some(nodes))
 }
 
-/// Sends secrets to the nodes of an open operation's children, except the nodes in `delivered`. This is necessary in
-/// two cases: the request is a repeated one, and an agent lost the secrets in a restart; or the children were placed on
-/// other nodes than expected.
-pub(super) async fn send_to_remaining_nodes(
+/// Keeps sending secrets to the nodes that get children of a fork, except the nodes in `delivered`. Returns only if a
+/// node cannot be reached whose children cannot go elsewhere.
+pub(super) async fn follow_children(
     cluster: &ClusterAccess,
     vms: &Vms,
     operation: OperationId,
-    delivered: &BTreeSet<NodeId>,
+    mut delivered: BTreeSet<NodeId>,
     secrets: &Arc<ForkSecrets>,
     deadline: Instant,
-) -> Result<(), ApiError> {
-    let state = cluster.state();
-    let found = state.operations.get(&operation);
-    let Some(found) = found.filter(|found| found.state == OperationState::Open) else {
-        return Ok(());
-    };
-    let nodes: BTreeSet<NodeId> = (0..found.count)
-        .map(|number| state.node_of_child(found, number))
-        .collect();
-    for node in nodes.difference(delivered) {
-        send(cluster, vms, *node, operation, secrets, deadline).await?;
+) -> ApiError {
+    loop {
+        let state = cluster.state();
+        let fork = state.operations.get(&operation);
+        let count = fork
+            .filter(|fork| fork.state == OperationState::Open)
+            .map_or(0, |fork| fork.count);
+
+        let mut attempted = delivered.clone();
+        for child in (0..count).filter_map(|number| state.vms.get(&operation.child(number))) {
+            if !attempted.insert(child.node) {
+                continue;
+            }
+            match send(cluster, vms, child.node, operation, secrets, deadline).await {
+                Ok(()) => drop(delivered.insert(child.node)),
+                Err(_) if child.tentative.is_some() => {}
+                Err(error) => return error,
+            }
+        }
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 async fn send(

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
-    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Note, ObjectId, ObjectKind, OperationId,
-    Rejection, ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot,
-    WarmSnapshot, features::HISTORY, names,
+    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Holding, Note, ObjectId, ObjectKind,
+    OperationId, Rejection, ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace,
+    TagSnapshot, WarmSnapshot, features::HISTORY, names,
 };
 use proto::{
     rpc::Answers,
@@ -277,7 +277,13 @@ impl SnapshotApi {
             }
             found.is_held_as_asked().then_some(Ok(()))
         });
-        held.await.unwrap_or_else(|| {
+        let held = self.cluster.unless_lost(held, |state, node| {
+            let found = state.snapshots.get(&id);
+            found.is_some_and(|snapshot| {
+                snapshot.copies.contains(&node) && !snapshot.nodes.contains(&node)
+            }) || state.is_stranded(Holding::Snapshot(id), |holder| holder != node)
+        });
+        held.await?.unwrap_or_else(|| {
             Err(ApiError::Pending {
                 what: format!("making copies of snapshot {id}"),
                 operation: None,

@@ -177,6 +177,8 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::CloseParts(_)
         | Command::ClaimResume(_)
         | Command::ReassignResume(_)
+        | Command::ClaimVms(_)
+        | Command::ReassignVms(_)
         | Command::PlaceMap(_)
         | Command::TakeMap(_)
         | Command::ReportMap(_)

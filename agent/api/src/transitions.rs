@@ -80,9 +80,8 @@ impl Transitions {
         let state = self.cluster.read(deadline).await?;
         let found = names::vm(&state, by, vm)?;
         // The first attempt of a repeated request may have resumed the VM. Its operation then gives the answer.
-        let first = state.requests.get(&by.owner, &key.id);
-        let has_resumed =
-            first.is_some_and(|first| matches!(first.outcome, Ok(domain::Response::Operation(_))));
+        let known = self.cluster.known_outcome(by, &key);
+        let has_resumed = matches!(known, Some(Ok(domain::Response::Operation(_))));
         if found.power != Power::Suspended && !boots_disk && !has_resumed {
             return Ok(None);
         }
@@ -100,7 +99,7 @@ impl Transitions {
 
         let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
         loop {
-            room.wait_for_room(&|state, candidates| {
+            room.wait_for_room(found.own_bytes, &|state, candidates| {
                 // While all nodes are full, thousands of requests may wait. The prediction is too costly for that.
                 if let Some(roomiest) = candidates
                     .iter()

@@ -522,7 +522,8 @@ impl VmApi {
     ) -> Result<Outcome, ApiError> {
         let by = room.by;
         loop {
-            room.wait_for_room(&|state, candidates| {
+            let memory_bytes = domain::memory_of_boot(command.spec.memory_bytes);
+            room.wait_for_room(memory_bytes, &|state, candidates| {
                 let attempt = self.renew(command, keep, candidates.to_vec())?;
                 self.cluster
                     .try_out_on(state, by, None, attempt.into())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use client::{ask, failure::Failure};
 use domain::{
-    features::{COPY_OWNERS, ISOLATION, SCREENS, VOLUMES},
+    features::{COPY_OWNERS, EPHEMERAL_NODES, ISOLATION, SCREENS, VOLUMES},
     version::THIRD,
 };
 use proto::v1::{ListNodesRequest, Node};
@@ -34,6 +34,11 @@ pub(crate) async fn require_screens(context: &Context) -> Result<(), Failure> {
 /// Fails unless all agents know `cp --chown`.
 pub(crate) async fn require_copy_owners(context: &Context) -> Result<(), Failure> {
     require(context, COPY_OWNERS, "--chown needs").await
+}
+
+/// Fails unless all agents know `token create --ephemeral`.
+pub(crate) async fn require_ephemeral_nodes(context: &Context) -> Result<(), Failure> {
+    require(context, EPHEMERAL_NODES, "--ephemeral needs").await
 }
 
 /// `subject` begins the sentence of the failure.

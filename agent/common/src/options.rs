@@ -145,10 +145,13 @@ pub struct RunOptions {
     /// Time without an answer after which another node may replace a voter.
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration, hide = true)]
     pub voter_away: Duration,
-    /// Time without an answer from a node after which forks and captures continue without it. Must be longer than an
+    /// Time without an answer from a node after which the requests that need it fail. Must be longer than an
     /// agent takes to restart.
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
     pub lost_after: Duration,
+    /// Time without an answer after which an ephemeral node is removed, unless it holds the last copy of something.
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
+    pub remove_dead_after: Duration,
     /// Time within which the agent of a newly joined host must start. The host has at least until its token expires.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration, hide = true)]
     #[arg(alias = "newcomer-patience")]

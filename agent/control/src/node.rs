@@ -85,8 +85,10 @@ pub struct Settings {
     pub helper_user: Option<(u32, u32)>,
     /// Time within which a new node's agent must start after the join.
     pub first_start_timeout: Duration,
-    /// Time of silence after which forks and captures continue without another node.
+    /// Time of silence after which the requests that need another node fail.
     pub lost_after: Duration,
+    /// Time of silence after which an ephemeral node is removed.
+    pub remove_dead_after: Duration,
     /// Whether the builds that are requested through this node put their templates on all nodes.
     pub templates_on_all_nodes: bool,
     /// Whether new VMs get nested virtualization and a PMU without asking.

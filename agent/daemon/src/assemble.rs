@@ -390,6 +390,7 @@ fn node_settings(options: &RunOptions) -> Settings {
         helper_user: Some(User::Helper.with_shared_group(options)),
         first_start_timeout: options.first_start_timeout,
         lost_after: options.lost_after,
+        remove_dead_after: options.remove_dead_after,
         templates_on_all_nodes: options.templates_on_all_nodes,
         offers_nested: options.nested == options::Switch::On,
         has_zygotes: options.zygotes == options::Switch::On,

@@ -38,6 +38,8 @@ pub enum OperationError {
     /// The agent ends. The next one completes the operation.
     #[error("its agent ends")]
     AgentEnds,
+    #[error("its VMs were given to another node")]
+    Reassigned,
     #[error("it ended without this node")]
     EndedElsewhere,
     #[error("its node was away until the operation had expired")]

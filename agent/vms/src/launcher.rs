@@ -220,6 +220,7 @@ impl Launcher {
         let name = vm_name(id);
         let state = self.cluster.state();
         let vm = state.vms.get(&id).ok_or(OperationError::VmDeleted)?;
+        debug_assert!(vm.tentative.is_none(), "a guest runs only after its claim");
         handle.set_rates(&state, id);
         let layers = state.layers_in(vm, boot);
         let layer_disk = layers::fetch(&self.cluster, &self.storage, &layers).await?;

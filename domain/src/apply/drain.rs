@@ -20,6 +20,7 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
         ref silent,
         force,
         rest,
+        deadline,
     } = command;
     let node = names::node(state, node)?;
     let id = node.id;
@@ -48,6 +49,7 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
             stays: Default::default(),
             copies,
             volumes_stay: None,
+            deadline,
         });
     }
     Ok(Response::Node(id))

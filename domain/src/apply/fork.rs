@@ -9,13 +9,14 @@ use super::{
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
     placement::{self, PlacementRequest},
-    rates, resized, serving, settings, size, volume_mounts,
+    rates, reassignment, resized, serving, settings, size, volume_mounts,
 };
 use crate::{
-    MAX_CHILDREN,
+    MAX_CHILDREN, Tentative,
     command::{Fork, ForkSource, Placing},
     ids::{NodeId, OperationId},
     kind::ObjectKind,
+    memory_of_boot,
     model::{Content, Millis, OperationKind, Place, Power, Size, State, Vm},
     names,
     owners::Actor,
@@ -68,6 +69,9 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         node,
         ..template.clone()
     });
+    let mut children = Vec::from_iter(children);
+    mark_tentative(state, by, command, &origin, &mut children);
+
     let new = NewOperation {
         kind: OperationKind::Fork,
         owner,
@@ -78,12 +82,29 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         expires_at: command.expires_at,
         group: None,
     };
-    let response = create_children(state, now, operation, &origin, children.collect(), new)?;
+    let response = create_children(state, now, operation, &origin, children, new)?;
     if command.boots_disk {
         boot_disk::mark(state, operation);
     }
     resized::note_use(state, now, origin.snapshot);
     Ok(response)
+}
+
+/// Lets other nodes take over children, unless the request names their node.
+fn mark_tentative(state: &State, by: &Actor, command: &Fork, origin: &Origin, children: &mut [Vm]) {
+    if matches!(command.placing, Placing::On(_)) {
+        return;
+    }
+
+    let request = Arc::new(Tentative {
+        by: by.clone(),
+        apart_from: command.constraints.apart_from.clone(),
+        spreads: command.placing == Placing::Spread,
+    });
+    for child in children {
+        let has_files_elsewhere = origin.exists_without(state, child.node);
+        child.tentative = reassignment::tentative(state, child, &request, has_files_elsewhere);
+    }
 }
 
 /// Validates the fields of a fork that do not depend on its source.
@@ -346,6 +367,19 @@ pub fn places_of_fork(
     size::change_live(&mut origin.spec, size)?;
     let origin = origin.prefer_resized(state, demand.by, demand.candidates)?;
     boot_disk::place_loading(state, &origin, origin.placing(placing), demand)
+}
+
+/// The private memory that placement counts for all children of a fork, in bytes.
+pub fn memory_of_children(state: &State, by: &Actor, command: &Fork) -> Result<u64, Rejection> {
+    let mut origin = origin::find(state, by, OperationId(0), &command.source, &[])?;
+    size::change_live(&mut origin.spec, command.size)?;
+
+    let each = if command.boots_disk {
+        memory_of_boot(origin.spec.memory_bytes)
+    } else {
+        origin.moment(state).own_bytes()
+    };
+    Ok(each.saturating_mul(command.count.into()))
 }
 
 /// Nodes among the candidates where a VM can continue, best first. `content` is the snapshot that it continues from, or

@@ -32,17 +32,7 @@ pub(super) fn delete_node(
     force: bool,
 ) -> Outcome {
     let node = Arc::clone(names::node(state, node)?);
-    let has_other_nodes = state
-        .nodes
-        .values()
-        .any(|other| other.id != node.id && other.has_started());
-    if node.has_started() && !has_other_nodes {
-        return Err(Rejection::WrongState {
-            kind: ObjectKind::Node,
-            name: node.name.clone(),
-            problem: Problem::LastNode,
-        });
-    }
+    check_others_remain(state, &node)?;
     if !force {
         removal::refuse_dependents(ObjectKind::Node, &node.name, only_there(state, by, node.id))?;
     }
@@ -56,6 +46,45 @@ pub(super) fn delete_node(
 
     remove(state, now, &node);
     Ok(Response::DeletedNode(node.id))
+}
+
+/// Refuses to remove the last node that can vote.
+fn check_others_remain(state: &State, node: &Node) -> Result<(), Rejection> {
+    let others = state.nodes.values();
+    let others = Vec::from_iter(others.filter(|other| other.id != node.id && other.has_started()));
+    let problem = if node.has_started() && others.is_empty() {
+        Problem::LastNode
+    } else if node.can_vote() && !others.iter().any(|other| other.can_vote()) {
+        Problem::LastPermanentNode
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::WrongState {
+        kind: ObjectKind::Node,
+        name: node.name.clone(),
+        problem,
+    })
+}
+
+impl State {
+    /// True if the removal of `node` would lose nothing, and interrupt no operation. Only copies in the bucket and on
+    /// `online` nodes that stay count.
+    pub fn is_dispensable(&self, node: NodeId, online: &BTreeSet<NodeId>) -> bool {
+        let stays = |other| {
+            other != node
+                && online.contains(&other)
+                && self
+                    .nodes
+                    .get(&other)
+                    .is_some_and(|other| !other.is_leaving())
+        };
+
+        only_there(self, &Actor::cluster(), node).is_empty()
+            && operations_of(self, node).is_empty()
+            && !self
+                .holdings_of(node)
+                .any(|object| self.is_stranded(object, stays))
+    }
 }
 
 /// Objects that would be lost with a node, each with its kind: its VMs, unless they are suspended and have a copy, and
@@ -137,15 +166,19 @@ fn remove(state: &mut State, now: Millis, node: &Node) {
     }
 }
 
-fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
-    let open: Vec<OperationId> = state
+/// The open operations that would end with `node`.
+fn operations_of(state: &State, node: NodeId) -> Vec<OperationId> {
+    state
         .operations
         .values()
         .filter(|operation| operation.state == OperationState::Open)
         .filter(|operation| operation.node == node || operation.to == Some(node))
         .map(|operation| operation.id)
-        .collect();
-    for id in open {
+        .collect()
+}
+
+fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
+    for id in operations_of(state, node) {
         // The outcome does not matter: the operation is open.
         let _failed = operation::fail_operation(state, now, id, reason, false);
     }

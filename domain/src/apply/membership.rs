@@ -46,8 +46,8 @@ pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken
         ref key_hash,
         expires_at,
         authority: issuer,
+        is_ephemeral,
     } = command;
-
     if expires_at <= now {
         return Err(invalid("ttlSeconds", Problem::EndsInThePast));
     }
@@ -74,6 +74,7 @@ pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken
             expires_at,
             node: None,
             authority: issuer,
+            is_ephemeral,
         },
     );
     Ok(Response::Done)
@@ -199,7 +200,7 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
         .find(|(_, token)| token.key_hash == *key_hash && now < token.expires_at)
         .map(|(id, token)| (*id, token.clone()))
         .ok_or(Rejection::BadToken)?;
-    let earlier_attempt = token.node.and_then(|node| state.nodes.get(&node));
+    let earlier_attempt = earlier_attempt(state, &token, command);
     if earlier_attempt.is_some_and(|node| node.name != *name) {
         return Err(Rejection::BadToken);
     }
@@ -224,6 +225,14 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
         // attempt gets a new one.
         leaving::forget_newcomer(state, earlier_attempt);
     }
+    if token.is_ephemeral {
+        let node = add_node(state, now, name, address, Some(start_by));
+        if let Some(added) = state.nodes.get_mut(&node) {
+            Arc::make_mut(added).is_ephemeral = true;
+        }
+        return Ok(Response::Node(node));
+    }
+
     let start_by = Some(start_by.max(token.expires_at));
     let node = add_node(state, now, name, address, start_by);
     let token = Token {
@@ -232,6 +241,19 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
     };
     state.tokens.insert(id, token);
     Ok(Response::Node(node))
+}
+
+/// The node that an earlier join of the same host has added, unless its agent has started.
+fn earlier_attempt<'a>(state: &'a State, token: &Token, command: &Join) -> Option<&'a Arc<Node>> {
+    if !token.is_ephemeral {
+        return state.nodes.get(&token.node?);
+    }
+    state.nodes.values().find(|node| {
+        node.is_ephemeral
+            && !node.has_started()
+            && node.name == command.name
+            && node.address == command.address
+    })
 }
 
 /// Refuses a node that could not read the cluster's log.

@@ -39,6 +39,7 @@ mod preconditions;
 mod published;
 mod quota;
 mod rates;
+mod reassignment;
 mod relocation;
 mod removal;
 mod replicas;
@@ -77,7 +78,7 @@ pub(super) use authority::revoke;
 pub use boot_disk::places_of_boots;
 pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub use devices::find_device;
-pub use fork::places_of_fork;
+pub use fork::{memory_of_children, places_of_fork};
 pub(super) use membership::add_node;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
@@ -200,6 +201,8 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ResetVm(c) => reset::reset(state, by, now, c),
         Command::ClaimResume(c) => resume::claim(state, c),
         Command::ReassignResume(c) => resume::reassign(state, now, c),
+        Command::ClaimVms(c) => reassignment::claim(state, c),
+        Command::ReassignVms(c) => reassignment::reassign(state, c),
         Command::SuspendVm(c) => reset::suspend(state, by, now, c),
         Command::MoveVm(c) => moving::begin(state, by, now, c),
         Command::Arrive(c) => moving::arrive(state, now, c),

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use super::{
     devices, egress, expiry,
     fields::{SECTOR, check_labels, check_line, invalid},
-    group, ha as on_loss, isolation, layers, placement, published, rates, removal,
+    group, ha as on_loss, isolation, layers, placement, published, rates, reassignment, removal,
     schedule as schedules, serving,
     size::{self, MAX_CPUS},
     volume_mounts,
 };
 use crate::{
+    Holding, Tentative,
     command::{Attach, CreateVm},
     ids::NodeId,
     kind::ObjectKind,
@@ -82,8 +83,25 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     serving::check(&command.serving, &vm)?;
 
     serving::begin(&mut vm, now);
+    mark_tentative(state, by, command, &mut vm);
     state.vms.insert(*id, Arc::new(vm));
     Ok(Response::Vm(*id))
+}
+
+/// Lets another node take over a VM, unless the request names its node.
+fn mark_tentative(state: &State, by: &Actor, command: &CreateVm, vm: &mut Vm) {
+    if command.node.is_some() {
+        return;
+    }
+
+    let request = Arc::new(Tentative {
+        by: by.clone(),
+        apart_from: command.constraints.apart_from.clone(),
+        spreads: true,
+    });
+    let has_files_elsewhere =
+        !state.is_stranded(Holding::Image(vm.spec.image), |holder| holder != vm.node);
+    vm.tentative = reassignment::tentative(state, vm, &request, has_files_elsewhere);
 }
 
 /// Validates the fields that do not depend on the image. Returns the ports to publish, in order.

@@ -140,6 +140,13 @@ pub(super) fn report_children(
             OperationKind::Reset | OperationKind::Suspend | OperationKind::Move => {}
             OperationKind::Fork | OperationKind::Snapshot => {
                 let child = id.child(*index);
+                if state
+                    .vms
+                    .get(&child)
+                    .is_some_and(|child| child.tentative.is_some())
+                {
+                    state.vms.change(&child, |child| child.tentative = None);
+                }
                 if state.vms.get(&child).is_some_and(|child| is_first(child)) {
                     state.vms.change(&child, |child| note_result(child, result));
                 }
@@ -313,8 +320,8 @@ pub(super) fn close_parts(state: &mut State, now: Millis, node: NodeId, reason: 
         let Some(operation) = state.operations.get(&id).map(Arc::clone) else {
             continue;
         };
-        if state.is_to_capture(&operation, node) {
-            // Only this node can capture the VM.
+        if operation.kind == OperationKind::Move || state.is_to_capture(&operation, node) {
+            // No other node can do this part.
             fail_operation(state, now, id, reason, false)?;
             continue;
         }

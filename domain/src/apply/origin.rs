@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{placement, preconditions};
 use crate::{
-    CpuFeatures, Nested,
+    CpuFeatures, Holding, Nested,
     command::{Candidate, ForkSource, Placing},
     copies,
     cpu_model::restricted_features,
@@ -94,6 +94,14 @@ impl Origin {
             spec: self.spec,
             ..of_snapshot(state, by, resized, candidates)?
         })
+    }
+
+    /// True if the source outlives `node`.
+    pub(super) fn exists_without(&self, state: &State, node: NodeId) -> bool {
+        match self.captured {
+            Some(_) => self.node != node,
+            None => !state.is_stranded(Holding::Snapshot(self.snapshot), |holder| holder != node),
+        }
     }
 
     /// Forks cannot stay with a source that is only in the bucket.
@@ -227,7 +235,7 @@ pub(super) fn find(
 }
 
 /// The origin of forks of an existing snapshot. Refuses a snapshot that is incomplete or lost.
-fn of_snapshot(
+pub(super) fn of_snapshot(
     state: &State,
     by: &Actor,
     snapshot: &Snapshot,

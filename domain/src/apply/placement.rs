@@ -71,6 +71,21 @@ impl State {
         });
         (empty, all_nodes.collect())
     }
+
+    /// The memory that placement would still give to new VMs on a node with the free resources `room`, in bytes.
+    pub fn placeable_bytes(&self, node: NodeId, room: Room) -> u64 {
+        let usable = self.nodes.get(&node).filter(|node| {
+            node.schedulable && room.disk_mib > 0 && unable(node, Accelerator::Auto).is_none()
+        });
+        let Some(capacity) = usable.and_then(|node| node.capacity.as_ref()) else {
+            return 0;
+        };
+
+        let load = self.vms.load_of(node);
+        let unpromised = capacity.memory_bytes.saturating_sub(load.promised_bytes());
+        let free = (u64::from(room.memory_mib) << 20).saturating_sub(load.unseen_bytes);
+        unpromised.min(free)
+    }
 }
 
 /// The value of [`crate::Vm::node_labels`] for a new VM.

@@ -197,6 +197,7 @@ pub(super) fn report(
 }
 
 fn note(vm: &mut Vm, report: &VmReport) {
+    vm.tentative = None;
     vm.phase = report.phase;
     vm.reason.clone_from(&report.reason);
     vm.reported_boot = report.boot;

@@ -24,6 +24,8 @@ pub struct CreateToken {
     pub key_hash: [u8; 32],
     pub expires_at: Millis,
     pub authority: Fingerprint,
+    /// See [`crate::Token::is_ephemeral`].
+    pub is_ephemeral: bool,
 }
 
 /// Deletes a join token.
@@ -170,6 +172,8 @@ pub struct DrainNode {
     pub force: bool,
     /// True suspends the VMs in place until the host has restarted, instead of moving them.
     pub rest: bool,
+    /// See [`crate::Drain::deadline`].
+    pub deadline: Option<Millis>,
 }
 
 /// Resumes the VMs that were suspended for a restart of the node's host. Does nothing if the node was not drained
@@ -189,7 +193,7 @@ pub struct StayOnNode {
 
 layouts! {
     struct Found { cluster, name, address }
-    struct CreateToken { id, key_hash, expires_at, authority }
+    struct CreateToken { id, key_hash, expires_at, authority; 1: is_ephemeral in "ephemeral-nodes" }
     struct RevokeToken { id }
     struct IssueCertificate { id, name, owner, role, expires_at, authority, replace }
     struct RevokeCertificate { certificate }
@@ -207,7 +211,7 @@ layouts! {
     struct DeleteNode { node, force }
     struct LabelNode { node, set, remove }
     struct CordonNode { node, schedulable }
-    struct DrainNode { node, voters, silent, force, rest }
+    struct DrainNode { node, voters, silent, force, rest; 1: deadline in "ephemeral-nodes" }
     struct WakeNode { node }
     struct StayOnNode { node, vm, reason }
 }

@@ -41,6 +41,8 @@ pub struct Node {
     pub released: BTreeMap<String, Arc<Released>>,
     /// Identifies the folder of `run --volumes`. Nodes with the same value see the same files there.
     pub shared_folder: Option<u128>,
+    /// True if the node has joined with a reusable token. It never votes, and is removed when it stays silent.
+    pub is_ephemeral: bool,
 }
 
 /// What happens to the VMs of a drained node.
@@ -68,6 +70,8 @@ pub struct Drain {
     pub copies: DrainCopies,
     /// Why some volumes cannot be moved to other nodes.
     pub volumes_stay: Option<String>,
+    /// When the node is removed, if it leaves the cluster. VMs that cannot move in time are suspended.
+    pub deadline: Option<Millis>,
 }
 
 /// How far a drain has copied the images and snapshots that only its node has.
@@ -97,12 +101,17 @@ impl Node {
             devices: None,
             released: BTreeMap::new(),
             shared_folder: None,
+            is_ephemeral: false,
         }
     }
 
     /// True once the node's agent has started. Until then the node has only been admitted.
     pub fn has_started(&self) -> bool {
         self.start_by.is_none()
+    }
+
+    pub fn can_vote(&self) -> bool {
+        self.has_started() && !self.is_ephemeral
     }
 
     /// True if the node is being drained, and may not return.
@@ -181,6 +190,8 @@ pub struct Token {
     pub node: Option<NodeId>,
     /// Fingerprint of the certificate authority that the token pins.
     pub authority: Fingerprint,
+    /// True if the token admits any number of [ephemeral](Node::is_ephemeral) nodes. `node` then stays empty.
+    pub is_ephemeral: bool,
 }
 
 /// What a user may do. Each role includes the rights of the roles before it.
@@ -245,9 +256,15 @@ layouts! {
     struct Node {
         id, name, address, schedulable, labels, created_at, capacity, start_by, trust, drain;
         1: devices in base, 2: released in base, 3: shared_folder in "volumes",
+        4: is_ephemeral in "ephemeral-nodes",
     }
     enum DrainHow { 0: Move, 1: Rest { schedulable } }
-    struct Drain { how, since, stays; 1: copies in "second-copies", 2: volumes_stay in "volumes" }
+    struct Drain {
+        how, since, stays;
+        1: copies in "second-copies",
+        2: volumes_stay in "volumes",
+        3: deadline in "ephemeral-nodes",
+    }
     enum DrainCopies { 0: Complete, 1: Pending, 2: Failing(reason) }
     struct RemovedNode { name, removed_at, vms, snapshots, images }
     struct LostVm { name, owner }
@@ -255,7 +272,7 @@ layouts! {
         cpus, memory_bytes, qemu_version, accelerators, processor, agent_version, newest_version, problems;
         1: features in base, 2: nested in "isolation", 3: cpu_features in "cpu-features",
     }
-    struct Token { key_hash, created_at, expires_at, node, authority }
+    struct Token { key_hash, created_at, expires_at, node, authority; 1: is_ephemeral in "ephemeral-nodes" }
     enum Role { 0: Viewer, 1: Operator, 2: Admin }
     struct Certificate {
         name, owner, role, created_at, expires_at, revoked_at, authority;

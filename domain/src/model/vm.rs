@@ -6,6 +6,7 @@ use super::{
     Content, FileId, FirstBoot, Labels, Life, Millis, Serving, Size, SnapshotFiles, VmSpec,
 };
 use crate::{
+    Actor,
     estimates::memory_of_boot,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
@@ -201,6 +202,19 @@ pub struct Vm {
     pub kept_size: Size,
     /// Read it with [`crate::State::resizes_template`].
     pub is_resizing_fork: bool,
+    /// Set while the node of a new VM must not start the guest, because another node can still take over.
+    pub tentative: Option<Arc<Tentative>>,
+}
+
+/// The parts of a request that are needed to place its VM again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tentative {
+    /// The requesting user, for whom `apart_from` is resolved.
+    pub by: Actor,
+    /// See [`crate::Constraints::apart_from`].
+    pub apart_from: Vec<String>,
+    /// False prefers the nodes that have the files.
+    pub spreads: bool,
 }
 
 /// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
@@ -360,6 +374,7 @@ impl Vm {
             rollbacks: 0,
             kept_size: Size::default(),
             is_resizing_fork: false,
+            tentative: None,
             serving: Arc::default(),
         }
     }
@@ -460,7 +475,9 @@ layouts! {
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
+        10: tentative in "reassignment",
     }
+    struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }
     enum Ha { 0: Off, 1: Arming, 2: Restore }

@@ -56,6 +56,7 @@ fn token(id: u128, authority: u8) -> CreateToken {
         key_hash: [id as u8; 32],
         expires_at: 9_000,
         authority: [authority; 32],
+        is_ephemeral: false,
     }
 }
 

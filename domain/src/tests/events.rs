@@ -142,6 +142,7 @@ fn another_kind_of_drain_in_the_same_millisecond_is_told_from_version_2_on() {
                 silent: Vec::new(),
                 force: true,
                 rest,
+                deadline: None,
             }
             .into(),
         };

@@ -32,6 +32,7 @@ fn a_token_lets_one_node_in_until_it_ends() {
         key_hash: [id; 32],
         expires_at,
         authority: [1; 32],
+        is_ephemeral: false,
     };
     assert_eq!(world.refused(join(7, "n3")), Rejection::BadToken);
     world.ok(token(7, world.now + 10));
@@ -128,6 +129,7 @@ fn nobody_joins_before_the_founding() {
         key_hash: [9; 32],
         expires_at: 99,
         authority: [1; 32],
+        is_ephemeral: false,
     };
     let outcome = apply(
         &mut state,
@@ -156,6 +158,7 @@ fn addresses_are_hosts_with_ports() {
         key_hash: [9; 32],
         expires_at: world.now + 10,
         authority: [1; 32],
+        is_ephemeral: false,
     });
     for address in ["", "host", "host:", ":1", "host:0", "host:70000", "a b:1"] {
         let join = Join {
@@ -390,6 +393,7 @@ fn the_oldest_agent_says_what_is_used() {
         key_hash: [9; 32],
         expires_at: world.now + 10,
         authority: [1; 32],
+        is_ephemeral: false,
     });
     let refused = world.wrong_state(join(1));
     assert!(refused.contains("cannot join"), "{refused}");

@@ -317,6 +317,7 @@ fn a_drain_leaves_a_majority_of_the_voters() {
         silent: silent.to_vec(),
         force,
         rest: false,
+        deadline: None,
     };
     let three = &[1, 2, 3];
     assert_eq!(

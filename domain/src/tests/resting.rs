@@ -10,6 +10,7 @@ impl World {
             silent: Vec::new(),
             force: false,
             rest: true,
+            deadline: None,
         });
     }
 

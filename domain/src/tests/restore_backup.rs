@@ -30,6 +30,7 @@ fn a_state_that_was_put_back_lets_nobody_in_by_what_it_may_have_forgotten() {
         key_hash: [3; 32],
         expires_at: 100 * HOUR,
         authority: [1; 32],
+        is_ephemeral: false,
     });
     let (numbers, before) = (world.state.next_node, world.now);
     let mut kept = world.state.clone();

@@ -109,6 +109,7 @@ fn an_agent_without_an_enabled_feature_neither_joins_nor_loads_the_state() {
         key_hash,
         expires_at,
         authority: [1; 32],
+        is_ephemeral: false,
     });
     let join = |features| Join {
         key_hash,

@@ -113,6 +113,7 @@ impl World {
             key_hash,
             expires_at: self.now + 1_000,
             authority: [1; 32],
+            is_ephemeral: false,
         });
         match self.ok(Join {
             key_hash,
@@ -284,6 +285,7 @@ impl World {
             silent: Vec::new(),
             force: true,
             rest: false,
+            deadline: None,
         });
     }
 

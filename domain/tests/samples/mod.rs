@@ -6,6 +6,7 @@ pub mod cpu_features;
 pub mod disk_layers;
 pub mod durability;
 pub mod egress;
+pub mod elastic;
 pub mod eviction;
 pub mod failure_causes;
 pub mod gateway;

@@ -48,6 +48,7 @@ pub fn state() -> State {
                 since: 12,
                 stays: Default::default(),
                 volumes_stay: None,
+                deadline: None,
             }),
             capacity,
             ..Node::new(id, "", "", 0)
@@ -77,6 +78,7 @@ pub fn state() -> State {
             expires_at: 99,
             node: Some(2),
             authority: [5; 32],
+            is_ephemeral: false,
         },
     );
     for (id, role, revoked_at) in [

@@ -12,6 +12,7 @@ const MESSAGES: &[&str] = &[
     "Connection",
     "CreateTokenResponse",
     "DeleteNodeResponse",
+    "LeaveNodeResponse",
     "Difference",
     "EndLeaseResponse",
     "Ending",

@@ -37,8 +37,8 @@ pub type Members = BTreeMap<u64, Member>;
 pub struct Member {
     /// Failure domain of the node; empty if not known. All nodes without a zone count as one zone.
     pub zone: String,
-    /// True if the node has joined but has never started. It is added as a learner and is ignored otherwise.
-    pub is_expected: bool,
+    /// True if the node is ephemeral, or has never started. It is added as a learner and is ignored otherwise.
+    pub cannot_vote: bool,
 }
 
 /// A proposal or snapshot cannot be decoded. The node stops, because its state would otherwise diverge from that of the

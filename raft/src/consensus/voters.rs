@@ -36,7 +36,7 @@ pub(super) struct Situation {
 /// Returns the intended number of voters: an odd number, at most five. Two voters are worse than one, because the loss
 /// of either stops the cluster.
 fn wanted(members: &Members) -> usize {
-    match members.values().filter(|one| !one.is_expected).count() {
+    match members.values().filter(|one| !one.cannot_vote).count() {
         0 => 0,
         1 | 2 => 1,
         3 | 4 => 3,
@@ -76,7 +76,7 @@ fn candidates(now: &Situation) -> Ids {
     let joining = now.ready.iter().filter(|id| {
         now.members
             .get(id)
-            .is_some_and(|member| !member.is_expected)
+            .is_some_and(|member| !member.cannot_vote)
     });
     staying.chain(joining).copied().collect()
 }

@@ -11,7 +11,7 @@ fn ids<const N: usize>(ids: [u64; N]) -> Ids {
 fn members<const N: usize>(members: [(u64, &str); N]) -> Members {
     let member = |zone: &str| Member {
         zone: zone.to_owned(),
-        is_expected: false,
+        cannot_vote: false,
     };
     members.map(|(id, zone)| (id, member(zone))).into()
 }
@@ -98,7 +98,7 @@ fn who_has_never_been_there_counts_for_nothing() {
             id,
             Member {
                 zone: "z".to_owned(),
-                is_expected: true,
+                cannot_vote: true,
             },
         );
     }
@@ -121,7 +121,7 @@ fn any_situation() -> impl Strategy<Value = Situation> {
             if member > 0 {
                 let one = Member {
                     zone: zone.to_owned(),
-                    is_expected: expected && voter == 0,
+                    cannot_vote: expected && voter == 0,
                 };
                 now.members.insert(id, one);
             }

@@ -96,6 +96,7 @@ impl World {
                     key_hash,
                     expires_at: 1_000,
                     authority: [1; 32],
+                    is_ephemeral: false,
                 }
                 .into(),
             )?;

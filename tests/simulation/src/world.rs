@@ -227,6 +227,7 @@ impl World {
             key_hash,
             expires_at: in_an_hour,
             authority: authority.fingerprint(),
+            is_ephemeral: false,
         })?;
         self.propose(Join {
             key_hash,

@@ -64,7 +64,9 @@ const FREE: &[(&str, &[&str])] = &[
 fn sound(call: &str) -> serde_json::Value {
     match call {
         "NodeService/LabelNode" => json!({"node": "nobody"}),
-        "NodeService/CordonNode" | "NodeService/DrainNode" => json!({"node": "nobody"}),
+        "NodeService/CordonNode" | "NodeService/DrainNode" | "NodeService/LeaveNode" => {
+            json!({"node": "nobody"})
+        }
         "VmService/CreateVm" => json!({"name": "made", "image": "nothing"}),
         "VmService/SetVmPower" => json!({"vm": "nobody", "action": 2}),
         "VmService/WaitVm" => json!({"vm": "nobody", "until": 3}),

@@ -59,8 +59,8 @@ const FIXED: [&str; 32] = [
     "verify.summed",
 ];
 
-/// The starts of the names of the failpoints at which the tests in `durability` and `guests` kill the agent.
-const TESTED_ELSEWHERE: [&str; 4] = ["resume.", "upkeep.", "upload.", "volume."];
+/// The starts of the names of the failpoints at which other tests kill the agent.
+const TESTED_ELSEWHERE: [&str; 5] = ["fork.", "resume.", "upkeep.", "upload.", "volume."];
 
 /// The request that brings an agent to a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -216,6 +216,22 @@ fn a_fork_waits_for_its_only_source_and_can_be_deleted() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_fork_ends_when_its_only_source_stays_away() -> anyhow::Result<()> {
+    let mut cluster = cluster()?;
+    slow_down(&mut cluster, 1, "1M")?;
+    let far = ["fork", "parent@warm", "--node", "node2", "--name", "far"];
+    cluster.node(3).fp(&far)?.success()?;
+    cluster.node_mut(1).kill()?;
+
+    let limit = std::time::Duration::from_secs(180);
+    let ended = wait_for("the fork to end", limit + TIMEOUT, || {
+        Ok(Some(cluster.vm(3, "far")?).filter(|vm| vm["state"] == "stopped"))
+    })?;
+    assert!(ended.to_string().contains("offline for 180 s"), "{ended}");
+    Ok(())
+}
+
+#[test]
 fn a_deleted_base_can_be_fetched_again() -> anyhow::Result<()> {
     // Longer than the page server remembers a file after its end.
     const FORGOTTEN: std::time::Duration = std::time::Duration::from_secs(11);

@@ -53,6 +53,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("CordonNode", ADMIN),
             ("DrainNode", ADMIN),
             ("DeleteNode", ADMIN),
+            ("LeaveNode", ADMIN),
         ],
     ),
     (
@@ -312,6 +313,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("EnforceEgress", NODE),
             ("ReadJournal", NODE),
             ("Forward", NODE),
+            ("Carry", NODE),
             ("Screenshot", NODE),
             ("SendInput", NODE),
             ("WatchScreen", NODE),

@@ -35,10 +35,11 @@ pub(super) fn problems(
                 "node {} has joined but has not started: start its agent (fpagent run), or it will be removed",
                 node.name
             ));
-        } else if online.is_some_and(|online| !online.contains(&node.id)) {
+        } else if let Some(online) = online.filter(|online| !online.contains(&node.id)) {
             let name = &node.name;
             problems.push(match state.forgotten {
-                None => format!("node {name} is offline: start its agent (fpagent run)"),
+                None if node.is_ephemeral => offline_ephemeral(name, state.is_dispensable(node.id, online)),
+None => format!("node {name} is offline: start its agent (fpagent run)"),
                 // After a recovery, a node of the old incarnation must not return with its old state.
                 Some(_) => format!(
                     "node {name} is offline, and the cluster was recovered or restored: make the node follow \
@@ -70,6 +71,18 @@ pub(super) fn problems(
     }
     problems.extend(full_disks(cluster, host, &state));
     problems
+}
+
+fn offline_ephemeral(name: &str, is_dispensable: bool) -> String {
+    if is_dispensable {
+        return format!(
+            "node {name} is offline: it will be removed, unless most ephemeral nodes have fallen silent with it"
+        );
+    }
+    format!(
+        "node {name} is offline, and stays because it has VMs or last copies, which `fpagent node rm {name}` lists: \
+         start its agent, or add --force if its host is gone"
+    )
 }
 
 /// Uses the free space from the heartbeats.

@@ -105,6 +105,7 @@ pub fn node(
         },
         room: None,
         queued_requests: 0,
+        ephemeral: node.is_ephemeral,
         drain: node
             .drain
             .as_ref()

@@ -92,9 +92,18 @@ pub struct InitArgs {
 /// Arguments of `join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// The options of `init`.
-    #[command(flatten)]
-    pub node: InitArgs,
+    /// Data directory of the node; created if it is missing.
+    #[arg(long, value_name = "DIR", env = "FPAGENT_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Name of the node in the cluster [default: the host's name, with a random suffix].
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Address that the agent listens on [default: port 7400 of the address from which this host reaches the cluster].
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen: Option<String>,
+    /// Address at which other nodes reach the agent [default: the address of --listen].
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<String>,
     /// Join token, as printed by `fpagent token create`.
     ///
     /// With `-`, the token is read from standard input, which keeps it out of the process list.
@@ -105,14 +114,22 @@ pub struct JoinArgs {
 /// Subcommands of `token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a token with which one host can join. The token is printed only once.
-    #[command(
-        after_help = "Examples:\n  fpagent token create --ttl 10m\n  TOKEN=$(fpagent token create)"
-    )]
+    /// Create a token with which hosts join. The token is printed only once.
+    #[command(after_help = "\
+Examples:
+  fpagent token create --ttl 10m
+  TOKEN=$(fpagent token create)
+  fpagent token create --ephemeral --ttl 90d
+
+A token is worth the whole cluster: a host that joins gets the key of the certificate
+authority, and with it all VMs and secrets. Keep an ephemeral token in a secret manager.")]
     Create {
-        /// Lifetime of the token.
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
-        ttl: Duration,
+        /// Lifetime of the token [default: 1h, or 30d with --ephemeral].
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        ttl: Option<Duration>,
+        /// Admit any number of hosts instead of one. They never vote, and are removed when they stay silent.
+        #[arg(long)]
+        ephemeral: bool,
         #[command(flatten)]
         change: Change,
     },
@@ -319,6 +336,28 @@ before stay so.")]
     Uncordon {
         /// Name or id of the node.
         node: String,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Save what a node has within a time limit, and remove the node.
+    #[command(after_help = "\
+Examples:
+  fpagent node leave --within 2m
+  fpagent node leave host-b --within 10m
+
+VMs move to other nodes. Those that find no place, or have not begun to move after half of
+the time, are suspended. Their state, and all else that only this node holds, is copied to
+other nodes or the store. The node is removed as soon as nothing depends on it.
+
+What is not safe at the end of the time is GIVEN UP. It is printed, and the exit code is 1.
+Without a time limit, use `node drain` and `node rm`. If this command is interrupted, the
+node is not removed: repeat the command, or keep the node with `node uncordon`.")]
+    Leave {
+        /// Name or id of the node [default: the node of this host].
+        node: Option<String>,
+        /// Time until the host is switched off.
+        #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
+        within: Duration,
         #[command(flatten)]
         change: Change,
     },

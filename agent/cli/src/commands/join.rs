@@ -1,6 +1,10 @@
 //! `fpagent join`: adds this host to an existing cluster.
 
-use std::{io::Read as _, time::Duration};
+use std::{
+    io::Read as _,
+    net::{SocketAddr, UdpSocket},
+    time::Duration,
+};
 
 use client::{
     ask,
@@ -27,27 +31,30 @@ use crate::{
 
 /// Time limit to tell the cluster about a join that failed on this host.
 const WITHDRAWAL: Duration = Duration::from_secs(5);
+const DEFAULT_PORT: u16 = 7400;
 
 pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure> {
-    let advertise = check_args(&args.node)?;
     let token: JoinToken = read_token(&args.token)?
         .parse()
         .map_err(TrustError::Token)?;
-    let dir = DataDir::new(&args.node.data_dir);
+    let dir = DataDir::new(&args.data_dir);
     if let Some(identity) = existing_node(&dir, &token)? {
         return print_unchanged(context, &identity, &dir);
     }
 
+    let node = with_defaults(args, &token)?;
+    let advertise = check_args(&node)?;
+
     // Check this host first, so that the cluster is not asked for a node that could not be stored
     // here.
-    dir.check(None, &args.node.name)?;
-    check_free(&args.node.listen, "--listen")?;
+    dir.check(None, &node.name)?;
+    check_free(&node.listen, "--listen")?;
     let reserved = dir.reserve()?;
 
     let reach = Reach::for_joiner(&token, context.global.timeout())?;
     let progress = Progress::spinner("joining");
     let joined = tokio::select! {
-        joined = request_membership(&reach, &token, args.node, advertise) => joined,
+        joined = request_membership(&reach, &token, node, advertise) => joined,
         _ = tokio::signal::ctrl_c() => Err(JoinFailure::Maybe(Failure::refused("interrupted", ""))),
     };
     let prepared = joined.and_then(|node| {
@@ -63,6 +70,53 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
         Err(JoinFailure::Refused(failure)) => Err(failure),
         Err(JoinFailure::Maybe(failure)) => Err(withdraw(&token, failure).await),
     }
+}
+
+/// Chooses what the user has left out, so that all hosts of a scaling group can run the same command.
+fn with_defaults(args: JoinArgs, token: &JoinToken) -> Result<InitArgs, Failure> {
+    let listen = args.listen.or_else(|| {
+        token
+            .addresses
+            .iter()
+            .find_map(|member| address_towards(member))
+    });
+    let listen = listen.ok_or_else(|| {
+        Failure::refused(
+            format!("this host has no route to {}", token.addresses.join(", ")),
+            "check its network, or set --listen",
+        )
+    })?;
+
+    Ok(InitArgs {
+        data_dir: args.data_dir,
+        name: args.name.unwrap_or_else(unique_name),
+        listen,
+        advertise: args.advertise,
+    })
+}
+
+/// The address from which this host reaches `member`, with the default port. Sends nothing to the member.
+fn address_towards(member: &str) -> Option<String> {
+    ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|any| {
+        let socket = UdpSocket::bind(any).ok()?;
+        socket.connect(member).ok()?;
+        Some(SocketAddr::new(socket.local_addr().ok()?.ip(), DEFAULT_PORT).to_string())
+    })
+}
+
+/// Clouds use the names of hosts again, while a dead node may still have its name.
+fn unique_name() -> String {
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy().to_ascii_lowercase();
+    let label = host
+        .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+        .next();
+    let label = label.filter(|label| trust::names::check_name(label).is_ok());
+    format!(
+        "{:.56}-{:06x}",
+        label.unwrap_or("node"),
+        Ulid::new().random() & 0xff_ffff
+    )
 }
 
 fn print_joined(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {

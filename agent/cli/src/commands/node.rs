@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use client::reach::Address;
 use proto::v1::{
-    CordonNodeRequest, DeleteNodeRequest, DrainNodeRequest, GetNodeRequest, LabelNodeRequest,
-    ListNodesRequest, Node,
+    CordonNodeRequest, DeleteNodeRequest, DrainNodeRequest, GetNodeRequest, GetStatusRequest,
+    LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, Node,
 };
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +16,7 @@ use crate::{
         cluster::{LabelChange, NodeCommand},
     },
     context::Context,
-    views::node::{NodeView, removal_lines},
+    views::node::{NodeView, leave_lines, removal_lines},
 };
 use client::{
     ask, change,
@@ -65,6 +66,11 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), F
             };
             drain(context, request, no_wait).await
         }
+        NodeCommand::Leave {
+            node,
+            within,
+            change,
+        } => leave(context, node, within, change).await,
         NodeCommand::Rm {
             node,
             force,
@@ -112,6 +118,73 @@ async fn remove(
     removal_lines(&removed)
         .into_iter()
         .try_for_each(|line| context.say(line))
+}
+
+async fn leave(
+    context: &Context,
+    node: Option<String>,
+    within: Duration,
+    change: Change,
+) -> Result<(), Failure> {
+    let node = match node {
+        Some(node) => node,
+        None => own_node(context).await?,
+    };
+    let request = LeaveNodeRequest {
+        node,
+        // The API takes 0 as "use the default".
+        within_ms: (within.as_millis() as u64).max(1),
+        request_id: change.id(),
+    };
+
+    // An agent answers a little before the deadline of a call.
+    let reach = context.reach_for(within + within / 10 + context.global.timeout())?;
+    let progress = Progress::spinner(format!("moving and saving what {} has", request.node));
+    let left = change!(reach, nodes.leave_node, request)?;
+    drop(progress);
+
+    if context.for_people() {
+        leave_lines(&left)
+            .into_iter()
+            .try_for_each(|line| context.say(line))?;
+    } else {
+        context.data(&left)?;
+    }
+
+    let removed = left.removed.unwrap_or_default();
+    let losses = [
+        removed.vms,
+        removed.rolled_back_vms,
+        removed.snapshots,
+        removed.images,
+        removed.volumes,
+    ]
+    .concat();
+    if losses.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::refused(
+        format!(
+            "{} has left, but could not save {}",
+            removed.name,
+            losses.join(", ")
+        ),
+        "their files stay in its data directory",
+    ))
+}
+
+/// The name of this host's node. Over the network, a command might reach any node.
+async fn own_node(context: &Context) -> Result<String, Failure> {
+    if !matches!(context.global.addr[..], [Address::Unix(_)]) {
+        return Err(Failure::usage(
+            "name the node that leaves",
+            "the name can be left out only with the Unix socket of one agent",
+        ));
+    }
+
+    let reach = context.reach()?;
+    let status = ask!(reach, cluster.get_status, GetStatusRequest::default())?;
+    Ok(status.node.unwrap_or_default().name)
 }
 
 /// Pause between two queries of a draining node.

@@ -2,16 +2,27 @@
 
 use proto::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest};
 
-use crate::{args::cluster::TokenCommand, context::Context};
+use crate::{
+    args::cluster::TokenCommand, compatibility::require_ephemeral_nodes, context::Context,
+};
 use client::{ask, change, failure::Failure};
 
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
     match command {
-        TokenCommand::Create { ttl, change } => {
+        TokenCommand::Create {
+            ttl,
+            ephemeral,
+            change,
+        } => {
+            if ephemeral {
+                require_ephemeral_nodes(context).await?;
+            }
+
             // The API takes 0 as "use the default", so round a shorter time up to 1 s.
             let request = CreateTokenRequest {
-                ttl_seconds: ttl.as_secs().max(1),
+                ttl_seconds: ttl.map_or(0, |ttl| ttl.as_secs().max(1)),
+                ephemeral,
                 request_id: change.id(),
             };
 

@@ -34,6 +34,7 @@ fn backup() -> (Backup, Authority) {
             key_hash: [1; 32],
             expires_at: u64::MAX,
             authority: authority.fingerprint(),
+            is_ephemeral: false,
         }
         .into(),
     ];

@@ -154,6 +154,9 @@ impl Row for v1::Token {
         column("ID", |token| token.id.clone()),
         column("AGE", |token| age(token.created_at)),
         column("EXPIRES", |token| time_text(token.expires_at)),
+        column("HOSTS", |token| {
+            if token.ephemeral { "any" } else { "one" }.to_owned()
+        }),
     ];
 }
 

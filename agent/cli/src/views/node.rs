@@ -20,6 +20,7 @@ pub struct NodeView {
     pub schedulable: bool,
     pub role: &'static str,
     pub leader: bool,
+    pub ephemeral: bool,
     pub labels: BTreeMap<String, String>,
     pub created_at: Option<TimeView>,
     pub vms: u32,
@@ -122,6 +123,7 @@ impl From<v1::Node> for NodeView {
             schedulable: node.schedulable,
             role,
             leader: node.leader,
+            ephemeral: node.ephemeral,
             labels: node.labels.into_iter().collect(),
             created_at: time(node.created_at),
             vms: node.vms,
@@ -170,11 +172,32 @@ pub fn removal_lines(removed: &v1::DeleteNodeResponse) -> Vec<String> {
     lines
 }
 
+/// Returns the lines for table format: what has become of the objects of a node that has left.
+pub fn leave_lines(left: &v1::LeaveNodeResponse) -> Vec<String> {
+    let mut lines = Vec::from_iter(left.removed.iter().flat_map(removal_lines));
+    for (fate, names) in [
+        ("moved", &left.moved_vms),
+        ("suspended", &left.suspended_vms),
+    ] {
+        if !names.is_empty() {
+            lines.push(format!("  {fate}: VMs {}", names.join(", ")));
+        }
+    }
+    lines
+}
+
 impl Row for NodeView {
     const COLUMNS: &'static [Column<Self>] = &[
         column("NAME", |node| node.name.clone()),
         column("STATE", |node| node.state.to_owned()),
-        column("ROLE", |node| node.role.to_owned()),
+        column("ROLE", |node| {
+            if node.ephemeral {
+                "ephemeral"
+            } else {
+                node.role
+            }
+            .to_owned()
+        }),
         column("LEADER", |node| yes_or_no(node.leader)),
         column("SCHEDULABLE", |node| yes_or_no(node.schedulable)),
         column("VMS", |node| node.vms.to_string()),

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use domain::{Candidate, NodeId, Room};
+use domain::{Candidate, NodeId, Room, State};
 use os::failpoint;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -35,6 +35,8 @@ struct Inner {
     heard: BTreeMap<NodeId, (Instant, Option<Room>)>,
     /// Time of the leader's last answer.
     answered: Option<Instant>,
+    /// Since when leaders have answered without an interruption. Earlier silence may have been this node's own.
+    connected: Option<Instant>,
 }
 
 /// The leader's report on a node: time since its last renewal, and its free resources then.
@@ -78,6 +80,21 @@ impl HeartbeatLog {
                 .is_none_or(|silence| silence > AWAY_AFTER)
     }
 
+    /// True if leaders have answered this node, and have missed `node`, for at least `time`.
+    pub fn is_offline_for(&self, node: NodeId, time: Duration) -> bool {
+        let connected = self.inner.lock().connected;
+        connected.is_some_and(|since| since.elapsed() >= time)
+            && self.unheard_for(node).is_none_or(|silence| silence >= time)
+            && self.is_offline(node)
+    }
+
+    /// Forgets the nodes that have left the cluster.
+    pub fn forget_removed(&self, state: &State) {
+        let mut inner = self.inner.lock();
+        inner.renewed.retain(|node, _| !state.was_removed(*node));
+        inner.heard.retain(|node, _| !state.was_removed(*node));
+    }
+
     /// Applies the leader's answer. Keeps newer entries: a leader that was just elected may know less than the leader
     /// before it.
     pub fn learn(&self, reported: BTreeMap<NodeId, HeartbeatReport>) {
@@ -90,6 +107,9 @@ impl HeartbeatLog {
         inner
             .heard
             .retain(|_, (at, _)| now.duration_since(*at) < FORGOTTEN);
+        if !inner.answered.is_some_and(|at| is_fresh(now - at)) {
+            inner.connected = Some(now);
+        }
         inner.answered = Some(now);
     }
 

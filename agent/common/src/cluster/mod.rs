@@ -160,6 +160,17 @@ impl Cluster {
         self.queue.reported.lock().get(&node).copied().unwrap_or(0)
     }
 
+    /// Drops what this node knows of former members. With ephemeral nodes, their number has no bound.
+    pub fn forget_removed_nodes(&self) {
+        let state = self.state();
+        self.heartbeats.forget_removed(&state);
+        self.peers.forget_removed(&state);
+        self.queue
+            .reported
+            .lock()
+            .retain(|node, _| !state.was_removed(*node));
+    }
+
     /// Reconnects to all peers, because this node's certificates have changed. Calls in flight continue.
     pub fn redial(&self) {
         self.peers.redial();

@@ -12,7 +12,7 @@ use std::{
 
 use async_trait::async_trait;
 use client::failure::{Failure, reason_of};
-use domain::{NodeId, Published};
+use domain::{NodeId, Published, State};
 use os::sizing::Sizing;
 use parking_lot::Mutex;
 use proto::{
@@ -227,6 +227,16 @@ impl Peers {
     pub fn redial(&self) {
         let mut channels = self.channels.lock();
         channels.clear();
+    }
+
+    /// Drops the channels to nodes that have left the cluster.
+    pub fn forget_removed(&self, state: &State) {
+        self.channels
+            .lock()
+            .retain(|(node, _), _| !state.was_removed(*node));
+        self.moved
+            .lock()
+            .retain(|node, _| !state.was_removed(*node));
     }
 
     /// Reports the node that said that this node was removed. `None` until one does.

@@ -37,6 +37,8 @@ pub struct RoomQueue {
 #[derive(Debug, Default)]
 struct Lines {
     last_ticket: u64,
+    /// The memory that all requests need.
+    memory_bytes: u128,
     /// The owner that was served last is at the end.
     owners: VecDeque<Line>,
 }
@@ -59,6 +61,7 @@ pub struct Offer {
 pub struct Ticket<'a> {
     queue: &'a RoomQueue,
     number: u64,
+    memory_bytes: u64,
 }
 
 impl Lines {
@@ -98,8 +101,17 @@ impl RoomQueue {
         self.lines.lock().count()
     }
 
+    /// The memory that the requests on this node wait for.
+    pub fn memory_bytes(&self) -> u64 {
+        self.lines
+            .lock()
+            .memory_bytes
+            .try_into()
+            .unwrap_or(u64::MAX)
+    }
+
     /// Adds a request. Returns `None` if the queue, or the owner's share of it, is full.
-    pub fn join(&self, owner: &str) -> Option<Ticket<'_>> {
+    pub fn join(&self, owner: &str, memory_bytes: u64) -> Option<Ticket<'_>> {
         let mut lines = self.lines.lock();
         if lines.count() >= LIMIT {
             return None;
@@ -116,10 +128,12 @@ impl RoomQueue {
             }),
         }
 
+        lines.memory_bytes += u128::from(memory_bytes);
         self.joined.notify_one();
         Some(Ticket {
             queue: self,
             number,
+            memory_bytes,
         })
     }
 
@@ -168,7 +182,9 @@ impl Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.queue.lines.lock().owners.retain_mut(|line| {
+        let mut lines = self.queue.lines.lock();
+        lines.memory_bytes -= u128::from(self.memory_bytes);
+        lines.owners.retain_mut(|line| {
             line.requests.remove(&self.number);
             !line.requests.is_empty()
         });
@@ -190,7 +206,7 @@ mod tests {
 
         // There is room for one more request each second.
         let requests = ["a1", "a2", "a3", "b1", "b2"].map(async |request| {
-            let ticket = queue.join(&request[..1]).unwrap();
+            let ticket = queue.join(&request[..1], 0).unwrap();
             while let Some(_offer) = ticket.next_offer().await {
                 if begun.elapsed().as_secs() > served.lock().len() as u64 {
                     ticket.mark_served();
@@ -211,7 +227,7 @@ mod tests {
     fn one_owner_cannot_fill_the_queue() {
         let queue = RoomQueue::default();
         let tickets = ["a", "b", "c"]
-            .map(|owner| std::iter::from_fn(|| queue.join(owner)).collect::<Vec<_>>());
+            .map(|owner| std::iter::from_fn(|| queue.join(owner, 0)).collect::<Vec<_>>());
         assert_eq!(
             tickets.map(|of_owner| of_owner.len() as u32),
             [OWNER_LIMIT, LIMIT - OWNER_LIMIT, 0]

@@ -23,7 +23,8 @@ pub struct Situation {
     online: BTreeSet<NodeId>,
     /// The other nodes that are online and not cordoned.
     takers: BTreeSet<NodeId>,
-    /// When this node's drain was requested. Set once its VMs have left, since they take files along.
+    /// When this node's drain was requested. Set once its VMs have left, since they take files along, or at once
+    /// if the drain has a deadline.
     pub evacuation: Option<Millis>,
 }
 
@@ -54,7 +55,9 @@ impl Situation {
             reliable: reliable.map(|node| node.id).collect(),
             takers: takers.map(|node| node.id).collect(),
             evacuation: drain
-                .filter(|drain| state.vms.count_of(here) <= drain.stays.len())
+                .filter(|drain| {
+                    drain.deadline.is_some() || state.vms.count_of(here) <= drain.stays.len()
+                })
                 .map(|drain| drain.since),
             online,
         }

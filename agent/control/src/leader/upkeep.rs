@@ -1,13 +1,17 @@
-//! Timed tasks of the leader: deletes expired objects, fails operations that wait for a lost node, replaces snapshot
-//! copies on lost nodes, and moves the maps that a lost node drives to other nodes.
+//! Timed tasks of the leader: deletes expired objects, and gives the work, the snapshot copies and the maps of silent
+//! nodes to others. Fails the operations that no other node can take over.
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, ReassignResume, State};
+use common::cluster::heartbeats::OFFLINE_AFTER;
+use domain::{
+    CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, ReassignResume, ReassignVms, State,
+};
 use futures::future::join_all;
 use os::ticks::next_tick;
 use tokio::time::Instant;
 
+use super::dead_nodes;
 use crate::node::Node;
 
 /// Interval between two checks.
@@ -32,9 +36,8 @@ pub async fn run(node: Arc<Node>) {
         }
         let since = *leads_since.get_or_insert_with(Instant::now);
         // Callers wait for these, and a wrong guess about a node does no harm.
-        let resumes = resumed_elsewhere(&node, since).into_iter();
-        join_all(resumes.map(|command| propose(&node, command))).await;
-
+        let reassignments = started_elsewhere(&node, since).into_iter();
+        join_all(reassignments.map(|command| propose(&node, command))).await;
         if since.elapsed() < GRACE {
             continue;
         }
@@ -54,6 +57,7 @@ pub async fn run(node: Arc<Node>) {
         if let Some(command) = copies_elsewhere(&node, &state, silent_for) {
             propose(&node, command).await;
         }
+        dead_nodes::remove(&node, since).await;
     }
 }
 
@@ -70,30 +74,36 @@ fn copies_elsewhere(
     (!replaced.is_empty()).then_some(PlaceCopies { candidates, lost }.into())
 }
 
-/// Reassigns the tentative resumes of offline nodes. This node has been the leader since `since`.
-fn resumed_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
+/// Reassigns the tentative VMs and resumes of offline nodes. This node has been the leader since `since`.
+fn started_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
     let state = node.cluster.state();
     let heartbeats = &node.cluster.heartbeats;
-    let tentative = state
-        .operations
-        .values()
-        .filter(|operation| operation.is_tentative());
+    let offline = state.nodes.keys().copied().filter(|id| {
+        heartbeats.silent_for(*id, since) >= OFFLINE_AFTER && heartbeats.is_offline(*id)
+    });
 
-    tentative
-        .filter(|operation| heartbeats.is_offline(operation.node))
-        .filter(|operation| {
-            heartbeats.silent_for(operation.node, since)
-                >= common::cluster::heartbeats::OFFLINE_AFTER
-        })
-        .map(|operation| ReassignResume {
-            operation: operation.id,
-            from: operation.node,
-            reason: format!("node {} is offline", state.node_name(operation.node)),
-            is_offline: true,
-            candidates: node.candidates(),
-        })
-        .map(Command::from)
-        .collect()
+    let mut commands = Vec::new();
+    for from in offline {
+        let candidates = node.candidates();
+        let operations = state.operations.values();
+        for resume in
+            operations.filter(|operation| operation.is_tentative() && operation.node == from)
+        {
+            let command = ReassignResume {
+                operation: resume.id,
+                from,
+                reason: format!("node {} is offline", state.node_name(from)),
+                is_offline: true,
+                candidates: candidates.clone(),
+            };
+            commands.push(command.into());
+        }
+
+        if state.would_reassign(from, &candidates) {
+            commands.push(ReassignVms { from, candidates }.into());
+        }
+    }
+    commands
 }
 
 /// Assigns maps that the cluster places to new nodes, if their current node is lost, is being drained, or has released

@@ -26,7 +26,7 @@ use vms::{
 };
 
 use super::{
-    children,
+    children, claim,
     job::{Job, Services, failed, running},
     phases::Phase,
     resume,
@@ -74,6 +74,7 @@ impl<'a> DiskBoot<'a> {
             .filter_map(|number| Some(&**job.child(*number)?))
             .collect();
         let _files = self.prepare(&vms).await?;
+        claim::before_start(job).await?;
         job.check_cancelled()?;
 
         job.enter(Phase::Start);

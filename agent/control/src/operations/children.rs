@@ -3,9 +3,10 @@
 use std::{convert::Infallible, mem, sync::Arc, time::Duration};
 
 use domain::{ChildResult, Content, Power, Vm, VmId};
+use futures::future::join_all;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use vms::{
     VmHandle,
@@ -141,6 +142,22 @@ impl Loading {
                 None => return Ok(mem::take(&mut self.batch)),
             }
         }
+    }
+
+    /// Ends the processes of the children whose guests have not started.
+    pub async fn abandon(mut self, job: &Job<'_>) {
+        self.tasks.shutdown().await;
+
+        let children = job.children().into_iter();
+        let handles =
+            children.filter_map(|number| job.services.vms.get(job.operation.id.child(number)));
+        let unstarted = handles.filter(|handle| !handle.seen().has_run);
+        // This node may load some of them again, which it cannot while their tasks end.
+        let ends = unstarted.map(|handle| async move {
+            handle.destroy().await;
+            timeout(STALL, handle.gone()).await
+        });
+        join_all(ends).await;
     }
 
     /// True if the last batch has left no child behind.

@@ -16,6 +16,7 @@ use vms::{
 use super::{
     capture::{PendingReport, capture_and_resume},
     children::{self, Batch, Loaded, Loading},
+    claim,
     job::{ChildResults, Job, OperationPriority, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
@@ -69,8 +70,14 @@ impl<'a> Fork<'a> {
         };
         self.queue_again().await?;
 
-        // Running children would slow down those that still load, so all start in one batch, unless some stall.
+        // The claim is committed while the children load.
         let mut loading = self.begin_load(&snapshot.content).await?;
+        if let Err(problem) = claim::before_start(self.job).await {
+            loading.abandon(self.job).await;
+            return Err(problem);
+        }
+
+        // Running children would slow down those that still load, so all start in one batch, unless some stall.
         loop {
             let batch = self.load(&mut loading).await?;
             let results = self.start(batch, &mut snapshot).await;

@@ -10,6 +10,7 @@
 mod boot_disk;
 mod capture;
 mod children;
+mod claim;
 mod fork;
 mod group_fork;
 mod inbox;

@@ -24,10 +24,11 @@ use vms::{errors::OperationError, starters::Starters};
 
 use super::{
     boot_disk::DiskBoot,
+    claim,
     fork::Fork,
     group_fork::GroupFork,
     inbox::{Delivery, Inboxes},
-    job::{Job, Services, failed, open_children, open_operation},
+    job::{Job, Services, failed, open_operation},
     move_source::MoveSource,
     move_target::MoveTarget,
     phases::{PhaseTime, Timeline, Timelines},
@@ -331,8 +332,10 @@ impl Operations {
             prepared.discard_children(services, *id).await;
         }
         self.destroy_deleted(&vms).await;
+        // After a reassignment, the reconciler starts the fork again if some children have stayed here.
         if let Err(problem) = &outcome
             && !self.cancel.is_cancelled()
+            && !matches!(problem, OperationError::Reassigned)
         {
             if operation.is_tentative() && !resume::is_claimed(services, operation.id) {
                 resume::pass_on(services, operation.id, problem).await;
@@ -431,8 +434,11 @@ impl Operations {
         cancelled: bool,
     ) {
         let cluster = &self.services.cluster;
+        // This node's state may be outdated. It must not fail children that another node has taken over.
+        let numbers = claim::children_here(&self.services, operation).await;
+
         match self.failure_scope(operation, cancelled) {
-            FailureScope::Children(numbers) => {
+            FailureScope::Children => {
                 let results = numbers
                     .into_iter()
                     .map(|number| (number, failed(problem)))
@@ -478,7 +484,7 @@ impl Operations {
             return FailureScope::Operation;
         }
 
-        FailureScope::Children(open_children(&self.services, &state, operation))
+        FailureScope::Children
     }
 }
 
@@ -500,6 +506,6 @@ fn vms_started_by(state: &State, operations: &[OperationId]) -> Vec<VmId> {
 /// What fails when this node cannot do its part of an operation.
 enum FailureScope {
     Operation,
-    /// Only the children with these numbers. Those on other nodes are not affected.
-    Children(Vec<u32>),
+    /// Only the children on this node.
+    Children,
 }

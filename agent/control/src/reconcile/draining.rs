@@ -5,9 +5,9 @@
 use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, CaptureMode, DrainHow, Millis, MoveVm, Node as Member, NodeId, Operation, OperationId,
-    OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode, SuspendVm, Vm,
-    VmId, VmSource, WakeNode,
+    Actor, CaptureMode, Drain, DrainHow, Millis, MoveVm, Node as Member, NodeId, Operation,
+    OperationId, OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode,
+    SuspendVm, Vm, VmId, VmSource, WakeNode,
 };
 use os::{files::if_there, sizing::Sizing};
 use qemu::layout::write_whole;
@@ -41,6 +41,7 @@ const RESTING: &str = "run/resting";
 #[derive(Debug, Clone)]
 struct Refused {
     since: Instant,
+    last: Instant,
     reason: Rejection,
 }
 
@@ -75,16 +76,7 @@ pub async fn run(node: Arc<Node>) {
             last_since = since;
         }
         if is_busy {
-            let here = node.cluster.here();
-            let steps = next(
-                &state,
-                here,
-                at_once(&state, here, node.cluster.now(), Sizing::here().drain_steps),
-                |vm| stays_paused(&node, vm),
-                &refused,
-                Instant::now(),
-            );
-            for step in steps {
+            for step in plan(&node, &state, &refused) {
                 carry_out(&node, &state, step, &mut refused).await;
             }
         }
@@ -99,6 +91,30 @@ pub async fn run(node: Arc<Node>) {
             sleep(PAUSE / 10).await;
         }
     }
+}
+
+fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<Step> {
+    let here = node.cluster.here();
+    let now = node.cluster.now();
+    let most = Sizing::here().drain_steps;
+    let stays_paused = |vm: &Vm| stays_paused(node, vm);
+
+    if let Some(drain) = member(state, here).and_then(|own| own.drain.as_ref())
+        && let Some(deadline) = drain.deadline
+    {
+        let departure = Departure {
+            state,
+            node: here,
+            drain,
+            is_late: now >= drain.since.midpoint(deadline),
+            refused,
+            now: Instant::now(),
+        };
+        return departure.next(most, stays_paused);
+    }
+
+    let at_once = at_once(state, here, now, most);
+    next(state, here, at_once, stays_paused, refused, Instant::now())
 }
 
 fn member(state: &State, node: NodeId) -> Option<&Arc<Member>> {
@@ -261,6 +277,65 @@ fn next(
     steps
 }
 
+/// The drain of a node that leaves the cluster by a deadline. A VM that cannot move is suspended. It then stays, because
+/// its snapshot is copied, and the removal of the node gives it to another.
+struct Departure<'a> {
+    state: &'a State,
+    node: NodeId,
+    drain: &'a Drain,
+    /// True in the second half of the time, when running VMs no longer begin to move.
+    is_late: bool,
+    refused: &'a BTreeMap<VmId, Refused>,
+    now: Instant,
+}
+
+impl Departure<'_> {
+    /// Keeps up to `at_once` moves and as many suspensions under way.
+    fn next(&self, at_once: usize, stays_paused: impl Fn(&Vm) -> bool) -> Vec<Step> {
+        let [(moving, failed_moves), (suspending, failed_suspensions)] =
+            [OperationKind::Move, OperationKind::Suspend].map(|kind| {
+                open_and_failed(self.state, self.node, kind, |operation| {
+                    operation.created_at >= self.drain.since
+                })
+            });
+
+        let mut moves = Vec::new();
+        let mut suspensions = Vec::new();
+        for vm in self.state.vms.of(self.node) {
+            if vm.power == Power::Suspended || self.state.has_operation(vm.id) || stays_paused(vm) {
+                continue;
+            }
+
+            if failed_moves.get(&vm.id).map_or(0, Vec::len) < TRIES && !self.must_suspend(vm) {
+                moves.push(vm.id);
+            } else if failed_suspensions.get(&vm.id).map_or(0, Vec::len) < TRIES && vm.may_run() {
+                suspensions.push(vm.id);
+            }
+        }
+
+        let moves = self.first(moves, at_once.saturating_sub(moving.len()));
+        let suspensions = self.first(suspensions, at_once.saturating_sub(suspending.len()));
+        moves
+            .map(Step::Move)
+            .chain(suspensions.map(Step::Suspend))
+            .collect()
+    }
+
+    fn must_suspend(&self, vm: &Vm) -> bool {
+        let has_no_place = self
+            .refused
+            .get(&vm.id)
+            .is_some_and(|refused| gives_up(refused, self.now).is_some());
+        vm.group.is_some() || vm.may_run() && (self.is_late || has_no_place)
+    }
+
+    /// Takes `count` VMs. Refused ones take turns after all others, so that they block nobody.
+    fn first(&self, mut vms: Vec<VmId>, count: usize) -> impl Iterator<Item = VmId> {
+        vms.sort_by_key(|vm| self.refused.get(vm).map(|refused| refused.last));
+        vms.into_iter().take(count)
+    }
+}
+
 /// Returns the next VMs to resume. A VM whose resume failed twice stays suspended, until its owner resumes or starts
 /// it.
 fn resumes(state: &State, node: NodeId, at_once: usize) -> Vec<Step> {
@@ -325,8 +400,10 @@ async fn carry_out(
             let since = Instant::now();
             let known = refused.entry(vm).or_insert(Refused {
                 since,
+                last: since,
                 reason: reason.clone(),
             });
+            known.last = since;
             known.reason = reason;
         }
         Err(error) => {

@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 use client::failure::chain;
 use common::host::admission;
 use domain::{
-    Command as Change, FailOperation, LostSnapshot, ObjectId, Purged, ReportVms, SnapshotId, State,
-    VmId,
+    ClaimVms, Command as Change, FailOperation, LostSnapshot, ObjectId, Purged, ReportVms,
+    SnapshotId, State, VmId,
 };
 use os::failpoint;
 use qemu::record::VmRecord;
@@ -84,6 +84,13 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
             report(node, failure.into());
         }
 
+        Action::Claim(vms) => {
+            let claim = ClaimVms {
+                node: node.cluster.here(),
+                vms,
+            };
+            report(node, claim.into());
+        }
         Action::Report(reports) => report_vms(node, reports),
 
         Action::Secure(snapshot) => work::begin(&node.storage, state, Work::Secure, snapshot),

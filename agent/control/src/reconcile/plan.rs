@@ -12,7 +12,9 @@ mod vm;
 
 use std::collections::BTreeSet;
 
-use domain::{ImageId, Millis, NodeId, ObjectId, OperationState, SnapshotId, State, Vm, VmReport};
+use domain::{
+    ImageId, Millis, NodeId, ObjectId, OperationState, SnapshotId, State, Vm, VmId, VmReport,
+};
 use vms::status::{VmPhase, VmStatus};
 
 use self::{
@@ -40,6 +42,7 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
         observed,
         actions: Vec::new(),
         reports: Vec::new(),
+        claims: Vec::new(),
         missing_images: BTreeSet::new(),
         missing_snapshots: BTreeSet::new(),
         awaited_snapshots: BTreeSet::new(),
@@ -55,6 +58,7 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
     planner.fetch_missing();
     planner.run_operations(now.cluster);
     planner.plan_snapshots();
+    planner.claim_vms();
     planner.report_vms();
     planner.collect_deleted();
     planner.actions
@@ -67,6 +71,7 @@ struct Planner<'a> {
     observed: &'a Observed,
     actions: Vec<Action>,
     reports: Vec<VmReport>,
+    claims: Vec<VmId>,
     missing_images: BTreeSet<ImageId>,
     /// Needed snapshots that only other nodes have.
     missing_snapshots: BTreeSet<SnapshotId>,
@@ -107,6 +112,7 @@ impl Planner<'_> {
             Action::Boot { .. } | Action::Restore { .. } if missing_image.is_some() => {
                 self.missing_images.extend(missing_image);
             }
+            Action::Boot { .. } if vm.tentative.is_some() => self.claims.push(vm.id),
             Action::Boot { .. } if self.state.lacks_devices(vm) => {}
             // An outdated state may name devices that another VM or the host has by now.
             Action::Boot { .. } if vm.spec.has_devices() && !self.observed.caught_up => {}
@@ -175,6 +181,13 @@ impl Planner<'_> {
         let awaited = &self.awaited_snapshots;
         let actions = plan_snapshots(self.state, self.node, self.observed, awaited);
         self.actions.extend(actions);
+    }
+
+    fn claim_vms(&mut self) {
+        let claims = std::mem::take(&mut self.claims);
+        if !claims.is_empty() {
+            self.actions.push(Action::Claim(claims));
+        }
     }
 
     fn report_vms(&mut self) {

@@ -84,6 +84,7 @@ impl Storage {
         if let Err(
             damage @ (FetchFailure::Damaged { .. }
             | FetchFailure::DamagedInBucket { .. }
+            | FetchFailure::HoldersGone { .. }
             | FetchFailure::Lost { .. }),
         ) = &fetched
         {

@@ -99,6 +99,15 @@ pub enum FetchFailure {
         file: String,
         problem: String,
     },
+    #[error(
+        "the rest of {file} cannot be fetched: its holders have been offline for {seconds} s ({problem})"
+    )]
+    HoldersGone {
+        /// Path relative to the data directory.
+        file: String,
+        seconds: u64,
+        problem: String,
+    },
     #[error("the rest of {file} is lost: its last copy was removed while it was fetched")]
     Lost {
         /// Path relative to the data directory.

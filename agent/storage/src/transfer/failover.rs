@@ -23,6 +23,9 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// Replaces [`TIMEOUT`] while no source is expected to work soon.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long running guests wait for the rest of a file whose holders are all offline. A host reboots in less.
+const OFFLINE_TIMEOUT: Duration = Duration::from_secs(180);
+
 impl Fetch<'_> {
     /// The sources to use now: the best kind that works, or else all.
     pub(super) fn sources(&self) -> Vec<Source> {
@@ -75,7 +78,8 @@ impl Fetch<'_> {
     }
 
     /// Waits before the sources are asked again. Returns an error if no data has arrived for too long. A file that is
-    /// already in use is retried until its only copy is damaged or given up, because guests wait for its pages.
+    /// already in use is retried until its copies are damaged, given up or offline for long, because guests wait for its
+    /// pages.
     pub(super) async fn pause_or_fail(
         &self,
         problems: &[(Source, FetchError)],
@@ -101,6 +105,14 @@ impl Fetch<'_> {
         }
         if served.is_some() && silence >= TIMEOUT && self.is_lost() {
             return Err(FetchFailure::Lost { file });
+        }
+
+        if served.is_some() && silence >= TIMEOUT && self.are_holders_gone() {
+            return Err(FetchFailure::HoldersGone {
+                file,
+                seconds: OFFLINE_TIMEOUT.as_secs(),
+                problem,
+            });
         }
 
         if silence < self.timeout(problems, served) && !has_failed_here {
@@ -129,6 +141,19 @@ impl Fetch<'_> {
             .state()
             .holders_of_shared_file(self.wanted.file.in_bucket());
         sharers.is_empty() && self.candidates().all().is_empty()
+    }
+
+    /// True if only nodes have the file, and the leader has missed all of them for [`OFFLINE_TIMEOUT`].
+    fn are_holders_gone(&self) -> bool {
+        let heartbeats = &self.storage.cluster.heartbeats;
+        self.candidates()
+            .all()
+            .into_iter()
+            .all(|source| match source {
+                Source::Node(node) => heartbeats.is_offline_for(node, OFFLINE_TIMEOUT),
+                Source::Bucket(_) => false,
+            })
+            && self.begun.elapsed() >= OFFLINE_TIMEOUT
     }
 
     /// True if there are sources to try in place of those with `problems`.

@@ -144,6 +144,7 @@ impl EventWriter<'_> {
             is_going_back: false,
             first_boot: None,
             last_capture: None,
+            tentative: None,
             ..vm.clone()
         };
         if !self.after.has_feature(SERVING_EVENTS) {

@@ -20,6 +20,7 @@ pub(super) fn membership() -> impl Strategy<Value = Command> {
             key_hash,
             expires_at,
             authority: [1; 32],
+            is_ephemeral: false
         }
         .into()),
         (1..4u128).prop_map(|id| RevokeToken {

@@ -193,6 +193,7 @@ pub(super) fn moves() -> impl Strategy<Value = Command> {
             silent,
             force,
             rest,
+            deadline: None,
         }
         .into()
     });

@@ -22,6 +22,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 key_hash: [9; 32],
                 expires_at: 99,
                 authority: [5; 32],
+                is_ephemeral: false,
             }
             .into(),
         ),
@@ -139,6 +140,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 silent: vec![3],
                 force: true,
                 rest: true,
+                deadline: None,
             }
             .into(),
         ),

@@ -83,7 +83,7 @@ impl App for TextApp {
     fn members(&self) -> Members {
         let member = |zone: &String| Member {
             zone: zone.clone(),
-            is_expected: false,
+            cannot_vote: false,
         };
         let members = self.0.members.iter();
         members.map(|(id, zone)| (*id, member(zone))).collect()

@@ -83,6 +83,7 @@ fn a_node_is_printed() {
             volume_problem: String::new(),
             done: false,
         }),
+        ephemeral: false,
     });
     check_json(
         &node,
@@ -92,6 +93,7 @@ fn a_node_is_printed() {
             "capacity": {"cpus": 2, "memoryBytes": 17_179_869_184_u64, "qemuVersion": "10.0.2", "accelerators": ["tcg"],
                          "agentVersion": "0.1.0", "newestVersion": 1, "processor": "a processor", "problems": []},
             "queuedRequests": 0, "room": {"freeMemoryBytes": 8_589_934_592_u64, "freeDiskBytes": 34_359_738_368_u64, "promisedMemoryBytes": 4_294_967_296_u64},
+            "ephemeral": false,
             "drain": {"since": "2023-11-14T22:13:20.250Z", "moving": ["a"], "stays": [{"vm": "b", "reason": "no room"}],
                       "snapshots": ["gold"], "images": ["tiny"], "copyProblem": "", "done": false, "suspends": false,
                       "volumes": ["work"], "hostVolumes": ["models"], "volumeProblem": ""},

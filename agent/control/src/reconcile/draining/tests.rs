@@ -17,6 +17,7 @@ fn state(vms: u128) -> State {
             since: 10,
             stays: BTreeMap::new(),
             volumes_stay: None,
+            deadline: None,
         }),
         ..Member::new(NODE, "n1", "h:1", 0)
     };
@@ -144,6 +145,7 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
             since: 10,
             stays: BTreeMap::new(),
             volumes_stay: None,
+            deadline: None,
         });
     };
     own(&mut state, Some(DrainHow::Rest { schedulable: true }));
@@ -175,7 +177,11 @@ fn what_is_refused_is_waited_for_a_while() {
     let now = Instant::now();
     let state = state(1);
     let steps = |reason: Rejection, waited: Duration| {
-        let refused = Refused { since: now, reason };
+        let refused = Refused {
+            since: now,
+            reason,
+            last: Instant::now(),
+        };
         next(
             &state,
             NODE,
@@ -224,4 +230,31 @@ fn a_drain_speeds_up_while_its_moves_are_quick() {
     add_move(&mut state, 5, 5, 20, false);
     assert_eq!(at_once(&state, NODE, 20 + SLOW_STEP, 8), 6);
     assert_eq!(at_once(&state, NODE, 21 + SLOW_STEP, 8), 2);
+}
+
+#[test]
+fn a_node_that_leaves_suspends_what_it_cannot_move_in_time() {
+    let steps = |state: &State, is_late| {
+        let departure = Departure {
+            state,
+            node: NODE,
+            drain: state.nodes[&NODE].drain.as_ref().unwrap(),
+            is_late,
+            refused: &BTreeMap::new(),
+            now: Instant::now(),
+        };
+        departure.next(2, |_| false)
+    };
+    let mut state = state(3);
+    assert_eq!(steps(&state, false), [1, 2].map(VmId).map(Step::Move));
+    assert_eq!(steps(&state, true), [1, 2].map(VmId).map(Step::Suspend));
+
+    // The first VM has failed to move twice, and the second is moving.
+    add_move(&mut state, 1, 1, 11, true);
+    add_move(&mut state, 2, 1, 12, true);
+    add_move(&mut state, 3, 2, 12, false);
+    assert_eq!(
+        steps(&state, false),
+        [Step::Move(VmId(3)), Step::Suspend(VmId(1))]
+    );
 }

@@ -141,6 +141,8 @@ pub enum Action {
         /// True if the operation is running on this node.
         running: bool,
     },
+    /// Claim tentative VMs, so that they may boot here.
+    Claim(Vec<VmId>),
     /// Report the condition of VMs to the cluster.
     Report(Vec<VmReport>),
     /// Report that this node has lost the files of a snapshot.

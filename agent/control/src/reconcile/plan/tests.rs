@@ -59,6 +59,11 @@ fn vm(id: u128, power: Power, phase: Phase, boot: u64, reported: u64, source: Vm
 fn carry_out(state: &mut State, observed: &mut Observed, actions: Vec<Action>) {
     for action in actions {
         match action {
+            Action::Claim(vms) => {
+                for vm in vms {
+                    state.vms.change(&vm, |vm| vm.tentative = None);
+                }
+            }
             Action::FetchImage(image) => drop(observed.images.insert(image)),
             Action::FetchSnapshot(snapshot) => {
                 let found = Arc::make_mut(state.snapshots.get_mut(&snapshot).unwrap());

@@ -1,0 +1,78 @@
+//! Claims the [tentative](domain::Vm::tentative) children of a fork for this node.
+
+use std::time::Duration;
+
+use domain::{ClaimVms, OperationId};
+use os::failpoint;
+use tokio::time::{Instant, sleep};
+use vms::errors::OperationError;
+
+use super::job::{Job, Services, open_children, open_operation};
+
+/// How long the secrets of a fork may take to follow its children to another node.
+const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Makes sure that no other node starts the children of `job`. Their guests must not run before this has succeeded.
+pub(super) async fn before_start(job: &Job<'_>) -> Result<(), OperationError> {
+    let numbers = job.children();
+    let mut children = numbers.iter().filter_map(|number| job.child(*number));
+    let Some(tentative) = children.find(|child| child.tentative.is_some()) else {
+        return Ok(());
+    };
+    if tentative.has_secrets {
+        wait_for_secrets(job).await;
+    }
+
+    failpoint::reached("fork.unclaimed");
+    let claimed = job
+        .unless_cancelled(children_here(job.services, job.operation.id))
+        .await?;
+    failpoint::reached("fork.claimed");
+
+    let state = job.services.cluster.state();
+    let is_deleted = |number: u32| !state.vms.contains_key(&job.operation.id.child(number));
+    if numbers
+        .iter()
+        .all(|number| claimed.contains(number) || is_deleted(*number))
+    {
+        Ok(())
+    } else {
+        Err(OperationError::Reassigned)
+    }
+}
+
+/// Claims the children of a fork that wait for this node. Returns the numbers of those whose results only this node can
+/// report from now on.
+pub(super) async fn children_here(services: &Services, id: OperationId) -> Vec<u32> {
+    let cluster = &services.cluster;
+    loop {
+        let state = cluster.state();
+        let Some(operation) = open_operation(&state, id) else {
+            return Vec::new();
+        };
+
+        let numbers = open_children(services, &state, operation);
+        let mut vms = Vec::from_iter(numbers.iter().map(|number| id.child(*number)));
+        vms.retain(|vm| state.vms.get(vm).is_some_and(|vm| vm.tentative.is_some()));
+        if vms.is_empty() {
+            return numbers;
+        }
+
+        let claim = ClaimVms {
+            node: cluster.here(),
+            vms,
+        };
+        if cluster.report(claim.into()).await != Some(Ok(())) {
+            return Vec::new();
+        }
+    }
+}
+
+/// A guest that starts without its secrets reports them as lost.
+async fn wait_for_secrets(job: &Job<'_>) {
+    let deadline = Instant::now() + SECRETS_TIMEOUT;
+    while job.services.vms.secrets.get(job.operation.id).is_none() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,48 @@
+//! Samples of the records that use the features `reassignment` and `ephemeral-nodes`.
+
+use domain::{
+    features::{EPHEMERAL_NODES, REASSIGNMENT},
+    *,
+};
+
+pub fn proposals() -> [(String, Proposal); 4] {
+    let claim = ClaimVms {
+        node: 2,
+        vms: vec![VmId(0x41)],
+    };
+    let reassignment = ReassignVms {
+        from: 2,
+        candidates: Vec::new(),
+    };
+    let token = CreateToken {
+        id: TokenId(7),
+        key_hash: [1; 32],
+        expires_at: 9,
+        authority: [2; 32],
+        is_ephemeral: true,
+    };
+    let drain = DrainNode {
+        node: "spot".to_owned(),
+        voters: Vec::new(),
+        silent: Vec::new(),
+        force: true,
+        rest: false,
+        deadline: Some(120_000),
+    };
+
+    [
+        (REASSIGNMENT, "claim", claim.into()),
+        (REASSIGNMENT, "reassign", reassignment.into()),
+        (EPHEMERAL_NODES, "token", token.into()),
+        (EPHEMERAL_NODES, "drain", drain.into()),
+    ]
+    .map(|(feature, name, command)| {
+        let proposal = Proposal {
+            request: None,
+            by: Actor::cluster(),
+            now: 1,
+            command,
+        };
+        (format!("{feature}-{name}"), proposal)
+    })
+}

@@ -1,0 +1,123 @@
+//! Nodes that join with a reusable token, never vote, and leave or die.
+
+use anyhow::Context as _;
+use harness::{
+    cluster::{Cluster, TIMEOUT},
+    soundness::{continues, items},
+    space::json,
+    task_images::fp,
+    wait_for,
+};
+use serde_json::json;
+
+/// A permanent node with the minimal image, and the ephemeral nodes `node2` and `node3`. Also returns their token.
+fn start() -> anyhow::Result<(Cluster, String)> {
+    let mut cluster = Cluster::with_minimal(1)?;
+    let created = json(&cluster, "token create --ephemeral")?;
+    let token = created["token"].as_str().context("no token")?;
+
+    for name in ["node2", "node3"] {
+        let agent = cluster.newcomer(name)?;
+        Cluster::join(&agent, token)?.success()?;
+        cluster.start_joined(agent)?;
+    }
+    cluster.wait_online(3)?;
+    Ok((cluster, token.to_owned()))
+}
+
+#[test]
+fn a_token_serves_hosts_that_never_vote_until_it_is_revoked() -> anyhow::Result<()> {
+    let (mut cluster, token) = start()?;
+    cluster
+        .node(1)
+        .fp(&["node", "rm", "--force", "node1"])?
+        .refused(&["ephemeral"])?;
+
+    // With either of them as a voter, there would be no majority.
+    for number in [2, 3] {
+        cluster.node_mut(number).kill()?;
+    }
+    let listed = items(&cluster, "token")?;
+    assert_eq!(listed[0]["ephemeral"], true);
+    fp(
+        &cluster,
+        &format!(
+            "token revoke {}",
+            listed[0]["id"].as_str().context("no id")?
+        ),
+    )?;
+
+    assert!(
+        Cluster::join(&cluster.newcomer("late")?, &token)?
+            .success()
+            .is_err()
+    );
+    assert_eq!(items(&cluster, "node")?.len(), 3);
+    Ok(())
+}
+
+#[test]
+fn a_node_that_leaves_moves_or_suspends_its_vms() -> anyhow::Result<()> {
+    let (mut cluster, _) = start()?;
+    for vm in ["moved", "member --group app"] {
+        fp(
+            &cluster,
+            &format!("vm create {vm} --image minimal --node node2 --wait"),
+        )?;
+    }
+    fp(&cluster, "snapshot create moved kept")?;
+
+    let left = cluster.node(2).json(&["node", "leave", "--within", "2m"])?;
+    assert_eq!(left["movedVms"], json!(["moved"]), "{left}");
+    assert_eq!(left["suspendedVms"], json!(["member"]), "{left}");
+    cluster.node_mut(2).wait_end()?;
+
+    fp(&cluster, "vm resume member")?;
+    fp(&cluster, "fork @kept --name child")?;
+    for vm in ["moved", "member", "child"] {
+        continues(&cluster, vm)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_that_leaves_names_what_it_cannot_save() -> anyhow::Result<()> {
+    let (cluster, _) = start()?;
+    fp(
+        &cluster,
+        "vm create stuck --image minimal --node node2 --wait",
+    )?;
+    fp(&cluster, "vm stop --force stuck")?;
+    fp(&cluster, "node cordon node1")?;
+    fp(&cluster, "node cordon node3")?;
+
+    cluster
+        .node(1)
+        .fp(&["node", "leave", "node2", "--within", "6s"])?
+        .refused(&["could not save stuck"])?;
+    assert_eq!(items(&cluster, "node")?.len(), 2);
+    Ok(())
+}
+
+#[test]
+fn a_dead_node_is_removed_once_it_holds_no_last_copy() -> anyhow::Result<()> {
+    let (mut cluster, _) = start()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--remove-dead-after", "5s"])?;
+    cluster.wait_online(3)?;
+    fp(
+        &cluster,
+        "vm create only --image minimal --node node2 --wait",
+    )?;
+    fp(&cluster, "vm stop --force only")?;
+
+    cluster.node_mut(2).kill()?;
+    std::thread::sleep(std::time::Duration::from_secs(10));
+    assert_eq!(json(&cluster, "node show node2")?["state"], "offline");
+
+    fp(&cluster, "vm rm --force only")?;
+    wait_for("the removal", TIMEOUT, || {
+        Ok((items(&cluster, "node")?.len() == 2).then_some(()))
+    })
+}
