@@ -811,6 +811,20 @@ pub mod peer_service_client {
                     .map(crate::rpc::client::many),
             )
         }
+        /// Carries the bytes of a resumable stream to the agent in a VM of this node. The first message has only the VM's id.
+        /// UNIMPLEMENTED if the guest's agent cannot resume streams.
+        pub fn carry(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::super::super::v1::ForwardRequest>,
+        ) -> crate::rpc::Reply<'_, tonic::Streaming<super::super::super::v1::ForwardResponse>>
+        {
+            self.0.call_for_stream(
+                "/forkypig.peer.v1.PeerService/Carry",
+                request
+                    .into_streaming_request()
+                    .map(crate::rpc::client::many),
+            )
+        }
         /// ScreenService.Screenshot for a VM of this node. The VM is named by its id.
         pub fn screenshot(
             &mut self,
@@ -1064,6 +1078,17 @@ pub mod peer_service_server {
                 tonic::Status,
             >,
         > + Send;
+        /// Carries the bytes of a resumable stream to the agent in a VM of this node. The first message has only the VM's id.
+        /// UNIMPLEMENTED if the guest's agent cannot resume streams.
+        fn carry(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::super::super::v1::ForwardRequest>>,
+        ) -> impl Future<
+            Output = Result<
+                crate::rpc::Answers<super::super::super::v1::ForwardResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// ScreenService.Screenshot for a VM of this node. The VM is named by its id.
         fn screenshot(
             &self,
@@ -1305,6 +1330,14 @@ pub mod peer_service_server {
                 call.receive_stream(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::forward(&service, request).await?;
+                        Ok(tonic::Response::new(server::many(answer)))
+                    })
+                }))
+            }
+            "/forkypig.peer.v1.PeerService/Carry" => {
+                call.receive_stream(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::carry(&service, request).await?;
                         Ok(tonic::Response::new(server::many(answer)))
                     })
                 }))

@@ -9,8 +9,11 @@ mod exec;
 mod exec_qemu;
 mod forward;
 pub(super) mod resize;
+mod resumable;
 
 use domain::Actor;
+use futures::StreamExt as _;
+use guest::channel::message::{Sandbox, request::What};
 use proto::{
     rpc::Answers,
     v1::{
@@ -51,7 +54,15 @@ impl GuestService for GuestApi {
         let key = start.key();
         let found = self.find_awake(&by, start.vm(), deadline).await?;
 
-        let answers = if found.node == self.cluster.here() {
+        let answers = if let Some((what, limit)) = start.without_key()
+            && let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await?
+        {
+            let call = exec::Call {
+                stream,
+                has_key: false,
+            };
+            exec::serve(&self.guests, &found, call, inputs.boxed(), limit)
+        } else if found.node == self.cluster.here() {
             exec::open(
                 &self.guests,
                 &found,
@@ -83,6 +94,20 @@ impl GuestService for GuestApi {
         let mut inputs = request.into_inner();
         let mut start = forward::start(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
+
+        let what = What::Sandbox(Sandbox {});
+        if start.sandbox
+            && let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await?
+        {
+            let answers = forward::serve(
+                &self.guests,
+                &found,
+                stream,
+                inputs.boxed(),
+                Default::default(),
+            );
+            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
+        }
         if found.node == self.cluster.here() {
             let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(while_seen(&self.cluster, &by, found.vm, answers));
@@ -108,6 +133,12 @@ impl GuestService for GuestApi {
         let mut inputs = request.into_inner();
         let mut start = copy::start_in(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
+
+        let what = copy::request_in(&start)?;
+        if let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await? {
+            let answers = copy::serve_in(&self.guests, &found, stream, inputs);
+            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
+        }
         if found.node == self.cluster.here() {
             let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(while_seen(&self.cluster, &by, found.vm, answers));
@@ -134,6 +165,11 @@ impl GuestService for GuestApi {
         let mut start = copy::start_out(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
+        let what = copy::request_out(&start);
+        if let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await? {
+            let answers = copy::serve_out(&self.guests, &found, stream, inputs);
+            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
+        }
         if found.node == self.cluster.here() {
             let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(while_seen(&self.cluster, &by, found.vm, answers));
@@ -194,6 +230,23 @@ impl GuestApi {
         let found = self.guests.own_vm(&start.vm)?;
         let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
         Ok(answers)
+    }
+
+    /// Handles `PeerService.Carry`.
+    pub(super) async fn carry_here(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Answers<ForwardResponse>, Status> {
+        let deadline = deadline(&request);
+        let mut inputs = request.into_inner();
+        let Some(forward_request::Part::Start(start)) = first(&mut inputs).await?.part else {
+            return Err(Status::invalid_argument(
+                "the first message must name the VM",
+            ));
+        };
+
+        let found = self.guests.own_vm(&start.vm)?;
+        Ok(forward::open_carrier(&self.guests, &found, inputs.boxed(), deadline).await?)
     }
 
     /// Handles `PeerService.CopyIn`.

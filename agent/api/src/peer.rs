@@ -121,6 +121,13 @@ impl PeerService for PeerApi {
         self.guest_api.forward_here(request).await
     }
 
+    async fn carry(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Answers<ForwardResponse>, Status> {
+        self.guest_api.carry_here(request).await
+    }
+
     async fn screenshot(
         &self,
         request: Request<ScreenshotRequest>,

@@ -153,12 +153,20 @@ fn is_guest_late(status: &Status) -> bool {
 const CUT: &str = "the VM was moved or deleted, or the access to it has ended";
 
 /// Returns when the caller loses access, or the VM leaves its node. A lost node would not end its streams.
+/// Calls of the sandbox service follow a VM that moves.
 async fn cut(caller: Caller, id: VmId, end: End) {
-    let node = caller.agent.state().vms.get(&id).map(|vm| vm.node);
+    let place = |state: &State| state.vms.get(&id).map(|vm| (vm.node, vm.boot));
+    let before = place(&caller.agent.state());
     let valid_for =
         Duration::from_millis(caller.user.expires_at.saturating_sub(caller.agent.now()));
     let ended = until(caller.agent.published(), |state| {
-        state.vms.get(&id).map(|vm| vm.node) != node || !is_permitted(state, &caller, id, end)
+        let is_reachable = match (before, place(state)) {
+            (Some((node, boot)), Some((new_node, new_boot))) => {
+                node == new_node || matches!(end, End::Sandbox) && boot == new_boot
+            }
+            (before, now) => before == now,
+        };
+        !is_reachable || !is_permitted(state, &caller, id, end)
     });
     drop(timeout(valid_for, ended).await);
 }

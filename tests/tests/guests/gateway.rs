@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Write as _},
     path::Path,
     process::{Command, Stdio},
 };
@@ -84,6 +84,39 @@ fn no_call_for_sandboxes_fails_when_the_leader_is_killed() -> anyhow::Result<()>
     agent.kill()?;
     agent.start()?;
     assert!(crowd.wait()?.success());
+    Ok(())
+}
+
+#[test]
+fn streams_outlive_restarts_of_agents_and_a_move() -> anyhow::Result<()> {
+    let mut gateways = Gateways::start(3, &[])?;
+    let config = serde_json::json!({"Cmd": ["busybox", "sleep", "inf"]});
+    containers::save(gateways.cluster.folder(), "small.tar", "amd64", &config)?;
+    containers::image(&gateways.cluster, "import small docker-archive:small.tar")?.success()?;
+
+    let mut client = gateways
+        .python(&["interrupted.py"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut done = client.stdin.take().context("no input")?;
+    for line in BufReader::new(client.stdout.take().context("no output")?).lines() {
+        let line = line?;
+        let (order, node) = line.split_once(' ').context("no node")?;
+        let agent = gateways.cluster.node_mut(node.parse()?);
+        match order {
+            "kill" => agent.kill()?,
+            "terminate" => agent.terminate()?,
+            _ => {
+                agent.start()?;
+                agent.wait_answers()?;
+                gateways.cluster.wait_online(3)?;
+            }
+        }
+        writeln!(done)?;
+    }
+
+    assert!(client.wait()?.success());
     Ok(())
 }
 

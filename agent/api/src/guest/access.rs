@@ -52,8 +52,17 @@ pub(super) async fn guest(
     }
 
     let handle = guests.vms.get(found.vm);
-    if let Some(rest) = at_rest(guests, found.vm, handle.as_ref()) {
-        return Err(found.unheard(rest.into()));
+    let is_reported_running = state
+        .vms
+        .get(&found.vm)
+        .is_some_and(|vm| vm.phase == Phase::Running);
+    match at_rest(guests, found.vm, handle.as_ref()) {
+        // The VM is moving to or from this node.
+        Some(AtRest::Starting) if is_reported_running => {
+            return Err(found.unheard(GuestUnreachable::NotYet));
+        }
+        Some(rest) => return Err(found.unheard(rest.into())),
+        None => {}
     }
     let handle = handle.ok_or_else(|| found.unheard(GuestUnreachable::Silent))?;
     let guest = handle.guest().clone();
@@ -72,6 +81,7 @@ pub(super) async fn guest(
     tokio::select! {
         biased;
         _heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent)) => {}
+        () = handle.gone() => return Err(found.unheard(GuestUnreachable::NotYet)),
         // The block keeps the timer from reading /proc for a guest that answers already.
         () = async { OwnTimer::start(handle.pid(), None, timeout).expired().await } => {}
         () = sleep_until(deadline) => {

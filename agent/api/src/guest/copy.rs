@@ -3,12 +3,16 @@
 use guest::{
     channel::{
         link::Stream,
-        message::{self, request},
+        message::{
+            request, {self},
+        },
         mux::Broken,
     },
     files::{
         Reply, SenderMessage, api,
-        check::{self, Malformed},
+        check::{
+            Malformed, {self},
+        },
         wire,
     },
 };
@@ -21,7 +25,7 @@ use proto::{
 };
 use tokio::{sync::mpsc, time::Instant};
 use tonic::{Status, Streaming};
-use vms::guest::{Contact, Guest};
+use vms::guest::Contact;
 
 use super::{access::Guests, copy_qemu};
 use crate::{cluster_access::Found, errors::ApiError};
@@ -73,6 +77,27 @@ pub fn start_out(first: CopyOutRequest) -> Result<CopyOutStart, ApiError> {
     Ok(start)
 }
 
+/// The guest's request for `CopyIn`.
+pub(super) fn request_in(start: &CopyInStart) -> Result<request::What, ApiError> {
+    if start.uid.or(start.gid).is_some() {
+        return Err(ApiError::InvalidField {
+            field: "uid",
+            problem: "applies only to volumes: in a VM, run `chown` after the copy".to_owned(),
+        });
+    }
+    Ok(request::What::Receive(message::Receive {
+        path: start.path.to_vec(),
+        name: start.name.to_vec(),
+    }))
+}
+
+/// The guest's request for `CopyOut`.
+pub(super) fn request_out(start: &CopyOutStart) -> request::What {
+    request::What::Send(message::Send {
+        path: start.path.to_vec(),
+    })
+}
+
 /// Copies files into a VM on this node.
 pub(super) async fn open_in(
     guests: &Guests,
@@ -81,28 +106,14 @@ pub(super) async fn open_in(
     inputs: Streaming<CopyInRequest>,
     deadline: Instant,
 ) -> Result<Answers<CopyInResponse>, ApiError> {
-    if start.uid.or(start.gid).is_some() {
-        return Err(ApiError::InvalidField {
-            field: "uid",
-            problem: "applies only to volumes: in a VM, run `chown` after the copy".to_owned(),
-        });
-    }
-
+    let what = request_in(&start)?;
     let guest = super::access::guest(guests, found, deadline).await?;
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_in(guests, found, qemu, start, inputs));
     }
-    let what = request::What::Receive(message::Receive {
-        path: start.path.into(),
-        name: start.name.into(),
-    });
-    open(
-        guests,
-        found,
-        &guest,
-        what,
-        move |stream, answers| async move { copy_in(&stream, inputs, &answers).await },
-    )
+
+    let stream = guest.open(what).map_err(|problem| found.unheard(problem))?;
+    Ok(serve_in(guests, found, stream, inputs))
 }
 
 /// Copies files out of a VM on this node.
@@ -117,35 +128,35 @@ pub(super) async fn open_out(
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_out(guests, found, qemu, start, inputs));
     }
-    let what = request::What::Send(message::Send {
-        path: start.path.into(),
-    });
-    open(
-        guests,
-        found,
-        &guest,
-        what,
-        move |stream, answers| async move { copy_out(&stream, inputs, &answers).await },
-    )
+
+    let stream = guest
+        .open(request_out(&start))
+        .map_err(|problem| found.unheard(problem))?;
+    Ok(serve_out(guests, found, stream, inputs))
 }
 
-/// Opens a stream to the guest's agent. The stream ends when the caller disconnects or this node stops.
-fn open<A, F>(
+/// Connects a call of `CopyIn` to its stream.
+pub(super) fn serve_in(
     guests: &Guests,
     found: &Found,
-    guest: &Guest,
-    what: request::What,
-    attend: impl FnOnce(Stream, Answer<A>) -> F,
-) -> Result<Answers<A>, ApiError>
-where
-    A: Send + 'static,
-    F: Future<Output = Result<(), Broken>> + Send + 'static,
-{
-    let stream = guest.open(what).map_err(|problem| found.unheard(problem))?;
-    Ok(super::access::attended(guests, found, |answers| {
-        let attending = attend(stream, answers);
-        async move { Ok(attending.await?) }
-    }))
+    stream: Stream,
+    inputs: Streaming<CopyInRequest>,
+) -> Answers<CopyInResponse> {
+    super::access::attended(guests, found, |answers| async move {
+        Ok(copy_in(&stream, inputs, &answers).await?)
+    })
+}
+
+/// Connects a call of `CopyOut` to its stream.
+pub(super) fn serve_out(
+    guests: &Guests,
+    found: &Found,
+    stream: Stream,
+    inputs: Streaming<CopyOutRequest>,
+) -> Answers<CopyOutResponse> {
+    super::access::attended(guests, found, |answers| async move {
+        Ok(copy_out(&stream, inputs, &answers).await?)
+    })
 }
 
 type Answer<A> = mpsc::Sender<Result<A, Status>>;

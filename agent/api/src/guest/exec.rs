@@ -94,6 +94,16 @@ impl First {
         }
     }
 
+    /// The guest's request and the time limit, for a program whose caller cannot continue it.
+    pub fn without_key(&self) -> Option<(request::What, u64)> {
+        match self {
+            Self::Start(start) if start.key.is_empty() => {
+                Some((request::What::Exec(exec(start.clone())), start.timeout_ms))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the message for the VM's node, which names the VM by its id.
     pub fn for_node(self, vm: String) -> ExecRequest {
         let part = match self {
@@ -192,27 +202,39 @@ pub(super) async fn open(
         inputs.boxed()
     };
 
-    let mut call = Call { stream, has_key };
-    Ok(super::access::attended(
+    Ok(serve(
         guests,
         found,
-        |answers| async move {
-            let attended = tokio::select! {
-                attended = attend(&call.stream, inputs, &answers) => attended,
-                () = overdue(limit) => return Err(GuestUnreachable::Late),
-            };
-            if !matches!(attended, Err(Broken::Lost(_))) {
-                call.finish();
-            }
-            Ok(attended?)
-        },
+        Call { stream, has_key },
+        inputs,
+        limit,
     ))
 }
 
+/// Connects a call to its program, whose time limit is `limit` milliseconds.
+pub(super) fn serve(
+    guests: &Guests,
+    found: &Found,
+    mut call: Call,
+    inputs: Inputs,
+    limit: u64,
+) -> Answers<ExecResponse> {
+    super::access::attended(guests, found, |answers| async move {
+        let attended = tokio::select! {
+            attended = attend(&call.stream, inputs, &answers) => attended,
+            () = overdue(limit) => return Err(GuestUnreachable::Late),
+        };
+        if !matches!(attended, Err(Broken::Lost(_))) {
+            call.finish();
+        }
+        Ok(attended?)
+    })
+}
+
 /// The stream of a program.
-struct Call {
-    stream: Stream,
-    has_key: bool,
+pub(super) struct Call {
+    pub stream: Stream,
+    pub has_key: bool,
 }
 
 impl Call {

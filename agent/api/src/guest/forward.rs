@@ -1,8 +1,9 @@
 //! Forwards connections to guests' ports.
 
+use futures::{StreamExt as _, stream::BoxStream};
 use guest::channel::{
     link::Stream,
-    message::{Forward, Sandbox, request::What},
+    message::{Carry, Forward, Sandbox, request::What},
     mux::Broken,
 };
 use os::rate::{Bandwidth, RateLimit};
@@ -14,8 +15,9 @@ use proto::{
     },
 };
 use tokio::time::Instant;
-use tonic::Streaming;
-use vms::guest::connect;
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+use vms::guest::{GuestUnreachable, connect};
 
 use super::access::Guests;
 use crate::{
@@ -76,19 +78,76 @@ pub(super) async fn open(
     } else {
         guest.limits().network.clone()
     };
-    Ok(super::access::attended(
-        guests,
-        found,
-        |answers| async move { Ok(attend(&stream, inputs, &answers, &bandwidth).await?) },
-    ))
+    Ok(serve(guests, found, stream, inputs.boxed(), bandwidth))
 }
 
+/// Opens a carrier of a resumable stream to a VM on this node.
+pub(super) async fn open_carrier(
+    guests: &Guests,
+    found: &Found,
+    inputs: Inputs,
+    deadline: Instant,
+) -> Result<Answers<ForwardResponse>, ApiError> {
+    let guest = super::access::guest(guests, found, deadline).await?;
+    if guest
+        .session()
+        .is_ok_and(|session| !session.welcome.resumes_streams)
+    {
+        return Err(ApiError::Unsupported(
+            "the guest's agent cannot resume streams".to_owned(),
+        ));
+    }
+
+    let stream = guest
+        .open(What::Carry(Carry {}))
+        .map_err(|problem| match problem {
+            // The session has just ended.
+            GuestUnreachable::Silent | GuestUnreachable::Broken(Broken::Lost(_)) => {
+                found.unheard(GuestUnreachable::NotYet)
+            }
+            other => found.unheard(other),
+        })?;
+    Ok(serve(guests, found, stream, inputs, Bandwidth::default()))
+}
+
+/// Connects a call to an open stream.
+pub(super) fn serve(
+    guests: &Guests,
+    found: &Found,
+    stream: Stream,
+    inputs: Inputs,
+    bandwidth: Bandwidth,
+) -> Answers<ForwardResponse> {
+    let call = Call {
+        stream,
+        shutdown: guests.cancel.clone(),
+    };
+    super::access::attended(guests, found, |answers| async move {
+        Ok(attend(&call.stream, inputs, &answers, &bandwidth).await?)
+    })
+}
+
+/// Lets the guest tell this agent's shutdown from a caller who has left.
+struct Call {
+    stream: Stream,
+    shutdown: CancellationToken,
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if self.shutdown.is_cancelled() {
+            self.stream.lose("the host's agent is stopping");
+        }
+    }
+}
+
+type Inputs = BoxStream<'static, Result<ForwardRequest, Status>>;
 type Answer = super::access::Answer<ForwardResponse>;
 
 /// Forwards data in both directions until both have ended.
 async fn attend(
     stream: &Stream,
-    mut inputs: Streaming<ForwardRequest>,
+    mut inputs: Inputs,
     answers: &Answer,
     bandwidth: &Bandwidth,
 ) -> Result<(), Broken> {
@@ -101,14 +160,9 @@ async fn attend(
     Ok(())
 }
 
-async fn to_guest(
-    stream: &Stream,
-    inputs: &mut Streaming<ForwardRequest>,
-    limit: &RateLimit,
-) -> Result<(), Broken> {
+async fn to_guest(stream: &Stream, inputs: &mut Inputs, limit: &RateLimit) -> Result<(), Broken> {
     loop {
-        let next = inputs.message().await.map_err(|_| Broken::Cancelled)?;
-        let Some(next) = next else {
+        let Some(Ok(next)) = inputs.next().await else {
             return Err(Broken::Cancelled);
         };
         match next.part {

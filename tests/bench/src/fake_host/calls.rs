@@ -251,6 +251,13 @@ impl PeerService for Calls {
         without_guests()
     }
 
+    async fn carry(
+        &self,
+        _: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Answers<ForwardResponse>, Status> {
+        without_guests()
+    }
+
     async fn copy_in(
         &self,
         _: Request<Streaming<CopyInRequest>>,
