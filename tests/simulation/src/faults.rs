@@ -3,18 +3,23 @@
 use std::time::Duration;
 
 use domain::{NodeId, OperationState};
+use futures::FutureExt as _;
 
 use crate::{
     runtime::{
         chance, time,
         trace::{self, event},
     },
-    world::World,
+    workload,
+    world::{Membership, World},
 };
 
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Kill,
+    /// Kills the agent, or cuts the power, at a failpoint.
+    Crash,
+    Hang,
     PowerFailure,
     BrokenLink,
     Isolation,
@@ -22,10 +27,20 @@ enum Kind {
     FullDisk,
     StalledDisk,
     MissingStore,
+    Join,
+    /// A host is switched off for good after a notice.
+    Leave,
+    /// A host vanishes for good.
+    Loss,
 }
 
-const KINDS: [(u64, Kind); 8] = [
-    (6, Kind::Kill),
+const KINDS: [(u64, Kind); 13] = [
+    (4, Kind::Kill),
+    (6, Kind::Crash),
+    (2, Kind::Hang),
+    (3, Kind::Join),
+    (2, Kind::Leave),
+    (1, Kind::Loss),
     (2, Kind::PowerFailure),
     (3, Kind::BrokenLink),
     (2, Kind::Isolation),
@@ -35,9 +50,15 @@ const KINDS: [(u64, Kind); 8] = [
     (1, Kind::MissingStore),
 ];
 
+/// The time that a host has to leave.
+const NOTICE: Duration = Duration::from_secs(12);
+
 /// What ends a fault.
 #[derive(Debug)]
-enum Repair {
+pub enum Repair {
+    Continue(NodeId),
+    /// Switches a host off, and asks for the removal of its node.
+    Remove(NodeId),
     StartAgent(NodeId),
     MendLinks(Vec<(NodeId, NodeId)>),
     SetClock(NodeId),
@@ -64,6 +85,14 @@ impl Faults {
         }
     }
 
+    /// When the next fault begins or ends.
+    pub fn due(&self) -> Duration {
+        self.repairs
+            .iter()
+            .map(|(due, _)| *due)
+            .fold(self.next, Duration::min)
+    }
+
     pub fn step(&mut self, world: &mut World) -> anyhow::Result<()> {
         let now = time::now();
         for (_, repair) in self.repairs.extract_if(.., |(due, _)| *due <= now) {
@@ -74,9 +103,14 @@ impl Faults {
             && let Some(kind) = chance::weighted(&self.kinds)
         {
             self.next = now + chance::millis(0..=self.longest_calm);
-            let repair = cause(kind, world)?;
+            let length = if matches!(kind, Kind::Leave) {
+                NOTICE
+            } else {
+                length()
+            };
+            let repair = cause(kind, victim(world), world)?;
             self.repairs
-                .extend(repair.map(|repair| (now + length(), repair)));
+                .extend(repair.map(|repair| (now + length, repair)));
         }
         Ok(())
     }
@@ -106,50 +140,100 @@ fn victim(world: &World) -> NodeId {
         .filter(|operation| operation.state == OperationState::Open);
     let working = open.flat_map(|operation| [Some(operation.node), operation.to]);
 
-    let any = chance::number(1..=world.hosts.len() as u64);
+    let any = chance::pick(state.nodes.keys().copied()).unwrap_or(1);
     chance::pick(working.flatten().chain([any])).unwrap_or(any)
 }
 
-fn cause(kind: Kind, world: &mut World) -> anyhow::Result<Option<Repair>> {
-    let node = victim(world);
-    let others = (1..=world.hosts.len() as u64).filter(|other| *other != node);
+/// Makes a node stop answering, in one of the ways in which that happens.
+pub fn silence(node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
+    let kind = chance::pick([Kind::Kill, Kind::Hang, Kind::PowerFailure, Kind::Isolation]);
+    cause(kind.unwrap_or(Kind::Kill), node, world)
+}
+
+fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
     event!("FAULT {kind:?} of node{node}");
     trace::count("faults");
 
     Ok(match kind {
         Kind::Kill => {
-            world.host_mut(node).kill_agent();
+            world.host_mut(node)?.kill_agent();
             Some(Repair::StartAgent(node))
+        }
+        Kind::Crash => {
+            world.hosts[&node].crash_after(chance::number(1..=20));
+            Some(Repair::StartAgent(node))
+        }
+        Kind::Hang => {
+            world.host_mut(node)?.hangs = true;
+            Some(Repair::Continue(node))
         }
         Kind::PowerFailure => {
-            world.host_mut(node).lose_power()?;
+            world.host_mut(node)?.lose_power()?;
             Some(Repair::StartAgent(node))
         }
-        Kind::BrokenLink => {
-            let directions = others.flat_map(|other| [(node, other), (other, node)]);
-            Some(break_links(world, chance::pick(directions)))
-        }
-        Kind::Isolation => {
-            let directions = others.flat_map(|other| [(node, other), (other, node)]);
-            Some(break_links(world, directions))
-        }
+        Kind::BrokenLink => Some(break_links(world, chance::pick(links_of(world, node)))),
+        Kind::Isolation => Some(break_links(world, links_of(world, node))),
         Kind::ClockJump => jump_clock(world, node),
         // Only an agent that has started has released its reserve.
-        Kind::FullDisk if world.host_mut(node).node().is_none() => None,
+        Kind::FullDisk if world.host_mut(node)?.node().is_none() => None,
         Kind::FullDisk => {
             let free = chance::number(0..=12) * os::PAGE as u64;
-            world.host_mut(node).disk.fill(free)?;
+            world.host_mut(node)?.disk.fill(free)?;
             Some(Repair::MakeRoom(node))
         }
         Kind::StalledDisk => {
-            world.host_mut(node).disk_stalls_until = time::now() + chance::millis(50..=3_000);
+            world.host_mut(node)?.disk_stalls_until = time::now() + chance::millis(50..=3_000);
             None
         }
         Kind::MissingStore => {
             world.store.hide()?;
             Some(Repair::ShowStore)
         }
+        Kind::Join => {
+            let membership = if chance::one_in(4) {
+                Membership::Permanent
+            } else {
+                Membership::Ephemeral
+            };
+            world.begin_join(node, membership);
+            None
+        }
+        Kind::Leave | Kind::Loss => take_away(kind, node, world)?,
     })
+}
+
+/// Takes at most one permanent node in a run, so that a majority of the voters remains.
+fn take_away(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
+    let state = world.state();
+    let is_ephemeral = state.nodes.get(&node).is_some_and(|node| node.is_ephemeral);
+    if !is_ephemeral && world.hosts.values().any(|host| host.is_doomed) {
+        return Ok(None);
+    }
+
+    let host = world.host_mut(node)?;
+    host.is_doomed = true;
+    if matches!(kind, Kind::Loss) {
+        host.switch_off();
+    } else {
+        let mut sender = world.sender();
+        sender.timeout = NOTICE;
+        world.clients.spawn(
+            sender
+                .send(workload::leave(state.node_name(node), NOTICE))
+                .map(drop),
+        );
+    }
+    Ok(Some(Repair::Remove(node)))
+}
+
+/// Both directions between a node and each other one.
+fn links_of(world: &World, node: NodeId) -> impl Iterator<Item = (NodeId, NodeId)> {
+    let others = world
+        .hosts
+        .keys()
+        .copied()
+        .filter(move |other| *other != node);
+    others.flat_map(move |other| [(node, other), (other, node)])
 }
 
 fn break_links(world: &World, directions: impl IntoIterator<Item = (NodeId, NodeId)>) -> Repair {
@@ -164,27 +248,39 @@ fn break_links(world: &World, directions: impl IntoIterator<Item = (NodeId, Node
 /// The cluster's time is the median of the voters' clocks, so only one clock is wrong at a time.
 fn jump_clock(world: &mut World, node: NodeId) -> Option<Repair> {
     const DAY_MS: u64 = 86_400_000;
-    if world.hosts.iter().any(|host| host.clock_error != 0) {
+    if world.hosts.values().any(|host| host.clock_error != 0) {
         return None;
     }
 
     let error = chance::number(0..=2 * DAY_MS).cast_signed() - DAY_MS.cast_signed();
-    world.host_mut(node).clock_error = error;
+    world.hosts.get_mut(&node)?.clock_error = error;
     Some(Repair::SetClock(node))
 }
 
 impl Repair {
-    fn carry_out(self, world: &mut World) -> anyhow::Result<()> {
+    pub fn carry_out(self, world: &mut World) -> anyhow::Result<()> {
         event!("REPAIR {self:?}");
         match self {
-            Self::StartAgent(node) => world.host_mut(node).start_agent()?,
+            Self::StartAgent(node) => {
+                let host = world.host_mut(node)?;
+                host.crash_after(0);
+                host.start_agent()?;
+            }
+            Self::Continue(node) => world.host_mut(node)?.hangs = false,
+            Self::Remove(node) => {
+                world.host_mut(node)?.switch_off();
+                if let Some(member) = world.state().nodes.get(&node) {
+                    let removal = workload::forced_removal(member.name.clone());
+                    world.clients.spawn(world.sender().send(removal).map(drop));
+                }
+            }
             Self::MendLinks(directions) => {
                 for (from, to) in directions {
                     world.network.mend_link(from, to);
                 }
             }
-            Self::SetClock(node) => world.host_mut(node).clock_error = 0,
-            Self::MakeRoom(node) => world.host_mut(node).disk.make_room()?,
+            Self::SetClock(node) => world.host_mut(node)?.clock_error = 0,
+            Self::MakeRoom(node) => world.host_mut(node)?.disk.make_room()?,
             Self::ShowStore => world.store.show()?,
         }
         Ok(())

@@ -1,24 +1,33 @@
 //! A host with its disk, its log and its clock. Its agent can be killed and started again.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use control::node::Node;
+use control::{node::Node, reconcile::removal};
 use domain::NodeId;
-use trust::identity::{DataDir, LocalNode};
+use tokio_util::sync::CancellationToken;
+use trust::{
+    TrustError,
+    identity::{DataDir, LocalNode},
+};
 
 use crate::{
-    model::{disk::Disk, log::Log},
+    model::{disk::Disk, log::Log, watchdog::Watchdog},
     node::{Start, Surroundings},
     runtime::{
         chance,
         executor::Executor,
-        meters, time,
-        trace::{self, event},
+        time,
+        trace::{
+            event, {self},
+        },
     },
 };
+
+pub type Hosts = BTreeMap<NodeId, Host>;
 
 pub struct Host {
     pub id: NodeId,
@@ -27,24 +36,76 @@ pub struct Host {
     pub clock_error: i64,
     /// Until then, the agent's blocking calls do not return.
     pub disk_stalls_until: Duration,
+    /// True while the agent stands still, as after `SIGSTOP`.
+    pub hangs: bool,
+    /// True if a fault takes the host away for good, so that its VMs and files may be lost.
+    pub is_doomed: bool,
+    /// True once it is switched off for good.
+    pub is_gone: bool,
     /// When it last lost its power.
     pub power_failure: Option<Duration>,
     surroundings: Surroundings,
     log: Log,
     boot: u64,
     agent: Option<Agent>,
+    watchdog: Option<Watchdog>,
 }
 
 struct Agent {
     executor: Executor,
     /// Set once the agent serves calls.
     node: Arc<OnceLock<Arc<Node>>>,
+    /// Cancelled when the agent ends, because its node was removed.
+    departed: CancellationToken,
+    /// When its queued blocking calls return.
+    blocked_until: Duration,
+}
+
+impl Agent {
+    fn start(start: Start) -> anyhow::Result<Self> {
+        let agent = Self {
+            executor: Executor::new()?,
+            node: Arc::default(),
+            departed: CancellationToken::new(),
+            blocked_until: time::NEVER,
+        };
+
+        let started = Arc::clone(&agent.node);
+        let departed = agent.departed.clone();
+        agent.executor.spawn(async move {
+            let data = DataDir::new(&start.data);
+            let node = match Box::pin(start.run()).await {
+                Ok(node) => started.get_or_init(|| node),
+                Err(error) => return trace::violate(format!("an agent cannot start: {error:#}")),
+            };
+
+            let reported_by = removal::learned(node).await;
+            removal::depart(node, &data, reported_by).await;
+            departed.cancel();
+        });
+        Ok(agent)
+    }
+
+    fn step(&mut self, disk_stalls_until: Duration) -> anyhow::Result<()> {
+        if self.blocked_until <= time::now() {
+            self.blocked_until = time::NEVER;
+            self.executor.make_blocking_calls();
+        }
+        if !self.executor.has_crashed() {
+            self.executor.run_tasks()?;
+        }
+
+        if self.blocked_until == time::NEVER && self.executor.has_blocking_calls() {
+            self.blocked_until = time::now().max(disk_stalls_until) + chance::millis(1..=5);
+        }
+        Ok(())
+    }
 }
 
 impl Host {
     /// Creates a host whose data directory is prepared for `local`.
     pub fn new(surroundings: Surroundings, local: &LocalNode) -> anyhow::Result<Self> {
-        let disk = Disk::mount(&local.identity.name)?;
+        let disk = Disk::mount(&format!("node{}", local.identity.node))?;
         DataDir::new(disk.root()).prepare(local, None)?;
 
         Ok(Self {
@@ -57,6 +118,10 @@ impl Host {
             log: Log::default(),
             boot: 1,
             agent: None,
+            watchdog: None,
+            hangs: false,
+            is_doomed: false,
+            is_gone: false,
         })
     }
 
@@ -74,13 +139,26 @@ impl Host {
 
     /// Starts an agent, unless one runs.
     pub fn start_agent(&mut self) -> anyhow::Result<()> {
-        if self.agent.is_some() {
+        // A real agent refuses to start once it has learned of its removal.
+        if matches!(
+            DataDir::new(self.disk.root()).load(),
+            Err(TrustError::Removed { .. })
+        ) {
+            self.switch_off();
+        }
+        if self.agent.is_some() || self.is_gone {
             return Ok(());
         }
         event!("node{} starts", self.id);
         self.surroundings.network.power_on(self.id);
         // A real agent has reserved space for its start.
         self.disk.make_room()?;
+        if self.watchdog.is_none() {
+            self.watchdog = Some(Watchdog::start(
+                self.disk.root(),
+                self.surroundings.processes.clone(),
+            )?);
+        }
 
         let start = Start {
             surroundings: self.surroundings.clone(),
@@ -89,17 +167,7 @@ impl Host {
             log: self.log.clone(),
             boot: self.boot,
         };
-        let node = Arc::<OnceLock<_>>::default();
-        let started = Arc::clone(&node);
-        let executor = Executor::new()?;
-        executor.spawn(async move {
-            match Box::pin(start.run()).await {
-                Ok(node) => drop(started.set(node)),
-                Err(error) => trace::violate(format!("an agent cannot start: {error:#}")),
-            }
-        });
-
-        self.agent = Some(Agent { executor, node });
+        self.agent = Some(Agent::start(start)?);
         Ok(())
     }
 
@@ -112,11 +180,32 @@ impl Host {
         }
     }
 
-    /// Ends all processes at once. What was not synced may be lost.
-    pub fn lose_power(&mut self) -> anyhow::Result<()> {
+    /// Lets the agent crash at the `count`th failpoint from now, or at none for 0.
+    pub fn crash_after(&self, count: u64) {
+        if let Some(agent) = &self.agent {
+            agent.executor.crash_after(count);
+        }
+    }
+
+    fn halt(&mut self) {
         self.kill_agent();
+        self.watchdog = None;
         self.surroundings.network.lose_power(self.id);
         self.surroundings.processes.lose_power(self.id);
+    }
+
+    /// The host never returns.
+    pub fn switch_off(&mut self) {
+        if !std::mem::replace(&mut self.is_gone, true) {
+            event!("node{} is switched off", self.id);
+            self.halt();
+        }
+    }
+
+    /// Ends all processes at once. What was not synced may be lost.
+    pub fn lose_power(&mut self) -> anyhow::Result<()> {
+        event!("node{} loses its power", self.id);
+        self.halt();
 
         self.log.lose_power();
         self.disk.lose_power()?;
@@ -125,22 +214,42 @@ impl Host {
         Ok(())
     }
 
-    /// Runs the agent for a tick.
-    pub fn step(&self) {
-        let Some(Agent { executor, .. }) = &self.agent else {
-            return;
+    /// When the host has something to do.
+    pub fn due(&self) -> Duration {
+        let agent = self.agent.as_ref().filter(|_| !self.hangs);
+        let of_agent = agent.map_or(time::NEVER, |agent| {
+            agent.executor.due().min(agent.blocked_until)
+        });
+        of_agent.min(self.watchdog.as_ref().map_or(time::NEVER, Watchdog::due))
+    }
+
+    /// Runs the host's processes until all of them wait.
+    pub fn step(&mut self) -> anyhow::Result<()> {
+        let Some(watchdog) = &mut self.watchdog else {
+            return Ok(());
         };
+        watchdog.enforce();
+        let Some(agent) = self.agent.as_mut().filter(|_| !self.hangs) else {
+            return Ok(());
+        };
+
         let _in_host = tracing::error_span!("node", id = self.id).entered();
         time::set_clock_error(self.clock_error);
-
-        meters::time(self.id, || {
-            executor.step();
-            let has_stalled = time::now() < self.disk_stalls_until;
-            if executor.has_blocking_calls() && !has_stalled && !chance::one_in(3) {
-                executor.make_blocking_calls();
-            }
-        });
+        agent.step(self.disk_stalls_until)?;
         time::set_clock_error(0);
+        if watchdog.serve()? {
+            agent.executor.wake();
+        }
+
+        if agent.departed.is_cancelled() {
+            self.switch_off();
+        } else if agent.executor.has_crashed() {
+            self.kill_agent();
+            if chance::one_in(3) {
+                self.lose_power()?;
+            }
+        }
+        Ok(())
     }
 }
 

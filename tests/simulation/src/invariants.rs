@@ -1,23 +1,22 @@
 //! What must hold after every step, and what must hold once the faults have ended. The models of guests check more: see
 //! `Processes::run` and `Machine`.
 
-use std::{collections::BTreeMap, fs, io::IoSlice, path::Path, time::Duration};
+use std::{collections::BTreeMap, fs, io::IoSlice, path::Path, sync::Arc, time::Duration};
 
-use domain::{NodeId, OperationState, Phase, Power, Safety, Snapshot, SnapshotId, State, VmId};
+use domain::{
+    NodeId, OperationState, Phase, Power, Published, Safety, Snapshot, SnapshotId, State, VmId,
+};
 use qemu::{checksum, layout::Layout, record::VmRecord};
 use storage::{files::FileSet, names::stream_name, snapshots::files_of};
 
 use crate::{
-    host::Host,
+    host::Hosts,
     model::{
         disk::FILE_FOLDERS,
         processes::{Process, Processes},
     },
     runtime::{time, trace},
 };
-
-/// Interval between two checks of files. A missing file stays missing for longer.
-const FILE_CHECKS: Duration = Duration::from_millis(200);
 
 pub fn check_state(state: &State) {
     if let Err(violation) = domain::check(state) {
@@ -29,8 +28,8 @@ pub fn check_state(state: &State) {
 #[derive(Default)]
 pub struct Births(BTreeMap<SnapshotId, Duration>);
 
-/// No fault of the simulation destroys a synced file. Only a power failure destroys others, if they exist by then.
-pub fn check_losses(before: &State, state: &State, hosts: &[Host], births: &mut Births) {
+/// Only the loss of a host destroys a synced file. Only a power failure destroys others, if they exist by then.
+pub fn check_losses(before: &State, state: &State, hosts: &Hosts, births: &mut Births) {
     for (id, then, now) in state.snapshots.differences(&before.snapshots) {
         let born = *births.0.entry(*id).or_insert_with(time::now);
         let Some((then, now)) = then.zip(now) else {
@@ -40,37 +39,45 @@ pub fn check_losses(before: &State, state: &State, hosts: &[Host], births: &mut 
             continue;
         };
 
-        let has_lost_power = |node: &NodeId| hosts[*node as usize - 1].power_failure >= Some(born);
-        let is_excused = content.safety == Safety::Memory && then.nodes.iter().any(has_lost_power);
+        let has_lost_power = |node: &NodeId| hosts[node].power_failure >= Some(born);
+        let is_doomed = then.nodes.iter().any(|node| hosts[node].is_doomed);
+        let is_excused =
+            is_doomed || content.safety == Safety::Memory && then.nodes.iter().any(has_lost_power);
         if now.is_lost() && !then.is_lost() && !is_excused {
             trace::violate(format!("snapshot {id} is lost: {}", now.lost));
         }
     }
 }
 
-pub fn check_hosts(state: &State, hosts: &[Host], processes: &Processes) {
-    check_places(state, processes);
-    if time::now()
-        .as_millis()
-        .is_multiple_of(FILE_CHECKS.as_millis())
-    {
-        check_files(state, hosts, processes);
+/// The first state that any node has had at each index of the log.
+#[derive(Default)]
+pub struct Replicas(BTreeMap<u64, (NodeId, Arc<State>)>);
+
+impl Replicas {
+    pub fn compare(&mut self, node: NodeId, published: &Published) {
+        let Published { index, view } = published;
+        let (first, state) = self.0.entry(*index).or_insert((node, Arc::clone(view)));
+        if state != view {
+            trace::violate(format!(
+                "node{first} and node{node} have different states at entry {index}"
+            ));
+        }
     }
 }
 
 pub fn check_places(state: &State, processes: &Processes) {
     processes.for_each(|_, process| {
-        if process.is_running {
+        if process.executes() {
             check_place(state, process);
         }
     });
 }
 
-pub fn check_files(state: &State, hosts: &[Host], processes: &Processes) {
+pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes) {
     processes.for_each(|_, process| {
         let is_wanted = id_of(process).is_some_and(|id| state.vms.contains_key(&id));
-        if process.is_running && is_wanted {
-            check_files_of_process(hosts[process.host as usize - 1].disk.root(), process);
+        if process.executes() && is_wanted {
+            check_files_of_process(hosts[&process.host].disk.root(), process);
         }
     });
     for snapshot in state.snapshots.values() {
@@ -114,7 +121,7 @@ fn check_files_of_process(data: &Path, process: &Process) {
 }
 
 /// A node that the state lists as a holder has the files of a snapshot that is on disk.
-fn check_holders(snapshot: &Snapshot, hosts: &[Host]) {
+fn check_holders(snapshot: &Snapshot, hosts: &Hosts) {
     let Some(content) = &snapshot.content else {
         return;
     };
@@ -124,7 +131,7 @@ fn check_holders(snapshot: &Snapshot, hosts: &[Host]) {
 
     let id = snapshot.id;
     for holder in &snapshot.nodes {
-        let host = &hosts[*holder as usize - 1];
+        let host = &hosts[holder];
         let layout = Layout::at(host.disk.root());
         let mut paths = files_of(content).map(|file| file.path(&layout));
         if let Some(missing) = paths.find(|path| !path.exists()) {
@@ -154,7 +161,7 @@ pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
 
     let mut running = BTreeMap::<VmId, NodeId>::new();
     processes.for_each(|_, process| {
-        if process.is_running {
+        if process.executes() {
             running.extend(id_of(process).map(|id| (id, process.host)));
         }
     });
@@ -176,14 +183,14 @@ pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
 }
 
 /// Describes something that is left after all VMs and snapshots were deleted. `None` if nothing is.
-pub fn leftover(hosts: &[Host], processes: &Processes) -> anyhow::Result<Option<String>> {
+pub fn leftover(hosts: &Hosts, processes: &Processes) -> anyhow::Result<Option<String>> {
     let mut left = None;
     processes.for_each(|pid, process| {
         let Process { name, host, .. } = process;
         left = Some(format!("process {pid} of {name} is left on node{host}"));
     });
 
-    for host in hosts {
+    for host in hosts.values().filter(|host| !host.is_gone) {
         for folder in FILE_FOLDERS.into_iter().chain(["vms"]) {
             if let Some(name) = host.disk.list(folder)?.first() {
                 left.get_or_insert(format!("{folder}/{name} is left on node{}", host.id));

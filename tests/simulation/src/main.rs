@@ -1,15 +1,20 @@
 //! Runs a whole cluster in one process, on simulated time. docs/internals/simulation.md explains it.
 
 mod faults;
+mod growth;
 mod host;
 mod invariants;
+mod liveness;
 mod model;
 mod node;
+mod oracle;
 mod requests;
+mod rig;
 mod runtime;
 mod scale;
 mod scenario;
 mod search;
+mod sender;
 mod workload;
 mod world;
 
@@ -24,7 +29,7 @@ use std::{
 use clap::Parser;
 use tracing_subscriber::{EnvFilter, fmt::format::Writer};
 
-use self::runtime::{chance, isolation, sys, time, trace};
+use self::runtime::{chance, executor, isolation, sys, time, trace};
 
 /// Runs a cluster with random clients and faults, and checks its invariants. The same seed gives the same run. Needs root.
 #[derive(Parser)]
@@ -32,6 +37,7 @@ use self::runtime::{chance, isolation, sys, time, trace};
   simulation 7
   simulation 7 --trace --log agent=debug
   simulation 1000 --search 1h
+  simulation 1 --grow 100
   simulation 1 --nodes 100 --sandboxes 50000 --span 10s")]
 struct Options {
     /// Decides all that happens in the run
@@ -39,12 +45,18 @@ struct Options {
     /// Simulated time with clients and faults
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = units::parse_duration)]
     span: Duration,
-    /// Also run the following seeds, for this real time
+    /// Also run the following seeds, on all processors, for this real time
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration, conflicts_with_all = ["trace", "log"])]
     search: Option<Duration>,
     /// Measure a cluster of this many nodes instead, without faults
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2..=1000), conflicts_with = "search")]
     nodes: Option<u64>,
+    /// Let a cluster grow to this many nodes and shrink back instead, without faults
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(4..=1000), conflicts_with_all = ["nodes", "span"])]
+    grow: Option<u64>,
+    /// Check instead that the model of a hypervisor behaves as QEMU must
+    #[arg(long, conflicts_with_all = ["nodes", "span", "grow"])]
+    contract: bool,
     /// The number of sandboxes in the measured cluster
     #[arg(long, value_name = "N", default_value_t = 1000, requires = "nodes")]
     sandboxes: u32,
@@ -56,19 +68,42 @@ struct Options {
     log: Option<String>,
 }
 
+impl Options {
+    /// The arguments that decide a run, besides its seed.
+    fn of_run(&self) -> Vec<String> {
+        if self.contract {
+            return vec!["--contract".to_owned()];
+        }
+        if let Some(nodes) = self.grow {
+            return vec![format!("--grow={nodes}")];
+        }
+
+        let mut arguments = vec![format!("--span={}ms", self.span.as_millis())];
+        if let Some(nodes) = self.nodes {
+            arguments.extend([
+                format!("--nodes={nodes}"),
+                format!("--sandboxes={}", self.sandboxes),
+            ]);
+        }
+        arguments
+    }
+}
+
 fn main() -> anyhow::Result<ExitCode> {
     let options = Options::parse();
-    let span = format!("--span={}ms", options.span.as_millis());
+
     if let Some(budget) = options.search {
-        return search::run(options.seed, budget, &[span]);
+        return search::run(options.seed, budget, &options.of_run());
     }
 
     let program = env::current_exe()?;
     begin(&options)?;
     let seed = options.seed;
-    let outcome = match options.nodes {
-        Some(nodes) => scale::run(nodes, options.sandboxes, options.span),
-        None => scenario::run(options.span),
+    let outcome = match (options.nodes, options.grow) {
+        (_, Some(nodes)) => growth::run(nodes),
+        (Some(nodes), _) => scale::run(nodes, options.sandboxes, options.span),
+        _ if options.contract => rig::run(),
+        _ => scenario::run(options.span),
     };
     let seconds = time::now().as_secs_f64();
     match &outcome {
@@ -76,16 +111,14 @@ fn main() -> anyhow::Result<ExitCode> {
             "seed {seed} passed: trace {:016x}, {} nodes, {seconds:.0} s, {} entries, {:?}",
             trace::digest(),
             world.hosts.len(),
-            world.latest.lock().index,
+            world.latest.index,
             trace::counts()
         ),
         Err(error) => {
             println!("seed {seed} FAILED after {seconds:.3} s: {error:#}");
-            let size = options.nodes.map_or_else(String::new, |nodes| {
-                format!(" --nodes={nodes} --sandboxes={}", options.sandboxes)
-            });
+            let arguments = options.of_run().join(" ");
             println!(
-                "repeat it with: {} {seed} {span}{size} --trace",
+                "repeat it with: {} {seed} {arguments} --trace",
                 program.display()
             );
         }
@@ -102,14 +135,15 @@ fn begin(options: &Options) -> anyhow::Result<()> {
     if options.trace {
         trace::print();
     }
-    if let Some(filter) = options.log.clone() {
-        // Each new hash map changes the keys of its thread's next one, from which Tokio derives its random choices.
-        let logging = thread::spawn(move || print_logs(&filter)).join();
-        logging.unwrap_or_else(|panic| resume_unwind(panic))?;
-    }
+
+    // Each new hash map changes the keys of its thread's next one, from which Tokio derives its random choices.
+    let filter = options.log.clone();
+    let logging = thread::spawn(move || filter.as_deref().map_or(Ok(()), print_logs)).join();
+    logging.unwrap_or_else(|panic| resume_unwind(panic))?;
 
     // Tokio would catch the panic of a task.
     std::panic::set_hook(Box::new(|panic| trace::violate(panic)));
+    os::failpoint::observe(executor::reach_failpoint);
     chance::seed(options.seed);
     sys::begin_simulation();
     Ok(())

@@ -1,34 +1,29 @@
-//! The requests of clients, and how they reach the cluster.
+//! The requests of clients, and their answers.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use domain::NodeId;
 use proto::v1::{
     self, node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
     snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
     store_service_client::StoreServiceClient, vm_service_client::VmServiceClient,
 };
-use tokio::time::{sleep, timeout};
-use tonic::{Code, Status, transport::Channel};
-use trust::tls::connect::WINDOWS;
+use tonic::{Status, Streaming, transport::Channel};
 
-use crate::{
-    model::network::Port,
-    runtime::{
-        chance,
-        trace::{self, event},
-    },
-};
+/// What the oracle needs of a response.
+#[derive(Debug)]
+pub enum Answer {
+    Done,
+    /// The id of the new VM or snapshot.
+    Created(String),
+    Forked(Box<v1::ForkResponse>),
+    /// The ids of all VMs.
+    Listed(BTreeSet<String>),
+}
 
-/// How long a client waits for an answer. Giving up is a fault like any other.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a request is sent while nodes are unavailable.
-const ATTEMPTS: u32 = 3;
-const RETRY_PAUSE: Duration = Duration::from_millis(300);
-
-/// Declares [`Request`] with one variant for each call: its name, its message, and the client's method.
+/// Declares [`Request`] with one variant for each call: its name, its message, the client's method, and how to
+/// read the response.
 macro_rules! requests {
-    ($($name:ident($message:ident) => $client:ident::$method:ident,)*) => {
+    ($($name:ident($message:ident) => $client:ident::$method:ident, $read:expr;)*) => {
         #[derive(Debug, Clone)]
         pub enum Request {
             $($name(Box<v1::$message>),)*
@@ -41,15 +36,18 @@ macro_rules! requests {
         })*
 
         impl Request {
-            fn name(&self) -> &'static str {
+            pub fn name(&self) -> &'static str {
                 match self {
                     $(Self::$name(_) => stringify!($method),)*
                 }
             }
 
-            async fn send(self, channel: Channel) -> Result<(), Status> {
+            pub async fn send(self, channel: Channel) -> Result<Answer, Status> {
                 match self {
-                    $(Self::$name(message) => $client::new(channel).$method(*message).await.map(drop),)*
+                    $(Self::$name(message) => {
+                        let response = $client::new(channel).$method(*message).await?;
+                        $read(response.into_inner()).await
+                    })*
                 }
             }
         }
@@ -57,63 +55,55 @@ macro_rules! requests {
 }
 
 requests! {
-    Create(CreateVmRequest) => VmServiceClient::create_vm,
-    Fork(ForkRequest) => VmServiceClient::fork,
-    Power(SetVmPowerRequest) => VmServiceClient::set_vm_power,
-    Suspend(SuspendVmRequest) => VmServiceClient::suspend_vm,
-    Reset(ResetVmRequest) => VmServiceClient::reset_vm,
-    Move(MoveVmRequest) => VmServiceClient::move_vm,
-    Resize(ResizeVmRequest) => VmServiceClient::resize_vm,
-    Delete(DeleteVmRequest) => VmServiceClient::delete_vm,
-    Snapshot(CreateSnapshotRequest) => SnapshotServiceClient::create_snapshot,
-    Replicate(ReplicateSnapshotRequest) => SnapshotServiceClient::replicate_snapshot,
-    DeleteSnapshot(DeleteSnapshotRequest) => SnapshotServiceClient::delete_snapshot,
-    Cancel(CancelOperationRequest) => OperationServiceClient::cancel_operation,
-    Drain(DrainNodeRequest) => NodeServiceClient::drain_node,
-    Cordon(CordonNodeRequest) => NodeServiceClient::cordon_node,
-    Prune(PruneRequest) => SpaceServiceClient::prune,
-    SetStore(SetStoreRequest) => StoreServiceClient::set_store,
-    SetCopies(SetSecondCopiesRequest) => StoreServiceClient::set_second_copies,
+    Create(CreateVmRequest) => VmServiceClient::create_vm, created_vm;
+    Fork(ForkRequest) => VmServiceClient::fork, forked;
+    Power(SetVmPowerRequest) => VmServiceClient::set_vm_power, done;
+    Suspend(SuspendVmRequest) => VmServiceClient::suspend_vm, done;
+    Reset(ResetVmRequest) => VmServiceClient::reset_vm, done;
+    Move(MoveVmRequest) => VmServiceClient::move_vm, done;
+    Resize(ResizeVmRequest) => VmServiceClient::resize_vm, done;
+    Delete(DeleteVmRequest) => VmServiceClient::delete_vm, done;
+    Snapshot(CreateSnapshotRequest) => SnapshotServiceClient::create_snapshot, created_snapshot;
+    Replicate(ReplicateSnapshotRequest) => SnapshotServiceClient::replicate_snapshot, done;
+    DeleteSnapshot(DeleteSnapshotRequest) => SnapshotServiceClient::delete_snapshot, done;
+    Cancel(CancelOperationRequest) => OperationServiceClient::cancel_operation, done;
+    Drain(DrainNodeRequest) => NodeServiceClient::drain_node, done;
+    Cordon(CordonNodeRequest) => NodeServiceClient::cordon_node, done;
+    Leave(LeaveNodeRequest) => NodeServiceClient::leave_node, done;
+    Remove(DeleteNodeRequest) => NodeServiceClient::delete_node, done;
+    Protect(ProtectVmRequest) => VmServiceClient::protect_vm, done;
+    List(ListVmsRequest) => VmServiceClient::list_vms, listed;
+    Prune(PruneRequest) => SpaceServiceClient::prune, done;
+    SetStore(SetStoreRequest) => StoreServiceClient::set_store, done;
+    SetCopies(SetSecondCopiesRequest) => StoreServiceClient::set_second_copies, done;
 }
 
-/// Sends requests to random nodes.
-#[derive(Clone)]
-pub struct Sender {
-    pub port: Port,
-    pub nodes: NodeId,
+async fn done<T>(_: T) -> Result<Answer, Status> {
+    Ok(Answer::Done)
 }
 
-impl Sender {
-    /// Repeats the request through other nodes while they are unavailable, as the real client does.
-    pub async fn send(&self, request: Request) -> Result<(), Status> {
-        let name = request.name();
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let node = chance::number(1..=self.nodes);
-            event!("through node{node}: {}", summary(&request));
+async fn created_vm(vm: v1::Vm) -> Result<Answer, Status> {
+    Ok(Answer::Created(vm.id))
+}
 
-            let call = request.clone().send(self.port.channel_to(node, WINDOWS));
-            let answer = timeout(TIMEOUT, Box::pin(call)).await;
-            let Err(status) = answer.unwrap_or(Err(Status::cancelled("the client gave up"))) else {
-                event!("{name} through node{node} has succeeded");
-                trace::count(name);
-                return Ok(());
-            };
+async fn created_snapshot(snapshot: v1::Snapshot) -> Result<Answer, Status> {
+    Ok(Answer::Created(snapshot.id))
+}
 
-            let code = status.code();
-            event!("{name} through node{node}: {code:?}: {}", status.message());
-            if attempts == ATTEMPTS || !matches!(code, Code::Unavailable | Code::Unknown) {
-                trace::count("failed requests");
-                return Err(status);
-            }
-            sleep(RETRY_PAUSE).await;
-        }
+async fn forked(response: v1::ForkResponse) -> Result<Answer, Status> {
+    Ok(Answer::Forked(Box::new(response)))
+}
+
+async fn listed(mut pages: Streaming<v1::ListVmsResponse>) -> Result<Answer, Status> {
+    let mut ids = BTreeSet::new();
+    while let Some(page) = pages.message().await? {
+        ids.extend(page.vms.into_iter().map(|vm| vm.id));
     }
+    Ok(Answer::Listed(ids))
 }
 
 /// Shows a request without the fields that have their default values.
-fn summary(request: &Request) -> String {
+pub fn summary(request: &Request) -> String {
     let text = format!("{request:?}");
     let defaults = [": \"\"", ": 0", ": false", ": None", ": []", ": {}"];
     let fields = text.trim_end_matches(" })").split(", ");

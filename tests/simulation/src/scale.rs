@@ -10,7 +10,10 @@ use anyhow::{Context as _, ensure};
 use domain::{
     BucketFile, NodeId, OperationId, Power, Snapshot, State, UploadId, Uploaded, Vm, VmId, VmSource,
 };
-use proto::v1::{self, PowerAction};
+use futures::FutureExt as _;
+use proto::v1::{
+    PowerAction, {self},
+};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::time::sleep;
 use ulid::Ulid;
@@ -18,13 +21,13 @@ use ulid::Ulid;
 use crate::{
     host::Host,
     model::network::CLIENTS,
-    requests::{Request, Sender},
     runtime::{
         chance,
-        meters::{self, HostMeter},
-        trace,
+        meters::{
+            HostMeter, {self},
+        },
     },
-    scenario::{send, wait_for_rest},
+    sender::Sender,
     workload,
     world::{IMAGE, Size, World},
 };
@@ -47,11 +50,8 @@ pub fn run(nodes: u64, sandboxes: u32, span: Duration) -> anyhow::Result<World> 
 
     let options = vec!["--ready-forks=0".to_owned()];
     let mut world = World::found(nodes, Size::Large, options)?;
-    let sender = Sender {
-        port: world.network.port(CLIENTS),
-        nodes,
-    };
-    send(&mut world, &sender, workload::set_store())??;
+    let sender = world.sender();
+    world.run_client(sender.demand(workload::set_store()))?;
 
     let running = (sandboxes / RUNNING_SHARE).max(2);
     fork_sandboxes(&mut world, &sender, running)?;
@@ -67,9 +67,8 @@ pub fn run(nodes: u64, sandboxes: u32, span: Duration) -> anyhow::Result<World> 
     measure(&mut world, &format!("{rate:.1} pauses a second"), span)?;
 
     world.run_for(2 * PAUSE_TIME)?;
-    wait_for_rest(&mut world)?;
-    world.check_invariants();
-    world.step()?;
+    world.wait_for_rest()?;
+    world.check_invariants()?;
     Ok(world)
 }
 
@@ -91,10 +90,10 @@ fn fork_sandboxes(world: &mut World, sender: &Sender, count: u32) -> anyhow::Res
         wait: true,
         ..Default::default()
     };
-    send(world, sender, parent.into())??;
-    send(world, sender, template.into())??;
+    world.run_client(sender.demand(parent))?;
+    world.run_client(sender.demand(template))?;
 
-    let nodes = sender.nodes as u32;
+    let nodes = world.hosts.len() as u32;
     for node in 0..nodes.min(count) {
         let fork = v1::ForkRequest {
             source: format!("@{TEMPLATE}"),
@@ -108,16 +107,13 @@ fn fork_sandboxes(world: &mut World, sender: &Sender, count: u32) -> anyhow::Res
             }),
             ..Default::default()
         };
-        let sender = sender.clone();
-        world
-            .clients
-            .spawn(async move { must_succeed(&sender, fork.into()).await });
+        world.clients.spawn(sender.demand(fork).map(drop));
     }
 
     world.run_until("the forks", Duration::from_secs(120), |world| {
         Ok(running_sandboxes(&world.state()).count() == count as usize)
     })?;
-    wait_for_rest(world)
+    world.wait_for_rest()
 }
 
 fn running_sandboxes(state: &State) -> impl Iterator<Item = VmId> {
@@ -126,25 +122,19 @@ fn running_sandboxes(state: &State) -> impl Iterator<Item = VmId> {
     running.map(|vm| vm.id)
 }
 
-async fn must_succeed(sender: &Sender, request: Request) {
-    if let Err(status) = sender.send(request).await {
-        trace::violate(format!("a request has failed: {}", status.message()));
-    }
-}
-
 /// Pauses one sandbox, and gives all nodes a state with `count` more like it.
 fn add_paused(world: &mut World, sender: &Sender, count: u32) -> anyhow::Result<()> {
     let id = running_sandboxes(&world.state()).next();
     let id = id.context("no sandbox runs")?;
-    send(world, sender, workload::suspension(id.to_string()))??;
+    world.run_client(sender.demand(workload::suspension(id.to_string())))?;
     world.run_until("the upload", Duration::from_secs(60), |world| {
         let state = world.state();
         let vm = state.vms.get(&id).context("the sandbox is gone")?;
         Ok(state.rests_in_bucket(vm))
     })?;
     world.run_until("equal states", Duration::from_secs(60), |world| {
-        let newest = world.latest.lock().index;
-        let mut nodes = world.hosts.iter().filter_map(Host::node);
+        let newest = world.latest.index;
+        let mut nodes = world.hosts.values().filter_map(Host::node);
         Ok(nodes.all(|node| node.cluster.raft.published().borrow().index == newest))
     })?;
 
@@ -152,18 +142,23 @@ fn add_paused(world: &mut World, sender: &Sender, count: u32) -> anyhow::Result<
     let vm = Arc::clone(state.vms.get(&id).context("the sandbox is gone")?);
     let snapshot = Arc::clone(state.suspension_of(&vm).context("it has no snapshot")?);
     for number in 0..u64::from(count) {
-        add_copy(&mut state, &vm, &snapshot, 1 + number % sender.nodes)?;
+        add_copy(
+            &mut state,
+            &vm,
+            &snapshot,
+            1 + number % world.hosts.len() as u64,
+        )?;
     }
     domain::check(&state)?;
 
     let state = Arc::new(state);
-    for node in world.hosts.iter().filter_map(Host::node) {
+    for node in world.hosts.values().filter_map(Host::node) {
         node.cluster.raft.substitute(Arc::clone(&state));
     }
     // The next entry publishes the state.
     let resume = workload::power(id.to_string(), PowerAction::Resume);
-    send(world, sender, resume)??;
-    wait_for_rest(world)?;
+    world.run_client(sender.demand(resume))?;
+    world.wait_for_rest()?;
     world.run_for(Duration::from_secs(2))
 }
 
@@ -214,10 +209,10 @@ fn pause_and_resume(
         for id in sandboxes {
             let sender = sender.clone();
             tokio::spawn(async move {
-                must_succeed(&sender, workload::suspension(id.to_string())).await;
+                sender.demand(workload::suspension(id.to_string())).await;
                 sleep(PAUSE_TIME).await;
                 let resume = workload::power(id.to_string(), PowerAction::Resume);
-                must_succeed(&sender, resume).await;
+                sender.demand(resume).await;
             });
             sleep(interval).await;
         }
@@ -227,7 +222,7 @@ fn pause_and_resume(
 /// Runs for `span`, and prints the work of each second.
 fn measure(world: &mut World, title: &str, span: Duration) -> anyhow::Result<()> {
     let leader = world.leader().context("the cluster has no leader")?;
-    let first_entry = world.latest.lock().index;
+    let first_entry = world.latest.index;
     meters::take();
 
     world.run_for(span)?;
@@ -235,7 +230,7 @@ fn measure(world: &mut World, title: &str, span: Duration) -> anyhow::Result<()>
     ensure!(world.leader() == Some(leader), "the leader has changed");
 
     let seconds = span.as_secs_f64();
-    let entries = world.latest.lock().index - first_entry;
+    let entries = world.latest.index - first_entry;
     println!("{title}; in each second:");
     println!("{:10.1} log entries", entries as f64 / seconds);
     for (method, calls) in &meters.calls {

@@ -1,17 +1,17 @@
 //! Chooses what clients ask for. They pay no attention to each other, so their requests collide.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use domain::{OperationState, Power, State, Vm};
-use proto::v1::{self, PowerAction};
+use proto::v1::{
+    PowerAction, {self},
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::store,
-    requests::{Request, Sender},
-    runtime::chance,
-    world::{IMAGE, Latest},
+    model::store, oracle::REQUEST_LABEL, requests::Request, runtime::chance, sender::Sender,
+    world::IMAGE,
 };
 
 /// With this many VMs, clients create no further ones.
@@ -22,7 +22,9 @@ const MIB: u64 = 1 << 20;
 /// Returns a request, or `None` if the state has nothing that it could be about.
 type Action = fn(&State) -> Option<Request>;
 
-const ACTIONS: [(u64, Action); 17] = [
+const ACTIONS: [(u64, Action); 19] = [
+    (10, list),
+    (4, protect),
     (4, create),
     (10, fork_vm),
     (8, fork_snapshot),
@@ -54,11 +56,11 @@ impl Workload {
     }
 
     /// Sends one request after the other until `stop`.
-    pub async fn run_client(self, sender: Sender, latest: Latest, stop: CancellationToken) {
+    pub async fn run_client(self, sender: Sender, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            let state = Arc::clone(&latest.lock().view);
+            let state = sender.oracle.state();
             if let Some(request) = chance::weighted(&self.0).and_then(|action| action(&state)) {
-                // Any request may fail.
+                // Any request may fail. The oracle checks whether its outcome is true.
                 let _outcome = sender.send(request).await;
             }
             sleep(chance::millis(2..=300)).await;
@@ -107,19 +109,104 @@ fn create(state: &State) -> Option<Request> {
 
     let restart = chance::pick([v1::RestartPolicy::Never, v1::RestartPolicy::Always])?;
     let request = v1::CreateVmRequest {
-        name: unique("vm"),
-        image: IMAGE.to_owned(),
         node: maybe_node(state),
         restart: restart.into(),
+        ..creation(IMAGE)
+    };
+    Some(request.into())
+}
+
+pub fn creation(image: &str) -> v1::CreateVmRequest {
+    let request_id = request_id();
+    v1::CreateVmRequest {
+        name: unique("vm"),
+        image: image.to_owned(),
         network: Some(v1::Network {
             kind: v1::NetworkKind::None.into(),
             ..Default::default()
         }),
+        labels: [(REQUEST_LABEL.to_owned(), request_id.clone())].into(),
         wait: true,
+        request_id,
+        ..Default::default()
+    }
+}
+
+pub fn forks(source: String, count: u32) -> v1::ForkRequest {
+    let request_id = request_id();
+    v1::ForkRequest {
+        source,
+        count,
+        name: unique("fork"),
+        labels: [(REQUEST_LABEL.to_owned(), request_id.clone())].into(),
+        request_id,
+        ..Default::default()
+    }
+}
+
+pub fn capture(vm: String) -> v1::CreateSnapshotRequest {
+    v1::CreateSnapshotRequest {
+        vm,
+        name: unique("snapshot"),
+        wait: true,
+        request_id: request_id(),
+        ..Default::default()
+    }
+}
+
+fn list(_: &State) -> Option<Request> {
+    Some(v1::ListVmsRequest::default().into())
+}
+
+/// Turns high availability on, or less often off.
+fn protect(state: &State) -> Option<Request> {
+    if chance::one_in(4) {
+        return unprotect(state);
+    }
+
+    let request = v1::ProtectVmRequest {
+        vm: any_vm_that(state, Power::Running)?,
+        snapshots: Some(v1::SnapshotSchedule {
+            every_ms: 10_000,
+            keep: 2,
+            replicas: 2,
+            next_at: None,
+        }),
+        on_host_loss: v1::OnHostLoss::Restore.into(),
         request_id: request_id(),
         ..Default::default()
     };
     Some(request.into())
+}
+
+fn unprotect(state: &State) -> Option<Request> {
+    let protected = state.vms.values().filter(|vm| vm.schedule.is_some());
+    let request = v1::ProtectVmRequest {
+        vm: chance::pick(protected)?.id.to_string(),
+        stop_snapshots: true,
+        on_host_loss: v1::OnHostLoss::Stay.into(),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    Some(request.into())
+}
+
+pub fn leave(node: String, within: Duration) -> Request {
+    let request = v1::LeaveNodeRequest {
+        node,
+        within_ms: within.as_millis() as u64,
+        request_id: request_id(),
+    };
+    request.into()
+}
+
+pub fn forced_removal(node: String) -> Request {
+    let request = v1::DeleteNodeRequest {
+        node,
+        force: true,
+        request_id: request_id(),
+    };
+    request.into()
 }
 
 fn fork(state: &State, source: String) -> Option<Request> {
@@ -129,14 +216,10 @@ fn fork(state: &State, source: String) -> Option<Request> {
 
     let node = maybe_node(state);
     let request = v1::ForkRequest {
-        source,
-        count: chance::number(1..=3) as u32,
-        name: unique("fork"),
         paused: chance::one_in(6),
         spread: node.is_empty() && chance::one_in(2),
         node,
-        request_id: request_id(),
-        ..Default::default()
+        ..forks(source, chance::number(1..=3) as u32)
     };
     Some(request.into())
 }
@@ -156,11 +239,9 @@ fn snapshot(state: &State) -> Option<Request> {
     }
 
     let request = v1::CreateSnapshotRequest {
-        vm: any_vm_that(state, Power::Running)?,
-        name: unique("snapshot"),
         wait: chance::one_in(2),
-        request_id: request_id(),
-        ..Default::default()
+        replicas: chance::number(0..=2) as u32,
+        ..capture(any_vm_that(state, Power::Running)?)
     };
     Some(request.into())
 }
@@ -246,9 +327,9 @@ fn resize(state: &State) -> Option<Request> {
     Some(request.into())
 }
 
-fn deletion(vm: &Vm) -> Request {
+pub fn deletion(vm: String) -> Request {
     let request = v1::DeleteVmRequest {
-        vm: vm.id.to_string(),
+        vm,
         force: true,
         request_id: request_id(),
     };
@@ -259,7 +340,7 @@ fn deletion(vm: &Vm) -> Request {
 fn delete(state: &State) -> Option<Request> {
     let youngest = state.vms.values().max_by_key(|vm| vm.created_at)?;
     let vm = chance::pick([youngest, any_vm(state)?])?;
-    (state.vms.len() > 2).then(|| deletion(vm))
+    (state.vms.len() > 2).then(|| deletion(vm.id.to_string()))
 }
 
 fn delete_snapshot(state: &State) -> Option<Request> {
@@ -306,7 +387,13 @@ fn drain(state: &State) -> Option<Request> {
 
 /// Also ends the node's drain.
 pub fn uncordon(state: &State) -> Option<Request> {
-    let cordoned = state.nodes.values().filter(|node| !node.schedulable);
+    let cordoned = state.nodes.values().filter(|node| {
+        !node.schedulable
+            && node
+                .drain
+                .as_ref()
+                .is_none_or(|drain| drain.deadline.is_none())
+    });
     let request = v1::CordonNodeRequest {
         node: chance::pick(cordoned)?.name.clone(),
         schedulable: true,
@@ -325,7 +412,7 @@ fn prune(state: &State) -> Option<Request> {
 
 /// The next request of a client that deletes everything. `None` once nothing is left.
 pub fn clean_up(state: &State) -> Option<Request> {
-    let of_vm = any_vm(state).map(|vm| deletion(vm));
+    let of_vm = any_vm(state).map(|vm| deletion(vm.id.to_string()));
     of_vm.or_else(|| delete_snapshot(state))
 }
 

@@ -1,127 +1,125 @@
 //! All hosts and clients of a run, which advance together.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+mod setup;
 
-use anyhow::{Context as _, anyhow, bail};
-use domain::{
-    Blob, Command, CreateToken, DiskBlob, GuestAgent, ImageId, ImportImage, Join, NodeId,
-    Published, State, TokenId, features, version::NEWEST,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
 };
-use parking_lot::Mutex;
-use qemu::{confinement::Confinement, layout::Layout};
-use sha2::{Digest as _, Sha256};
-use storage::blobs::hex;
-use tokio::sync::oneshot;
-use trust::{
-    authority::Authority,
-    identity::{Identity, LocalNode, Member},
-};
-use ulid::Ulid;
 
+use anyhow::{Context as _, bail};
+use domain::{NodeId, Published, State};
+use trust::authority::Authority;
+
+pub use self::setup::{IMAGE, Membership};
 use crate::{
-    host::Host,
+    host::{Host, Hosts},
     invariants,
-    model::{network::Network, processes::Processes, store::Store},
+    model::{
+        network::{CLIENTS, Network},
+        processes::Processes,
+        store::Store,
+    },
     node::Surroundings,
+    oracle::Oracle,
     runtime::{
         executor::Executor,
-        isolation, time,
+        meters, time,
         trace::{self, event},
     },
+    sender::Sender,
 };
 
-/// The name of the image of all VMs.
-pub const IMAGE: &str = "tiny";
-
-/// Time limit for each step of the cluster's setup.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
-const HOUR_MS: u64 = 3_600_000;
-
-/// The newest state that any node has applied. Clients choose from it what to ask for.
-pub type Latest = Arc<Mutex<Published>>;
+/// Interval between two checks of files. A missing file stays missing for longer.
+const FILE_CHECKS: Duration = Duration::from_millis(200);
+/// Replicas are compared at the multiples of this index. A comparison reads both states whole, and a difference lasts.
+const REPLICA_CHECKS: u32 = 8;
+/// A growing cluster has its costly checks this many times less often.
+const SAMPLING: u32 = 8;
+/// How long the cluster may take to come to rest. The longest regular wait is a minute, for the next search for files.
+pub const REST_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Size {
     /// The invariants are checked after each step, and the log is short, so that short runs transfer whole states.
     Small,
-    /// The invariants are checked on request, and the log is as long as in production.
+    /// Replicas and files are checked less often.
+    Growing,
+    /// The invariants are checked on request, the log is as long as in production, and the hosts' work is measured.
     Large,
 }
 
 pub struct World {
     size: Size,
-    /// In the order of their numbers, which begin with 1.
-    pub hosts: Vec<Host>,
+    /// Also those that are gone.
+    pub hosts: Hosts,
     pub network: Network,
     pub processes: Processes,
     pub store: Store,
     pub clients: Executor,
-    pub latest: Latest,
+    pub oracle: Oracle,
+    /// The newest state that any node has applied.
+    pub latest: Published,
+    surroundings: Surroundings,
+    authority: Authority,
+    /// The index of each node's state after its last step.
+    indexes: BTreeMap<NodeId, u64>,
     births: invariants::Births,
+    replicas: invariants::Replicas,
+    next_file_check: Duration,
 }
 
 impl World {
-    /// Founds a cluster of `nodes`, and imports an image. `options` are those of all agents.
-    pub fn found(nodes: u64, size: Size, options: Vec<String>) -> anyhow::Result<Self> {
-        let mut world = Self {
-            size,
-            hosts: Vec::new(),
-            births: invariants::Births::default(),
-            network: Network::default(),
-            processes: Processes::default(),
-            store: Store::mount()?,
-            clients: Executor::new()?,
-            latest: Arc::new(Mutex::new(Published {
-                index: 0,
-                view: Arc::default(),
-            })),
-        };
-
-        let unused = Layout::create(&Path::new(isolation::ROOT).join("unused"), None)?;
-        let surroundings = Surroundings {
-            network: world.network.clone(),
-            processes: world.processes.clone(),
-            confinement: Arc::new(Confinement::new(&unused, Vec::new())?),
-            has_short_log: size == Size::Small,
-            options,
-        };
-        let authority = Authority::create(Ulid::new())?;
-        for id in 1..=nodes {
-            world.add_host(&surroundings, &authority, id)?;
-        }
-
-        world.run_until("all features", SETUP_TIMEOUT, |world| {
-            Ok(world.state().features == *features::supported())
-        })?;
-        world.import_image()?;
-        Ok(world)
-    }
-
     pub fn state(&self) -> Arc<State> {
-        Arc::clone(&self.latest.lock().view)
+        Arc::clone(&self.latest.view)
     }
 
-    pub fn host_mut(&mut self, id: NodeId) -> &mut Host {
-        &mut self.hosts[id as usize - 1]
+    pub fn host_mut(&mut self, id: NodeId) -> anyhow::Result<&mut Host> {
+        self.hosts
+            .get_mut(&id)
+            .with_context(|| format!("node{id} has no host"))
     }
 
-    /// Advances everything by a tick, and checks the invariants.
-    pub fn step(&mut self) -> anyhow::Result<()> {
-        time::advance();
+    pub fn sender(&self) -> Sender {
+        Sender::new(self.network.port(CLIENTS), self.oracle.clone())
+    }
+
+    pub fn leader(&self) -> Option<NodeId> {
+        self.hosts
+            .values()
+            .find_map(Host::node)?
+            .cluster
+            .raft
+            .status()
+            .leader
+    }
+
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        let leader = self.leader().and_then(|id| self.hosts[&id].node());
+        leader
+            .into_iter()
+            .flat_map(|node| node.cluster.raft.status().voters)
+            .collect()
+    }
+
+    /// Jumps to the next event, but not beyond `limit`. Runs what is due, and checks the invariants.
+    pub fn step(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let next = limit.min(self.network.due()).min(self.clients.due());
+        time::advance_to(self.hosts.values().map(Host::due).fold(next, Duration::min));
+
+        let now = time::now();
         self.network.step();
-        self.clients.step();
-        for host in &self.hosts {
-            host.step();
+        if self.clients.due() <= now {
+            self.clients.run_tasks()?;
+        }
+        let due = self.hosts.values().filter(|host| host.due() <= now);
+        for id in Vec::from_iter(due.map(|host| host.id)) {
+            self.step_host(id)?;
         }
 
-        let before = self.state();
-        let is_new = self.follow_state();
-        if self.size == Size::Small {
-            if is_new {
-                invariants::check_state(&self.state());
-                invariants::check_losses(&before, &self.state(), &self.hosts, &mut self.births);
-            }
-            invariants::check_hosts(&self.state(), &self.hosts, &self.processes);
+        if self.size != Size::Large {
+            self.check_hosts();
         }
         match trace::violation() {
             Some(violation) => bail!(violation),
@@ -129,37 +127,92 @@ impl World {
         }
     }
 
-    /// The next step fails if an invariant is violated.
-    pub fn check_invariants(&self) {
-        let state = self.state();
-        invariants::check_state(&state);
-        invariants::check_places(&state, &self.processes);
-        invariants::check_files(&state, &self.hosts, &self.processes);
-    }
-
-    pub fn leader(&self) -> Option<NodeId> {
-        self.hosts.first()?.node()?.cluster.raft.status().leader
-    }
-
-    /// Returns whether any node has a newer state than before.
-    fn follow_state(&self) -> bool {
-        let nodes = self.hosts.iter().filter_map(Host::node);
-        let states = nodes.map(|node| node.cluster.raft.published().borrow().clone());
-        let mut latest = self.latest.lock();
-        match states.max_by_key(|state| state.index) {
-            Some(newest) if newest.index > latest.index => {
-                event!("entry {} is applied", newest.index);
-                *latest = newest;
-                true
-            }
-            _ => false,
+    fn step_host(&mut self, id: NodeId) -> anyhow::Result<()> {
+        let size = self.size;
+        let host = self.host_mut(id)?;
+        // An agent may apply an entry and answer a client in the step in which it ends.
+        let published = host.node().map(|node| node.cluster.raft.published());
+        match size {
+            Size::Large => meters::time(id, || host.step())?,
+            _ => host.step()?,
         }
+
+        let Some(published) = published.map(|published| published.borrow().clone()) else {
+            return Ok(());
+        };
+        let is_changed = self.indexes.insert(id, published.index) != Some(published.index);
+        if is_changed
+            && size != Size::Large
+            && published
+                .index
+                .is_multiple_of((REPLICA_CHECKS * self.sampling()).into())
+        {
+            self.replicas.compare(id, &published);
+        }
+        if published.index > self.latest.index {
+            self.follow(published)?;
+        }
+        Ok(())
+    }
+
+    fn sampling(&self) -> u32 {
+        if self.size == Size::Growing {
+            SAMPLING
+        } else {
+            1
+        }
+    }
+
+    fn follow(&mut self, newest: Published) -> anyhow::Result<()> {
+        event!("entry {} is applied", newest.index);
+        let before = std::mem::replace(&mut self.latest, newest).view;
+        let state = self.state();
+
+        self.start_newcomers()?;
+        self.switch_off_abandoned();
+        self.oracle
+            .observe(&state, |node| self.hosts[&node].is_doomed);
+        if self.size != Size::Large {
+            invariants::check_state(&state);
+            invariants::check_losses(&before, &state, &self.hosts, &mut self.births);
+        }
+        Ok(())
+    }
+
+    /// Whoever removes a node by force answers for the end of its guests.
+    fn switch_off_abandoned(&mut self) {
+        for host in self.hosts.values_mut() {
+            if host.is_doomed && !host.is_gone && self.latest.view.was_removed(host.id) {
+                let mut has_guests = false;
+                self.processes.for_each(|_, process| {
+                    has_guests |= process.host == host.id && process.is_running
+                });
+                if has_guests {
+                    host.switch_off();
+                }
+            }
+        }
+    }
+
+    fn check_hosts(&mut self) {
+        invariants::check_places(&self.latest.view, &self.processes);
+        if self.next_file_check <= time::now() {
+            self.next_file_check = time::now() + FILE_CHECKS * self.sampling();
+            invariants::check_files(&self.latest.view, &self.hosts, &self.processes);
+        }
+    }
+
+    pub fn check_invariants(&mut self) -> anyhow::Result<()> {
+        invariants::check_state(&self.latest.view);
+        self.next_file_check = Duration::ZERO;
+        self.check_hosts();
+        self.run_for(time::TICK)
     }
 
     pub fn run_for(&mut self, span: Duration) -> anyhow::Result<()> {
         let end = time::now() + span;
         while time::now() < end {
-            self.step()?;
+            self.step(end)?;
         }
         Ok(())
     }
@@ -181,120 +234,44 @@ impl World {
         Ok(())
     }
 
-    /// Does what `fpagent init` or `fpagent join` does, and starts the agent.
-    fn add_host(
+    /// Runs until a client has done `work`.
+    pub fn run_client<T: Send + 'static>(
         &mut self,
-        surroundings: &Surroundings,
-        authority: &Authority,
-        id: NodeId,
-    ) -> anyhow::Result<()> {
-        let own = member(id);
-        if id > 1 {
-            self.admit(&own, authority)?;
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (done, mut result) = tokio::sync::oneshot::channel();
+        self.clients
+            .spawn(async move { drop(done.send(work.await)) });
+
+        loop {
+            self.step(time::NEVER)?;
+            if let Ok(result) = result.try_recv() {
+                return Ok(result);
+            }
         }
+    }
 
-        let cluster = authority.cluster();
-        let local = LocalNode {
-            authority: Authority::from_der(cluster, authority.certificate(), &authority.key_der())?,
-            credentials: authority.issue_node(id, &own.name)?,
-            replacement: None,
-            identity: Identity {
-                cluster,
-                incarnation: cluster,
-                node: id,
-                name: own.name,
-                listen: own.address.clone(),
-                advertise: own.address,
-                members: (1..=id).map(member).collect(),
-            },
-        };
-        let mut host = Host::new(surroundings.clone(), &local)?;
-        host.start_agent()?;
-        self.hosts.push(host);
-
-        self.run_until("a new node's report", SETUP_TIMEOUT, |world| {
-            let state = world.state();
-            Ok(state.nodes.get(&id).is_some_and(|node| node.has_started()))
+    pub fn wait_for_rest(&mut self) -> anyhow::Result<()> {
+        self.wait_until_none(|world| {
+            Ok(invariants::unfinished_work(
+                &world.state(),
+                &world.processes,
+            ))
         })
     }
 
-    fn admit(&mut self, newcomer: &Member, authority: &Authority) -> anyhow::Result<()> {
-        let key_hash = Sha256::digest(&newcomer.name).into();
-        let in_an_hour = time::wall_clock().as_millis() as u64 + HOUR_MS;
-
-        self.propose(CreateToken {
-            id: TokenId(Ulid::new().0),
-            key_hash,
-            expires_at: in_an_hour,
-            authority: authority.fingerprint(),
-            is_ephemeral: false,
-        })?;
-        self.propose(Join {
-            key_hash,
-            name: newcomer.name.clone(),
-            address: newcomer.address.clone(),
-            newest_version: NEWEST,
-            start_by: in_an_hour,
-            features: features::supported().clone(),
-        })
-    }
-
-    /// Puts the files of an image on the first node. Nothing ever looks into them.
-    fn import_image(&mut self) -> anyhow::Result<()> {
-        let folder = self.hosts[0].disk.root().join("images");
-        let node = self.hosts[0].node().context("no agent")?;
-        let pin = node.storage.pins.pin();
-        let blob = |content: &str| {
-            let sha256: [u8; 32] = Sha256::digest(content).into();
-            pin.add_blob(sha256);
-            fs::write(folder.join(hex(&sha256)), content)?;
-            anyhow::Ok(Blob {
-                sha256,
-                size_bytes: content.len() as u64,
-            })
-        };
-
-        let image = ImportImage {
-            id: ImageId(Ulid::new().0),
-            name: IMAGE.to_owned(),
-            kernel: Some(blob("kernel")?),
-            initrd: None,
-            disk: Some(DiskBlob {
-                blob: blob("disk")?,
-                virtual_bytes: 64 << 20,
-                lower: Vec::new(),
-            }),
-            cmdline: String::new(),
-            ready_line: None,
-            boot_timeout_ms: 60_000,
-            guest_agent: GuestAgent::None,
-            firmware: None,
-            is_layer: false,
-            hardware: Default::default(),
-            node: 1,
-        };
-        self.propose(image)
-    }
-
-    /// Proposes a command on the first node, and runs until it is applied.
-    fn propose(&mut self, command: impl Into<Command>) -> anyhow::Result<()> {
-        let command = command.into();
-        let node = Arc::clone(self.hosts[0].node().context("no agent")?);
-        let (done, mut outcome) = oneshot::channel();
-        self.hosts[0].spawn(async move { drop(done.send(node.cluster.report(command).await)) });
-
-        self.run_until("a command", SETUP_TIMEOUT, |_| match outcome.try_recv() {
-            Ok(Some(Ok(()))) => Ok(true),
-            Ok(other) => Err(anyhow!("a command of the setup has failed: {other:?}")),
-            Err(_) => Ok(false),
-        })
-    }
-}
-
-fn member(id: NodeId) -> Member {
-    Member {
-        id,
-        name: format!("node{id}"),
-        address: format!("10.0.{}.{}:7700", id / 250, id % 250 + 1),
+    /// Runs until `problem` finds none.
+    pub fn wait_until_none(
+        &mut self,
+        problem: impl Fn(&Self) -> anyhow::Result<Option<String>>,
+    ) -> anyhow::Result<()> {
+        let deadline = time::now() + REST_TIMEOUT;
+        while let Some(problem) = problem(self)? {
+            if time::now() > deadline {
+                bail!("after {REST_TIMEOUT:?} without faults, {problem}");
+            }
+            self.run_for(Duration::from_millis(200))?;
+        }
+        Ok(())
     }
 }

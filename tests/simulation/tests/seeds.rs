@@ -34,14 +34,21 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
 }
 
 #[test]
-fn five_nodes_keep_the_invariants() -> anyhow::Result<()> {
-    assert!(simulate(4, &["--span=12s"])?.contains("5 nodes"));
+fn answers_are_right_despite_faults() -> anyhow::Result<()> {
+    let printed = simulate(4, &["--span=12s"])?;
+    for counted in ["faults", "checked changes", "checked contents", "list_vms"] {
+        assert!(printed.contains(counted), "no {counted}: {printed}");
+    }
     Ok(())
 }
 
 #[test]
-fn three_nodes_keep_the_invariants() -> anyhow::Result<()> {
-    assert!(simulate(8, &["--span=12s"])?.contains("3 nodes"));
+fn a_cluster_grows_and_shrinks_under_load() -> anyhow::Result<()> {
+    let printed = simulate(1, &["--grow=6"])?;
+    assert!(
+        printed.contains(" s: 6 nodes") && printed.contains(" s: 3 nodes"),
+        "{printed}"
+    );
     Ok(())
 }
 

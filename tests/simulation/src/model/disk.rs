@@ -1,15 +1,21 @@
-//! The disk of a host: a tmpfs with real files. It can fill up, and it loses the content of unsynced files when the power
+//! The disk of a host: a tmpfs with real files. It can fill up, and it loses unsynced writes and renames when the power
 //! fails.
 
 use std::{
     fs::{self, File},
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use rustix::mount::{MountFlags, mount_remount};
 
-use crate::runtime::{chance, isolation, sys, trace::event};
+use crate::runtime::{
+    chance,
+    durability::{self, Rename},
+    isolation,
+    trace::event,
+};
 
 /// The size of a disk that is not full.
 const BYTES: u64 = 1 << 40;
@@ -58,23 +64,54 @@ impl Disk {
         Ok(mount_remount(&self.root, MountFlags::empty(), options)?)
     }
 
-    /// Each file that was never synced stays whole, becomes empty, or keeps only its length.
     pub fn lose_power(&self) -> io::Result<()> {
-        for folder in FILE_FOLDERS {
-            for name in self.list(folder)? {
-                let path = self.root.join(folder).join(name);
-                let about = path.metadata()?;
-                if sys::was_synced(&about) || chance::one_in(3) {
-                    continue;
-                }
+        self.make_room()?;
 
-                event!("{} loses its content", path.display());
-                let file = File::options().write(true).truncate(true).open(path)?;
-                if chance::one_in(2) {
-                    file.set_len(about.len())?;
-                }
+        let renames = durability::take_renames(self.root.metadata()?.dev());
+        let lost = chance::number(0..=renames.len() as u64) as usize;
+        renames.iter().rev().take(lost).try_for_each(undo)?;
+
+        self.lose_writes_in("")
+    }
+
+    fn lose_writes_in(&self, folder: &str) -> io::Result<()> {
+        for name in self.list(folder)? {
+            let path = self.root.join(folder).join(&name);
+            if path.is_file() {
+                lose_writes(&path)?;
+            } else if path.is_dir() && name != durability::RECORDS {
+                self.lose_writes_in(&format!("{folder}{name}/"))?;
             }
         }
         Ok(())
     }
+}
+
+fn undo(rename: &Rename) -> io::Result<()> {
+    // Either directory may have been deleted since.
+    if rustix::fs::rename(&rename.to, &rename.from).is_err() {
+        return Ok(());
+    }
+
+    event!("the rename to {} is lost", rename.to.display());
+    if let Some(content) = &rename.replaced {
+        fs::write(&rename.to, content)?;
+        File::open(&rename.to)?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// A file stays whole, or returns to its last sync. It may keep its length nevertheless.
+fn lose_writes(path: &Path) -> io::Result<()> {
+    let about = path.metadata()?;
+    let mut synced = durability::synced_content(&about).unwrap_or_default();
+
+    if synced != fs::read(path)? && !chance::one_in(3) {
+        event!("{} loses its unsynced writes", path.display());
+        if chance::one_in(2) {
+            synced.resize(about.len() as usize, 0);
+        }
+        fs::write(path, synced)?;
+    }
+    File::open(path)?.sync_all()
 }

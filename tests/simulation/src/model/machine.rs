@@ -1,10 +1,10 @@
 //! One simulated process with its record and its files: what `qemu::machine::Machine` is for a real one.
 
-use std::{fs, io, ops::RangeInclusive, path::Path, sync::Arc};
+use std::{fs, io, ops::RangeInclusive, path::Path, sync::Arc, time::Duration};
 
 use common::cluster::clock;
 use domain::NodeId;
-use os::{PAGE, files::remove_if_there, process::ProcessId};
+use os::{PAGE, failpoint, files::remove_if_there, process::ProcessId};
 use qemu::{
     checksum::{self, CheckedStream},
     layout::{self, VmDir},
@@ -16,7 +16,7 @@ use qemu::{
     names::{BaseName, DiskLayerName, StreamName, VmName},
     record::{Stage, VmRecord},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     guest::{self, Guest},
@@ -26,6 +26,9 @@ use crate::runtime::{chance, trace};
 
 /// The version of QEMU on all hosts.
 pub const VERSION: &str = "10.0.2";
+
+/// How long a command waits for a frozen process.
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the machines of one agent share.
 #[derive(Debug, Clone)]
@@ -104,6 +107,7 @@ impl Machine {
             process: site.processes.start(site.host, &launch.vm),
             record,
         };
+        failpoint::reached("restore.process-started");
         let process = machine.process;
         if let Err(error) = machine.update_record(|record| record.process = Some(process)) {
             machine.kill();
@@ -133,6 +137,36 @@ impl Machine {
     pub fn is_running(&self) -> bool {
         let process = self.site.processes.get(self.process);
         process.is_some_and(|process| process.is_running)
+    }
+
+    /// Returns when the process has ended.
+    pub async fn ended(&self) {
+        let ended = self
+            .site
+            .processes
+            .get(self.process)
+            .map(|process| process.ended.clone());
+        if let Some(ended) = ended {
+            ended.cancelled().await;
+        }
+    }
+
+    fn answers(&self) -> bool {
+        self.site
+            .processes
+            .get(self.process)
+            .is_some_and(|process| !process.is_frozen)
+    }
+
+    async fn wait_for_answer(&self) -> Result<(), MachineError> {
+        let deadline = Instant::now() + MONITOR_TIMEOUT;
+        while !self.answers() {
+            if Instant::now() >= deadline || self.site.processes.get(self.process).is_none() {
+                return Err(failed(io::Error::other("the process does not answer")));
+            }
+            take(50..=50).await;
+        }
+        Ok(())
     }
 
     fn dir(&self) -> VmDir {
@@ -241,7 +275,9 @@ impl Machine {
     /// Lets the guest of a claimed process run.
     pub async fn resume(&mut self) -> Result<(), MachineError> {
         take(0..=4).await;
+        self.wait_for_answer().await?;
         self.run();
+        failpoint::reached("restore.resumed");
 
         if self.record.stays_paused {
             self.update_record(|record| record.stays_paused = false)?;
@@ -253,6 +289,7 @@ impl Machine {
         self.site.processes.run(self.process);
 
         if let Some(top) = self.record.layers.first()
+            && self.answers()
             && chance::one_in(2)
             && let Err(error) =
                 self.with_guest(|guest| guest.write_block(&self.site.engine.layout, top))
@@ -293,6 +330,7 @@ impl Machine {
         after: AfterCapture,
     ) -> Result<Captured, MachineError> {
         take(0..=30).await;
+        self.wait_for_answer().await?;
         if after == AfterCapture::StayPaused {
             self.update_record(|record| record.stays_paused = true)?;
         }
@@ -301,6 +339,7 @@ impl Machine {
         self.pause();
         take(2..=10).await;
         let captured = self.save(stream, layer);
+        failpoint::reached("capture.saved");
 
         if was_running && (after == AfterCapture::Resume || captured.is_err()) {
             self.run();

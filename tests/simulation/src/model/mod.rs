@@ -8,3 +8,4 @@ pub mod network;
 pub mod processes;
 pub mod store;
 pub mod task;
+pub mod watchdog;

@@ -38,13 +38,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before an unanswered request for a connection is sent again.
 const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 
+/// The pipes that have a segment to deliver at each time.
+static ARRIVALS: Mutex<BTreeMap<Duration, Vec<SharedPipe>>> = Mutex::new(BTreeMap::new());
+
+type SharedPipe = Arc<Mutex<Pipe>>;
+
 #[derive(Clone, Default)]
 pub struct Network(Arc<Mutex<Links>>);
 
 #[derive(Default)]
 struct Links {
     /// Both directions of all connections.
-    pipes: Vec<Arc<Mutex<Pipe>>>,
+    pipes: Vec<SharedPipe>,
     listeners: BTreeMap<NodeId, mpsc::UnboundedSender<Stream>>,
     /// The directions in which nothing arrives, as sender and receiver.
     broken: BTreeSet<(NodeId, NodeId)>,
@@ -57,6 +62,22 @@ impl Links {
         !self.broken.contains(&(from, to))
             && !self.silent.contains(&from)
             && !self.silent.contains(&to)
+    }
+
+    /// Delivers what was held back, as far as the links now allow.
+    fn retransmit(&mut self) {
+        self.pipes.retain(|pipe| {
+            let pipe = pipe.lock();
+            !pipe.is_closed || !pipe.in_flight.is_empty()
+        });
+        self.pipes.iter().for_each(|pipe| self.deliver(pipe));
+    }
+
+    fn deliver(&self, pipe: &SharedPipe) {
+        let mut pipe = pipe.lock();
+        if self.carries(pipe.from, pipe.to) {
+            pipe.deliver();
+        }
     }
 }
 
@@ -82,13 +103,6 @@ enum Segment {
 }
 
 impl Pipe {
-    fn send(&mut self, segment: Segment) {
-        if !self.is_closed {
-            self.is_closed = !matches!(segment, Segment::Data(_));
-            self.in_flight.push_back((time::now() + delay(), segment));
-        }
-    }
-
     fn deliver(&mut self) {
         let now = time::now();
         while let Some((_, segment)) = self.in_flight.pop_front_if(|(due, _)| *due <= now) {
@@ -100,28 +114,49 @@ impl Pipe {
     }
 }
 
+fn send(shared: &SharedPipe, segment: Segment) {
+    let mut pipe = shared.lock();
+    if pipe.is_closed {
+        return;
+    }
+
+    let due = time::now() + delay();
+    pipe.is_closed = !matches!(segment, Segment::Data(_));
+    pipe.in_flight.push_back((due, segment));
+    ARRIVALS
+        .lock()
+        .entry(due)
+        .or_default()
+        .push(Arc::clone(shared));
+}
+
 /// Most segments are fast. Some wait as long as a retransmission takes.
 fn delay() -> Duration {
     if chance::one_in(200) {
         chance::millis(10..=200)
     } else {
-        chance::millis(0..=3)
+        chance::millis(1..=4)
     }
 }
 
 impl Network {
+    /// When the next segment arrives.
+    pub fn due(&self) -> Duration {
+        ARRIVALS
+            .lock()
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(time::NEVER)
+    }
+
     /// Delivers the segments that are due.
     pub fn step(&self) {
-        let mut links = self.0.lock();
-        let mut pipes = std::mem::take(&mut links.pipes);
-        pipes.retain(|pipe| {
-            let mut pipe = pipe.lock();
-            if !pipe.in_flight.is_empty() && links.carries(pipe.from, pipe.to) {
-                pipe.deliver();
-            }
-            !(pipe.is_closed && pipe.in_flight.is_empty())
-        });
-        links.pipes = pipes;
+        let pipes = ARRIVALS.lock().remove(&time::now());
+        let links = self.0.lock();
+        for pipe in pipes.iter().flatten() {
+            links.deliver(pipe);
+        }
     }
 
     /// Returns the connections to a node's new agent.
@@ -136,9 +171,8 @@ impl Network {
         let mut links = self.0.lock();
         links.listeners.remove(&node);
         for pipe in &links.pipes {
-            let mut pipe = pipe.lock();
-            if pipe.from == node {
-                pipe.send(Segment::Reset);
+            if pipe.lock().from == node {
+                send(pipe, Segment::Reset);
             }
         }
     }
@@ -157,7 +191,10 @@ impl Network {
     }
 
     pub fn power_on(&self, node: NodeId) {
-        self.0.lock().silent.remove(&node);
+        let mut links = self.0.lock();
+        if links.silent.remove(&node) {
+            links.retransmit();
+        }
     }
 
     /// Lets nothing arrive in one direction.
@@ -166,7 +203,9 @@ impl Network {
     }
 
     pub fn mend_link(&self, from: NodeId, to: NodeId) {
-        self.0.lock().broken.remove(&(from, to));
+        let mut links = self.0.lock();
+        links.broken.remove(&(from, to));
+        links.retransmit();
     }
 
     /// The network as one host uses it.
@@ -266,8 +305,8 @@ impl common::cluster::network::Network for Port {
 
 /// One end of a connection.
 pub struct Stream {
-    incoming: Arc<Mutex<Pipe>>,
-    outgoing: Arc<Mutex<Pipe>>,
+    incoming: SharedPipe,
+    outgoing: SharedPipe,
 }
 
 impl Connected for Stream {
@@ -321,9 +360,8 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         if !data.is_empty() {
             trace::count("segments");
-            let mut pipe = self.outgoing.lock();
-            meters::note_segment(pipe.from, data.len());
-            pipe.send(Segment::Data(Bytes::copy_from_slice(data)));
+            meters::note_segment(self.outgoing.lock().from, data.len());
+            send(&self.outgoing, Segment::Data(Bytes::copy_from_slice(data)));
         }
         Poll::Ready(Ok(data.len()))
     }
@@ -333,13 +371,13 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.outgoing.lock().send(Segment::End);
+        send(&self.outgoing, Segment::End);
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.outgoing.lock().send(Segment::End);
+        send(&self.outgoing, Segment::End);
     }
 }

@@ -1,14 +1,18 @@
 //! The QEMU processes of all hosts. They outlive agents, and end with their host.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::NodeId;
 use os::process::ProcessId;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use qemu::names::VmName;
+use tokio_util::sync::CancellationToken;
 
 use super::guest::Guest;
-use crate::runtime::trace::{self, event};
+use crate::runtime::{
+    time,
+    trace::{self, event},
+};
 
 /// Above the kernel's highest process id, so that the product finds no real process by such an id.
 const FIRST_PID: u32 = 5_000_000;
@@ -20,7 +24,17 @@ pub struct Process {
     pub name: VmName,
     /// `None` while the process waits for a stream.
     pub guest: Option<Guest>,
+    /// False while QEMU has paused the guest.
     pub is_running: bool,
+    /// True after `SIGSTOP`.
+    pub is_frozen: bool,
+    pub ended: CancellationToken,
+}
+
+impl Process {
+    pub fn executes(&self) -> bool {
+        self.is_running && !self.is_frozen
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -30,8 +44,17 @@ pub struct Processes(Arc<Mutex<Table>>);
 struct Table {
     started: u32,
     alive: BTreeMap<u32, Process>,
-    /// The [moment](super::guest::Moment::id) that the guest of each VM has reached.
-    moments: BTreeMap<VmName, u64>,
+    /// The [moments](super::guest::Moment::id) that the guest of each VM has reached, and when.
+    moments: BTreeMap<VmName, Vec<(Duration, u64)>>,
+}
+
+impl Table {
+    fn note_moment(&mut self, name: &VmName, moment: u64) {
+        self.moments
+            .entry(name.clone())
+            .or_default()
+            .push((time::now(), moment));
+    }
 }
 
 impl Processes {
@@ -45,6 +68,8 @@ impl Processes {
             name: name.clone(),
             guest: None,
             is_running: false,
+            is_frozen: false,
+            ended: CancellationToken::new(),
         };
         table.alive.insert(pid, process);
         trace::count("processes");
@@ -66,6 +91,7 @@ impl Processes {
     pub fn kill(&self, id: ProcessId) {
         if let Some(process) = self.0.lock().alive.remove(&id.pid) {
             event!("node{} kills the process of {}", process.host, process.name);
+            process.ended.cancel();
         }
     }
 
@@ -84,11 +110,12 @@ impl Processes {
 
     /// Lets a guest run. No other process may run as the same VM.
     pub fn run(&self, id: ProcessId) {
-        let Table { alive, moments, .. } = &mut *self.0.lock();
-        let Some(process) = alive.get_mut(&id.pid) else {
+        let mut table = self.0.lock();
+        let Some(process) = table.alive.get_mut(&id.pid) else {
             return;
         };
-        let Some(guest) = &mut process.guest else {
+        process.is_running = true;
+        let Some(guest) = process.guest.as_mut().filter(|_| !process.is_frozen) else {
             return;
         };
 
@@ -98,12 +125,13 @@ impl Processes {
             trace::violate(format!("{name} runs with damaged memory: {problem}"));
         }
         guest.compute();
-        moments.insert(name.clone(), guest.moment());
-        process.is_running = true;
+        let moment = guest.moment();
+        table.note_moment(&name, moment);
 
-        let instances = alive
+        let instances = table
+            .alive
             .values()
-            .filter(|other| other.is_running && other.name == name);
+            .filter(|other| other.executes() && other.name == name);
         if instances.count() > 1 {
             trace::violate(format!("{name} runs twice"));
         }
@@ -115,13 +143,40 @@ impl Processes {
         }
     }
 
+    pub fn freeze(&self, id: ProcessId) {
+        if let Some(mut process) = self.get(id).filter(|process| !process.is_frozen) {
+            event!("node{} freezes {}", process.host, process.name);
+            process.is_frozen = true;
+        }
+    }
+
+    pub fn thaw(&self, id: ProcessId) {
+        let Some(mut process) = self.get(id) else {
+            return;
+        };
+        let continues = std::mem::take(&mut process.is_frozen) && process.is_running;
+        drop(process);
+
+        if continues {
+            self.run(id);
+        }
+    }
+
+    /// The moment that a VM had at `time`, and all later ones.
+    pub fn moments_since(&self, name: &VmName, time: Duration) -> Vec<u64> {
+        let table = self.0.lock();
+        let all = table.moments.get(name).map_or(&[][..], Vec::as_slice);
+        let first = all.partition_point(|(at, _)| *at < time).saturating_sub(1);
+        all[first..].iter().map(|(_, moment)| *moment).collect()
+    }
+
     /// The moment at which a VM's guest has last run, on any host.
     pub fn last_moment(&self, name: &VmName) -> Option<u64> {
-        self.0.lock().moments.get(name).copied()
+        self.moments_since(name, time::NEVER).pop()
     }
 
     /// Records that a guest which stays paused is now the VM's.
     pub fn note_moment(&self, name: &VmName, moment: u64) {
-        self.0.lock().moments.insert(name.clone(), moment);
+        self.0.lock().note_moment(name, moment);
     }
 }

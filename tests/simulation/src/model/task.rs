@@ -4,7 +4,8 @@ use std::{fs, io, sync::Arc};
 
 use common::{cluster::clock, host::fitness::RunsOn};
 use domain::NodeId;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
+use helpers::fence::Fence;
 use os::process::ProcessId;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
@@ -52,6 +53,7 @@ impl Hypervisor for SimulatedHypervisor {
             machine: None,
             seen: setup.seen,
             process: setup.process,
+            fence: setup.fence,
         };
         Box::pin(task.run(setup.commands, setup.adopted))
     }
@@ -63,6 +65,7 @@ struct Task {
     machine: Option<Machine>,
     seen: Arc<watch::Sender<VmStatus>>,
     process: Arc<watch::Sender<Option<ProcessId>>>,
+    fence: Arc<Fence>,
 }
 
 #[derive(PartialEq)]
@@ -90,7 +93,7 @@ impl Task {
         }
 
         while next == Next::Stay
-            && let Some(command) = commands.recv().await
+            && let Some(command) = self.next_command(&mut commands).await
         {
             let is_action = command.is_action();
             next = Box::pin(self.carry_out(command)).await;
@@ -98,6 +101,31 @@ impl Task {
                 self.seen.send_modify(|seen| seen.busy = false);
             }
         }
+    }
+
+    /// Meanwhile notices the end of the process.
+    async fn next_command(
+        &mut self,
+        commands: &mut mpsc::Receiver<VmCommand>,
+    ) -> Option<VmCommand> {
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = OptionFuture::from(self.machine.as_ref().map(Machine::ended)) => {}
+                command = commands.recv() => return command,
+            }
+
+            let boot = self.machine.as_ref()?.record.boot;
+            self.end_process().await;
+            self.record_end(boot, Cause::Crash, "its process was killed");
+        }
+    }
+
+    /// Returns once the guest may run.
+    async fn admit(&mut self) -> Result<(), MachineError> {
+        let process = self.machine()?.process();
+        let admitted = self.fence.admit(&self.name, process).await;
+        admitted.map_err(|error| failed(io::Error::other(error)))
     }
 
     async fn carry_out(&mut self, command: VmCommand) -> Next {
@@ -277,6 +305,7 @@ impl Task {
             fetched.map_err(|error| failed(io::Error::other(error)))?;
             self.set_machine(Machine::launch(&self.site, &launch).await?);
 
+            self.admit().await?;
             let machine = self.machine()?;
             machine.boot()?;
             machine.claim(boot)?;
@@ -295,8 +324,12 @@ impl Task {
             self.set_machine(Machine::launch(&self.site, &launch).await?);
             let stream = checked.map_err(|error| failed(io::Error::other(error)))?;
 
+            self.machine()?.load(&stream).await?;
+            if !paused {
+                self.admit().await?;
+            }
+
             let machine = self.machine()?;
-            machine.load(&stream).await?;
             machine.claim(launch.boot)?;
             if paused {
                 return Ok(());
@@ -349,6 +382,9 @@ impl Task {
             self.machine()?.rename(&name)?;
             self.name = name;
         }
+        if then != AfterLoad::Pause {
+            self.admit().await?;
+        }
         take(0..=4).await;
 
         let machine = self.machine()?;
@@ -373,7 +409,8 @@ impl Task {
 
     async fn resume(&mut self) {
         // After a failure, the next plan repeats the command.
-        if let Some(machine) = &mut self.machine
+        if self.admit().await.is_ok()
+            && let Some(machine) = &mut self.machine
             && machine.resume().await.is_ok()
         {
             self.seen.send_modify(|seen| seen.stays_paused = false);

@@ -45,11 +45,12 @@ pub fn note_segment(from: NodeId, bytes: usize) {
 }
 
 /// Runs `work` on the account of `host`. Nothing else runs meanwhile.
-pub fn time(host: NodeId, work: impl FnOnce()) {
+pub fn time<T>(host: NodeId, work: impl FnOnce() -> T) -> T {
     let before = processor_time();
-    work();
+    let result = work();
     let spent = processor_time() - before;
     METERS.lock().hosts.entry(host).or_default().processor_time += spent;
+    result
 }
 
 fn processor_time() -> Duration {

@@ -1,50 +1,61 @@
 //! Replaces functions of the C library in this program, so that the standard library and all other crates get simulated
-//! time and seeded randomness. Also notes which files were synced.
+//! time and seeded randomness. Also notes when a runtime is idle, and which changes to files are durable.
 
 use std::{
     arch::asm,
-    cell::Cell,
-    collections::BTreeSet,
-    fs::Metadata,
-    os::{fd::BorrowedFd, unix::fs::MetadataExt as _},
+    ffi::{CStr, OsStr},
+    io,
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
     slice,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use libc::{c_int, c_long, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
-use parking_lot::Mutex;
+use libc::{
+    c_char, c_int, c_long, c_uint, c_void, clockid_t, epoll_event, size_t, ssize_t, timespec,
+};
 
-use super::{chance, time};
+use super::{chance, durability, executor, time};
 
 /// False in the process that only starts runs.
 static IS_SIMULATED: AtomicBool = AtomicBool::new(false);
 
-/// The device and the inode of each synced file. A tmpfs never uses an inode's number again.
-static SYNCED: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
-
-thread_local! {
-    /// Other threads keep the real monotonic clock, because they pass its values to the kernel as deadlines.
-    static RUNS_HOSTS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Switches this process to simulated time and chance. The calling thread will run the hosts.
+/// Switches this process to simulated time and chance.
 pub fn begin_simulation() {
     IS_SIMULATED.store(true, Ordering::Relaxed);
-    RUNS_HOSTS.set(true);
-}
-
-pub fn was_synced(file: &Metadata) -> bool {
-    SYNCED.lock().contains(&(file.dev(), file.ino()))
 }
 
 fn simulated_clock(clock: clockid_t) -> Option<Duration> {
     match clock {
-        libc::CLOCK_REALTIME if IS_SIMULATED.load(Ordering::Relaxed) => Some(time::wall_clock()),
-        // Code may subtract a few minutes from an instant.
-        libc::CLOCK_MONOTONIC if RUNS_HOSTS.get() => Some(Duration::from_secs(3600) + time::now()),
+        _ if !IS_SIMULATED.load(Ordering::Relaxed) => None,
+        libc::CLOCK_REALTIME => Some(time::wall_clock()),
+        libc::CLOCK_MONOTONIC | libc::CLOCK_BOOTTIME => Some(time::FIRST_UPTIME + time::now()),
         _ => None,
     }
+}
+
+/// Never waits. Ends the turn of a runtime that would.
+///
+/// # Safety
+///
+/// `events` must be valid for writing `capacity` events.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn epoll_wait(
+    epoll: c_int,
+    events: *mut epoll_event,
+    capacity: c_int,
+    timeout_ms: c_int,
+) -> c_int {
+    let arguments = [epoll.into(), events as c_long, capacity.into(), 0, 0, 0];
+    // SAFETY: These are the caller's arguments, except for the timeout.
+    let ready = unsafe { call_kernel(libc::SYS_epoll_wait, arguments) } as c_int;
+
+    if ready == 0 && timeout_ms != 0 {
+        let timeout = u64::try_from(timeout_ms).map(Duration::from_millis);
+        executor::end_turn(timeout.map_or(time::NEVER, |timeout| time::now() + timeout));
+    }
+    ready
 }
 
 /// # Safety
@@ -89,7 +100,7 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uin
     length as ssize_t
 }
 
-/// Version 0.2 of the crate `getrandom` reaches the kernel through this function.
+/// Version 0.2 of the crate `getrandom` and the locks of the standard library reach the kernel through this function.
 ///
 /// # Safety
 ///
@@ -109,33 +120,62 @@ unsafe extern "C" fn syscall(
         let length = unsafe { getrandom(first as *mut c_void, second as size_t, third as c_uint) };
         return length as c_long;
     }
+
+    // The kernel would compare a simulated deadline with its real clock.
+    let has_deadline = number == libc::SYS_futex
+        && second as c_int & libc::FUTEX_CMD_MASK == libc::FUTEX_WAIT_BITSET
+        && fourth != 0;
+    if has_deadline && IS_SIMULATED.load(Ordering::Relaxed) {
+        return fail(libc::ETIMEDOUT);
+    }
+
     // SAFETY: These are the caller's arguments.
     unsafe { call_kernel(number, [first, second, third, fourth, fifth, sixth]) }
 }
 
-/// # Safety
-///
-/// `file` must be open.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn fsync(file: c_int) -> c_int {
-    // SAFETY: The caller guarantees this.
-    let file = unsafe { BorrowedFd::borrow_raw(file) };
-    match rustix::fs::fstat(file) {
-        Ok(about) => {
-            SYNCED.lock().insert((about.st_dev, about.st_ino));
-            0
-        }
-        Err(error) => fail(error.raw_os_error()) as c_int,
-    }
+extern "C" fn fsync(file: c_int) -> c_int {
+    executor::reach_system_call("fsync");
+    status(durability::sync(Path::new(&format!(
+        "/proc/self/fd/{file}"
+    ))))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn fdatasync(file: c_int) -> c_int {
+    fsync(file)
 }
 
 /// # Safety
 ///
-/// `file` must be open.
+/// Both arguments must be C strings.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn fdatasync(file: c_int) -> c_int {
+unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
+    executor::reach_system_call("rename");
     // SAFETY: The caller guarantees this.
-    unsafe { fsync(file) }
+    let (from, to) = unsafe { (CStr::from_ptr(from), CStr::from_ptr(to)) };
+    status(durability::rename(as_path(from), as_path(to)))
+}
+
+/// # Safety
+///
+/// `path` must be a C string.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
+    // SAFETY: The caller guarantees this.
+    let path = unsafe { CStr::from_ptr(path) };
+    status(durability::unlink(as_path(path)))
+}
+
+fn as_path(text: &CStr) -> &Path {
+    Path::new(OsStr::from_bytes(text.to_bytes()))
+}
+
+fn status(result: io::Result<()>) -> c_int {
+    match result {
+        Ok(()) => 0,
+        Err(error) => fail(error.raw_os_error().unwrap_or(libc::EIO)) as c_int,
+    }
 }
 
 /// Does what syscall(2) of the C library does.

@@ -5,23 +5,29 @@ use std::{
     time::Duration,
 };
 
-/// The time between two steps. Every message and every blocking call takes at least this long.
-pub const TICK: Duration = Duration::from_millis(2);
+/// The shortest time between two steps, and the resolution of Tokio's timers.
+pub const TICK: Duration = Duration::from_millis(1);
+/// The time of an event that is not expected.
+pub const NEVER: Duration = Duration::MAX;
 
 /// The date at which every run begins, in seconds since 1970.
 const EPOCH: u64 = 1_800_000_000;
 
-static TICKS: AtomicU64 = AtomicU64::new(0);
+static MILLIS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_ERROR_MS: AtomicI64 = AtomicI64::new(0);
 
 /// The time since the run began.
 pub fn now() -> Duration {
-    Duration::from_millis(TICK.as_millis() as u64 * TICKS.load(Ordering::Relaxed))
+    Duration::from_millis(MILLIS.load(Ordering::Relaxed))
 }
 
-pub fn advance() {
-    TICKS.fetch_add(1, Ordering::Relaxed);
+/// Jumps to `time`, but at least by a tick.
+pub fn advance_to(time: Duration) {
+    MILLIS.store(time.max(now() + TICK).as_millis() as u64, Ordering::Relaxed);
 }
+
+/// The monotonic clock of all hosts begins with this value, because code may subtract a few minutes from an instant.
+pub const FIRST_UPTIME: Duration = Duration::from_secs(3600);
 
 /// Sets how far the wall clock is ahead, for the host that runs next.
 pub fn set_clock_error(millis: i64) {

@@ -1,0 +1,154 @@
+//! While a majority is healthy, requests succeed within a bound. Random faults may leave no majority, so this has a phase of its
+//! own: a minority falls silent, and clients send their requests before the cluster has noticed.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use common::cluster::heartbeats::OFFLINE_AFTER;
+use domain::{NodeId, VmId};
+use futures::future::join_all;
+use proto::v1::{self, PowerAction};
+use tonic::Code;
+
+use crate::{
+    faults,
+    runtime::{chance, trace::event},
+    sender::Sender,
+    workload,
+    world::{REST_TIMEOUT, World},
+};
+
+/// Covers an election, and the time until the new leader knows which nodes are offline.
+const BOUND: Duration = Duration::from_secs(15);
+/// The first image may have been lost with a host.
+const IMAGE: &str = "second";
+
+/// What the requests are about. All nodes have its files.
+struct Subjects {
+    snapshot: String,
+    suspended: String,
+    running: VmId,
+}
+
+pub fn check(world: &mut World, lost_after: Duration) -> anyhow::Result<()> {
+    world.run_until("all nodes", REST_TIMEOUT, |world| Ok(is_healthy(world)))?;
+    // Heartbeats spread how much room each node has.
+    world.run_for(OFFLINE_AFTER)?;
+
+    let mut sender = world.sender();
+    sender.timeout = BOUND;
+    sender.attempts = u32::MAX;
+    let subjects = prepare(world, &sender)?;
+
+    let members = BTreeSet::from_iter(world.state().nodes.keys().copied());
+    let minority = choose_minority(&members, &world.voters());
+    event!("the minority {minority:?} falls silent");
+    let mut repairs = Vec::new();
+    for node in &minority {
+        repairs.extend(faults::silence(*node, world)?);
+    }
+
+    sender.through = Some(&members - &minority);
+    let spread = v1::ForkRequest {
+        spread: true,
+        ..workload::forks(subjects.snapshot, members.len() as u32)
+    };
+    let requests = [
+        workload::power(subjects.suspended, PowerAction::Resume),
+        workload::creation(IMAGE).into(),
+        spread.into(),
+        v1::ListVmsRequest::default().into(),
+    ];
+    world.run_client(join_all(requests.map(|request| sender.demand(request))))?;
+
+    if world
+        .state()
+        .vms
+        .get(&subjects.running)
+        .is_some_and(|vm| minority.contains(&vm.node))
+    {
+        sender.timeout = lost_after + BOUND;
+        check_failure(world, sender, subjects.running)?;
+    }
+
+    repairs
+        .into_iter()
+        .try_for_each(|repair| repair.carry_out(world))?;
+    world.wait_for_rest()
+}
+
+/// True if only members have agents, and each is up to date and knows that all are online.
+fn is_healthy(world: &World) -> bool {
+    let members = BTreeSet::from_iter(world.state().nodes.keys().copied());
+    let mut hosts = world.hosts.values().filter(|host| !host.is_gone);
+    world.voters().is_subset(&members)
+        && hosts.all(|host| {
+            host.node().is_some_and(|node| {
+                node.cluster.raft.published().borrow().index == world.latest.index
+                    && node.cluster.heartbeats.online().as_ref() == Some(&members)
+            })
+        })
+}
+
+fn prepare(world: &mut World, sender: &Sender) -> anyhow::Result<Subjects> {
+    let replicas = world.state().nodes.len() as u32;
+    world.import_image(IMAGE)?;
+    let running = world.run_client(sender.demand(workload::creation(IMAGE)))?;
+
+    let capture = v1::CreateSnapshotRequest {
+        replicas,
+        ..workload::capture(running.clone())
+    };
+    let snapshot = format!("@{}", world.run_client(sender.demand(capture))?);
+
+    let suspended = world.run_client(sender.demand(workload::forks(snapshot.clone(), 1)))?;
+    world.run_client(sender.demand(workload::suspension(suspended.clone())))?;
+    let saved = world
+        .state()
+        .vms
+        .get(&suspended.parse()?)
+        .and_then(|vm| vm.source.snapshot());
+    let copies = v1::ReplicateSnapshotRequest {
+        snapshot: format!("@{}", saved.context("a suspended VM has no snapshot")?),
+        replicas,
+        wait: true,
+        ..Default::default()
+    };
+    world.run_client(sender.demand(copies))?;
+
+    Ok(Subjects {
+        snapshot,
+        suspended,
+        running: running.parse()?,
+    })
+}
+
+fn choose_minority(members: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let mut minority = members - voters;
+    minority.retain(|_| chance::one_in(2));
+    for _ in 0..voters.len().saturating_sub(1) / 2 {
+        minority.extend(chance::pick(voters));
+    }
+    minority
+}
+
+/// A request that only a silent node can carry out fails before the client gives up.
+fn check_failure(world: &mut World, mut sender: Sender, vm: VmId) -> anyhow::Result<()> {
+    let requests = [
+        workload::suspension(vm.to_string()),
+        workload::power(vm.to_string(), PowerAction::Stop),
+        workload::forks(vm.to_string(), 1).into(),
+        workload::capture(vm.to_string()).into(),
+    ];
+    let request = chance::pick(requests).context("no request")?;
+
+    sender.attempts = 1;
+    let result = world.run_client(sender.send(request))?;
+    ensure!(
+        result
+            .as_ref()
+            .is_err_and(|status| status.code() != Code::Cancelled),
+        "a request for a lost node ends with {result:?}"
+    );
+    Ok(())
+}
