@@ -32,6 +32,8 @@ Benchmarks of the page, with their minutes on two processors:
 Benchmarks that check a mechanism:
   soak      55   episodes on three nodes, with killed agents in the second half. Fails if a call fails or a
                  resource has grown by a tenth
+  churn     25   episodes on ephemeral nodes, of which one is replaced or killed each minute. Fails if a call
+                 fails, a sandbox is lost, or anything is left over
   upgrade    2   episodes while three nodes are upgraded by the steps of docs/upgrading.md. Fails if a call
                  fails or a sandbox is lost
   start      8   a fork's first moments, beside another program
@@ -52,8 +54,8 @@ Options:
   --quick              measure fewer rounds where that saves much, and do not write the page
   --beside PROGRAM     with start: the other fpagent. With upgrade: the one to begin with
   --beside-images DIR  with start: the other program's own images tiny and debian
-  --at-once N          with soak: the most episodes at once (default: 12)
-  --interval SECONDS   with soak: the least time between the starts of two episodes (default: 0)
+  --at-once N          with soak and churn: the most episodes at once (default: 12 and 6)
+  --interval SECONDS   with soak and churn: the least time between the starts of two episodes (default: 0)
   --out DIR            the folder for tables and logs (default: target/bench)
 
 Environment:
@@ -67,7 +69,7 @@ USAGE
 }
 
 of_page=(forks kvm work episodes trials desktop images hosts bucket volumes network raft failover state)
-of_mechanisms=(soak upgrade start paused store planner rates egress)
+of_mechanisms=(soak churn upgrade start paused store planner rates egress)
 is_among() { [[ " ${*:2} " == *" $1 "* ]]; } # WORD LIST...
 
 benchmark=''
@@ -91,7 +93,7 @@ while [ $# -gt 0 ]; do
         --again | kvm--again) mode=again ;;
         start--beside | upgrade--beside) beside=$(realpath "${2:?--beside needs a program}"); shift ;;
         start--beside-images) beside_images=${2:?--beside-images needs a directory}; shift ;;
-        soak--at-once | soak--interval) soak_options+=("$1" "${2:?$1 needs a number}"); shift ;;
+        soak--at-once | soak--interval | churn--at-once | churn--interval) soak_options+=("$1" "${2:?$1 needs a number}"); shift ;;
         --prototypes | egress--beside) say "$1 no longer has an effect"; shift ;;
         *) usage >&2; exit 2 ;;
     esac
@@ -162,7 +164,7 @@ run() { # BENCHMARK [ONLY]
         rates) apart python3 -Bu -m work.rates "$fpagent" "$images" "$out" ;;
         egress) apart python3 -Bu -m work.egress "$fpagent" ;;
         episodes) with_cluster 3 python episodes ;;
-        soak) with_cluster 3 python soak "${quick[@]}" "${soak_options[@]}" ;;
+        soak | churn) with_cluster 3 python "$1" "${quick[@]}" "${soak_options[@]}" ;;
         upgrade) FPAGENT=$beside with_cluster 3 python upgrade "$fpagent" ;;
         paused) with_cluster 1 python paused "${quick[@]}" ;;
         desktop) with_cluster 1 python desktop ;;

@@ -10,6 +10,7 @@ work=$(mktemp -d /var/tmp/fpb.XXXXXX)
 end_cluster() {
     local node
     for node in "$work"/node*; do cp "$node/agent.log" "$out/$benchmark-${node##*/}.log"; done
+    find "$work" -maxdepth 1 -name "*.log" -exec cp -t "$out" {} +
     "$repo/deploy/local-cluster.sh" down --vms --dir "$work" && rm -rf "$work"
 }
 trap end_cluster EXIT

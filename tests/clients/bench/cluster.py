@@ -15,6 +15,8 @@ from support import REPOSITORY, data, fp, until
 HOME = Path(os.environ["FP_DATA_DIR"]).parent
 NODES = sorted(HOME.glob("node*"))
 MIB = 1 << 20
+REST = 130
+"""Seconds after which an idle node has given up its ready forks and has searched for unused files."""
 
 
 def make_template(image: str, memory: str) -> None:
@@ -65,12 +67,16 @@ def start_agents() -> None:
 
 def processes() -> list[Path]:
     """Returns the agents, and all processes that work in their data directories."""
-    found = {agent(node) for node in NODES}
+    return list({agent(node) for node in NODES} | processes_in(HOME))
+
+
+def processes_in(folder: Path) -> set[Path]:
+    found = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if (process / "cwd").readlink().is_relative_to(HOME):
+            if (process / "cwd").readlink().is_relative_to(folder):
                 found.add(process)
-    return list(found)
+    return found
 
 
 def control_groups() -> int:

@@ -3,6 +3,7 @@
 As a program, runs many at once, beside single ones.
 """
 
+import itertools
 import re
 import statistics
 import sys
@@ -138,10 +139,16 @@ class Stage:
             print(f"  {count} x {text}")
 
 
+def numbers_for(seconds: float) -> Iterator[int]:
+    end = time.monotonic() + seconds
+    return itertools.takewhile(lambda _: time.monotonic() < end, itertools.count())
+
+
 def node_of(sandbox: Sandbox, url: str, timeout: float) -> str:
-    """Returns the gateway of a sandbox's node. E2B's client does not show this field."""
+    """Returns the gateway of a sandbox's node, or `url` if it has none. E2B's client does not show this field."""
     answer = HTTP.get(f"{url}/sandboxes/{sandbox.sandbox_id}", timeout=timeout)
-    return URLS[int(answer.raise_for_status().json()["clientID"]) - 1]
+    number = int(answer.raise_for_status().json()["clientID"])
+    return URLS[number - 1] if number <= len(URLS) else url
 
 
 def fork(parent: Sandbox) -> Sandbox:

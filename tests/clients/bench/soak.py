@@ -4,18 +4,15 @@ import argparse
 import itertools
 import sys
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from e2b import Sandbox
 
 from bench import cluster
-from bench.episodes import Stage
+from bench.episodes import Stage, numbers_for
 from support import URLS, data
 
 KILLS = 8
-REST = 130
-"""Seconds after which an idle node has given up its ready forks and has searched for unused files."""
 KEPT_OPERATIONS = 1_000
 KEPT_REQUESTS = 10_000
 
@@ -27,11 +24,6 @@ def kill_agents(stage: Stage, seconds: float) -> None:
             cluster.kill_and_restart(node)
 
 
-def numbers_for(seconds: float) -> Iterator[int]:
-    end = time.monotonic() + seconds
-    return itertools.takewhile(lambda _: time.monotonic() < end, itertools.count())
-
-
 def warm_up(stage: Stage, at_once: int, share: float) -> None:
     """Fills the bounded histories of the state: requests, events and operations."""
     with Sandbox.create(timeout=3600) as sandbox, ThreadPoolExecutor(8) as pool:
@@ -40,7 +32,7 @@ def warm_up(stage: Stage, at_once: int, share: float) -> None:
 
 
 def levels_at_rest() -> dict[str, float]:
-    time.sleep(REST)
+    time.sleep(cluster.REST)
     return cluster.levels()
 
 
