@@ -86,3 +86,28 @@ fn a_node_that_hangs_loses_its_new_vms_and_fails_other_requests() -> anyhow::Res
     cluster.wait_vm(1, "bound", "paused")?;
     settled(&cluster)
 }
+
+#[test]
+fn a_new_vm_fails_if_its_image_is_lost_before_it_has_arrived() -> anyhow::Result<()> {
+    let cluster = Cluster::with_minimal(3)?;
+    cluster.wait_all_voters()?;
+    cluster.node(1).arm("transfer.part-read", KILL)?;
+
+    let second = cluster.node(2);
+    second
+        .fp(&[
+            "vm", "create", "late", "--image", "minimal", "--node", "node2",
+        ])?
+        .success()?;
+    wait_for("node1 to die", TIMEOUT, || {
+        Ok(cluster.node(1).was_reached().then_some(()))
+    })?;
+    second.fp(&["node", "rm", "--force", "node1"])?.success()?;
+
+    let failed = cluster.wait_vm(2, "late", "failed")?;
+    assert!(
+        failed.to_string().contains("was lost with a node"),
+        "{failed}"
+    );
+    Ok(())
+}

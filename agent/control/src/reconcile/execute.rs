@@ -84,6 +84,12 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
             report(node, failure.into());
         }
 
+        Action::FailStart { vm, boot, image } => start(node, vm, boot, None, |_| {
+            let problem = format!(
+                "its image {image} was lost with a node; import it again, and create a new VM"
+            );
+            Ok(Some(VmCommand::CannotStart { boot, problem }))
+        }),
         Action::Claim(vms) => {
             let claim = ClaimVms {
                 node: node.cluster.here(),

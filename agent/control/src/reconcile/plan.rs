@@ -108,10 +108,13 @@ impl Planner<'_> {
             .spec
             .images()
             .find(|image| !self.observed.images.contains(image));
+        if let (Action::Boot { boot, .. } | Action::Restore { boot, .. }, Some(image)) =
+            (&action, missing_image)
+        {
+            return self.await_image(vm.id, *boot, image);
+        }
+
         match action {
-            Action::Boot { .. } | Action::Restore { .. } if missing_image.is_some() => {
-                self.missing_images.extend(missing_image);
-            }
             Action::Boot { .. } if vm.tentative.is_some() => self.claims.push(vm.id),
             Action::Boot { .. } if self.state.lacks_devices(vm) => {}
             // An outdated state may name devices that another VM or the host has by now.
@@ -126,6 +129,20 @@ impl Planner<'_> {
                 self.missing_snapshots.insert(snapshot);
             }
             action => self.actions.push(action),
+        }
+    }
+
+    /// Fetches the image that a start waits for, unless it can never arrive.
+    fn await_image(&mut self, vm: VmId, boot: u64, image: ImageId) {
+        let is_lost = self
+            .state
+            .images
+            .get(&image)
+            .is_some_and(|image| image.is_lost());
+        if is_lost && self.observed.caught_up {
+            self.actions.push(Action::FailStart { vm, boot, image });
+        } else {
+            self.missing_images.insert(image);
         }
     }
 

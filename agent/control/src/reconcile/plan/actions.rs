@@ -143,6 +143,8 @@ pub enum Action {
     },
     /// Claim tentative VMs, so that they may boot here.
     Claim(Vec<VmId>),
+    /// Record that a VM cannot start, because the last copy of its image is gone.
+    FailStart { vm: VmId, boot: u64, image: ImageId },
     /// Report the condition of VMs to the cluster.
     Report(Vec<VmReport>),
     /// Report that this node has lost the files of a snapshot.

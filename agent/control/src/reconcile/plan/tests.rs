@@ -59,6 +59,10 @@ fn vm(id: u128, power: Power, phase: Phase, boot: u64, reported: u64, source: Vm
 fn carry_out(state: &mut State, observed: &mut Observed, actions: Vec<Action>) {
     for action in actions {
         match action {
+            Action::FailStart { vm, boot, .. } => {
+                let end = end(Cause::StartFailed, 0);
+                set_phase(observed, vm, VmPhase::Ended { boot, end });
+            }
             Action::Claim(vms) => {
                 for vm in vms {
                     state.vms.change(&vm, |vm| vm.tentative = None);
