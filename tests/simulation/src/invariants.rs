@@ -7,10 +7,11 @@ use domain::{
     NodeId, OperationState, Phase, Power, Published, Safety, Snapshot, SnapshotId, State, VmId,
 };
 use qemu::{checksum, layout::Layout, record::VmRecord};
-use storage::{files::FileSet, names::stream_name, snapshots::files_of};
+use sha2::{Digest as _, Sha256};
+use storage::{blobs::hex, files::FileSet, names::stream_name, snapshots::files_of};
 
 use crate::{
-    host::Hosts,
+    host::{Host, Hosts},
     model::{
         disk::FILE_FOLDERS,
         processes::{Process, Processes},
@@ -82,6 +83,23 @@ pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes) {
     });
     for snapshot in state.snapshots.values() {
         check_holders(snapshot, hosts);
+    }
+    for host in hosts.values().filter(|host| host.power_failure.is_some()) {
+        check_images(host);
+    }
+}
+
+/// Nothing verifies an image after a reboot, so a file that is named by a hash must have that content.
+fn check_images(host: &Host) {
+    for name in host.disk.list("images").unwrap_or_default() {
+        let content = fs::read(host.disk.root().join("images").join(&name)).unwrap_or_default();
+        let hash = hex(&Sha256::digest(content));
+        if name.len() == hash.len() && name != hash {
+            trace::violate(format!(
+                "the image file {name} is damaged on node{}",
+                host.id
+            ));
+        }
     }
 }
 
@@ -176,6 +194,11 @@ pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
             (Phase::Paused, Power::Paused)
             | (Phase::Suspended, Power::Suspended)
             | (Phase::Stopped | Phase::Failed, _) => !runs,
+            // Its restart policy keeps trying.
+            (Phase::Restarting, _) => state
+                .images
+                .get(&vm.spec.image)
+                .is_some_and(|image| image.is_lost()),
             _ => false,
         };
         (!is_settled).then(|| format!("a VM whose guest runs ({runs}) is not settled: {vm:?}"))

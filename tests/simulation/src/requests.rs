@@ -107,6 +107,8 @@ pub fn summary(request: &Request) -> String {
     let text = format!("{request:?}");
     let defaults = [": \"\"", ": 0", ": false", ": None", ": []", ": {}"];
     let fields = text.trim_end_matches(" })").split(", ");
-    let set = fields.filter(|field| !defaults.iter().any(|default| field.ends_with(default)));
+    let set = fields.filter(|field| {
+        text.starts_with(field) || !defaults.iter().any(|default| field.ends_with(default))
+    });
     format!("{} }})", Vec::from_iter(set).join(", "))
 }
