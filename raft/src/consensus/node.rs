@@ -127,11 +127,12 @@ fn open<A: App, B: LogBackend>(
     };
     let logs = config.dir.join(LOG);
     let backend = engine(&logs, config.create)?;
-    let (log, guard) = LogStore::open(backend, &identity)?;
+    let (mut log, guard) = LogStore::open(backend, &identity)?;
 
     let (snapshots, newest) = open_snapshots(&config.dir.join(SNAPSHOTS), config.create)?;
     let included = newest.as_ref().and_then(|(meta, _)| meta.last_log_id);
     check_gap(log.purged(), included)?;
+    log.purge_only_behind(snapshots.saved());
 
     let (machine, outlets) = StateMachine::new(Arc::new(snapshots), newest, log.durable())
         .map_err(StartError::Restore)?;

@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use domain::codec;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 
 use crate::{
     records,
@@ -61,6 +62,7 @@ impl SnapshotError {
 pub struct Snapshots {
     dir: PathBuf,
     newest: Mutex<Option<(SnapshotMeta, PathBuf)>>,
+    saved: watch::Sender<Option<LogId>>,
 }
 
 impl Snapshots {
@@ -68,9 +70,10 @@ impl Snapshots {
     pub fn open(dir: &Path) -> Result<(Self, Option<(SnapshotMeta, Bytes)>), SnapshotError> {
         let failed = io_error("opened", dir);
         fs::create_dir_all(dir).map_err(failed)?;
-        if let Some(parent) = dir.parent() {
-            File::open(parent)
-                .and_then(|parent| parent.sync_all())
+        // A killed agent may have renamed a snapshot without syncing its folder.
+        for folder in dir.ancestors().take(2) {
+            File::open(folder)
+                .and_then(|folder| folder.sync_all())
                 .map_err(failed)?;
         }
 
@@ -98,6 +101,7 @@ impl Snapshots {
 
         let snapshots = Self {
             dir: dir.to_owned(),
+            saved: watch::Sender::new(newest.as_ref().and_then(|(meta, ..)| meta.last_log_id)),
             newest: Mutex::new(
                 newest
                     .as_ref()
@@ -129,11 +133,17 @@ impl Snapshots {
             .and_then(|dir| dir.sync_all())
             .map_err(failed)?;
 
+        self.saved.send_replace(meta.last_log_id);
         let before = newest.replace((meta.clone(), path.clone()));
         match before {
             Some((_, old)) if old != path => remove(&old),
             _ => Ok(()),
         }
+    }
+
+    /// Watches the last entry that a snapshot on the device includes.
+    pub fn saved(&self) -> watch::Receiver<Option<LogId>> {
+        self.saved.subscribe()
     }
 
     /// Returns the newest snapshot. Blocks.

@@ -10,6 +10,7 @@ use openraft::{
     storage::{LogFlushed, RaftLogStorage},
 };
 use parking_lot::RwLock;
+use tokio::sync::watch;
 
 use super::{
     Contents, Durable, Identity, Key, LogBackend, LogError, LogReader, Mark,
@@ -32,6 +33,8 @@ pub struct LogStore {
     purged: Option<LogId>,
     /// The last entry, or the last purged entry if the log is empty.
     last: Option<LogId>,
+    /// See [`Self::purge_only_behind`].
+    snapshot: Option<watch::Receiver<Option<LogId>>>,
 }
 
 impl LogStore {
@@ -61,6 +64,7 @@ impl LogStore {
             committed: found.committed,
             purged: found.purged,
             last: found.last,
+            snapshot: None,
         };
         let guard = LogGuard {
             backend,
@@ -68,6 +72,12 @@ impl LogStore {
             thread,
         };
         Ok((store, guard))
+    }
+
+    /// Makes each purge wait until `snapshot` includes its entries. openraft purges the log while it still installs the
+    /// leader's snapshot, so a crash could otherwise leave neither.
+    pub fn purge_only_behind(&mut self, snapshot: watch::Receiver<Option<LogId>>) {
+        self.snapshot = Some(snapshot);
     }
 
     /// Accepts entries with gaps between them.
@@ -256,6 +266,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        if let Some(snapshot) = &mut self.snapshot {
+            let saved =
+                snapshot.wait_for(|last| last.is_some_and(|last| last.index >= log_id.index));
+            if saved.await.is_err() {
+                let problem = AnyError::error("the leader's snapshot could not be installed");
+                return Err(StorageIOError::write_logs(problem).into());
+            }
+        }
+
         let record = framed(&records::LogId::from(log_id));
         let last = self.last.filter(|id| id.index >= log_id.index);
         let mark = Mark {

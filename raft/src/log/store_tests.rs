@@ -459,3 +459,21 @@ async fn what_is_appended_can_be_read_before_it_is_on_disk() {
     let entries = log.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, (0..13).map(entry).collect::<Vec<_>>());
 }
+
+#[tokio::test]
+async fn entries_are_purged_only_when_their_snapshot_is_saved() {
+    let (_dir, path) = written().await;
+    let (mut log, _guard) = open(&path, false).unwrap();
+    let before = log.purged();
+
+    // The installation of a snapshot fails.
+    log.purge_only_behind(tokio::sync::watch::channel(Some(id(8))).1);
+    assert!(log.purge(id(9)).await.is_err());
+    assert_eq!(log.purged(), before);
+
+    let (saved, snapshot) = tokio::sync::watch::channel(None);
+    log.purge_only_behind(snapshot);
+    let (purged, _) = tokio::join!(log.purge(id(9)), async { saved.send_replace(Some(id(9))) });
+    purged.unwrap();
+    assert_eq!(log.purged(), Some(id(9)));
+}
