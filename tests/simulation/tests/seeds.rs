@@ -18,7 +18,7 @@ fn simulate(seed: u64, arguments: &[&str]) -> anyhow::Result<String> {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
-    let arguments = ["--span=6s", "--trace"];
+    let arguments = ["--span=3s", "--trace"];
     let trace = simulate(1, &arguments)?;
     assert!(trace.contains("FAULT") && trace.contains("has succeeded"));
 
@@ -29,13 +29,16 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
         .filter(|line| !line.contains(" agent_common::"));
     let mut lines = trace.lines().zip(events);
     assert_eq!(lines.find(|(first, second)| first != second), None);
-    assert_ne!(simulate(2, &arguments)?, trace);
+
+    let brief = ["--contract", "--trace"];
+    let (one, other) = (simulate(1, &brief)?, simulate(2, &brief)?);
+    assert!(one.lines().take(50).ne(other.lines().take(50)));
     Ok(())
 }
 
 #[test]
 fn answers_are_right_despite_faults() -> anyhow::Result<()> {
-    let printed = simulate(4, &["--span=12s"])?;
+    let printed = simulate(4, &["--span=8s"])?;
     for counted in ["faults", "checked changes", "checked contents", "list_vms"] {
         assert!(printed.contains(counted), "no {counted}: {printed}");
     }
