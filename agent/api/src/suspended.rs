@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use common::cluster::heartbeats::OFFLINE_AFTER;
 use domain::{
     Actor, Candidate, NodeId, ObjectKind, Power, Problem, Rejection, State, Vm, VmId,
     features::RESUME_ANYWHERE, names,
@@ -14,8 +13,8 @@ use crate::errors::ApiError;
 
 /// Interval between two looks at the heartbeats.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a call waits for an offline node on which its VM may run. An agent restarts in less.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call waits for an offline node that it needs. An agent restarts in less, also on a busy host.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(7);
 /// Time limit for the answer of a node that is asked whether it is there.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -27,7 +26,7 @@ pub(super) fn has_choice(state: &State) -> bool {
 /// Gives the nodes a moment if the choice for a VM is about to improve: a node that has just started or has elected a
 /// leader seems offline, and one that has returned first removes what the VM left there.
 pub(super) async fn wait_for_nodes(cluster: &ClusterAccess, vm: &Vm, deadline: Instant) {
-    let deadline = deadline.min(Instant::now() + OFFLINE_AFTER);
+    let deadline = deadline.min(Instant::now() + RETURN_TIMEOUT);
     while Instant::now() < deadline
         && !are_nodes_ready(&cluster.state(), vm, &cluster.candidates(None))
     {

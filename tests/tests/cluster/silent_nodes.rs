@@ -111,3 +111,22 @@ fn a_new_vm_fails_if_its_image_is_lost_before_it_has_arrived() -> anyhow::Result
     );
     Ok(())
 }
+
+#[test]
+fn a_resume_waits_for_the_only_node_with_its_files() -> anyhow::Result<()> {
+    let cluster = with_snapshot()?;
+    fp(&cluster, "fork @seed --node node3 --name sleeper")?;
+    fp(&cluster, "vm suspend sleeper")?;
+    let pid = cluster.node(3).pid().context("no agent")?;
+    signal(pid, Signal::STOP)?;
+
+    let request = Request::begin(&cluster, 1, &["vm", "resume", "sleeper"]);
+    wait_for("node3 to be offline", TIMEOUT, || {
+        Ok((json(&cluster, "node show node3")?["state"] == "offline").then_some(()))
+    })?;
+    // The leader looks at the work of offline nodes once a second.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    signal(pid, Signal::CONT)?;
+
+    request.answer()?.success()
+}

@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use common::cluster::heartbeats::OFFLINE_AFTER;
 use domain::{
-    CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, ReassignResume, ReassignVms, State,
+    CloseParts, Command, Expire, Holding, NodeId, PlaceCopies, PlaceMap, ReassignResume,
+    ReassignVms, State,
 };
 use futures::future::join_all;
 use os::ticks::next_tick;
@@ -16,6 +17,8 @@ use crate::node::Node;
 
 /// Interval between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
+/// How long a resume waits for the only node with its files. An agent restarts in less, also on a busy host.
+const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Time limit for a proposal. The next check repeats what failed.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after the election of a leader nothing expires: without a leader, no lease
@@ -89,6 +92,16 @@ fn started_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
         for resume in
             operations.filter(|operation| operation.is_tentative() && operation.node == from)
         {
+            // If no other node has the files, the reassignment fails the resume.
+            let online = candidates.iter().map(|candidate| candidate.node).collect();
+            if heartbeats.silent_for(from, since) < RESTART_TIME
+                && state
+                    .awaited_holder(Holding::Snapshot(resume.snapshot), &online)
+                    .is_some()
+            {
+                continue;
+            }
+
             let command = ReassignResume {
                 operation: resume.id,
                 from,
