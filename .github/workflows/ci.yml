@@ -50,7 +50,8 @@ jobs:
           # Each night begins at another seed. A failure prints the command that repeats it.
           - name: simulation
             command: >-
-              deploy/deps.sh && cargo build --locked --profile simulation --package fp-simulation &&
+              deploy/deps.sh && export PATH="$HOME/.cargo/bin:$PATH" &&
+              cargo build --locked --profile simulation --package fp-simulation &&
               target/simulation/simulation "$((NIGHT * 1000000))" --search 1h
           - name: fuzzing
             command: deploy/deps.sh && deploy/fuzz.sh --time 3600s
