@@ -6,6 +6,7 @@
 
 mod backups;
 mod bucket;
+mod checkpoint;
 mod egress;
 mod eviction;
 mod fields;
@@ -23,9 +24,9 @@ mod vm;
 mod volume;
 
 pub use self::{
-    backups::*, bucket::*, egress::*, eviction::*, fields::*, gateway::*, image::*, life::*,
-    map::*, membership::*, owner::*, reassignment::*, resume::*, snapshot::*, template::*, vm::*,
-    volume::*,
+    backups::*, bucket::*, checkpoint::*, egress::*, eviction::*, fields::*, gateway::*, image::*,
+    life::*, map::*, membership::*, owner::*, reassignment::*, resume::*, snapshot::*, template::*,
+    vm::*, volume::*,
 };
 use crate::layout::layouts;
 
@@ -178,9 +179,37 @@ commands! {
     122: ReportSize in "kept-sizes",
     123: ClaimVms in "reassignment",
     124: ReassignVms in "reassignment",
+    125: SetCheckpoints in "checkpoints",
+    126: RecordSteps in "checkpoints",
+    127: SaveBeforeUndo in "checkpoints",
 }
 
 impl Command {
+    /// The text by which a user's command names an existing snapshot.
+    pub fn snapshot_name(&self) -> Option<&str> {
+        match self {
+            Self::Fork(Fork { source, .. }) | Self::StartMap(StartMap { source, .. }) => {
+                match source {
+                    ForkSource::Snapshot { snapshot, .. } => Some(snapshot),
+                    ForkSource::Vm(_) => None,
+                }
+            }
+            Self::Share(Share { object, .. }) | Self::SetLife(SetLife { object, .. }) => {
+                match object {
+                    ObjectName::Snapshot(snapshot) => Some(snapshot),
+                    _ => None,
+                }
+            }
+            Self::ResetVm(reset) => Some(&reset.to.as_ref()?.0),
+            Self::TagSnapshot(TagSnapshot { snapshot, .. })
+            | Self::TagTemplate(TagTemplate { snapshot, .. })
+            | Self::WarmSnapshot(WarmSnapshot { snapshot, .. })
+            | Self::ReplicateSnapshot(ReplicateSnapshot { snapshot, .. })
+            | Self::DeleteSnapshot(DeleteSnapshot { snapshot }) => Some(snapshot),
+            _ => None,
+        }
+    }
+
     /// Removes the causes from a node's report, for a cluster without [`crate::features::FAILURE_CAUSES`].
     pub fn remove_failure_causes(&mut self) {
         match self {

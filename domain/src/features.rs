@@ -120,6 +120,9 @@ pub const EPHEMERAL_NODES: &str = "ephemeral-nodes";
 pub const RESUMABLE_STREAMS: &str = "resumable-streams";
 inventory::submit!(Feature(RESUMABLE_STREAMS));
 
+/// VMs can get a snapshot after each step, `VM~N` names a snapshot, and forks can inherit volumes for reading only.
+pub const CHECKPOINTS: &str = "checkpoints";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

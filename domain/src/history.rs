@@ -1,22 +1,146 @@
-//! The line of snapshots that led to a VM or a snapshot.
+//! The line of snapshots and steps that led to a VM or a snapshot.
+//!
+//! Where there is a [`Trail`], the line follows it. Elsewhere it has the earlier captures of the same VM, and then the
+//! snapshot that this VM came from.
+
+use std::collections::BTreeSet;
 
 use crate::{
     ids::{SnapshotId, VmId},
-    model::{HistoryStep, Snapshot, State, Vm, VmSource},
+    model::{Gap, HistoryStep, Snapshot, State, Trail, Vm, VmSource},
     owners::Actor,
 };
 
 /// Number of steps that an exported snapshot takes along.
 pub const MAX_IMPORTED_STEPS: usize = 32;
+/// The reason for a gap whose checkpoint was deleted.
+pub const THINNED: &str = "thinned out";
 
-/// The snapshots before the present state of a VM, newest first.
-pub fn of_vm<'a>(state: &'a State, by: &Actor, vm: &Vm) -> Vec<&'a Snapshot> {
+#[derive(Debug, Clone, Copy)]
+pub enum Entry<'a> {
+    Snapshot(&'a Snapshot),
+    Gap(&'a Gap),
+    /// This many steps, of which nothing is left.
+    Unlisted(u32),
+}
+
+/// A history as one user may see it.
+#[derive(Debug, Default)]
+pub struct Line<'a> {
+    /// Newest first, each with the `N` of `VM~N`.
+    pub entries: Vec<(u32, Entry<'a>)>,
+    steps: u32,
+}
+
+impl<'a> Line<'a> {
+    /// The history before the present state of a VM.
+    pub fn of_vm(state: &'a State, by: &Actor, vm: &'a Vm) -> Self {
+        let mut line = Self::default();
+        if let Some(trail) = &vm.trail
+            && by.sees(&vm.ownership.owner)
+        {
+            line.add_gaps(trail);
+        }
+        line.follow(state, by, latest(state, vm));
+        line
+    }
+
+    /// A snapshot and the history before it.
+    pub fn of_snapshot(state: &'a State, by: &Actor, snapshot: SnapshotId) -> Self {
+        let mut line = Self::default();
+        line.follow(state, by, Some(snapshot));
+        line
+    }
+
+    /// The snapshots with their numbers, newest first.
+    pub fn snapshots(&self) -> impl Iterator<Item = (u32, &'a Snapshot)> {
+        self.entries.iter().filter_map(|(back, entry)| match entry {
+            Entry::Snapshot(snapshot) => Some((*back, *snapshot)),
+            Entry::Gap(_) | Entry::Unlisted(_) => None,
+        })
+    }
+
+    /// The snapshots that users and schedules have taken of `vm` between its steps. They have no numbers, so that taking
+    /// one does not change what an undo does.
+    pub fn bookmarks(&self, state: &'a State, by: &Actor, vm: VmId) -> Vec<&'a Snapshot> {
+        let numbered: BTreeSet<_> = self.snapshots().map(|(_, one)| one.id).collect();
+        let captured = state.snapshots.captured_from(vm).map(|one| &**one);
+        captured
+            .filter(|one| one.is_named() || one.is_scheduled || !one.note.message.is_empty())
+            .filter(|one| one.checkpoint.is_none() && !numbered.contains(&one.id))
+            .filter(|one| one.ownership.is_seen_by(by))
+            .filter(|one| {
+                let previous = one.trail.as_ref().and_then(|trail| trail.previous);
+                previous.is_some_and(|previous| numbered.contains(&previous))
+            })
+            .collect()
+    }
+
+    fn follow(&mut self, state: &'a State, by: &Actor, mut next: Option<SnapshotId>) {
+        while let Some(snapshot) = next.and_then(|id| state.snapshots.get(&id)) {
+            if let Some(trail) = &snapshot.trail {
+                self.add_snapshot(by, snapshot);
+                if by.sees(&snapshot.vm.owner) {
+                    self.add_gaps(trail);
+                }
+                next = trail.previous;
+            } else {
+                let own = captures(state, snapshot.vm.vm, snapshot.parent, snapshot.boot);
+                let own: Vec<_> = own.take_while(|one| one.id <= snapshot.id).collect();
+                for earlier in own.into_iter().rev() {
+                    self.add_snapshot(by, earlier);
+                }
+                next = snapshot.parent;
+            }
+        }
+    }
+
+    fn add_snapshot(&mut self, by: &Actor, snapshot: &'a Snapshot) {
+        if snapshot.ownership.is_seen_by(by) {
+            self.add(Entry::Snapshot(snapshot), 1);
+        }
+    }
+
+    fn add_gaps(&mut self, trail: &'a Trail) {
+        for gap in &trail.gaps {
+            self.add(Entry::Gap(gap), 1);
+        }
+        if trail.unlisted > 0 {
+            self.add(Entry::Unlisted(trail.unlisted), trail.unlisted);
+        }
+    }
+
+    fn add(&mut self, entry: Entry<'a>, steps: u32) {
+        self.entries.push((self.steps, entry));
+        self.steps = self.steps.saturating_add(steps);
+    }
+}
+
+/// Splits `SOURCE~N`. As in git, `SOURCE~` stands for `SOURCE~1`.
+pub fn split_steps(text: &str) -> Option<(&str, u32)> {
+    match text.split_once('~')? {
+        (source, "") => Some((source, 1)),
+        (source, back) => Some((source, back.parse().ok()?)),
+    }
+}
+
+/// The newest snapshot in a VM's history.
+pub(crate) fn latest(state: &State, vm: &Vm) -> Option<SnapshotId> {
+    if let Some(trail) = &vm.trail {
+        return trail.previous;
+    }
     let origin = vm.source.snapshot();
     let newest = captures(state, vm.id, origin, Some(vm.boot)).last();
-    let newest = newest.or_else(|| state.snapshots.get(&origin?).map(|one| &**one));
-    newest
-        .map(|one| of_snapshot(state, by, one))
-        .unwrap_or_default()
+    newest.map(|one| one.id).or(origin)
+}
+
+/// The trail of a snapshot. For one without a trail, this leads to the same snapshot as [`Line`] does.
+pub(crate) fn trail_of(state: &State, snapshot: &Snapshot) -> Trail {
+    snapshot.trail.as_deref().cloned().unwrap_or_else(|| {
+        let own = captures(state, snapshot.vm.vm, snapshot.parent, snapshot.boot);
+        let earlier = own.take_while(|one| one.id < snapshot.id).last();
+        Trail::to(earlier.map(|one| one.id).or(snapshot.parent))
+    })
 }
 
 /// The snapshot from which a VM was forked, or to which it was last reset. Suspensions and moves do not count.
@@ -31,24 +155,6 @@ pub fn origin(state: &State, vm: &Vm) -> Option<SnapshotId> {
     .map(|one| one.id)
 }
 
-/// A snapshot and those before it, newest first. Leaves out those that `by` may not see.
-pub fn of_snapshot<'a>(state: &'a State, by: &Actor, snapshot: &'a Snapshot) -> Vec<&'a Snapshot> {
-    let ancestors = std::iter::successors(Some(snapshot), |one| {
-        state.snapshots.get(&one.parent?).map(|one| &**one)
-    });
-    let mut line = Vec::new();
-    for ancestor in ancestors {
-        let own = captures(state, ancestor.vm.vm, ancestor.parent, ancestor.boot);
-        let own: Vec<_> = own.take_while(|one| one.id <= ancestor.id).collect();
-        line.extend(
-            own.into_iter()
-                .rev()
-                .filter(|one| one.ownership.is_seen_by(by)),
-        );
-    }
-    line
-}
-
 /// The snapshots of a VM since it started from `origin`, oldest first. A VM may be reset to one origin many times, so
 /// those of other boots may belong to abandoned lines.
 fn captures(
@@ -59,11 +165,11 @@ fn captures(
 ) -> impl Iterator<Item = &Snapshot> {
     state
         .snapshots
-        .values()
+        .captured_from(vm)
         .map(|one| &**one)
         .filter(move |one| {
             let is_in_line = origin.is_none() || one.boot.is_none() || one.boot == boot;
-            one.vm.vm == vm && one.parent == origin && is_in_line && one.content.is_some()
+            one.trail.is_none() && one.parent == origin && is_in_line && one.content.is_some()
         })
 }
 

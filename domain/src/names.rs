@@ -11,7 +11,8 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
 use crate::{
-    features::{NODE_IDS, TEMPLATES},
+    features::{CHECKPOINTS, NODE_IDS, TEMPLATES},
+    history::{Entry, Line, THINNED, split_steps},
     ids::{
         BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId,
         VmId, VolumeId,
@@ -22,6 +23,7 @@ use crate::{
         split_tag,
     },
     owners::Actor,
+    problem::Problem,
     response::Rejection,
 };
 
@@ -115,7 +117,7 @@ fn lost_or_unknown(state: &State, by: &Actor, text: &str) -> Rejection {
 }
 
 /// Finds a snapshot that `by` may see. `VM@SNAPSHOT` finds only a snapshot captured from that VM. `@SNAPSHOT` is the
-/// same as `SNAPSHOT`.
+/// same as `SNAPSHOT`. `SOURCE~N` goes back in the history of a VM, or else of a snapshot.
 pub fn snapshot<'a>(
     state: &'a State,
     by: &Actor,
@@ -136,6 +138,12 @@ pub fn snapshot_of<'a>(
     text: &str,
     of: Option<&str>,
 ) -> Result<&'a Arc<Snapshot>, Rejection> {
+    if let Some((source, back)) = split_steps(text)
+        && state.has_feature(CHECKPOINTS)
+    {
+        return steps_before(state, by, source, of, back);
+    }
+
     let owner = of.and_then(|of| split_owner(of).0);
     let owned = match owner {
         Some(owner) if !text.contains('/') => Some(format!("{owner}/{text}")),
@@ -166,6 +174,45 @@ pub fn snapshot_of<'a>(
     } else {
         Err(not_found(ObjectKind::Snapshot, &format!("{of}@{text}")))
     }
+}
+
+/// Finds `SOURCE~N`.
+fn steps_before<'a>(
+    state: &'a State,
+    by: &Actor,
+    source: &str,
+    of: Option<&str>,
+    back: u32,
+) -> Result<&'a Arc<Snapshot>, Rejection> {
+    let line = match (vm(state, by, source), snapshot_of(state, by, source, of)) {
+        (Ok(vm), _) if of.is_none() => Line::of_vm(state, by, vm),
+        (Err(missing), Err(_)) if of.is_none() => return Err(missing),
+        (_, snapshot) => Line::of_snapshot(state, by, snapshot?.id),
+    };
+
+    let reason = match line.entries.iter().find(|(number, _)| *number == back) {
+        Some((_, Entry::Snapshot(found))) => return Ok(&state.snapshots[&found.id]),
+        Some((_, Entry::Gap(gap))) => &gap.reason,
+        Some((_, Entry::Unlisted(_))) | None => THINNED,
+    };
+
+    let name = |back: u32| format!("{source}~{back}");
+    let earlier = line.snapshots().find(|(number, _)| *number > back);
+    let problem = match (earlier, line.snapshots().last()) {
+        (Some((earlier, _)), _) => Problem::StepWithoutCheckpoint {
+            reason: reason.to_owned(),
+            earlier: name(earlier),
+        },
+        (None, Some((oldest, _))) => Problem::BeforeHistory {
+            oldest: name(oldest),
+        },
+        (None, None) => Problem::NoHistory,
+    };
+    Err(Rejection::WrongState {
+        kind: ObjectKind::Snapshot,
+        name: name(back),
+        problem,
+    })
 }
 
 /// Finds a snapshot by its name, a tag or its id.

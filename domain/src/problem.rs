@@ -247,6 +247,11 @@ problems! {
     107: BeingReset { operation: OperationId } =>
         "is being reset, suspended or resumed by operation {operation}: wait for its end";
     108: BeingCaptured { operation: OperationId } => "is being captured by operation {operation}: wait for its end";
+    270: BeingCheckpointed { operation: OperationId } => "gets a checkpoint by operation {operation}: try again soon";
+    271: StepWithoutCheckpoint { reason: String, earlier: String } =>
+        "has no checkpoint ({reason}): the next earlier one is {earlier}";
+    272: BeforeHistory { oldest: String } => "is before the oldest snapshot, which is {oldest}";
+    273: NoHistory => "has no snapshots to go back to: see `fpagent checkpoints --help`";
     109: BeingCapturedByOther => "is being captured by another owner: wait for its end";
     110: DiskShrinks { bytes: u64 } => "cannot shrink: give the new total size, at least {}", size(*bytes);
     111: BadDiskSize { sector: u64, max: u64 } => "must be a multiple of {sector} bytes, and at most {}", size(*max);

@@ -31,6 +31,7 @@ impl Command {
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Found(_)
+            | Self::RecordSteps(_)
             | Self::ReportNode(_)
             | Self::SignWithNewAuthority(_)
             | Self::ReportTrust(_)
@@ -96,6 +97,8 @@ impl Command {
             | Self::Purged(_) => true,
 
             Self::CreateToken(_)
+            | Self::SetCheckpoints(_)
+            | Self::SaveBeforeUndo(_)
             | Self::RevokeToken(_)
             | Self::IssueCertificate(_)
             | Self::RevokeCertificate(_)

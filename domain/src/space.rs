@@ -166,17 +166,22 @@ impl State {
         }
         let all = self.snapshots.values();
         let own = all.filter(|snapshot| snapshot.ownership.owner == owner);
-        let mut streams = 0u64;
-        let mut largest = BTreeMap::<SharedFile, u64>::new();
-        for content in own.filter_map(|snapshot| snapshot.stored()) {
-            streams = streams.saturating_add(content.stream_bytes);
-            for (file, bytes) in content.parts() {
-                let known = largest.entry(file).or_default();
-                *known = bytes.max(*known);
-            }
-        }
-        total(largest.into_values()).saturating_add(streams)
+        bytes_of(own.map(|snapshot| &**snapshot))
     }
+}
+
+/// Bytes that these snapshots take together.
+pub(crate) fn bytes_of<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> u64 {
+    let mut streams = 0u64;
+    let mut largest = BTreeMap::<SharedFile, u64>::new();
+    for content in snapshots.filter_map(Snapshot::stored) {
+        streams = streams.saturating_add(content.stream_bytes);
+        for (file, bytes) in content.parts() {
+            let known = largest.entry(file).or_default();
+            *known = bytes.max(*known);
+        }
+    }
+    total(largest.into_values()).saturating_add(streams)
 }
 
 fn total(sizes: impl IntoIterator<Item = u64>) -> u64 {

@@ -296,6 +296,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::resizing::proposals());
     all.extend(samples::failure_causes::proposals());
     all.extend(samples::elastic::proposals());
+    all.extend(samples::checkpoints::proposals());
     all
 }
 

@@ -10,4 +10,5 @@ pub mod layers;
 pub mod ports;
 pub mod sandbox;
 pub mod starter;
+pub mod steps;
 pub mod volume;

@@ -61,6 +61,9 @@ pub struct RenewLeaseRequest {
     /// Number of requests that wait on the caller for room in the cluster.
     #[prost(uint32, tag = "5")]
     pub queued: u32,
+    /// True if the caller's watchdog has stopped a VM, which needs a grant to continue even without high availability.
+    #[prost(bool, tag = "6")]
+    pub needs_grant: bool,
 }
 /// Resources that a node has free for new VMs, beyond its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -512,6 +515,38 @@ pub struct WorkerResult {
     #[prost(string, tag = "5")]
     pub image: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndStepRequest {
+    /// Id of the VM.
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    /// The VM's boot when the step began.
+    #[prost(uint64, tag = "2")]
+    pub boot: u64,
+    /// Describes the step.
+    #[prost(string, tag = "3")]
+    pub command: ::prost::alloc::string::String,
+    /// The command's exit code.
+    #[prost(int32, optional, tag = "4")]
+    pub exit_code: ::core::option::Option<i32>,
+    /// The cluster's time at the end of the step.
+    #[prost(uint64, tag = "5")]
+    pub ended_at_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndStepResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitCheckpointsRequest {
+    /// Id of the VM.
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitCheckpointsResponse {
+    /// The VM's current boot. The caller's state may be from before a reset.
+    #[prost(uint64, tag = "1")]
+    pub boot: u64,
+}
 crate::rpc::codec::payload!(RenewLeaseRequest);
 crate::rpc::codec::payload!(RenewLeaseResponse);
 crate::rpc::codec::payload!(ObserveRequest);
@@ -544,6 +579,10 @@ crate::rpc::codec::payload!(EnforceEgressRequest);
 crate::rpc::codec::payload!(EnforceEgressResponse);
 crate::rpc::codec::payload!(ReadJournalRequest);
 crate::rpc::codec::payload!(ReadJournalResponse);
+crate::rpc::codec::payload!(EndStepRequest);
+crate::rpc::codec::payload!(EndStepResponse);
+crate::rpc::codec::payload!(AwaitCheckpointsRequest);
+crate::rpc::codec::payload!(AwaitCheckpointsResponse);
 pub mod peer_service_client {
     crate::rpc::client::client!(PeerServiceClient);
 
@@ -849,6 +888,30 @@ pub mod peer_service_client {
                     .map(|message| crate::rpc::client::one(Box::new(message))),
             )
         }
+        /// Queues the checkpoint of a step that a VM of this node has carried out. Does not wait for it.
+        pub fn end_step(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndStepRequest>,
+        ) -> crate::rpc::Reply<'_, super::EndStepResponse> {
+            self.0.call_for_message(
+                "/forkypig.peer.v1.PeerService/EndStep",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
+        /// Waits for the checkpoints that are queued for a VM of this node.
+        pub fn await_checkpoints(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AwaitCheckpointsRequest>,
+        ) -> crate::rpc::Reply<'_, super::AwaitCheckpointsResponse> {
+            self.0.call_for_message(
+                "/forkypig.peer.v1.PeerService/AwaitCheckpoints",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
         /// ScreenService.WatchScreen for a VM of this node. The VM is named by its id.
         pub fn watch_screen(
             &mut self,
@@ -1101,6 +1164,16 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::super::super::v1::SendInputRequest>,
         ) -> impl Future<Output = Result<super::super::super::v1::SendInputResponse, tonic::Status>> + Send;
+        /// Queues the checkpoint of a step that a VM of this node has carried out. Does not wait for it.
+        fn end_step(
+            &self,
+            request: tonic::Request<super::EndStepRequest>,
+        ) -> impl Future<Output = Result<super::EndStepResponse, tonic::Status>> + Send;
+        /// Waits for the checkpoints that are queued for a VM of this node.
+        fn await_checkpoints(
+            &self,
+            request: tonic::Request<super::AwaitCheckpointsRequest>,
+        ) -> impl Future<Output = Result<super::AwaitCheckpointsResponse, tonic::Status>> + Send;
         /// ScreenService.WatchScreen for a VM of this node. The VM is named by its id.
         fn watch_screen(
             &self,
@@ -1354,6 +1427,23 @@ pub mod peer_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::send_input(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.peer.v1.PeerService/EndStep" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::end_step(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.peer.v1.PeerService/AwaitCheckpoints" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer =
+                            T::await_checkpoints(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))

@@ -2666,6 +2666,9 @@ pub struct Vm {
     /// Absent if the VM has no screen.
     #[prost(message, optional, tag = "116")]
     pub screen: ::core::option::Option<ScreenSize>,
+    /// Set if the VM gets a snapshot after each step.
+    #[prost(message, optional, tag = "117")]
+    pub checkpoints: ::core::option::Option<CheckpointPolicy>,
 }
 /// Describes how a VM was restored after the loss of its node.
 #[derive(serde::Serialize)]
@@ -3126,6 +3129,9 @@ pub struct CreateVmRequest {
     /// machine.
     #[prost(message, optional, tag = "66")]
     pub screen: ::core::option::Option<ScreenSize>,
+    /// Whether the VM gets a snapshot after each step.
+    #[prost(message, optional, tag = "67")]
+    pub checkpoints: ::core::option::Option<CheckpointPolicy>,
 }
 /// Settings that cloud-init in the guest applies when the VM boots for the first time. At most 64 KiB together.
 /// Without cloud-init, the guest's agent applies them for root, and `user_data` must be a script.
@@ -3483,6 +3489,12 @@ pub struct ForkRequest {
     /// Changes the rate limits that the forks inherit.
     #[prost(message, optional, tag = "65")]
     pub rates: ::core::option::Option<Rates>,
+    /// Replaces the setting for checkpoints, which forks inherit.
+    #[prost(message, optional, tag = "66")]
+    pub checkpoints: ::core::option::Option<CheckpointPolicy>,
+    /// The forks may only read the volumes that they inherit.
+    #[prost(bool, tag = "67")]
+    pub read_only_volumes: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForkResponse {
@@ -3699,6 +3711,22 @@ pub struct SuspendedCopies {
     /// See `Snapshot.single_copy`.
     #[prost(bool, tag = "3")]
     pub single_copy: bool,
+}
+/// Whether a VM gets a snapshot after each command, upload and batch of screen input. Beyond the limits, old checkpoints
+/// are thinned out.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckpointPolicy {
+    /// False turns checkpoints off.
+    #[prost(bool, tag = "1")]
+    pub enabled: bool,
+    /// How many are kept, 2 to 2,000. 0 selects 256.
+    #[prost(uint32, tag = "2")]
+    pub keep: u32,
+    /// Their disk space, beyond what the VM's origin and its newest checkpoint need. 0 selects 4 GiB.
+    #[prost(uint64, tag = "3")]
+    pub max_bytes: u64,
 }
 /// What happens to a VM when its node is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4871,6 +4899,9 @@ pub struct Snapshot {
     /// See `Vm.max_memory_bytes`.
     #[prost(uint64, tag = "93")]
     pub max_memory_bytes: u64,
+    /// Whether its forks have a screen.
+    #[prost(bool, tag = "94")]
+    pub has_screen: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateSnapshotRequest {
@@ -4905,7 +4936,11 @@ pub struct CreateSnapshotRequest {
     pub message: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListSnapshotsRequest {}
+pub struct ListSnapshotsRequest {
+    /// Also list the checkpoints that have no name and no forks.
+    #[prost(bool, tag = "1")]
+    pub checkpoints: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListSnapshotsResponse {
     /// The next part of the list. Contains only snapshots in the states READY and FAILED.
@@ -5950,6 +5985,9 @@ pub struct ExportSnapshotRequest {
     /// Name or id of the snapshot.
     #[prost(string, tag = "1")]
     pub snapshot: ::prost::alloc::string::String,
+    /// Include the command lines of the latest steps in the archive's history. They can contain secrets.
+    #[prost(bool, tag = "6")]
+    pub with_commands: bool,
     /// What to export instead of the whole archive.
     #[prost(oneof = "export_snapshot_request::Selection", tags = "2, 3, 4, 5")]
     pub selection: ::core::option::Option<export_snapshot_request::Selection>,
@@ -8928,6 +8966,9 @@ pub struct ExecContinue {
     /// End the program instead.
     #[prost(bool, tag = "4")]
     pub abort: bool,
+    /// Describes the program for the VM's history. If this is empty, its end gets no checkpoint.
+    #[prost(string, tag = "5")]
+    pub step: ::prost::alloc::string::String,
 }
 /// How much of a program's output a client has received since the start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9046,6 +9087,9 @@ pub struct ForwardStart {
     /// Name or number of the user that connects to a Unix socket. Empty selects root.
     #[prost(string, tag = "5")]
     pub user: ::prost::alloc::string::String,
+    /// Describes a call of the sandbox service that changes the guest. The call then counts as a step for checkpoints.
+    #[prost(string, tag = "6")]
+    pub step: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardResponse {
@@ -9462,19 +9506,28 @@ pub struct GetHistoryRequest {
 /// The history of a VM or a snapshot.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct History {
-    /// The snapshots that still exist and that the caller may see, newest first.
+    /// The snapshots that still exist and that the caller may see, and the gaps between checkpoints. Newest first.
     #[prost(message, repeated, tag = "1")]
     pub steps: ::prost::alloc::vec::Vec<HistoryStep>,
     /// Name of the image. Empty if the caller may not see it.
     #[prost(string, tag = "2")]
     pub image: ::prost::alloc::string::String,
+    /// Set if checkpoints are on.
+    #[prost(message, optional, tag = "3")]
+    pub checkpoints: ::core::option::Option<CheckpointPolicy>,
+    /// The disk space of a VM's checkpoints that counts against their limit.
+    #[prost(uint64, tag = "4")]
+    pub checkpoint_bytes: u64,
+    /// Id of the state that a VM's latest undo has left, if it still exists.
+    #[prost(string, tag = "5")]
+    pub undone: ::prost::alloc::string::String,
 }
-/// One snapshot in a history.
+/// One snapshot in a history, or steps without one.
 #[derive(serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryStep {
-    /// Id of the snapshot. Empty for a step from before an import, which is only the archive's claim.
+    /// Id of the snapshot. Empty for a gap, and for a step from before an import, which is only the archive's claim.
     #[prost(string, tag = "1")]
     pub snapshot: ::prost::alloc::string::String,
     /// Name of the snapshot, if it has one.
@@ -9496,6 +9549,21 @@ pub struct HistoryStep {
     /// Bytes of memory and disk that the snapshot added.
     #[prost(uint64, tag = "7")]
     pub added_bytes: u64,
+    /// The N of `SOURCE~N`. Not set for imported steps, and for snapshots that were taken between two checkpoints.
+    #[prost(uint32, optional, tag = "8")]
+    pub back: ::core::option::Option<u32>,
+    /// `SOURCE~N` itself.
+    #[prost(string, tag = "9")]
+    pub reference: ::prost::alloc::string::String,
+    /// The first 200 characters of the step's command. Only for operators of the VM's owner, and for administrators.
+    #[prost(string, tag = "10")]
+    pub command: ::prost::alloc::string::String,
+    /// The command's exit code, as in a shell.
+    #[prost(int32, optional, tag = "11")]
+    pub exit_code: ::core::option::Option<i32>,
+    /// Why the step has no usable checkpoint.
+    #[prost(string, tag = "12")]
+    pub gap: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiffRequest {
@@ -9539,10 +9607,138 @@ pub struct Difference {
     #[prost(string, tag = "5")]
     pub patch: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetCheckpointsRequest {
+    /// The VM or snapshot.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    /// The new setting. Existing checkpoints stay when it is turned off.
+    #[prost(message, optional, tag = "2")]
+    pub checkpoints: ::core::option::Option<CheckpointPolicy>,
+    /// Makes the call safe to repeat.
+    #[prost(string, tag = "3")]
+    pub request_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UndoRequest {
+    /// Name or id of the VM.
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    /// Do not save the present state. Needed for a VM that does not run.
+    #[prost(bool, tag = "5")]
+    pub discard: bool,
+    /// Makes the call safe to repeat.
+    #[prost(string, tag = "6")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Where to go. The default is one step back, or the latest snapshot of a VM without checkpoints.
+    #[prost(oneof = "undo_request::Target", tags = "2, 3, 4")]
+    pub target: ::core::option::Option<undo_request::Target>,
+}
+/// Nested message and enum types in `UndoRequest`.
+pub mod undo_request {
+    /// Where to go. The default is one step back, or the latest snapshot of a VM without checkpoints.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        /// To `VM~N`.
+        #[prost(uint32, tag = "2")]
+        Steps(u32),
+        /// To this snapshot.
+        #[prost(string, tag = "3")]
+        Snapshot(::prost::alloc::string::String),
+        /// To the state that the latest undo has left.
+        #[prost(bool, tag = "4")]
+        Redo(bool),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UndoResponse {
+    /// The VM after the undo.
+    #[prost(message, optional, tag = "1")]
+    pub vm: ::core::option::Option<Vm>,
+    /// Id of the snapshot with the state that the VM has left. Empty with `discard`.
+    #[prost(string, tag = "2")]
+    pub saved: ::prost::alloc::string::String,
+    /// What the undo could not take back, for people.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BisectRequest {
+    /// The VM or snapshot. The test must fail in its latest snapshot.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    /// The oldest snapshot to test. The default is the state before the VM's first checkpoint, or else the oldest of all.
+    #[prost(string, tag = "2")]
+    pub good: ::prost::alloc::string::String,
+    /// The test and its arguments. Exit code 0 means good, 125 that the step cannot be tested, and any other code below 128
+    /// bad. Higher codes end the search.
+    #[prost(string, repeated, tag = "3")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Variables for the test, as NAME=VALUE.
+    #[prost(string, repeated, tag = "4")]
+    pub env: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The guest's user. Empty selects the same as in `Exec`.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+    /// Time after which a test is ended and counts as bad. 0 selects ten minutes.
+    #[prost(uint64, tag = "6")]
+    pub timeout_ms: u64,
+    /// Number of tests at once, at most 32. 0 selects 3.
+    #[prost(uint32, tag = "7")]
+    pub jobs: u32,
+    /// The forks keep the egress policy of their snapshots. Otherwise they can connect to nothing.
+    #[prost(bool, tag = "8")]
+    pub network: bool,
+    /// The forks may write to their volumes.
+    #[prost(bool, tag = "9")]
+    pub writable_volumes: bool,
+}
+/// One message for each test, and a last one with the result.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BisectResponse {
+    /// A test that has ended.
+    #[prost(message, optional, tag = "1")]
+    pub test: ::core::option::Option<BisectTest>,
+    /// The first step in which the test fails.
+    #[prost(message, optional, tag = "2")]
+    pub first_bad: ::core::option::Option<HistoryStep>,
+    /// The last step before it in which the test passes.
+    #[prost(message, optional, tag = "3")]
+    pub last_good: ::core::option::Option<HistoryStep>,
+    /// The steps between the two, newest first. They could not be tested, so any of them may be the cause.
+    #[prost(message, repeated, tag = "4")]
+    pub untested: ::prost::alloc::vec::Vec<HistoryStep>,
+}
+/// The test of one step.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BisectTest {
+    /// The step.
+    #[prost(message, optional, tag = "1")]
+    pub step: ::core::option::Option<HistoryStep>,
+    /// `good`, `bad` or `skipped`.
+    #[prost(string, tag = "2")]
+    pub verdict: ::prost::alloc::string::String,
+    /// The test's exit code.
+    #[prost(int32, tag = "3")]
+    pub exit_code: i32,
+    /// The beginning of its output, or why it could not run.
+    #[prost(string, tag = "4")]
+    pub output: ::prost::alloc::string::String,
+}
 crate::rpc::codec::payload!(GetHistoryRequest);
 crate::rpc::codec::payload!(History);
 crate::rpc::codec::payload!(DiffRequest);
 crate::rpc::codec::payload!(DiffResponse);
+crate::rpc::codec::payload!(SetCheckpointsRequest);
+crate::rpc::codec::payload!(CheckpointPolicy);
+crate::rpc::codec::payload!(UndoRequest);
+crate::rpc::codec::payload!(UndoResponse);
+crate::rpc::codec::payload!(BisectRequest);
+crate::rpc::codec::payload!(BisectResponse);
 pub mod history_service_client {
     crate::rpc::client::client!(HistoryServiceClient);
 
@@ -9572,13 +9768,50 @@ pub mod history_service_client {
                     .map(|message| crate::rpc::client::one(Box::new(message))),
             )
         }
+        /// Turns checkpoints on or off: for a VM, or for later forks of a snapshot. Returns the setting with its defaults.
+        pub fn set_checkpoints(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetCheckpointsRequest>,
+        ) -> crate::rpc::Reply<'_, super::CheckpointPolicy> {
+            self.0.call_for_message(
+                "/forkypig.v1.HistoryService/SetCheckpoints",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
+        /// Saves a VM's present state, and then resets the VM to an earlier one.
+        pub fn undo(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UndoRequest>,
+        ) -> crate::rpc::Reply<'_, super::UndoResponse> {
+            self.0.call_for_message(
+                "/forkypig.v1.HistoryService/Undo",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
+        /// Finds the step since which a test fails. The test runs in temporary forks, which count against the quota.
+        pub fn bisect(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BisectRequest>,
+        ) -> crate::rpc::Reply<'_, tonic::Streaming<super::BisectResponse>> {
+            self.0.call_for_stream(
+                "/forkypig.v1.HistoryService/Bisect",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
     }
 }
 pub mod history_service_server {
     use crate::rpc::server;
 
     /// Shows how VMs and snapshots came about, and how they differ. A source is `VM`, `@SNAPSHOT` or `VM@SNAPSHOT`. A name
-    /// without `@` also finds a snapshot if no VM has it.
+    /// without `@` also finds a snapshot if no VM has it. `SOURCE~N` is the snapshot N steps back; it works in all calls that
+    /// take a snapshot.
     pub trait HistoryService: Send + Sync + 'static {
         /// Returns the line of snapshots back to the image.
         fn get_history(
@@ -9591,6 +9824,21 @@ pub mod history_service_server {
             &self,
             request: tonic::Request<super::DiffRequest>,
         ) -> impl Future<Output = Result<crate::rpc::Answers<super::DiffResponse>, tonic::Status>> + Send;
+        /// Turns checkpoints on or off: for a VM, or for later forks of a snapshot. Returns the setting with its defaults.
+        fn set_checkpoints(
+            &self,
+            request: tonic::Request<super::SetCheckpointsRequest>,
+        ) -> impl Future<Output = Result<super::CheckpointPolicy, tonic::Status>> + Send;
+        /// Saves a VM's present state, and then resets the VM to an earlier one.
+        fn undo(
+            &self,
+            request: tonic::Request<super::UndoRequest>,
+        ) -> impl Future<Output = Result<super::UndoResponse, tonic::Status>> + Send;
+        /// Finds the step since which a test fails. The test runs in temporary forks, which count against the quota.
+        fn bisect(
+            &self,
+            request: tonic::Request<super::BisectRequest>,
+        ) -> impl Future<Output = Result<crate::rpc::Answers<super::BisectResponse>, tonic::Status>> + Send;
     }
 
     pub const SERVICE_NAME: &str = "forkypig.v1.HistoryService";
@@ -9616,6 +9864,28 @@ pub mod history_service_server {
                     Ok(tonic::Response::new(server::many(answer)))
                 })
             })),
+            "/forkypig.v1.HistoryService/SetCheckpoints" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::set_checkpoints(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.v1.HistoryService/Undo" => call.receive_message(Box::new(move |request| {
+                Box::pin(async move {
+                    let answer = T::undo(&service, server::decode(request)?).await?;
+                    Ok(tonic::Response::new(server::one(Box::new(answer))))
+                })
+            })),
+            "/forkypig.v1.HistoryService/Bisect" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::bisect(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::many(answer)))
+                    })
+                }))
+            }
 
             _ => server::unimplemented(),
         }

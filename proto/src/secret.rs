@@ -49,6 +49,8 @@ impl fmt::Debug for ForkRequest {
             memory_bytes,
             disk_bytes,
             rates,
+            checkpoints,
+            read_only_volumes,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
@@ -70,6 +72,8 @@ impl fmt::Debug for ForkRequest {
             .field("memory_bytes", memory_bytes)
             .field("disk_bytes", disk_bytes)
             .field("rates", rates)
+            .field("checkpoints", checkpoints)
+            .field("read_only_volumes", read_only_volumes)
             .field("sleep_after_ms", sleep_after_ms)
             .field("queue_ms", queue_ms)
             .field("sandbox", sandbox)

@@ -66,7 +66,9 @@ impl ArchiveService for ArchiveApi {
     ) -> Result<Answers<ExportSnapshotResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         audit::about(|| format!("snapshot {}", request.get_ref().snapshot));
-        self.cluster.read(deadline).await?;
+        self.cluster
+            .read_history(&by, &request.get_ref().snapshot, deadline)
+            .await?;
         Ok(self.exporter.export(&by, request.into_inner()).await?)
     }
 

@@ -9,11 +9,14 @@ use domain::{
     Actor, Command, NodeId, OperationId, OperationState, Outcome, Problem, Rejection, RequestKey,
     Response, State, Vm, VmId,
 };
+use domain::{OperationKind, history::split_steps, names};
+use proto::peer::AwaitCheckpointsRequest;
 use raft::node::upgrade_blockers;
 use sha2::{Digest as _, Sha256};
 use storage::blobs::hex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use trust::audit;
+use vms::steps::StepQueues;
 use vms::{guest::GuestUnreachable, screen::ScreenError};
 
 use super::subjects::subject;
@@ -32,6 +35,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ClusterAccess {
     cluster: Arc<Cluster>,
     lost_after: Duration,
+    steps: Arc<StepQueues>,
 }
 
 impl FromNode for ClusterAccess {
@@ -39,6 +43,7 @@ impl FromNode for ClusterAccess {
         Self {
             cluster: Arc::clone(&node.cluster),
             lost_after: node.settings.lost_after,
+            steps: Arc::clone(&node.steps),
         }
     }
 }
@@ -89,7 +94,8 @@ impl ClusterAccess {
     /// Proposes `command` on behalf of `by`, and waits until it is applied. A repeated request with the same key
     /// returns the first answer.
     ///
-    /// Users do not know when a drain moves their VM, so a change that a move prevents is proposed again after the move.
+    /// Users do not know when a drain moves their VM, or when it gets a checkpoint. So a change that either prevents is
+    /// proposed again afterwards.
     pub(super) async fn change(
         &self,
         by: &Actor,
@@ -98,13 +104,17 @@ impl ClusterAccess {
         deadline: Instant,
     ) -> Result<Response, ApiError> {
         audit::about(|| subject(by, &command));
+        if let Some(snapshot) = command.snapshot_name() {
+            self.settle_name(by, snapshot, deadline).await?;
+        }
+
         let moved_by = deadline.min(Instant::now() + MOVE_TIMEOUT);
         loop {
             let outcome = self
                 .propose_for(by, Some(key.clone()), command.clone(), deadline)
                 .await?;
             let Some(id) =
-                blocking_move(&outcome).filter(|_| !matches!(command, Command::MoveVm(_)))
+                blocking_operation(&outcome).filter(|id| !self.is_second_move(&command, *id))
             else {
                 return Ok(outcome?);
             };
@@ -122,13 +132,88 @@ impl ClusterAccess {
         }
     }
 
+    fn is_second_move(&self, command: &Command, blocking: OperationId) -> bool {
+        let state = self.state();
+        let blocking = state.operations.get(&blocking);
+        matches!(command, Command::MoveVm(_))
+            && blocking.is_some_and(|one| one.kind == OperationKind::Move)
+    }
+
+    /// Waits for the checkpoints of all steps of a VM that have ended. Returns the VM's boot as its node knows it, or 0.
+    pub(super) async fn await_checkpoints(&self, vm: VmId) -> u64 {
+        let node = self.state().vms.get(&vm).map(|vm| vm.node);
+        let request = AwaitCheckpointsRequest { vm: vm.to_string() };
+
+        // A node that does not answer has lost its queue. What it has begun is in the state.
+        let mut boot = 0;
+        if let Some(node) = node.filter(|node| *node != self.here())
+            && let Ok(mut client) = self.stream_client_of(node).await
+            && let Ok(answer) = client.await_checkpoints(request).await
+        {
+            boot = answer.into_inner().boot;
+        }
+        boot.max(self.await_own_checkpoints(vm).await)
+    }
+
+    /// Like [`Self::await_checkpoints`], without asking another node.
+    pub(super) async fn await_own_checkpoints(&self, vm: VmId) -> u64 {
+        self.steps.wait(vm).await;
+
+        let open = |state: &State| state.open_checkpoint(state.vms.get(&vm)?);
+        if let Some(operation) = open(&self.state()) {
+            let mut published = self.raft.published();
+            drop(
+                published
+                    .wait_for(|now| open(&now.view) != Some(operation))
+                    .await,
+            );
+        }
+        self.state().vms.get(&vm).map_or(0, |vm| vm.boot)
+    }
+
+    /// Like [`Self::read`]. If `source` is a VM, the state has all of its steps that have ended.
+    pub(super) async fn read_history(
+        &self,
+        by: &Actor,
+        source: &str,
+        deadline: Instant,
+    ) -> Result<Arc<State>, ApiError> {
+        let state = self.read(deadline).await?;
+        let name = split_steps(source).map_or(source, |(name, _)| name);
+        let vm = match names::vm(&state, by, name.trim_start_matches('@')) {
+            Ok(vm) if vm.spec.checkpoints.is_on() => vm,
+            _ => return Ok(state),
+        };
+
+        timeout_at(deadline, self.await_checkpoints(vm.id))
+            .await
+            .map_err(|_| ApiError::Pending {
+                what: format!("the latest checkpoint of {}", vm.name),
+                operation: None,
+            })?;
+        self.read(deadline).await
+    }
+
+    /// If `snapshot` is `VM~N`, waits until this node counts from the VM's last step.
+    pub(super) async fn settle_name(
+        &self,
+        by: &Actor,
+        snapshot: &str,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        if split_steps(snapshot).is_some() {
+            Box::pin(self.read_history(by, snapshot, deadline)).await?;
+        }
+        Ok(())
+    }
+
     /// The outcome that this node knows of a request's last attempt.
     pub(super) fn known_outcome(&self, by: &Actor, key: &RequestKey) -> Option<Outcome> {
         let state = self.state();
         let mut id = key.id.clone();
         loop {
             let outcome = &state.requests.get(&by.owner, &id)?.outcome;
-            if blocking_move(outcome).is_none() {
+            if blocking_operation(outcome).is_none() {
                 return Some(outcome.clone());
             }
             id = id_after_move(&id);
@@ -269,11 +354,11 @@ impl ClusterAccess {
     }
 }
 
-/// The move because of which a command was refused.
-fn blocking_move(outcome: &Outcome) -> Option<OperationId> {
+/// The move or the checkpoint because of which a command was refused.
+fn blocking_operation(outcome: &Outcome) -> Option<OperationId> {
     match outcome {
         Err(Rejection::WrongState {
-            problem: Problem::BeingMoved { operation },
+            problem: Problem::BeingMoved { operation } | Problem::BeingCheckpointed { operation },
             ..
         }) => Some(*operation),
         _ => None,

@@ -13,6 +13,7 @@ use self::spec::guest_agent_message;
 
 pub mod attach;
 pub mod egress;
+pub mod history;
 pub mod isolation;
 mod map;
 mod node;

@@ -60,6 +60,9 @@ pub enum ApiError {
     /// The work was started and failed.
     #[error("{0}")]
     WorkFailed(String),
+    /// Work that the agent does as a client has failed. The text has its own hint.
+    #[error("{0}")]
+    ClientFailed(String),
     /// A VM has ended while a request waited for it.
     #[error("{problem}")]
     VmFailed {

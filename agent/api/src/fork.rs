@@ -12,7 +12,8 @@ use control::operations::{ExpectedChildren, Parent};
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, Size, State,
-    features::VOLUMES, memory_of_children, names, places_of_boots, places_of_fork,
+    features::{CHECKPOINTS, VOLUMES},
+    memory_of_children, names, places_of_boots, places_of_fork,
 };
 use futures::future::OptionFuture;
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
@@ -45,11 +46,17 @@ use crate::{
     parts::from_node,
 };
 
-/// Parses `VM`, `VM@SNAPSHOT` or `@SNAPSHOT`.
+/// Parses `VM`, `VM~N`, `VM@SNAPSHOT` or `@SNAPSHOT`.
 pub(super) fn fork_source(text: &str) -> Result<ForkSource, ApiError> {
     let problem = match text.split_once('@') {
         None if text.is_empty() => "name the source of the fork: VM, VM@SNAPSHOT or @SNAPSHOT",
         Some((_, "")) => "the name of the snapshot is missing after the @",
+        None if text.contains('~') => {
+            return Ok(ForkSource::Snapshot {
+                snapshot: text.to_owned(),
+                vm: None,
+            });
+        }
         None => return Ok(ForkSource::Vm(text.to_owned())),
         Some((vm, snapshot)) => {
             return Ok(ForkSource::Snapshot {
@@ -226,6 +233,9 @@ impl Forker {
         deadline: Instant,
     ) -> Result<ForkResponse, ApiError> {
         let mut command = self.validate(by, &request, requester, deadline).await?;
+        self.cluster
+            .settle_name(by, &request.source, deadline)
+            .await?;
         if let ForkSource::Vm(vm) = &command.source {
             self.waker.wake_named(by, vm, deadline).await?;
         }
@@ -287,6 +297,14 @@ impl Forker {
             volumes.drops_inherited = self.cluster.read(deadline).await?.has_feature(VOLUMES);
         }
 
+        volumes.inherits_read_only = request.read_only_volumes && !request.no_volumes;
+
+        // Likewise, it has no checkpoints to turn off.
+        let has_checkpoints = self.cluster.state().has_feature(CHECKPOINTS);
+        let checkpoints = request
+            .checkpoints
+            .filter(|policy| policy.enabled || has_checkpoints);
+
         let mut attach = attach(
             &self.cluster,
             &request.layers,
@@ -318,6 +336,7 @@ impl Forker {
             by_guest: requester == Requester::Guest,
             resizes_template: requester == Requester::Resizer,
             has_secrets: false,
+            checkpoints: checkpoints.map(convert::history::limits),
             boots_disk: request.boot_disk,
             size: Size {
                 cpus: request.cpus,

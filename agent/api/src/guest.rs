@@ -32,6 +32,7 @@ use super::{
     carry::{carry, find_vm, first, while_seen},
     cluster_access::{ClusterAccess, Found},
 };
+use crate::steps::{OnDisconnect, Steps, ends, until_end};
 use crate::{errors::ApiError, parts::from_node};
 
 from_node! {
@@ -39,6 +40,7 @@ from_node! {
     GuestApi {
         cluster: ClusterAccess,
         guests: Guests,
+        steps: Steps,
     }
 }
 
@@ -53,6 +55,8 @@ impl GuestService for GuestApi {
         let start = exec::First::new(first(&mut inputs).await?)?;
         let key = start.key();
         let found = self.find_awake(&by, start.vm(), deadline).await?;
+
+        let step = self.steps.begin(found.vm, || start.step()).await;
 
         let answers = if let Some((what, limit)) = start.without_key()
             && let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await?
@@ -82,6 +86,12 @@ impl GuestService for GuestApi {
             carried.await?
         };
 
+        let on_disconnect = if key.is_empty() {
+            OnDisconnect::End
+        } else {
+            OnDisconnect::MayContinue
+        };
+        let answers = until_end(step, on_disconnect, answers, ends::of_exec);
         let answers = unless_barred(&self.guests, &by, user, &found, key, answers);
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
@@ -95,33 +105,37 @@ impl GuestService for GuestApi {
         let mut start = forward::start(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
+        let step = self.steps.begin(found.vm, || start.step.clone()).await;
+
         let what = What::Sandbox(Sandbox {});
-        if start.sandbox
+        let answers = if start.sandbox
             && let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await?
         {
-            let answers = forward::serve(
+            forward::serve(
                 &self.guests,
                 &found,
                 stream,
                 inputs.boxed(),
                 Default::default(),
-            );
-            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
-        }
-        if found.node == self.cluster.here() {
-            let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
-            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
-        }
-
-        start.vm = found.vm.to_string();
-        let mut client = self.cluster.stream_client(&found).await?;
-        let first = ForwardRequest {
-            part: Some(forward_request::Part::Start(start)),
+            )
+        } else if found.node == self.cluster.here() {
+            forward::open(&self.guests, &found, start, inputs, deadline).await?
+        } else {
+            start.vm = found.vm.to_string();
+            let mut client = self.cluster.stream_client(&found).await?;
+            let first = ForwardRequest {
+                part: Some(forward_request::Part::Start(start)),
+            };
+            let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+                Box::pin(async move { client.forward(inputs).await })
+            });
+            carried.await?
         };
-        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-            Box::pin(async move { client.forward(inputs).await })
+
+        let mut call = ends::SandboxCall::default();
+        let answers = until_end(step, OnDisconnect::End, answers, move |answer| {
+            call.find_end(answer)
         });
-        let answers = carried.await?;
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
 
@@ -135,24 +149,27 @@ impl GuestService for GuestApi {
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
         let what = copy::request_in(&start)?;
-        if let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await? {
-            let answers = copy::serve_in(&self.guests, &found, stream, inputs);
-            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
-        }
-        if found.node == self.cluster.here() {
-            let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
-            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
-        }
+        let command = || format!("(upload) {}", String::from_utf8_lossy(&start.path));
+        let step = self.steps.begin(found.vm, command).await;
 
-        start.vm = found.vm.to_string();
-        let mut client = self.cluster.stream_client(&found).await?;
-        let first = CopyInRequest {
-            part: Some(copy_in_request::Part::Start(start)),
-        };
-        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-            Box::pin(async move { client.copy_in(inputs).await })
-        });
-        let answers = carried.await?;
+        let answers =
+            if let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await? {
+                copy::serve_in(&self.guests, &found, stream, inputs)
+            } else if found.node == self.cluster.here() {
+                copy::open_in(&self.guests, &found, start, inputs, deadline).await?
+            } else {
+                start.vm = found.vm.to_string();
+                let mut client = self.cluster.stream_client(&found).await?;
+                let first = CopyInRequest {
+                    part: Some(copy_in_request::Part::Start(start)),
+                };
+                let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+                    Box::pin(async move { client.copy_in(inputs).await })
+                });
+                carried.await?
+            };
+
+        let answers = until_end(step, OnDisconnect::End, answers, ends::of_copy);
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
 

@@ -70,6 +70,7 @@ impl Heartbeats {
             now_ms,
             room,
             queued,
+            needs_grant,
         } = request.into_inner();
         self.cluster.queue.reported.lock().insert(node, queued);
 
@@ -86,6 +87,10 @@ impl Heartbeats {
             age_ms: Some(age.as_millis() as u64),
             room: room.map(convert::room_message),
         });
+
+        if needs_grant {
+            self.vms.fence().request_grant();
+        }
 
         // Grant this only after the heartbeat was recorded: see `fence`.
         let term = self.cluster.raft.status().term;
@@ -187,6 +192,7 @@ impl Heartbeats {
             address: self.cluster.identity.advertise.clone(),
             now_ms: clock::of_host(),
             queued: self.cluster.queue.count(),
+            needs_grant: self.vms.fence().needs_grant(),
             room: self.host.room().map(convert::room_message),
         };
 

@@ -1,19 +1,19 @@
-//! The history of VMs and snapshots, and their comparison.
+//! The history of VMs and snapshots: shows, compares, bisects and undoes its steps.
+
+mod side;
+mod undo;
 
 use std::{sync::Arc, time::Duration};
 
-use client::{diff::Comparison, reach::Reach};
-use common::cluster::clock::timestamp;
+use client::{bisect::Bisection, diff::Comparison, failure::Failure, reach::Reach};
 use control::{builds::Builds, node::Settings};
-use domain::{
-    Actor, HistoryStep, ImageId, Millis, Owned as _, Rejection, Snapshot, SnapshotId, State,
-    history, names,
-};
-use futures::{StreamExt as _, stream};
+use domain::{ObjectName, Owned as _, Role, SetCheckpoints, names};
+use futures::{Stream, StreamExt as _, stream};
 use proto::{
     rpc::Answers,
     v1::{
-        self, DiffRequest, DiffResponse, GetHistoryRequest, History,
+        BisectRequest, BisectResponse, CheckpointPolicy, DiffRequest, DiffResponse,
+        GetHistoryRequest, History, SetCheckpointsRequest, UndoRequest, UndoResponse,
         history_service_server::HistoryService,
     },
 };
@@ -23,19 +23,22 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 use trust::{audit, tls::server::PeerRole};
 
-use super::{
-    call::{asked, role},
-    cluster_access::ClusterAccess,
-};
+use self::{side::Side, undo::Undoer};
 use crate::{
+    call::{asked, request_key, role},
+    cluster_access::ClusterAccess,
+    convert,
     errors::{ApiError, invalid},
     parts::from_node,
+    steps::Steps,
 };
 
-/// Time limit for each call of a comparison. A fork may have to copy a large guest's memory first.
+/// Time limit for each call of a comparison or a bisection. A fork may have to copy a large guest's memory first.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of differences in a message, unless they have patches.
 const BATCH: usize = 128;
+/// Number of tests that a bisection may run at once.
+const MAX_JOBS: u32 = 32;
 
 from_node! {
     /// Implements `HistoryService`.
@@ -43,104 +46,57 @@ from_node! {
         cluster: ClusterAccess,
         builds: Arc<Builds>,
         settings: Arc<Settings>,
+        steps: Steps,
+        undoer: Undoer,
         cancel: CancellationToken,
-    }
-}
-
-/// A VM or a snapshot.
-struct Side<'a> {
-    /// As the source of a fork.
-    source: String,
-    image: ImageId,
-    origin: Option<SnapshotId>,
-    line: Vec<&'a Snapshot>,
-}
-
-impl<'a> Side<'a> {
-    fn find(state: &'a State, by: &Actor, text: &str) -> Result<Self, ApiError> {
-        match (names::vm(state, by, text), names::snapshot(state, by, text)) {
-            (Ok(vm), _) => Ok(Self {
-                source: vm.id.to_string(),
-                image: vm.spec.image,
-                origin: history::origin(state, vm),
-                line: history::of_vm(state, by, vm),
-            }),
-            (Err(Rejection::NotFound { .. }), Ok(snapshot)) => {
-                let line = history::of_snapshot(state, by, snapshot);
-                Ok(Self {
-                    source: format!("@{}", snapshot.id),
-                    image: snapshot.spec.image,
-                    origin: line.get(1).map(|ancestor| ancestor.id),
-                    line,
-                })
-            }
-            (_, Err(missing)) if text.contains('@') => Err(missing.into()),
-            (Err(missing), _) => Err(missing.into()),
-        }
-    }
-
-    /// The time of the newest snapshot or image that both sides come from.
-    fn parted(&self, other: &Self, state: &State) -> Millis {
-        let common = self
-            .line
-            .iter()
-            .find(|ancestor| other.line.iter().any(|theirs| theirs.id == ancestor.id));
-        let image = state
-            .images
-            .get(&self.image)
-            .filter(|image| image.id == other.image);
-        common
-            .map(|ancestor| ancestor.created_at)
-            .or(image.map(|image| image.created_at))
-            .unwrap_or_default()
     }
 }
 
 impl HistoryService for HistoryApi {
     async fn get_history(&self, request: Request<GetHistoryRequest>) -> Result<History, Status> {
         let (by, deadline) = asked(&request)?;
-        audit::about(|| format!("history of {}", request.get_ref().source));
-        let state = self.cluster.read(deadline).await?;
-        let side = Side::find(&state, &by, &request.get_ref().source)?;
+        let source = &request.get_ref().source;
+        audit::about(|| format!("history of {source}"));
+        let state = self.cluster.read_history(&by, source, deadline).await?;
+        let side = Side::find(&state, &by, source)?;
 
-        let mut steps = Vec::new();
-        for ancestor in side.line {
-            let has_vm = ancestor.imported.is_empty() && ancestor.vm.is_seen_by(&state, &by);
-            let vm = if has_vm {
-                ancestor.vm.name.clone()
-            } else {
-                String::new()
-            };
-            steps.push(v1::HistoryStep {
-                snapshot: ancestor.id.to_string(),
-                vm,
-                ..message(HistoryStep::of(ancestor))
-            });
-            steps.extend(ancestor.imported.iter().cloned().map(message));
+        // A viewer cannot look into the VM, and must not learn secrets from its commands either.
+        let mut steps = side.all_steps();
+        if matches!(caller(&request)?, PeerRole::User(user) if user.role == Role::Viewer) {
+            steps.iter_mut().for_each(|step| step.command.clear());
         }
 
         let image = state
             .images
-            .get(&side.image)
+            .get(&side.spec.image)
             .filter(|image| image.ownership.is_seen_by(&by));
+        let own_vm = side.vm.filter(|vm| by.sees(&vm.ownership.owner));
+        let undone = own_vm.and_then(|vm| state.snapshots.get(&vm.trail.as_ref()?.undone?));
         Ok(History {
             steps,
             image: image.map(|image| image.name_for(&by)).unwrap_or_default(),
+            checkpoints: convert::history::policy(side.spec.checkpoints),
+            checkpoint_bytes: own_vm.map_or(0, |vm| state.checkpoint_bytes(vm.id)),
+            undone: undone.map(|one| one.id.to_string()).unwrap_or_default(),
         })
     }
 
     async fn diff(&self, request: Request<DiffRequest>) -> Result<Answers<DiffResponse>, Status> {
         let (by, deadline) = asked(&request)?;
-        let caller = role(&request)
-            .cloned()
-            .ok_or_else(|| Status::unauthenticated("the caller is unknown"))?;
+        let caller = caller(&request)?;
         let mut request = request.into_inner();
         audit::about(|| format!("{} and {}", request.before, request.after));
 
-        let state = self.cluster.read(deadline).await?;
+        self.cluster
+            .settle_name(&by, &request.before, deadline)
+            .await?;
+        let state = self
+            .cluster
+            .read_history(&by, &request.after, deadline)
+            .await?;
         let after = Side::find(&state, &by, &request.after)?;
         if request.before.is_empty() {
-            let origin = after.origin.ok_or_else(|| {
+            let origin = after.origin().ok_or_else(|| {
                 invalid(
                     "before",
                     "this machine comes from no snapshot: name both sides",
@@ -149,67 +105,163 @@ impl HistoryService for HistoryApi {
             request.before = format!("@{origin}");
         }
         let before = Side::find(&state, &by, &request.before)?;
-        if !request.path.is_empty() && !request.path.starts_with('/') {
-            return Err(invalid("path", "must begin with /").into());
+        if !request.path.is_empty() && !request.path.starts_with('/') || request.path.contains('\0')
+        {
+            return Err(invalid("path", "must begin with /, and have no zero byte").into());
         }
 
-        let parted = before.parted(&after, &state) / 1000;
-        request.before = before.source;
-        request.after = after.source;
-        Ok(self.compare(caller, request, parted))
-    }
-}
-
-impl HistoryApi {
-    /// Starts a comparison with the rights of `caller`. `parted` is [`Side::parted`] in seconds.
-    fn compare(
-        &self,
-        caller: PeerRole,
-        request: DiffRequest,
-        parted: u64,
-    ) -> Answers<DiffResponse> {
         let batch = if request.patch { 1 } else { BATCH };
         let (results, differences) = mpsc::channel(batch);
         let comparison = Comparison {
-            request,
-            parted,
+            parted: before.parted(&after) / 1000,
+            request: DiffRequest {
+                before: before.source,
+                after: after.source,
+                ..request
+            },
             guest_program: self.settings.guest_program.clone(),
             results,
         };
 
+        let parts = ReceiverStream::new(differences)
+            .ready_chunks(batch)
+            .map(|differences| DiffResponse { differences });
+        let parts = parts.chain(stream::iter([DiffResponse::default()]));
+        Ok(self.as_client(caller, parts, async move |reach| {
+            comparison.run(reach).await
+        }))
+    }
+
+    async fn set_checkpoints(
+        &self,
+        request: Request<SetCheckpointsRequest>,
+    ) -> Result<CheckpointPolicy, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let limits = convert::history::limits(request.checkpoints.unwrap_or_default());
+
+        let state = self
+            .cluster
+            .read_history(&by, &request.source, deadline)
+            .await?;
+        let Side { vm, source, .. } = Side::find(&state, &by, &request.source)?;
+        let object = if vm.is_some() {
+            ObjectName::Vm(source)
+        } else {
+            ObjectName::Snapshot(source)
+        };
+        let command = SetCheckpoints { object, limits };
+        self.cluster
+            .change(&by, key, command.into(), deadline)
+            .await?;
+
+        // A VM that has never had a step gets this checkpoint before its first one.
+        if let Some(vm) = vm
+            && vm.trail.is_some()
+            && !vm.spec.checkpoints.is_on()
+            && limits.is_on()
+        {
+            self.steps.record_start(vm.id, vm.boot).await;
+        }
+        Ok(convert::history::policy(limits).unwrap_or_default())
+    }
+
+    async fn undo(&self, request: Request<UndoRequest>) -> Result<UndoResponse, Status> {
+        let (by, deadline) = asked(&request)?;
+        audit::about(|| format!("VM {}", request.get_ref().vm));
+        Ok(Box::pin(self.undoer.undo(&by, request.into_inner(), deadline)).await?)
+    }
+
+    async fn bisect(
+        &self,
+        request: Request<BisectRequest>,
+    ) -> Result<Answers<BisectResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let caller = caller(&request)?;
+        let request = request.into_inner();
+        audit::about(|| format!("history of {}", request.source));
+        if request.jobs > MAX_JOBS {
+            return Err(invalid("jobs", "must be at most 32").into());
+        }
+
+        let state = self
+            .cluster
+            .read_history(&by, &request.source, deadline)
+            .await?;
+        let side = Side::find(&state, &by, &request.source)?;
+        if side.line.snapshots().count() < 2 {
+            return Err(invalid(
+                "source",
+                "has fewer than two snapshots in its history: see `fpagent checkpoints --help`",
+            )
+            .into());
+        }
+
+        let oldest = match request.good.as_str() {
+            "" => side.start(),
+            good => Some(
+                names::snapshot(&state, &by, good)
+                    .map_err(ApiError::from)?
+                    .id,
+            ),
+        };
+        let mut steps: Vec<_> = side.numbered_steps().collect();
+        let last = steps
+            .iter()
+            .position(|step| step.snapshot.parse().ok() == oldest);
+        steps.truncate(
+            1 + last
+                .ok_or_else(|| invalid("good", "is not a step in `fpagent log` of the source"))?,
+        );
+
+        let (results, tests) = mpsc::channel(1);
+        let bisection = Bisection {
+            request,
+            steps,
+            results,
+        };
+        Ok(
+            self.as_client(caller, ReceiverStream::new(tests), async move |reach| {
+                bisection.run(reach).await
+            }),
+        )
+    }
+}
+
+impl HistoryApi {
+    /// Runs `work` as a client with the rights of `caller`. Answers with its `results`, and then with its failure.
+    fn as_client<A: Send + 'static>(
+        &self,
+        caller: PeerRole,
+        results: impl Stream<Item = A> + Send + 'static,
+        work: impl AsyncFnOnce(&Reach) -> Result<(), Failure> + Send + 'static,
+    ) -> Answers<A> {
         let workers = &self.builds.workers;
         let cancel = self.cancel.clone();
         let calls = workers.calls.clone();
         let runtime = workers.runtime.clone();
+
         // The client's calls cannot move between threads.
-        let compared = workers.runtime.spawn_blocking(move || {
+        let working = workers.runtime.spawn_blocking(move || {
             let reach = Reach::within(calls.channel(caller), CALL_TIMEOUT);
-            runtime.block_on(cancel.run_until_cancelled(comparison.run(&reach)))
+            runtime.block_on(cancel.run_until_cancelled(work(&reach)))
         });
 
-        let end = stream::once(async {
-            match compared.await {
-                Ok(Some(Ok(()))) => Ok(DiffResponse::default()),
-                Ok(Some(Err(failure))) => {
-                    Err(ApiError::WorkFailed(failure.message().to_owned()).into())
+        let failure = stream::once(working).filter_map(|ended| async {
+            match ended {
+                Ok(Some(outcome)) => {
+                    Some(ApiError::ClientFailed(outcome.err()?.message().to_owned()).into())
                 }
-                Ok(None) | Err(_) => Err(Status::unavailable("the agent is being stopped")),
+                Ok(None) | Err(_) => Some(Status::unavailable("the agent is being stopped")),
             }
         });
-        let parts = ReceiverStream::new(differences)
-            .ready_chunks(batch)
-            .map(|differences| Ok(DiffResponse { differences }));
-        parts.chain(end).boxed()
+        results.map(Ok).chain(failure.map(Err)).boxed()
     }
 }
 
-fn message(step: HistoryStep) -> v1::HistoryStep {
-    v1::HistoryStep {
-        name: step.name,
-        author: step.note.author,
-        message: step.note.message,
-        created_at: Some(timestamp(step.created_at)),
-        added_bytes: step.added_bytes,
-        ..Default::default()
-    }
+fn caller<T>(request: &Request<T>) -> Result<PeerRole, Status> {
+    role(request)
+        .cloned()
+        .ok_or_else(|| Status::unauthenticated("the caller is unknown"))
 }

@@ -57,6 +57,7 @@ mod secrets;
 mod session;
 mod snapshot;
 mod space;
+mod steps;
 mod store;
 mod subjects;
 mod suspended;

@@ -10,6 +10,7 @@ use control::{
 };
 use storage::Storage;
 use tokio_util::sync::CancellationToken;
+use vms::steps::StepQueues;
 use vms::{
     Vms, activity::Activity, egress::Egress, guest::ports::Ports, network::Networks, pool::Pool,
     volumes::Volumes,
@@ -48,6 +49,7 @@ parts! {
     operations: Arc<Operations>,
     ports: Arc<Ports>,
     activity: Arc<Activity>,
+    steps: Arc<StepQueues>,
     settings: Arc<Settings>,
     cancel: CancellationToken,
     tasks: TaskTracker,

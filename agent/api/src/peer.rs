@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use control::operations::{ExpectedChildren, Operations, Parent};
-use domain::{Actor, MAX_CHILDREN, VmId};
+use domain::{Actor, MAX_CHILDREN, Step, VmId};
 use futures::StreamExt as _;
 use os::failpoint;
 use proto::{
     peer::{
-        Copies, DescribeFileRequest, DescribeFileResponse, EnforceEgressRequest,
+        AwaitCheckpointsRequest, AwaitCheckpointsResponse, Copies, DescribeFileRequest,
+        DescribeFileResponse, EndStepRequest, EndStepResponse, EnforceEgressRequest,
         EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse, FetchImageRequest,
         FetchImageResponse, GrowDiskRequest, GrowDiskResponse, HandSecretsRequest,
         HandSecretsResponse, MeasureSpaceRequest, ObserveRequest, ObserveResponse,
@@ -50,6 +51,7 @@ use super::{
     space::SpaceApi,
     wait::{self, Waiter},
 };
+use crate::steps::recorder::Recorder;
 use crate::{convert, errors::ApiError, parts::from_node};
 
 from_node! {
@@ -63,6 +65,7 @@ from_node! {
         waiter: Waiter,
         guests: Guests,
         resizer: Resizer,
+        recorder: Recorder,
         egress: EgressNode,
         builds: BuildNode,
         replicator: Replicator,
@@ -133,6 +136,23 @@ impl PeerService for PeerApi {
         request: Request<ScreenshotRequest>,
     ) -> Result<ScreenshotResponse, Status> {
         self.screens.screenshot_here(request).await
+    }
+
+    async fn end_step(&self, request: Request<EndStepRequest>) -> Result<EndStepResponse, Status> {
+        let request = request.into_inner();
+        let vm = self.guests.own_vm(&request.vm)?.vm;
+        let step = Step::new(&request.command, request.exit_code, request.ended_at_ms);
+        self.recorder.push(vm, request.boot, step);
+        Ok(EndStepResponse {})
+    }
+
+    async fn await_checkpoints(
+        &self,
+        request: Request<AwaitCheckpointsRequest>,
+    ) -> Result<AwaitCheckpointsResponse, Status> {
+        let vm = self.guests.own_vm(&request.get_ref().vm)?.vm;
+        let boot = self.cluster.await_own_checkpoints(vm).await;
+        Ok(AwaitCheckpointsResponse { boot })
     }
 
     async fn send_input(

@@ -27,6 +27,7 @@ use super::{
     cluster_access::{ClusterAccess, Found},
     guest::access::Guests,
 };
+use crate::steps::Steps;
 use crate::{errors::ApiError, parts::from_node};
 
 /// Limit for a screenshot from another node, bytes. Noise does not compress.
@@ -37,6 +38,7 @@ from_node! {
     ScreenApi {
         cluster: ClusterAccess,
         guests: Guests,
+        steps: Steps,
     }
 }
 
@@ -77,17 +79,27 @@ impl ScreenService for ScreenApi {
         let found = self
             .find(&by, &request.vm, Right::Control, deadline)
             .await?;
-        if found.node == self.cluster.here() {
-            let screen = self.own_screen(&found)?;
-            return Ok(input::send(&self.guests, screen, &found, request, deadline).await?);
-        }
+        let step = self
+            .steps
+            .begin(found.vm, || input::describe(&request))
+            .await;
 
-        request.vm = found.vm.to_string();
-        let mut client = self.cluster.stream_client(&found).await?;
-        let answer = client.send_input(until(deadline, request)).await;
-        Ok(answer
-            .map_err(|status| self.cut(status, &found))?
-            .into_inner())
+        let answer = if found.node == self.cluster.here() {
+            let screen = self.own_screen(&found)?;
+            input::send(&self.guests, screen, &found, request, deadline).await?
+        } else {
+            request.vm = found.vm.to_string();
+            let mut client = self.cluster.stream_client(&found).await?;
+            let answer = client.send_input(until(deadline, request)).await;
+            answer
+                .map_err(|status| self.cut(status, &found))?
+                .into_inner()
+        };
+
+        if let Some(step) = step {
+            step.end(None).await;
+        }
+        Ok(answer)
     }
 
     async fn watch_screen(

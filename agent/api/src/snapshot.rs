@@ -126,6 +126,8 @@ impl SnapshotService for SnapshotApi {
         let state = self.cluster.read(deadline).await?;
         let visible = state.snapshots.values();
         let visible = visible.filter(|snapshot| snapshot.ownership.is_seen_by(&by));
+        let lists_all = request.get_ref().checkpoints;
+        let visible = visible.filter(|snapshot| lists_all || !state.is_unlisted(snapshot));
         let visible: Vec<_> = visible.cloned().collect();
         let space = SnapshotSpace::of(&state, visible.iter().map(|snapshot| &**snapshot));
 
@@ -143,7 +145,7 @@ impl SnapshotService for SnapshotApi {
         let (by, deadline) = asked(&request)?;
         let text = request.into_inner().snapshot;
         audit::about(|| format!("snapshot {text}"));
-        let state = self.cluster.read(deadline).await?;
+        let state = self.cluster.read_history(&by, &text, deadline).await?;
         let (vm, name) = vm_and_name(&text);
         let id = names::snapshot_of(&state, &by, name, vm)
             .map_err(ApiError::from)?

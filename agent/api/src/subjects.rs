@@ -143,6 +143,8 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         Command::AdvanceBuild(command) => format!("build {}", command.build),
         Command::ImportSnapshot(command) => format!("snapshot {}", command.name),
         Command::SetLife(SetLife { object, .. }) => called(object),
+        Command::SetCheckpoints(command) => called(&command.object),
+        Command::SaveBeforeUndo(command) => format!("VM {}", command.vm),
         Command::SetQuota(SetQuota { owner, .. }) | Command::DeleteQuota(DeleteQuota { owner }) => {
             format!("quota of {owner}")
         }
@@ -188,6 +190,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::HoldSnapshot(_)
         | Command::PlaceCopies(_)
         | Command::TakeScheduled(_)
+        | Command::RecordSteps(_)
         | Command::WakeNode(_)
         | Command::GuardVms(_)
         | Command::RestoreVms(_)

@@ -44,6 +44,17 @@ impl Transitions {
         deadline: Instant,
     ) -> Result<ResetVmResponse, ApiError> {
         let key = request_key(&request, |request| &mut request.request_id);
+        self.reset_with_key(by, key, request, deadline).await
+    }
+
+    /// Like [`Self::reset`], as a part of the request that has `key`.
+    pub(super) async fn reset_with_key(
+        &self,
+        by: &Actor,
+        key: domain::RequestKey,
+        request: ResetVmRequest,
+        deadline: Instant,
+    ) -> Result<ResetVmResponse, ApiError> {
         if request.snapshot.is_empty() {
             return Err(ApiError::InvalidField {
                 field: "snapshot",
@@ -51,6 +62,9 @@ impl Transitions {
             });
         }
 
+        self.cluster
+            .settle_name(by, &request.snapshot, deadline)
+            .await?;
         let (of, name) = vm_and_name(&request.snapshot);
         let to = Some((name.to_owned(), of.map(str::to_owned)));
         let command = ResetVm {
@@ -150,7 +164,12 @@ impl Transitions {
     }
 
     /// A reset that names no snapshot, which resumes a suspended VM. Each call gives a new operation.
-    fn resume_command(&self, vm: &str, boots_disk: bool, candidates: &[Candidate]) -> ResetVm {
+    pub(super) fn resume_command(
+        &self,
+        vm: &str,
+        boots_disk: bool,
+        candidates: &[Candidate],
+    ) -> ResetVm {
         let candidates = if has_choice(&self.cluster.state()) {
             candidates.to_vec()
         } else {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use client::{ask, failure::Failure};
 use domain::{
-    features::{COPY_OWNERS, EPHEMERAL_NODES, ISOLATION, SCREENS, VOLUMES},
+    features::{CHECKPOINTS, COPY_OWNERS, EPHEMERAL_NODES, ISOLATION, SCREENS, VOLUMES},
     version::THIRD,
 };
 use proto::v1::{ListNodesRequest, Node};
@@ -39,6 +39,11 @@ pub(crate) async fn require_copy_owners(context: &Context) -> Result<(), Failure
 /// Fails unless all agents know `token create --ephemeral`.
 pub(crate) async fn require_ephemeral_nodes(context: &Context) -> Result<(), Failure> {
     require(context, EPHEMERAL_NODES, "--ephemeral needs").await
+}
+
+/// Fails unless all agents know checkpoints, and forks that only read their volumes.
+pub(crate) async fn require_checkpoints(context: &Context) -> Result<(), Failure> {
+    require(context, CHECKPOINTS, "checkpoints and --in-fork need").await
 }
 
 /// `subject` begins the sentence of the failure.

@@ -11,7 +11,7 @@ use crate::args::{Cli, Global};
 const MAX_WIDTH: usize = 110;
 
 /// The titles and commands of the main help, in their order there.
-const GROUPS: [(&str, &[&str]); 10] = [
+const GROUPS: [(&str, &[&str]); 11] = [
     (
         "daily work",
         &[
@@ -38,9 +38,10 @@ const GROUPS: [(&str, &[&str]); 10] = [
         &["map", "maps", "group", "keep", "lease"],
     ),
     (
-        "compare and ship",
-        &["log", "diff", "push", "pull", "layer", "template"],
+        "go back and compare",
+        &["checkpoints", "log", "diff", "undo", "bisect"],
     ),
+    ("ship", &["push", "pull", "layer", "template"]),
     (
         "access and limits",
         &[

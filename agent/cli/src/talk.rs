@@ -71,6 +71,9 @@ pub struct Talk<'a, P> {
     peer: &'a mut P,
     vm: String,
     key: Bytes,
+
+    /// Describes the program for the VM's history.
+    step: String,
     has_input_ended: bool,
     /// Input that the guest may not have.
     input: Replay,
@@ -119,6 +122,7 @@ impl<'a, P: Peer> Talk<'a, P> {
             peer,
             vm: start.vm.clone(),
             key: start.key.clone(),
+            step: guest::steps::of_program(&start.argv, &start.env),
             has_input_ended: !start.input,
             input: Replay::default(),
             tells_input_end: false,
@@ -272,6 +276,7 @@ impl<'a, P: Peer> Talk<'a, P> {
         let request = ExecContinue {
             vm: self.vm.clone(),
             key: self.key.clone(),
+            step: self.step.clone(),
             received: Some(self.received),
             abort: false,
         };
@@ -323,6 +328,7 @@ impl<'a, P: Peer> Talk<'a, P> {
         let request = ExecContinue {
             vm: self.vm.clone(),
             key: self.key.clone(),
+            step: self.step.clone(),
             received: None,
             abort: true,
         };

@@ -2,6 +2,7 @@
 //! engine of maps. The commands of `fpagent` use this crate, and the daemon, which runs the maps that were left to the
 //! cluster.
 
+pub mod bisect;
 mod calls;
 pub mod diff;
 pub mod exec;
@@ -12,3 +13,4 @@ pub mod progress;
 pub mod pulled;
 pub mod reach;
 pub mod retry;
+pub mod throwaway;

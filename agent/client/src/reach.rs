@@ -224,7 +224,15 @@ impl Attempt {
     /// # Errors
     /// The agent's status.
     pub async fn list_snapshots<T: From<Snapshot>>(&self) -> Result<Response<Vec<T>>, Status> {
-        let request = self.request(ListSnapshotsRequest {});
+        self.list_snapshots_with(false).await
+    }
+
+    /// Like [`Self::list_snapshots`]. `checkpoints` adds those without a name or a fork.
+    pub async fn list_snapshots_with<T: From<Snapshot>>(
+        &self,
+        checkpoints: bool,
+    ) -> Result<Response<Vec<T>>, Status> {
+        let request = self.request(ListSnapshotsRequest { checkpoints });
         let parts = self.snapshots().list_snapshots(request).await?;
         whole(parts, |part| part.snapshots).await
     }

@@ -16,6 +16,7 @@ use storage::Storage;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use trust::audit::Audit;
+use vms::steps::StepQueues;
 use vms::{
     Vms, activity::Activity, attach::Attacher, egress::Egress, guest::ports::Ports,
     launcher::Launcher, network::Networks, pool::Pool, starters::Starters, volumes::Volumes,
@@ -57,6 +58,8 @@ pub struct Node {
     pub ports: Arc<Ports>,
     /// The VMs that calls are using.
     pub activity: Arc<Activity>,
+    /// The steps that wait for their checkpoints.
+    pub steps: Arc<StepQueues>,
     /// The audit log.
     pub audit: Arc<Audit>,
     /// What the agent was started with.

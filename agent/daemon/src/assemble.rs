@@ -372,6 +372,7 @@ impl Base<'_> {
             ports: Arc::new(ports),
             audit: Arc::new(audit),
             activity: Default::default(),
+            steps: Default::default(),
             settings: Arc::new(node_settings(options)),
             reporting: Default::default(),
             wake,

@@ -36,10 +36,13 @@ const PIECE: usize = 64 << 10;
 const AHEAD: usize = 2;
 
 /// Where a tunnel ends in its guest.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub enum End {
     Port(u16),
-    Sandbox,
+    /// `step` describes a call that changes the guest, and is empty for others.
+    Sandbox {
+        step: String,
+    },
 }
 
 /// An open stream. It fails in both directions as soon as its caller has lost access.
@@ -58,7 +61,7 @@ impl Tunnel {
     /// Connects. Waits for a guest on an overloaded host as long as the client does.
     pub async fn open(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
         loop {
-            match Self::follow(caller, vm, end).await {
+            match Self::follow(caller, vm, &end).await {
                 Err(status) if is_guest_late(&status) => {}
                 outcome => return outcome,
             }
@@ -66,7 +69,7 @@ impl Tunnel {
     }
 
     /// Connects. Wakes the VM if it sleeps, and follows it if it is being moved, reset or restored.
-    async fn follow(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
+    async fn follow(caller: &Caller, vm: VmId, end: &End) -> Result<Self, Status> {
         retry(|| async {
             let before = caller
                 .agent
@@ -93,14 +96,17 @@ impl Tunnel {
         .await
     }
 
-    async fn connect(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
+    async fn connect(caller: &Caller, vm: VmId, end: &End) -> Result<Self, Status> {
         let mut start = ForwardStart {
             vm: vm.to_string(),
             ..ForwardStart::default()
         };
         match end {
-            End::Port(port) => start.port = port.into(),
-            End::Sandbox => start.sandbox = true,
+            End::Port(port) => start.port = (*port).into(),
+            End::Sandbox { step } => {
+                start.sandbox = true;
+                start.step.clone_from(step);
+            }
         }
         let (inward, requests) = mpsc::channel(AHEAD);
         let requests = tokio_stream::once(ForwardRequest {
@@ -109,7 +115,7 @@ impl Tunnel {
         .chain(ReceiverStream::new(requests));
 
         let mut client = GuestServiceClient::new(caller.clone());
-        let mut cut = cut(caller.clone(), vm, end).boxed();
+        let mut cut = cut(caller.clone(), vm, end.clone()).boxed();
         let outward = tokio::select! {
             biased;
             called = client.forward(requests) => called?.into_inner(),
@@ -162,11 +168,11 @@ async fn cut(caller: Caller, id: VmId, end: End) {
     let ended = until(caller.agent.published(), |state| {
         let is_reachable = match (before, place(state)) {
             (Some((node, boot)), Some((new_node, new_boot))) => {
-                node == new_node || matches!(end, End::Sandbox) && boot == new_boot
+                node == new_node || matches!(end, End::Sandbox { .. }) && boot == new_boot
             }
             (before, now) => before == now,
         };
-        !is_reachable || !is_permitted(state, &caller, id, end)
+        !is_reachable || !is_permitted(state, &caller, id, &end)
     });
     drop(timeout(valid_for, ended).await);
 }
@@ -178,8 +184,8 @@ async fn until(mut published: watch::Receiver<Published>, is_met: impl Fn(&State
     }
 }
 
-fn is_permitted(state: &State, caller: &Caller, vm: VmId, end: End) -> bool {
-    match end {
+fn is_permitted(state: &State, caller: &Caller, vm: VmId, end: &End) -> bool {
+    match *end {
         End::Port(port) if caller.is_visitor() => {
             state.is_exposed(vm, port) || state.sandbox(vm).is_some_and(|sandbox| sandbox.is_public)
         }

@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, Error};
 
+/// Default time limit of a program, in seconds.
+pub(crate) const TIMEOUT: u32 = 60;
 /// Number of bytes that are kept of each output. Also the largest input message of the API.
 pub(crate) const MOST: usize = 64 << 10;
 
@@ -17,10 +19,12 @@ pub(crate) struct ProgramOutcome {
     end: Value,
 }
 
+/// `step` describes the program in the VM's history. If it is empty, the program is not a step.
 pub(crate) async fn run(
     api: &Api,
     vm: &str,
     argv: &[&str],
+    step: &str,
     input: &[u8],
     seconds: u32,
 ) -> Result<ProgramOutcome, Error> {
@@ -28,8 +32,9 @@ pub(crate) async fn run(
         .iter()
         .map(|word| BASE64_STANDARD.encode(word))
         .collect();
+    let env = [BASE64_STANDARD.encode(format!("FORKYPIG_STEP={step:.1000}"))];
     let mut requests = vec![
-        json!({"start": {"vm": vm, "argv": argv, "input": true, "timeoutMs": u64::from(seconds) * 1000}}),
+        json!({"start": {"vm": vm, "argv": argv, "env": env, "input": true, "timeoutMs": u64::from(seconds) * 1000}}),
     ];
     requests.extend(
         input
@@ -64,11 +69,10 @@ impl ProgramOutcome {
     }
 
     /// Describes the result for an assistant.
-    pub fn report(&self) -> String {
+    pub fn report(&self) -> Value {
         let output = String::from_utf8_lossy(&self.output);
         let errors = String::from_utf8_lossy(&self.errors);
         json!({"end": self.end, "stdout": output, "stderr": errors, "droppedBytes": self.dropped})
-            .to_string()
     }
 
     /// Fails unless the program exited with 0.
@@ -76,7 +80,7 @@ impl ProgramOutcome {
         if self.end["code"] == 0 {
             Ok(self)
         } else {
-            Err(Error::Refused(self.report()))
+            Err(Error::Refused(self.report().to_string()))
         }
     }
 }

@@ -3,6 +3,7 @@
 
 mod api;
 mod command;
+mod history;
 mod screen;
 mod tools;
 

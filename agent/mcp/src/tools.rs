@@ -17,20 +17,17 @@ use serde_json::{Value, json};
 
 use crate::{
     api::{Api, Error},
-    command::{MOST, run},
+    command::{MOST, TIMEOUT, run},
+    history,
     screen::{self, Input, Screenshot},
 };
 
-/// Default time limit of a program, in seconds.
-const TIMEOUT: u32 = 60;
 /// Time limit of a pull or a boot, in seconds. An assistant with less patience cancels the call.
 const CREATE_TIMEOUT: u32 = 3600;
 /// Begins a script whose `$0` is a path: sets `$path`, with a leading `~` expanded as a shell does.
 const EXPAND_PATH: &str = r#"case $0 in "~" | "~/"*) path=$HOME${0#"~"} ;; *) path=$0 ;; esac"#;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
-/// Bytes of differences that an assistant is shown.
-const DIFF_BYTES: usize = 50_000;
 /// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
 const MINUTES: u32 = 60;
 
@@ -90,24 +87,6 @@ struct Mount {
     /// The VM cannot change the files.
     #[serde(default)]
     read_only: bool,
-}
-
-#[derive(Deserialize, JsonSchema)]
-struct Log {
-    /// A VM, or `@` and the name of a snapshot.
-    source: String,
-}
-
-#[derive(Deserialize, JsonSchema)]
-struct Diff {
-    /// A VM, or `@` and the name of a snapshot.
-    after: String,
-    /// The same for the earlier side. Default: the snapshot that `after` comes from.
-    before: Option<String>,
-    /// Compare only this file or folder: an absolute path.
-    path: Option<String>,
-    /// Also return the changed lines of text files.
-    patch: Option<bool>,
 }
 
 /// A rule is an address, a range, a name or `*.name`, with an optional `:port`.
@@ -199,7 +178,7 @@ struct Snapshot {
 
 #[derive(Deserialize, JsonSchema)]
 struct Fork {
-    /// Name of a VM, or `@` and the name of a snapshot.
+    /// Name of a VM, a step such as `VM~3`, or `@` and the name of a snapshot.
     source: String,
     /// Number of copies. Default: 1.
     count: Option<u32>,
@@ -226,39 +205,48 @@ pub(crate) struct Tools(pub Api);
 
 #[tool_router]
 impl Tools {
-    /// Lists the snapshots that led to a VM or a snapshot, newest first.
+    /// Lists the steps and snapshots that led to a VM or a snapshot, newest first. For `omitted` ones, ask for the last
+    /// `reference`.
     #[tool(annotations(read_only_hint = true))]
-    async fn log(&self, Parameters(Log { source }): Parameters<Log>) -> Result<String, Error> {
-        Ok(self
-            .0
-            .call("HistoryService/GetHistory", json!({"source": source}))
-            .await?
-            .to_string())
+    async fn log(&self, Parameters(args): Parameters<history::Log>) -> Result<String, Error> {
+        Ok(history::log(&self.0, args).await?.to_string())
     }
 
     /// Compares the files, programs and listening ports of two VMs or snapshots. If `omitted` is not 0, give a path.
     #[tool(annotations(read_only_hint = true))]
-    async fn diff(&self, Parameters(args): Parameters<Diff>) -> Result<String, Error> {
-        let request = json!({"after": args.after, "before": args.before, "path": args.path, "patch": args.patch});
+    async fn diff(&self, Parameters(args): Parameters<history::Diff>) -> Result<String, Error> {
+        Ok(history::diff(&self.0, args).await?.to_string())
+    }
 
-        let mut shown = Vec::new();
-        let mut room = DIFF_BYTES;
-        let mut omitted = 0;
-        self.0
-            .stream("HistoryService/Diff", &[request], &mut |part| {
-                for one in part["differences"].as_array().into_iter().flatten() {
-                    match room.checked_sub(one.to_string().len()) {
-                        Some(left) => {
-                            room = left;
-                            shown.push(one.clone());
-                        }
-                        None => omitted += 1,
-                    }
-                }
-            })
-            .await?;
+    /// Makes a VM save its state after each `run`, `write_file` and `input`, for `undo`, `bisect` and `diff`.
+    #[tool(annotations(destructive_hint = false))]
+    async fn set_checkpoints(
+        &self,
+        Parameters(args): Parameters<history::SetCheckpoints>,
+    ) -> Result<String, Error> {
+        Ok(history::set_checkpoints(&self.0, args).await?.to_string())
+    }
 
-        Ok(json!({"differences": shown, "omitted": omitted}).to_string())
+    /// Takes back the last steps of a VM with checkpoints: files, processes and memory, but not volumes or effects outside
+    /// the VM.
+    #[tool]
+    async fn undo(&self, Parameters(args): Parameters<history::Undo>) -> Result<String, Error> {
+        Ok(history::undo(&self.0, args).await?.to_string())
+    }
+
+    /// Finds the step since which a command fails, by running it in temporary forks. Exit code 125 skips a step.
+    #[tool]
+    async fn bisect(&self, Parameters(args): Parameters<history::Bisect>) -> Result<String, Error> {
+        Ok(history::bisect(&self.0, args).await?.to_string())
+    }
+
+    /// Like `run`, in a temporary fork without a network, so that the source does not change. Use it as a dry run.
+    #[tool]
+    async fn run_in_fork(
+        &self,
+        Parameters(args): Parameters<history::DryRun>,
+    ) -> Result<String, Error> {
+        Ok(history::dry_run(&self.0, args).await?.to_string())
     }
 
     /// Lists the images, VMs, snapshots and volumes that you can use.
@@ -370,11 +358,13 @@ impl Tools {
             &self.0,
             &args.vm,
             &["sh", "-c", &args.command],
+            &args.command,
             b"",
             seconds,
         )
         .await?
-        .report())
+        .report()
+        .to_string())
     }
 
     /// Reads 64 KiB of a file in a VM, as `text` or else as `base64`. If `more` is true, read the next part. Text
@@ -409,9 +399,17 @@ impl Tools {
         let script =
             format!(r#"{EXPAND_PATH}; mkdir -p -- "$(dirname -- "$path")" && cat >"$path""#);
         let argv = ["sh", "-c", &script, &args.path];
-        run(&self.0, &args.vm, &argv, args.text.as_bytes(), TIMEOUT)
-            .await?
-            .successful()?;
+        let step = format!("(upload) {}", args.path);
+        run(
+            &self.0,
+            &args.vm,
+            &argv,
+            &step,
+            args.text.as_bytes(),
+            TIMEOUT,
+        )
+        .await?
+        .successful()?;
         Ok(json!({"bytes": args.text.len()}).to_string())
     }
 
@@ -532,7 +530,7 @@ impl ServerHandler for Tools {
         ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
             .with_server_info(Implementation::new("forkypig", env!("CARGO_PKG_VERSION")))
             .with_instructions(
-                "Linux VMs that can be copied while they run. Take a snapshot before a risky step.",
+                "Linux VMs that can be copied while they run. Turn on checkpoints to be able to undo each step.",
             )
     }
 }
@@ -541,7 +539,7 @@ impl ServerHandler for Tools {
 async fn read_range(api: &Api, file: &Read, range: &str) -> Result<Vec<u8>, Error> {
     let script = format!(r#"{EXPAND_PATH}; dd if="$path" {range}"#);
     let argv = ["sh", "-c", &script, &file.path];
-    let outcome = run(api, &file.vm, &argv, b"", TIMEOUT).await?;
+    let outcome = run(api, &file.vm, &argv, "", b"", TIMEOUT).await?;
     Ok(outcome.successful()?.output)
 }
 

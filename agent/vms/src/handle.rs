@@ -5,6 +5,7 @@ use std::sync::Arc;
 use domain::{State, VmId};
 use helpers::fence::FencedVm;
 use os::process::ProcessId;
+use qemu::screen::InputEvent;
 use qemu::{
     console::{ConsoleWriter, Wire},
     exits::End,
@@ -13,6 +14,7 @@ use qemu::{
     port::Line,
 };
 use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use super::{
     command::VmCommand,
@@ -48,6 +50,10 @@ pub(super) struct Attached {
     pub size: SizeStatus,
     /// Locked by the call that sends input.
     pub typing: Mutex<()>,
+    /// The events that would release the keys and buttons that calls have pressed, each with the time of its press.
+    pub releases: parking_lot::Mutex<Vec<(InputEvent, Instant)>>,
+    /// When the guest may again mark a whole burst of steps.
+    pub marks_refilled_at: Mutex<Option<Instant>>,
 }
 
 /// The VM's task has ended, because the VM is being deleted.

@@ -23,6 +23,7 @@ pub mod size_status;
 pub mod starter;
 pub mod starters;
 pub mod status;
+pub mod steps;
 pub mod task;
 mod users;
 mod volume_port;

@@ -3,6 +3,7 @@
 
 use std::{fs::File, sync::Arc, time::Duration};
 
+use qemu::screen::Stroke;
 use qemu::{
     machine::Delivery,
     screen::{
@@ -29,6 +30,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(1);
 const MAX_BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a guest may leave keys unread.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A key or a button that is down for longer counts as forgotten.
+const HOLD_TIME: Duration = Duration::from_secs(60);
 
 /// Why a VM's screen, keyboard or pointer cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -127,8 +130,31 @@ impl Screen {
     pub async fn send(&self, events: &[InputEvent]) -> Result<(), ScreenError> {
         for some in events.chunks(KEY_EVENTS_AT_ONCE) {
             self.send_at_once(some).await?;
+            some.iter().for_each(|event| self.note(*event));
         }
         Ok(())
+    }
+
+    fn note(&self, event: InputEvent) {
+        let release = match event {
+            InputEvent::Key(key, _) => InputEvent::Key(key, Stroke::Release),
+            InputEvent::Button(button, _) => InputEvent::Button(button, Stroke::Release),
+            InputEvent::Move(_) => return,
+        };
+
+        let mut releases = self.0.attached.releases.lock();
+        releases.retain(|(other, _)| *other != release);
+        if event != release {
+            releases.push((release, Instant::now()));
+        }
+    }
+
+    /// True if a call has lately left a key or a button pressed. A capture would release it.
+    pub fn is_holding(&self) -> bool {
+        let releases = self.0.attached.releases.lock();
+        releases
+            .iter()
+            .any(|(_, since)| since.elapsed() < HOLD_TIME)
     }
 
     async fn send_at_once(&self, events: &[InputEvent]) -> Result<(), ScreenError> {
@@ -151,6 +177,7 @@ impl Screen {
 
     /// Releases all keys and buttons, unless the VM is gone.
     pub async fn release_all(&self) {
+        self.0.attached.releases.lock().clear();
         let _gone = self.0.tell(VmCommand::ReleaseInput).await;
     }
 }

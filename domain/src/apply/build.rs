@@ -135,6 +135,9 @@ fn publish(state: &mut State, now: Millis, build: &Build, id: SnapshotId) -> Res
     snapshot.clear_names();
     snapshot.template.build = Some(build.id);
     request_copies(state, build, &mut snapshot);
+    if let Some(previous) = previous_version(state, build) {
+        snapshot.spec.checkpoints = previous.spec.checkpoints;
+    }
     template::move_tags(state, now, snapshot, &build.spec.template, &build.spec.tags);
     Ok(())
 }

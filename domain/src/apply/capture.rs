@@ -7,7 +7,7 @@ use super::{
     fields::check_note,
     new_operation::{self, NewOperation, Target},
     preconditions::check_capturable,
-    replicas, resized,
+    replicas, resized, trails,
 };
 use crate::{
     command::CreateSnapshot,
@@ -76,6 +76,7 @@ pub(super) fn create_snapshot(
         snapshot.copies = copies;
         snapshot.template.is_resized = is_resized;
     }
+    trails::note_snapshot(state, &vm, operation.snapshot());
     outcome
 }
 
@@ -132,6 +133,8 @@ pub(super) fn add_snapshot(
         was_sandbox: state
             .has_feature(SECOND_COPIES)
             .then_some(vm.serving.sandbox.is_some()),
+        trail: vm.trail.clone(),
+        checkpoint: None,
         life: Life::Unbounded,
         created_at: now,
     };

@@ -1,14 +1,36 @@
-//! What the end of a reset, a suspension or a move changes in its VM.
+//! What the end of a checkpoint, a reset, a suspension or a move changes in its VM.
 
 use std::sync::Arc;
 
-use super::{removal, serving, suspensions};
+use super::{removal, serving, suspensions, thinning, trails};
 use crate::{
     features::{EGRESS, RESUME_ANYWHERE},
-    ids::{NodeId, OperationId, VmId},
+    ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Vm, VmSource, VmSpec},
     version::SECOND,
 };
+
+/// Acts on a finished snapshot if it is a checkpoint.
+pub(super) fn was_captured(state: &mut State, now: Millis, id: SnapshotId) {
+    let Some(snapshot) = state
+        .snapshots
+        .get(&id)
+        .filter(|one| one.checkpoint.is_some())
+    else {
+        return;
+    };
+    let vm = snapshot.vm.vm;
+
+    if snapshot.step().is_some() {
+        thinning::thin(state, now, vm);
+    } else {
+        // Thinning waits for the end of the undo, whose target it could delete.
+        trails::change(state, vm, |trail| trail.undone = Some(id));
+    }
+
+    // The VM may have been deleted during the capture.
+    removal::collect(state, now, Some(id));
+}
 
 /// Records the result of a reset. On success the VM continues from the snapshot. On failure it is unchanged, or has no
 /// process if the old one had already been ended.
@@ -30,6 +52,9 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     let stream_bytes = snapshot.stream_bytes();
     let keeps_egress = state.has_feature(EGRESS);
     let before = state.vms.change(&vm, |vm| {
+        if vm.power != Power::Suspended || vm.source != VmSource::Snapshot(snapshot.id) {
+            trails::go_back(vm, &snapshot);
+        }
         vm.resumes += u64::from(vm.spec.has_volumes() && is_resume(vm, &operation) && !failed);
         let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
@@ -76,6 +101,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     if let Some(before) = before {
         removal::collect(state, now, before.snapshot());
     }
+    thinning::thin(state, now, vm);
     serving::follow_power(state, now, vm);
 }
 
@@ -215,6 +241,7 @@ pub(super) fn with_settings_of(vm: &Vm, snapshot: &Snapshot) -> VmSpec {
         spec.set_size(vm.spec.size());
     }
     spec.rates = vm.spec.rates;
+    spec.checkpoints = vm.spec.checkpoints;
     spec.attachments
         .volumes
         .clone_from(&vm.spec.attachments.volumes);

@@ -9,7 +9,7 @@ use super::{
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
     placement::{self, PlacementRequest},
-    rates, reassignment, resized, serving, settings, size, volume_mounts,
+    rates, reassignment, resized, serving, settings, size, thinning, volume_mounts,
 };
 use crate::{
     MAX_CHILDREN, Tentative,
@@ -17,7 +17,7 @@ use crate::{
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     memory_of_boot,
-    model::{Content, Millis, OperationKind, Place, Power, Size, State, Vm},
+    model::{Content, Millis, OperationKind, Place, Power, Size, State, Trail, Vm},
     names,
     owners::Actor,
     problem::Problem,
@@ -209,6 +209,14 @@ fn with_options(state: &State, child: Vm, now: Millis, command: &Fork) -> Result
         is_resizing_fork: command.resizes_template,
         ..child
     };
+    if let Some(limits) = command.checkpoints {
+        thinning::check(limits)?;
+        child.spec.checkpoints = limits;
+    }
+    if child.spec.checkpoints.is_on() && !command.boots_disk {
+        child.trail = Some(Trail::to(child.source.snapshot()).into());
+    }
+
     serving::check(&command.serving, &child)?;
     serving::begin(&mut child, now);
     resized::isolate(state, &mut child);

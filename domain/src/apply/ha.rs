@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{
     completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
-    preconditions, removal, reset, schedule,
+    preconditions, removal, reset, schedule, trails,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
@@ -217,9 +217,10 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     };
     state.vms.insert(vm.id, Arc::new(restored));
     let stream_bytes = snapshot.stream_bytes();
-    state
-        .vms
-        .change(&vm.id, |vm| vm.continues_from(stream_bytes));
+    state.vms.change(&vm.id, |vm| {
+        vm.continues_from(stream_bytes);
+        trails::go_back(vm, &snapshot);
+    });
 
     if let VmSource::Snapshot(before) = vm.source {
         removal::collect(state, now, Some(before));

@@ -85,6 +85,8 @@ pub(super) fn import(
         copies: BTreeSet::new(),
         is_in_bucket: false,
         is_scheduled: false,
+        trail: None,
+        checkpoint: None,
         life: Life::Unbounded,
         created_at: now,
         template: Default::default(),

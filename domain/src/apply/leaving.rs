@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     bucket, eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas,
-    serving, suspensions, vm, volume_location,
+    serving, suspensions, trails, vm, volume_location,
 };
 use crate::{
     KEPT_REMOVED,
@@ -274,6 +274,9 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
             vm.spec.set_size(saved.size());
             vm.spec.maxima = saved.maxima;
             vm.may_keep(saved.size());
+        }
+        if let Some(source) = &source {
+            trails::go_back(vm, source);
         }
         vm.rollbacks += u64::from(vm.spec.has_volumes());
 

@@ -169,7 +169,7 @@ pub(super) fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
         return;
     };
     snapshot.clear_names();
-    snapshot.is_scheduled = false;
+    snapshot.release_from_vm();
     snapshot.life = Life::Unbounded;
     snapshot.warm = 0;
     let maker = snapshot.operation;

@@ -9,6 +9,7 @@ mod boot_disk;
 mod bucket;
 mod build;
 mod capture;
+mod checkpoint;
 mod completion;
 mod devices;
 mod drain;
@@ -56,6 +57,8 @@ mod size;
 mod snapshot;
 mod suspensions;
 mod template;
+mod thinning;
+mod trails;
 mod vm;
 mod volume;
 mod volume_location;
@@ -222,6 +225,9 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::GuardVms(c) => ha::guarded(state, c.node, &c.vms),
         Command::RestoreVms(c) => ha::restore(state, now, c.node, c.silent_for, &c.candidates),
         Command::TakeScheduled(c) => schedule::take(state, now, c),
+        Command::SetCheckpoints(c) => checkpoint::set(state, by, now, c),
+        Command::RecordSteps(c) => checkpoint::record(state, now, c),
+        Command::SaveBeforeUndo(c) => checkpoint::save_before_undo(state, by, now, c),
         Command::PlaceCopies(c) => replicas::place(state, &c.candidates, &c.lost),
         Command::DeleteSnapshot(c) => removal::delete_snapshot(state, by, now, &c.snapshot),
         Command::LostSnapshot(c) => {

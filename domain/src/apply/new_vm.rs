@@ -8,7 +8,7 @@ use super::{
     group, ha as on_loss, isolation, layers, placement, published, rates, reassignment, removal,
     schedule as schedules, serving,
     size::{self, MAX_CPUS},
-    volume_mounts,
+    thinning, volume_mounts,
 };
 use crate::{
     Holding, Tentative,
@@ -44,6 +44,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     let publish = check_fields(state, by, now, command)?;
     let image = names::image(state, by, &command.image)?;
     check_image(image, command)?;
+    thinning::check(command.spec.checkpoints)?;
     let mut spec = resolve_spec(state, by, command, image, publish)?;
     check_unique(state, by, command)?;
 

@@ -212,7 +212,7 @@ fn complete(state: &mut State, now: Millis, id: OperationId) {
     // All children may have been deleted in the meantime. Then the fork's own snapshot has no use either.
     match kind {
         OperationKind::Fork => removal::collect(state, now, Some(snapshot)),
-        OperationKind::Snapshot => {}
+        OperationKind::Snapshot => completion::was_captured(state, now, snapshot),
         OperationKind::Reset => completion::was_reset(state, now, id),
         OperationKind::Suspend => completion::was_suspended(state, now, id),
         OperationKind::Move => was_moved(state, now, id),
@@ -221,6 +221,17 @@ fn complete(state: &mut State, now: Millis, id: OperationId) {
 
 /// Ends an operation. Drops the oldest ended operations if there are too many.
 fn end(state: &mut State, now: Millis, id: OperationId, how: OperationState) {
+    // The VM's history has the outcome of a checkpoint. Their records would push out those of all other operations.
+    if state.is_checkpoint(id) {
+        state.operations.remove(&id);
+        if let OperationState::Failed { reason, .. } = how
+            && let Some(snapshot) = state.snapshots.get_mut(&id.snapshot())
+        {
+            Arc::make_mut(snapshot).lost = reason;
+        }
+        return;
+    }
+
     if let Some(operation) = state.operations.get_mut(&id) {
         let operation = Arc::make_mut(operation);
         operation.state = how;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    ids::VmId,
+    ids::{OperationId, VmId},
     kind::ObjectKind,
     model::{Operation, OperationKind, OperationState, Phase, Power, Snapshot, State, Vm},
     owners::{Actor, Owned as _},
@@ -37,6 +37,7 @@ fn is_exclusive(kind: OperationKind) -> bool {
 
 /// Refuses a VM that is being captured.
 pub(super) fn check_not_captured(state: &State, vm: &Vm, by: &Actor) -> Result<(), Rejection> {
+    check_no_checkpoint(state, vm)?;
     let Some(under_way) = open_of(state, vm.id, |_| true) else {
         return Ok(());
     };
@@ -48,6 +49,30 @@ pub(super) fn check_not_captured(state: &State, vm: &Vm, by: &Actor) -> Result<(
         Problem::BeingCapturedByOther
     };
     Err(wrong_state(vm, problem))
+}
+
+/// Refuses a VM that is getting a checkpoint. The API repeats the command afterwards.
+pub(super) fn check_no_checkpoint(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    match state.open_checkpoint(vm) {
+        Some(operation) => Err(wrong_state(vm, Problem::BeingCheckpointed { operation })),
+        None => Ok(()),
+    }
+}
+
+impl State {
+    /// The operation that is taking the checkpoint of a VM's latest step.
+    pub fn open_checkpoint(&self, vm: &Vm) -> Option<OperationId> {
+        let latest = self.snapshots.get(&vm.trail.as_ref()?.previous?)?;
+        let operation = self.operations.get(&latest.operation)?;
+        (latest.step().is_some() && operation.state == OperationState::Open).then_some(operation.id)
+    }
+
+    /// True if an operation takes the checkpoint of a step.
+    pub fn is_checkpoint(&self, operation: OperationId) -> bool {
+        self.snapshots
+            .get(&operation.snapshot())
+            .is_some_and(|snapshot| snapshot.step().is_some())
+    }
 }
 
 pub(super) fn open_of(

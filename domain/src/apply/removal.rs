@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
+use super::trails;
 use crate::{
     features::RELEASED_COPIES,
     ids::{ImageId, NodeId, SnapshotId, VolumeId},
@@ -48,6 +49,7 @@ fn dependents(
         .filter(|vm| counts(vm));
     let snapshots = state.snapshots.values().filter(|snapshot| {
         !sources.contains(&snapshot.id)
+            && !snapshot.is_kept_checkpoint()
             && snapshot
                 .parent
                 .is_some_and(|parent| sources.contains(&parent))
@@ -174,6 +176,15 @@ pub(super) fn bury(
     }
 }
 
+impl State {
+    /// True for a checkpoint that lists leave out, because no other object refers to it.
+    pub fn is_unlisted(&self, snapshot: &Snapshot) -> bool {
+        snapshot.is_kept_checkpoint()
+            && self.vms.made_from(snapshot.id).next().is_none()
+            && !self.snapshots.has_children(snapshot.id)
+    }
+}
+
 fn has_dependents(state: &State, id: SnapshotId) -> bool {
     state.vms.made_from(id).next().is_some()
         || state.snapshots.has_children(id)
@@ -196,6 +207,7 @@ pub(super) fn remove_snapshot(
     id: SnapshotId,
 ) -> Option<Arc<Snapshot>> {
     let snapshot = state.snapshots.remove(&id)?;
+    trails::bypass(state, &snapshot);
     bury(
         state,
         now,
@@ -206,7 +218,7 @@ pub(super) fn remove_snapshot(
     Some(snapshot)
 }
 
-/// Deletes a snapshot that nothing keeps, then its ancestors in the same way. A snapshot is kept by a name, a schedule
+/// Deletes a snapshot that nothing keeps, then its ancestors in the same way. A snapshot is kept by a name, its VM
 /// or a limited lifetime if it is ready, and in any case by an open operation that creates it and by its dependents.
 pub(super) fn collect(state: &mut State, now: Millis, from: Option<SnapshotId>) {
     let mut next = from;
@@ -214,8 +226,10 @@ pub(super) fn collect(state: &mut State, now: Millis, from: Option<SnapshotId>) 
         let Some(snapshot) = state.snapshots.get(&id) else {
             return;
         };
-        let is_kept =
-            snapshot.is_named() || snapshot.is_scheduled || snapshot.life != Life::Unbounded;
+        let is_kept = snapshot.is_named()
+            || snapshot.is_scheduled
+            || snapshot.is_kept_checkpoint()
+            || snapshot.life != Life::Unbounded;
         let is_retained = is_kept && snapshot.content.is_some();
         if is_retained || is_being_made(state, snapshot) || has_dependents(state, id) {
             return;
@@ -272,7 +286,7 @@ pub(super) fn delete_snapshot(
     if let Some(kept) = state.snapshots.get_mut(&snapshot.id) {
         let kept = Arc::make_mut(kept);
         kept.clear_names();
-        kept.is_scheduled = false;
+        kept.release_from_vm();
         kept.life = Life::Unbounded;
         kept.warm = 0;
         kept.replicas = 0;

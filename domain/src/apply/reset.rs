@@ -185,6 +185,7 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     preconditions::check_capturable(state, &vm)?;
+    preconditions::check_no_checkpoint(state, &vm)?;
     state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
     boot_disk::set_for_resume(state, &vm, *boots_on_resume)?;
     let new = NewOperation {

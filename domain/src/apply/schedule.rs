@@ -7,7 +7,7 @@ use super::{
     fields::invalid,
     new_operation::{self, NewOperation},
     preconditions::{self, check_capturable},
-    removal, replicas,
+    removal, replicas, trails,
 };
 use crate::{
     command::{Candidate, TakeScheduled},
@@ -104,6 +104,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         snapshot.replicas = schedule.replicas;
         snapshot.copies = copies;
     }
+    trails::note_snapshot(state, &vm, operation.snapshot());
 
     state.vms.change(&vm.id, |vm| {
         // Missed snapshots are not made up for.

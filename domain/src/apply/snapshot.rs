@@ -22,8 +22,7 @@ pub(super) fn tag(state: &mut State, by: &Actor, snapshot: &str, name: &str) -> 
     if let Some(snapshot) = state.snapshots.get_mut(&id) {
         let snapshot = Arc::make_mut(snapshot);
         snapshot.name = Some(name.to_owned());
-        // A snapshot named by a user is no longer deleted by the VM's schedule.
-        snapshot.is_scheduled = false;
+        snapshot.release_from_vm();
     }
     Ok(Response::Snapshot(id))
 }

@@ -109,7 +109,7 @@ pub(super) fn move_tags(
         }
     }
     new.life = Life::Unbounded;
-    new.is_scheduled = false;
+    new.release_from_vm();
     state.snapshots.insert(new.id, Arc::new(new));
 
     for id in remove_tags(state, &previous, template, tags) {

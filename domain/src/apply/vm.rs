@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     completion::{self, forget_stay},
-    devices, preconditions, removal, schedule as schedules, serving,
+    devices, preconditions, removal, schedule as schedules, serving, thinning,
 };
 use crate::{
     command::{PowerAction, VmReport},
@@ -149,6 +149,7 @@ pub(super) fn remove(state: &mut State, now: Millis, id: VmId) {
     };
 
     forget_stay(state, vm.node, id);
+    thinning::release_all(state, now, id);
     removal::bury(
         state,
         now,

@@ -93,6 +93,9 @@ pub(super) fn choose(
     }
     mounts.retain(|_, mount| !requests.drops_inherited && !has_volume(&requested, mount.volume));
     inherit(state, owner, mounts);
+    for mount in mounts.values_mut() {
+        mount.is_read_only |= requests.inherits_read_only;
+    }
 
     for (path, mount) in requested {
         guest_paths::check_apart("volume", &path, mounts.keys())?;

@@ -139,6 +139,8 @@ pub struct VolumeRequests {
     pub mounts: Vec<VolumeRequest>,
     /// Whether forks inherit no volumes.
     pub drops_inherited: bool,
+    /// Whether a fork may only read the volumes of its source.
+    pub inherits_read_only: bool,
 }
 
 /// The volume that a user requests at one path.
@@ -188,7 +190,7 @@ layouts! {
     enum ObjectName { 0: Image(name), 1: Vm(name), 2: Snapshot(name), 3: Volume(name) in "volumes" }
     struct VmReport { vm, boot, phase, reason, ending, restarts, next_start }
     struct Attach { mounts, devices, waits_for_devices; 1: volumes in "volumes" }
-    struct VolumeRequests { mounts, drops_inherited }
+    struct VolumeRequests { mounts, drops_inherited; 1: inherits_read_only in "checkpoints" }
     struct VolumeRequest { path, volume, is_read_only }
     struct MountRequest { path, layers, is_read_only }
     enum ServingChange { 0: Expose(port), 1: Hide(port), 2: SleepAfter(time), 3: Timeout(time), 4: Retention(time) }

@@ -11,8 +11,8 @@ use crate::{
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
     model::{
-        CaptureMode, Checksums, ChildResult, Content, FailureCause, FileId, HistoryStep, Labels,
-        Life, Millis, Note, RateSettings, Serving, Size, VmSpec,
+        CaptureMode, CheckpointLimits, Checksums, ChildResult, Content, FailureCause, FileId,
+        HistoryStep, Labels, Life, Millis, Note, RateSettings, Serving, Size, VmSpec,
     },
 };
 
@@ -125,6 +125,8 @@ pub struct Fork {
     pub rates: RateSettings,
     /// See [`crate::State::resizes_template`].
     pub resizes_template: bool,
+    /// Replaces the setting that the children inherit.
+    pub checkpoints: Option<CheckpointLimits>,
     pub placing: Placing,
     /// How long the children are kept.
     pub life: Life,
@@ -329,7 +331,7 @@ layouts! {
         constraints, candidates, expires_at;
         1: attach in base, 2: serving in base, 3: egress in "egress",
         4: boots_disk in "boot-disk", 5: size in "sizes", 6: disk_bytes in "sizes", 7: rates in "rates",
-        8: resizes_template in "resizing-forks",
+        8: resizes_template in "resizing-forks", 9: checkpoints in "checkpoints",
     }
     struct ForkGroup { operation, group, count, name, mode, life, candidates, expires_at }
     struct GroupCaptured { captured }

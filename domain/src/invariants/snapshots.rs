@@ -42,6 +42,11 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
             "scheduled snapshots have no name",
         )?;
 
+        require(
+            !snapshot.is_kept_checkpoint() || state.vms.contains_key(&snapshot.vm.vm),
+            id,
+            "checkpoints end with their VM",
+        )?;
         let parent_exists = snapshot
             .parent
             .is_none_or(|parent| state.snapshots.contains_key(&parent));

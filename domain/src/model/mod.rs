@@ -5,6 +5,7 @@
 
 mod backups;
 mod bucket;
+mod checkpoint;
 mod cpu_features;
 mod device;
 mod image;
@@ -29,6 +30,7 @@ mod volume;
 
 pub use backups::*;
 pub use bucket::*;
+pub use checkpoint::*;
 pub use cpu_features::*;
 pub use device::*;
 pub use image::*;

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Accelerator, CpuFeatures, Life, Millis, TemplateVersion, VmSpec, split_tag};
+use super::{
+    Accelerator, Checkpoint, CpuFeatures, Life, Millis, Step, TemplateVersion, Trail, VmSpec,
+    split_tag,
+};
 use crate::{
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
@@ -59,6 +62,9 @@ pub struct Snapshot {
     pub imported: Arc<Vec<HistoryStep>>,
     /// Whether the VM was a sandbox. `None` before [`crate::features::SECOND_COPIES`].
     pub was_sandbox: Option<bool>,
+    /// The VM's [trail](crate::Vm::trail) at the capture.
+    pub trail: Option<Arc<Trail>>,
+    pub checkpoint: Option<Checkpoint>,
 }
 
 /// Who took a snapshot, and why. Both may be empty.
@@ -94,6 +100,26 @@ impl Snapshot {
     /// True if neither a node nor the bucket has the files.
     pub fn is_lost(&self) -> bool {
         self.nodes.is_empty() && !self.is_in_bucket
+    }
+
+    /// True for a checkpoint that its VM keeps.
+    pub fn is_kept_checkpoint(&self) -> bool {
+        self.checkpoint
+            .as_ref()
+            .is_some_and(|checkpoint| checkpoint.is_kept)
+    }
+
+    /// The step after which this checkpoint was taken.
+    pub fn step(&self) -> Option<&Step> {
+        self.checkpoint.as_ref()?.step.as_ref()
+    }
+
+    /// From now on, the VM neither keeps nor deletes this snapshot as a scheduled one or as a checkpoint.
+    pub(crate) fn release_from_vm(&mut self) {
+        self.is_scheduled = false;
+        if let Some(checkpoint) = &mut self.checkpoint {
+            checkpoint.is_kept = false;
+        }
     }
 
     /// Removes the name and all tags.
@@ -302,6 +328,7 @@ layouts! {
         copies, is_scheduled, life, created_at;
         1: template in "templates", 2: note in "history", 3: boot in "history", 4: imported in "history",
         5: is_in_bucket in "bucket", 6: was_sandbox in "second-copies",
+        7: trail in "checkpoints", 8: checkpoint in "checkpoints",
     }
     struct Note { author, message }
     struct HistoryStep { name, note, created_at, added_bytes }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{AppLayers, DeviceRequest, Nested, Rates, Screen, Size, VolumeMounts};
+use super::{
+    AppLayers, CheckpointLimits, DeviceRequest, Nested, Rates, Screen, Size, VolumeMounts,
+};
 use crate::{
     egress::{Policy, Scope},
     estimates::{memory_of_boot, memory_of_fork},
@@ -71,6 +73,8 @@ pub struct VmSpec {
     pub unready: Unready,
     /// Layers, devices and volumes.
     pub attachments: Attachments,
+    /// Whether the VM gets a snapshot after each step.
+    pub checkpoints: CheckpointLimits,
 }
 
 impl Default for VmSpec {
@@ -97,6 +101,7 @@ impl Default for VmSpec {
             self_fork: 0,
             unready: Unready::default(),
             attachments: Attachments::default(),
+            checkpoints: CheckpointLimits::default(),
         }
     }
 }
@@ -285,7 +290,7 @@ layouts! {
         image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
         publish, self_fork, unready;
         1: attachments in base, 2: egress in "egress", 3: maxima in "sizes", 4: rates in "rates",
-        5: nested in "isolation", 6: screen in "screens",
+        5: nested in "isolation", 6: screen in "screens", 7: checkpoints in "checkpoints",
     }
     struct Attachments { layers, devices; 1: volumes in "volumes" }
     struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    Content, FileId, FirstBoot, Labels, Life, Millis, Serving, Size, SnapshotFiles, VmSpec,
+    Content, FileId, FirstBoot, Labels, Life, Millis, Serving, Size, SnapshotFiles, Trail, VmSpec,
 };
 use crate::{
     Actor,
@@ -204,6 +204,8 @@ pub struct Vm {
     pub is_resizing_fork: bool,
     /// Set while the node of a new VM must not start the guest, because another node can still take over.
     pub tentative: Option<Arc<Tentative>>,
+    /// Leads to the latest checkpoint. `None` if the VM has never had checkpoints or an undo.
+    pub trail: Option<Arc<Trail>>,
 }
 
 /// The parts of a request that are needed to place its VM again.
@@ -375,6 +377,7 @@ impl Vm {
             kept_size: Size::default(),
             is_resizing_fork: false,
             tentative: None,
+            trail: None,
             serving: Arc::default(),
         }
     }
@@ -475,7 +478,7 @@ layouts! {
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
-        10: tentative in "reassignment",
+        10: tentative in "reassignment", 11: trail in "checkpoints",
     }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }

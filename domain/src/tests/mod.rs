@@ -2,6 +2,7 @@
 
 mod authority;
 mod boot_disk;
+mod checkpoints;
 mod collector;
 mod devices;
 mod egress;

@@ -15,6 +15,7 @@ pub(super) fn requests(mounts: &[&str]) -> VolumeRequests {
     VolumeRequests {
         mounts: mounts.collect(),
         drops_inherited: false,
+        inherits_read_only: false,
     }
 }
 

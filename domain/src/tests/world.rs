@@ -239,6 +239,7 @@ impl World {
             disk_bytes: 0,
             rates: Default::default(),
             resizes_template: false,
+            checkpoints: None,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Samples of everything that is stored.
 
 pub mod attachments;
+pub mod checkpoints;
 mod commands;
 pub mod cpu_features;
 pub mod disk_layers;

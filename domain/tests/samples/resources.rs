@@ -130,6 +130,7 @@ fn fork() -> Fork {
             is_read_only: true,
         }],
         drops_inherited: true,
+        inherits_read_only: false,
     };
     fork
 }

@@ -447,6 +447,8 @@ fn add_operations(state: &mut State) {
             content,
             lost: "its host was restarted".into(),
             created_at: 60,
+            checkpoint: None,
+            trail: None,
         };
         state.snapshots.insert(snapshot.id, Arc::new(snapshot));
     }

@@ -1,4 +1,4 @@
-//! `fpguest fork`, `exit`, `wait`, `get`, `identity`, `watch` and `up`: requests to the guest's
+//! `fpguest fork`, `checkpoint`, `exit`, `wait`, `get`, `identity`, `watch` and `up`: requests to the guest's
 //! agent for shell scripts. The agent serves them on its socket, see [`agent::local`].
 
 use std::{
@@ -48,6 +48,7 @@ pub fn run(ask: &Ask) -> io::Result<()> {
                 failed |= answer["code"] != 0;
                 print(&format_end(&answer))?;
             }
+            Ask::Checkpoint { .. } => break,
             Ask::Watch => print(&answer.to_string())?,
             Ask::Fork { .. } => {
                 print(&format_fork(&answer))?;

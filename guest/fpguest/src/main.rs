@@ -23,6 +23,7 @@ const TEST_COMMANDS: [&str; 6] = ["beat", "churn", "echo", "fill", "hostile", "p
 const USAGE: &str = "\
 usage: fpguest agent
        fpguest fork [-n 1] [--name NAME]
+       fpguest checkpoint [-m MESSAGE] [--code CODE]
        fpguest exit CODE
        fpguest wait [CHILD...]
        fpguest get KEY
@@ -33,6 +34,8 @@ agent  serves the host through the virtio-serial port org.forkypig.agent, and pr
        through the socket /run/forkypig/agent.sock
 fork   forks this VM if the VM may do so; prints the names of the children in the parent, and 0 and
        the child's index in each child
+checkpoint
+       marks a step in the history of a VM with checkpoints, and waits for its checkpoint
 exit   ends this VM with the exit code CODE
 wait   prints the name and exit code of each child of this VM when the child ends; fails if a child
        does not end with exit code 0

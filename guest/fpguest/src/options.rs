@@ -9,7 +9,7 @@ pub enum Command {
     Agent,
     /// `fpguest entrypoint`
     Entrypoint,
-    /// `fpguest fork`, `exit`, `wait`, `get`, `identity` or `watch`
+    /// `fpguest fork`, `checkpoint`, `exit`, `wait`, `get`, `identity` or `watch`
     Ask(Ask),
     /// `fpguest up`
     Up,
@@ -57,6 +57,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
         }
         "survey" => return Ok(Command::Survey),
         "fork" => parse_fork(words)?,
+        "checkpoint" => parse_checkpoint(words)?,
         "exit" => {
             let code = only_argument(command, words, "CODE")?;
             let parsed = code.parse();
@@ -113,6 +114,27 @@ fn parse_fork(words: &[String]) -> Result<Ask, UsageError> {
         count,
         name: fork_name,
     })
+}
+
+fn parse_checkpoint(words: &[String]) -> Result<Ask, UsageError> {
+    let mut message = String::new();
+    let mut code = None;
+
+    let mut words = words.iter();
+    while let Some(name) = words.next() {
+        let value = words.next().ok_or_else(|| needs(name, "a value"))?;
+        match name.as_str() {
+            "-m" | "--message" => message.clone_from(value),
+            "--code" => code = Some(value.parse().map_err(|_| UsageError::Code(value.clone()))?),
+            _ => {
+                return Err(UsageError::UnknownOption(
+                    "checkpoint".to_owned(),
+                    name.clone(),
+                ));
+            }
+        }
+    }
+    Ok(Ask::Checkpoint { message, code })
 }
 
 fn number(name: &str, value: &str) -> Result<u32, UsageError> {

@@ -27,7 +27,7 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 15, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 15, 16, 17, 18, 19"
     )]
     pub what: Option<request::What>,
 }
@@ -41,8 +41,8 @@ impl From<request::What> for Request {
 /// The operation of a [`Request`].
 pub mod request {
     use super::{
-        Carry, Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive,
-        Resize, Sandbox, Send, Trust, Wait,
+        Carry, Checkpoint, Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof,
+        Receive, Resize, Sandbox, Send, Trust, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -104,6 +104,9 @@ pub mod request {
         /// it ends.
         #[prost(message, tag = "18")]
         Wait(Wait),
+        /// Marks a step of this VM. Answered by one [`super::Answer`] after its checkpoint.
+        #[prost(message, tag = "19")]
+        Checkpoint(Checkpoint),
     }
 }
 

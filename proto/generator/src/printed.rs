@@ -9,10 +9,12 @@ use prost_types::{
 
 /// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.
 const MESSAGES: &[&str] = &[
+    "BisectResponse",
+    "BisectTest",
+    "CheckpointPolicy",
     "Connection",
     "CreateTokenResponse",
     "DeleteNodeResponse",
-    "LeaveNodeResponse",
     "Difference",
     "EndLeaseResponse",
     "Ending",
@@ -26,6 +28,7 @@ const MESSAGES: &[&str] = &[
     "IsolationLimit",
     "LayerMount",
     "Lease",
+    "LeaveNodeResponse",
     "Limits",
     "MemoryMerging",
     "MemoryUse",

@@ -277,6 +277,7 @@ impl World {
             size: Default::default(),
             disk_bytes: 0,
             rates: Default::default(),
+            checkpoints: None,
         }
         .into()
     }

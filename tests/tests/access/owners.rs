@@ -256,7 +256,14 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         "ArchiveService/PushSnapshot" => {
             vec![json!({"snapshot": of_vm, "reference": "127.0.0.1:1/a:b"})]
         }
-        "HistoryService/GetHistory" => vec![json!({"source": vm}), json!({"source": of_vm})],
+        "HistoryService/GetHistory" | "HistoryService/SetCheckpoints" | "HistoryService/Bisect" => {
+            vec![
+                json!({"source": vm}),
+                json!({"source": of_vm}),
+                json!({"source": format!("{vm}~0")}),
+            ]
+        }
+        "HistoryService/Undo" => vec![json!({"vm": vm}), json!({"vm": "mine", "snapshot": of_vm})],
         "HistoryService/Diff" => vec![json!({"after": vm}), json!({"before": vm, "after": "mine"})],
         "TemplateService/DeleteTemplate" => vec![json!({"template": vm})],
         "TemplateService/UploadArchive"

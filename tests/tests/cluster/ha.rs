@@ -311,3 +311,26 @@ fn an_isolated_vm_without_a_copy_pauses_and_continues() -> anyhow::Result<()> {
     assert!(still < STILL, "the isolated VM was stopped: {still:?}");
     cluster.wait_pulses("web", 1)
 }
+
+#[test]
+fn a_stopped_vm_continues_although_no_vm_has_high_availability_any_more() -> anyhow::Result<()> {
+    let mut cluster = cluster()?;
+    let log = cluster.node(1).data.join("run/watchdog.log");
+    cluster.node_mut(1).kill()?;
+
+    let unprotect = ["vm", "protect", "web", "--ha", "off"];
+    wait_for("the setting to change", TIMEOUT, || {
+        Ok((cluster.node(2).fp(&unprotect)?.code == 0).then_some(()))
+    })?;
+    // The leader's last confirmation must expire.
+    thread::sleep(GRANT_TTL + Duration::from_secs(1));
+    wait_for("the watchdog to stop the VM", TIMEOUT, || {
+        Ok(fs::read_to_string(&log)?
+            .contains("was stopped")
+            .then_some(()))
+    })?;
+
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_answers()?;
+    cluster.wait_pulses("web", 3)
+}

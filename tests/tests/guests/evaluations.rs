@@ -56,3 +56,8 @@ fn langchain_passes_its_own_suite_through_the_api_of_e2b() -> anyhow::Result<()>
     gateways.cluster.import_image("debian", Image::Debian, "")?;
     pytest(&gateways, "test_langchain.py")
 }
+
+#[test]
+fn failed_trials_keep_their_checkpoints() -> anyhow::Result<()> {
+    pytest(&start(1)?, "frameworks/test_failed_trials.py")
+}

@@ -84,3 +84,21 @@ fn plain_grpc_forks() -> anyhow::Result<()> {
     assert!(printed.ends_with("web-1: runs\nweb-2: runs\n"), "{printed}");
     Ok(())
 }
+
+#[test]
+fn an_agent_continues_its_conversation_after_an_undo() -> anyhow::Result<()> {
+    let printed = Examples::start("debian", Image::Debian)?
+        .run(&["undo_agent.py", "../.local/undo-agent"])?;
+    let runs: Vec<Vec<_>> = printed
+        .lines()
+        .map(|line| line.split_whitespace().skip(2).collect())
+        .collect();
+
+    let are_equal: Vec<_> = runs[0]
+        .iter()
+        .zip(&runs[1])
+        .map(|(first, second)| first == second)
+        .collect();
+    assert_eq!(are_equal, [true, false, false], "{printed}");
+    Ok(())
+}

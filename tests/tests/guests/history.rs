@@ -70,3 +70,41 @@ fn a_diff_names_exactly_what_changed_and_leaves_nothing() -> anyhow::Result<()> 
         Ok((items(&cluster, "vm")?.len() == 2).then_some(()))
     })
 }
+
+#[test]
+fn the_inode_tables_give_the_same_differences_as_a_walk_of_all_files() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    let fp = |words| run(&cluster, cluster.folder(), words);
+    boot(&cluster, 1, &[("web", &[])])?;
+    let files = "mkdir -p /w/a/deep /w/b /w/c /w/gone/deep /w/many /w/memory /w/quiet; ln -s w /link; cd /w
+        mount -t tmpfs none memory; echo other >b/file; seq 3000 | (cd many; xargs touch)
+        echo old | tee a/deep/file c/file gone/deep/file memory/file quiet/disguised quiet/forgotten quiet/linked reused
+        ln quiet/linked c/second; touch -t 200001010000 quiet/disguised; sync; echo 2 >/proc/sys/vm/drop_caches; sleep 2";
+    shell(&cluster, 1, "web", files)?;
+    fp("snapshot create web before")?.success()?;
+
+    let changes = "cd /w; echo new >quiet/forgotten; sync; echo 2 >/proc/sys/vm/drop_caches
+        date -s 2001-01-01; rm reused; echo new | tee reused memory/file quiet/disguised quiet/linked
+        touch -t 200001010000 quiet/disguised; mv a x; mv b a; mv x b; rm -r gone; ln -s c gone; mv many moved";
+    shell(&cluster, 1, "web", changes)?;
+
+    // A path through a link makes the guests list all files.
+    let quick = fp("diff @before web")?;
+    let walked = fp("diff @before web /link/")?;
+    quick.success()?;
+    assert_eq!(quick.out, walked.out.replace("/link/", "/w/"));
+    for name in [
+        "quiet/disguised",
+        "quiet/forgotten",
+        "c/second",
+        "memory/file",
+        "reused",
+        "moved/3000",
+    ] {
+        assert!(
+            quick.out.contains(&format!("file     /w/{name}\n")),
+            "{name}"
+        );
+    }
+    Ok(())
+}

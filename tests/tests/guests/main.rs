@@ -2,6 +2,7 @@
 
 mod agent_restart;
 mod bench;
+mod checkpoints;
 mod clocks;
 mod cloud;
 mod console;

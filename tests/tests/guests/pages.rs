@@ -340,3 +340,13 @@ fn sizes() -> anyhow::Result<()> {
     assert!(printed.lines().any(|line| line == "2"), "{printed}");
     Ok(())
 }
+
+#[test]
+fn checkpoints() -> anyhow::Result<()> {
+    let printed = Page::read("guides/checkpoints.md")?.run(&Cluster::with_image(1)?)?;
+    assert!(
+        printed.contains("first bad step: work~1  killall httpd"),
+        "{printed}"
+    );
+    Ok(())
+}

@@ -196,3 +196,14 @@ fn builds_use_no_snapshots_that_a_new_qemu_cannot_load() -> anyhow::Result<()> {
     assert!(doctor.out.contains("--accel tcg"), "{doctor:?}");
     Ok(())
 }
+
+#[test]
+fn a_container_image_is_built_once_for_all_sandboxes_that_name_it() -> anyhow::Result<()> {
+    let (gateways, registry) = start(2)?;
+    assert!(
+        pytest(&gateways, &registry, "test_on_demand.py")
+            .status()?
+            .success()
+    );
+    wait_until_nothing_is_left(&gateways)
+}

@@ -252,7 +252,13 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
     ),
     (
         "forkypig.v1.HistoryService",
-        &[("GetHistory", VIEWER), ("Diff", OPERATOR)],
+        &[
+            ("GetHistory", VIEWER),
+            ("Diff", OPERATOR),
+            ("SetCheckpoints", OPERATOR),
+            ("Undo", OPERATOR),
+            ("Bisect", OPERATOR),
+        ],
     ),
     (
         "forkypig.v1.ArchiveService",
@@ -314,6 +320,8 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("ReadJournal", NODE),
             ("Forward", NODE),
             ("Carry", NODE),
+            ("EndStep", NODE),
+            ("AwaitCheckpoints", NODE),
             ("Screenshot", NODE),
             ("SendInput", NODE),
             ("WatchScreen", NODE),

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use client::failure::chain;
 use common::blocking::blocking;
 use domain::{
-    Actor, HistoryStep, Snapshot, SnapshotId,
-    history::{self, MAX_IMPORTED_STEPS},
+    Actor, HistoryStep, Snapshot, SnapshotId, State,
+    history::{Line, MAX_IMPORTED_STEPS},
     names,
 };
 use futures::{
@@ -63,10 +63,11 @@ impl Exporter {
     ) -> Result<Answers<ExportSnapshotResponse>, ApiError> {
         let state = self.cluster.state();
         let snapshot = names::snapshot(&state, by, &request.snapshot)?;
+        let history = history(&state, by, snapshot, request.with_commands);
         let chunks = match request.selection {
             Some(Selection::DiskOnly(true)) => self.disk(snapshot).await?,
             Some(Selection::ManifestOnly(true)) => {
-                in_pieces(&self.describe(by, snapshot, None).await?.json.into())
+                in_pieces(&self.describe(snapshot, history, None).await?.json.into())
             }
             Some(Selection::Segment(name)) => {
                 let (export, mut parts) = self.open(snapshot).await?;
@@ -75,12 +76,16 @@ impl Exporter {
             }
             Some(Selection::Since(earlier)) => {
                 let earlier = self
-                    .describe(by, names::snapshot(&state, by, &earlier)?, None)
+                    .describe(
+                        names::snapshot(&state, by, &earlier)?,
+                        history.clone(),
+                        None,
+                    )
                     .await?
                     .manifest;
-                self.archive(by, snapshot, Some(earlier)).await?
+                self.archive(snapshot, history, Some(earlier)).await?
             }
-            _ => self.archive(by, snapshot, None).await?,
+            _ => self.archive(snapshot, history, None).await?,
         };
         Ok(self.answers(by.clone(), snapshot.id, chunks))
     }
@@ -156,13 +161,13 @@ impl Exporter {
 
     async fn describe(
         &self,
-        by: &Actor,
         snapshot: &Arc<Snapshot>,
+        history: Vec<Step>,
         since: Option<Key>,
     ) -> Result<Description, ApiError> {
         let (export, parts) = self.open(snapshot).await?;
         let mut manifest = Arc::clone(&export).manifest(parts).await.map_err(failed)?;
-        manifest.history = self.history(by, snapshot);
+        manifest.history = history;
         manifest.since = since;
         blocking(move || {
             let json = serde_json::to_vec(&manifest)?;
@@ -182,28 +187,10 @@ impl Exporter {
         .map_err(failed)
     }
 
-    fn history(&self, by: &Actor, snapshot: &Snapshot) -> Vec<Step> {
-        let state = self.cluster.state();
-        let ancestors = history::of_snapshot(&state, by, snapshot).into_iter();
-        let steps = ancestors.flat_map(|ancestor| {
-            std::iter::once(HistoryStep::of(ancestor)).chain(ancestor.imported.iter().cloned())
-        });
-        steps
-            .take(MAX_IMPORTED_STEPS)
-            .map(|step| Step {
-                name: step.name,
-                author: step.note.author,
-                message: step.note.message,
-                time_ms: step.created_at,
-                added_bytes: step.added_bytes,
-            })
-            .collect()
-    }
-
     async fn archive(
         &self,
-        by: &Actor,
         snapshot: &Arc<Snapshot>,
+        history: Vec<Step>,
         earlier: Option<Manifest>,
     ) -> Result<Chunks, ApiError> {
         let Description {
@@ -211,7 +198,11 @@ impl Exporter {
             manifest,
             json,
         } = self
-            .describe(by, snapshot, earlier.as_ref().map(|earlier| earlier.stream))
+            .describe(
+                snapshot,
+                history,
+                earlier.as_ref().map(|earlier| earlier.stream),
+            )
             .await?;
         blocking(move || {
             let mut parts = match earlier {
@@ -262,4 +253,33 @@ fn in_pieces(bytes: &Bytes) -> Chunks {
 
 fn failed(error: impl Error) -> ApiError {
     ApiError::WorkFailed(format!("cannot export the snapshot: {}", chain(&error)))
+}
+
+/// The history for an archive. Without their commands, unnamed checkpoints say nothing.
+fn history(state: &State, by: &Actor, snapshot: &Snapshot, with_commands: bool) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for (back, ancestor) in Line::of_snapshot(state, by, snapshot.id).snapshots() {
+        let mut step = HistoryStep::of(ancestor);
+        match ancestor.step() {
+            Some(own) if with_commands && by.sees(&ancestor.vm.owner) => {
+                step.note.message.clone_from(&own.command)
+            }
+            Some(_) if back > 0 && !ancestor.is_named() => continue,
+            _ => {}
+        }
+        steps.push(step);
+        steps.extend_from_slice(&ancestor.imported);
+    }
+
+    steps
+        .into_iter()
+        .take(MAX_IMPORTED_STEPS)
+        .map(|step| Step {
+            name: step.name,
+            author: step.note.author,
+            message: step.note.message,
+            time_ms: step.created_at,
+            added_bytes: step.added_bytes,
+        })
+        .collect()
 }

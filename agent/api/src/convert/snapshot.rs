@@ -123,6 +123,7 @@ pub fn snapshot(
             .map(ToString::to_string)
             .collect(),
         image: image_name(state, by, snapshot.spec.image),
+        has_screen: snapshot.spec.screen.is_some(),
         cpus: snapshot.spec.cpus,
         memory_bytes: snapshot.spec.memory_bytes,
         max_cpus: maxima.cpus,

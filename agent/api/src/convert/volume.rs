@@ -74,6 +74,7 @@ pub fn requests(mounts: &[v1::VolumeMount], drops_inherited: bool) -> VolumeRequ
     VolumeRequests {
         mounts: mounts.collect(),
         drops_inherited,
+        inherits_read_only: false,
     }
 }
 

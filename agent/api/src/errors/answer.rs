@@ -91,6 +91,7 @@ impl ApiError {
                 Reason::WorkFailed,
                 "the agent's log has the details",
             ),
+            Self::ClientFailed(_) => Answer::new(Aborted, Reason::WorkFailed, ""),
             Self::VmFailed { vm, .. } => Answer::new(
                 Aborted,
                 Reason::WorkFailed,

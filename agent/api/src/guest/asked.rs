@@ -1,5 +1,5 @@
-//! Handles requests that guests send to their host: forking themselves, ending themselves, and waiting for their forks.
-//! A guest can act on its own VM only.
+//! Handles requests that guests send to their host: forking themselves, ending themselves, marking steps, and waiting
+//! for their forks. A guest can act on its own VM only.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,6 +19,7 @@ use vms::{
     guest::{GuestRequest, identity},
 };
 
+use crate::steps::Steps;
 use crate::{
     cluster_access::ClusterAccess,
     errors::ApiError,
@@ -28,6 +29,8 @@ use crate::{
 
 /// Time limit for a fork that a guest requests. After a timeout, the guest can repeat the same request.
 const FORK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a marked step waits for other operations on its VM.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum length of the request name that a guest chooses. With a prefix, it becomes the id of a request to the
 /// cluster.
 const MAX_REQUEST: usize = 28;
@@ -43,6 +46,15 @@ enum ForkError {
     Api(ApiError),
 }
 
+/// Why a step that a guest has marked has no checkpoint.
+#[derive(Debug, thiserror::Error)]
+enum MarkError {
+    #[error("this VM has no checkpoints: turn them on with `fpagent checkpoints on`")]
+    Off,
+    #[error("the step has got no checkpoint: `fpagent log` says why")]
+    Gap,
+}
+
 /// The guest has forked no child with this name or id.
 #[derive(Debug, thiserror::Error)]
 #[error("this VM has not forked a VM {0:?} by itself")]
@@ -56,6 +68,7 @@ from_node! {
         cancel: CancellationToken,
         tasks: TaskTracker,
         forker: Forker,
+        steps: Steps,
     }
 }
 
@@ -107,6 +120,15 @@ impl GuestRequests {
                 let error = self.exit(vm, exit).await;
                 stream.tell(&Answer { error }).await
             }
+            What::Checkpoint(mark) => {
+                let error = self
+                    .mark_step(vm, mark)
+                    .await
+                    .err()
+                    .map(|error| error.to_string())
+                    .unwrap_or_default();
+                stream.tell(&Answer { error }).await
+            }
             What::Wait(wait) => self.wait_for_children(vm, &wait.children, stream).await,
             What::Exec(_)
             | What::Continue(_)
@@ -136,6 +158,34 @@ impl GuestRequests {
             return gone.to_string();
         }
         "the VM's process did not end".to_owned()
+    }
+
+    /// Records a step, and waits for its checkpoint.
+    async fn mark_step(&self, id: VmId, mark: message::Checkpoint) -> Result<(), MarkError> {
+        if let Some(handle) = self.vms.get(id) {
+            handle.admit_mark().await;
+        }
+
+        // The guest runs before its fork, reset or move has ended.
+        let settled = self
+            .cluster
+            .wait_for(Instant::now() + SETTLE_TIMEOUT, |state| {
+                (is_known_to_be_up(state.vms.get(&id)) && !state.has_operation(id)).then_some(())
+            });
+        let _else_a_gap = settled.await;
+
+        let step = self
+            .steps
+            .begin(id, || format!("(mark) {}", mark.message))
+            .await;
+        step.ok_or(MarkError::Off)?.end(mark.code).await;
+        self.cluster.await_checkpoints(id).await;
+
+        let state = self.cluster.state();
+        match state.vms.get(&id).and_then(|vm| vm.trail.as_ref()) {
+            Some(trail) if trail.steps() == 0 => Ok(()),
+            _ => Err(MarkError::Gap),
+        }
     }
 
     async fn fork_for(&self, vm: VmId, fork: message::Fork) -> Result<ForkResponse, ForkError> {

@@ -83,6 +83,7 @@ async fn abort(guests: &Guests, found: &Found, key: Bytes) -> Result<(), Status>
             key,
             received: None,
             abort: true,
+            step: String::new(),
         };
         let part = Some(In::Continue(continuation));
         let mut client = guests.cluster.stream_client(found).await?;

@@ -86,6 +86,14 @@ impl First {
         }
     }
 
+    /// Describes the program for the VM's history.
+    pub fn step(&self) -> String {
+        match self {
+            Self::Start(start) => guest::steps::of_program(&start.argv, &start.env),
+            Self::Continue(continuation) => continuation.step.clone(),
+        }
+    }
+
     /// The key of the program; empty if it has none.
     pub fn key(&self) -> Bytes {
         match self {

@@ -57,7 +57,7 @@ impl Committer {
         names::check_name("name", name)?;
         let key = request_key(request, |request| &mut request.request_id);
 
-        let state = self.cluster.read(deadline).await?;
+        let state = self.cluster.read_history(by, snapshot, deadline).await?;
         // A repeated request gets the first answer, even if its snapshot was deleted since.
         if let Some(known) = state.requests.get(&by.owner, &key.id) {
             if known.body != key.body {

@@ -113,6 +113,27 @@ async fn carry_out(
     Ok(())
 }
 
+/// Describes a request for the VM's history. Leaves out typed text, which is often a password.
+pub(super) fn describe(request: &SendInputRequest) -> String {
+    let actions = request
+        .actions
+        .iter()
+        .filter_map(|action| action.action.as_ref());
+    let words = actions.map(|action| match action {
+        Action::Click(Click { at: Some(at), .. }) => format!("click {},{}", at.x, at.y),
+        Action::Click(_) | Action::ButtonDown(_) | Action::ButtonUp(_) => "button".to_owned(),
+        Action::Move(to) => format!("move {},{}", to.x, to.y),
+        Action::Drag(_) => "drag".to_owned(),
+        Action::Scroll(scroll) => format!("scroll {}", scroll.steps),
+        Action::Key(names) | Action::KeyDown(names) | Action::KeyUp(names) => {
+            format!("key {names}")
+        }
+        Action::Text(text) => format!("type {} characters", text.chars().count()),
+        Action::WaitMs(_) => "wait".to_owned(),
+    });
+    format!("(input) {}", Vec::from_iter(words).join("; "))
+}
+
 /// Checks all actions, and returns their steps. `size` is that of the picture to which points refer.
 fn plan(request: &SendInputRequest, size: Resolution) -> Result<Vec<Step>, ApiError> {
     if request.actions.len() > MAX_ACTIONS {

@@ -8,7 +8,6 @@ use client::{
 use futures::{Stream, TryStreamExt as _};
 use proto::v1::{
     ExportSnapshotRequest, ExportSnapshotResponse, ImportSnapshotRequest, ImportSnapshotResponse,
-    export_snapshot_request::Selection,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,13 +18,8 @@ pub const CHUNK: usize = 1 << 20;
 
 pub async fn export(
     reach: &Reach,
-    snapshot: &str,
-    selection: Option<Selection>,
+    request: ExportSnapshotRequest,
 ) -> Result<impl Stream<Item = Result<ExportSnapshotResponse, Failure>> + use<>, Failure> {
-    let request = ExportSnapshotRequest {
-        snapshot: snapshot.to_owned(),
-        selection,
-    };
     Ok(reach
         .call(async |attempt| attempt.archives().export_snapshot(request.clone()).await)
         .await?

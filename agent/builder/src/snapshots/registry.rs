@@ -14,7 +14,9 @@ use container::{
     image::{Access, Login, Repository},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use proto::v1::{GetSnapshotRequest, RegistryTransfer, export_snapshot_request::Selection};
+use proto::v1::{
+    ExportSnapshotRequest, GetSnapshotRequest, RegistryTransfer, export_snapshot_request::Selection,
+};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -105,7 +107,12 @@ fn check_names_registry(reference: &str) -> Result<(), Failure> {
 
 /// Reads a part of a snapshot's archive into memory.
 async fn export(reach: &Reach, snapshot: &str, selection: Selection) -> Result<Bytes, Failure> {
-    let parts = calls::export(reach, snapshot, Some(selection)).await?;
+    let request = ExportSnapshotRequest {
+        snapshot: snapshot.to_owned(),
+        selection: Some(selection),
+        with_commands: false,
+    };
+    let parts = calls::export(reach, request).await?;
     parts
         .try_fold(Vec::new(), async |mut all, part| {
             all.extend_from_slice(&part.chunk);

@@ -44,6 +44,9 @@ pub struct ExportArgs {
     /// Write only the disk, as a qcow2 file. It lacks what the guest had not written yet.
     #[arg(long)]
     pub disk_only: bool,
+    /// Include the command lines of the latest steps in the archive's history. They can contain secrets.
+    #[arg(long, conflicts_with = "disk_only")]
+    pub with_commands: bool,
 }
 
 #[derive(Debug, Args)]

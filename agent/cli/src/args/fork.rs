@@ -31,6 +31,7 @@ Examples:
   fpagent fork @golden --cpus 2 --memory 4G --disk 20G --network-rate 10M
   fpagent fork demo@before-test --paused
   fpagent fork @golden --boot-disk
+  fpagent fork @golden --name work --checkpoints
   fpagent fork demo -n 3 --set role=worker --secret token=@token.txt
   fpagent fork @golden -n 3 -o json
 
@@ -72,7 +73,7 @@ impl From<ConstraintArgs> for v1::Constraints {
 /// Arguments of `fork`.
 #[derive(Debug, Args)]
 pub struct ForkArgs {
-    /// VM to fork, or a snapshot: VM@SNAPSHOT or @SNAPSHOT.
+    /// VM to fork, or a snapshot: VM@SNAPSHOT, @SNAPSHOT or VM~N.
     pub parent: String,
     /// Number of forks.
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1)]
@@ -103,6 +104,8 @@ pub struct ForkArgs {
     pub size: SizeArgs,
     #[command(flatten)]
     pub rates: RateArgs,
+    #[command(flatten)]
+    pub checkpoints: super::history::CheckpointArgs,
     #[command(flatten)]
     pub volumes: ForkVolumeArgs,
     #[command(flatten)]

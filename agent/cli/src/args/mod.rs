@@ -414,7 +414,7 @@ The link works once, within 15 minutes. The session has your role, and lasts 12 
         #[arg(long, env = "FORKYPIG_URL")]
         url: Option<String>,
     },
-    /// Show the snapshots that led to a VM or a snapshot. For console output, see `logs`.
+    /// Show the steps and snapshots that led to a VM or a snapshot. For console output, see `logs`.
     #[command(visible_alias = "history",after_help = history::LOG_EXAMPLES)]
     Log {
         /// VM, @SNAPSHOT or VM@SNAPSHOT.
@@ -423,6 +423,15 @@ The link works once, within 15 minutes. The session has your role, and lasts 12 
     /// Compare the files, programs and listening ports of two VMs or snapshots.
     #[command(after_help = history::DIFF_EXAMPLES)]
     Diff(history::DiffArgs),
+    /// Take a snapshot after each step of a VM, for `undo` and `bisect`.
+    #[command(subcommand, after_help = history::CHECKPOINTS_EXAMPLES)]
+    Checkpoints(history::CheckpointsCommand),
+    /// Take back the last steps of a VM: its files, processes and memory.
+    #[command(after_help = history::UNDO_EXAMPLES)]
+    Undo(history::UndoArgs),
+    /// Find the step since which a test fails.
+    #[command(after_help = history::BISECT_EXAMPLES)]
+    Bisect(history::BisectArgs),
     /// Send a snapshot to a container registry. It contains all that was in the guest's memory.
     #[command(after_help = archive::PUSH_EXAMPLES)]
     Push(archive::PushArgs),

@@ -65,6 +65,9 @@ only this snapshot would free now. Both are for one copy.")]
         /// Also show the cache of builds. JSON and YAML always have it.
         #[arg(short, long)]
         all: bool,
+        /// Also show checkpoints, and the states that undos have left.
+        #[arg(long)]
+        checkpoints: bool,
     },
     /// Write a snapshot to a file, with its image and layers. The file contains all that was in the guest's memory.
     #[command(after_help = archive::EXPORT_EXAMPLES)]

@@ -385,6 +385,8 @@ pub struct CreateArgs {
     pub pids_limit: Option<u32>,
     #[command(flatten)]
     pub rates: RateArgs,
+    #[command(flatten)]
+    pub checkpoints: super::history::CheckpointArgs,
     /// When to start the VM again after it ended unexpectedly. A guest that reboots is always
     /// started again. Forks inherit the policy.
     #[arg(long, value_enum, value_name = "POLICY", default_value_t)]
@@ -446,6 +448,7 @@ impl CreateArgs {
             max_memory_bytes: self.maxima.max_memory.unwrap_or(0),
             default_maxima: false,
             rates: self.rates.rates(),
+            checkpoints: self.checkpoints.policy(),
             volumes: self.volumes,
             node: self.node,
             constraints: Some(self.constraints.into()),

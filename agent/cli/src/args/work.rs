@@ -23,6 +23,7 @@ Examples:
   fpagent exec demo --env LANG=C --cwd /srv --user www-data --timeout 30s -- ./check
   fpagent exec shop-1 --service db -- psql -c 'select 1'
   fpagent exec demo --detach -- python3 -m http.server 8000
+  fpagent exec demo --in-fork --diff -- ./migrate    # a dry run
 
 The exit code is the program's own. It is 128 plus the signal's number if a signal ended
 the program, 124 if --timeout did, and 127 if the program could not be started.
@@ -89,6 +90,8 @@ pub struct ExecArgs {
     /// Run the program in this service of the VM's Compose project.
     #[arg(long, short, value_name = "NAME")]
     pub service: Option<String>,
+    #[command(flatten)]
+    pub fork: super::history::InForkArgs,
     /// Program to run, with its arguments.
     #[arg(required = true, last = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,

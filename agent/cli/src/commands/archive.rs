@@ -19,7 +19,7 @@ use bytes::Bytes;
 use client::{failure::Failure, progress::Progress};
 use container::image::Login;
 use futures::TryStreamExt as _;
-use proto::v1::{RegistryTransfer, export_snapshot_request::Selection};
+use proto::v1::{ExportSnapshotRequest, RegistryTransfer, export_snapshot_request::Selection};
 use serde_json::json;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::mpsc;
@@ -58,7 +58,12 @@ pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
 
     let mut bytes = 0;
     let writing = async {
-        let mut parts = calls::export(&reach, &args.snapshot, selection).await?;
+        let request = ExportSnapshotRequest {
+            snapshot: args.snapshot.clone(),
+            selection,
+            with_commands: args.with_commands,
+        };
+        let mut parts = calls::export(&reach, request).await?;
         while let Some(part) = parts.try_next().await? {
             file.write_all(&part.chunk).map_err(in_file)?;
             bytes += part.chunk.len() as u64;

@@ -11,13 +11,50 @@ use client::{
     exec::{BY_SIGNAL, NOT_STARTED},
     failure::{Failure, FailureKind},
 };
-use proto::v1::{ExecEnd, ExecStart, exec_end};
+use client::{map::CALL_TIMEOUT, throwaway};
+use proto::v1::{DiffRequest, ExecEnd, ExecStart, exec_end};
 
 use self::standard::{Standard, size};
+use super::history::print_diff;
 use super::{detached, service::Service};
+use crate::{
+    args::history::InForkArgs, compatibility::require_checkpoints, signals::interruptible,
+};
 use crate::{args::work::ExecArgs, context::Context, talk::Talk, terminal::Raw};
 
-pub(crate) async fn run(context: &Context, mut args: ExecArgs) -> Result<(), Failure> {
+pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
+    if !args.fork.in_fork {
+        return run_in_vm(context, args).await;
+    }
+
+    require_checkpoints(context).await?;
+    let reach = context.reach_for(CALL_TIMEOUT)?;
+    throwaway::with_lease(&reach, async |lease| {
+        let request = throwaway::request("fpexec", &args.vm, args.fork.effects.into(), lease);
+        let vm = interruptible(throwaway::fork(&reach, request)).await?;
+        run_and_compare(context, ExecArgs { vm, ..args }).await
+    })
+    .await
+}
+
+/// Runs the program in a new fork. Its changes are printed also if it fails.
+async fn run_and_compare(context: &Context, args: ExecArgs) -> Result<(), Failure> {
+    let InForkArgs { diff, patch, .. } = args.fork;
+    let after = args.vm.clone();
+    let outcome = run_in_vm(context, args).await;
+
+    if diff || patch {
+        let request = DiffRequest {
+            after,
+            patch,
+            ..Default::default()
+        };
+        interruptible(print_diff(context, request)).await?;
+    }
+    outcome
+}
+
+async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure> {
     if let Some(name) = args.service.take() {
         let service = Service::find(&context.reach()?, &args.vm, name).await?;
         args = service.exec(args);

@@ -7,7 +7,7 @@ use tokio::signal::ctrl_c;
 
 use crate::{
     args::{fork::ForkArgs, layer::stacked},
-    compatibility::require_volumes_and_sizes,
+    compatibility::{require_checkpoints, require_volumes_and_sizes},
     context::Context,
     secrets,
     views::fork::{ChildView, ForkView},
@@ -23,6 +23,9 @@ const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure> {
     if args.volumes.is_stated() || args.size.is_stated() || args.rates.is_stated() {
         require_volumes_and_sizes(context).await?;
+    }
+    if args.checkpoints.policy().is_some() {
+        require_checkpoints(context).await?;
     }
 
     // Read secrets before the progress line starts, because a user may type them into a pipe.
@@ -68,6 +71,8 @@ fn read_request(args: ForkArgs) -> Result<ForkRequest, Failure> {
         memory_bytes: args.size.memory.unwrap_or(0),
         disk_bytes: args.size.disk.unwrap_or(0),
         rates: args.rates.rates(),
+        checkpoints: args.checkpoints.policy(),
+        read_only_volumes: false,
         constraints: Some(args.constraints.into()),
         request_id: args.change.id(),
     })

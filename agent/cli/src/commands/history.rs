@@ -1,10 +1,53 @@
-//! `fpagent log` and `fpagent diff`.
+//! `fpagent checkpoints`, `log`, `diff`, `undo` and `bisect`.
 
-use client::{ask, failure::Failure, progress::Progress};
-use proto::v1::{DiffRequest, GetHistoryRequest};
+use client::{ask, change, failure::Failure, progress::Progress};
+use proto::v1::{
+    BisectRequest, CheckpointPolicy, DiffRequest, GetHistoryRequest, SetCheckpointsRequest,
+    UndoRequest, undo_request::Target,
+};
 use serde_json::json;
 
-use crate::{args::history::DiffArgs, context::Context, views::history::difference_text};
+use crate::{
+    args::history::{BisectArgs, CheckpointsCommand, DiffArgs, UndoArgs},
+    context::Context,
+    views::{
+        history::{StepRow, bisection_text, difference_text, policy_text, test_text},
+        vm::VmView,
+    },
+};
+
+pub(super) async fn checkpoints(
+    context: &Context,
+    command: CheckpointsCommand,
+) -> Result<(), Failure> {
+    let request = match command {
+        CheckpointsCommand::On {
+            source,
+            keep,
+            max_size,
+            change,
+        } => SetCheckpointsRequest {
+            source,
+            checkpoints: Some(CheckpointPolicy {
+                enabled: true,
+                keep: keep.unwrap_or(0),
+                max_bytes: max_size.unwrap_or(0),
+            }),
+            request_id: change.id(),
+        },
+        CheckpointsCommand::Off { source, change } => SetCheckpointsRequest {
+            source,
+            checkpoints: None,
+            request_id: change.id(),
+        },
+    };
+
+    let policy = change!(context.reach()?, history.set_checkpoints, request)?;
+    if !context.for_people() {
+        return context.data(&policy);
+    }
+    context.say(policy_text(policy))
+}
 
 pub(super) async fn log(context: &Context, source: String) -> Result<(), Failure> {
     let history = ask!(
@@ -15,9 +58,25 @@ pub(super) async fn log(context: &Context, source: String) -> Result<(), Failure
         }
     )?;
     if !context.for_people() {
-        return context.data(&json!({"items": history.steps, "image": history.image}));
+        return context.data(&json!({
+            "items": history.steps,
+            "image": history.image,
+            "checkpoints": history.checkpoints,
+            "checkpointBytes": history.checkpoint_bytes,
+            "undone": history.undone,
+        }));
     }
-    context.list(&history.steps)?;
+    if history.steps.iter().any(|step| !step.command.is_empty()) || history.checkpoints.is_some() {
+        context.list(&Vec::from_iter(history.steps.into_iter().map(StepRow)))?;
+    } else {
+        context.list(&history.steps)?;
+    }
+
+    if let Some(policy) = history.checkpoints {
+        let used = units::show_size(history.checkpoint_bytes);
+        context.say(format_args!("{}; they use {used}", policy_text(policy)))?;
+    }
+
     match &*history.image {
         "" => Ok(()),
         image => context.say(format_args!("from the image {image}")),
@@ -44,6 +103,10 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
         path,
         patch,
     };
+    print_diff(context, request).await
+}
+
+pub(super) async fn print_diff(context: &Context, request: DiffRequest) -> Result<(), Failure> {
     let progress = Progress::spinner("comparing");
 
     let reach = context.reach()?;
@@ -58,6 +121,78 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
             } else {
                 context.stream(all, difference_text)
             }
+        })?;
+    }
+    Ok(())
+}
+
+pub(super) async fn undo(context: &Context, args: UndoArgs) -> Result<(), Failure> {
+    let target = args
+        .target
+        .map(|text| text.parse().map_or(Target::Snapshot(text), Target::Steps));
+    let request = UndoRequest {
+        vm: args.vm,
+        target: target.or(args.redo.then_some(Target::Redo(true))),
+        discard: args.discard,
+        request_id: args.change.id(),
+    };
+
+    let progress = Progress::spinner(format!("setting {} back", request.vm));
+    let undone = change!(context.reach()?, history.undo, request)?;
+    drop(progress);
+
+    if !context.for_people() {
+        let vm = undone.vm.map(VmView::from);
+        return context
+            .data(&json!({"vm": vm, "saved": undone.saved, "warnings": undone.warnings}));
+    }
+    for warning in &undone.warnings {
+        eprintln!("fpagent: note: {warning}");
+    }
+
+    let vm = &request.vm;
+    match undone.saved.as_str() {
+        "" => context.say(format_args!("{vm} is back")),
+        saved if args.redo => context.say(format_args!(
+            "{vm} is back where the undo began; the state that it has left is @{saved}"
+        )),
+        saved => context.say(format_args!(
+            "{vm} is back; `fpagent undo {vm} --redo` returns to @{saved}"
+        )),
+    }
+}
+
+pub(super) async fn bisect(context: &Context, args: BisectArgs) -> Result<(), Failure> {
+    let request = BisectRequest {
+        source: args.source,
+        good: args.good.unwrap_or_default(),
+        argv: args.command,
+        env: args
+            .env
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect(),
+        user: args.user.unwrap_or_default(),
+        timeout_ms: context.global.timeout.map_or(0, units::millis),
+        jobs: args.jobs.unwrap_or(0),
+        network: args.effects.network,
+        writable_volumes: args.effects.writable_volumes,
+    };
+
+    let progress = Progress::spinner("bisecting");
+    let reach = context.reach()?;
+    let mut answers = reach
+        .call(async |attempt| attempt.history().bisect(request.clone()).await)
+        .await?;
+
+    while let Some(answer) = answers.message().await? {
+        progress.aside(|| match &answer.test {
+            Some(test) => {
+                eprintln!("{}", test_text(test));
+                Ok(())
+            }
+            None if context.for_people() => context.say(bisection_text(&answer)),
+            None => context.data(&answer),
         })?;
     }
     Ok(())

@@ -41,8 +41,12 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         SnapshotCommand::Export(args) => super::archive::export(context, args).await,
         SnapshotCommand::Import(args) => super::archive::import(context, args).await,
 
-        SnapshotCommand::Ls { all } => {
-            let listed = reach.call(async |attempt| attempt.list_snapshots::<SnapshotView>().await);
+        SnapshotCommand::Ls { all, checkpoints } => {
+            let listed = reach.call(async |attempt| {
+                attempt
+                    .list_snapshots_with::<SnapshotView>(checkpoints)
+                    .await
+            });
             context.list_with_cache(listed.await?, all, |snapshot| {
                 snapshot.tags.is_empty() && snapshot.name.starts_with(proto::BUILD_PREFIX)
             })

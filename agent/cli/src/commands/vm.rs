@@ -17,7 +17,9 @@ use crate::{
         screen,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
-    compatibility::{require_isolation, require_screens, require_volumes_and_sizes},
+    compatibility::{
+        require_checkpoints, require_isolation, require_screens, require_volumes_and_sizes,
+    },
     context::Context,
     first_boot,
     signals::interruptible,
@@ -180,6 +182,9 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     let first_boot = first_boot::read(&args.first_boot)?;
     if !args.volumes.is_empty() || args.maxima.is_stated() || args.rates.is_stated() {
         require_volumes_and_sizes(context).await?;
+    }
+    if args.checkpoints.policy().is_some() {
+        require_checkpoints(context).await?;
     }
     if args.nested {
         require_isolation(context).await?;

@@ -29,7 +29,7 @@ use client::{
     reach::Reach,
 };
 use guest::files::To;
-use proto::v1::{CreateSnapshotRequest, ForkRequest, MapResult};
+use proto::v1::{CreateSnapshotRequest, ForkRequest, GetSnapshotRequest, MapResult};
 use tokio::time::Instant;
 
 use self::{input::inputs, shown::Shown};
@@ -116,6 +116,16 @@ fn job(context: &Context, args: &MapArgs, source: String, lease: &Lease<'_>) -> 
 /// Returns the snapshot to fork, as the API names it. A VM is captured once, so that all forks
 /// start from the same state.
 async fn source(reach: &Reach, source: &str, lease: &Lease<'_>) -> Result<String, Failure> {
+    // `VM~N` means another snapshot after the VM's next step.
+    if source.contains('~') {
+        let request = GetSnapshotRequest {
+            snapshot: source.to_owned(),
+        };
+        return Ok(format!(
+            "@{}",
+            client::ask!(reach, snapshots.get_snapshot, request.clone())?.id
+        ));
+    }
     if source.contains('@') {
         return Ok(source.to_owned());
     }

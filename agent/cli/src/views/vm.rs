@@ -43,6 +43,8 @@ pub struct VmView {
     pub max_memory_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rates: Option<v1::Rates>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoints: Option<v1::CheckpointPolicy>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<v1::VolumeMount>,
     pub accelerator: &'static str,
@@ -143,6 +145,7 @@ impl From<v1::Vm> for VmView {
             max_cpus: stated(vm.max_cpus),
             max_memory_bytes: stated(vm.max_memory_bytes),
             rates: vm.rates,
+            checkpoints: vm.checkpoints,
             volumes: vm.volumes,
             accelerator,
             emulated: vm.emulated,

@@ -1,8 +1,10 @@
 //! Compares two VMs or snapshots, for `HistoryService.Diff`. Both guests list their files in one order, and the lists
-//! are merged as they arrive, so memory does not grow with the number of files.
+//! are merged as they arrive, so memory does not grow with the number of files. Related guests list only the
+//! [`suspects`].
 
 mod entry;
 mod survey;
+mod suspects;
 
 use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, path::PathBuf, time::Duration};
 
@@ -11,15 +13,14 @@ use similar::TextDiff;
 use tokio::{sync::mpsc, try_join};
 
 use self::{
-    entry::{Entry, Pair},
-    survey::{Records, Survey, garbled},
+    entry::Pair,
+    survey::{Sides, Survey, garbled},
+    suspects::NoSuspects,
 };
-use crate::{failure::Failure, map::lease::Lease, reach::Reach};
+use crate::{failure::Failure, map::lease::Lease, reach::Reach, throwaway};
 
-/// The forks are deleted this long after their agent was lost.
-const LEASE: Duration = Duration::from_secs(30);
 const TIME_LIMIT: Duration = Duration::from_secs(3600);
-/// Number of files whose contents one program reads.
+/// Number of files whose contents one request reads.
 const BATCH: usize = 2000;
 /// Time after which the search for the shortest patch of a file settles for a longer one.
 const PATCH_TIME: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ const PATCH_TIME: Duration = Duration::from_secs(1);
 pub struct Comparison {
     /// Both sides must be sources of a fork.
     pub request: DiffRequest,
-    /// The time up to which both sides have the same history, in seconds since the epoch.
+    /// The time up to which both sides have the same history, in seconds since the epoch. 0 if they are not related.
     pub parted: u64,
     /// The node's `fpguest`.
     pub guest_program: PathBuf,
@@ -37,16 +38,15 @@ pub struct Comparison {
 
 impl Comparison {
     pub async fn run(&self, reach: &Reach) -> Result<(), Failure> {
-        let lease = Lease::take(reach, LEASE).await?;
-        let compared = tokio::select! {
-            compared = self.compare(reach, &lease) => compared,
-            lost = lease.keep() => Err(lost),
-            () = self.results.closed() => Ok(()),
-            () = tokio::time::sleep(TIME_LIMIT) => {
-                Err(Failure::refused("the comparison has taken an hour", "narrow it with a path"))
+        throwaway::with_lease(reach, async |lease| {
+            tokio::select! {
+                compared = self.compare(reach, lease) => compared,
+                () = self.results.closed() => Ok(()),
+                () = tokio::time::sleep(TIME_LIMIT) => {
+                    Err(Failure::refused("the comparison has taken an hour", "narrow it with a path"))
+                }
             }
-        };
-        compared.and(lease.end().await)
+        }).await
     }
 
     async fn compare(&self, reach: &Reach, lease: &Lease<'_>) -> Result<(), Failure> {
@@ -56,16 +56,19 @@ impl Comparison {
             path,
             ..
         } = &self.request;
-        let sides = try_join!(
+        let (old, new) = try_join!(
             Survey::begin(reach, lease, before, &self.guest_program),
             Survey::begin(reach, lease, after, &self.guest_program)
         )?;
 
+        let mut sides = Sides { old, new };
+
         if !path.is_empty() {
-            return self.files(&sides, path).await;
+            return self.files(&mut sides, path).await;
         }
-        self.files(&sides, "/").await?;
-        self.activity(&sides.0.activity, &sides.1.activity).await;
+        self.files(&mut sides, "/").await?;
+        self.activity(&sides.old.activity, &sides.new.activity)
+            .await;
         Ok(())
     }
 
@@ -92,10 +95,23 @@ impl Comparison {
         }
     }
 
-    async fn files(&self, sides: &(Survey<'_>, Survey<'_>), root: &str) -> Result<(), Failure> {
-        let (mut olds, mut news) = run_both(sides, &["files", root], [].iter()).await?;
-        let (mut old, mut new) = try_join!(next_entry(&mut olds), next_entry(&mut news))?;
-        if old.is_none() && new.is_none() {
+    /// Tells the guests which files to list. Returns true if these are all files below `root`.
+    async fn select(&self, sides: &mut Sides, root: &str) -> Result<bool, Failure> {
+        let suspects = match self.parted {
+            0 => Err(NoSuspects::Unavailable),
+            parted => suspects::find(sides, root, parted).await,
+        };
+        match suspects {
+            Ok(places) => sides.ask("places", &places).await.and(Ok(false)),
+            Err(NoSuspects::Unavailable) => sides.ask("root", &[root.into()]).await.and(Ok(true)),
+            Err(NoSuspects::Failed(failure)) => Err(failure),
+        }
+    }
+
+    async fn files(&self, sides: &mut Sides, root: &str) -> Result<(), Failure> {
+        let lists_all = self.select(sides, root).await?;
+        let (mut old, mut new) = try_join!(sides.old.next_file(), sides.new.next_file())?;
+        if lists_all && old.is_none() && new.is_none() {
             return Err(Failure::refused(format!("neither side has {root:?}"), ""));
         }
 
@@ -115,11 +131,12 @@ impl Comparison {
                 (None, None) => return self.report(sides, batch).await,
             };
 
-            if !matches!(pair, Pair::Added(_)) {
-                old = next_entry(&mut olds).await?;
-            }
-            if !matches!(pair, Pair::Removed(_)) {
-                new = next_entry(&mut news).await?;
+            match pair {
+                Pair::Both(..) => {
+                    (old, new) = try_join!(sides.old.next_file(), sides.new.next_file())?
+                }
+                Pair::Removed(_) => old = sides.old.next_file().await?,
+                Pair::Added(_) => new = sides.new.next_file().await?,
             }
 
             if pair.differs(self.parted) != Some(false) {
@@ -132,37 +149,49 @@ impl Comparison {
     }
 
     /// Sends those of `batch` that really differ.
-    async fn report(
-        &self,
-        sides: &(Survey<'_>, Survey<'_>),
-        batch: Vec<Pair>,
-    ) -> Result<(), Failure> {
-        let undecided = batch
-            .iter()
-            .filter(|pair| pair.differs(self.parted).is_none());
-        let (mut olds, mut news) = run_both(sides, &["sums"], undecided).await?;
-        let mut changed = Vec::new();
-        for pair in batch {
-            if pair.differs(self.parted).is_some()
-                || olds.required().await? != news.required().await?
-            {
-                changed.push(pair);
-            }
-        }
+    async fn report(&self, sides: &mut Sides, mut batch: Vec<Pair>) -> Result<(), Failure> {
+        let undecided = paths(
+            batch
+                .iter()
+                .filter(|pair| pair.differs(self.parted).is_none()),
+        );
+        let [old, new] = sides.ask("sums", &undecided).await?.ok_or_else(garbled)?;
+        let mut are_equal = old.iter().zip(&new).map(|(old, new)| old == new);
+        batch.retain(|pair| pair.differs(self.parted).is_some() || are_equal.next() != Some(true));
 
-        let mut texts = if self.request.patch {
-            Some(run_both(sides, &["texts"], changed.iter()).await?)
-        } else {
-            None
-        };
-        for pair in changed {
-            let mut difference = pair.describe();
-            if let Some((olds, news)) = &mut texts {
-                difference.patch = patch(&olds.required().await?, &news.required().await?);
-            }
-            self.send(difference).await;
+        if self.request.patch {
+            return self.send_patches(sides, &batch).await;
+        }
+        for pair in batch {
+            self.send(pair.describe()).await;
         }
         Ok(())
+    }
+
+    async fn send_patches(&self, sides: &mut Sides, changed: &[Pair]) -> Result<(), Failure> {
+        let paths = paths(changed.iter());
+        sides.old.request("texts", &paths).await;
+        sides.new.request("texts", &paths).await;
+
+        let mut changed = changed.iter();
+        loop {
+            match (
+                changed.next(),
+                sides.old.record().await?,
+                sides.new.record().await?,
+            ) {
+                (Some(pair), Some(old), Some(new)) => {
+                    let patch = patch(&old, &new);
+                    self.send(Difference {
+                        patch,
+                        ..pair.describe()
+                    })
+                    .await;
+                }
+                (None, None, None) => return Ok(()),
+                _ => return Err(garbled()),
+            }
+        }
     }
 
     async fn send(&self, difference: Difference) {
@@ -170,24 +199,10 @@ impl Comparison {
     }
 }
 
-async fn run_both(
-    sides: &(Survey<'_>, Survey<'_>),
-    words: &[&str],
-    pairs: impl Iterator<Item = &Pair>,
-) -> Result<(Records, Records), Failure> {
-    let paths = pairs
-        .flat_map(|pair| [pair.entry().path.as_os_str().as_bytes(), b"\0"])
-        .collect::<Vec<_>>()
-        .concat();
-    try_join!(sides.0.run(words, &paths), sides.1.run(words, &paths))
-}
-
-async fn next_entry(records: &mut Records) -> Result<Option<Entry>, Failure> {
-    records
-        .next()
-        .await?
-        .map(|record| Entry::parse(&record).ok_or_else(garbled))
-        .transpose()
+fn paths<'a>(pairs: impl Iterator<Item = &'a Pair>) -> Vec<Vec<u8>> {
+    pairs
+        .map(|pair| pair.entry().path.as_os_str().as_bytes().to_vec())
+        .collect()
 }
 
 fn patch(old: &[u8], new: &[u8]) -> String {

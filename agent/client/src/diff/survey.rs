@@ -1,144 +1,196 @@
 //! A temporary fork, in which `fpguest survey` reads one side of a comparison. Its answers may be hostile.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    path::Path,
+};
 
 use bytes::{Bytes, BytesMut};
 use proto::v1::{
-    EgressPolicy, EgressScope, ExecRequest, ExecStart, exec_end::How, exec_request::Part as In,
+    ExecRequest, ExecStart, ForkRequest, exec_end::How, exec_request::Part as In,
     exec_response::Part as Out,
 };
 
-use crate::{change, exec, failure::Failure, map::lease::Lease, reach::Reach};
+use super::entry::Entry;
+use crate::{
+    exec,
+    failure::Failure,
+    map::lease::Lease,
+    reach::Reach,
+    throwaway::{self, Effects},
+};
 
 /// The running agent's own program.
 const OWN: &str = "/proc/self/exe";
-/// Where a newer `fpguest` is put into a guest whose agent cannot survey.
+/// Where the node's `fpguest` is put into a guest whose agent is of another release.
 const COPY: &str = "/dev/.fpsurvey";
 /// Limit for one record, bytes.
 const MAX_RECORD: usize = 2 << 20;
-/// Limit for the list of programs and ports, bytes.
-const MAX_ACTIVITY: usize = 16 << 20;
+/// Limit for an answer that is kept as a whole, bytes.
+const MAX_ANSWER: usize = 32 << 20;
 
-pub struct Survey<'a> {
-    reach: &'a Reach,
-    vm: String,
-    program: &'static str,
+/// A request has records as its arguments, and records as its answer. Both end with an empty one.
+pub struct Survey {
+    program: Records,
     /// The programs and listening ports, each after its kind.
     pub activity: BTreeSet<String>,
+    /// The rest of the latest page of files.
+    files: VecDeque<Bytes>,
 }
 
-impl<'a> Survey<'a> {
+impl Survey {
     /// Forks `source`, and stops the fork's programs. `fpguest` is for guests with an older agent.
     pub async fn begin(
-        reach: &'a Reach,
+        reach: &Reach,
         lease: &Lease<'_>,
         source: &str,
         fpguest: &Path,
     ) -> Result<Self, Failure> {
         // The programs run for a moment, and must change nothing outside the fork.
-        let name = format!("fpdiff-{}", ulid::Ulid::new()).to_lowercase();
-        let egress = Some(EgressPolicy {
-            scope: EgressScope::None.into(),
-            ..Default::default()
-        });
-        let forked = change!(
-            reach,
-            vms.fork,
-            ForkRequest {
-                source: source.into(),
-                count: 1,
-                name: name,
-                keep: Some(lease.keeps()),
-                egress: egress,
-                no_volumes: true,
-            }
-        )?;
-        let fork = forked.children.into_iter().next().unwrap_or_default();
-        if !fork.error.is_empty() {
-            return Err(Failure::refused(fork.error, ""));
-        }
-
-        let mut survey = Self {
-            reach,
-            vm: fork.id,
-            program: OWN,
-            activity: BTreeSet::new(),
+        let request = ForkRequest {
+            no_volumes: true,
+            ..throwaway::request("fpdiff", source, Effects::default(), lease)
         };
-        if let Err(failure) = survey.freeze().await {
-            let program = std::fs::read(fpguest).map_err(|error| {
-                failure.and(&format!(
-                    "an older guest needs the node's {}: {error}",
-                    fpguest.display()
-                ))
-            })?;
-            survey.install(&program).await?;
-            survey.freeze().await?;
+        let vm = throwaway::fork(reach, request).await?;
+
+        let failure = match Self::freeze(reach, &vm, OWN).await {
+            Ok(survey) => return Ok(survey),
+            Err(failure) => failure,
+        };
+        let program = std::fs::read(fpguest).map_err(|error| {
+            failure.and(&format!(
+                "an older guest needs the node's {}: {error}",
+                fpguest.display()
+            ))
+        })?;
+        install(reach, &vm, &program).await?;
+        Self::freeze(reach, &vm, COPY).await
+    }
+
+    async fn freeze(reach: &Reach, vm: &str, program: &str) -> Result<Self, Failure> {
+        let mut survey = Self {
+            program: Records::start(reach, vm, &[program, "survey", "serve"]).await?,
+            activity: BTreeSet::new(),
+            files: VecDeque::new(),
+        };
+
+        for record in survey.ask("freeze", &[]).await?.ok_or_else(garbled)? {
+            survey
+                .activity
+                .insert(String::from_utf8_lossy(&record).into_owned());
         }
         Ok(survey)
     }
 
-    /// Copies a newer `fpguest` into the guest, and uses it from now on.
-    async fn install(&mut self, program: &[u8]) -> Result<(), Failure> {
-        let script = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
-        self.exec(&script, program).await?.next().await?;
-        self.program = COPY;
-        Ok(())
+    /// Sends a request. Its answer must be read to the end with [`Self::record`].
+    pub async fn request(&self, name: &str, arguments: &[Vec<u8>]) {
+        let mut records = vec![name.as_bytes()];
+        records.extend(arguments.iter().map(Vec::as_slice));
+        records.push(b"\0");
+        self.program.write(&records.join(&0)).await;
     }
 
-    async fn freeze(&mut self) -> Result<(), Failure> {
-        let mut records = self.run(&["freeze"], &[]).await?;
+    /// Returns the next record of an answer, or `None` at its end.
+    pub async fn record(&mut self) -> Result<Option<Bytes>, Failure> {
+        let record = self.program.next().await?.ok_or_else(garbled)?;
+        Ok((!record.is_empty()).then_some(record))
+    }
+
+    /// Sends a request, and returns its answer. `None` if that is too large to keep.
+    pub async fn ask(
+        &mut self,
+        name: &str,
+        arguments: &[Vec<u8>],
+    ) -> Result<Option<Vec<Bytes>>, Failure> {
+        self.request(name, arguments).await;
+
+        let mut records = Vec::new();
         let mut bytes = 0;
-        while let Some(record) = records.next().await? {
-            bytes += record.len() + size_of::<String>();
-            if bytes > MAX_ACTIVITY {
-                return Err(garbled());
+        while let Some(record) = self.record().await? {
+            bytes += record.len() + size_of::<Bytes>();
+            if bytes <= MAX_ANSWER {
+                records.push(record);
             }
-            self.activity
-                .insert(String::from_utf8_lossy(&record).into_owned());
         }
-        Ok(())
+        Ok((bytes <= MAX_ANSWER).then_some(records))
     }
 
-    pub async fn run(&self, words: &[&str], input: &[u8]) -> Result<Records, Failure> {
-        self.exec(&[&[self.program, "survey"], words].concat(), input)
-            .await
-    }
-
-    async fn exec(&self, words: &[&str], input: &[u8]) -> Result<Records, Failure> {
-        let argv = words.iter().map(|word| word.to_string().into()).collect();
-        let start = ExecStart {
-            vm: self.vm.clone(),
-            argv,
-            cwd: "/".into(),
-            input: true,
-            ..ExecStart::default()
-        };
-        let call = exec::open(self.reach, start).await?;
-        let pieces = input
-            .chunks(64 << 10)
-            .map(|piece| In::Input(Bytes::copy_from_slice(piece)));
-        for part in pieces.chain([In::InputEnd(true)]) {
-            // If the call has ended, its answers carry the reason.
-            let _ended = call.0.send(ExecRequest { part: Some(part) }).await;
+    /// Returns the next of the selected files.
+    pub async fn next_file(&mut self) -> Result<Option<Entry>, Failure> {
+        if self.files.is_empty() {
+            self.files = self.ask("files", &[]).await?.ok_or_else(garbled)?.into();
         }
-        Ok(Records {
-            call,
-            buffer: BytesMut::new(),
-            errors: String::new(),
-        })
+        let record = self.files.pop_front();
+        record
+            .map(|record| Entry::parse(&record).ok_or_else(garbled))
+            .transpose()
     }
 }
 
-/// The output of a program.
-pub struct Records {
+/// The two sides of a comparison.
+pub struct Sides {
+    pub old: Survey,
+    pub new: Survey,
+}
+
+impl Sides {
+    /// Like [`Survey::ask`], for both sides at once.
+    pub async fn ask(
+        &mut self,
+        name: &str,
+        arguments: &[Vec<u8>],
+    ) -> Result<Option<[Vec<Bytes>; 2]>, Failure> {
+        let (old, new) =
+            tokio::try_join!(self.old.ask(name, arguments), self.new.ask(name, arguments))?;
+        Ok(old.zip(new).map(Into::into))
+    }
+}
+
+/// Copies `fpguest` into a guest.
+async fn install(reach: &Reach, vm: &str, program: &[u8]) -> Result<(), Failure> {
+    let script = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
+    let mut shell = Records::start(reach, vm, &script).await?;
+    shell.write(program).await;
+    shell.send(In::InputEnd(true)).await;
+    shell.next().await.map(drop)
+}
+
+/// A program whose output consists of records that end with a NUL.
+struct Records {
     call: exec::Opened,
     buffer: BytesMut,
     errors: String,
 }
 
 impl Records {
+    async fn start(reach: &Reach, vm: &str, words: &[&str]) -> Result<Self, Failure> {
+        let start = ExecStart {
+            vm: vm.to_owned(),
+            argv: words.iter().map(|word| word.to_string().into()).collect(),
+            cwd: "/".into(),
+            input: true,
+            ..ExecStart::default()
+        };
+        Ok(Self {
+            call: exec::open(reach, start).await?,
+            buffer: BytesMut::new(),
+            errors: String::new(),
+        })
+    }
+
+    async fn write(&self, input: &[u8]) {
+        for piece in input.chunks(64 << 10) {
+            self.send(In::Input(Bytes::copy_from_slice(piece))).await;
+        }
+    }
+
+    async fn send(&self, part: In) {
+        // If the call has ended, its answers carry the reason.
+        let _ended = self.call.0.send(ExecRequest { part: Some(part) }).await;
+    }
+
     /// Returns `None` when the program has succeeded.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
             if let Ok(length) =
                 std::ffi::CStr::from_bytes_until_nul(&self.buffer).map(|text| text.count_bytes())
@@ -174,11 +226,6 @@ impl Records {
                 _ => {}
             }
         }
-    }
-
-    /// Returns a record that must exist.
-    pub async fn required(&mut self) -> Result<Bytes, Failure> {
-        self.next().await?.ok_or_else(garbled)
     }
 }
 

@@ -149,6 +149,8 @@ impl<'a> Forks<'a> {
         let request = ForkRequest {
             count: count as u32,
             keep: Some(self.lease.keeps()),
+            // A fork ends with its only step.
+            checkpoints: Some(Default::default()),
             request_id: Ulid::new().to_string(),
             ..self.template.clone()
         };
@@ -182,7 +184,7 @@ fn is_host_full(child: &ForkedVm) -> bool {
     }
 }
 
-fn is_no_room(reason: Reason) -> bool {
+pub(crate) fn is_no_room(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::NoCapacity | Reason::OverQuota | Reason::DiskFull

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tonic::Status;
 
+use super::templates::on_demand;
 use super::{
     boot_disk,
     fields::NoOthers,
@@ -35,6 +36,8 @@ use crate::{
 const BOOT: Millis = 60_000;
 /// Default memory of a sandbox that boots, in MiB, as with E2B.
 const MEMORY: u32 = 512;
+/// The key in the metadata that overrides the template's setting for checkpoints.
+const CHECKPOINTS: &str = "forkypig.checkpoints";
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -56,6 +59,9 @@ pub struct New {
     #[serde(skip)]
     egress: v1::EgressPolicy,
     metadata: Pairs,
+    /// What the metadata says.
+    #[serde(skip)]
+    checkpoints: Option<v1::CheckpointPolicy>,
     env_vars: Pairs,
     iam: Option<Value>,
     volume_mounts: Vec<Mount>,
@@ -99,6 +105,11 @@ impl New {
 
         outgoing.internet = self.internet;
         self.egress = outgoing.policy()?;
+        self.checkpoints = self
+            .metadata
+            .get(CHECKPOINTS)
+            .map(|value| checkpoints(value))
+            .transpose()?;
         let host_mask = mask_request_host.unwrap_or_default();
         if !host_mask.is_empty() {
             masked_host(&host_mask, u16::MAX)?;
@@ -120,10 +131,32 @@ impl New {
     }
 }
 
+fn checkpoints(value: &str) -> Result<v1::CheckpointPolicy, Status> {
+    let (enabled, keep) = match (value.parse(), value.parse()) {
+        (Ok(enabled), _) => (enabled, 0),
+        (_, Ok(keep)) => (keep > 0, keep),
+        _ => {
+            return Err(invalid(format_args!(
+                "the metadata {CHECKPOINTS} must be \"true\", \"false\", or how many to keep"
+            )));
+        }
+    };
+    Ok(v1::CheckpointPolicy {
+        enabled,
+        keep,
+        max_bytes: 0,
+    })
+}
+
 pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
     let request_id = team.request_id();
     let mut new: New = body::json(request).await?;
-    let settings = new.settings()?;
+    let mut settings = new.settings()?;
+    if let Some(image) = on_demand::requested_image(&new.template, &new.metadata) {
+        new.template = on_demand::template_of(team, image, &new.metadata).await?;
+        settings.template.clone_from(&new.template);
+    }
+
     let template = template(
         &*team.caller.agent.latest().await?,
         &team.caller.actor(),
@@ -183,6 +216,7 @@ async fn restore(
         cpus: size.cpus,
         memory_bytes: size.memory_bytes,
         volumes: volumes::resolve(team, &new.volume_mounts)?,
+        checkpoints: new.checkpoints,
         // Programs for E2B do not expect a snapshot to pass on access to volumes.
         no_volumes: snapshot.spec.has_volumes(),
         boot_disk,
@@ -221,6 +255,7 @@ async fn boot(
             ..settings
         }),
         volumes: volumes::resolve(team, &new.volume_mounts)?,
+        checkpoints: new.checkpoints,
         wait: true,
         request_id,
         queue_ms: QUEUE_MS,

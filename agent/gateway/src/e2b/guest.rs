@@ -22,13 +22,16 @@ use crate::{
 pub const GUEST_PORT: u16 = 49983;
 /// Largest piece of an upload, and largest answer that is parsed here, in bytes.
 const PIECE: usize = 64 << 10;
+/// Number of characters that describe a step. The VM's history keeps fewer.
+const MAX_STEP: usize = 1000;
 
 /// An open call.
 pub struct Call(Framed<Tunnel, Frames>);
 
 impl Call {
     pub async fn open(caller: &Caller, vm: VmId, user: &str, what: What) -> Result<Self, Status> {
-        let tunnel = Tunnel::open(caller, vm, End::Sandbox)
+        let step = format!("{:.MAX_STEP$}", guest::steps::of_sandbox_call(&what));
+        let tunnel = Tunnel::open(caller, vm, End::Sandbox { step })
             .await
             .map_err(|status| match status.code() {
                 Code::PermissionDenied | Code::ResourceExhausted => status,

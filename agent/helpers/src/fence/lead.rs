@@ -1,6 +1,7 @@
 //! The leader's side of fencing: grants run time to nodes that send heartbeats, and restores the VMs of nodes that
 //! do not.
 
+use std::sync::atomic::Ordering;
 use std::{sync::Arc, time::Duration};
 
 use common::cluster::Cluster;
@@ -31,6 +32,11 @@ impl Fence {
         let age = leading.since.elapsed();
         let index = self.published.borrow().index.max(leading.index);
         (age < GRANT_TTL).then_some(Answered { age, index })
+    }
+
+    /// Makes the leader give grants soon, even if no VM has high availability.
+    pub fn request_grant(&self) {
+        self.is_grant_requested.store(true, Ordering::Relaxed);
     }
 
     fn set_leading(&self, leading: Option<Leading>) {
@@ -71,7 +77,8 @@ pub async fn lead(
         leadership = Some((status.term, since));
 
         let nodes_with_ha = cluster.state().nodes_with_ha();
-        if nodes_with_ha.is_empty() {
+        let is_requested = fence.is_grant_requested.swap(false, Ordering::Relaxed);
+        if nodes_with_ha.is_empty() && !is_requested && !fence.needs_grant() {
             continue;
         }
         if let Some(leading) = cluster.raft.confirm_leading().await {

@@ -22,6 +22,7 @@ mod lead;
 pub mod watchdog;
 pub mod wire;
 
+use std::sync::atomic::AtomicBool;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -138,6 +139,8 @@ pub struct Fence {
     leading: Mutex<Option<Leading>>,
     /// Nodes that get no grants, because their VMs are being restored elsewhere.
     given_up: Mutex<BTreeSet<NodeId>>,
+    /// True if another node has asked for a grant since the leader's last round.
+    is_grant_requested: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -176,11 +179,17 @@ impl Fence {
             new_grant: Notify::new(),
             leading: Mutex::default(),
             given_up: Mutex::default(),
+            is_grant_requested: AtomicBool::new(false),
         }
     }
 
     fn state(&self) -> Arc<State> {
         Arc::clone(&self.published.borrow().view)
+    }
+
+    /// True if the watchdog has stopped a VM. It waits for a grant also if it has lost its high availability since.
+    pub fn needs_grant(&self) -> bool {
+        self.known.lock().values().any(|is_stopped| *is_stopped)
     }
 
     /// Applies the leader's answer to a renewal that was sent at `sent`, see [`boottime`].

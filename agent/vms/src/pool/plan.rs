@@ -142,6 +142,8 @@ mod tests {
             was_sandbox: None,
             life: Default::default(),
             created_at: 0,
+            checkpoint: None,
+            trail: None,
         }
     }
 

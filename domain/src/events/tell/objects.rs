@@ -101,6 +101,11 @@ impl EventWriter<'_> {
     pub(super) fn snapshots(&mut self) {
         for (_, then, now) in self.after.snapshots.differences(&self.before.snapshots) {
             match (then, now) {
+                // A step would otherwise cause six events. It has one, of its VM.
+                _ if then
+                    .into_iter()
+                    .chain(now)
+                    .all(|one| is_plain_checkpoint(one)) => {}
                 (None, Some(now)) => {
                     self.snapshot_event(EventKind::SnapshotBegun, now, String::new());
                     if now.content.is_some() {
@@ -196,7 +201,9 @@ impl EventWriter<'_> {
 
     pub(super) fn operations_begun(&mut self) {
         for (_, then, now) in self.after.operations.differences(&self.before.operations) {
-            if let (None, Some(now)) = (then, now) {
+            if let (None, Some(now)) = (then, now)
+                && !self.after.is_checkpoint(now.id)
+            {
                 self.operation_event(EventKind::OperationBegun, now, String::new());
             }
         }
@@ -268,4 +275,10 @@ impl EventWriter<'_> {
 fn is_on_disk(snapshot: &Snapshot) -> bool {
     let content = snapshot.content.as_ref();
     content.is_some_and(|content| content.safety != Safety::Memory)
+}
+
+fn is_plain_checkpoint(snapshot: &Snapshot) -> bool {
+    snapshot.is_kept_checkpoint()
+        && !snapshot.ownership.everyone
+        && snapshot.ownership.shared_with.is_empty()
 }

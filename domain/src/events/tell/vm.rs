@@ -123,6 +123,9 @@ impl EventWriter<'_> {
             );
             self.vm_event(EventKind::VmChanged, now, detail);
         }
+        if then.trail != now.trail && then.boot == now.boot {
+            self.vm_event(EventKind::VmChanged, now, "history".to_owned());
+        }
         if then.spec.rates != now.spec.rates {
             self.vm_event(EventKind::VmChanged, now, "rate limits".to_owned());
         }

@@ -49,6 +49,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     disk_bytes: 0,
                     rates: Default::default(),
                     resizes_template: false,
+                    checkpoints: None,
                 }
                 .into()
             },

@@ -48,6 +48,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
             disk_bytes: 0,
             rates: Default::default(),
             resizes_template: false,
+            checkpoints: None,
         }
         .into()
     };

@@ -450,3 +450,38 @@ pub fn write_until(path: &str, content: &[u8], timeout: Duration) -> io::Result<
         }
     })
 }
+
+/// `struct file_handle` of the type `FILEID_INO32_GEN`.
+#[repr(C)]
+struct InodeHandle {
+    bytes: u32,
+    kind: i32,
+    number: u32,
+    /// 0 matches any.
+    generation: u32,
+}
+
+/// Opens an inode of the ext4 file system that has `mount`, as with `O_PATH`.
+pub fn open_inode(mount: &File, number: u32) -> io::Result<File> {
+    let handle = InodeHandle {
+        bytes: 8,
+        kind: 1,
+        number,
+        generation: 0,
+    };
+    let flags = libc::O_PATH | libc::O_CLOEXEC;
+    // SAFETY: the kernel only reads `handle`, which has the length that it states.
+    let opened = unsafe {
+        libc::syscall(
+            libc::SYS_open_by_handle_at,
+            mount.as_raw_fd(),
+            &raw const handle,
+            flags,
+        )
+    };
+    if opened < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { File::from_raw_fd(opened as i32) })
+}

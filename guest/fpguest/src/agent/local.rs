@@ -7,7 +7,9 @@ use std::{fs, io, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
 use base64::Engine as _;
 use fp_guest::channel::{
     link::Link,
-    message::{Answer, Ended, Exit, Fork, Forked, Identity, Origin, Request, Wait, request},
+    message::{
+        Answer, Checkpoint, Ended, Exit, Fork, Forked, Identity, Origin, Request, Wait, request,
+    },
     mux::Broken,
 };
 use serde::{Deserialize, Serialize};
@@ -28,6 +30,8 @@ use super::shared::Agent;
 pub const SOCKET: &str = "/run/forkypig/agent.sock";
 /// The longest request in bytes.
 const MAX_REQUEST: u64 = 64 << 10;
+/// Number of characters that are sent of a step's description. The host keeps fewer.
+const MAX_MESSAGE: usize = 1000;
 
 /// The error for a program whose VM was forked by another request while the program waited for its
 /// own fork.
@@ -50,6 +54,14 @@ pub enum Ask {
     Exit {
         /// The exit code.
         code: i32,
+    },
+    /// Marks a step, and waits for its checkpoint.
+    Checkpoint {
+        /// Describes the step.
+        #[serde(default)]
+        message: String,
+        /// The exit code of the step's command.
+        code: Option<i32>,
     },
     /// Reports how children end.
     Wait {
@@ -146,6 +158,9 @@ async fn carry_out(
             };
             refuse(writer, &error).await
         }
+        Ask::Checkpoint { message, code } => {
+            say(writer, &checkpoint(agent, &message, code).await).await
+        }
         Ask::Wait { children } => wait(agent, children, writer).await,
         Ask::Get { key } => match get(agent, &key) {
             Some(value) => say(writer, &value).await,
@@ -234,6 +249,25 @@ async fn exit(agent: &Agent, code: i32) -> Result<String, Broken> {
         Some(answer) => answer.error,
         None => "the host did not report why this VM continues to run".to_owned(),
     })
+}
+
+/// Marks a step. The checkpoint contains this function as it waits, so it returns again after each undo and in each fork.
+async fn checkpoint(agent: &Agent, message: &str, code: Option<i32>) -> Value {
+    let message = format!("{message:.MAX_MESSAGE$}");
+    let request = Request::from(request::What::Checkpoint(Checkpoint { message, code }));
+    let before = agent.incarnation();
+
+    let answer = async { link(agent).await?.open(&request)?.hear::<Answer>().await }.await;
+
+    // After a lost connection, only the next greeting says whether this is still the same run of the VM.
+    let is_restored = link(agent).await.is_ok() && agent.incarnation() != before;
+    match answer {
+        _ if is_restored => json!({ "restored": true }),
+        Ok(Some(Answer { error })) if error.is_empty() => json!({ "restored": false }),
+        Ok(Some(Answer { error })) => json!({ "error": error }),
+        Ok(None) => json!({ "error": Broken::Closed.to_string() }),
+        Err(broken) => json!({ "error": broken.to_string() }),
+    }
 }
 
 async fn wait(agent: &Agent, children: Vec<String>, writer: &mut OwnedWriteHalf) -> io::Result<()> {

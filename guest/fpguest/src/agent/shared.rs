@@ -63,6 +63,10 @@ impl Agent {
         self.image.get_or_init(|| Image::of(&self.root))
     }
 
+    pub(super) fn incarnation(&self) -> Option<String> {
+        Some(self.identity.borrow().as_ref()?.incarnation.clone())
+    }
+
     pub(super) fn me(&self) -> MutexGuard<'_, IdentityState> {
         self.me.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! The messages with which a guest forks or ends its own VM, and waits for its children.
+//! The messages with which a guest forks, ends or checkpoints its own VM, and waits for its children.
 
 use prost::Message;
 
@@ -76,4 +76,15 @@ pub struct Ended {
     /// Why the request cannot be answered; empty otherwise.
     #[prost(string, tag = "5")]
     pub error: String,
+}
+
+/// Marks a step of the VM that sends this request.
+#[derive(Clone, PartialEq, Message)]
+pub struct Checkpoint {
+    /// Describes the step.
+    #[prost(string, tag = "1")]
+    pub message: String,
+    /// The exit code of the step's command.
+    #[prost(int32, optional, tag = "2")]
+    pub code: Option<i32>,
 }

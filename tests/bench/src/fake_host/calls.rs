@@ -58,6 +58,7 @@ pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: Cance
             address: calls.address.clone(),
             now_ms: clock::of_host(),
             room: None,
+            needs_grant: false,
         };
         if let Some(leader) = calls.raft.status().leader {
             if calls.is_leader() {
@@ -280,6 +281,17 @@ impl PeerService for Calls {
     }
 
     async fn send_input(&self, _: Request<SendInputRequest>) -> Result<SendInputResponse, Status> {
+        without_guests()
+    }
+
+    async fn end_step(&self, _: Request<EndStepRequest>) -> Result<EndStepResponse, Status> {
+        without_guests()
+    }
+
+    async fn await_checkpoints(
+        &self,
+        _: Request<AwaitCheckpointsRequest>,
+    ) -> Result<AwaitCheckpointsResponse, Status> {
         without_guests()
     }
 

@@ -137,6 +137,7 @@ impl FakeHost {
                 size: Default::default(),
                 disk_bytes: 0,
                 rates: Default::default(),
+                checkpoints: None,
             }
             .into(),
         )

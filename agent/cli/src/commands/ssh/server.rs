@@ -200,6 +200,7 @@ impl Connection {
             port,
             user: self.user.clone(),
             sandbox: false,
+            step: String::new(),
         };
         let closed = self.register(channel.id(), None);
         self.hand_over(NewChannel::Tunnel(TunnelChannel {

@@ -56,6 +56,7 @@ fn a_snapshot_is_printed() {
         memory_bytes: 6,
         max_cpus: 2,
         max_memory_bytes: 7,
+        has_screen: false,
     });
     check_json(
         &snapshot,

@@ -58,7 +58,7 @@ pub fn template(state: &State, by: &Actor, name: &str) -> Result<Template, Statu
 pub fn missing(by: &Actor, name: &str) -> Status {
     Status::not_found(format!(
         "template {name:?} was not found: it does not exist for the owner {}; make it with Template.build or `fpagent \
-         snapshot create`, or see `fpagent share`",
+         snapshot create`, or see `fpagent share`; a container image needs its registry, as in docker.io/python:3.12",
         by.owner
     ))
 }

@@ -3,6 +3,7 @@
 mod builds;
 mod catalog;
 pub mod lookup;
+pub mod on_demand;
 pub mod recipe;
 mod tags;
 pub mod uploads;

@@ -205,7 +205,7 @@ async fn serve(
 pub(super) async fn given_up(agent: &Agent) -> Broken {
     let mut link = agent.link.subscribe();
     let mut identity = agent.identity.subscribe();
-    let before = incarnation(agent);
+    let before = agent.incarnation();
     loop {
         let timeout = match *link.borrow_and_update() {
             Some(_) => RETURN,
@@ -214,17 +214,13 @@ pub(super) async fn given_up(agent: &Agent) -> Broken {
         tokio::select! {
             _changed = link.changed() => {}
             _changed = identity.changed() => {
-                if incarnation(agent) != before {
+                if agent.incarnation() != before {
                     return Broken::Forked;
                 }
             }
             () = sleep(timeout) => return Broken::Cancelled,
         }
     }
-}
-
-fn incarnation(agent: &Agent) -> Option<String> {
-    Some(agent.identity.borrow().as_ref()?.incarnation.clone())
 }
 
 impl Call {

@@ -74,6 +74,8 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         was_sandbox: None,
         life: Default::default(),
         created_at: 0,
+        checkpoint: None,
+        trail: None,
     }
 }
 

@@ -1,0 +1,93 @@
+//! Settings for checkpoints, and the steps of a history.
+
+use common::cluster::clock::timestamp;
+use domain::{
+    Actor, CheckpointLimits, HistoryStep, Snapshot, State, Step,
+    history::{Entry, THINNED},
+};
+use proto::v1;
+
+pub fn limits(policy: v1::CheckpointPolicy) -> CheckpointLimits {
+    if !policy.enabled {
+        return CheckpointLimits::default();
+    }
+
+    let standard = CheckpointLimits::STANDARD;
+    CheckpointLimits {
+        count: if policy.keep == 0 {
+            standard.count
+        } else {
+            policy.keep
+        },
+        bytes: if policy.max_bytes == 0 {
+            standard.bytes
+        } else {
+            policy.max_bytes
+        },
+    }
+}
+
+pub fn policy(limits: CheckpointLimits) -> Option<v1::CheckpointPolicy> {
+    limits.is_on().then_some(v1::CheckpointPolicy {
+        enabled: true,
+        keep: limits.count,
+        max_bytes: limits.bytes,
+    })
+}
+
+/// Converts an entry of a line that was made for `by`.
+pub fn entry(state: &State, by: &Actor, entry: Entry<'_>) -> v1::HistoryStep {
+    match entry {
+        Entry::Snapshot(found) => snapshot(state, by, found),
+        Entry::Gap(gap) => {
+            let message = v1::HistoryStep {
+                gap: gap.reason.clone(),
+                ..Default::default()
+            };
+            with_command(message, &gap.step)
+        }
+        Entry::Unlisted(count) => v1::HistoryStep {
+            gap: format!("{count} more, failed or {THINNED}"),
+            ..Default::default()
+        },
+    }
+}
+
+fn snapshot(state: &State, by: &Actor, snapshot: &Snapshot) -> v1::HistoryStep {
+    let mut message = step(HistoryStep::of(snapshot));
+    message.snapshot = snapshot.id.to_string();
+    if snapshot.imported.is_empty() && snapshot.vm.is_seen_by(state, by) {
+        message.vm.clone_from(&snapshot.vm.name);
+    }
+
+    if snapshot.content.is_none() {
+        message.gap = "it is being captured".to_owned();
+    } else if snapshot.is_lost() {
+        message.gap = format!("lost: {}", snapshot.lost);
+    }
+
+    match snapshot.step() {
+        Some(step) if by.sees(&snapshot.vm.owner) => with_command(message, step),
+        _ => message,
+    }
+}
+
+fn with_command(message: v1::HistoryStep, step: &Step) -> v1::HistoryStep {
+    v1::HistoryStep {
+        command: step.command.clone(),
+        exit_code: step.exit_code,
+        created_at: Some(timestamp(step.ended_at)),
+        ..message
+    }
+}
+
+pub fn step(step: HistoryStep) -> v1::HistoryStep {
+    v1::HistoryStep {
+        name: step.name,
+        author: step.note.author,
+        message: step.note.message,
+        created_at: Some(timestamp(step.created_at)),
+        added_bytes: step.added_bytes,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,126 @@
+//! A VM or a snapshot that a user has named, with its history.
+
+use domain::{
+    Actor, Millis, Rejection, SnapshotId, State, Vm, VmSpec,
+    history::{self, Entry, Line, split_steps},
+    names,
+};
+use proto::v1;
+
+use crate::{convert, errors::ApiError};
+
+pub struct Side<'a> {
+    state: &'a State,
+    by: &'a Actor,
+    /// As the user has written it.
+    text: String,
+    /// As the source of a fork.
+    pub source: String,
+    pub vm: Option<&'a Vm>,
+    pub spec: &'a VmSpec,
+    pub line: Line<'a>,
+}
+
+impl<'a> Side<'a> {
+    pub fn find(state: &'a State, by: &'a Actor, text: &str) -> Result<Self, ApiError> {
+        match (names::vm(state, by, text), names::snapshot(state, by, text)) {
+            (Ok(vm), _) => Ok(Self {
+                state,
+                by,
+                text: text.to_owned(),
+                source: vm.id.to_string(),
+                vm: Some(vm),
+                spec: &vm.spec,
+                line: Line::of_vm(state, by, vm),
+            }),
+            (Err(Rejection::NotFound { .. }), Ok(snapshot)) => Ok(Self {
+                state,
+                by,
+                text: text.to_owned(),
+                source: format!("@{}", snapshot.id),
+                vm: None,
+                spec: &snapshot.spec,
+                line: Line::of_snapshot(state, by, snapshot.id),
+            }),
+            (_, Err(missing)) if text.contains(['@', '~']) => Err(missing.into()),
+            (Err(missing), _) => Err(missing.into()),
+        }
+    }
+
+    /// The snapshot that a VM comes from, or the one before a snapshot.
+    pub fn origin(&self) -> Option<SnapshotId> {
+        match self.vm {
+            Some(vm) => history::origin(self.state, vm),
+            None => self.line.snapshots().nth(1).map(|(_, earlier)| earlier.id),
+        }
+    }
+
+    /// The time of the newest snapshot or image that both sides come from.
+    pub fn parted(&self, other: &Self) -> Millis {
+        let common = self.line.snapshots().find(|(_, ours)| {
+            other
+                .line
+                .snapshots()
+                .any(|(_, theirs)| theirs.id == ours.id)
+        });
+        let image = self
+            .state
+            .images
+            .get(&self.spec.image)
+            .filter(|image| image.id == other.spec.image);
+        common
+            .map(|(_, ancestor)| ancestor.created_at)
+            .or(image.map(|image| image.created_at))
+            .unwrap_or_default()
+    }
+
+    /// One step for each entry of the line.
+    pub fn numbered_steps(&self) -> impl Iterator<Item = v1::HistoryStep> {
+        let (name, skipped) = split_steps(&self.text).unwrap_or((&self.text, 0));
+        self.line.entries.iter().map(move |&(back, entry)| {
+            let back = back.saturating_add(skipped);
+            v1::HistoryStep {
+                back: Some(back),
+                reference: format!("{name}~{back}"),
+                ..convert::history::entry(self.state, self.by, entry)
+            }
+        })
+    }
+
+    /// The numbered steps, with imported ones and the VM's bookmarks among them.
+    pub fn all_steps(&self) -> Vec<v1::HistoryStep> {
+        let Self { state, by, .. } = *self;
+        let mut bookmarks = self
+            .vm
+            .map_or_else(Vec::new, |vm| self.line.bookmarks(state, by, vm.id));
+
+        let mut steps = Vec::new();
+        for (step, (_, entry)) in self.numbered_steps().zip(&self.line.entries) {
+            let Entry::Snapshot(snapshot) = entry else {
+                steps.push(step);
+                continue;
+            };
+
+            while let Some(later) = bookmarks.pop_if(|one| one.created_at >= snapshot.created_at) {
+                steps.push(convert::history::entry(state, by, Entry::Snapshot(later)));
+            }
+            steps.push(step);
+            steps.extend(
+                snapshot
+                    .imported
+                    .iter()
+                    .cloned()
+                    .map(convert::history::step),
+            );
+        }
+        steps
+    }
+
+    /// The state before the oldest checkpoint, or else the oldest snapshot.
+    pub fn start(&self) -> Option<SnapshotId> {
+        let snapshots: Vec<_> = self.line.snapshots().map(|(_, one)| one).collect();
+        let oldest = snapshots.iter().rposition(|one| one.checkpoint.is_some());
+        let before = oldest.and_then(|oldest| snapshots.get(oldest + 1));
+        before.or(snapshots.last()).map(|one| one.id)
+    }
+}

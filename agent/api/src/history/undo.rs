@@ -1,0 +1,196 @@
+//! Undoes steps: saves a VM's present state, and resets the VM.
+
+use domain::{
+    Actor, Network, OperationId, Phase, Power, RequestKey, ResetVm, Response, SaveBeforeUndo,
+    SnapshotId, State, Trail, Vm, names,
+};
+use proto::v1::{ResetVmRequest, UndoRequest, UndoResponse, undo_request::Target};
+use sha2::{Digest as _, Sha256};
+use storage::blobs::hex;
+use tokio::time::Instant;
+use ulid::Ulid;
+
+use crate::{
+    call::request_key,
+    cluster_access::ClusterAccess,
+    coordinator::Coordinator,
+    errors::{ApiError, invalid},
+    parts::from_node,
+    transitions::Transitions,
+    wake::Waker,
+};
+
+from_node! {
+    /// Handles `HistoryService.Undo`.
+    Undoer {
+        cluster: ClusterAccess,
+        coordinator: Coordinator,
+        transitions: Transitions,
+        waker: Waker,
+    }
+}
+
+impl Undoer {
+    pub async fn undo(
+        &self,
+        by: &Actor,
+        request: UndoRequest,
+        deadline: Instant,
+    ) -> Result<UndoResponse, ApiError> {
+        let key = request_key(&request, |request| &mut request.request_id);
+        let save_key = RequestKey {
+            id: hex(&Sha256::digest(format!("before {}", key.id))),
+            ..key
+        };
+
+        self.waker.wake_named(by, &request.vm, deadline).await?;
+        let state = self.cluster.read_history(by, &request.vm, deadline).await?;
+        let vm = names::vm(&state, by, &request.vm)?;
+
+        // The cluster answers a repeated reset with its first outcome, whatever the target.
+        let target = if let Some(Ok(_)) = self.cluster.known_outcome(by, &key) {
+            SnapshotId(0)
+        } else {
+            let target = find_target(
+                &state,
+                by,
+                vm,
+                self.trail_before(&state, by, vm, &save_key),
+                &request,
+            )?;
+            self.check(by, vm, target, request.discard)?;
+            target
+        };
+
+        let mut saved = String::new();
+        if !request.discard {
+            saved = self.save(by, vm, save_key, deadline).await?.to_string();
+        }
+
+        let reset = ResetVmRequest {
+            vm: vm.id.to_string(),
+            snapshot: target.to_string(),
+            paused: vm.power == Power::Paused,
+            ..Default::default()
+        };
+        let done = self
+            .transitions
+            .reset_with_key(by, key, reset, deadline)
+            .await?;
+        Ok(UndoResponse {
+            vm: done.vm,
+            saved,
+            warnings: warnings(vm),
+        })
+    }
+
+    /// The VM's trail at the request's first attempt, which may have saved the state already.
+    fn trail_before<'a>(
+        &self,
+        state: &'a State,
+        by: &Actor,
+        vm: &'a Vm,
+        save_key: &RequestKey,
+    ) -> Option<&'a Trail> {
+        match self.cluster.known_outcome(by, save_key) {
+            Some(Ok(Response::Operation(saving))) => {
+                state.snapshots.get(&saving.snapshot())?.trail.as_deref()
+            }
+            _ => vm.trail.as_deref(),
+        }
+    }
+
+    /// Refuses an impossible undo before anything is saved.
+    fn check(
+        &self,
+        by: &Actor,
+        vm: &Vm,
+        target: SnapshotId,
+        discards: bool,
+    ) -> Result<(), ApiError> {
+        if !discards && !matches!(vm.phase, Phase::Running | Phase::Paused) {
+            return Err(invalid(
+                "discard",
+                "the VM does not run, so its present state cannot be saved: start or resume it, or pass --discard",
+            ));
+        }
+
+        // The real command waits for an operation that is in its way.
+        let state = self.cluster.state();
+        if !state.has_operation(vm.id) {
+            let reset = ResetVm {
+                to: Some((target.to_string(), None)),
+                ..self
+                    .transitions
+                    .resume_command(&vm.id.to_string(), false, &[])
+            };
+            self.cluster.try_out_on(&state, by, None, reset.into())?;
+        }
+        Ok(())
+    }
+
+    async fn save(
+        &self,
+        by: &Actor,
+        vm: &Vm,
+        key: RequestKey,
+        deadline: Instant,
+    ) -> Result<SnapshotId, ApiError> {
+        let command = SaveBeforeUndo {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            vm: vm.id.to_string(),
+            expires_at: self.coordinator.expiry(),
+        };
+        Ok(self
+            .coordinator
+            .run_operation(by, key, command.into(), deadline)
+            .await?
+            .snapshot)
+    }
+}
+
+fn find_target(
+    state: &State,
+    by: &Actor,
+    vm: &Vm,
+    trail: Option<&Trail>,
+    request: &UndoRequest,
+) -> Result<SnapshotId, ApiError> {
+    let name = match &request.target {
+        Some(Target::Redo(true)) => {
+            let undone = trail
+                .and_then(|trail| trail.undone)
+                .filter(|id| state.snapshots.contains_key(id));
+            return undone
+                .ok_or_else(|| invalid("redo", "no state is left from an undo of this VM"));
+        }
+        Some(Target::Snapshot(name)) => name.clone(),
+        Some(Target::Steps(back)) => format!("{}~{back}", request.vm),
+        // With checkpoints, the latest snapshot is the present state.
+        Some(Target::Redo(false)) | None => {
+            format!("{}~{}", request.vm, u8::from(vm.spec.checkpoints.is_on()))
+        }
+    };
+    Ok(names::snapshot(state, by, &name)?.id)
+}
+
+/// Says what an undo of this VM cannot take back.
+fn warnings(vm: &Vm) -> Vec<String> {
+    let writable = vm
+        .spec
+        .attachments
+        .volumes
+        .iter()
+        .filter(|(_, mount)| !mount.is_read_only);
+    let mut warnings: Vec<_> = writable
+        .map(|(path, _)| format!("the volume at {path} keeps its changes"))
+        .collect();
+
+    if vm.spec.network == (Network::User { egress: true }) || vm.group.is_some() {
+        warnings.push(
+            "what the VM has done over the network stays done, and its connections are closed"
+                .to_owned(),
+        );
+    }
+    warnings
+}

@@ -1,0 +1,205 @@
+//! Finds the step since which a test fails, for `HistoryService.Bisect`. Each test has a temporary fork.
+
+mod search;
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use proto::v1::{BisectRequest, BisectResponse, BisectTest, ForkRequest, HistoryStep};
+use tokio::sync::mpsc;
+
+use self::search::{Next, Search, Verdict};
+use crate::{
+    change,
+    exec::BY_SIGNAL,
+    failure::Failure,
+    map::{
+        forks::is_no_room,
+        lease::Lease,
+        program::{Broken, Program, ProgramOutcome},
+    },
+    reach::Reach,
+    throwaway::{self, Effects},
+};
+
+const DEFAULT_JOBS: usize = 3;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The exit code for a step that cannot be tested, as in `git bisect run`.
+const SKIP: u8 = 125;
+/// Bytes that are kept of each output of a test.
+const MAX_OUTPUT: usize = 2 << 10;
+
+pub struct Bisection {
+    pub request: BisectRequest,
+    /// The steps to search, newest first, with their gaps.
+    pub steps: Vec<HistoryStep>,
+    /// Closing the receiver ends the search.
+    pub results: mpsc::Sender<BisectResponse>,
+}
+
+impl Bisection {
+    pub async fn run(&self, reach: &Reach) -> Result<(), Failure> {
+        throwaway::with_lease(reach, async |lease| {
+            tokio::select! {
+                searched = self.search(reach, lease) => searched,
+                () = self.results.closed() => Ok(()),
+            }
+        })
+        .await
+    }
+
+    async fn search(&self, reach: &Reach, lease: &Lease<'_>) -> Result<(), Failure> {
+        let testable = (0..self.steps.len()).filter(|step| self.steps[*step].gap.is_empty());
+        let mut search = Search::new(testable.collect());
+        let mut jobs = match self.request.jobs {
+            0 => DEFAULT_JOBS,
+            jobs => jobs as usize,
+        };
+
+        while let Next::Test(round) = search.next(jobs) {
+            let mut tests: FuturesUnordered<_> = round
+                .iter()
+                .map(|&step| async move { (step, self.test(reach, lease, step).await) })
+                .collect();
+            while let Some((step, outcome)) = tests.next().await {
+                match outcome {
+                    // The cluster or the quota may have room for fewer forks at once.
+                    Err(failure) if is_no_room(failure.reason) && round.len() > 1 => {
+                        jobs = jobs.clamp(2, round.len()) - 1
+                    }
+                    outcome => search.record(step, self.judge(step, outcome?).await?),
+                }
+            }
+        }
+
+        let _run_notices = self.results.send(self.conclude(&search.next(jobs))?).await;
+        Ok(())
+    }
+
+    /// Tests a step. Tries once more if the fork or its host fails, and then skips the step.
+    async fn test(
+        &self,
+        reach: &Reach,
+        lease: &Lease<'_>,
+        step: usize,
+    ) -> Result<ProgramOutcome, Failure> {
+        let mut outcome = self.attempt(reach, lease, step).await;
+        if matches!(outcome, Err(Broken::Again(_))) {
+            outcome = self.attempt(reach, lease, step).await;
+        }
+
+        outcome.or_else(|broken| match broken {
+            Broken::Final(failure) => Err(failure),
+            Broken::Again(error) => Ok(ProgramOutcome {
+                code: SKIP,
+                error: error.to_string(),
+                ..Default::default()
+            }),
+        })
+    }
+
+    async fn attempt(
+        &self,
+        reach: &Reach,
+        lease: &Lease<'_>,
+        step: usize,
+    ) -> Result<ProgramOutcome, Broken> {
+        let effects = Effects {
+            network: self.request.network,
+            writable_volumes: self.request.writable_volumes,
+        };
+        let source = format!("@{}", self.steps[step].snapshot);
+        let request = ForkRequest {
+            spread: true,
+            ..throwaway::request("fpbisect", &source, effects, lease)
+        };
+        let vm = match throwaway::fork(reach, request).await {
+            Err(failure) if is_no_room(failure.reason) => return Err(Broken::Final(failure)),
+            forked => forked?,
+        };
+
+        let outcome = self.program().run(reach, &vm).await;
+        let _else_with_the_lease = change!(
+            reach,
+            vms.delete_vm,
+            DeleteVmRequest {
+                vm: vm,
+                force: true
+            }
+        );
+        outcome
+    }
+
+    fn program(&self) -> Program {
+        let limit = match self.request.timeout_ms {
+            0 => DEFAULT_TIMEOUT,
+            ms => Duration::from_millis(ms),
+        };
+        Program {
+            argv: self.request.argv.iter().cloned().map(Vec::from).collect(),
+            env: self.request.env.clone(),
+            user: self.request.user.clone(),
+            limit: Some(limit),
+            input: None,
+            most_output: MAX_OUTPUT,
+        }
+    }
+
+    /// Reports a test, and returns its verdict.
+    async fn judge(&self, step: usize, outcome: ProgramOutcome) -> Result<Verdict, Failure> {
+        let step = self.steps[step].clone();
+        let (verdict, word) = match outcome.code {
+            0 => (Verdict::Good, "good"),
+            SKIP => (Verdict::Skipped, "skipped"),
+            code if i32::from(code) < BY_SIGNAL => (Verdict::Bad, "bad"),
+            code => {
+                let problem = format!(
+                    "the test has ended the search with exit code {code} in {}",
+                    step.reference
+                );
+                return Err(Failure::refused(problem, "only 1 to 127 mean bad"));
+            }
+        };
+
+        let output = [outcome.error.into_bytes(), outcome.errors, outcome.output].join(&b'\n');
+        let test = BisectTest {
+            step: Some(step),
+            verdict: word.to_owned(),
+            exit_code: outcome.code.into(),
+            output: String::from_utf8_lossy(&output).trim().to_owned(),
+        };
+        let _run_notices = self
+            .results
+            .send(BisectResponse {
+                test: Some(test),
+                ..Default::default()
+            })
+            .await;
+        Ok(verdict)
+    }
+
+    fn conclude(&self, end: &Next) -> Result<BisectResponse, Failure> {
+        match *end {
+            Next::Found {
+                first_bad,
+                last_good,
+            } => Ok(BisectResponse {
+                test: None,
+                first_bad: Some(self.steps[first_bad].clone()),
+                last_good: Some(self.steps[last_good].clone()),
+                untested: self.steps[first_bad + 1..last_good].to_vec(),
+            }),
+            Next::NoneBad(newest) => Err(Failure::refused(
+                format!(
+                    "the test passes in {}, the newest step that can be tested",
+                    self.steps[newest].reference
+                ),
+                "",
+            )),
+            Next::NoneGood | Next::Test(_) => Err(Failure::refused(
+                "the test has passed in no step",
+                "name a good one with --good, or allow what the test needs with --network or --writable-volumes",
+            )),
+        }
+    }
+}

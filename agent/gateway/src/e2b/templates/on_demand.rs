@@ -1,0 +1,210 @@
+//! Builds a template of a container image when the first sandbox asks for it.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{Build, BuildId, BuildState, Millis, State};
+use guest::sandbox::Pairs;
+use proto::v1::{
+    CreateBuildRequest, StartBuildRequest, start_build_request::Base,
+    template_service_client::TemplateServiceClient,
+};
+use ring::digest::{SHA256, digest};
+use tokio::time::timeout;
+use tonic::Status;
+
+use crate::{agent::retry, body::invalid, caller::change, e2b::team::Team};
+
+/// The template that E2B's clients send if their user names none.
+const DEFAULT_TEMPLATE: &str = "base";
+const IMAGE_KEY: &str = "forkypig.image";
+const WAIT_KEY: &str = "forkypig.buildSeconds";
+/// How long a request waits for the build by default. Its client gives up after 60 s.
+const WAIT_SECONDS: u32 = 45;
+/// How long requests get the error of a failed build, before one starts another.
+const FAILURE_TIME: Millis = 10_000;
+
+/// The container image that a request for a sandbox names.
+///
+/// A template's name must begin with a registry: a missing `team/app:v2` must not run a stranger's image from Docker Hub.
+pub fn requested_image<'a>(template: &'a str, metadata: &'a Pairs) -> Option<&'a str> {
+    if let Some(image) = metadata.get(IMAGE_KEY) {
+        return Some(image);
+    }
+    if template != DEFAULT_TEMPLATE {
+        let (registry, _) = template.split_once('/')?;
+        return registry.contains(['.', ':']).then_some(template);
+    }
+
+    // slime sends `image` and `size`, with any prefix. Other programs may describe a picture with that key.
+    metadata.iter().find_map(|(key, value)| {
+        let prefix = key
+            .strip_suffix("image")
+            .filter(|prefix| prefix.is_empty() || prefix.ends_with('/'))?;
+        let has_size = metadata.contains_key(&format!("{prefix}size"));
+        let is_reference = (value.contains([':', '/']) || has_size) && !is_picture(value);
+        is_reference.then_some(value.as_str())
+    })
+}
+
+fn is_picture(value: &str) -> bool {
+    let extension = value.rsplit('.').next().unwrap_or_default();
+    ["png", "jpg", "jpeg", "gif", "webp", "svg"].contains(&extension)
+        || value.starts_with('/')
+        || value.contains("://")
+        || value.contains([' ', ';'])
+}
+
+/// Returns the name of the caller's template of `image`, once that exists.
+pub async fn template_of(team: &Team, image: &str, metadata: &Pairs) -> Result<String, Status> {
+    let seconds = metadata
+        .get(WAIT_KEY)
+        .map_or(Ok(WAIT_SECONDS), |value| value.parse());
+    let seconds =
+        seconds.map_err(|_| invalid(format_args!("the metadata {WAIT_KEY} must be a number")))?;
+
+    let name = name_of(image);
+    let state = team.caller.agent.latest().await?;
+    if state
+        .versions(&team.caller.user.owner, &name)
+        .any(|version| !version.is_lost())
+    {
+        return Ok(name);
+    }
+
+    let build = join_or_start(team, &state, &name, image).await?;
+    drop(state);
+    let mut published = team.caller.agent.published();
+    let ending = published.wait_for(|now| {
+        now.view
+            .builds
+            .get(&build)
+            .is_none_or(|build| build.has_ended())
+    });
+    drop(timeout(Duration::from_secs(seconds.into()), ending).await);
+
+    let state = team.caller.agent.state();
+    let hint = format!("see `fpagent template logs {build}`");
+    match state.builds.get(&build).map(|build| &build.state) {
+        Some(BuildState::Ready(_)) => Ok(name),
+        Some(BuildState::Failed { message, .. }) => Err(invalid(format_args!(
+            "cannot build a template of the image {image:?}: {message}; {hint}"
+        ))),
+        _ => Err(Status::unavailable(format!(
+            "the template of the image {image:?} is not built yet: try again, or wait longer with the metadata {WAIT_KEY} and \
+             request_timeout; {hint}"
+        ))),
+    }
+}
+
+async fn join_or_start(
+    team: &Team,
+    state: &State,
+    name: &str,
+    image: &str,
+) -> Result<BuildId, Status> {
+    let builds = state
+        .builds
+        .values()
+        .filter(|build| build.owner == team.caller.user.owner && build.spec.template == name);
+    let latest = builds.max_by_key(|build| build.created_at);
+
+    let id = match latest {
+        Some(build) if build.state == BuildState::Waiting => build.id,
+        Some(build) if !build.has_ended() || has_just_failed(build, team.caller.agent.now()) => {
+            return Ok(build.id);
+        }
+        _ => create(team, name, latest).await?,
+    };
+
+    let request = StartBuildRequest {
+        build: id.to_string(),
+        base: Some(Base::Image(image.to_owned())),
+        ..Default::default()
+    };
+    retry(|| async {
+        TemplateServiceClient::new(team.caller.clone())
+            .start_build(request.clone())
+            .await
+    })
+    .await?;
+    Ok(id)
+}
+
+fn has_just_failed(build: &Build, now: Millis) -> bool {
+    matches!(build.state, BuildState::Failed { .. })
+        && build
+            .ended_at
+            .is_some_and(|ended| now < ended + FAILURE_TIME)
+}
+
+/// All gateways that have seen the same `previous` build derive the same request id, and so get the same new build.
+async fn create(team: &Team, name: &str, previous: Option<&Arc<Build>>) -> Result<BuildId, Status> {
+    let previous = previous.map_or(BuildId(0), |build| build.id);
+    let request = CreateBuildRequest {
+        template: name.to_owned(),
+        request_id: format!("{}-{previous}", hash(name)),
+        ..Default::default()
+    };
+    let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
+    build.id.parse().map_err(invalid)
+}
+
+/// The images of a data set differ at the ends of their names.
+fn name_of(image: &str) -> String {
+    let last = image.rsplit('/').next().unwrap_or_default();
+    let label = last
+        .to_ascii_lowercase()
+        .replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    format!(
+        "image-{}-{}",
+        &label[label.len().saturating_sub(36)..],
+        hash(image)
+    )
+}
+
+fn hash(text: &str) -> String {
+    let hash = digest(&SHA256, text.as_bytes());
+    hash.as_ref()[..8]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn image(template: &str, metadata: &[(&str, &str)]) -> Option<String> {
+        let metadata = metadata
+            .iter()
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect();
+        requested_image(template, &metadata).map(str::to_owned)
+    }
+
+    #[test]
+    fn images_are_found_in_the_template_and_in_the_metadata_of_slime() {
+        assert_eq!(image("ghcr.io/a/b:1", &[]).unwrap(), "ghcr.io/a/b:1");
+        assert_eq!(
+            image("base", &[("x.io/image", "swe/task:1")]).unwrap(),
+            "swe/task:1"
+        );
+        assert_eq!(
+            image("base", &[("image", "debian"), ("size", "md")]).unwrap(),
+            "debian"
+        );
+    }
+
+    #[test]
+    fn templates_and_other_metadata_name_no_image() {
+        assert_eq!(image("team/app:v2", &[("image", "python:3")]), None);
+        assert_eq!(
+            image("base", &[("image", "cats/1.png"), ("size", "12")]),
+            None
+        );
+        assert_eq!(
+            image("base", &[("baseimage", "python:3"), ("image", "logo")]),
+            None
+        );
+    }
+}

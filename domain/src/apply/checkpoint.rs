@@ -1,0 +1,179 @@
+//! Turns checkpoints on and off, and starts them.
+
+use std::{iter, sync::Arc};
+
+use super::{
+    capture,
+    fields::invalid,
+    new_operation::{self, NewOperation},
+    operation, preconditions, thinning, trails,
+};
+use crate::{
+    command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints},
+    history::{Entry, Line},
+    ids::{OperationId, VmId},
+    model::{CaptureMode, Checkpoint, Millis, OperationKind, State, Step, Vm},
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    quotas::Usage,
+    response::{Outcome, Rejection, Response},
+};
+
+const OVERLAPPED: &str = "it ended together with the next step";
+
+pub(super) fn set(state: &mut State, by: &Actor, now: Millis, command: &SetCheckpoints) -> Outcome {
+    let limits = command.limits;
+    thinning::check(limits)?;
+
+    match &command.object {
+        ObjectName::Vm(name) => {
+            let vm = names::vm(state, by, name)?;
+            vm.check_ruled_by(by)?;
+            let id = vm.id;
+            state.vms.change(&id, |vm| vm.spec.checkpoints = limits);
+            if limits.is_on() {
+                thinning::thin(state, now, id);
+            }
+            Ok(Response::Vm(id))
+        }
+        ObjectName::Snapshot(name) => {
+            let snapshot = names::snapshot(state, by, name)?;
+            snapshot.check_ruled_by(by)?;
+            let id = snapshot.id;
+            if let Some(snapshot) = state.snapshots.get_mut(&id) {
+                Arc::make_mut(snapshot).spec.checkpoints = limits;
+            }
+            Ok(Response::Snapshot(id))
+        }
+        ObjectName::Image(_) | ObjectName::Volume(_) => Err(invalid("source", Problem::NoHistory)),
+    }
+}
+
+/// Never refused: the VM may be gone.
+pub(super) fn record(state: &mut State, now: Millis, command: &RecordSteps) -> Outcome {
+    let RecordSteps {
+        operation,
+        vm: id,
+        expires_at,
+        ..
+    } = *command;
+    let vm = state.vms.get(&id).filter(|vm| vm.boot == command.boot);
+    let Some((vm, (last, earlier))) = vm.zip(command.steps.split_last()) else {
+        return Ok(Response::Done);
+    };
+
+    if has_step(state, vm, last) {
+        if let Some(reason) = &command.obstacle
+            && state.is_checkpoint(operation)
+        {
+            operation::fail_operation(state, now, operation, reason, false)?;
+        }
+        return Ok(Response::Done);
+    }
+
+    let refusal = check(state, vm, operation).err();
+    let obstacle = command
+        .obstacle
+        .clone()
+        .or(refusal.map(|refusal| reason_for(&refusal).to_owned()));
+    for step in earlier {
+        trails::change(state, id, |trail| trail.add_gap(step.clone(), OVERLAPPED));
+    }
+    if let Some(reason) = obstacle {
+        trails::change(state, id, |trail| trail.add_gap(last.clone(), &reason));
+        return Ok(Response::Done);
+    }
+
+    begin(state, now, operation, id, Some(last.clone()), expires_at)?;
+    state
+        .vms
+        .change(&id, |vm| trails::lead_to(vm, operation.snapshot()));
+    Ok(Response::Done)
+}
+
+pub(super) fn save_before_undo(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    command: &SaveBeforeUndo,
+) -> Outcome {
+    let operation = command.operation;
+    let vm = names::vm(state, by, &command.vm)?;
+    vm.check_ruled_by(by)?;
+    check(state, vm, operation)?;
+    preconditions::check_not_captured(state, vm, by)?;
+
+    let id = vm.id;
+    begin(state, now, operation, id, None, command.expires_at)
+}
+
+fn has_step(state: &State, vm: &Vm, step: &Step) -> bool {
+    let line = Line::of_vm(state, &Actor::cluster(), vm);
+    line.entries.iter().any(|(_, entry)| match entry {
+        Entry::Snapshot(snapshot) => snapshot.step() == Some(step),
+        Entry::Gap(gap) => gap.step == *step,
+        Entry::Unlisted(_) => false,
+    })
+}
+
+fn check(state: &State, vm: &Vm, operation: OperationId) -> Result<(), Rejection> {
+    new_operation::check_id(state, operation, 0)?;
+    preconditions::check_capturable(state, vm)?;
+    state.check_quota(&vm.ownership.owner, Usage::of_snapshot())
+}
+
+/// The reason for a gap. It is stored, so it cannot be the refusal's wording, which differs between releases.
+fn reason_for(refusal: &Rejection) -> &'static str {
+    match refusal {
+        Rejection::OverQuota { .. } => "the owner's quota for snapshots was used up",
+        Rejection::WrongState {
+            problem: Problem::BeingMoved { .. },
+            ..
+        } => "the VM was being moved",
+        _ => "the VM was not running",
+    }
+}
+
+fn begin(
+    state: &mut State,
+    now: Millis,
+    operation: OperationId,
+    id: VmId,
+    step: Option<Step>,
+    expires_at: Millis,
+) -> Outcome {
+    trails::change(state, id, |_| {});
+    let vm = Arc::clone(&state.vms[&id]);
+
+    // As a parent, an earlier checkpoint or a suspension of this VM could never be deleted.
+    let source = vm.source.snapshot().and_then(|id| state.snapshots.get(&id));
+    let origin = iter::successors(source, |one| state.snapshots.get(&one.parent?))
+        .find(|one| one.vm.vm != id)
+        .map(|one| one.id);
+
+    let new = NewOperation {
+        kind: OperationKind::Snapshot,
+        owner: vm.ownership.owner.clone(),
+        mode: CaptureMode::Auto,
+        count: 0,
+        paused: false,
+        to: None,
+        expires_at,
+        group: None,
+    };
+    let started = capture::begin(state, now, operation, &vm, None, new);
+
+    if let Some(snapshot) = state
+        .snapshots
+        .get_mut(&operation.snapshot())
+        .map(Arc::make_mut)
+    {
+        snapshot.parent = origin;
+        snapshot.checkpoint = Some(Checkpoint {
+            step,
+            is_kept: true,
+        });
+    }
+    started
+}

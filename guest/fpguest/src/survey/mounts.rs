@@ -1,0 +1,72 @@
+//! The mounts of a guest, and the paths that a comparison leaves out.
+
+use std::{
+    fs, io,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+/// Paths that every fork changes by itself. `ssh_host_*` is skipped as well.
+const VOLATILE: [&str; 7] = [
+    "/dev",
+    "/proc",
+    "/run",
+    "/sys",
+    "/etc/hostname",
+    "/etc/machine-id",
+    "/var/lib/forkypig",
+];
+/// Beginnings of the types of file systems that have no content, or whose servers are stopped or unreachable.
+const UNREADABLE: [&str; 8] = [
+    "proc", "sysfs", "cgroup", "fuse", "nfs", "cifs", "9p", "autofs",
+];
+
+#[derive(Default)]
+pub struct Mounts {
+    /// True if the root is an ext4 file system whose inode tables show each change at once.
+    pub has_inode_tables: bool,
+    /// The readable mounts other than the root.
+    pub others: Vec<PathBuf>,
+    pub volumes: Vec<PathBuf>,
+    skipped: Vec<PathBuf>,
+}
+
+impl Mounts {
+    pub fn read() -> io::Result<Self> {
+        let mut mounts = Self {
+            skipped: VOLATILE.map(PathBuf::from).into(),
+            ..Self::default()
+        };
+
+        for line in fs::read_to_string("/proc/mounts")?.lines() {
+            let [_, path, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            let path = PathBuf::from(path.replace("\\040", " "));
+            if kind == "fuse.forkypig" {
+                mounts.volumes.push(path.clone());
+            }
+
+            if path == Path::new("/") {
+                mounts.has_inode_tables = kind == "ext4" && !options.contains("lazytime");
+            } else if UNREADABLE.iter().any(|start| kind.starts_with(start)) {
+                mounts.skipped.push(path);
+            } else {
+                mounts.others.push(path);
+            }
+        }
+        Ok(mounts)
+    }
+
+    /// True if a walk stops at this path.
+    pub fn skips(&self, path: &Path) -> bool {
+        let path = path.as_os_str();
+        path.as_bytes().starts_with(b"/etc/ssh/ssh_host_")
+            || self.skipped.iter().any(|one| one.as_os_str() == path)
+    }
+
+    /// True if a walk from the root does not reach this path.
+    pub fn hides(&self, path: &Path) -> bool {
+        path.ancestors().any(|ancestor| self.skips(ancestor))
+    }
+}
