@@ -18,6 +18,7 @@ Benchmarks of the page, with their minutes on two processors:
   kvm       60   forks beside microsandbox and smolvm, under KVM. Without KVM, all run in an emulated host
   work      10   forks and snapshots of busy guests
   episodes   8   100 episodes of E2B's client at once
+  steps     10   checkpoints after 2,000 commands, and the diff of a step
   trials     8   trials of Harbor, beside a start of their services
   desktop   15   forks of deploy/templates/desktop, beside its boot and QEMU's loadvm
   images     2   container images that share their base
@@ -68,7 +69,7 @@ Environment:
 USAGE
 }
 
-of_page=(forks kvm work episodes trials desktop images hosts bucket volumes network raft failover state)
+of_page=(forks kvm work episodes steps trials desktop images hosts bucket volumes network raft failover state)
 of_mechanisms=(soak churn upgrade start paused store planner rates egress)
 is_among() { [[ " ${*:2} " == *" $1 "* ]]; } # WORD LIST...
 
@@ -113,7 +114,7 @@ prepare() { # BENCHMARK...
     local name programs=() needs=()
     for name; do
         case $name in
-            work | episodes | volumes | start | rates) needs+=(debian) ;;
+            work | episodes | steps | volumes | start | rates) needs+=(debian) ;;
             trials | desktop | images) needs+=(container) ;;
             bucket) needs+=(debian harness) ;;
             hosts | raft | failover | state | store | planner) needs+=(harness) ;;
@@ -164,6 +165,7 @@ run() { # BENCHMARK [ONLY]
         rates) apart python3 -Bu -m work.rates "$fpagent" "$images" "$out" ;;
         egress) apart python3 -Bu -m work.egress "$fpagent" ;;
         episodes) with_cluster 3 python episodes ;;
+        steps) with_cluster 3 python checkpoints "${quick[@]}" ;;
         soak | churn) with_cluster 3 python "$1" "${quick[@]}" "${soak_options[@]}" ;;
         upgrade) FPAGENT=$beside with_cluster 3 python upgrade "$fpagent" ;;
         paused) with_cluster 1 python paused "${quick[@]}" ;;

@@ -101,7 +101,7 @@ rust_is_new_enough() {
 install_clients() (
     cd "$repo"
     sum=$(cat tests/clients/{requirements.txt,package.json} clients/python/{pyproject.toml,hatch_build.py} \
-        proto/proto/forkypig/v1/* | sha256sum | cut -c 1-16)
+        examples/undo_agent.txt proto/proto/forkypig/v1/* | sha256sum | cut -c 1-16)
     packages=(-c tests/clients/requirements.txt e2b hatchling mypy pytest types-protobuf types-PyYAML) stamp=.local/python/checker-$sum
     if [ "$with_all_tests" = 1 ]; then packages=(-r tests/clients/requirements.txt) stamp=.local/python/clients-$sum; fi
     if [ ! -e "$stamp" ] || [ ! -d clients/python/forkypig/v1 ]; then
@@ -110,6 +110,9 @@ install_clients() (
         .local/python/bin/python -m pip install --quiet --disable-pip-version-check --no-compile "${packages[@]}" -e clients/python
         # The tests use only the interface of its providers. The rest needs gigabytes.
         [ "$with_all_tests" != 1 ] || .local/python/bin/python -m pip install --quiet --disable-pip-version-check --no-deps desktop-env==1.0.2
+        # These run in the Debian guest.
+        [ "$with_all_tests" != 1 ] || .local/python/bin/python -m pip install --quiet --disable-pip-version-check --no-deps \
+            --python-version 3.11 --upgrade --target .local/undo-agent -r examples/undo_agent.txt
         rm -f .local/python/{checker,clients}-*
         touch "$stamp" ".local/python/checker-$sum"
     fi

@@ -150,7 +150,8 @@ def translated() -> Iterator[None]:
         may_pass = any(isinstance(detail, RetryInfo) for detail in error.details or ())
         for detail in error.details or ():
             if isinstance(detail, ErrorInfo):
-                raise Error(f"{error.message}; {detail.metadata['hint']}", detail.reason, may_pass) from None
+                message = "; ".join(filter(None, [error.message, detail.metadata["hint"]]))
+                raise Error(message, detail.reason, may_pass) from None
         raise Error(str(error.message), error.status.name) from None
     except (OSError, StreamTerminatedError) as error:
         raise Error(f"the connection to the gateway failed: {error}", "UNAVAILABLE") from error

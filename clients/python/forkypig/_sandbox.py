@@ -57,9 +57,10 @@ class Sandbox:
         variables = [f"{name}={value}" for name, value in (env or {}).items()]
         user = user or self.user
         folder = self.path(cwd)
+        step = f"FORKYPIG_STEP={shlex.join(argv):.1000}"
         if self.service:
             argv = [SERVICES, "execute", self.service, user, folder, *variables, "--", *argv]
-            variables, user, folder = [], "", "/"
+            variables, user, folder = [step], "", "/"
 
         if sum(len(word.encode()) + 8 for word in [*argv, *variables]) > _MAX_COMMAND:
             exports = "".join(f"export {shlex.quote(variable)}\n" for variable in variables)

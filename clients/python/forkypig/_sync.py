@@ -54,6 +54,14 @@ def _plain(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Cal
     return _wrapped(method, lambda result: result)
 
 
+def _vm(vm: aio.Vm) -> Vm:
+    return Vm(vm)
+
+
+def _snapshot(snapshot: aio.Snapshot) -> Snapshot:
+    return Snapshot(snapshot)
+
+
 def _vms(vms: list[aio.Vm]) -> list[Vm]:
     return [Vm(vm) for vm in vms]
 
@@ -87,6 +95,11 @@ class Snapshot(_Object[aio.Snapshot]):
     map = _plain(aio.Snapshot.map)
     log = _plain(aio.Snapshot.log)
     diff = _plain(aio.Snapshot.diff)
+    step = _wrapped(aio.Snapshot.step, _snapshot)
+    throwaway = _wrapped(aio.Snapshot.throwaway, _vm)
+    set_checkpoints = _plain(aio.Snapshot.set_checkpoints)
+    bisect = _plain(aio.Snapshot.bisect)
+    tag = _plain(aio.Snapshot.tag)
     export = _plain(aio.Snapshot.export)
     push = _plain(aio.Snapshot.push)
     warm = _plain(aio.Snapshot.warm)
@@ -119,6 +132,12 @@ class Vm(_Object[aio.Vm]):
     map = _plain(aio.Vm.map)
     log = _plain(aio.Vm.log)
     diff = _plain(aio.Vm.diff)
+    step = _wrapped(aio.Vm.step, _snapshot)
+    throwaway = _wrapped(aio.Vm.throwaway, _vm)
+    set_checkpoints = _plain(aio.Vm.set_checkpoints)
+    bisect = _plain(aio.Vm.bisect)
+    undo = _plain(aio.Vm.undo)
+    redo = _plain(aio.Vm.redo)
     info = _plain(aio.Vm.info)
     run = _plain(aio.Vm.run)
     read = _plain(aio.Vm.read)

@@ -48,8 +48,12 @@ class Trial:
         self._cluster = aio.Cluster()
         self._api = self._cluster.api
         self._lease = ""
+        self._checkpoints = os.environ.get("FORKYPIG_CHECKPOINTS", "")
+        if self._checkpoints not in ("", "failed", "all"):
+            raise ValueError("FORKYPIG_CHECKPOINTS names the trials whose steps are kept: `failed` or `all`")
         self._renewal: asyncio.Task[None] | None = None
         self._vm: aio.Vm | None = None
+        self._keeps_vm = False
 
     async def start(self, task: str, inputs: Inputs, *, egress: Egress | None, rebuild: bool = False) -> None:
         """Forks the warm snapshot of a project, which is built first if the owner lacks it."""
@@ -64,6 +68,8 @@ class Trial:
                     _sandboxes[snapshot] = await _sandbox.find(self._api, self._vm.id, has_services)
                 for service, sandbox in _sandboxes[snapshot].items():
                     self.sandboxes[service] = replace(sandbox, api=self._api, vm_id=self._vm.id)
+                if self._checkpoints:
+                    await self._vm.set_checkpoints()
         except BaseException:
             await self.end()
             raise
@@ -72,6 +78,21 @@ class Trial:
         assert self._vm, "the trial has not started"
         with cluster_faults():
             await self._vm.set_egress(egress)
+
+    async def keep_steps(self, has_passed: Callable[[], bool]) -> str | None:
+        """If the user has asked for this trial's checkpoints, lets its VM outlive `end`, and returns the VM's name."""
+        if not (self._vm and self._checkpoints) or self._checkpoints == "failed" and has_passed():
+            return None
+
+        request = lease_pb2.SetKeepRequest(vm=self._vm.id, keep=lease_pb2.Keep(ttl_ms=_KEPT_SECONDS * 1000))
+        try:
+            await call(self._api.leases.SetKeep, request)
+        except Error as error:
+            _log.warning("cannot keep the steps of %s: %s", self.name, error)
+            return None
+        self._keeps_vm = True
+        _log.warning("the steps of %s are kept for a week: fpagent log %s", self.name, self._vm.name)
+        return self._vm.name
 
     async def end(self, *, keep: bool = False) -> str | None:
         """Deletes the fork. With `keep`, first takes a snapshot of it, and returns that one's name."""
@@ -84,7 +105,15 @@ class Trial:
             _log.warning("the end of %s is kept for a week: fpagent fork @%s", self.name, name)
             return name
         finally:
+            await self._suspend_if_kept()
             await self._end_lease()
+
+    async def _suspend_if_kept(self) -> None:
+        try:
+            if self._vm and self._keeps_vm:
+                await self._vm.suspend()
+        except Error as error:
+            _log.warning("cannot suspend the VM of %s: %s", self.name, error)
 
     async def _take_lease(self) -> None:
         seconds = float(os.environ.get("FORKYPIG_LEASE_SECONDS", 120))

@@ -30,6 +30,9 @@ from .v1 import (
 Command = str | Sequence[str]
 """A command line for `sh -c`, or a program with its arguments."""
 
+_STEP = "FORKYPIG_STEP"
+"""This variable describes a command in its VM's history. If it is empty, the command is not a step."""
+
 
 class Identified(Protocol):
     """A VM, a snapshot or a volume, of this client or of the blocking one."""
@@ -69,14 +72,14 @@ class Cluster:
         self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
         ttl: float | None = None, sleep_after: float | None = None, egress: Egress | None = None,
         volumes: Mounts | None = None, max_cpus: int = 0, max_memory_mib: int = 0, rates: Rates | None = None,
-        nested: bool = False, screen: tuple[int, int] | None = None,
+        nested: bool = False, screen: tuple[int, int] | None = None, checkpoints: bool = False,
     ) -> Vm:
         """Boots a VM, and waits until it runs. It is deleted after `ttl`.
 
         `image` is a name, or docker://NAME:TAG, which is imported if it is missing: see `pull_image`.
         Within `max_cpus` and `max_memory_mib`, the VM and its forks can change their size without a boot.
         With `nested`, the guest gets nested virtualization and performance counters, which weaken its isolation.
-        `screen` is a width and a height, and gives the VM `Vm.screen`.
+        `screen` is a width and a height, and gives the VM `Vm.screen`. For `checkpoints`, see `Vm.set_checkpoints`.
         """
         if volumes or max_cpus or max_memory_mib or rates:
             await self.api.require_volumes_and_sizes()
@@ -84,6 +87,8 @@ class Cluster:
             await self.api.require("isolation", "nested needs")
         if screen:
             await self.api.require("screens", "screen needs")
+        if checkpoints:
+            await self.api.require("checkpoints", "checkpoints need")
         if ":" in image:
             image = await self.pull_image(image)
 
@@ -91,7 +96,7 @@ class Cluster:
             name=name, image=image, cpus=cpus, memory_bytes=memory_mib << 20, group=group, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), network=vm_pb2.Network(egress=_egress.message(egress)),
             volumes=_mounts(volumes), max_cpus=max_cpus, max_memory_bytes=max_memory_mib << 20,
-            rates=_rates.message(rates), nested=nested,
+            rates=_rates.message(rates), nested=nested, checkpoints=_checkpoints(checkpoints or None),
             screen=screen_pb2.ScreenSize(width=screen[0], height=screen[1]) if screen else None,
         )
         vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
@@ -109,7 +114,7 @@ class Cluster:
         return [Vm(self.api, vm.id, vm.name) for part in parts for vm in part.vms]
 
     async def snapshot(self, name: str) -> Snapshot:
-        """Finds a snapshot by its name or id."""
+        """Finds a snapshot by its name or id, or as VM~N."""
         found = await call(self.api.snapshots.GetSnapshot, snapshot_pb2.GetSnapshotRequest(snapshot=name))
         return Snapshot(self.api, found.id, found.name)
 
@@ -231,32 +236,79 @@ class Source(Object):
         sleep_after: float | None = None, settings: Mapping[str, str] | None = None,
         secrets: Mapping[str, str | bytes] | None = None, egress: Egress | None = None, boot_disk: bool = False,
         volumes: Mounts | None = None, inherit_volumes: bool = True, cpus: int = 0, memory_mib: int = 0,
-        disk_mib: int = 0, rates: Rates | None = None,
+        disk_mib: int = 0, rates: Rates | None = None, checkpoints: bool | None = None,
     ) -> list[Vm]:
         """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret.
 
         With `boot_disk`, copies of a snapshot boot its disk, without its processes and unwritten data.
         `volumes` adds to those that the copies share with the source. `cpus` and `memory_mib` must be within the
-        source's maxima.
+        source's maxima. `checkpoints` replaces the setting that the copies inherit.
         """
         if volumes or cpus or memory_mib or disk_mib or rates:
             await self._api.require_volumes_and_sizes()
+        if checkpoints:
+            await self._api.require("checkpoints", "checkpoints need")
 
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), settings=settings, egress=_egress.message(egress),
             secrets={key: _bytes(value) for key, value in (secrets or {}).items()}, boot_disk=boot_disk,
             volumes=_mounts(volumes), no_volumes=not inherit_volumes, cpus=cpus, memory_bytes=memory_mib << 20,
-            disk_bytes=disk_mib << 20, rates=_rates.message(rates),
+            disk_bytes=disk_mib << 20, rates=_rates.message(rates), checkpoints=_checkpoints(checkpoints),
         )
+        return await self._fork(request)
+
+    async def _fork(self, request: vm_pb2.ForkRequest) -> list[Vm]:
         # After the default deadline, the forks would still start, and nobody would delete them.
         children = (await call(partial(self._api.vms.Fork, timeout=3600), request)).children
         vms = [Vm(self._api, child.id, child.name) for child in children]
         await _all_or_none(vms, (fork_error(child) for child in children if child.error))
         return vms
 
+    async def throwaway(self, *, network: bool = False, writable_volumes: bool = False, ttl: float = 3600) -> Vm:
+        """Makes a fork that changes nothing outside itself, for a dry run or for grading. Use it in a `with` block.
+
+        Its `diff()` says what its commands have changed.
+        """
+        await self._api.require("checkpoints", "throwaway needs")
+        request = vm_pb2.ForkRequest(
+            source=self._PREFIX + self.id, count=1, keep=_keep(ttl), checkpoints=_checkpoints(False),
+            egress=_egress.message(None if network else Egress("none")), read_only_volumes=not writable_volumes,
+        )
+        return (await self._fork(request))[0]
+
+    async def set_checkpoints(self, enabled: bool = True, *, keep: int = 0, max_size_mib: int = 0) -> None:
+        """Takes a snapshot after each step of this VM, or of each later fork of this snapshot.
+
+        Beyond `keep` (256) or `max_size_mib` (4096), old checkpoints are thinned out.
+        """
+        policy = vm_pb2.CheckpointPolicy(enabled=enabled, keep=keep, max_bytes=max_size_mib << 20)
+        request = history_pb2.SetCheckpointsRequest(source=self._PREFIX + self.id, checkpoints=policy)
+        await call(self._api.history.SetCheckpoints, request)
+
+    async def step(self, back: int = 0) -> Snapshot:
+        """Returns the snapshot of `back` steps ago, which the command line calls VM~N."""
+        request = snapshot_pb2.GetSnapshotRequest(snapshot=f"{self.id}~{back}")
+        found = await call(self._api.snapshots.GetSnapshot, request)
+        return Snapshot(self._api, found.id, found.name)
+
+    async def bisect(
+        self, command: Command, *, good: Identified | str = "", jobs: int = 0, env: Mapping[str, str] | None = None,
+        user: str = "", timeout: float | None = None, network: bool = False, writable_volumes: bool = False,
+    ) -> history_pb2.BisectResponse:
+        """Finds the step since which a command fails, in temporary forks. Exit codes are those of `git bisect run`.
+
+        The result has `first_bad`, `last_good`, and the `untested` steps between them.
+        """
+        request = history_pb2.BisectRequest(
+            source=self._PREFIX + self.id, good=good if isinstance(good, str) else good.id, jobs=jobs, user=user,
+            argv=[word.decode() for word in _argv(command)], env=map("=".join, (env or {}).items()),
+            timeout_ms=_ms(timeout), network=network, writable_volumes=writable_volumes,
+        )
+        return (await call(self._api.history.Bisect, request))[-1]
+
     async def log(self) -> history_pb2.History:
-        """Returns the snapshots that led here, newest first, and the image."""
+        """Returns the steps and snapshots that led here, newest first, and the image."""
         return await call(self._api.history.GetHistory, history_pb2.GetHistoryRequest(source=self._PREFIX + self.id))
 
     async def diff(
@@ -303,11 +355,20 @@ class Snapshot(Source):
 
     _PREFIX = "@"
 
-    async def export(self, file: str | Path, *, since: Identified | str = "", disk_only: bool = False) -> None:
-        """Writes an archive without what `since` has, or only the disk as qcow2."""
+    async def tag(self, name: str) -> None:
+        """Names the snapshot. A checkpoint with a name outlives its VM."""
+        await call(self._api.snapshots.TagSnapshot, snapshot_pb2.TagSnapshotRequest(snapshot=self.id, name=name))
+
+    async def export(
+        self, file: str | Path, *, since: Identified | str = "", disk_only: bool = False, with_commands: bool = False,
+    ) -> None:
+        """Writes an archive without what `since` has, or only the disk as qcow2.
+
+        `with_commands` adds the command lines of the latest steps, which can contain secrets.
+        """
         if since and disk_only:
             raise ValueError("since and disk_only exclude each other")
-        request = archive_pb2.ExportSnapshotRequest(snapshot=self.id, disk_only=disk_only)
+        request = archive_pb2.ExportSnapshotRequest(snapshot=self.id, disk_only=disk_only, with_commands=with_commands)
         if since:
             request.since = since if isinstance(since, str) else since.id
         await _archives.export(self._api, request, Path(file))
@@ -362,11 +423,11 @@ class Vm(Source):
 
     async def read(self, path: str) -> Output:
         """Returns the content of a file."""
-        return (await self.run(["cat", "--", path])).stdout
+        return (await self.run(["cat", "--", path], env={_STEP: ""})).stdout
 
     async def write(self, path: str, content: str | bytes) -> None:
         """Creates or replaces a file."""
-        await self.run(["sh", "-c", 'cat >"$0"', path], stdin=content)
+        await self.run(["sh", "-c", 'cat >"$0"', path], stdin=content, env={_STEP: f"(upload) {path}"})
 
     async def wait_for_port(self, port: int, timeout: float = 60) -> None:
         """Waits until a program in the guest accepts connections."""
@@ -425,6 +486,17 @@ class Vm(Source):
         """Puts memory, processes and disk back to a snapshot. `boot_disk` takes only the disk, and boots it."""
         to = snapshot if isinstance(snapshot, str) else snapshot.id
         await call(self._api.vms.ResetVm, vm_pb2.ResetVmRequest(vm=self.id, snapshot=to, boot_disk=boot_disk))
+
+    async def undo(self, steps: int | None = None, *, discard: bool = False) -> history_pb2.UndoResponse:
+        """Takes back the last step, or several: files, processes and memory. The result's `warnings` say what stays.
+
+        The present state is saved for `redo`. A VM that does not run needs `discard`, which leaves that out.
+        """
+        return await call(self._api.history.Undo, history_pb2.UndoRequest(vm=self.id, steps=steps, discard=discard))
+
+    async def redo(self) -> history_pb2.UndoResponse:
+        """Returns to the state that the last `undo` has left."""
+        return await call(self._api.history.Undo, history_pb2.UndoRequest(vm=self.id, redo=True))
 
     async def resize(
         self, *, cpus: int = 0, memory_mib: int = 0, disk_mib: int = 0, rates: Rates | None = None,
@@ -541,6 +613,10 @@ def _ms(seconds: float | None) -> int:
 
 def _keep(ttl: float | None) -> lease_pb2.Keep | None:
     return None if ttl is None else lease_pb2.Keep(ttl_ms=_ms(ttl))
+
+
+def _checkpoints(enabled: bool | None) -> vm_pb2.CheckpointPolicy | None:
+    return None if enabled is None else vm_pb2.CheckpointPolicy(enabled=enabled)
 
 
 def _mounts(volumes: Mounts | None) -> list[volume_pb2.VolumeMount]:

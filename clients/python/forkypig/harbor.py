@@ -85,8 +85,20 @@ class Environment(BaseEnvironment):
 
     async def stop(self, delete: bool) -> None:
         """Without `delete`, keeps a snapshot in place of the running VM."""
+        if self._trial and (vm := await self._trial.keep_steps(self._has_passed)):
+            (self.trial_paths.trial_dir / "vm.txt").write_text(vm + "\n")
         if self._trial and (snapshot := await self._trial.end(keep=not delete)):
             (self.trial_paths.trial_dir / "snapshot.txt").write_text(snapshot + "\n")
+
+    def _has_passed(self) -> bool:
+        """True if the verifier has given full rewards. One with an environment of its own has not run yet."""
+        paths = self.trial_paths
+        try:
+            if paths.reward_json_path.exists():
+                return min(map(float, dict(json.loads(read_text(paths.reward_json_path))).values())) >= 1
+            return float(read_text(paths.reward_text_path)) >= 1
+        except (OSError, TypeError, ValueError):
+            return False
 
     async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
         await self._started().set_egress(_egress(network_policy))

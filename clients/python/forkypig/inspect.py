@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any, Literal, overload
 
 from inspect_ai.log._samples import sample_active
+from inspect_ai.scorer import value_to_float
+from inspect_ai.solver._task_state import sample_state
 from inspect_ai.util import (
     ComposeConfig, ExecResult, OutputLimitExceededError, SandboxConnection, SandboxEnvironment,
     SandboxEnvironmentConfigType, SandboxEnvironmentLimits, SandboxTimeoutError, SandboxUnavailableError,
@@ -79,6 +81,7 @@ class Provider(SandboxEnvironment):
         interrupted: bool,
     ) -> None:
         for trial in {environment.as_type(cls)._trial for environment in environments.values()}:
+            await trial.keep_steps(_has_passed)
             await trial.end(keep=os.environ.get("FORKYPIG_KEEP") == "1")
             _open_trials.discard(trial)
 
@@ -159,6 +162,13 @@ class Provider(SandboxEnvironment):
             output = result.stdout.text + result.stderr.text
             raise SandboxTimeoutError(f"Command timed out after {timeout} seconds", output or None, reason="command")
         return result.exit_code, result
+
+
+def _has_passed() -> bool:
+    """True if all scorers have given the current sample a full score."""
+    state = sample_state()
+    scores = (state.scores or {}) if state else {}
+    return min((value_to_float()(score.value) for score in scores.values()), default=0) >= 1
 
 
 def _inputs(config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]) -> Inputs:

@@ -120,3 +120,28 @@ def test_a_wrong_key_is_reported_at_the_start():
     done = subprocess.run([os.environ["FPAGENT"], "mcp"], env={**os.environ, "FORKYPIG_KEY": "fp_wrong"},
                           capture_output=True, text=True, input="")
     assert (done.returncode, done.stdout) == (1, "") and "unknown API key" in done.stderr
+
+
+def test_an_assistant_finds_and_undoes_its_bad_step(key):
+    async def main():
+        vm = unique()
+        async with assistant(key) as call:
+            await call("create", name=vm, image="tiny")
+            await call("set_checkpoints", source=vm)
+            await call("write_file", vm=vm, path="/note", text="kept")
+            tried = await call("run_in_fork", source=vm, command="rm /note", diff=True)
+            assert [one["name"] for one in tried["diff"]["differences"]] == ["/note"]
+
+            for command in "rm /note", "true":
+                await call("run", vm=vm, command=command)
+            assert "No such file" in await call("read_file", vm=vm, path="/note")
+            found = await call("bisect", source=vm, command="test -e /note")
+            assert (found["firstBad"]["reference"], found["firstBad"]["command"]) == (f"{vm}~1", "rm /note")
+
+            await call("undo", vm=vm, steps=2)
+            assert (await call("read_file", vm=vm, path="/note"))["text"] == "kept"
+            await call("undo", vm=vm, redo=True)
+            assert "No such file" in await call("read_file", vm=vm, path="/note")
+            await call("delete", name=vm)
+
+    asyncio.run(main())

@@ -179,3 +179,24 @@ def test_volumes_of_forks_and_maps_and_a_resize(cluster):
         rates = vm.info().rates
         assert (rates.disk_operations, rates.network_bytes) == (500, 0)
         assert vm.run("nproc").stdout == b"2\n"
+
+
+def test_steps_are_tried_compared_and_undone(cluster):
+    with cluster.snapshot("base").fork(checkpoints=True)[0] as vm:
+        # The second write goes to a page that is writable already, so it changes no time of the file.
+        vm.write("/writer.py", """import mmap, signal, time
+file = open("/mapped", "r+b"); memory = mmap.mmap(file.fileno(), 0); memory[0] = 1
+signal.signal(signal.SIGUSR1, lambda *_: memory.write(b"2")); open("/run/ready", "w"); time.sleep(3600)""")
+        start = "echo 0 >/mapped; python3 /writer.py >/dev/null 2>&1 & echo $!"
+        writer = vm.run(f"{start}; until [ -e /run/ready ]; do sleep 1; done; sleep 2").stdout.text.strip()
+        vm.run(f"kill -USR1 {writer}; until grep -q 2 /mapped; do sleep 1; done")
+        assert "/mapped" in [one.name for one in vm.step().diff()]
+
+        with vm.throwaway() as fork:
+            fork.run("rm /writer.py")
+            assert ("removed", "/writer.py") in [(one.change, one.name) for one in fork.diff()]
+
+        assert vm.undo().saved and vm.read("/mapped") == b"\x01\n"
+        vm.redo()
+        assert vm.read("/mapped") == b"2\n"
+        assert vm.log().steps[2].command == "(upload) /writer.py"

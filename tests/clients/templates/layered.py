@@ -1,5 +1,6 @@
 """Makes small images of several layers, and counts their downloads."""
 
+import base64
 import hashlib
 import json
 import os
@@ -11,6 +12,8 @@ import subprocess
 from collections import Counter
 
 from e2b import Template
+
+LOGIN = base64.b64encode(b"ann:sesame")
 
 
 class Relay(socketserver.BaseRequestHandler):
@@ -24,6 +27,8 @@ class Relay(socketserver.BaseRequestHandler):
                 for digest in re.findall(rb"^GET /v2/\S+/blobs/(\S+)", piece):
                     self.server.downloads[digest] += 1
                     self.server.before_download()
+                if self.server.is_public and source is self.request:
+                    piece = piece.replace(b" HTTP/1.1\r\n", b" HTTP/1.1\r\nAuthorization: Basic %b\r\n" % LOGIN)
                 peers[source].sendall(piece)
 
 
@@ -31,6 +36,7 @@ class Images(socketserver.ThreadingTCPServer):
     """A relay in front of the registry."""
 
     daemon_threads = True
+    is_public = False
 
     def __init__(self, folder):
         super().__init__(("127.0.0.1", 0), Relay)
