@@ -45,7 +45,7 @@ export const pairs = (labels: Record<string, string> = {}): string[] =>
 export function commandLine(words: string[]): string {
   const hex = (character: string): string => `\\x${character.charCodeAt(0).toString(16).padStart(2, "0")}`;
   const quote = (text: string): string => {
-    if (/^[\w@%+=:,./-]+$/.test(text)) return text;
+    if (/^[\w@%+=:,./-]+(~\d+)?$/.test(text)) return text;
     return /[\p{Cc}']/u.test(text) ? `$'${text.replace(/[\p{Cc}'\\]/gu, hex)}'` : `'${text}'`;
   };
   return ["fpagent", ...words.map(quote)].join(" ");

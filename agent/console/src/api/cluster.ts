@@ -121,6 +121,8 @@ class Outdated {
         vms.value = new Map([...kept, ...entries(newVms)]);
       }
       if (newSnapshots) snapshots.value = new Map(entries(newSnapshots));
+      // A checkpoint has no events, and is listed only once a VM comes from it.
+      else if (newVms) this.hasSnapshots ||= newVms.some((vm) => vm.snapshot && !snapshots.value.has(vm.snapshot));
       isLoaded.value = true;
       lost.value = undefined;
     });

@@ -1,6 +1,6 @@
 // What can be done with a VM or a snapshot.
 
-import { ArrowRightLeft, Camera, GitFork, Moon, Play, RotateCcw, Scaling, Trash2 } from "lucide-preact";
+import { ArrowRightLeft, Camera, GitFork, Moon, Play, Redo2, RotateCcw, Scaling, Trash2, Undo2 } from "lucide-preact";
 import { type Api, call } from "../api/client";
 import { hosts, snapshots, vms } from "../api/cluster";
 import { isOperator, mayChange, nameOf } from "../api/session";
@@ -54,6 +54,14 @@ export function snapshotActions(snapshot: Api["Snapshot"]): (Action | false)[] {
       ),
   ];
 }
+
+export const stepActions = ({ snapshot, reference }: Api["HistoryStep"], vm?: Vm): (Action | false)[] => [
+  fork(reference ?? `@${snapshot}`, `@${snapshot}`, vm ?? {}),
+  vm !== undefined && mayChange(vm) && undo(vm, `@${snapshot}`, reference ?? `@${snapshot}`),
+];
+
+export const timelineActions = (vm: Vm, { checkpoints, undone }: Api["History"]): (Action | false)[] =>
+  mayChange(vm) ? [!!undone && redo(vm), setCheckpoints(vm, !checkpoints)] : [];
 
 export function hostField(except?: string): Field {
   const usable = hosts.value.filter(
@@ -121,6 +129,36 @@ const reset = (vm: Vm, targets: Api["Snapshot"][]): Action =>
     command: ({ snapshot }) => ["vm", "reset", nameOf(vm), "--to", snapshot],
     run: ({ snapshot }) => call("VmService/ResetVm", { vm: vm.id, snapshot }),
   });
+
+function undo(vm: Vm, snapshot: string, object: string): Action {
+  const discard = ["stopped", "failed"].includes(word(vm.state));
+  const present = discard ? "The VM does not run, so its present state is lost." : "Redo returns to the present state.";
+  return {
+    verb: "Undo",
+    object: `to ${object}`,
+    icon: Undo2,
+    effect: `Files, processes and memory go back. Volumes and effects outside the VM do not. ${present}`,
+    command: () => ["undo", nameOf(vm), object, ...(discard ? ["--discard"] : [])],
+    run: () => call("HistoryService/Undo", { vm: vm.id, snapshot, discard }),
+  };
+}
+
+const redo = (vm: Vm): Action => ({
+  verb: "Redo",
+  object: nameOf(vm),
+  icon: Redo2,
+  effect: "The VM returns to the state that its last undo has left.",
+  command: () => ["undo", nameOf(vm), "--redo"],
+  run: () => call("HistoryService/Undo", { vm: vm.id, redo: true }),
+});
+
+const setCheckpoints = (vm: Vm, enabled: boolean): Action => ({
+  verb: enabled ? "Turn on" : "Turn off",
+  object: `checkpoints of ${nameOf(vm)}`,
+  effect: enabled ? "The VM gets a snapshot after each command, upload and input." : "Existing checkpoints stay.",
+  command: () => ["checkpoints", enabled ? "on" : "off", nameOf(vm)],
+  run: () => call("HistoryService/SetCheckpoints", { source: vm.id, checkpoints: { enabled } }),
+});
 
 const resize = (vm: Vm): Action =>
   action({

@@ -133,6 +133,7 @@ export function SnapshotOverview({ snapshot }: { snapshot: Api["Snapshot"] }): V
           Id: <code>{snapshot.id}</code>,
         }}
       />
+      {snapshot.hasScreen && <a href={`#/wall/${snapshot.id}`}>Screens of its forks</a>}
       <Command words={["snapshot", "show", nameOf(snapshot)]} />
     </>
   );

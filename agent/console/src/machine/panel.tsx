@@ -11,18 +11,19 @@ import { Actions } from "../ui/action";
 import { Empty, IconButton, State } from "../ui/parts";
 import { snapshotActions, vmActions } from "./actions";
 import { ConsoleLog } from "./console-log";
+import { Diff } from "./diff";
 import { Files } from "./files";
-import { Diff, Log } from "./history";
 import { Connections, Ports } from "./network";
 import { SnapshotOverview, VmOverview } from "./overview";
 import { ScreenTab } from "./screen";
 import { Terminal } from "./terminal";
+import { Timeline } from "./timeline";
 
 /** These tabs run programs in the guest or in its forks. */
 const ACTIVE = ["Terminal", "Files", "Ports", "Diff"];
 
-const historyTabs = (source: string): Record<string, VNode> => ({
-  Log: <Log source={source} />,
+const historyTabs = (source: string, hasScreen: boolean, vm?: Api["Vm"]): Record<string, VNode> => ({
+  Log: <Timeline source={source} hasScreen={hasScreen} vm={vm} />,
   Diff: <Diff key={parameter("path")} source={source} path={parameter("path")} />,
 });
 
@@ -34,7 +35,7 @@ const vmTabs = (vm: Api["Vm"]): Record<string, VNode> => ({
   Files: <Files key={parameter("path")} vm={vm} path={parameter("path") || "/"} />,
   Ports: <Ports vm={vm} />,
   Connections: <Connections vm={vm} />,
-  ...historyTabs(nameOf(vm)),
+  ...historyTabs(nameOf(vm), !!vm.screen, vm),
 });
 
 export function Panel(): VNode {
@@ -56,7 +57,12 @@ export function Panel(): VNode {
       {snapshot && (
         <>
           <Actions of={snapshotActions(snapshot)} />
-          <Tabs of={{ Overview: <SnapshotOverview snapshot={snapshot} />, ...historyTabs(`@${nameOf(snapshot)}`) }} />
+          <Tabs
+            of={{
+              Overview: <SnapshotOverview snapshot={snapshot} />,
+              ...historyTabs(`@${nameOf(snapshot)}`, !!snapshot.hasScreen),
+            }}
+          />
         </>
       )}
       {!vm && !snapshot && <Empty>It was deleted, or you may not see it.</Empty>}

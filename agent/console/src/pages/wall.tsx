@@ -1,4 +1,4 @@
-// The live screens of a VM and of all its forks.
+// The live screens of a VM and of all its forks, or of the forks of a snapshot.
 
 import type { VNode } from "preact";
 import type { Api } from "../api/client";
@@ -14,7 +14,7 @@ const VERBS = ["Fork", "Delete"];
 
 export function Wall(): VNode {
   const shown = lineage(route.value.id).filter((vm) => vm.screen);
-  if (shown.length === 0) return <Empty>This VM has no screen, was deleted, or you may not see it.</Empty>;
+  if (shown.length === 0) return <Empty>There is no VM or fork with a screen here that you may see.</Empty>;
   return (
     <ul class="wall">
       {shown.map((vm) => (
@@ -49,9 +49,10 @@ function lineage(id: string): Api["Vm"][] {
     forks.set(vm.parent ?? "", siblings);
   }
 
-  const ids = id ? [id] : [];
-  for (const parent of ids) ids.push(...(forks.get(parent) ?? []).sort(byName).map((vm) => vm.id ?? ""));
-  return ids.flatMap((one) => vms.value.get(one) ?? []);
+  const ofSnapshot = [...vms.value.values()].filter((vm) => vm.snapshot === id).sort(byName);
+  const ids = new Set(id ? [id, ...ofSnapshot.map((vm) => vm.id ?? "")] : []);
+  for (const parent of ids) for (const vm of (forks.get(parent) ?? []).sort(byName)) ids.add(vm.id ?? "");
+  return [...ids].flatMap((one) => vms.value.get(one) ?? []);
 }
 
 const byName = (one: Api["Vm"], other: Api["Vm"]): number =>

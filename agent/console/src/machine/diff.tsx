@@ -1,43 +1,11 @@
-// How a machine came about, and how it differs from its origin.
+// How a machine differs from its origin, or a step from the one before.
 
 import type { VNode } from "preact";
 import { useState } from "preact/hooks";
-import { type Api, call, stream } from "../api/client";
-import { size, time } from "../format";
-import { href, setParameter } from "../route";
+import { type Api, stream } from "../api/client";
+import { setParameter } from "../route";
 import { Loaded, useLoad } from "../ui/load";
 import { Command, Empty, State, Table } from "../ui/parts";
-
-export function Log({ source }: { source: string }): VNode {
-  const history = useLoad((signal) => call("HistoryService/GetHistory", { source }, { signal }), 3000);
-  return (
-    <>
-      <Loaded of={history}>
-        {({ steps = [], image }) => (
-          <ol class="steps">
-            {steps.map((step, at) => (
-              <li key={at}>
-                {step.snapshot ? (
-                  <a href={href(`#/snapshot/${step.snapshot}`)}>
-                    {step.name ? `@${step.name}` : `State of ${step.vm ?? "a VM"}`}
-                  </a>
-                ) : (
-                  `${step.name ?? "A step"} (before the import)`
-                )}
-                <p>{step.message}</p>
-                <small class="muted">
-                  {step.author} · {time(step.createdAt)} · added {size(step.addedBytes)}
-                </small>
-              </li>
-            ))}
-            <li>Image {image}</li>
-          </ol>
-        )}
-      </Loaded>
-      <Command words={["log", source]} />
-    </>
-  );
-}
 
 /** Reading stops after this many characters. */
 const BUDGET = 5_000_000;
@@ -58,7 +26,6 @@ async function compare(
 }
 
 export function Diff({ source, path }: { source: string; path: string }): VNode {
-  const compared = useLoad((signal) => compare(source, path, signal));
   const [draft, setDraft] = useState(path);
   return (
     <>
@@ -79,21 +46,28 @@ export function Diff({ source, path }: { source: string; path: string }): VNode 
           Compare
         </button>
       </form>
-      <Loaded of={compared} note="Comparing with the origin, in two temporary forks">
-        {({ rows, isCut }) => (
-          <>
-            {isCut && <p class="problem">There are more differences. Name a folder, or use the command.</p>}
-            <Table
-              label="Differences"
-              rows={rows}
-              empty={<Empty>Nothing differs from the origin.</Empty>}
-              columns={{ "Since the origin": (one) => <Difference of={one} isOpen={rows.length <= 10} /> }}
-            />
-          </>
-        )}
-      </Loaded>
+      <Differences source={source} path={path} earlier="the origin" />
       <Command words={["diff", source, ...(path ? [path] : []), "-p"]} />
     </>
+  );
+}
+
+export function Differences({ source, path = "", earlier }: { source: string; path?: string; earlier: string }): VNode {
+  const compared = useLoad((signal) => compare(source, path, signal));
+  return (
+    <Loaded of={compared} note={`Comparing with ${earlier}, in two temporary forks`}>
+      {({ rows, isCut }) => (
+        <>
+          {isCut && <p class="problem">There are more differences. Name a folder, or use the command.</p>}
+          <Table
+            label="Differences"
+            rows={rows}
+            empty={<Empty>Nothing differs from {earlier}.</Empty>}
+            columns={{ [`Since ${earlier}`]: (one) => <Difference of={one} isOpen={rows.length <= 10} /> }}
+          />
+        </>
+      )}
+    </Loaded>
   );
 }
 
