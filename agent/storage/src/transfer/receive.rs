@@ -217,6 +217,11 @@ impl Fetch<'_> {
 
         fs::rename(&part.path, self.wanted.file.path(layout))?;
         part.kept = true;
+        if let FileName::DiskLayer(_) = self.wanted.file {
+            let layers = layout.layers();
+            blocking(move || fs::File::open(layers)?.sync_all()).await?;
+        }
+
         if let Some(served) = part.served.take() {
             served.whole().await;
         }
