@@ -21,6 +21,7 @@ use crate::{
 };
 
 const OVERLAPPED: &str = "it ended together with the next step";
+const LEAVING: &str = "the VM's node was leaving the cluster";
 
 pub(super) fn set(state: &mut State, by: &Actor, now: Millis, command: &SetCheckpoints) -> Outcome {
     let limits = command.limits;
@@ -72,11 +73,11 @@ pub(super) fn record(state: &mut State, now: Millis, command: &RecordSteps) -> O
         return Ok(Response::Done);
     }
 
-    let refusal = check(state, vm, operation).err();
-    let obstacle = command
-        .obstacle
-        .clone()
-        .or(refusal.map(|refusal| reason_for(&refusal).to_owned()));
+    let refusal = match check(state, vm, operation) {
+        Err(refusal) => Some(reason_for(&refusal)),
+        Ok(()) => is_node_leaving(state, vm).then_some(LEAVING),
+    };
+    let obstacle = command.obstacle.clone().or(refusal.map(str::to_owned));
     for step in earlier {
         trails::change(state, id, |trail| trail.add_gap(step.clone(), OVERLAPPED));
     }
@@ -106,6 +107,15 @@ pub(super) fn save_before_undo(
 
     let id = vm.id;
     begin(state, now, operation, id, None, command.expires_at)
+}
+
+/// A node that leaves needs its remaining time for saving VMs.
+fn is_node_leaving(state: &State, vm: &Vm) -> bool {
+    state
+        .nodes
+        .get(&vm.node)
+        .and_then(|node| node.drain.as_ref())
+        .is_some_and(|drain| drain.deadline.is_some())
 }
 
 fn has_step(state: &State, vm: &Vm, step: &Step) -> bool {

@@ -17,14 +17,22 @@ pub struct Backlog {
     /// The pauses after the failures of one object.
     backoff: Backoff,
     entries: BTreeMap<Holding, Entry>,
-    /// The entries that wait for an attempt, by their `due`.
-    queue: BTreeSet<(Instant, Holding)>,
+    /// The entries that wait for an attempt, by their `priority` and `due`.
+    queues: BTreeMap<Priority, BTreeSet<(Instant, Holding)>>,
     /// When each running attempt began. An attempt can outlast its entry.
     running: BTreeMap<Holding, Instant>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    Normal,
+    /// Taken only while nothing else is due.
+    Low,
+}
+
 #[derive(Debug)]
 pub struct Entry {
+    priority: Priority,
     pub added: Instant,
     pub due: Instant,
     pub failures: u32,
@@ -38,7 +46,7 @@ impl Backlog {
         Self {
             backoff,
             entries: BTreeMap::new(),
-            queue: BTreeSet::new(),
+            queues: BTreeMap::new(),
             running: BTreeMap::new(),
         }
     }
@@ -53,11 +61,16 @@ impl Backlog {
 
     /// Does nothing if the object has an entry.
     pub fn add(&mut self, object: Holding, due: Instant) {
+        self.add_with_priority(object, due, Priority::Normal);
+    }
+
+    pub fn add_with_priority(&mut self, object: Holding, due: Instant, priority: Priority) {
         if self.entries.contains_key(&object) {
             return;
         }
 
         let entry = Entry {
+            priority,
             added: Instant::now(),
             due,
             failures: 0,
@@ -65,36 +78,45 @@ impl Backlog {
             hints: CopyHints::default(),
         };
         self.entries.insert(object, entry);
-        self.queue.insert((due, object));
+        self.queues
+            .entry(priority)
+            .or_default()
+            .insert((due, object));
     }
 
     pub fn remove(&mut self, object: Holding) {
         if let Some(entry) = self.entries.remove(&object) {
-            self.queue.remove(&(entry.due, object));
+            self.queues
+                .entry(entry.priority)
+                .or_default()
+                .remove(&(entry.due, object));
         }
     }
 
     pub fn take_entries(&mut self) -> BTreeMap<Holding, Entry> {
-        self.queue.clear();
+        self.queues.clear();
         std::mem::take(&mut self.entries)
     }
 
     /// Takes the object without a running attempt that has been due for the longest time. It is not due again before
     /// it is scheduled.
     pub fn take_due(&mut self) -> Option<Holding> {
-        while self.queue.first()?.0 <= Instant::now() {
-            let (_, object) = self.queue.pop_first()?;
-            if !self.running.contains_key(&object) {
-                return Some(object);
+        self.queues.values_mut().find_map(|queue| {
+            while queue.first()?.0 <= Instant::now() {
+                let (_, object) = queue.pop_first()?;
+                if !self.running.contains_key(&object) {
+                    return Some(object);
+                }
             }
-        }
-        None
+            None
+        })
     }
 
     pub fn schedule(&mut self, object: Holding, due: Instant) {
         if let Some(entry) = self.entries.get_mut(&object) {
-            self.queue.remove(&(entry.due, object));
-            self.queue.insert((due, object));
+            let queue = self.queues.entry(entry.priority).or_default();
+            queue.remove(&(entry.due, object));
+            queue.insert((due, object));
             entry.due = due;
         }
     }
@@ -147,6 +169,18 @@ mod tests {
         assert_eq!(backlog.take_due(), Some(OBJECT));
         backlog.note_start(OBJECT);
         backlog
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_low_priority_yields_to_later_objects() {
+        let mut backlog = Backlog::new(Backoff::from_secs(10, 100));
+        let later = Holding::Image(ImageId(2));
+        backlog.add_with_priority(OBJECT, Instant::now(), Priority::Low);
+        advance(RECHECK).await;
+        backlog.add(later, Instant::now());
+
+        assert_eq!(backlog.take_due(), Some(later));
+        assert_eq!(backlog.take_due(), Some(OBJECT));
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     attempt::{Attempt, Holder, Outcome},
-    backlog::Backlog,
+    backlog::{Backlog, Priority},
     duty::{Duty, Situation},
 };
 use crate::node::Node;
@@ -159,7 +159,10 @@ impl<'a> ToNodes<'a> {
             Some(Duty::SecondCopy) if state.writable_bucket().is_some() => {
                 self.backlog.add(object, Instant::now() + UPLOAD_TIME);
             }
-            Some(_) => self.backlog.add(object, Instant::now()),
+            Some(_) => {
+                self.backlog
+                    .add_with_priority(object, Instant::now(), priority(state, object))
+            }
         }
     }
 
@@ -267,6 +270,17 @@ impl<'a> ToNodes<'a> {
         entries.next().map_or(DrainCopies::Complete, |entry| {
             DrainCopies::Failing(entry.problem.clone())
         })
+    }
+}
+
+/// A node that leaves may not have the time for all copies. It saves suspended VMs before anybody's checkpoints.
+fn priority(state: &State, object: Holding) -> Priority {
+    let Holding::Snapshot(id) = object else {
+        return Priority::Normal;
+    };
+    match state.snapshots.get(&id) {
+        Some(snapshot) if state.is_unlisted(snapshot) => Priority::Low,
+        _ => Priority::Normal,
     }
 }
 
