@@ -84,6 +84,7 @@ pub fn vm<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vm>, R
     if let Some(own) = state.vms.named(&by.owner, text) {
         return Ok(own);
     }
+
     let found = find_owned(
         by,
         text,
@@ -91,9 +92,22 @@ pub fn vm<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vm>, R
         |range: RangeInclusive<VmId>| state.vms.range(range),
     );
     match found {
-        Err(Rejection::NotFound { .. }) => Err(lost_or_unknown(state, by, text)),
+        Err(Rejection::NotFound { .. }) => {
+            sandbox(state, by, text).ok_or_else(|| lost_or_unknown(state, by, text))
+        }
         found => found,
     }
+}
+
+/// Finds a VM by its id in E2B's API, which has 16 hexadecimal digits after the VM's id.
+fn sandbox<'a>(state: &'a State, by: &Actor, text: &str) -> Option<&'a Arc<Vm>> {
+    let (id, suffix) = text.split_at_checked(text.len().checked_sub(16)?)?;
+    if !state.has_feature(CHECKPOINTS) || !suffix.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+
+    let id: VmId = id.parse().ok()?;
+    vm(state, by, &id.to_string()).ok()
 }
 
 /// Explains why a VM is missing: lost with its node, or unknown.

@@ -18,7 +18,7 @@ SETUP = f"""set -e
     printf '#!/bin/sh\\nLC_ALL=C exec {AS_POSTGRES}/psql -h 127.0.0.1 -U postgres -Atc "$1"' >/usr/bin/sql
     printf "#!/bin/sh\\necho; {SQL}" >/shop/cgi-bin/orders
     chmod +x /usr/bin/sql /shop/cgi-bin/orders
-    LC_ALL=C setsid {AS_POSTGRES}/postgres -D /home/postgres/data -k /tmp >/pg.log 2>&1 &
+    LC_ALL=C setsid {AS_POSTGRES}/postgres -D /home/postgres/data -h 127.0.0.1 -k /tmp >/pg.log 2>&1 &
     setsid busybox httpd -f -p 8001 -h /shop >/dev/null 2>&1 &
     echo $! >/run/shop.pid
     for _ in $(seq 100); do sql 'create table orders (number int)' && exit; sleep 1; done

@@ -116,8 +116,9 @@ fn a_slow_checkpoint_holds_up_the_next_step_and_no_answer() -> anyhow::Result<()
     assert_eq!(complete["items"].as_array().map(Vec::len), Some(1));
 
     shell(&cluster, 2, "work", "echo 2 >/n; sync")?;
-    // Other operations wait, and are not refused.
 
+    // Other operations wait, and are not refused.
+    cluster.node(1).disarm()?;
     ok(&cluster, "vm move work --node node2")?;
 
     assert_eq!(ok(&cluster, "exec work~1 --in-fork -- cat /n")?, "1");
