@@ -52,6 +52,7 @@ impl<'a> Cluster<'a> {
                 source: source,
                 count: 1,
                 no_volumes: true,
+                checkpoints: Some(Default::default()),
                 name: name,
                 keep: keep
             }

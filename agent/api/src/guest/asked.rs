@@ -121,9 +121,12 @@ impl GuestRequests {
                 stream.tell(&Answer { error }).await
             }
             What::Checkpoint(mark) => {
-                let error = self
-                    .mark_step(vm, mark)
-                    .await
+                let marked = tokio::select! {
+                    marked = self.mark_step(vm, mark) => marked,
+                    // Otherwise a guest could pile up waiting marks, by closing their streams.
+                    _gone = stream.hear::<Answer>() => return Err(Broken::Cancelled),
+                };
+                let error = marked
                     .err()
                     .map(|error| error.to_string())
                     .unwrap_or_default();
