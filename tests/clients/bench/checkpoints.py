@@ -9,27 +9,29 @@ import forkypig
 from e2b import Sandbox
 
 from bench.cluster import MIB, disk_mib, make_template
+from page.figures import report
 from support import use_new_key
 
 STEPS = 400 if "--quick" in sys.argv else 2000
 COMMAND = "head -c 20000 /dev/urandom >file-$((RANDOM % 100))"
 
 
-def ms(work: Callable[[], object]) -> float:
+def seconds(work: Callable[[], object]) -> float:
     begun = time.perf_counter()
     work()
-    return (time.perf_counter() - begun) * 1000
+    return time.perf_counter() - begun
 
 
-def compare(title: str, ours: Callable[[], float], baseline: Callable[[], float], count: int, pause: float) -> None:
+def compare(
+    what: str, ours: Callable[[], float], beside: str, baseline: Callable[[], float], count: int, pause: float,
+) -> None:
     """Measures both in turns, so that a change of the host's speed affects them alike."""
     times: tuple[list[float], list[float]] = ([], [])
     for _ in range(count):
         for samples, measure in zip(times, (ours, baseline), strict=True):
             time.sleep(pause)
             samples.append(measure())
-    first, second = map(median, times)
-    print(f"| {title} | {first:.0f} ms | {second:.0f} ms | {first / second:.2f} |")
+    report(what, median(times[0]), "s", median(times[1]), beside)
 
 
 def create(checkpoints: str) -> Sandbox:
@@ -37,7 +39,7 @@ def create(checkpoints: str) -> Sandbox:
 
 
 def command(sandbox: Sandbox) -> float:
-    return ms(lambda: sandbox.commands.run(COMMAND))
+    return seconds(lambda: sandbox.commands.run(COMMAND))
 
 
 def whole_step(sandbox: Sandbox) -> float:
@@ -50,7 +52,7 @@ def first_command(snapshot: forkypig.Snapshot) -> float:
     begun = time.perf_counter()
     with snapshot.fork(checkpoints=False)[0] as fork:
         fork.run(["true"])
-        return (time.perf_counter() - begun) * 1000
+        return time.perf_counter() - begun
 
 
 def main() -> None:
@@ -60,23 +62,22 @@ def main() -> None:
     vm = forkypig.Cluster().vm(work.sandbox_id)
     empty = disk_mib()
 
-    print("| | measured | baseline | ratio |\n|---|---|---|---|")
-    compare("A command each second, beside no checkpoints", lambda: command(work), lambda: command(plain), 40, 0.5)
+    compare("A command each second", lambda: command(work), "without checkpoints", lambda: command(plain), 40, 0.5)
     steps = iter(range(30))
-    compare("The diff of a step, beside a fork and its first command", lambda: ms(vm.step(next(steps)).diff),
-            lambda: first_command(vm.step(next(steps))), 10, 1)
+    compare("The diff of a step", lambda: seconds(vm.step(next(steps)).diff),
+            "a fork and its first command", lambda: first_command(vm.step(next(steps))), 10, 1)
 
     for _ in range(STEPS):
         command(work)
     used = disk_mib() - empty
-    history = vm.log()
     fresh = create("true")
-    compare(f"A step with its checkpoint after {STEPS:,} steps, beside the first ones", lambda: whole_step(work),
-            lambda: whole_step(fresh), 7, 3)
+    compare(f"A command and its checkpoint after {STEPS:,} steps", lambda: whole_step(work),
+            "a new sandbox", lambda: whole_step(fresh), 7, 3)
 
+    history = vm.log()
+    report(f"Disk space after {STEPS:,} steps", used, "MiB", history.checkpoints.max_bytes / MIB, "the limit")
     count = sum(1 for step in history.steps if step.snapshot and step.command)
-    print(f"\nAfter {STEPS:,} steps, {count} checkpoints count as {history.checkpoint_bytes / MIB:,.0f} MiB of the allowed "
-          f"{history.checkpoints.max_bytes / MIB:,.0f} MiB. The data directories have grown by {used:,.0f} MiB.")
+    print(f"{count} checkpoints count as {history.checkpoint_bytes / MIB:,.0f} MiB")
 
 
 main()

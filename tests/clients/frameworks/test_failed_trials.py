@@ -24,7 +24,7 @@ def bisect_the_only_vm():
 def test_harbor(tmp_path):
     task = write_harbor_task(tmp_path / "task", 7, "image")
     assert harbor_runs.outcomes(harbor_runs.run(task, tmp_path / "good", FORKYPIG_CHECKPOINTS="failed")) == [1]
-    (task / "solution/solve.sh").write_text("#!/bin/sh\ntouch /tmp/mistake\n")
+    (task / "solution/solve.sh").write_text("#!/bin/sh\ntouch /tmp/mistake\necho 0 >/tmp/answer\n")
     assert harbor_runs.outcomes(harbor_runs.run(task, tmp_path / "bad", FORKYPIG_CHECKPOINTS="failed")) == [0]
 
     name, command = bisect_the_only_vm()
