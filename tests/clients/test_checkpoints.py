@@ -1,4 +1,4 @@
-"""A database and a web server take 200 steps. tests/tests/guests/checkpoints.rs restarts all agents between the tests."""
+"""A database and a web server take 200 steps. tests/tests/guests/checkpoints.rs restarts all agents in between."""
 
 import tarfile
 

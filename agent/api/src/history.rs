@@ -138,6 +138,7 @@ impl HistoryService for HistoryApi {
     ) -> Result<CheckpointPolicy, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
+        audit::about(|| format!("checkpoints of {}", request.source));
         let key = request_key(&request, |request| &mut request.request_id);
         let limits = convert::history::limits(request.checkpoints.unwrap_or_default());
 

@@ -57,6 +57,8 @@ const FREE: &[(&str, &[&str])] = &[
     ("GuestService/Exec start user", NO_LINE),
     ("GuestService/Forward start user", NO_LINE),
     ("GuestService/Forward start host", NO_LINE),
+    // Any command line. The history shortens it to one line.
+    ("GuestService/Forward start step", &[]),
 ];
 
 /// Returns a request for `call` that is valid except for a missing object or a VM that does not run. With valid text
