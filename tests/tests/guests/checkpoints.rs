@@ -69,6 +69,10 @@ fn a_killed_server_is_bisected_and_brought_back() -> anyhow::Result<()> {
     }
     assert_eq!(log(&cluster, "exitCode")?[..4], [0, 3, 0, 0]);
     assert_eq!(items(&cluster, "snapshot")?.len(), 1);
+    assert_eq!(
+        fp(&cluster, "tree work~1 -o json")?.json()?["id"],
+        log(&cluster, "snapshot")?[1]
+    );
 
     let fetch = "wget -qO- 127.0.0.1:81/db";
     let found = ok(&cluster, &format!("bisect work -- {fetch}"))?;

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use proto::v1::GetQuotaRequest;
+use proto::v1::{GetQuotaRequest, GetSnapshotRequest};
 use serde_json::json;
 
 use crate::{
@@ -15,16 +15,34 @@ use crate::{
 use client::{ask, failure::Failure, reach::Reach};
 
 pub(super) async fn forest(reach: &Reach) -> Result<Forest, Failure> {
+    forest_with(reach, None).await
+}
+
+/// Also has `step`, which lists leave out if it is a checkpoint without forks.
+async fn forest_with(reach: &Reach, step: Option<SnapshotView>) -> Result<Forest, Failure> {
     let vms = reach.call(async |attempt| attempt.list_vms::<VmView>().await);
     let vms = vms.await?;
     let snapshots = reach.call(async |attempt| attempt.list_snapshots::<SnapshotView>().await);
-    let snapshots = snapshots.await?;
+    let mut snapshots = snapshots.await?;
+    snapshots.extend(step);
     Ok(Forest::new(&vms, &snapshots))
 }
 
-pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure> {
+pub(crate) async fn run(context: &Context, mut args: TreeArgs) -> Result<(), Failure> {
     let reach = context.reach()?;
-    let forest = forest(&reach).await?;
+    let mut step = None;
+    if let Some(root) = &mut args.root
+        && root.contains('~')
+    {
+        let request = GetSnapshotRequest {
+            snapshot: root.clone(),
+        };
+        let found = ask!(reach, snapshots.get_snapshot, request.clone())?;
+        *root = format!("@{}", found.id);
+        step = Some(found.into());
+    }
+
+    let forest = forest_with(&reach, step).await?;
     let (trees, one) = match &args.root {
         Some(root) => {
             // With a single owner, no name can be ambiguous between owners.
