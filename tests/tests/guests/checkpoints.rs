@@ -95,8 +95,8 @@ fn a_killed_server_is_bisected_and_brought_back() -> anyhow::Result<()> {
         ok(&cluster, "undo work 2 --request-id once")?;
     }
     assert_eq!(
-        peek(&cluster, &format!("{fetch}; pidof httpd"))?,
-        format!("rows {server}")
+        peek(&cluster, &format!("pidof httpd; {fetch}"))?,
+        format!("{server} rows")
     );
     assert_eq!(log(&cluster, "command")?[0], "touch /a");
 
