@@ -18,7 +18,7 @@ Benchmarks of the page, with their minutes on two processors:
   kvm       60   forks beside microsandbox and smolvm, under KVM. Without KVM, all run in an emulated host
   work      10   forks and snapshots of busy guests
   episodes   8   100 episodes of E2B's client at once
-  steps     10   checkpoints after 2,000 commands, and the diff of a step
+  steps     12   checkpoints after 2,000 commands, and the diff of a step
   trials     8   trials of Harbor, beside a start of their services
   desktop   15   forks of deploy/templates/desktop, beside its boot and QEMU's loadvm
   images     2   container images that share their base
