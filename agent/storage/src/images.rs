@@ -7,18 +7,16 @@ use domain::{Blob, DiskBlob, Image, ImageId, ReportImage};
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::{Storage, blobs::hex, errors::StorageError, stamp, transfer::Usable};
+use super::{
+    Storage,
+    blobs::hex,
+    errors::StorageError,
+    stamp,
+    transfer::{Start, Usable},
+};
 
 /// Pause before an image that could not be fetched is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// When the download of a whole image starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Start {
-    Now,
-    /// When no guest waits for the bucket. A kernel can be larger than all that a resumed guest needs.
-    AfterGuests,
-}
 
 impl Storage {
     fn image(&self, id: ImageId) -> Result<Arc<Image>, StorageError> {
@@ -38,11 +36,19 @@ impl Storage {
 
     /// Fetches the missing files of an image, then reports to the cluster that this node has the image.
     pub async fn fetch_image(self: &Arc<Self>, id: ImageId) -> Result<(), StorageError> {
+        self.complete_image(id, Start::Now).await
+    }
+
+    async fn complete_image(
+        self: &Arc<Self>,
+        id: ImageId,
+        start: Start,
+    ) -> Result<(), StorageError> {
         let image = self.image(id)?;
         let _until_reported = self.pin_blobs(image.blobs());
         for blob in image.blobs() {
             if !self.is_ready(&image, blob) {
-                self.ensure_blob(&image, blob, None).await?;
+                self.ensure_blob_with(&image, blob, start, None).await?;
             }
         }
 
@@ -66,7 +72,10 @@ impl Storage {
 
         let _until_fetch_has_begun = self.pin_blobs(image.blobs());
         self.open_disk(&image).await?;
-        self.spawn_fetch(id, Start::AfterGuests);
+
+        // A kernel can be larger than all that a resumed guest needs.
+        let since = Instant::now();
+        self.spawn_fetch(id, Start::AfterGuests { since });
         Ok(())
     }
 
@@ -94,7 +103,7 @@ impl Storage {
             let _until_complete = storage.pin_blobs([&blob]);
             tokio::select! {
                 () = storage.cancel.cancelled() => Err(StorageError::AgentEnds),
-                fetched = storage.ensure_blob(&image, &blob, Some(early)) => fetched,
+                fetched = storage.ensure_blob_with(&image, &blob, Start::Now, Some(early)) => fetched,
             }
         });
 
@@ -111,24 +120,16 @@ impl Storage {
         image: &Arc<Image>,
         start: Start,
     ) -> Result<(), StorageError> {
-        if start == Start::AfterGuests {
-            self.transfers
-                .bucket_reads
-                .quiet
-                .begun(Instant::now())
-                .await;
-        }
-
         if image.is_layered() {
             self.open_disk(image).await?;
             for blob in image.blobs() {
                 if !self.layout.image(&hex(&blob.sha256)).exists() {
-                    self.ensure_blob(image, blob, None).await?;
+                    self.ensure_blob_with(image, blob, start, None).await?;
                 }
             }
             self.wake.notify_one();
         }
-        self.fetch_image(image.id).await
+        self.complete_image(image.id, start).await
     }
 
     /// Fetches an image in the background, unless a fetch of the image is already running.

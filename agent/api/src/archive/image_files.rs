@@ -76,10 +76,7 @@ impl ImageFiles {
 
         // If all copies are lost or damaged, the archive must deliver the file.
         pin.add_blob(sha256);
-        self.storage
-            .ensure_blob(image, &file.blob, None)
-            .await
-            .ok()?;
+        self.storage.ensure_blob(image, &file.blob).await.ok()?;
         Some(file)
     }
 

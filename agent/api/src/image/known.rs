@@ -186,7 +186,7 @@ impl KnownFiles {
     /// A file that cannot be fetched counts as unknown, so that the client sends it.
     async fn fetch(&self, image: &Image, blob: &Blob, pin: &FilePin) -> Result<(), ApiError> {
         pin.add_blob(blob.sha256);
-        let download = self.storage.ensure_blob(image, blob, None);
+        let download = self.storage.ensure_blob(image, blob);
         self.uploads
             .while_there_is_room(download)
             .await?

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::{
     file::{Expected, FileName},
     stored,
-    wanted::{Progress, Readers, Sources, Wanted},
+    wanted::{Progress, Readers, Sources, Start, Wanted},
 };
 use crate::{Storage, names::stream_name};
 
@@ -49,6 +49,7 @@ impl Storage {
             readers: Readers::Lineage(None),
             sources: Sources::HoldersOfSnapshot(snapshot),
             urgent: true,
+            start: Start::Now,
             early: None,
         };
         match timeout(TIMEOUT, self.ensure_file(&wanted, &Progress::default())).await {

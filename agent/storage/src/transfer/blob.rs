@@ -10,7 +10,7 @@ use super::{
     file::{Expected, FileName},
     file_error,
     source::Candidates,
-    wanted::{Progress, Readers, Sources, Usable, Wanted},
+    wanted::{Progress, Readers, Sources, Start, Usable, Wanted},
 };
 use crate::{Storage, errors::StorageError, stamp};
 
@@ -20,11 +20,20 @@ impl Storage {
         self: &Arc<Self>,
         image: &Image,
         blob: &Blob,
+    ) -> Result<(), StorageError> {
+        self.ensure_blob_with(image, blob, Start::Now, None).await
+    }
+
+    pub(crate) async fn ensure_blob_with(
+        self: &Arc<Self>,
+        image: &Image,
+        blob: &Blob,
+        start: Start,
         early: Option<Arc<Usable>>,
     ) -> Result<(), StorageError> {
         let ensured = tokio::select! {
             biased;
-            fetched = self.fetch_blob(blob.sha256, early) => fetched,
+            fetched = self.fetch_blob(blob.sha256, start, early) => fetched,
             () = self.until_unused(image.id, &blob.sha256) => Err(StorageError::ImageGone(image.name.clone())),
         };
         let Err(error) = ensured else {
@@ -44,6 +53,7 @@ impl Storage {
     async fn fetch_blob(
         self: &Arc<Self>,
         sha256: [u8; 32],
+        start: Start,
         early: Option<Arc<Usable>>,
     ) -> Result<(), StorageError> {
         let file = FileName::Image(sha256);
@@ -69,6 +79,7 @@ impl Storage {
             readers: Readers::All,
             sources: Sources::HoldersOfBlob(sha256),
             urgent: false,
+            start,
             early,
         };
         self.ensure_file(&wanted, &Progress::default()).await?;

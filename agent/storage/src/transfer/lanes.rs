@@ -17,6 +17,7 @@ use super::{
     quiet::Quiet,
     receive::Fetch,
     source::Source,
+    wanted::Start,
     window::{Need, Turn},
 };
 
@@ -167,6 +168,8 @@ impl Fetch<'_> {
     async fn lane_turn(&self, source: Source, part: &Part) -> Option<Turn<'_>> {
         if part.served.is_some() {
             self.quiet_of(source).begun(self.begun).await;
+        } else if let Start::AfterGuests { since } = self.wanted.start {
+            self.quiet_of(source).begun(since).await;
         }
 
         if matches!(source, Source::Node(_)) {

@@ -41,7 +41,7 @@ pub use self::{
     send::{Parts, describe, read},
     stored::{Depth, StoredError, check_upload},
     upload::{UploadStatus, Uploads},
-    wanted::{Progress, Usable},
+    wanted::{Progress, Start, Usable},
 };
 
 use std::{io, sync::Arc};

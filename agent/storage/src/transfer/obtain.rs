@@ -24,7 +24,7 @@ use super::{
     SnapshotPin,
     file::{self, Expected, FileName},
     receive::EARLY,
-    wanted::{Readers, Sources, Usable, Wanted},
+    wanted::{Readers, Sources, Start, Usable, Wanted},
 };
 use crate::{Storage, errors::StorageError, files::FileSet, lineages::Reserved, names::base_name};
 
@@ -250,6 +250,7 @@ impl Storage {
                 sources,
                 // The VM cannot start without the stream.
                 urgent: early.is_some() && matches!(file, FileName::Stream(_)),
+                start: Start::Now,
                 early: match file {
                     // The stream is read completely before the VM starts, so early access does not help.
                     FileName::Stream(_) => None,

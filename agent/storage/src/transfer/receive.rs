@@ -10,7 +10,7 @@ use std::{
 };
 
 use common::blocking::blocking;
-use os::failpoint;
+use os::{failpoint, write_back::sync_folder};
 use parking_lot::Mutex;
 use qemu::layout;
 use tokio::time::Instant;
@@ -219,7 +219,7 @@ impl Fetch<'_> {
         part.kept = true;
         if let FileName::DiskLayer(_) = self.wanted.file {
             let layers = layout.layers();
-            blocking(move || fs::File::open(layers)?.sync_all()).await?;
+            blocking(move || sync_folder(&layers)).await?;
         }
 
         if let Some(served) = part.served.take() {

@@ -27,7 +27,7 @@ pub struct Transfers {
     pub(super) pace: Pace,
     /// Tracks whether guests on this node wait for pages.
     pub(super) quiet: Quiet,
-    pub(crate) bucket_reads: BucketReads,
+    pub(super) bucket_reads: BucketReads,
     /// One lock for each file that is being fetched, so that only one task fetches it.
     files: Mutex<BTreeMap<FileName, Arc<tokio::sync::Mutex<()>>>>,
     /// Files that are in use while they are being downloaded.

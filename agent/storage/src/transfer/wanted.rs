@@ -6,7 +6,7 @@ use std::{
 };
 
 use domain::{NodeId, SnapshotId};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::file::{Expected, FileName};
 
@@ -21,8 +21,19 @@ pub struct Wanted {
     pub sources: Sources,
     /// True if all other transfers must wait for this file.
     pub urgent: bool,
+    pub start: Start,
     /// Set if the file may be used before it is complete. The file is added here as soon as it can be used.
     pub early: Option<Arc<Usable>>,
+}
+
+/// When the parts of a file that is not in use are fetched.
+#[derive(Debug, Clone, Copy)]
+pub enum Start {
+    Now,
+    /// While no guest waits for pages. The limit of the delay counts from `since`, so that several files can share it.
+    AfterGuests {
+        since: Instant,
+    },
 }
 
 /// The nodes from which a file is fetched. Holders are looked up again for each attempt.
