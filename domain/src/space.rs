@@ -174,9 +174,20 @@ impl State {
 pub(crate) fn bytes_of<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> u64 {
     let mut streams = 0u64;
     let mut largest = BTreeMap::<SharedFile, u64>::new();
+    let mut previous: &[FileUse] = &[];
     for content in snapshots.filter_map(Snapshot::stored) {
         streams = streams.saturating_add(content.stream_bytes);
-        for (file, bytes) in content.parts() {
+
+        // Neighbouring checkpoints mostly use the same parts of dozens of memory files.
+        let memory = &content.files.memory;
+        let counted = memory
+            .iter()
+            .zip(previous)
+            .take_while(|(own, other)| own.file == other.file && own.bytes <= other.bytes)
+            .count();
+        previous = memory;
+
+        for (file, bytes) in content.parts().skip(counted) {
             let known = largest.entry(file).or_default();
             *known = bytes.max(*known);
         }

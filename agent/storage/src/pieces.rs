@@ -9,11 +9,15 @@ use qemu::{
     bases::Saving,
     checksum::{Checksum, PageSums, Sparse},
     names::BaseName,
+    page_set::page_count,
 };
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 
 use super::Storage;
+
+/// Combining this many page checksums takes less time than waking another thread.
+const FEW_SUMS: usize = 1 << 16;
 
 impl Storage {
     /// Syncs a file to disk.
@@ -73,6 +77,10 @@ impl Storage {
                 sums
             }
         };
+
+        if page_count(&pages) <= FEW_SUMS {
+            return Ok(sums.sum(&pages));
+        }
         blocking(move || Ok(sums.sum(&pages))).await
     }
 

@@ -14,7 +14,7 @@ use crate::{
     features::{HISTORY, SECOND_COPIES},
     ids::{OperationId, SnapshotId},
     kind::ObjectKind,
-    model::{Life, Millis, OperationKind, Snapshot, State, Vm},
+    model::{Life, Millis, Snapshot, State, Vm},
     names,
     owners::{Actor, Captured, Ownership},
     quotas::Usage,
@@ -56,16 +56,7 @@ pub(super) fn create_snapshot(
         count => replicas::of_capture(state, vm.node, *count, candidates)?,
     };
 
-    let new = NewOperation {
-        kind: OperationKind::Snapshot,
-        owner: by.owner.clone(),
-        mode: *mode,
-        count: 0,
-        paused: false,
-        to: None,
-        expires_at: *expires_at,
-        group: None,
-    };
+    let new = NewOperation::snapshot(&by.owner, *mode, *expires_at);
     let outcome = begin(state, now, *operation, &vm, name.clone(), new);
     let is_resized = state.resizes_template(&vm) && name.is_none();
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {

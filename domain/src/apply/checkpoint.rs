@@ -12,7 +12,7 @@ use crate::{
     command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints},
     history::{Entry, Line},
     ids::{OperationId, VmId},
-    model::{CaptureMode, Checkpoint, Millis, OperationKind, State, Step, Vm},
+    model::{CaptureMode, Checkpoint, Millis, State, Step, Vm},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -162,16 +162,7 @@ fn begin(
         .find(|one| one.vm.vm != id)
         .map(|one| one.id);
 
-    let new = NewOperation {
-        kind: OperationKind::Snapshot,
-        owner: vm.ownership.owner.clone(),
-        mode: CaptureMode::Auto,
-        count: 0,
-        paused: false,
-        to: None,
-        expires_at,
-        group: None,
-    };
+    let new = NewOperation::snapshot(&vm.ownership.owner, CaptureMode::Auto, expires_at);
     let started = capture::begin(state, now, operation, &vm, None, new);
 
     if let Some(snapshot) = state

@@ -47,6 +47,22 @@ pub(super) struct NewOperation {
     pub(super) group: Option<OperationId>,
 }
 
+impl NewOperation {
+    /// A capture without children.
+    pub(super) fn snapshot(owner: &str, mode: CaptureMode, expires_at: Millis) -> Self {
+        Self {
+            kind: OperationKind::Snapshot,
+            owner: owner.to_owned(),
+            mode,
+            count: 0,
+            paused: false,
+            to: None,
+            expires_at,
+            group: None,
+        }
+    }
+}
+
 /// The objects that an operation works on, and their node.
 pub(super) struct Target {
     /// The VM that is captured or reset.

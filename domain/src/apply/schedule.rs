@@ -12,9 +12,7 @@ use super::{
 use crate::{
     command::{Candidate, TakeScheduled},
     ids::{NodeId, SnapshotId, VmId},
-    model::{
-        CaptureMode, Millis, OperationKind, OperationState, Phase, Schedule, Snapshot, State, Vm,
-    },
+    model::{CaptureMode, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
     names,
     owners::Actor,
     problem::Problem,
@@ -84,16 +82,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     check_capturable(state, &vm)?;
     state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
 
-    let new = NewOperation {
-        kind: OperationKind::Snapshot,
-        owner: vm.ownership.owner.clone(),
-        mode: CaptureMode::Auto,
-        count: 0,
-        paused: false,
-        to: None,
-        expires_at: *expires_at,
-        group: None,
-    };
+    let new = NewOperation::snapshot(&vm.ownership.owner, CaptureMode::Auto, *expires_at);
     let outcome = capture::begin(state, now, *operation, &vm, None, new);
 
     // A snapshot with too few copies is better than none. The leader finds nodes for the others later.

@@ -247,6 +247,7 @@ impl Known {
             .flat_map(|snapshot| state.snapshots.captured_from(snapshot.vm.vm));
 
         let mut known = Self::default();
+        let mut last_synced = None;
         let ours = ancestors
             .chain(captures)
             .filter(|snapshot| snapshot.nodes.contains(&storage.cluster.here()));
@@ -255,13 +256,20 @@ impl Known {
                 continue;
             };
             if storage.snapshots.has_synced(snapshot.id) {
-                known.synced.extend(files_of(content));
+                known.add_synced(content, last_synced.replace(content));
             }
             if let Safety::Disk(sums) = &content.safety {
                 known.add_checksums(content, sums);
             }
         }
         known
+    }
+
+    /// Skips the files with which `previous` begins too. These are nearly all files of a checkpoint.
+    fn add_synced(&mut self, content: &Content, previous: Option<&Content>) {
+        let mut added = previous.into_iter().flat_map(files_of);
+        let new = files_of(content).skip_while(|file| added.next() == Some(*file));
+        self.synced.extend(new);
     }
 
     fn add_checksums(&mut self, content: &Content, sums: &Checksums) {
