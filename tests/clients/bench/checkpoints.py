@@ -10,7 +10,7 @@ from e2b import Sandbox
 
 from bench.cluster import MIB, disk_mib, make_template
 from page.figures import report
-from support import use_new_key
+from support import fp, use_new_key
 
 STEPS = 400 if "--quick" in sys.argv else 2000
 COMMAND = "head -c 20000 /dev/urandom >file-$((RANDOM % 100))"
@@ -35,7 +35,10 @@ def compare(
 
 
 def create(checkpoints: str) -> Sandbox:
-    return Sandbox.create("base", timeout=7200, metadata={"forkypig.checkpoints": checkpoints})
+    sandbox = Sandbox.create("base", timeout=7200, metadata={"forkypig.checkpoints": checkpoints})
+    # ext4 writes a replaced file to disk at once, but not a new one. A command must do the same work at any age.
+    sandbox.commands.run("for number in {0..99}; do echo >file-$number; done; sync")
+    return sandbox
 
 
 def command(sandbox: Sandbox) -> float:
@@ -58,6 +61,9 @@ def first_command(snapshot: forkypig.Snapshot) -> float:
 def main() -> None:
     use_new_key()
     make_template("debian", "512M")
+    # A sandbox on the gateway's own node would answer sooner than the others.
+    for node in ("node1", "node3"):
+        fp("node", "cordon", node)
     plain, work = create("false"), create("true")
     vm = forkypig.Cluster().vm(work.sandbox_id)
     empty = disk_mib()
