@@ -7,7 +7,14 @@
 //! A feature that adds a field or a variant is declared by its name in the layout of the type. A feature that only
 //! changes a rule of `apply` is declared here. The name of a released feature never changes.
 
-use std::{collections::BTreeSet, sync::LazyLock};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    ops::{Deref, DerefMut},
+    sync::{Arc, LazyLock},
+};
+
+use crate::layout::{LayoutError, Reader, Stored, Writer};
 
 /// A change of a VM's host ports, public ports, sleep time or sandbox causes the event `VmChanged`.
 pub const SERVING_EVENTS: &str = "serving-events";
@@ -132,12 +139,58 @@ inventory::collect!(Feature);
 /// With debug assertions and `FP_NEXT_VERSION` in the environment, the agent also has
 /// the feature `next`, without any effect. Tests of upgrades use this as the newer program.
 #[expect(clippy::disallowed_methods, reason = "only tests set the variable")]
-pub fn supported() -> &'static BTreeSet<String> {
-    static SUPPORTED: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+pub fn supported() -> &'static FeatureSet {
+    static SUPPORTED: LazyLock<FeatureSet> = LazyLock::new(|| {
         let declared = inventory::iter::<Feature>().map(|feature| feature.0);
         let is_next = cfg!(debug_assertions) && std::env::var_os("FP_NEXT_VERSION").is_some();
         let all = declared.chain(is_next.then_some("next"));
         all.map(str::to_owned).collect()
     });
     &SUPPORTED
+}
+
+/// Names of features. Copies share them until one is changed, because each command copies the state's set.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct FeatureSet(Arc<BTreeSet<String>>);
+
+impl Deref for FeatureSet {
+    type Target = BTreeSet<String>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for FeatureSet {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
+impl FromIterator<String> for FeatureSet {
+    fn from_iter<I: IntoIterator<Item = String>>(names: I) -> Self {
+        Self(Arc::new(names.into_iter().collect()))
+    }
+}
+
+impl<const N: usize> From<[String; N]> for FeatureSet {
+    fn from(names: [String; N]) -> Self {
+        Self::from_iter(names)
+    }
+}
+
+impl fmt::Debug for FeatureSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Stored for FeatureSet {
+    fn write(&self, writer: &mut Writer) {
+        self.0.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        reader.items()
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     command::{Command, EnableFeatures, RaiseVersion},
+    features::FeatureSet,
     model::{Node, State},
     version::THIRD,
 };
@@ -70,7 +71,7 @@ impl State {
         }
         let pending = self.pending_features().into_iter();
         let common = pending.filter(|feature| self.nodes_without(feature).is_empty());
-        let features: BTreeSet<String> = common.map(str::to_owned).collect();
+        let features: FeatureSet = common.map(str::to_owned).collect();
         (!features.is_empty()).then(|| EnableFeatures { features }.into())
     }
 }

@@ -17,7 +17,7 @@ use domain::{
 use futures::future::BoxFuture;
 use tokio::{
     sync::watch,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 
 use crate::{
@@ -32,6 +32,9 @@ pub use crate::consensus::{
 
 /// How long a proposal waits for nodes that have not reported their features.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Shortest time between two checks of [`Handle::eventually`].
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The gRPC service that the other members call.
 pub type Service = proto::peer::raft_service_server::RaftServiceServer<consensus::Service>;
@@ -53,10 +56,14 @@ impl App for Replicated {
 
     fn apply(&mut self, proposal: &[u8]) -> Result<Vec<u8>, AppError> {
         let proposal = codec::decode_proposal(proposal).map_err(unreadable)?;
+        let features = self.0.features.clone();
+
         // Clones the state only if readers still hold the previous version.
         let outcome = apply(Arc::make_mut(&mut self.0), &proposal);
         // A log can contain a feature that a newer agent of this node had reported.
-        codec::check_features(&self.0).map_err(unreadable)?;
+        if self.0.features != features {
+            codec::check_features(&self.0).map_err(unreadable)?;
+        }
         Ok(codec::encode_outcome(&outcome, self.0.version))
     }
 
@@ -295,6 +302,21 @@ impl Handle {
         self.0.view()
     }
 
+    /// Waits for a condition that is rare and not urgent. A burst of entries wakes the caller only every 50 ms.
+    pub async fn eventually(&self, mut is_met: impl FnMut(&State) -> bool) {
+        let mut published = self.published();
+        let mut had_news = false;
+        while !is_met(&published.borrow_and_update().view) {
+            if had_news {
+                sleep(CHECK_INTERVAL).await;
+            }
+            if published.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+            had_news = true;
+        }
+    }
+
     /// Returns the status of the consensus, as this node sees it.
     pub fn status(&self) -> Status {
         self.0.status()
@@ -309,11 +331,7 @@ impl Handle {
     /// the Raft membership no longer includes it.
     pub fn removed(&self, node: NodeId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let mut published = self.published();
-            let gone = published.wait_for(|now| now.view.was_removed(node));
-            if gone.await.is_err() {
-                return std::future::pending().await;
-            }
+            self.eventually(|state| state.was_removed(node)).await;
             self.0.let_go().await;
         })
     }

@@ -1,9 +1,8 @@
 //! Commands for the cluster itself: its nodes, tokens, certificates and versions.
 
-use std::collections::BTreeSet;
-
 use crate::{
     authority::{AuthorityCertificate, Fingerprint, NodeTrust},
+    features::FeatureSet,
     ids::{CertificateId, ClusterId, NodeId, TokenId, VmId},
     layout::layouts,
     model::{Capacity, Labels, Millis, Role},
@@ -98,7 +97,7 @@ pub struct Join {
     pub newest_version: u32,
     pub start_by: Millis,
     /// The features that the agent supports.
-    pub features: BTreeSet<String>,
+    pub features: FeatureSet,
 }
 
 /// Forgets the node that a token admitted and that gave up before its first start. The token can be used again.
@@ -128,7 +127,7 @@ pub struct RaiseVersion {
 /// Enables features for good. Refused if a node has not reported that it supports one of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnableFeatures {
-    pub features: BTreeSet<String>,
+    pub features: FeatureSet,
 }
 
 /// Changes a node's address.

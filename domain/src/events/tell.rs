@@ -17,6 +17,7 @@ use std::{
 use super::{Audience, Event, EventKind, Subject};
 use crate::{
     authority::{Replacement, ReplacementPhase},
+    features::FeatureSet,
     ids::{
         CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId,
         TokenId, VmId, VolumeId,
@@ -37,7 +38,7 @@ const MAX_DETAIL: usize = 300;
 pub struct Before {
     cluster: Option<ClusterId>,
     version: u32,
-    features: BTreeSet<String>,
+    features: FeatureSet,
     replacement: Option<Arc<Replacement>>,
     nodes: BTreeMap<NodeId, Arc<Node>>,
     /// Nodes whose drain is complete.
@@ -177,8 +178,10 @@ impl EventWriter<'_> {
             let detail = format!("version {}", after.version);
             events.push((EventKind::ClusterUpgraded, detail));
         }
-        for feature in after.features.difference(&before.features) {
-            events.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
+        if before.features != after.features {
+            for feature in after.features.difference(&before.features) {
+                events.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
+            }
         }
 
         if let Some(now) = &after.replacement {

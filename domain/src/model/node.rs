@@ -1,13 +1,11 @@
 //! Nodes, and the credentials for joining and using the cluster: join tokens and certificates.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Accelerator, CpuFeatures, HostDevice, Labels, Millis, NestedOffer, Released};
 use crate::{
     authority::{Fingerprint, NodeTrust},
+    features::FeatureSet,
     ids::{CertificateId, ImageId, NodeId, SnapshotId, VmId},
     layout::layouts,
 };
@@ -169,7 +167,7 @@ pub struct Capacity {
     /// Problems that limit the use of the host.
     pub problems: Vec<String>,
     /// The features that the agent supports. Empty until the node has reported in version 3; every such agent has some.
-    pub features: BTreeSet<String>,
+    pub features: FeatureSet,
     /// Which new VMs get nested virtualization here.
     pub nested: NestedOffer,
     /// What KVM offers to guests here.

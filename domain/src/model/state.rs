@@ -16,6 +16,7 @@ use crate::{
     authority::Replacement,
     egress::Policy,
     events::Events,
+    features::FeatureSet,
     ids::{
         BuildId, CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId,
         SnapshotId, TokenId, VmId, VolumeId,
@@ -70,7 +71,7 @@ pub struct State {
     /// The latest replacement of the certificate authority, under way or finished. `None` if there was none.
     pub replacement: Option<Arc<Replacement>>,
     /// The features that all members support and use: see [`crate::features`]. None is ever removed.
-    pub features: BTreeSet<String>,
+    pub features: FeatureSet,
     /// The widest egress policy of each owner that has one: see [`State::egress_limit`].
     pub egress_limits: BTreeMap<String, Arc<Policy>>,
     /// The keys for secrets. `None` until the first secret, header rule or sandbox token.

@@ -1,15 +1,13 @@
 //! Tests for format versions and features.
 
-use std::collections::BTreeSet;
-
 use super::*;
 use crate::{
     codec,
-    features::SERVING_EVENTS,
+    features::{FeatureSet, SERVING_EVENTS},
     version::{SECOND, THIRD},
 };
 
-fn set(features: &[&str]) -> BTreeSet<String> {
+fn set(features: &[&str]) -> FeatureSet {
     features.iter().map(|one| (*one).to_owned()).collect()
 }
 

@@ -5,8 +5,13 @@ use std::pin::Pin;
 use prost::bytes::{Buf as _, Bytes};
 use tonic::{
     Response, Status,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
+
+/// Initial size of a call's buffers. Most messages are small, and tonic's 8 KiB miss the allocator's thread cache.
+const BUFFER_BYTES: usize = 1 << 10;
+/// Encoded messages are passed on when they reach this size. This is tonic's default.
+const YIELD_BYTES: usize = 32 << 10;
 
 /// The future response to a call.
 pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
@@ -75,6 +80,10 @@ impl<T> Decoder for PayloadCodec<T> {
         // `DecodeBuf` splits the bytes off without a copy.
         self.0(buffer.copy_to_bytes(buffer.remaining())).map(Some)
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+    }
 }
 
 pub struct PayloadEncoder;
@@ -85,5 +94,9 @@ impl Encoder for PayloadEncoder {
 
     fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.0.encode(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
     }
 }

@@ -36,7 +36,8 @@ impl Cluster {
                 let trust = agent.json(&["authority", "show"])?;
                 let is_known = |one: &Value| one["certificate"] == trust["signing"]["fingerprint"];
                 let is_settled = count(&trust["nodes"], is_known) == nodes
-                    && agent.json(&["status"])?["features"] == json!(domain::features::supported())
+                    && agent.json(&["status"])?["features"]
+                        == json!(**domain::features::supported())
                     && count(&agent.json(&["device", "ls"])?["items"], |_| true) == devices;
                 Ok(is_settled.then_some(()))
             })?;

@@ -70,7 +70,6 @@ pub async fn run(
     own: Credentials,
     cancel: CancellationToken,
 ) {
-    let mut published = cluster.raft.published();
     let mut rotation = Rotation {
         data,
         cluster: Arc::clone(&cluster),
@@ -79,20 +78,16 @@ pub async fn run(
         last_error: String::new(),
     };
     loop {
-        let state = Arc::clone(&published.borrow_and_update().view);
+        let state = cluster.state();
         // Cancelling is safe: a step that waits for another node has changed nothing yet.
         tokio::select! {
             () = cancel.cancelled() => return,
             () = rotation.inspect(&state) => {}
         }
 
-        let changed = published.wait_for(|now| now.view.replacement != state.replacement);
-        let news = async { changed.await.is_ok() };
         tokio::select! {
             () = cancel.cancelled() => return,
-            continues = news => if !continues {
-                return;
-            },
+            () = cluster.raft.eventually(|now| now.replacement != state.replacement) => {}
             () = next_tick(PAUSE) => {}
         }
     }

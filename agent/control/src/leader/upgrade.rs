@@ -49,20 +49,9 @@ pub fn upgrade_blockers(state: &State) -> Vec<String> {
 
 /// Proposes each upgrade that becomes possible while this node is the leader. Runs until the agent ends.
 pub async fn run(node: Arc<Node>) {
-    let mut published = node.cluster.raft.published();
     let upgrade = async {
-        // Only a change of the nodes makes an upgrade possible, and comparing their features takes long.
-        let mut settled = BTreeMap::new();
-        while published
-            .wait_for(|now| {
-                if now.view.nodes != settled && now.view.next_upgrade().is_none() {
-                    settled.clone_from(&now.view.nodes);
-                }
-                now.view.nodes != settled
-            })
-            .await
-            .is_ok()
-        {
+        loop {
+            until_upgrade_is_possible(&node).await;
             if node.cluster.raft.status().leader == Some(node.cluster.here())
                 && let Some(command) = node.cluster.state().next_upgrade()
                 && let Some(Ok(())) = node.cluster.report(command).await
@@ -79,6 +68,21 @@ pub async fn run(node: Arc<Node>) {
         }
     };
     node.cancel.run_until_cancelled(upgrade).await;
+}
+
+async fn until_upgrade_is_possible(node: &Node) {
+    // Only a change of the nodes makes an upgrade possible, and comparing their features takes long.
+    let mut compared = BTreeMap::new();
+    node.cluster
+        .raft
+        .eventually(|state| {
+            if state.nodes == compared {
+                return false;
+            }
+            compared.clone_from(&state.nodes);
+            state.next_upgrade().is_some()
+        })
+        .await;
 }
 
 #[cfg(test)]

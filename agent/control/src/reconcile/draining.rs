@@ -87,9 +87,7 @@ pub async fn run(node: Arc<Node>) {
             changed = published.changed() => if changed.is_err() { return },
             () = sleep(PAUSE), if is_busy => {}
         }
-        if is_busy {
-            sleep(PAUSE / 10).await;
-        }
+        sleep(PAUSE / 10).await;
     }
 }
 

@@ -55,18 +55,11 @@ impl Drain {
         let cluster = &self.servers.cluster;
         cluster.catch_up().await;
 
-        let mut published = cluster.raft.published();
         loop {
-            let since = self.requested_at(&published.borrow_and_update().view);
-            let changed = async {
-                published
-                    .wait_for(|new| self.requested_at(&new.view) != since)
-                    .await
-                    .is_ok()
-            };
+            let since = self.requested_at(&cluster.state());
             tokio::select! {
                 () = self.move_all(since.unwrap_or_default()), if since.is_some() => {}
-                has_changed = changed => if !has_changed { return },
+                () = cluster.raft.eventually(|state| self.requested_at(state) != since) => {}
             }
         }
     }
