@@ -13,6 +13,7 @@ mod machine;
 mod membership;
 mod network;
 mod node;
+mod notices;
 pub mod offline;
 mod pace;
 mod peers;

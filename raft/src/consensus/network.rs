@@ -18,8 +18,10 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},
 };
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
+    notices::{self, Notices, Position},
     pace::Pace,
     peers::{CallError, Peers},
     wire,
@@ -60,25 +62,94 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Network {
         Network {
-            me: self.me,
-            target,
-            peers: Arc::clone(&self.peers),
-            durable: self.durable.clone(),
+            link: Link {
+                me: self.me,
+                target,
+                peers: Arc::clone(&self.peers),
+                durable: self.durable.clone(),
+            },
             pace: Pace::default(),
+            notices: Notices::default(),
+            deferred: None,
         }
     }
 }
 
-/// Sends requests to one other member.
+/// Sends requests to one other member, and decides when.
 pub(super) struct Network {
+    link: Link,
+    pace: Pace,
+    notices: Notices,
+    /// Sends a [notice](notices) unless another message comes first.
+    deferred: Option<DropGuard>,
+}
+
+#[derive(Clone)]
+struct Link {
     me: u64,
     target: u64,
     peers: Arc<Peers>,
     durable: Durable,
-    pace: Pace,
 }
 
+type Failure = RPCError<u64, EmptyNode, RaftError<u64>>;
+
 impl Network {
+    fn defer(&mut self, notice: AppendEntriesRequest<TypeConfig>, limit: Duration) {
+        let replaced = CancellationToken::new();
+        self.deferred = Some(replaced.clone().drop_guard());
+
+        let link = self.link.clone();
+        self.link.peers.spawn(async move {
+            if timeout(notices::DELAY, replaced.cancelled()).await.is_err() {
+                // The next heartbeat repeats the index, and reports any problem.
+                let _may_fail = timeout(limit, link.append(notice, limit)).await;
+            }
+        });
+    }
+
+    /// Delays the next message if the member is a learner that gets many.
+    async fn keep_pace(&mut self) {
+        let learners = {
+            let learners = self.link.peers.learners.lock();
+            learners
+                .contains(&self.link.target)
+                .then_some(learners.len())
+        };
+        if let Some(learners) = learners {
+            let pause = self.pace.pause_after_message(Instant::now(), learners);
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+        }
+    }
+}
+
+impl Link {
+    async fn append(
+        &self,
+        mut rpc: AppendEntriesRequest<TypeConfig>,
+        limit: Duration,
+    ) -> Result<AppendEntriesResponse<u64>, Failure> {
+        self.hide_unsynced_commit(&mut rpc)
+            .await
+            .map_err(|e| Unreachable::new(&e))?;
+
+        let payload = codec::encode(&wire::Append::from(rpc));
+        let reply: Result<wire::AppendReply, _> = self
+            .peers
+            .exchange(
+                self.target,
+                limit,
+                payload,
+                |mut client, message| async move { client.append_entries(message).await },
+            )
+            .await;
+        reply
+            .map(Into::into)
+            .map_err(|e| self.failed(RPCTypes::AppendEntries, &e))
+    }
+
     /// Removes the committed index from a message if it is not on this node's disk yet, because openraft counts an
     /// entry as stored here as soon as it is appended. If the leader's disk has stalled, sends no message at all, so
     /// that another leader is elected.
@@ -99,20 +170,6 @@ impl Network {
         Ok(())
     }
 
-    /// Delays the next message if the member is a learner that gets many.
-    async fn keep_pace(&mut self) {
-        let learners = {
-            let learners = self.peers.learners.lock();
-            learners.contains(&self.target).then_some(learners.len())
-        };
-        if let Some(learners) = learners {
-            let pause = self.pace.pause_after_message(Instant::now(), learners);
-            if !pause.is_zero() {
-                sleep(pause).await;
-            }
-        }
-    }
-
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<u64> {
         Timeout {
             action,
@@ -122,11 +179,7 @@ impl Network {
         }
     }
 
-    fn failed(
-        &self,
-        action: RPCTypes,
-        error: &CallError,
-    ) -> RPCError<u64, EmptyNode, RaftError<u64>> {
+    fn failed(&self, action: RPCTypes, error: &CallError) -> Failure {
         match error {
             CallError::Timeout { limit, .. } => self.timeout(action, *limit).into(),
             error => Unreachable::new(error).into(),
@@ -137,39 +190,39 @@ impl Network {
 impl RaftNetwork<TypeConfig> for Network {
     async fn append_entries(
         &mut self,
-        mut rpc: AppendEntriesRequest<TypeConfig>,
+        rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
-        self.hide_unsynced_commit(&mut rpc)
-            .await
-            .map_err(|e| Unreachable::new(&e))?;
-        let payload = codec::encode(&wire::Append::from(rpc));
-        let reply: Result<wire::AppendReply, _> = self
-            .peers
-            .exchange(
-                self.target,
-                option.hard_ttl(),
-                payload,
-                |mut client, message| async move { client.append_entries(message).await },
-            )
-            .await;
+    ) -> Result<AppendEntriesResponse<u64>, Failure> {
+        // This repeats the member's last answer. It never confirms a read: openraft creates a new `Network` for that.
+        let now = Instant::now();
+        if self.notices.can_defer(&rpc, now) && !self.link.peers.awaits_commits(self.link.target) {
+            self.defer(rpc, option.hard_ttl());
+            return Ok(AppendEntriesResponse::Success);
+        }
+
+        self.deferred = None;
+        self.notices.note_sent(&rpc, now);
+        let position = Position::of(&rpc);
+        let reply = self.link.append(rpc, option.hard_ttl()).await;
+        if let Ok(AppendEntriesResponse::Success) = reply {
+            self.notices.note_accepted(position, Instant::now());
+        }
 
         self.keep_pace().await;
         reply
-            .map(Into::into)
-            .map_err(|e| self.failed(RPCTypes::AppendEntries, &e))
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<u64>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
+    ) -> Result<VoteResponse<u64>, Failure> {
         let payload = codec::encode(&wire::AskVote::from(rpc));
         let reply: Result<wire::VoteReply, _> = self
+            .link
             .peers
             .exchange(
-                self.target,
+                self.link.target,
                 option.hard_ttl(),
                 payload,
                 |mut client, message| async move { client.vote(message).await },
@@ -177,7 +230,7 @@ impl RaftNetwork<TypeConfig> for Network {
             .await;
         reply
             .map(Into::into)
-            .map_err(|e| self.failed(RPCTypes::Vote, &e))
+            .map_err(|e| self.link.failed(RPCTypes::Vote, &e))
     }
 
     async fn full_snapshot(
@@ -189,24 +242,29 @@ impl RaftNetwork<TypeConfig> for Network {
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
         let progress = Arc::new(Notify::new());
         let taken = Arc::clone(&progress);
-        let chunks = chunks(self.peers.cluster_id(), self.target, vote, snapshot)
-            .inspect(move |_| taken.notify_one());
+        let chunks = chunks(
+            self.link.peers.cluster_id(),
+            self.link.target,
+            vote,
+            snapshot,
+        )
+        .inspect(move |_| taken.notify_one());
         let stalled = async { while timeout(SNAPSHOT_STALL, progress.notified()).await.is_ok() {} };
 
-        let sent = self
-            .peers
-            .call(self.target, SNAPSHOT_CALL_LIMIT, |mut client| async move {
-                client.install_snapshot(stream::iter(chunks)).await
-            });
+        let sent = self.link.peers.call(
+            self.link.target,
+            SNAPSHOT_CALL_LIMIT,
+            |mut client| async move { client.install_snapshot(stream::iter(chunks)).await },
+        );
         let answer = tokio::select! {
             closed = cancel => return Err(closed.into()),
             answer = sent => answer,
-            () = stalled => return Err(self.timeout(RPCTypes::InstallSnapshot, SNAPSHOT_STALL).into()),
+            () = stalled => return Err(self.link.timeout(RPCTypes::InstallSnapshot, SNAPSHOT_STALL).into()),
         };
         let reply = answer.and_then(|answer| {
             codec::decode::<wire::SnapshotReply>(&answer.payload, codec::NETWORK_LIMIT).map_err(
                 |source| CallError::Answer {
-                    node: self.target,
+                    node: self.link.target,
                     source,
                 },
             )
@@ -214,7 +272,7 @@ impl RaftNetwork<TypeConfig> for Network {
         match reply {
             Ok(reply) => Ok(SnapshotResponse::new(reply.vote.into())),
             Err(CallError::Timeout { limit, .. }) => Err(StreamingError::Timeout(
-                self.timeout(RPCTypes::InstallSnapshot, limit),
+                self.link.timeout(RPCTypes::InstallSnapshot, limit),
             )),
             Err(error) => Err(Unreachable::new(&error).into()),
         }

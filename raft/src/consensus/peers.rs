@@ -28,6 +28,9 @@ const DIAL_LIMIT: Duration = Duration::from_secs(5);
 /// A connection without any answer for this time is replaced.
 const SILENCE_LIMIT: Duration = Duration::from_secs(2);
 
+/// A member counts as waiting for commits for this long after it has forwarded a proposal.
+const PROPOSING: Duration = Duration::from_millis(100);
+
 /// Creates connections to other nodes. Implemented by the agent, which knows their addresses and certificates.
 #[async_trait]
 pub trait Dialer: Send + Sync + 'static {
@@ -82,6 +85,8 @@ struct Peer {
     /// Time of the first call since the last answer.
     asked: Option<Instant>,
     answered: Option<Instant>,
+    /// When the node last forwarded a proposal to this one.
+    proposed: Option<Instant>,
     /// True if a warning was logged that the node cannot be reached.
     reported: bool,
 }
@@ -192,6 +197,22 @@ impl Peers {
     /// Returns the time of a node's last answer.
     pub(super) fn answered_at(&self, node: u64) -> Option<Instant> {
         self.lock().get(&node).and_then(|peer| peer.answered)
+    }
+
+    pub(super) fn note_proposal(&self, node: u64) {
+        self.lock().entry(node).or_default().proposed = Some(Instant::now());
+    }
+
+    /// True if a client of the node probably waits until the node has applied an entry.
+    pub(super) fn awaits_commits(&self, node: u64) -> bool {
+        let proposed = self.lock().get(&node).and_then(|peer| peer.proposed);
+        proposed.is_some_and(|at| at.elapsed() < PROPOSING)
+    }
+
+    /// Runs a call in the background, until this member stops.
+    pub(super) fn spawn(&self, call: impl Future<Output = ()> + Send + 'static) {
+        self.tasks
+            .spawn(self.stop.clone().run_until_cancelled_owned(call));
     }
 
     async fn channel(&self, node: u64) -> Result<Channel, Arc<str>> {

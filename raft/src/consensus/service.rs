@@ -151,6 +151,10 @@ impl RaftService for Service {
     }
 
     async fn propose(&self, request: Request<RaftMessage>) -> Result<RaftMessage, Status> {
+        if let Some(Caller(node)) = request.extensions().get() {
+            self.0.peers.note_proposal(*node);
+        }
+
         let proposal: Bytes = self.open(request)?;
         let reply = match self.0.propose_here(proposal).await {
             Attempt::Done(Err(Unreadable)) => ProposeReply::Unreadable,
