@@ -4,6 +4,7 @@
 //! kernel interfaces. [`machine`] manages one running QEMU process, and [`capture`] makes snapshots of it.
 
 pub mod bases;
+mod breaks;
 pub mod checksum;
 pub mod confinement;
 pub mod console;

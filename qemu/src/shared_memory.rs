@@ -6,6 +6,7 @@
 use std::{
     fs::File,
     io,
+    num::NonZeroU64,
     ops::{Deref, Range},
     os::{
         fd::{AsRawFd as _, OwnedFd},
@@ -27,7 +28,7 @@ use rustix::{
     process::{PidfdGetfdFlags, geteuid, pidfd_getfd},
 };
 
-use crate::{preload, sparse};
+use crate::{breaks::Breaks, preload, sparse};
 
 /// A tmpfs with huge pages, which `memfd_create` and `/dev/shm` do not have by default. It is mounted nowhere, and ends
 /// when the last of its files is closed.
@@ -115,7 +116,14 @@ impl SharedMemory {
 
     /// Removes the file `copy` from the page cache, until this memory is dropped or [`Self::read_copy_ahead`] is called.
     pub(crate) fn evict_copy(&self, copy: PathBuf) -> io::Result<()> {
-        fadvise(File::open(&copy)?, 0, None, Advice::DontNeed)?;
+        const STEP_BYTES: u64 = 8 << 20;
+
+        let file = File::open(&copy)?;
+        let breaks = Breaks::begin();
+        for offset in (0..file.metadata()?.len()).step_by(STEP_BYTES as usize) {
+            breaks.take_if_due()?;
+            fadvise(&file, offset, NonZeroU64::new(STEP_BYTES), Advice::DontNeed)?;
+        }
         *self.evicted_copy.lock() = Some(copy);
         Ok(())
     }

@@ -20,7 +20,11 @@ use std::{
     time::Duration,
 };
 
-use os::{process::Process, sys::spawn::Spawn};
+use os::{
+    priority,
+    process::{Process, ProcessId},
+    sys::spawn::{GUEST_NICE, Spawn},
+};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use tokio::time::{Instant, sleep, timeout};
@@ -58,6 +62,7 @@ struct Registry {
 #[derive(Debug)]
 struct Zygote {
     program: Arc<Program>,
+    process: ProcessId,
     socket: OwnedFd,
     started_at: Instant,
     has_failed: AtomicBool,
@@ -103,7 +108,10 @@ impl Zygotes {
             .assigned_at
             .is_some_and(|at| at.elapsed() < SPARE_DELAY);
         if zygotes.spare.is_none() && !must_wait && is_binary(&program.path)? {
-            zygotes.spare = Some(self.start_zygote(program, &model()?)?);
+            // Nobody waits for it. With the agent's priority, its start would keep a guest off its CPU for 60 ms.
+            let spare = self.start_zygote(program, &model()?)?;
+            priority::set(spare.process, GUEST_NICE);
+            zygotes.spare = Some(spare);
         }
         Ok(())
     }
@@ -132,7 +140,10 @@ impl Zygotes {
         }
 
         let zygote = match zygotes.spare.take() {
-            Some(spare) if !spare.is_outdated(program) && !spare.has_failed() => spare,
+            Some(spare) if !spare.is_outdated(program) && !spare.has_failed() => {
+                priority::set(spare.process, spawn.nice);
+                spare
+            }
             _ => self.start_zygote(program, spawn)?,
         };
         zygote.waiting.lock().take();
@@ -155,6 +166,7 @@ impl Zygotes {
         let assigned = CancellationToken::new();
         let zygote = Arc::new(Zygote {
             program: Arc::clone(program),
+            process: process.id(),
             socket,
             started_at: Instant::now(),
             has_failed: AtomicBool::new(false),

@@ -234,6 +234,11 @@ fn a_zygote_ends_when_it_hangs_is_outdated_or_expires() -> anyhow::Result<()> {
     wait_for_no_zygote(&cluster)
 }
 
+fn nice(pid: u32) -> anyhow::Result<i32> {
+    let pid = rustix::process::Pid::from_raw(pid.try_into()?);
+    Ok(rustix::process::getpriority_process(pid)?)
+}
+
 #[test]
 fn a_spare_zygote_serves_the_next_owner_and_is_replaced() -> anyhow::Result<()> {
     let mut cluster = cluster_with_parent()?;
@@ -248,6 +253,9 @@ fn a_spare_zygote_serves_the_next_owner_and_is_replaced() -> anyhow::Result<()> 
     };
 
     let spare = spare_other_than(0)?;
+    wait_for("the spare zygote to yield to guests", TIMEOUT, || {
+        Ok((nice(spare)? > 0).then_some(()))
+    })?;
     let spare_layout = layout(spare)?;
     assert_eq!(layout(fork(&cluster, "first")?)?, spare_layout);
     assert_ne!(layout(spare_other_than(spare)?)?, spare_layout);

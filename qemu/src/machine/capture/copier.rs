@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Instant};
 use parking_lot::Mutex;
 
 use super::{
-    breaks::Breaks,
     errors::{CaptureError, memory, write},
     page_copy::PageReader,
     prepared::{MAX_BUFFERED_PAGES, Prepared, Round},
@@ -13,6 +12,7 @@ use super::{
     tasks::blocking,
 };
 use crate::{
+    breaks::Breaks,
     memory::{Changes, Memory},
     page_set::{PageSet, page_count},
 };

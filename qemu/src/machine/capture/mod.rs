@@ -10,7 +10,6 @@
 //! The other work on a guest's memory is here too, because it must not disturb a prepared capture: `early` bases,
 //! `page_out`, `share` for layers that forks use, and `free` for sealed memory.
 
-mod breaks;
 mod catch_up;
 mod copier;
 mod draft;

@@ -5,8 +5,8 @@ use std::{fs::File, io, ops::Range, panic::resume_unwind, thread};
 use os::{PAGE, failpoint, sizing::Sizing};
 use tokio_util::sync::CancellationToken;
 
-use super::breaks::Breaks;
 use crate::{
+    breaks::Breaks,
     memory::Memory,
     page_set::split,
     sparse::{self, CHUNK_PAGES},

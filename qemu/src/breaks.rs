@@ -1,5 +1,5 @@
-//! Interrupts the copy of a running guest's memory on a busy host. The agent has priority over guests, so a guest on
-//! its processor would otherwise stand still until the copy ends.
+//! Interrupts long work on a guest's memory while the host is busy. The agent has priority over guests, so a guest on
+//! the same CPU would otherwise not run until the work ends.
 
 use std::{
     cell::Cell,
@@ -14,7 +14,7 @@ const WORK: Duration = Duration::from_millis(8);
 const BREAK: Duration = Duration::from_millis(1);
 
 /// The breaks of one thread.
-pub(super) struct Breaks {
+pub(crate) struct Breaks {
     last: Cell<Instant>,
 }
 
