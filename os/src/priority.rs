@@ -183,7 +183,7 @@ impl Drop for RaisedPriority {
 }
 
 /// The nice value of the calling thread, which a new process may keep without any privilege.
-fn own_nice() -> i32 {
+pub fn own_nice() -> i32 {
     rustix::process::getpriority_process(None).unwrap_or(0)
 }
 

@@ -386,6 +386,9 @@ pub struct ReadFileRequest {
     /// True if a VM is paused until the data arrives. Other reads on this node then wait.
     #[prost(bool, tag = "3")]
     pub urgent: bool,
+    /// True if this node is expected to fetch the file itself. It then sends the ranges as they arrive.
+    #[prost(bool, tag = "4")]
+    pub relay: bool,
 }
 /// A range of bytes in a file.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -31,6 +31,7 @@ pub struct HelperProcess {
     /// Names the helper's socket, log and control group.
     name: String,
     limits: Limits,
+    nice: i32,
     engine: Arc<Engine>,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -49,9 +50,18 @@ impl HelperProcess {
             command: name,
             name: name.to_owned(),
             limits: Limits::default(),
+            nice: 0,
             engine,
             cancel,
             tasks,
+        }
+    }
+
+    /// Gives the helper the agent's priority over guests.
+    pub fn with_own_priority(self) -> Self {
+        Self {
+            nice: os::priority::own_nice(),
+            ..self
         }
     }
 
@@ -110,6 +120,7 @@ impl HelperProcess {
             directory: std::path::absolute(self.engine.layout.root())?,
             // The helper inherits the agent's OOM score, so that the kernel kills it no earlier than the agent.
             oom_score: None,
+            nice: self.nice,
             group: procs.transpose()?,
             ..Spawn::new("/proc/self/exe", &[], log)
         })?;

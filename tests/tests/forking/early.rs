@@ -252,3 +252,49 @@ fn a_deleted_base_can_be_fetched_again() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn nodes_pass_files_on_and_outlast_the_node_before_them() -> anyhow::Result<()> {
+    let mut cluster = cluster()?;
+    cluster
+        .node_mut(2)
+        .set_program(harness::fpagent::with_failpoints());
+    cluster.node_mut(2).restart_with(&[])?;
+    slow_down(&mut cluster, 1, "4M")?;
+    cluster
+        .node(1)
+        .fp(&["node", "cordon", "node1"])?
+        .success()?;
+    let fork = [
+        "fork",
+        "parent@warm",
+        "-n",
+        "2",
+        "--spread",
+        "--name",
+        "far",
+    ];
+    let forked = cluster.node(1).json(&fork)?;
+
+    // Only a node that sends a file reaches this point, and node2 does not hold the snapshot yet.
+    cluster
+        .node(2)
+        .arm("transfer.part-read", os::failpoint::KILL)?;
+    cluster.node_mut(2).wait_end()?;
+    assert!(coming(&cluster, 2)?.iter().any(|link| is_base(link)));
+    held(&cluster, 1, "node3")?;
+
+    cluster.node(2).disarm()?;
+    cluster.node_mut(2).start()?;
+    cluster.wait_online(3)?;
+    held(&cluster, 1, "node2")?;
+
+    let mut all = vec!["parent".to_owned()];
+    for child in forked["children"].as_array().context("no children")? {
+        let name = child["name"].as_str().context("no name")?;
+        cluster.wait_pulses(name, 2)?;
+        all.push(name.to_owned());
+    }
+    share_then_differ(&histories(&cluster, &all)?);
+    Ok(())
+}

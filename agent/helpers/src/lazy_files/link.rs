@@ -165,7 +165,8 @@ impl Arriving {
         let server = Arc::clone(&engine);
         Self {
             engine,
-            server: HelperProcess::new("page-server", server, cancel.clone(), tasks.clone()),
+            server: HelperProcess::new("page-server", server, cancel.clone(), tasks.clone())
+                .with_own_priority(),
             link: tokio::sync::Mutex::default(),
             files: Arc::default(),
             cancel,
@@ -299,6 +300,13 @@ impl Arriving {
         }
     }
 
+    /// Tells a file's download that a process on another node waits for `bytes`.
+    pub fn demand(&self, name: &str, bytes: Range<u64>) {
+        if let Some(file) = self.files.get(name) {
+            file.wanted.push(bytes);
+        }
+    }
+
     /// Gives up the download of a file: reads of missing pages fail. Returns `false` if the file was not being
     /// downloaded.
     pub async fn give_up(&self, name: &str) -> bool {
@@ -420,6 +428,11 @@ impl Served {
     /// The missing byte ranges, ascending.
     pub fn lacking(&self) -> Vec<Range<u64>> {
         self.file.here.lock().all_lacking()
+    }
+
+    /// The pages that have arrived.
+    pub fn here(&self) -> Here {
+        self.file.here.lock().clone()
     }
 
     /// The file's size in bytes.

@@ -22,7 +22,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use self::link::{Arriving, Served};
+pub use self::{
+    link::{Arriving, Served},
+    pages::Here,
+};
 
 /// Folder of the FUSE file system in the data directory.
 const FOLDER: &str = "arriving";

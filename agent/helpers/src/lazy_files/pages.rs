@@ -11,7 +11,7 @@ use qemu::page_set::PageSet;
 const PAGE_BYTES: u64 = PAGE as u64;
 
 /// The set of pages of a file that are here.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct Here {
     size: u64,
     pages: PageSet,
@@ -64,6 +64,13 @@ impl Here {
             }
         }
         lacking
+    }
+
+    /// The offset of the first missing page within `bytes`.
+    pub fn first_lacking(&self, bytes: Range<u64>) -> Option<u64> {
+        let mut pages = bytes.start / PAGE_BYTES..bytes.end.min(self.size).div_ceil(PAGE_BYTES);
+        let page = pages.find(|page| !self.pages.contains(*page as u32))?;
+        Some(page * PAGE_BYTES)
     }
 
     /// All missing ranges of the file.

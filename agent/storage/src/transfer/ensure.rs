@@ -149,7 +149,7 @@ impl Storage {
     }
 
     /// True if all of `file` is at `path`. A link means that it is incomplete, unless it leads to shared memory.
-    fn is_complete(&self, file: FileName, path: &Path) -> bool {
+    pub(super) fn is_complete(&self, file: FileName, path: &Path) -> bool {
         let bases = &self.host.engine.bases;
         let is_in_memory = matches!(file, FileName::Base(id) if bases.is_in_memory(&base_name(id)));
         is_in_memory || path.exists() && !path.is_symlink()

@@ -27,8 +27,21 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 const OFFLINE_TIMEOUT: Duration = Duration::from_secs(180);
 
 impl Fetch<'_> {
-    /// The sources to use now: the best kind that works, or else all.
+    /// The sources to use now.
     pub(super) fn sources(&self) -> Vec<Source> {
+        match self.upstream {
+            Some(node)
+                if !self.failed.lock().contains(&Source::Node(node))
+                    && !self.storage.cluster.heartbeats.is_offline(node) =>
+            {
+                vec![Source::Node(node)]
+            }
+            _ => self.complete_sources(),
+        }
+    }
+
+    /// Among the sources that have the whole file: the best kind that works, or else all.
+    pub(super) fn complete_sources(&self) -> Vec<Source> {
         let candidates = self.candidates();
         let working = candidates.working(&self.failed.lock());
         working.unwrap_or_else(|| candidates.all())

@@ -13,7 +13,6 @@ use qemu::{page_set::PageSet, sparse};
 use tokio::time::sleep;
 
 use super::{
-    pack,
     part::Part,
     queue::{Queue, Segment, bytes_of},
     receive::{Fetch, PAUSE},
@@ -23,8 +22,6 @@ use super::{
 
 /// Maximum number of concurrent requests for awaited pages.
 const MAX_AWAITED: usize = 16;
-/// Size in bytes of the blocks in which awaited pages come from a node, which is the capacity of one message.
-const NODE_BLOCK: u64 = pack::PART as u64;
 
 /// Hands out each missing page of a file once.
 struct Unrequested<'a> {
@@ -95,15 +92,14 @@ impl Fetch<'_> {
         }
     }
 
-    /// Takes whole blocks around the `awaited` bytes, because neighbouring pages are often needed next.
+    /// Takes the `awaited` bytes. From the bucket, where a request takes long, also takes the blocks around them.
     fn take_blocks(&self, unrequested: &Unrequested<'_>, awaited: Range<u64>) -> Vec<Segment> {
         self.note_wait();
-        let size = if self.is_from_bucket() {
-            self.storage.transfers.bucket_reads.awaited_block()
-        } else {
-            NODE_BLOCK
-        };
+        if !self.is_from_bucket() {
+            return Vec::from_iter(unrequested.take(awaited));
+        }
 
+        let size = self.storage.transfers.bucket_reads.awaited_block();
         unrequested
             .within(awaited)
             .iter()
@@ -140,7 +136,10 @@ impl Fetch<'_> {
         self.note_wait();
 
         // An unreadable file must not keep a turn from other files.
-        if !self.try_sources(part, &mut segment, Some(turn)).await {
+        if !self
+            .try_sources(&self.sources(), part, &mut segment, Some(turn))
+            .await
+        {
             self.first_part(part, segment).await;
         }
     }
@@ -148,26 +147,31 @@ impl Fetch<'_> {
     /// Fetches a segment. Retries until it succeeds.
     async fn first_part(&self, part: &Part, mut segment: Segment) {
         loop {
-            let turn = if self.is_from_bucket() {
+            let sources = self.sources();
+            let turn = if let Some(Source::Bucket(_)) = sources.first() {
                 Some(self.window().turn(Need::Now, bytes_of(&segment)).await)
             } else {
                 None
             };
-            if self.try_sources(part, &mut segment, turn).await {
+
+            if self.try_sources(&sources, part, &mut segment, turn).await {
                 return;
             }
-            sleep(PAUSE).await;
+            if self.sources() == sources {
+                sleep(PAUSE).await;
+            }
         }
     }
 
     /// Asks one source after another for a segment. Returns whether it has arrived; if not, `segment` is the rest.
     async fn try_sources(
         &self,
+        sources: &[Source],
         part: &Part,
         segment: &mut Segment,
         mut turn: Option<Turn<'_>>,
     ) -> bool {
-        for source in self.sources() {
+        for &source in sources {
             let mut received_to = 0;
             let fetched = self
                 .segment(source, part, segment, true, turn.take(), &mut received_to)

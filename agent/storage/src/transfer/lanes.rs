@@ -31,6 +31,7 @@ impl Fetch<'_> {
     /// Fetches all that the partial file lacks.
     pub(super) async fn fill(&self, part: &Part) -> Result<(), FetchFailure> {
         let size = part.file.metadata().map_err(self.here())?.len();
+        self.skip_holes(part, size).await;
         let Some(served) = &part.served else {
             return self
                 .all_parts(part, &Mutex::new(self.queue_of_data(size)))
@@ -46,7 +47,6 @@ impl Fetch<'_> {
                 .arriving
                 .predict(&self.wanted.file.shown(), 0..DISK_HEADER);
         }
-        self.skip_holes(part, size).await;
 
         let mut missing = served.lacking();
         let missing_bytes = bytes_of(&missing);

@@ -25,6 +25,7 @@ mod queue;
 mod quiet;
 mod receive;
 mod registry;
+mod relay;
 mod segment;
 mod send;
 mod source;
@@ -62,6 +63,8 @@ pub struct SnapshotPin {
     progress: Arc<Progress>,
     /// Stops the download when this is dropped.
     download: Option<DropGuard>,
+    /// Set for an operation that starts guests before the files are complete.
+    hold: Option<quiet::Hold>,
 }
 
 impl SnapshotPin {
@@ -97,6 +100,7 @@ impl SnapshotPin {
             id,
             progress,
             download: None,
+            hold: None,
         }
     }
 }

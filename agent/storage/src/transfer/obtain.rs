@@ -141,14 +141,16 @@ impl Storage {
         let mut pin = SnapshotPin::new(self, id, &files).await;
         let lineage = snapshot.ok_or(StorageError::SnapshotGone)?.lineage;
         let reserved = self.reserve_lineage(&state, lineage)?;
+        let missing_bytes = self.missing_memory(content);
         self.host.admit(Need {
             memory: 0,
-            disk: self.missing_memory(content),
+            disk: missing_bytes,
         })?;
 
-        // The page server starts while the first requests are on their way.
-        let is_in_bucket = snapshot.is_some_and(|snapshot| snapshot.is_in_bucket);
-        if until == Until::Usable && is_in_bucket && content.base_bytes >= EARLY {
+        if until == Until::Usable && missing_bytes - content.stream_bytes >= EARLY {
+            pin.hold = Some(self.transfers.quiet.hold());
+
+            // The page server starts while the first requests are on their way.
             let storage = Arc::clone(self);
             self.tasks
                 .spawn(async move { storage.transfers.arriving.start_ahead().await });

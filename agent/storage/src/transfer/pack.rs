@@ -17,6 +17,8 @@ use crate::hash::Sha256;
 pub const PART: usize = 256 << 10;
 /// Zstandard's level 1 compresses faster than a disk reads.
 const LEVEL: i32 = 1;
+/// For pages that a guest waits for. Negative levels skip the entropy coding of literals.
+const URGENT_LEVEL: i32 = -1;
 /// The page size, as a file offset.
 const PAGE_BYTES: u64 = PAGE as u64;
 
@@ -72,16 +74,15 @@ pub const ALL_SENT: u64 = u64::MAX;
 /// Reads ranges of a file in parts.
 pub struct Reader {
     file: File,
+    /// What has not been read. None of these ranges is empty.
     ranges: std::vec::IntoIter<Range<u64>>,
-    current: Range<u64>,
-    ended: bool,
     packer: zstd::bulk::Compressor<'static>,
 }
 
 impl std::fmt::Debug for Reader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reader")
-            .field("current", &self.current)
+            .field("ranges", &self.ranges)
             .finish_non_exhaustive()
     }
 }
@@ -93,12 +94,11 @@ impl Reader {
         let ranges: Vec<_> = ranges
             .iter()
             .map(|range| range.start.min(size)..range.end.min(size))
+            .filter(|range| !range.is_empty())
             .collect();
         Ok(Self {
             file,
             ranges: ranges.into_iter(),
-            current: 0..0,
-            ended: false,
             packer: zstd::bulk::Compressor::new(LEVEL)?,
         })
     }
@@ -115,42 +115,38 @@ impl Reader {
         self.pack(ranges, &bytes, range.end)
     }
 
-    /// Returns the next part; `None` after the last.
-    pub fn part(&mut self) -> io::Result<Option<ReadFileResponse>> {
-        if self.ended {
-            return Ok(None);
-        }
+    /// Compresses faster, and less.
+    pub fn hurry(&mut self) -> io::Result<()> {
+        self.packer.set_compression_level(URGENT_LEVEL)
+    }
 
-        let mut ranges = Vec::<ByteRange>::new();
+    /// The ranges that have not been read.
+    pub fn remaining(&self) -> &[Range<u64>] {
+        self.ranges.as_slice()
+    }
+
+    /// Returns the next part, which ends at the offset `limit` at the latest. The last part reaches to [`ALL_SENT`].
+    pub fn part(&mut self, limit: u64) -> io::Result<ReadFileResponse> {
+        let mut ranges = Vec::new();
         let mut bytes = Vec::with_capacity(PART);
-        while bytes.len() < PART {
-            let room = self.current.start + (PART - bytes.len()) as u64;
-            let Some((from, data)) =
-                next_data(&self.file, self.current.start, self.current.end.min(room))?
-            else {
-                // There is a hole, or the range has ended.
-                self.current.start = self.current.end.min(room);
-                if self.current.is_empty() {
-                    match self.ranges.next() {
-                        Some(next) => self.current = next,
-                        None => {
-                            self.ended = true;
-                            break;
-                        }
-                    }
-                }
-                continue;
-            };
-            self.current.start = from + data.len() as u64;
-            append_pages(from, &data, &mut ranges, &mut bytes);
+        while bytes.len() < PART
+            && let Some(current) = self.ranges.as_mut_slice().first_mut()
+            && current.start < limit
+        {
+            let room = (PART - bytes.len()) as u64;
+            let end = current.end.min(current.start + room).min(limit);
+            if let Some((from, data)) = next_data(&self.file, current.start, end)? {
+                append_pages(from, &data, &mut ranges, &mut bytes);
+            }
+
+            current.start = end;
+            if current.is_empty() {
+                self.ranges.next();
+            }
         }
 
-        let told_to = if self.ended {
-            ALL_SENT
-        } else {
-            self.current.start
-        };
-        self.pack(ranges, &bytes, told_to).map(Some)
+        let told_to = self.remaining().first().map_or(ALL_SENT, |next| next.start);
+        self.pack(ranges, &bytes, told_to)
     }
 
     fn pack(
@@ -297,6 +293,7 @@ mod tests {
         fn ranges_arrive_as_they_are(
             pages in proptest::collection::btree_map(0u64..300, 0u8..3, 0..60),
             cuts in proptest::collection::btree_set(0u64..301 * PAGE_BYTES, 0..9),
+            step in PAGE_BYTES..100 * PAGE_BYTES,
         ) {
             let size = 300 * PAGE_BYTES + 700;
             let pages: Vec<_> = pages.into_iter().collect();
@@ -305,7 +302,10 @@ mod tests {
             let cuts: Vec<u64> = cuts.into_iter().collect();
             let ranges: Vec<_> = cuts.chunks_exact(2).map(|pair| pair[0]..pair[1]).collect();
             let mut reader = Reader::new(from.try_clone().unwrap(), ranges.clone()).unwrap();
-            while let Some(part) = reader.part().unwrap() {
+            while let Some(next) = reader.remaining().first() {
+                let limit = next.start + step;
+                let part = reader.part(limit).unwrap();
+                prop_assert!(part.ranges.iter().all(|range| range.to <= limit));
                 let bytes = unpack(&part, &ranges).unwrap();
                 prop_assert!(bytes.len() <= PART);
                 write(&to, &part.ranges, &bytes, &ranges).unwrap();
@@ -326,7 +326,7 @@ mod tests {
         let requested: Vec<Range<u64>> = std::iter::once(0..6 * PAGE_BYTES).collect();
         let part = || {
             let mut reader = Reader::new(file.try_clone().unwrap(), requested.clone()).unwrap();
-            reader.part().unwrap().unwrap()
+            reader.part(u64::MAX).unwrap()
         };
         assert_eq!(part().ranges.len(), 2);
         assert_eq!(unpack(&part(), &requested).unwrap().len(), 2 * PAGE);

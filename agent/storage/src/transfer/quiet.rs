@@ -4,12 +4,17 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout_at},
+};
 
 /// Background downloads start once no guest has waited for a page for this long.
 const QUIET: Duration = Duration::from_millis(100);
 /// Maximum delay of a file's download, because some guests read continuously.
 const AT_LATEST: Duration = Duration::from_millis(1500);
+/// The same while guests are being started.
+pub const LONGEST_HOLD: Duration = Duration::from_secs(5);
 
 /// The last time at which a guest on this node waited for a page.
 #[derive(Debug)]
@@ -17,6 +22,14 @@ pub struct Quiet {
     last: Mutex<Option<Instant>>,
     after: Duration,
     at_latest: Duration,
+    /// Each receiver is a [`Hold`].
+    holds: watch::Sender<()>,
+}
+
+/// Delays background downloads until it is dropped. A process that starts needs the CPUs before its first page fault.
+#[derive(Debug)]
+pub struct Hold {
+    _receiver: watch::Receiver<()>,
 }
 
 /// For downloads from other nodes.
@@ -33,6 +46,13 @@ impl Quiet {
             last: Mutex::default(),
             after,
             at_latest,
+            holds: watch::Sender::default(),
+        }
+    }
+
+    pub fn hold(&self) -> Hold {
+        Hold {
+            _receiver: self.holds.subscribe(),
         }
     }
 
@@ -44,6 +64,7 @@ impl Quiet {
     /// Waits until no guest has waited for a while, or until the file whose download began at `file_began` has been
     /// delayed long enough.
     pub async fn begun(&self, file_began: Instant) {
+        let _may_be_held = timeout_at(file_began + LONGEST_HOLD, self.holds.closed()).await;
         loop {
             let last = *self.last.lock();
             let until = last.map(|last| (last + self.after).min(file_began + self.at_latest));
@@ -62,6 +83,22 @@ mod tests {
     /// Timers have a resolution of milliseconds, and never end early.
     fn is_about(took: Duration, meant: Duration) -> bool {
         (meant..=meant + Duration::from_millis(2)).contains(&took)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_guest_that_never_starts_delays_downloads_only_for_a_while() {
+        let quiet = Quiet::default();
+        let began = Instant::now();
+        let hold = quiet.hold();
+        quiet.begun(began).await;
+        assert!(is_about(began.elapsed(), LONGEST_HOLD));
+
+        let began = Instant::now();
+        tokio::join!(quiet.begun(began), async move {
+            sleep_until(began + QUIET).await;
+            drop(hold);
+        });
+        assert!(is_about(began.elapsed(), QUIET));
     }
 
     #[tokio::test(start_paused = true)]

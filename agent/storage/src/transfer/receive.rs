@@ -10,6 +10,7 @@ use std::{
 };
 
 use common::blocking::blocking;
+use domain::NodeId;
 use os::{failpoint, write_back::sync_folder};
 use parking_lot::Mutex;
 use qemu::layout;
@@ -19,6 +20,7 @@ use super::{
     errors::FetchFailure,
     file::{Expected, FileName},
     part::Part,
+    relay,
     source::Source,
     stored::StoredFile,
     wanted::{Progress, Readers, Wanted},
@@ -36,6 +38,8 @@ pub(super) struct Fetch<'a> {
     pub(super) storage: &'a Arc<Storage>,
     pub(super) wanted: &'a Wanted,
     pub(super) progress: &'a Progress,
+    /// The node that [passes the file on](relay) to this one.
+    pub(super) upstream: Option<NodeId>,
     /// Start of the download.
     pub(super) begun: Instant,
     /// Time at which data last arrived.
@@ -57,6 +61,7 @@ pub async fn fetch(
         storage,
         wanted,
         progress,
+        upstream: relay::upstream(&storage.cluster, wanted),
         begun: Instant::now(),
         heard: Mutex::default(),
         failed: Mutex::default(),
@@ -86,6 +91,12 @@ impl Fetch<'_> {
         };
         failpoint::reached("transfer.described");
 
+        let relays = &self.storage.transfers.relays;
+        let _offer = relays.offer(
+            self.wanted.file,
+            Arc::clone(&part.file),
+            part.arrived.subscribe(),
+        );
         self.fill(&part).await?;
         failpoint::reached("transfer.parts-here");
 
@@ -134,7 +145,7 @@ impl Fetch<'_> {
     async fn size(&self) -> Result<u64, FetchFailure> {
         loop {
             let mut problems = Vec::new();
-            for source in self.sources() {
+            for source in self.complete_sources() {
                 match self.size_at(source).await {
                     Ok(size) => return Ok(size),
                     Err(error) => problems.push((source, error)),

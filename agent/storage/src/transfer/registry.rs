@@ -13,8 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use super::{
-    bucket_reads::BucketReads, file::FileName, pace::Pace, quiet::Quiet, upload::Uploads,
-    wanted::Progress,
+    bucket_reads::BucketReads, file::FileName, pace::Pace, quiet::Quiet, relay::Relays,
+    upload::Uploads, wanted::Progress,
 };
 use crate::{files::FileSet, pins::FilePin};
 
@@ -28,6 +28,7 @@ pub struct Transfers {
     /// Tracks whether guests on this node wait for pages.
     pub(super) quiet: Quiet,
     pub(super) bucket_reads: BucketReads,
+    pub(super) relays: Relays,
     /// One lock for each file that is being fetched, so that only one task fetches it.
     files: Mutex<BTreeMap<FileName, Arc<tokio::sync::Mutex<()>>>>,
     /// Files that are in use while they are being downloaded.
@@ -55,6 +56,7 @@ impl Transfers {
             pace: Pace::new(rate),
             quiet: Quiet::default(),
             bucket_reads: BucketReads::default(),
+            relays: Relays::default(),
             files: Mutex::default(),
             arriving,
             uploads: Uploads::default(),

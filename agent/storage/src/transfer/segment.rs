@@ -100,6 +100,7 @@ impl Fetch<'_> {
                 })
                 .collect(),
             urgent,
+            relay: self.upstream == Some(node),
         };
         let mut client = self.storage.cluster.peers.file_client(node)?;
         let answer = timeout(SILENCE, client.read_file(request)).await;

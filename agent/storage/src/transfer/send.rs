@@ -11,7 +11,8 @@ use tonic::Status;
 
 use super::{
     file::FileName,
-    pack::{Reader, digest, next_data},
+    pack::{ALL_SENT, Reader, digest, next_data},
+    relay::Relay,
 };
 use crate::Storage;
 
@@ -32,7 +33,7 @@ pub async fn describe(
     file: Option<HeldFile>,
     digests: bool,
 ) -> Result<Parts<DescribeFileResponse>, Status> {
-    let file = open(storage, file).await?;
+    let file = open(storage, name_of(file)?).await?;
     let turn = Arc::clone(&storage.transfers.sending).acquire_owned().await;
     let turn = turn.map_err(|closed| Status::unavailable(closed.to_string()))?;
     let size = file.metadata().map_err(failed)?.len();
@@ -108,59 +109,98 @@ pub async fn read(
         ));
     }
 
-    let file = open(storage, request.file).await?;
-    let reader = Reader::new(file, ranges).map_err(failed)?;
+    let name = name_of(request.file)?;
+    let relay = if request.relay {
+        Relay::find(storage, name).await?
+    } else {
+        None
+    };
+    let file = match &relay {
+        Some(relay) => relay.file.try_clone().map_err(failed)?,
+        None => open(storage, name).await?,
+    };
+
+    let mut reader = Reader::new(file, ranges).map_err(failed)?;
+    if request.urgent {
+        reader.hurry().map_err(failed)?;
+        for range in reader.remaining() {
+            storage
+                .transfers
+                .arriving
+                .demand(&name.shown(), range.clone());
+        }
+    }
+
     let (sender, receiver) = mpsc::channel(AHEAD);
-    let sending = send_parts(Arc::clone(storage), reader, request.urgent, sender);
-    storage.tasks.spawn(sending);
+    let answer = Answer {
+        storage: Arc::clone(storage),
+        relay,
+        is_urgent: request.urgent,
+        sender,
+    };
+    storage.tasks.spawn(answer.send(reader));
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Sends the parts of `reader` until the last, an error, or the end of the receiver.
-async fn send_parts(
+/// The answer to one request for ranges.
+struct Answer {
     storage: Arc<Storage>,
-    mut reader: Reader,
-    urgent: bool,
+    /// Set if the file is still arriving here.
+    relay: Option<Relay>,
+    is_urgent: bool,
     sender: mpsc::Sender<Result<ReadFileResponse, Status>>,
-) {
-    let transfers = &storage.transfers;
-    let _others_wait = urgent.then(|| transfers.pace.prioritize());
-    let mut shift = Shift::begin();
-    loop {
-        // Each part needs its own turn, so that all receivers make progress.
-        let Ok(turn) = transfers.sending.acquire().await else {
-            return;
-        };
-        let read = blocking(move || Ok((reader.part()?, reader))).await;
-        drop(turn);
+}
 
-        let part = match read {
-            Ok((Some(part), rest)) => {
-                reader = rest;
-                part
-            }
-            Ok((None, _)) => return,
-            Err(error) => {
-                let _gone = sender.send(Err(failed(error))).await;
-                return;
-            }
-        };
+impl Answer {
+    /// Sends the parts of `reader` until the last, an error, or the end of the receiver.
+    async fn send(mut self, reader: Reader) {
+        if let Err(status) = self.send_parts(reader).await {
+            let _gone = self.sender.send(Err(status)).await;
+        }
+    }
 
-        transfers
-            .pace
-            .wait(part.packed.len(), urgent, &mut shift)
-            .await;
-        failpoint::reached("transfer.part-read");
-        if sender.send(Ok(part)).await.is_err() {
-            return;
+    async fn send_parts(&mut self, mut reader: Reader) -> Result<(), Status> {
+        let transfers = &self.storage.transfers;
+        let _others_wait = self.is_urgent.then(|| transfers.pace.prioritize());
+        let mut shift = Shift::begin();
+        loop {
+            let limit = match &mut self.relay {
+                Some(relay) => {
+                    relay
+                        .readable_to(reader.remaining(), self.is_urgent)
+                        .await?
+                }
+                None => u64::MAX,
+            };
+
+            // Each part needs its own turn, so that all receivers make progress.
+            let turn = transfers.sending.acquire().await;
+            let part;
+            (part, reader) = blocking(move || Ok((reader.part(limit)?, reader)))
+                .await
+                .map_err(failed)?;
+            drop(turn);
+
+            transfers
+                .pace
+                .wait(part.packed.len(), self.is_urgent, &mut shift)
+                .await;
+            failpoint::reached("transfer.part-read");
+            let is_last = part.told_to == ALL_SENT;
+            if self.sender.send(Ok(part)).await.is_err() || is_last {
+                return Ok(());
+            }
         }
     }
 }
 
-/// Opens a local file that may be sent to other nodes.
-async fn open(storage: &Arc<Storage>, file: Option<HeldFile>) -> Result<File, Status> {
+fn name_of(file: Option<HeldFile>) -> Result<FileName, Status> {
     let name = file.as_ref().and_then(FileName::of);
-    let name = name.ok_or_else(|| Status::invalid_argument("the file name is invalid"))?;
+    name.ok_or_else(|| Status::invalid_argument("the file name is invalid"))
+}
+
+/// Opens a local file that may be sent to other nodes.
+async fn open(storage: &Arc<Storage>, name: FileName) -> Result<File, Status> {
     storage
         .snapshots
         .check_file(&name.relative())

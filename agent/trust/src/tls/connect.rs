@@ -18,6 +18,8 @@ use tower::service_fn;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The server writes each frame with a system call of its own. HTTP/2's default is 16 KiB.
+const MAX_FRAME_BYTES: u32 = 64 << 10;
 /// Flow-control windows of normal calls. Chunks have 1 MiB, so several can be in transit.
 pub const WINDOWS: Windows = Windows {
     stream: 4 << 20,
@@ -190,6 +192,7 @@ pub fn endpoint(windows: Windows) -> Endpoint {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
+        .max_frame_size(MAX_FRAME_BYTES)
 }
 
 async fn connect_tls(
