@@ -119,6 +119,13 @@ pub fn fill(file: &File, content: &[u8], first: u32) -> io::Result<u64> {
     let mut written = 0;
     for run in used {
         let part = &content[bytes(run.start) as usize..bytes(run.end) as usize];
+        if run.len() == CHUNK_PAGES as usize {
+            // ext4 would otherwise reserve the space page by page, which takes up to a quarter of the write.
+            reserve(
+                file,
+                std::slice::from_ref(&(first + run.start..first + run.end)),
+            )?;
+        }
         write(file, part, bytes(first + run.start))?;
         written += part.len() as u64;
     }
