@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::{Args as _, Command, CommandFactory as _, Parser as _, error::ErrorKind};
 
-use crate::args::{Cli, Global};
+use crate::args::{Cli, Global, frequent::FrequentCli};
 
 /// The widest help text, in columns.
 const MAX_WIDTH: usize = 110;
@@ -74,6 +74,10 @@ const GROUPS: [(&str, &[&str]); 11] = [
 
 /// Exits after help or the version, or at an error. `commit` is what the program was built from.
 pub fn parse(commit: Option<&str>) -> Cli {
+    if let Ok(frequent) = FrequentCli::try_parse() {
+        return frequent.into();
+    }
+
     Cli::try_parse().unwrap_or_else(|error| {
         // The texts are laid out only now, so that ordinary commands do not pay for them.
         let version: &str = version(commit).leak();

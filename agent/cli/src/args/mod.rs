@@ -12,6 +12,7 @@ pub mod egress;
 mod error;
 pub mod event;
 pub mod fork;
+pub mod frequent;
 pub mod gateway;
 pub mod group;
 pub mod guest;
