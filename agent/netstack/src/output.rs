@@ -15,8 +15,8 @@ use crate::{
     neighbors::Neighbors,
 };
 
-/// Maximum length of an IP packet for the guest.
-pub const MTU: usize = 1500;
+/// Maximum length of an IP packet for the guest, except in TCP, where the guest can ask for longer ones.
+const MTU: usize = 1500;
 /// Maximum length of the payload of an IP packet before its fragmentation.
 pub const MAX_PAYLOAD: usize = u16::MAX as usize - IPV4_HEADER_LEN;
 /// Ethernet pads shorter frames.

@@ -187,7 +187,9 @@ impl Connection {
             return NextTurn::OnChange;
         };
 
-        if (0..SEGMENTS_PER_TURN).all(|_| socket.send(now, output)) {
+        if (0..SEGMENTS_PER_TURN)
+            .all(|_| !output.has_room_for_segments() || socket.send(now, output))
+        {
             return NextTurn::Now;
         }
 

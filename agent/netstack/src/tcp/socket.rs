@@ -11,7 +11,13 @@ use smoltcp::{
 };
 
 use super::segment::Ends;
-use crate::output::{MTU, Output};
+use crate::output::Output;
+
+/// A guest with a large MTU gets segments of this fraction of its window. With fewer in flight, it would delay its
+/// acknowledgments.
+const SEGMENTS_PER_WINDOW: usize = 4;
+/// Bytes of the IP and TCP headers.
+const HEADERS: usize = 40;
 
 /// The sizes of a socket's buffers, which cannot change later.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +30,8 @@ pub struct Buffers {
 
 pub struct Socket {
     guest: Ipv4Addr,
+    /// The longest packet in either direction. The guest names its own limit in its SYN.
+    mtu: usize,
     interface: Interface,
     set: SocketSet<'static>,
     handle: SocketHandle,
@@ -42,9 +50,11 @@ impl Socket {
         socket.listen(ends.server.port()).ok()?;
 
         let guest = *ends.guest.ip();
+        let mtu = buffers.from_guest / SEGMENTS_PER_WINDOW + HEADERS;
         let mut config = Config::new(HardwareAddress::Ip);
         config.random_seed = seed;
-        let mut interface = Interface::new(config, &mut Port::new(guest, output), Instant::ZERO);
+        let mut interface =
+            Interface::new(config, &mut Port::new(guest, mtu, output), Instant::ZERO);
         interface.update_ip_addrs(|addresses| {
             addresses.extend([IpCidr::new((*ends.server.ip()).into(), 32)]);
         });
@@ -53,6 +63,7 @@ impl Socket {
         let handle = set.add(socket);
         Some(Self {
             guest,
+            mtu,
             interface,
             set,
             handle,
@@ -71,7 +82,7 @@ impl Socket {
 
     /// Handles an IP packet from the guest.
     pub fn receive(&mut self, packet: &[u8], now: Duration, output: &mut Output) {
-        let mut port = Port::new(self.guest, output);
+        let mut port = Port::new(self.guest, self.mtu, output);
         port.incoming = Some(packet);
         self.interface
             .poll_ingress_single(instant(now), &mut port, &mut self.set);
@@ -79,7 +90,7 @@ impl Socket {
 
     /// Sends one segment. Returns `false` if none is due.
     pub fn send(&mut self, now: Duration, output: &mut Output) -> bool {
-        let mut port = Port::new(self.guest, output);
+        let mut port = Port::new(self.guest, self.mtu, output);
         let result = self
             .interface
             .poll_egress(instant(now), &mut port, &mut self.set);
@@ -102,14 +113,16 @@ fn instant(time: Duration) -> Instant {
 struct Port<'a> {
     incoming: Option<&'a [u8]>,
     guest: Ipv4Addr,
+    mtu: usize,
     output: &'a mut Output,
 }
 
 impl<'a> Port<'a> {
-    fn new(guest: Ipv4Addr, output: &'a mut Output) -> Self {
+    fn new(guest: Ipv4Addr, mtu: usize, output: &'a mut Output) -> Self {
         Self {
             incoming: None,
             guest,
+            mtu,
             output,
         }
     }
@@ -147,7 +160,7 @@ impl Device for Port<'_> {
     fn capabilities(&self) -> DeviceCapabilities {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ip;
-        capabilities.max_transmission_unit = MTU;
+        capabilities.max_transmission_unit = self.mtu;
         capabilities.checksum.ipv4 = Checksum::Tx;
         capabilities.checksum.tcp = Checksum::Tx;
         capabilities

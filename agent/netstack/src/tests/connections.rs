@@ -29,6 +29,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Card {
     received: VecDeque<Frame>,
     sent: Vec<Frame>,
+    mtu: usize,
 }
 
 struct Received(Frame);
@@ -48,7 +49,7 @@ impl Device for Card {
 
     fn capabilities(&self) -> DeviceCapabilities {
         let mut capabilities = DeviceCapabilities::default();
-        capabilities.max_transmission_unit = 1514;
+        capabilities.max_transmission_unit = self.mtu + 14;
         capabilities
     }
 }
@@ -78,7 +79,14 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut card = Card::default();
+        Self::with_mtu(1500)
+    }
+
+    fn with_mtu(mtu: usize) -> Self {
+        let mut card = Card {
+            mtu,
+            ..Card::default()
+        };
         let mut interface = Interface::new(Config::new(MAC.into()), &mut card, Instant::ZERO);
         interface.update_ip_addrs(|all| all.extend([IpCidr::new(GUEST.into(), 24)]));
         interface
@@ -98,7 +106,11 @@ impl World {
 
     /// Returns a world with one established connection.
     fn connected() -> (Self, SocketHandle, TcpStream) {
-        let mut world = Self::new();
+        Self::connected_with_mtu(1500)
+    }
+
+    fn connected_with_mtu(mtu: usize) -> (Self, SocketHandle, TcpStream) {
+        let mut world = Self::with_mtu(mtu);
         let client = world.connect(CLIENT.port());
         let stream = world.streams.remove(0);
 
@@ -362,9 +374,10 @@ proptest! {
         up in 0..300_000_usize,
         down in 0..300_000_usize,
         faults in prop::collection::vec(0..20_u8, 0..400),
+        mtu in prop::sample::select(&[1500, 16_384]),
     ) {
         let content: Vec<u8> = (0..up.max(down)).map(|index| (index % 251) as u8).collect();
-        let (mut world, client, stream) = World::connected();
+        let (mut world, client, stream) = World::connected_with_mtu(mtu);
         world.faults = faults;
         let mut stream = Some(stream);
         let mut to_upload = &content[..up];
@@ -396,5 +409,14 @@ proptest! {
             downloaded.extend(world.read(client));
         }
         prop_assert!(uploaded == content[..up] && downloaded == content[..down]);
+    }
+}
+
+#[test]
+fn segments_are_as_long_as_the_guest_allows() {
+    for (mtu, longest) in [(1500, 1514), (16_384, 16_398), (65_000, 16_437)] {
+        let (world, _client, stream) = World::connected_with_mtu(mtu);
+        assert!(stream.poll_write(&mut context(), &[7; 50_000]).is_ready());
+        assert_eq!(world.wire.take().iter().map(Vec::len).max(), Some(longest));
     }
 }

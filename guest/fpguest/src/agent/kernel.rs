@@ -258,6 +258,13 @@ impl Card {
         self.call(libc::SIOCSIFNETMASK, &mut request)
     }
 
+    /// Sets the length of the longest IP packet. Fails with `InvalidInput` if that is too long for the card.
+    pub fn set_mtu(&self, bytes: u16) -> io::Result<()> {
+        let mut request = self.request();
+        request.ifr_ifru.ifru_mtu = bytes.into();
+        self.call(libc::SIOCSIFMTU, &mut request)
+    }
+
     /// Activates the card.
     ///
     /// # Errors

@@ -99,7 +99,7 @@ pub fn check_frames(bytes: &[u8], numbers: &mut BTreeMap<u16, Numbers>) -> usize
     let mut rest = bytes;
     while let Some((length, after)) = rest.split_first_chunk() {
         let length = u32::from_be_bytes(*length) as usize;
-        assert!((60..=1514).contains(&length), "a frame of {length} bytes");
+        assert!((60..=16_437).contains(&length), "a frame of {length} bytes");
         let Some((frame, after)) = after.split_at_checked(length) else {
             break;
         };
@@ -117,6 +117,7 @@ fn is_valid(frame: &[u8], numbers: &mut BTreeMap<u16, Numbers>) -> smoltcp::wire
     }
 
     let packet = Ipv4Packet::new_checked(frame.payload())?;
+    assert!(packet.total_len() <= 1500 || packet.next_header() == IpProtocol::Tcp);
     let from = packet.src_addr().into();
     let to = packet.dst_addr().into();
     let is_payload_valid = match packet.next_header() {

@@ -23,6 +23,10 @@ pub(super) const CARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Begins the search domains in a `resolv.conf` that this agent wrote.
 const HOST_SEARCH: &str = "# From the host:\nsearch ";
 
+/// The MTU towards the gateway. The host ends all TCP connections, so no other network sees these packets, and most of a
+/// packet's cost does not depend on its size.
+const MTU: u16 = 16_384;
+
 /// Pause between two checks for a network card.
 const CARD_PAUSE: Duration = Duration::from_millis(20);
 
@@ -45,6 +49,9 @@ pub(super) fn configure(root: &Root, card: &Card, network: &Network) -> io::Resu
         .parse()
         .map_err(|_| invalid("the IPv4 address is invalid"))?;
     if card.address()? != Some(address) {
+        if !network.gateway.is_empty() {
+            raise_mtu(card)?;
+        }
         card.set_address(address, network.prefix)?;
         card.up()?;
     }
@@ -56,6 +63,14 @@ pub(super) fn configure(root: &Root, card: &Card, network: &Network) -> io::Resu
         card.set_gateway(gateway)?;
     }
     configure_resolver(root, network)
+}
+
+/// Only virtio cards take such long packets. Others keep their MTU.
+fn raise_mtu(card: &Card) -> io::Result<()> {
+    match card.set_mtu(MTU) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        result => result,
+    }
 }
 
 fn configure_resolver(root: &Root, network: &Network) -> io::Result<()> {
