@@ -181,6 +181,11 @@ impl Nodes {
         self.remainder(node.and_then(|node| node.confirmed_at), CACHE_TIME)
     }
 
+    /// Whether the answer to a request from this time may still be used.
+    pub fn is_recent(&self, requested_at: Instant) -> bool {
+        !self.remainder(Some(requested_at), CACHE_TIME).is_zero()
+    }
+
     fn remainder(&self, since: Option<Instant>, period: Duration) -> Duration {
         let since = since.filter(|since| *since > self.trusted_since);
         since.map_or(Duration::ZERO, |since| {

@@ -34,6 +34,17 @@ pub struct OpenFile {
     pub errno: i32,
 }
 
+/// The content of a small file, which was read along with its opening.
+#[derive(Debug)]
+pub struct ReadAhead {
+    pub handle: u64,
+    pub stamp: Stamp,
+    /// [`Volume::changes`] when the content was requested.
+    pub changes: u64,
+    pub requested_at: Instant,
+    pub data: Vec<u8>,
+}
+
 /// An open folder.
 #[derive(Debug, Default)]
 pub struct Listing {
@@ -93,6 +104,8 @@ pub struct Volume {
     pub listings: BTreeMap<u64, Listing>,
     /// By the number of the kernel's request.
     pub lock_waits: BTreeMap<u64, LockWait>,
+    /// Of the last opening only. A later one must see newer content, and shares the kernel's pages.
+    pub read_ahead: Option<ReadAhead>,
     /// Counts this client's changes.
     pub changes: u64,
     /// When requests were last checked for their time limit.
@@ -157,6 +170,7 @@ impl Volume {
             files: BTreeMap::new(),
             listings: BTreeMap::new(),
             lock_waits: BTreeMap::new(),
+            read_ahead: None,
             changes: 0,
             checked_at: Instant::now(),
             last_handle: 0,

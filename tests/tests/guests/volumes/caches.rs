@@ -55,6 +55,15 @@ fn within_one_guest(cluster: &Cluster) -> anyhow::Result<()> {
         "b'new'",
     )?;
 
+    // The second `open` reads the file ahead, before the write.
+    let overtake = r#"w = open("small", "wb", 0); w.write(b"old"); os.fsync(w); r = open("small", "rb", 0); os.pwrite(w.fileno(), b"new", 0)"#;
+    python(
+        cluster,
+        "a",
+        &format!("{overtake}; print(r.read())"),
+        "b'new'",
+    )?;
+
     let connect = r#"x, y = (sqlite3.connect("db", isolation_level=None) for _ in "xy"); x.execute("pragma journal_mode=wal")"#;
     let query = r#"x.execute("create table t as select 7"); print(*y.execute("select * from t")); x.close(); y.close()"#;
     python(cluster, "a", &format!("{connect}; {query}"), "(7,)")?;

@@ -1,5 +1,7 @@
 //! Opens, reads and closes files. Closing delivers all writes, and opening drops outdated pages.
 
+use std::{sync::mpsc, time::Instant};
+
 use bytes::Bytes;
 use fp_guest::volume::{Attributes, FileId, Operation, Read};
 use fuse_backend_rs::abi::fuse_abi::{FlushIn, OpenIn, OpenOptions, OpenOut, ReadIn, ReleaseIn};
@@ -9,14 +11,18 @@ use crate::volumes::{
     device::Caller,
     nodes::Stamp,
     owned_locks::LockOwner,
-    volume::{OpenFile, Volume, origin, request},
+    volume::{OpenFile, ReadAhead, Volume, origin, request},
 };
+
+/// A file of up to this size is read in the round trip that opens it.
+const SMALL_FILE_BYTES: u32 = 16 << 10;
 
 pub fn open(volume: &mut Volume, caller: Caller, args: OpenIn) {
     let file = caller.nodeid;
     // Counted already, so that no `Close` of another descriptor follows this request.
     volume.nodes.get(file).opens += 1;
 
+    let (pass_on, opened) = mpsc::sync_channel(1);
     let mut open = request(file, Operation::Open(()));
     open.path = volume.nodes.cached_path(file);
     volume.call(
@@ -42,9 +48,61 @@ pub fn open(volume: &mut Volume, caller: Caller, args: OpenIn) {
                 volume.device.expire_attributes(file);
             }
             let opened = register(volume, &attributes, args.flags);
+            if pass_on.send((opened, attributes)).is_err() {
+                volume.device.answer(caller, &opened);
+            }
+        },
+    );
+
+    let node = volume.nodes.get(file);
+    if args.flags as i32 & (libc::O_ACCMODE | libc::O_DIRECT) == libc::O_RDONLY
+        && (1..=SMALL_FILE_BYTES.into()).contains(&node.attributes.size)
+        && node.content != Some(Stamp::of(&node.attributes))
+    {
+        read_ahead(volume, caller, opened);
+    }
+}
+
+/// Reads a small file right behind its opening, and only then answers the kernel with what `opened` delivers.
+fn read_ahead(volume: &mut Volume, caller: Caller, opened: mpsc::Receiver<(OpenOut, Attributes)>) {
+    let changes = volume.changes;
+    let requested_at = Instant::now();
+    let whole = Read {
+        offset: 0,
+        length: SMALL_FILE_BYTES,
+    };
+
+    volume.call(
+        origin(caller, 0),
+        request(caller.nodeid, Operation::Read(whole)),
+        Bytes::new(),
+        move |volume, reply, data| {
+            let Ok((opened, attributes)) = opened.try_recv() else {
+                return;
+            };
+            if reply.errno == 0 && data.len() as u64 == attributes.size {
+                volume.read_ahead = Some(ReadAhead {
+                    handle: opened.fh,
+                    stamp: Stamp::of(&attributes),
+                    changes,
+                    requested_at,
+                    data: data.to_vec(),
+                });
+            }
             volume.device.answer(caller, &opened);
         },
     );
+}
+
+/// Returns the content that was read ahead for this request, unless the guest could know of a later change.
+fn take_read_ahead(volume: &mut Volume, file: FileId, args: &ReadIn) -> Option<Vec<u8>> {
+    let mut ahead = volume.read_ahead.take_if(|ahead| ahead.handle == args.fh)?;
+    let is_current = ahead.changes == volume.changes
+        && ahead.stamp == volume.nodes.get(file).reported
+        && volume.nodes.is_recent(ahead.requested_at);
+
+    ahead.data.truncate(args.size as usize);
+    (is_current && args.offset == 0).then_some(ahead.data)
 }
 
 /// Gives a handle to a file that the server has opened.
@@ -68,6 +126,7 @@ pub fn register(volume: &mut Volume, attributes: &Attributes, flags: u32) -> Ope
         node.buffered == 0 && node.content == Some(Stamp::of(attributes)),
     );
 
+    volume.read_ahead = None;
     let fh = volume.next_handle();
     volume.files.insert(fh, open);
     OpenOut {
@@ -78,6 +137,10 @@ pub fn register(volume: &mut Volume, attributes: &Attributes, flags: u32) -> Ope
 }
 
 pub fn read(volume: &mut Volume, caller: Caller, args: ReadIn) {
+    if let Some(data) = take_read_ahead(volume, caller.nodeid, &args) {
+        return volume.device.answer_bytes(caller, &data);
+    }
+
     let read = request(
         caller.nodeid,
         Operation::Read(Read {

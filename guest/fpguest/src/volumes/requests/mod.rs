@@ -21,13 +21,13 @@ use super::{
 /// Answers the first request of a mount.
 pub fn initialize(device: &Device, caller: Caller, offer: InitIn) {
     // With `WRITEBACK_CACHE`, the kernel would ignore the sizes that other guests give to files.
+    // With `READDIRPLUS_AUTO`, `rm -r` and `tar` would look most names up one by one.
     let wanted = FsOptions::ASYNC_READ
         | FsOptions::BIG_WRITES
         | FsOptions::MAX_PAGES
         | FsOptions::POSIX_LOCKS
         | FsOptions::FLOCK_LOCKS
         | FsOptions::DO_READDIRPLUS
-        | FsOptions::READDIRPLUS_AUTO
         | FsOptions::PARALLEL_DIROPS
         | FsOptions::CACHE_SYMLINKS
         | FsOptions::HANDLE_KILLPRIV_V2;
