@@ -22,10 +22,10 @@ Benchmarks of the page, with their minutes on two processors:
   trials     8   trials of Harbor, beside a start of their services
   desktop   15   forks of deploy/templates/desktop, beside its boot and QEMU's loadvm
   images     2   container images that share their base
-  hosts      4   forks onto other hosts, beside QEMU's postcopy
+  hosts     10   forks and moves onto other hosts, beside QEMU's migration
   bucket     5   resumes from an S3 service, and pauses with copies
-  volumes    4   files in a volume, beside the guest's disk
-  network    1   a guest's downloads and uploads
+  volumes   10   files in a volume, beside the guest's disk, under KVM
+  network    3   a guest's downloads and uploads, under KVM
   raft       2   writes, beside etcd
   failover   3   writes while agents fail
   state      2   a cluster with 10,000 VMs
@@ -53,7 +53,8 @@ Options:
   --only IMAGE         with start: only tiny or debian
   --again              first discard earlier results. kvm also keeps each of its passes
   --quick              measure fewer rounds where that saves much, and do not write the page
-  --beside PROGRAM     with start: the other fpagent. With upgrade: the one to begin with
+  --beside PROGRAM     with start: the other fpagent. With upgrade: the one to begin with. With kvm: an
+                       earlier release, which gets a column of its own
   --beside-images DIR  with start: the other program's own images tiny and debian
   --at-once N          with soak and churn: the most episodes at once (default: 12 and 6)
   --interval SECONDS   with soak and churn: the least time between the starts of two episodes (default: 0)
@@ -63,7 +64,7 @@ Environment:
   FPAGENT         another program to measure. The page is then not written
   FP_PROFILE      another profile of Cargo than dist. The page is then not written
   FP_TEST_IMAGE   with kvm: the folder of the tiny image (default: .local/image/tiny)
-  FP_CLOCK        the clock of kvm's emulated host. With `instructions` (default), a second is 10^9
+  FP_CLOCK        the clock of the emulated KVM host. With `instructions` (default), a second is 10^9
                   instructions: times depend little on this machine's load, but page faults and VM exits
                   count too little. With `real`, smolvm exceeds its time limit for a boot
 USAGE
@@ -92,7 +93,7 @@ while [ $# -gt 0 ]; do
         *--out) out=${2:?--out needs a directory}; shift ;;
         --only | kvm--only | work--only | start--only) only=${2:?--only needs a name}; shift ;;
         --again | kvm--again) mode=again ;;
-        start--beside | upgrade--beside) beside=$(realpath "${2:?--beside needs a program}"); shift ;;
+        --beside | kvm--beside | start--beside | upgrade--beside) beside=$(realpath "${2:?--beside needs a program}"); shift ;;
         start--beside-images) beside_images=${2:?--beside-images needs a directory}; shift ;;
         soak--at-once | soak--interval | churn--at-once | churn--interval) soak_options+=("$1" "${2:?$1 needs a number}"); shift ;;
         --prototypes | egress--beside) say "$1 no longer has an effect"; shift ;;
@@ -151,8 +152,20 @@ compare_with_peers() { # PRODUCTS
         is_among "$name" fp msb smol || die "there is no product '$name'; choose from fp, msb and smol"
         is_among "$name" "${products[@]}" || products+=("$name")
     done
-    "$repo/deploy/bench/kvm.sh" "$out" $passes "$mode" "${products[@]}"
+    FP_BESIDE=$beside "$repo/deploy/bench/kvm.sh" "$out" $passes "$mode" "${products[@]}" ${beside:+old}
 }
+
+work_under_kvm() ( # BENCHMARK IMAGE
+    inputs=$(mktemp -d /var/tmp/fpb.XXXXXX)
+    trap 'rm -rf "$inputs"' EXIT
+    chmod 711 "$inputs"
+    cp -r "$repo"/tests/bench/{page,work} "$images/$2" "$inputs"
+    strip -o "$inputs/fpagent" "$fpagent"
+
+    # shellcheck disable=SC2016
+    "$repo/deploy/bench/under-kvm.sh" "$inputs" unshare --net sh -c \
+        'ip link set lo up && python3 -Bu -m work "$1" "$PWD/fpagent" . . || ! tail -n 50 work.log' - "$1"
+)
 
 # Prints the figures of a benchmark. ONLY is the value of its option --only.
 run() { # BENCHMARK [ONLY]
@@ -160,7 +173,9 @@ run() { # BENCHMARK [ONLY]
     export FPAGENT=$fpagent
     case $1 in
         kvm) compare_with_peers "${2:-}" ;;
-        forks | work | images | volumes | network) apart python3 -Bu -m work "$1" "$fpagent" "$images" "$out" "${part[@]}" ;;
+        volumes) work_under_kvm volumes debian ;;
+        network) work_under_kvm network tiny ;;
+        forks | work | images) apart python3 -Bu -m work "$1" "$fpagent" "$images" "$out" "${part[@]}" ;;
         start) apart python3 -Bu -m work.start "$fpagent" "$images" "$beside" "${beside_images:-$images}" "$out" "${part[@]}" ;;
         rates) apart python3 -Bu -m work.rates "$fpagent" "$images" "$out" ;;
         egress) apart python3 -Bu -m work.egress "$fpagent" ;;

@@ -6,6 +6,8 @@
 #   PRODUCT-N.log           its output
 #   PRODUCT-N.TIME.failed   the output of an attempt that failed
 #
+# The product `old` is the fpagent FP_BESIDE.
+#
 # usage: FPAGENT=PROGRAM deploy/bench/kvm.sh OUT_DIR PASSES continue|again PRODUCT...
 . "$(dirname "$0")/../lib.sh"
 
@@ -13,8 +15,6 @@ out=$1 passes=$2 mode=$3 products=("${@:4}")
 results=$out/kvm
 # Raise this number when a change of the scenario makes earlier passes incomparable.
 scenario=3
-# Real seconds that a pass may take in an emulated host.
-pass_timeout=3600
 peer_packages=(microsandbox==0.7.11 smolmachines==1.37.3)
 peers=$repo/.local/peers
 numpy_package=numpy==2.2.6
@@ -68,7 +68,7 @@ JSON
 prepare() { # PRODUCT
     local version
     case $1 in
-        fp) version=$(cat "$fpagent" "$image/.stamp" | sha256sum) ;;
+        fp | old) version=$(cat "${programs[$1]}" "$image/.stamp" | sha256sum) ;;
         *) install_peers; version=${peer_packages[*]} ;;
     esac
     if [ "$mode" = again ] || [ "$(cat "$results/$1.stamp" 2>/dev/null)" != "$version" ]; then
@@ -82,38 +82,13 @@ gather() { # PRODUCT
     cp -r "$repo/tests/bench/kvm" "$work"
     cc -O2 -Wall -Wextra -static -s -o "$work/work" "$work/kvm/work.c"
     write_python
-    if [ "$1" = fp ]; then
+    if [ -v "programs[$1]" ]; then
         cp -r "$image" "$work/tiny"
-        strip -o "$work/fpagent" "$fpagent"
+        strip -o "$work/fpagent" "${programs[$1]}"
     else
         cp -a "$peers" "$work/peers"
         write_peer_image
     fi
-}
-
-run_on_host() { # PRODUCT
-    if has_kvm; then
-        (cd "$work" && python3 -m kvm.measure . "$1")
-    else
-        run_on_emulated_host "$1"
-    fi
-}
-
-run_on_emulated_host() { # PRODUCT
-    local options=(-m 10G)
-    # Waits for an emulated disk would pass in real time, and so depend on this machine's load. A RAM disk has none.
-    cat >"$work/run.sh" <<RUN
-set -e
-modprobe brd rd_nr=1 rd_size=$((16 << 20))
-mkfs.ext4 -q -m 0 -E nodiscard,assume_storage_prezeroed=1 /dev/ram0
-mount /dev/ram0 /srv
-cp -a /in/. /srv
-cd /srv
-exec python3 -m kvm.measure . $1
-RUN
-    # Each repetition of a string instruction counts. With these features, programs would copy and clear single bytes.
-    [ "$clock" = real ] || options+=(-icount 'shift=0,sleep=on' -cpu 'max,svm=on,la57=off,erms=off,fsrm=off,fsrs=off')
-    "$repo/deploy/test-hosts.sh" run trixie "$work" $pass_timeout "${options[@]}"
 }
 
 # Measures a pass unless it has a result. Adds the log of a failed pass to `failures`.
@@ -126,7 +101,7 @@ measure() { # PRODUCT NUMBER
 
     say "measuring pass $2 of $1"
     gather "$1"
-    if run_on_host "$1" 2>&1 | tee "$pass.log" >&2; then
+    if "$repo/deploy/bench/under-kvm.sh" "$work" python3 -m kvm.measure . "$1" 2>&1 | tee "$pass.log" >&2; then
         sed -n 's/.*bench-record: //p' "$pass.log" >"$pass.json"
     else
         failures+=("$pass.$EPOCHSECONDS.failed")
@@ -146,6 +121,7 @@ case $clock in
     *) die "FP_CLOCK must be instructions or real" ;;
 esac
 find_fpagent
+declare -A programs=([fp]=$fpagent [old]=${FP_BESIDE:-})
 [ -s "$image/image.env" ] || die "the guest image is missing; \`deploy/build-image.sh tiny $image\` builds it"
 
 mkdir -p "$results"
@@ -168,6 +144,8 @@ for ((number = 1; number <= passes; number++)); do
     products=("${products[@]:1}" "${products[0]}")
 done
 
-PYTHONPATH=$repo/tests/bench python3 -B -m kvm.report "$out" \
+conditions=()
+[ -z "${FP_BESIDE:-}" ] || conditions=(--condition earlier "$("$FP_BESIDE" --version | cut -d ' ' -f 1,2)")
+PYTHONPATH=$repo/tests/bench python3 -B -m kvm.report "$out" "${conditions[@]}" \
     --condition clock "$clock_text" --condition peers "${peer_packages[*]/==/ }"
 [ ${#failures[@]} = 0 ] || die "not all passes have finished: see ${failures[*]}. Another run repeats only these"

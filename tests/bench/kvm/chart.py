@@ -2,7 +2,7 @@
 import math
 from html import escape
 
-from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, TITLES
+from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, PEERS, TITLES
 from .results import ROWS, Results, Row, Summary, advantage
 
 # Lengths are in pixels.
@@ -54,9 +54,9 @@ def panel(row: Row, summaries: dict[str, Summary]) -> list[str]:
         parts.append(verdict(ratio))
 
     scale = BAR_WIDTH / max((summary.highest for summary in summaries.values()), default=1)
-    for line, (product, title) in enumerate(TITLES.items(), start=1):
+    for line, product in enumerate(("fp", *PEERS), start=1):
         y = line * BAR_PITCH
-        parts.append(text(0, y, title))
+        parts.append(text(0, y, TITLES[product]))
         if product in summaries:
             parts += bar(row, product, summaries[product], scale, y)
         else:

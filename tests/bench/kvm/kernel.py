@@ -18,11 +18,6 @@ def mount_file_systems() -> None:
             processes.run("mount", "-t", kind, kind, path)
 
 
-def disable_halt_polling() -> None:
-    """Lets idle vCPUs sleep at once. KVM only polls while nothing else can run, but that is slow to emulate."""
-    Path("/sys/module/kvm/parameters/halt_poll_ns").write_text("0")
-
-
 class KvmGuest:
     """The only guest that has run so far. A product may have further VMs, which wait to become forks."""
 

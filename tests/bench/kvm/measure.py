@@ -27,8 +27,6 @@ def main() -> None:
     os.environ["HOME"] = str(home)
     processes.adopt_orphans()
     kernel.mount_file_systems()
-    if host.is_emulated():
-        kernel.disable_halt_polling()
     conditions = host.describe(inputs)
     host.reset_memory()
 

@@ -155,4 +155,4 @@ class Smolvm(Product):
             self.vms[vm].delete()
 
 
-PRODUCTS: dict[str, type[Product]] = {"fp": ForkyPig, "msb": Microsandbox, "smol": Smolvm}
+PRODUCTS: dict[str, type[Product]] = {"fp": ForkyPig, "old": ForkyPig, "msb": Microsandbox, "smol": Smolvm}

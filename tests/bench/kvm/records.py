@@ -4,7 +4,8 @@ from typing import Any
 
 PREFIX = "bench-record: "
 # The names of the products on the command line and in tables.
-TITLES = {"fp": "Forky Pig", "msb": "microsandbox", "smol": "smolvm"}
+TITLES = {"fp": "Forky Pig", "old": "earlier release", "msb": "microsandbox", "smol": "smolvm"}
+PEERS = ("msb", "smol")
 # MiB of the guest's memory, of its first write, and of each later write.
 GUEST_MIB, FIRST_WRITE_MIB, NEXT_WRITE_MIB = 768, 192, 48
 # MiB of new memory that a fork fills.

@@ -23,9 +23,9 @@ def comparison(results: Results) -> str:
     for row in ROWS:
         summaries = results.summaries(row.figure)
         ratio = advantage(summaries)
-        cells = [cell(row, summaries.get(product)) for product in TITLES]
+        cells = [cell(row, summaries.get(product)) for product in results.titles()]
         rows.append([f"{row.title}, {row.unit}", *cells, "-" if ratio is None else f"{ratio:.2f}"])
-    return table(["median (range)", *TITLES.values(), f"best peer / {TITLES['fp']}"], rows)
+    return table(["median (range)", *results.titles().values(), f"best peer / {TITLES['fp']}"], rows)
 
 
 def guest_speed(results: Results) -> str:
@@ -42,7 +42,7 @@ def guest_speed(results: Results) -> str:
 
 def count_passes(results: Results) -> str:
     counts = []
-    for product, title in TITLES.items():
+    for product, title in results.titles().items():
         failed = results.count_failures(product)
         counts.append(f"{title} {len(results.passes_of(product))}" + (f" (and {failed} that failed)" if failed else ""))
     return ", ".join(counts)

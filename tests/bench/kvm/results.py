@@ -4,7 +4,7 @@ import statistics
 from dataclasses import dataclass
 from pathlib import Path
 
-from .records import FILL_MIB, NEXT_WRITE_MIB, TITLES, Record
+from .records import FILL_MIB, NEXT_WRITE_MIB, PEERS, TITLES, Record
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Summary:
 
 def advantage(summaries: dict[str, Summary]) -> float | None:
     """Returns the best peer's median divided by Forky Pig's, if both are known."""
-    peers = [summary.median for product, summary in summaries.items() if product != "fp"]
+    peers = [summary.median for product, summary in summaries.items() if product in PEERS]
     if not peers or "fp" not in summaries or summaries["fp"].median <= 0:
         return None
     return min(peers) / summaries["fp"].median
@@ -59,6 +59,10 @@ class Results:
         self.folder = folder
         paths = sorted(folder.glob("*.json"), key=lambda path: path.stat().st_mtime)
         self.passes: list[Record] = [json.loads(path.read_text()) for path in paths]
+
+    def titles(self) -> dict[str, str]:
+        """The products to show. An earlier release is only measured on request."""
+        return {product: title for product, title in TITLES.items() if product != "old" or self.passes_of(product)}
 
     def summaries(self, figure: str) -> dict[str, Summary]:
         """Summarizes a figure for each product that has it."""

@@ -1,9 +1,8 @@
-//! Measures forks onto another host over a link of limited rate: onto a host that has no data of the VM, and onto one
-//! that has the base of its memory. Compares them with QEMU's postcopy migration of the same guest at the same rate.
+//! Measures forks and moves onto other hosts over links of limited rate, beside QEMU's own migration of the same guest.
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     thread::{sleep, spawn},
     time::{Duration, Instant},
 };
@@ -17,7 +16,7 @@ use harness::{
 use crate::{
     bare::Bare,
     figure::{Figure, median, seconds_since},
-    postcopy,
+    migration,
 };
 
 /// A link between hosts.
@@ -44,6 +43,8 @@ const WRITTEN_KIB: u32 = 1_300;
 /// Shell command that prints a line fifty times per second, to show when a guest runs.
 const TICKS: &str =
     "setsid sh -c 'while :; do echo tick; usleep 20000; done' > /dev/console 2>&1 < /dev/null &";
+/// Number of empty hosts that get a fork at once.
+const MANY: usize = 8;
 const MIB: f64 = 1_048_576.0;
 
 pub fn run(quick: bool) -> anyhow::Result<()> {
@@ -54,15 +55,74 @@ pub fn run(quick: bool) -> anyhow::Result<()> {
         for round in 1..=rounds {
             eprintln!("==> {}, {round} of {rounds}", link.name);
             // Uses a new cluster each time, so that the destination has no data of the VM.
-            let hosts = Hosts::new(link.rate)?;
-            hosts.early(&mut fork)?;
+            let hosts = Hosts::new(3, link.rate)?;
+            hosts.early("parent", 1, &mut fork)?;
             hosts.postcopy(&mut postcopy, link.rate)?;
         }
-        fork.print(link, &postcopy)?;
+        fork.print(
+            &format!("An empty host, {}", link.name),
+            &postcopy,
+            "QEMU's postcopy",
+        )?;
     }
 
     eprintln!("==> a host that has the base");
-    Hosts::new(LINKS[0].rate)?.known(if quick { 5 } else { 15 })
+    Hosts::new(3, LINKS[0].rate)?.known(if quick { 5 } else { 15 })?;
+
+    many_hosts(LINKS[1], rounds)?;
+    moves(LINKS[0], rounds)
+}
+
+fn many_hosts(link: Link, rounds: u32) -> anyhow::Result<()> {
+    let mut one = Arrivals::default();
+    let mut many = Arrivals::default();
+    for round in 1..=rounds {
+        eprintln!("==> {MANY} empty hosts, {round} of {rounds}");
+        for (count, arrivals) in [(1, &mut one), (MANY, &mut many)] {
+            let hosts = Hosts::new(1 + MANY, link.rate)?;
+            hosts.fp(&[
+                "snapshot",
+                "create",
+                "parent",
+                "warm",
+                "--replicas",
+                "1",
+                "--wait",
+            ])?;
+            hosts.early("@warm", count, arrivals)?;
+        }
+    }
+    many.print(
+        &format!("The last of {MANY} empty hosts, {}", link.name),
+        &one,
+        "one host",
+    )
+}
+
+fn moves(link: Link, rounds: u32) -> anyhow::Result<()> {
+    let mut ours = Vec::new();
+    let mut of_qemu = Vec::new();
+    for round in 1..=rounds {
+        eprintln!("==> a move, {round} of {rounds}");
+        let hosts = Hosts::new(3, link.rate)?;
+        let (bare, stream) = hosts.bare_copy()?;
+        of_qemu.push(migration::precopy_downtime(&bare, &stream, link.rate)?);
+
+        let moved = hosts
+            .cluster
+            .node(3)
+            .json(&["vm", "move", "parent", "--node", "node2"])?;
+        ours.push(moved["pauseMs"].as_f64().context("no pauseMs")? / 1e3);
+    }
+
+    Figure {
+        what: &format!("A move, {}: the guest is paused", link.name),
+        value: median(&ours)?,
+        unit: "s",
+        baseline: median(&of_qemu)?,
+        beside: "QEMU's live migration",
+    }
+    .print()
 }
 
 /// Seconds since the request, for each round.
@@ -73,17 +133,17 @@ struct Arrivals {
 }
 
 impl Arrivals {
-    fn print(&self, link: Link, postcopy: &Self) -> anyhow::Result<()> {
-        for (event, fork, postcopy) in [
-            ("the guest prints a line", &self.printed, &postcopy.printed),
-            ("all data has arrived", &self.whole, &postcopy.whole),
+    fn print(&self, scenario: &str, baseline: &Self, beside: &str) -> anyhow::Result<()> {
+        for (event, own, baseline) in [
+            ("the guest prints a line", &self.printed, &baseline.printed),
+            ("all data has arrived", &self.whole, &baseline.whole),
         ] {
             Figure {
-                what: &format!("An empty host, {}: {event}", link.name),
-                value: median(fork)?,
+                what: &format!("{scenario}: {event}"),
+                value: median(own)?,
                 unit: "s",
-                baseline: median(postcopy)?,
-                beside: "QEMU's postcopy",
+                baseline: median(baseline)?,
+                beside,
             }
             .print()?;
         }
@@ -91,17 +151,17 @@ impl Arrivals {
     }
 }
 
-/// Three hosts with a VM on the first.
+/// Hosts with a VM on the first.
 struct Hosts {
     cluster: Cluster,
 }
 
 impl Hosts {
-    fn new(rate: u64) -> anyhow::Result<Self> {
-        let mut cluster = Cluster::start_apart(3)?;
+    fn new(count: usize, rate: u64) -> anyhow::Result<Self> {
+        let mut cluster = Cluster::start_apart(count)?;
         cluster.prints_logs = false;
         let rate = rate.to_string();
-        for number in 1..=3 {
+        for number in 1..=count {
             let agent = cluster.node_mut(number);
             agent.terminate()?;
             // Hosts that receive forks keep a spare zygote, which is the agent's default.
@@ -110,7 +170,7 @@ impl Hosts {
             agent.start()?;
             agent.wait_answers()?;
         }
-        cluster.wait_online(3)?;
+        cluster.wait_online(count)?;
         cluster.import("tiny", "")?;
         let hosts = Self { cluster };
         hosts.fp(&[
@@ -130,18 +190,28 @@ impl Hosts {
         self.cluster.node(3).fp(args)?.success()
     }
 
-    /// Forks a running VM onto a host that has none of its data, not even the image.
-    fn early(&self, early: &mut Arrivals) -> anyhow::Result<()> {
-        let data = self.cluster.node(2).data.clone();
+    /// Forks `source` onto `count` hosts that have none of its data, not even the image.
+    fn early(&self, source: &str, count: usize, early: &mut Arrivals) -> anyhow::Result<()> {
+        let mut folders = Vec::new();
+        for target in &self.cluster.agents[1..=count] {
+            self.fp(&["node", "label", &target.name, "empty=yes"])?;
+            folders.push(target.data.clone());
+        }
+
         let begun = Instant::now();
         let printed = spawn(move || {
-            wait_printed(&data)?;
+            folders.iter().try_for_each(|data| wait_printed(data))?;
             anyhow::Ok(seconds_since(begun))
         });
-        let fork = ["fork", "parent", "--node", "node2", "--name", "far"];
-        let fork = self.cluster.node(3).json(&fork)?;
-        let child = &fork["children"][0];
-        anyhow::ensure!(child["error"] == "", "{child}");
+        self.fp(&[
+            "fork",
+            source,
+            "-n",
+            &count.to_string(),
+            "--spread",
+            "--where",
+            "empty=yes",
+        ])?;
 
         let printed = printed.join().map_err(|_| anyhow!("it panicked"))??;
         early.printed.push(printed);
@@ -150,11 +220,17 @@ impl Hosts {
         Ok(())
     }
 
-    /// Waits until the second host has received all files that it uses.
+    /// Waits until the other hosts have received all files that they use.
     fn until_whole(&self) -> anyhow::Result<()> {
-        wait_for("all files of the fork to arrive", TIMEOUT, || {
-            Ok((!is_coming(&self.cluster.node(2).data)?).then_some(()))
-        })
+        for host in &self.cluster.agents[1..] {
+            // Without any help from each other, the hosts need that many times as long.
+            wait_for(
+                "all files of the fork to arrive",
+                TIMEOUT * MANY as u32,
+                || Ok((!is_coming(&host.data)?).then_some(())),
+            )?;
+        }
+        Ok(())
     }
 
     /// Returns the number of bytes that were fetched for the last fork, from the log of the node that fetched them.
@@ -175,6 +251,15 @@ impl Hosts {
 
     /// Migrates a copy of the VM with QEMU's postcopy while the guest runs.
     fn postcopy(&self, other: &mut Arrivals, rate: u64) -> anyhow::Result<()> {
+        let (bare, stream) = self.bare_copy()?;
+        let moved = migration::postcopy(&bare, &stream, rate)?;
+        other.printed.push(moved.printed);
+        other.whole.push(moved.whole);
+        Ok(())
+    }
+
+    /// Returns the arguments and the stream with which QEMU alone runs a copy of the VM.
+    fn bare_copy(&self) -> anyhow::Result<(Bare, PathBuf)> {
         let data = &self.cluster.node(1).data;
         self.fp(&["snapshot", "create", "parent", "moment"])?;
         let local = [
@@ -195,10 +280,7 @@ impl Hosts {
         }
         // The stream of the snapshot `moment` was written last.
         let (_, stream) = streams.into_iter().max().context("no stream")?;
-        let moved = postcopy::once(&bare, &stream, rate)?;
-        other.printed.push(moved.printed);
-        other.whole.push(moved.whole);
-        Ok(())
+        Ok((bare, stream))
     }
 
     /// Measures forks onto a host that has the base, alternately with forks on the parent's own host.
@@ -252,7 +334,7 @@ fn wait_printed(data: &Path) -> anyhow::Result<()> {
     loop {
         for entry in fs::read_dir(data.join("vms"))? {
             let console = entry?.path().join("console.log");
-            if postcopy::printed(&console) {
+            if migration::printed(&console) {
                 return Ok(());
             }
         }

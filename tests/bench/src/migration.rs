@@ -1,5 +1,4 @@
-//! Migrates a VM with QEMU's postcopy over a link of limited rate. Like a fork onto another host, the guest runs there
-//! before all its memory has arrived.
+//! Migrates a VM with QEMU itself, over a link of limited rate.
 
 use std::{
     fs,
@@ -12,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Context as _;
 use harness::cluster::TIMEOUT;
 use serde_json::json;
 
@@ -22,6 +22,8 @@ use crate::{
 
 /// Size of the pieces that the link passes on, in bytes.
 const PIECE: usize = 16 << 10;
+/// A tenth of QEMU's default, with which it would pause the guest much earlier than it has to.
+const DOWNTIME_LIMIT_MS: u32 = 30;
 
 /// Times since the start of the migration, in seconds.
 pub struct Moved {
@@ -31,43 +33,97 @@ pub struct Moved {
     pub whole: f64,
 }
 
-/// Loads a guest from a stream, lets it run, and migrates it once. The destination's process is already waiting.
-pub fn once(bare: &Bare, stream: &Path, rate: u64) -> anyhow::Result<Moved> {
-    let receiver = bare.receiver()?;
-    let mut from = bare.start()?;
-    from.load(stream)?;
-    from.ask("cont", json!({}))?;
-    wait_printed(&bare.console())?;
-    let mut to = receiver.start()?;
-    for side in [&mut from, &mut to] {
-        let on = ["postcopy-ram", "postcopy-preempt"]
-            .map(|name| json!({"capability": name, "state": true}));
-        side.ask("migrate-set-capabilities", json!({"capabilities": on}))?;
+/// A guest that runs, and a process that waits for it.
+struct Migration {
+    from: Qemu,
+    to: Qemu,
+    /// The guest's output at the destination.
+    console: PathBuf,
+    uri: String,
+}
+
+impl Migration {
+    fn prepare(
+        bare: &Bare,
+        stream: &Path,
+        rate: u64,
+        capabilities: &[&str],
+    ) -> anyhow::Result<Self> {
+        let mut from = bare.start()?;
+        from.load(stream)?;
+        from.ask("cont", json!({}))?;
+        wait_printed(&bare.console())?;
+
+        let receiver = bare.receiver()?;
+        let mut to = receiver.start()?;
+        let on: Vec<_> = capabilities
+            .iter()
+            .map(|name| json!({"capability": name, "state": true}))
+            .collect();
+        for side in [&mut from, &mut to] {
+            side.ask("migrate-set-capabilities", json!({"capabilities": on}))?;
+        }
+        // QEMU does not limit the rate, so that only the link does.
+        let unbounded = json!({"max-bandwidth": 1_u64 << 40, "max-postcopy-bandwidth": 0});
+        from.ask("migrate-set-parameters", unbounded)?;
+
+        let console = receiver.console();
+        let socket = console.with_extension("migration");
+        if socket.exists() {
+            fs::remove_file(&socket)?;
+        }
+        to.ask(
+            "migrate-incoming",
+            json!({"uri": format!("unix:{}", socket.display())}),
+        )?;
+        let uri = format!("tcp:127.0.0.1:{}", link(socket, rate)?);
+        Ok(Self {
+            from,
+            to,
+            console,
+            uri,
+        })
     }
-    // QEMU does not limit the rate, so that only the link does.
-    let unbounded = json!({"max-bandwidth": 1_u64 << 40, "max-postcopy-bandwidth": 0});
-    from.ask("migrate-set-parameters", unbounded)?;
-    let socket = receiver.console().with_extension("migration");
-    if socket.exists() {
-        fs::remove_file(&socket)?;
-    }
-    to.ask(
-        "migrate-incoming",
-        json!({"uri": format!("unix:{}", socket.display())}),
-    )?;
-    let port = link(socket, rate)?;
+}
+
+/// Like a fork onto another host, the guest runs at the destination before all its memory has arrived.
+pub fn postcopy(bare: &Bare, stream: &Path, rate: u64) -> anyhow::Result<Moved> {
+    let Migration {
+        mut from,
+        mut to,
+        console,
+        uri,
+    } = Migration::prepare(bare, stream, rate, &["postcopy-ram", "postcopy-preempt"])?;
+
     let begun = Instant::now();
-    from.ask("migrate", json!({"uri": format!("tcp:127.0.0.1:{port}")}))?;
+    from.ask("migrate", json!({"uri": uri}))?;
     until(&mut from, "query-migrate", &["active"])?;
     from.ask("migrate-start-postcopy", json!({}))?;
     until(&mut to, "query-status", &["running"])?;
-    wait_printed(&receiver.console())?;
+    wait_printed(&console)?;
     let printed = seconds_since(begun);
+
     from.wait_migrated()?;
     Ok(Moved {
         printed,
         whole: seconds_since(begun),
     })
+}
+
+/// Returns the seconds for which an ordinary live migration pauses the guest.
+pub fn precopy_downtime(bare: &Bare, stream: &Path, rate: u64) -> anyhow::Result<f64> {
+    // With a return path, the downtime lasts until the destination has loaded the guest.
+    let mut migration = Migration::prepare(bare, stream, rate, &["return-path"])?;
+    let from = &mut migration.from;
+    from.ask(
+        "migrate-set-parameters",
+        json!({"downtime-limit": DOWNTIME_LIMIT_MS}),
+    )?;
+    from.ask("migrate", json!({"uri": migration.uri}))?;
+    from.wait_migrated()?;
+
+    let downtime = from.ask("query-migrate", json!({}))?["downtime"].as_f64();
+    Ok(downtime.context("QEMU reports no downtime")? / 1e3)
 }
 
 fn until(side: &mut Qemu, question: &str, statuses: &[&str]) -> anyhow::Result<()> {
@@ -107,7 +163,7 @@ fn link(to: PathBuf, rate: u64) -> anyhow::Result<u16> {
     let port = listener.local_addr()?.port();
     let free_at = Arc::new(Mutex::new(Instant::now()));
     spawn(move || -> io::Result<()> {
-        // QEMU opens two connections: one for the state and the memory sent in advance, and one for requested pages.
+        // Postcopy opens two connections: one for the state and the memory sent in advance, and one for requested pages.
         for _ in 0..2 {
             let (there, _) = listener.accept()?;
             let back = UnixStream::connect(&to)?;
