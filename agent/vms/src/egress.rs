@@ -68,6 +68,7 @@ pub struct Egress {
     pub changed: Notify,
     questions: mpsc::Sender<Question>,
     problem: Mutex<Option<ProxyError>>,
+    disconnected: Mutex<Vec<VmId>>,
 }
 
 /// The task behind [`Egress`].
@@ -95,6 +96,7 @@ impl Egress {
                 changed: Notify::new(),
                 questions,
                 problem: Mutex::default(),
+                disconnected: Mutex::default(),
             },
             receiver,
         )
@@ -103,6 +105,11 @@ impl Egress {
     /// Why guests have no network at the moment.
     pub fn problem(&self) -> Option<ProxyError> {
         self.problem.lock().clone()
+    }
+
+    /// The VMs whose network cards could not be connected to the proxy at the last attempt.
+    pub fn disconnected(&self) -> Vec<VmId> {
+        self.disconnected.lock().clone()
     }
 
     async fn ask(&self, message: Option<ToProxy>) -> Result<ToAgent, ProxyError> {
@@ -152,7 +159,7 @@ struct Sent {
     /// The processes whose link the proxy had when it was last asked, or has got since.
     linked: BTreeSet<u32>,
     /// The processes that could not be connected. They are tried again after the next [`TICK`].
-    unreachable: BTreeSet<u32>,
+    unreachable: BTreeMap<u32, VmId>,
 }
 
 /// What the proxy enforces for one process.
@@ -178,7 +185,7 @@ impl Sent {
 
     /// Connects to the network card of `process`, unless the proxy has its link.
     fn new_link(&mut self, vm: VmId, handle: &VmHandle, process: ProcessId) -> Option<OwnedFd> {
-        if self.linked.contains(&process.pid) || self.unreachable.contains(&process.pid) {
+        if self.linked.contains(&process.pid) || self.unreachable.contains_key(&process.pid) {
             return None;
         }
 
@@ -191,7 +198,7 @@ impl Sent {
             }
             Err(error) => {
                 tracing::warn!(%vm, %error, "cannot connect to a VM's network card; trying again");
-                self.unreachable.insert(process.pid);
+                self.unreachable.insert(process.pid, vm);
                 None
             }
         }
@@ -240,6 +247,7 @@ impl EgressDriver {
             // After a restart, this node's state may be older than what the proxy already enforces.
             if link.is_new || self.cluster.has_caught_up() {
                 self.update(&egress.vms, &mut link, &mut sent).await?;
+                *egress.disconnected.lock() = sent.unreachable.values().copied().collect();
                 self.install_authority(&egress.vms, trusting);
             }
             *egress.problem.lock() = None;

@@ -118,6 +118,37 @@ fn proxy_of(cluster: &Cluster) -> anyhow::Result<u32> {
         .context("there is no proxy")
 }
 
+fn wait_until_doctor_finds(cluster: &Cluster, finding: &str) -> anyhow::Result<()> {
+    wait_for(finding, TIMEOUT, || {
+        let report = cluster.node(1).fp(&["doctor"])?;
+        Ok(report.out.contains(finding).then_some(()))
+    })
+}
+
+#[test]
+fn doctor_says_why_a_guest_has_no_link() -> anyhow::Result<()> {
+    let mut internet = with_vm(3, &[])?;
+    let cluster = &mut internet.cluster;
+    let vm = cluster.vm(1, "v")?;
+    let id = vm["id"].as_str().context("no id")?;
+    let socket = cluster.node(1).data.join(format!("vms/{id}/network.sock"));
+    let hidden = socket.with_extension("hidden");
+
+    fs::rename(&socket, &hidden)?;
+    signal(proxy_of(cluster)?, Signal::KILL)?;
+    wait_until_doctor_finds(cluster, &format!("VM {id} has no link"))?;
+
+    fs::rename(&hidden, &socket)?;
+    wait_until_doctor_finds(cluster, "no network but the egress proxy")?;
+    check_reach(cluster, "v", &["a.example"], &[LINK_LOCAL])?;
+
+    for number in 1..=3 {
+        cluster.node_mut(number).kill()?;
+    }
+    cluster.node_mut(1).start()?;
+    wait_until_doctor_finds(cluster, "has not reached a leader")
+}
+
 #[test]
 fn a_guest_reaches_only_what_its_policy_allows() -> anyhow::Result<()> {
     let internet = with_vm(2, &[])?;

@@ -46,6 +46,27 @@ pub fn warnings(cluster: &Cluster, state: &State) -> Vec<String> {
         .collect()
 }
 
+/// Explains why guests lack their network although the proxy runs.
+fn missing_links(node: &Node) -> Option<Verdict> {
+    if let [first, others @ ..] = node.egress.disconnected().as_slice() {
+        let more = match others.len() {
+            0 => String::new(),
+            count => format!(", nor have {count} other VMs"),
+        };
+        return Some(Verdict::warning(
+            format!("VM {first} has no link to the egress proxy{more}"),
+            "the agent keeps trying, and logs the cause; if that does not help, suspend and resume the VM",
+        ));
+    }
+
+    (!node.cluster.has_caught_up() && !node.vms.active().is_empty()).then(|| {
+        Verdict::warning(
+            "the agent has not reached a leader since its start, so it does not update its guests' links and policies",
+            "see `fpagent status`",
+        )
+    })
+}
+
 pub(super) fn check(node: &Node) -> Verdict {
     let old = node
         .vms
@@ -64,6 +85,9 @@ pub(super) fn check(node: &Node) -> Verdict {
             ),
             "`fpagent vm show` names them; suspend and resume them",
         );
+    }
+    if let Some(verdict) = missing_links(node) {
+        return verdict;
     }
 
     match warnings(&node.cluster, &node.cluster.state())
