@@ -55,6 +55,9 @@ jobs:
               target/simulation/simulation "$((NIGHT * 1000000))" --search 1h
           - name: fuzzing
             command: deploy/deps.sh && deploy/fuzz.sh --time 3600s
+          # GitHub's runners have KVM.
+          - name: hardware report
+            command: deploy/hardware-report.sh
     steps:
       - uses: actions/checkout@v4
         with:
@@ -74,6 +77,11 @@ jobs:
           name: fuzzing
           path: .local/fuzz
           include-hidden-files: true
+      - uses: actions/upload-artifact@v4
+        if: always() && matrix.name == 'hardware report'
+        with:
+          name: hardware-report
+          path: target/hardware-report/report.md
 
   release:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
