@@ -29,15 +29,15 @@ def comparison(results: Results) -> str:
 
 
 def guest_speed(results: Results) -> str:
-    counters = ("pf_taken", "pf_fixed", "pages_2m", "pages_4k")
-    writes = (Row("first_write", f"the first {FIRST_WRITE_MIB} MiB"),
-              Row("next_write", f"{NEXT_WRITE_MIB} MiB after a fork"))
+    writes = (Row("first_write", f"The parent writes its first {FIRST_WRITE_MIB} MiB"),
+              Row("next_write", f"It writes {NEXT_WRITE_MIB} MiB after a fork"))
     rows = []
     for write in writes:
-        for product, summary in results.summaries(write.figure).items():
-            counts = [f"{results.summaries(f'{write.figure}_{name}')[product].median:,.0f}" for name in counters]
-            rows.append([write.title, TITLES[product], write.number(summary.median), *counts])
-    return table(["the parent writes", "product", "ms", *(f"`{name}`" for name in counters)], rows)
+        for row in (write, Row(f"{write.figure}_pf_taken", write.title, "page faults")):
+            summaries = results.summaries(row.figure)
+            cells = [cell(row, summaries.get(product)) for product in results.titles()]
+            rows.append([f"{row.title}, {row.unit}", *cells])
+    return table(["median (range)", *results.titles().values()], rows)
 
 
 def count_passes(results: Results) -> str:
@@ -49,8 +49,7 @@ def count_passes(results: Results) -> str:
 
 
 def describe(results: Results, more_conditions: dict[str, str]) -> str:
-    order = " ".join(one["product"] for one in results.passes)
-    conditions = {**results.conditions(), **more_conditions, "passes": count_passes(results), "order": order}
+    conditions = {**results.conditions(), **more_conditions, "passes": count_passes(results)}
     return "\n".join(["```", *(f"{name:12} {value}" for name, value in conditions.items()), "```\n"])
 
 

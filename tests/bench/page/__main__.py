@@ -18,7 +18,7 @@ def collect(file: Path) -> None:
             print(line, end="", flush=True)
 
     if rows:
-        table = figures.table(["what", "measured", "baseline", "ratio"], rows)
+        table = figures.table(["what", "measured", "compared with", "baseline", "ratio"], rows)
         print(table)
         file.write_text(table + "\n")
 

@@ -18,8 +18,10 @@ class Figure:
     """What the baseline has measured."""
 
     def row(self) -> list[str]:
-        baseline = f"{quantity(self.baseline, self.unit)}: {self.beside}"
-        return [self.what, quantity(self.value, self.unit), baseline, number(self.value / self.baseline)]
+        return [
+            self.what, quantity(self.value, self.unit), self.beside, quantity(self.baseline, self.unit),
+            number(self.value / self.baseline),
+        ]
 
 
 def report(what: str, value: float, unit: str, baseline: float, beside: str) -> None:

@@ -29,4 +29,4 @@ def summarize(page: str) -> str:
             names[tuple(conditions)].append(f"`{name}`")
 
     rows = [["All" if len(names) == 1 else ", ".join(some), *conditions] for conditions, some in names.items()]
-    return replace(page, SUMMARY, [], table(["benchmarks", "program", "machine", "month"], rows))
+    return replace(page, SUMMARY, [], table(["benchmarks", "binary", "machine", "month"], rows))

@@ -92,7 +92,7 @@ fn measure(cluster: &mut Cluster, rounds: u32, writes: &Writes) -> anyhow::Resul
             after_kill,
         ),
         (
-            "A follower stands still for 5 s: the longest write through another node",
+            "A follower is frozen for 5 s: the longest write through another node",
             during_stop,
         ),
     ] {

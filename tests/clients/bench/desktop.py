@@ -144,9 +144,9 @@ def report_all() -> None:
         report(what, median(samples[name]), unit, median(samples[baseline]), label)
 
     beside("A fork shows the page", "fork shown", "s", "boot shown", "a boot")
-    beside("The same", "fork shown", "s", "loadvm shown", "QEMU's `loadvm`")
+    beside("A fork shows the page", "fork shown", "s", "loadvm shown", "QEMU's `loadvm`")
     beside("A fork has answered a key", "fork answered", "s", "boot answered", "a boot")
-    beside("The same", "fork answered", "s", "loadvm answered", "QEMU's `loadvm`")
+    beside("A fork has answered a key", "fork answered", "s", "loadvm answered", "QEMU's `loadvm`")
     beside("A reset shows the page", "reset shown", "s", "loadvm shown", "QEMU's `loadvm`")
     beside("A reset has answered a key", "reset answered", "s", "loadvm answered", "QEMU's `loadvm`")
     beside(f"Private memory of a fork after {IDLE_SECONDS} idle seconds", "private", "MiB", "used", "the guest uses")

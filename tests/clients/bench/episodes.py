@@ -167,7 +167,7 @@ def measure_burst() -> None:
     alone.report()
     burst.report()
 
-    report("Failed episodes", BURST - len(burst.seconds["episode"]), "", BURST, "all")
+    report("Episodes that succeeded", len(burst.seconds["episode"]), "", BURST, "episodes that started")
     steps = {
         "create": "Create", "run": "First command", "fork": "Fork", "pause": "Pause", "resume": "Resume",
         "check": "Command after the resume", "episode": "The whole episode",

@@ -88,7 +88,7 @@ def main():
 
     for what, name, baseline, beside in [
         ("PostgreSQL and a web server: a trial has started", "stack started", "compose started", "`docker compose up`"),
-        ("Its first command has added a row", "stack answered", "compose answered", "the same after `up`"),
+        ("Its first command has added a row", "stack answered", "compose answered", "`up` and that command"),
         ("Only an image: the first command has succeeded", "plain answered", "e2b answered", "E2B's adapter"),
     ]:
         report(what, median(samples[name]), "s", median(samples[baseline]), beside)
