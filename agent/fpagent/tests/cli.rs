@@ -146,7 +146,7 @@ async fn a_fork() {
     let ran = fpagent(&fake.address, &["fork", "demo", "-n", "2"]).await;
     assert!(
         ran.out
-            .ends_with("2 running after 81.2 ms; the parent stood still for 5.5 ms\n"),
+            .ends_with("2 running after 81.2 ms; the parent was paused for 5.5 ms\n"),
         "{}",
         ran.out
     );

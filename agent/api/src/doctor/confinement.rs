@@ -89,7 +89,7 @@ async fn trial(node: &Arc<Node>) -> Verdict {
         ),
         (Err(error), true) => {
             let found = format!("QEMU cannot run and fork a trial VM: {}", chain(error));
-            let hint = "mend what the other checks report, or name another QEMU with --qemu";
+            let hint = "fix what the other checks report, or name another QEMU with --qemu";
             Verdict::failed(found, hint)
         }
         (Err(_), false) => {
@@ -136,7 +136,7 @@ fn not_tried(error: &(dyn std::error::Error + 'static)) -> Verdict {
         "a trial of QEMU in its confinement has failed: {}",
         chain(error)
     );
-    Verdict::warning(found, "mend what the other checks report, and try again")
+    Verdict::warning(found, "fix what the other checks report, and try again")
 }
 
 fn list(names: &BTreeSet<String>) -> String {

@@ -308,7 +308,7 @@ Examples:
 
 Draining continues when this command ends, until `uncordon`. The exit code is 1 if VMs or
 volumes could not be moved; their names are printed. Repeat the command to try them again.
-Snapshots that only this node holds stay there, and are printed, too. The command is
+Snapshots and images that only this node holds are copied to another one. The command is
 refused if the remaining voters would not form a majority. Without the node, the cluster
 could then not change anything; VMs would keep running.
 

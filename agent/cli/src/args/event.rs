@@ -18,10 +18,10 @@ per line.
 Kinds of events, such as vm.failed (`--kind vm` selects all events of VMs):
   vm          created wanted starting running paused stopped failed suspended restarting reset moved stays unready
               shared unshared kept changed deleted
-  snapshot    begun ready named unnamed held lost secured warmed shared unshared kept changed deleted
+  snapshot    begun ready named unnamed held evicted lost secured warmed shared unshared kept changed deleted
   operation   begun progressed cancelling complete failed
   map         started driven finished cancelled failed deleted
-  image       imported held shared unshared changed deleted
+  image       imported held evicted shared unshared changed deleted
   volume      created resized moved lost shared unshared deleted
   node        joined started moved labelled cordoned uncordoned draining drained changed removed
   lease       created ended

@@ -306,7 +306,7 @@ async fn move_to(context: &Context, request: MoveVmRequest) -> Result<(), Failur
     let ms = view.pause_ms;
     if ms > 0.0 {
         context.say(format_args!(
-            "{} is {} on {}, and stood still for {ms:.1} ms",
+            "{} is {} on {}, and was paused for {ms:.1} ms",
             vm.name, vm.state, vm.node
         ))
     } else {

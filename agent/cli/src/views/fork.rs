@@ -115,7 +115,7 @@ impl ForkView {
 
         if self.pause_ms > 0.0 {
             text.push_str(&format!(
-                "; the parent stood still for {:.1} ms",
+                "; the parent was paused for {:.1} ms",
                 self.pause_ms
             ));
         }

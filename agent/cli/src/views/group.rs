@@ -143,7 +143,7 @@ impl GroupForkView {
             .map(|member| format!("{} {:.1} ms", member.name, member.pause_ms))
             .collect();
         format!(
-            "{running} of {} copies running; the group stood still for {:.1} ms ({})",
+            "{running} of {} copies running; the group was paused for {:.1} ms ({})",
             self.copies.len(),
             self.pause_ms,
             pauses.join(", ")

@@ -95,7 +95,7 @@ impl OperationView {
             return self.error.clone();
         }
         if self.pause_ms > 0.0 {
-            return format!("stood still for {:.1} ms", self.pause_ms);
+            return format!("paused for {:.1} ms", self.pause_ms);
         }
         let texts: Vec<String> = self.transfers.iter().map(transfer_text).collect();
         match (texts.is_empty(), self.to.as_str(), self.state) {

@@ -50,7 +50,7 @@ fn a_fork_is_printed() {
     assert_eq!(view.failed(), 1);
     assert_eq!(
         view.summary(),
-        "1 of 2 running after 81.2 ms; the parent stood still for 5.2 ms"
+        "1 of 2 running after 81.2 ms; the parent was paused for 5.2 ms"
     );
 }
 

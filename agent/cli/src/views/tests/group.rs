@@ -61,6 +61,6 @@ fn a_group_and_its_fork_are_printed() {
     assert_eq!((fork.failed(), fork.why_failed()), (1, Some("no memory")));
     assert_eq!(
         fork.summary(),
-        "1 of 2 copies running; the group stood still for 5.5 ms (m1 4.2 ms)"
+        "1 of 2 copies running; the group was paused for 5.5 ms (m1 4.2 ms)"
     );
 }
