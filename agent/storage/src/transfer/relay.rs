@@ -27,7 +27,6 @@ use super::{
     source::holders,
     wanted::{Sources, Wanted},
 };
-use crate::Storage;
 
 /// The most nodes in a chain. A page fault may have to pass all of them.
 const MAX_CHAIN: usize = 8;
@@ -123,6 +122,23 @@ impl Relays {
         self.0.lock().insert(name, Relay { file, arrived });
         Offer { relays: self, name }
     }
+
+    /// Waits for this node's download of a file to begin. Returns `None` if the file is complete.
+    pub async fn find(
+        &self,
+        name: FileName,
+        is_complete: impl Fn() -> bool,
+    ) -> Result<Option<Relay>, Status> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while Instant::now() < deadline {
+            let relay = self.0.lock().get(&name).cloned();
+            if relay.is_some() || is_complete() {
+                return Ok(relay);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(Status::not_found("the file is not being fetched there"))
+    }
 }
 
 impl Drop for Offer<'_> {
@@ -132,19 +148,6 @@ impl Drop for Offer<'_> {
 }
 
 impl Relay {
-    /// Waits for this node's download of a file to begin. Returns `None` if the file is complete.
-    pub async fn find(storage: &Storage, name: FileName) -> Result<Option<Self>, Status> {
-        let deadline = Instant::now() + START_TIMEOUT;
-        while Instant::now() < deadline {
-            let relay = storage.transfers.relays.0.lock().get(&name).cloned();
-            if relay.is_some() || storage.is_complete(name, &name.path(&storage.layout)) {
-                return Ok(relay);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        Err(Status::not_found("the file is not being fetched there"))
-    }
-
     /// Waits until the beginning of `ranges` has arrived. Returns the offset of their first byte that is still missing.
     pub async fn readable_to(
         &mut self,

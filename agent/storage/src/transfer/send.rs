@@ -111,7 +111,8 @@ pub async fn read(
 
     let name = name_of(request.file)?;
     let relay = if request.relay {
-        Relay::find(storage, name).await?
+        let is_complete = || storage.is_complete(name, &name.path(&storage.layout));
+        storage.transfers.relays.find(name, is_complete).await?
     } else {
         None
     };
