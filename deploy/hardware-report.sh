@@ -20,7 +20,7 @@ variables, host names or keys, so you can attach it to an issue. The logs stay i
 
 Options:
   --quick      run one test, and one pass of the comparison instead of three
-  --emulated   also run on a host without KVM. The last two steps then use an emulated host, for hours
+  --emulated   also run on a host without KVM. The last two steps then use an emulated host, which is slow
   --out DIR    the directory for the report (default: target/hardware-report)
 
 Environment:
@@ -60,7 +60,9 @@ code_block() { printf '%s\n' '```' "$(cat)" '```'; }
 # These select what the report may contain. The output of a failed test can have tokens, so it stays in the log.
 results_of_doctor() { code_block <"$logs/doctor.txt"; }
 results_of_tests() {
-    grep --text --only-matching -E '^test [a-z0-9_:]+ \.\.\. (ok|FAILED|ignored)|^test result: [[:print:]]+' "$logs/tests.log" |
+    # The console of an emulated host has colours.
+    sed -E 's/\x1b\[[0-9;]*m|\x0f//g' "$logs/tests.log" |
+        grep --text --only-matching -E '^test [a-z0-9_:]+ \.\.\. (ok|FAILED|ignored)|^test result: [[:print:]]+' |
         code_block
 }
 results_of_peers() { cat "$logs/bench/kvm.md"; }
