@@ -13,7 +13,7 @@ an interruption or a failure, the same command measures only what is missing. Ne
 
 With a benchmark, runs only that one, and prints its results. To measure an existing cluster, use `fpagent bench`.
 
-Benchmarks of the page, with their minutes on two processors:
+Benchmarks of the page, with their minutes on two CPUs:
   forks      3   forks of a small idle guest, beside its boot
   kvm       60   forks beside microsandbox and smolvm, under KVM. Without KVM, all run in an emulated host
   work      10   forks and snapshots of busy guests
@@ -58,12 +58,12 @@ Options:
   --beside-images DIR  with start: the other program's own images tiny and debian
   --at-once N          with soak and churn: the most episodes at once (default: 12 and 6)
   --interval SECONDS   with soak and churn: the least time between the starts of two episodes (default: 0)
-  --out DIR            the folder for tables and logs (default: target/bench)
+  --out DIR            the directory for tables and logs (default: target/bench)
 
 Environment:
   FPAGENT         another program to measure. The page is then not written
   FP_PROFILE      another profile of Cargo than dist. The page is then not written
-  FP_TEST_IMAGE   with kvm: the folder of the tiny image (default: .local/image/tiny)
+  FP_TEST_IMAGE   with kvm: the directory of the tiny image (default: .local/image/tiny)
   FP_CLOCK        the clock of the emulated KVM host. With `instructions` (default), a second is 10^9
                   instructions: times depend little on this machine's load, but page faults and VM exits
                   count too little. With `real`, smolvm exceeds its time limit for a boot

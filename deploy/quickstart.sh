@@ -17,7 +17,7 @@ Then prints the next steps, and a link to the web console. Needs root. After sud
 administers the cluster without it, which is as powerful as root.
 
 Options:
-  --release FILES   build nothing, and use a release: its archive, its Debian package, or a folder with one of
+  --release FILES   build nothing, and use a release: its archive, its Debian package, or a directory with one of
                     them. Checks the file if a SHA256SUMS lies beside it, and unpacks it in .local/release.
                     deploy/local-cluster.sh then uses that program, until this script runs without the option
 
@@ -29,7 +29,7 @@ typed=("$@") release='' options=()
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
-        --release) release=${2:?--release needs a file or a folder}; shift ;;
+        --release) release=${2:?--release needs a file or a directory}; shift ;;
         *) options+=("$1") ;;
     esac
     shift

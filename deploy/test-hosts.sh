@@ -23,7 +23,7 @@ hosts' file systems in .local/hosts when they are first needed, from the mirror 
 
 Commands:
   kvm      tests the fork engine and the most common uses under KVM. If this machine has no KVM, the tests
-           run in an emulated Debian 13 host, whose processor has AMD's virtualization. KVM behaves there as
+           run in an emulated Debian 13 host, whose CPU has AMD's virtualization. KVM behaves there as
            on real hardware, but measured times mean nothing. Then tests the engine with the kernel of Debian 12,
            which tracks writes in another way. Takes one to two hours; with --quick, runs only one test, in five
            minutes

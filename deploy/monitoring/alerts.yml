@@ -28,7 +28,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: Guests stand still because memory is short. Free memory or disk space, or move VMs.
+          summary: Guests are held because memory is short. Free memory or disk space, or move VMs.
 
       - alert: FpagentGuestsPagedOut
         expr: rate(fpagent_paged_out_bytes_total[5m]) > 1e6

@@ -169,8 +169,9 @@ pub enum Device {
     Port,
     /// A serial port named [`QEMU_PORT`], for QEMU's agent in the guest.
     QemuPort,
-    /// Limits the serial controller to the agent's port and the reserved port 0. By default it has 31 ports with 64
-    /// queues, which the guest allocates and every fork must set up. Snapshots of older agents have the default.
+    /// Limits the serial controller to the reserved port 0, the agent's port and, if present, [`Self::VolumePort`]. By
+    /// default it has 31 ports with 64 queues, which the guest allocates and every fork must set up. Snapshots of older
+    /// agents have the default.
     FewPorts,
     /// A second serial port beside [`Self::Port`], for the guest's volumes.
     VolumePort,

@@ -53,7 +53,7 @@ fn power_outcome(vm: &model::Vm) -> Option<Result<(), ApiError>> {
         (Phase::Stopped, Power::Running) if exit_code == Some(0) => Some(Ok(())),
         (Phase::Failed, _) => Some(Err(failure_of(vm))),
         (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
-            let problem = format!("VM {:?} stands still: {}", vm.name, vm.reason);
+            let problem = format!("VM {:?} is paused: {}", vm.name, vm.reason);
             Some(Err(ApiError::DiskFull(problem)))
         }
         _ => None,

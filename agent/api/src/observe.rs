@@ -294,7 +294,7 @@ fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) ->
         ));
     }
     if paging.throttle != Throttle::Off {
-        warnings.push("it stands still until its host has free memory".to_owned());
+        warnings.push("it is held until its host has free memory".to_owned());
     }
 
     let layers = &vm.spec.attachments.layers.problem;

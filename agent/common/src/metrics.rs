@@ -66,7 +66,7 @@ metrics! { gauge -> GaugeVec;
     QUEUED: "queued_requests" [], "requests that wait on this node for room in the cluster";
     QUEUED_MEMORY: "queued_memory_bytes" [], "memory that the requests in this node's queue need";
     PLACEABLE_MEMORY: "placeable_memory_bytes" [], "memory that new VMs can get on this node";
-    THROTTLED: "held_vms" [], "guests that stand still because memory is short";
+    THROTTLED: "held_vms" [], "guests that are held because memory is short";
     READY: "ready_forks" [], "forks that are kept ready for future requests";
     PRIVATE: "guest_memory_private_bytes" [], "private memory of QEMU processes";
     SHARED: "guest_memory_shared_bytes" [], "memory that QEMU processes share";

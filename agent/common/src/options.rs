@@ -35,7 +35,7 @@ pub enum WriteTracking {
 /// The accelerator of a node or a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Accel {
-    /// KVM if it can run a processor, and otherwise software emulation.
+    /// KVM if it can run a vCPU, and otherwise software emulation.
     #[default]
     Auto,
     /// KVM. Fails if the host lacks it.
@@ -44,13 +44,13 @@ pub enum Accel {
     Tcg,
 }
 
-/// The processor of the templates that a node builds.
+/// The CPU model of the templates that a node builds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum TemplateCpu {
-    /// All features of this host's processor.
+    /// All features of this host's CPU.
     #[default]
     Best,
-    /// Fewer features, with which the template also runs on other processors of the same vendor.
+    /// Fewer features, with which the template also runs on other CPUs of the same vendor.
     Portable,
 }
 
@@ -173,8 +173,9 @@ pub struct RunOptions {
     /// Time after its last use for which nothing is evicted. At most 30s while the file system is over 95% full.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
     pub evict_after: Duration,
-    /// A folder on a file system that all hosts mount, such as NFS or CephFS. New volumes are created there, each node
-    /// serves them itself, and they survive the loss of hosts. By default, each volume is in one node's data directory.
+    /// A directory on a file system that all hosts mount, such as NFS or CephFS. New volumes are created there, each
+    /// node serves them itself, and they survive the loss of hosts. By default, each volume is in one node's data
+    /// directory.
     #[arg(long, value_name = "DIR")]
     pub volumes: Option<PathBuf>,
     /// Maximum rate at which images, snapshots and the volumes of a drain are sent to other nodes, in bytes a second, such
@@ -218,7 +219,7 @@ pub struct RunOptions {
         value_delimiter = ','
     )]
     pub registry_mirror: Vec<String>,
-    /// The processor of the templates that this node builds. Use the same value on all nodes.
+    /// The CPU model of the templates that this node builds. Use the same value on all nodes.
     #[arg(long, value_enum, default_value_t)]
     pub template_cpu: TemplateCpu,
     /// Copy each new template to all nodes instead of two. Use the same value on all nodes.

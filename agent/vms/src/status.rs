@@ -77,9 +77,9 @@ pub struct Paging {
 pub enum Throttle {
     #[default]
     Off,
-    /// The guest stands still while memory is moved to disk.
+    /// The guest is held while memory is moved to disk.
     WaitsForMemory,
-    /// The guest stands still, because the disk is full, too.
+    /// The guest is held, because the disk is full, too.
     WaitsForDisk,
 }
 

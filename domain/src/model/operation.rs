@@ -117,7 +117,7 @@ impl Operation {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChildResult {
     /// Microseconds from the start of the operation on its node until `cont` returned. For a move, how long the VM
-    /// stood still, counted from `stop` on the source node; 0 if it did not, or if the duration is unknown.
+    /// was paused, counted from `stop` on the source node; 0 if it was not, or if the duration is unknown.
     pub running_us: u64,
     /// Microseconds from the same start until the guest finished its setup steps; 0 while unknown.
     pub ready_us: u64,

@@ -37,7 +37,7 @@ impl VmSource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
     Running,
-    /// Paused: the process exists, the virtual processors stand still.
+    /// Paused: the process exists, but the vCPUs do not run.
     Paused,
     /// No process.
     Stopped {

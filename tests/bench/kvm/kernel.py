@@ -79,7 +79,7 @@ def parse_stops(trace: str, start: float, end: float) -> list[Stop]:
 
 
 class EntryTrace:
-    """A trace of the times at which a vCPU leaves and enters its guest, whose own clock may stand still in a pause."""
+    """A trace of the times at which a vCPU leaves and enters its guest, whose own clock may stop in a pause."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -228,7 +228,7 @@ fn an_agent_that_first_learns_of_the_restore_still_ends_its_instance() -> anyhow
     Ok(())
 }
 
-/// A VM that has written nothing for this long stands still. On a slow host, a running guest may pause for a second.
+/// A VM that has written nothing for this long is stalled. On a slow host, a running guest may pause for a second.
 const STILL: Duration = Duration::from_secs(3);
 
 /// Cuts a host off for longer than the lease. Returns how long the VM had written nothing at the end.

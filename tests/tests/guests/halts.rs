@@ -53,8 +53,8 @@ fn a_guest_on_a_full_disk_pauses_and_continues_with_free_space() -> anyhow::Resu
     let (vm, status, resumed) = state;
     ensure!(vm["reason"].to_string().contains("disk is full"), "{vm}");
     let problems = status["problems"].to_string();
-    ensure!(problems.contains("VM v stands still"), "{problems}");
-    resumed.refused(&["stands still", "disk is full"])?;
+    ensure!(problems.contains("VM v is paused"), "{problems}");
+    resumed.refused(&["is paused", "disk is full"])?;
 
     let expected = format!("({}) | md5sum", pieces(""));
     let expected = shell(&cluster, 1, "v", &expected)?;

@@ -56,7 +56,7 @@ None => format!("node {name} is offline: start its agent (fpagent run)"),
     let paused = state.vms.values().filter(|vm| {
         vm.phase == Phase::Paused && !vm.reason.is_empty() && vm.ownership.is_seen_by(by)
     });
-    problems.extend(paused.map(|vm| format!("VM {} stands still: {}", vm.name_for(by), vm.reason)));
+    problems.extend(paused.map(|vm| format!("VM {} is paused: {}", vm.name_for(by), vm.reason)));
 
     problems.extend(doctor::authority::problems(cluster, &state));
     problems.extend(upgrade::upgrade_blockers(&state));

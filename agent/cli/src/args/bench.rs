@@ -16,7 +16,7 @@ Examples:
 Boots an idle and a busy guest on one node, and forks them. This loads the node for about two
 minutes. All is deleted at the end, or within a minute if this command is killed.
 
-PAUSE is the time for which the parent stands still. A fork RUNS when QEMU has resumed it, and
+PAUSE is the time for which the parent is paused. A fork RUNS when QEMU has resumed it, and
 ANSWERS when its first command has returned. MEMORY is what each fork then shares with no other.
 
 \"speed\" compares how long a fork and its parent take to fill new memory. For \"sustained\", each

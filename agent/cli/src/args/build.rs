@@ -91,13 +91,13 @@ pub struct BuildArgs {
     /// Time within which the command of READY must succeed, or all services must be healthy.
     #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "5m")]
     pub ready_timeout: Duration,
-    /// Virtual processors of the VM, and so of its forks.
+    /// vCPUs of the VM, and so of its forks.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub cpus: u32,
     /// Memory of the VM, and so of its forks.
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size, default_value = "1G")]
     pub memory: u64,
-    /// Most processors that a fork can have [default: that of templates].
+    /// Most vCPUs that a fork can have [default: that of templates].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_cpus: Option<u32>,
     /// Most memory that a fork can have [default: that of templates].
@@ -109,7 +109,7 @@ pub struct BuildArgs {
     /// Accelerator that runs the guest's code. Software emulation is no security boundary.
     #[arg(long, value_enum, default_value_t)]
     pub accel: Accel,
-    /// QEMU's CPU model. With `portable`, the result also runs on other processors of the same vendor.
+    /// QEMU's CPU model. With `portable`, the result also runs on other CPUs of the same vendor.
     #[arg(long, value_name = "MODEL")]
     pub cpu_model: Option<String>,
     /// Keep nested virtualization and performance counters in the CPU model. Both let the guest reach more of the host's

@@ -122,7 +122,7 @@ pub struct SleepArgs {
 
 #[derive(Debug, Args)]
 pub struct SleepAfter {
-    /// Suspend the VM after this time without connections, commands and processor use, such as 10m.
+    /// Suspend the VM after this time without connections, commands and CPU use, such as 10m.
     ///
     /// The next request to its web address, `exec`, `forward` or `cp` wakes it. Forks do not inherit this.
     #[arg(long, value_name = "TIME", value_parser = timeout)]

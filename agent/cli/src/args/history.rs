@@ -32,7 +32,7 @@ pub struct DiffArgs {
     /// The later side.
     #[arg(value_name = "B")]
     pub second: Option<String>,
-    /// Compare only this file or folder. Begins with a slash.
+    /// Compare only this file or directory. Begins with a slash.
     pub path: Option<String>,
     /// Also show the changed lines of text files.
     #[arg(short, long)]

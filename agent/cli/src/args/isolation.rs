@@ -14,7 +14,7 @@ Examples:
 
 `everyone` is the default for all owners; `admin` can still ask for what it forbids. A new
 cluster has on-request for both, and an upgraded one has always. Existing VMs keep their
-processors. With --nested never, an owner cannot fork what may have nested virtualization,
+vCPUs. With --nested never, an owner cannot fork what may have nested virtualization,
 except with --boot-disk.";
 
 /// When an owner's VMs get something that weakens their isolation.

@@ -24,7 +24,7 @@ const MOUNT: &str = "PATH=LAYER[,LAYER...][:ro]";
 /// Subcommands of `layer`.
 #[derive(Debug, Subcommand)]
 pub enum LayerCommand {
-    /// Create a layer from a folder of this machine or of a VM. Needs mkfs.erofs.
+    /// Create a layer from a directory of this machine or of a VM. Needs mkfs.erofs.
     #[command(
         allow_missing_positional = true,
         after_help = "Examples:\n  fpagent layer build ./app v2 --chown 1000:1000\n  fpagent layer build --from web:/srv/app v3"
@@ -91,7 +91,7 @@ pub enum LayerCommand {
 /// Arguments of `layer build`.
 #[derive(Debug, Args)]
 pub struct BuildArgs {
-    /// The folder on this machine.
+    /// The directory on this machine.
     #[arg(
         value_name = "DIR",
         required_unless_present = "from",
@@ -100,7 +100,7 @@ pub struct BuildArgs {
     pub folder: Option<PathBuf>,
     /// Name of the layer.
     pub name: String,
-    /// Take the folder from a running VM, which needs `tar`.
+    /// Take the directory from a running VM, which needs `tar`.
     #[arg(long, value_name = "VM:/PATH", value_parser = in_guest)]
     pub from: Option<(String, String)>,
     /// Owner of all files in the guest, as numbers.

@@ -253,7 +253,7 @@ Examples:
 Expects a listening socket as file descriptor 3."
     )]
     VolumeServer {
-        /// The folder, the user and the limits, as JSON.
+        /// The directory, the user and the limits, as JSON.
         settings: String,
     },
     /// Build a template, or push or pull a snapshot. The agent starts this command.
@@ -333,10 +333,10 @@ means that a check failed.")]
     /// Manage images, from which VMs are created.
     #[command(subcommand, after_help = image::IMAGE_EXAMPLES)]
     Image(ImageCommand),
-    /// Manage application layers: folders that VMs mount without a copy.
+    /// Manage application layers: directories that VMs mount without a copy.
     #[command(subcommand, after_help = layer::LAYER_EXAMPLES)]
     Layer(layer::LayerCommand),
-    /// Manage volumes: folders that outlive VMs, and that many VMs can mount at once.
+    /// Manage volumes: directories that outlive VMs, and that many VMs can mount at once.
     #[command(subcommand, after_help = volume::VOLUME_EXAMPLES)]
     Volume(volume::VolumeCommand),
     /// Manage GPUs and other PCI devices of the hosts.

@@ -123,7 +123,7 @@ pub enum HardwareArg {
     Vga,
     /// The clock shows the host's local time instead of UTC.
     LocalTime,
-    /// Under KVM, the processor announces interfaces of Hyper-V.
+    /// Under KVM, the vCPU announces interfaces of Hyper-V.
     HyperV,
 }
 

@@ -31,7 +31,7 @@ or the schedule; the last three keep their values if you leave them out.";
 
 #[derive(Debug, Subcommand)]
 pub enum StoreCommand {
-    /// Upload images, named snapshots, suspended VMs and backups to an S3 bucket or a shared folder.
+    /// Upload images, named snapshots, suspended VMs and backups to an S3 bucket or a shared directory.
     #[command(after_help = SET_EXAMPLES)]
     Set(SetStoreArgs),
     /// Show the settings, what is uploaded and what waits, and each node's problems.
@@ -109,7 +109,7 @@ pub enum CopyScope {
 /// Where a store is, and how to open it.
 #[derive(Debug, Args)]
 pub struct BucketArgs {
-    /// s3://BUCKET/PREFIX, or the absolute path of a folder that all nodes mount.
+    /// s3://BUCKET/PREFIX, or the absolute path of a directory that all nodes mount.
     pub location: String,
     /// Address of an S3 service other than Amazon's [default: AWS_ENDPOINT_URL].
     #[arg(long, value_name = "URL")]

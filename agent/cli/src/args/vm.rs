@@ -351,7 +351,7 @@ pub struct CreateArgs {
     #[arg(long, value_enum, default_value_t)]
     pub accel: Accel,
     /// CPU model, as QEMU names it [default: the best of the accelerator].
-    /// With `portable`, snapshots of the VM also run on other processors of the same vendor.
+    /// With `portable`, snapshots of the VM also run on other CPUs of the same vendor.
     #[arg(
         long,
         value_name = "MODEL",

@@ -20,7 +20,7 @@ Snapshots and backups do not contain their files.";
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Create an empty volume, or offer a folder of a host as one.
+    /// Create an empty volume, or offer a directory of a host as one.
     #[command(after_help = "\
 Examples:
   fpagent volume create work
@@ -29,7 +29,7 @@ Examples:
   fpagent volume create models --node host-b --host-path /srv/models --read-only
 
 A volume on a node has no second copy. It survives the loss of a host only in the shared
-folder of `fpagent run --volumes`.")]
+directory of `fpagent run --volumes`.")]
     Create(CreateVolumeArgs),
     /// List volumes.
     #[command(
@@ -54,7 +54,7 @@ folder of `fpagent run --volumes`.")]
         #[command(flatten)]
         change: Change,
     },
-    /// Delete volumes with their files. The files of a host's folder stay.
+    /// Delete volumes with their files. The files of a host's directory stay.
     #[command(
         after_help = "Examples:\n  fpagent volume rm work\n  fpagent volume rm work cache --force"
     )]
@@ -78,18 +78,18 @@ pub struct CreateVolumeArgs {
     /// Limit for the size of all files [default: 10G, or less if the owner's quota leaves less; none with --host-path].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     size: Option<u64>,
-    /// Name or id of the node for the files [default: the shared folder of `run --volumes`, or else the node with the
-    /// most free space].
+    /// Name or id of the node for the files [default: the shared directory of `run --volumes`, or else the node with
+    /// the most free space].
     #[arg(long)]
     node: Option<String>,
-    /// Offer this existing folder on the host of --node: an absolute path. Only for administrators.
+    /// Offer this existing directory on the host of --node: an absolute path. Only for administrators.
     #[arg(long, value_name = "DIR", value_parser = absolute_path)]
     host_path: Option<String>,
-    /// Let nobody change the host's folder through the volume.
+    /// Let nobody change the host's directory through the volume.
     #[arg(long, requires = "host_path")]
     read_only: bool,
-    /// Give the top folder to this user and group of the guests, as numbers [default: the owner of the folder that the
-    /// empty volume first covers].
+    /// Give the top directory to this user and group of the guests, as numbers [default: the owner of the directory
+    /// that the empty volume first covers].
     #[arg(long, value_name = FILE_OWNER, value_parser = file_owner, conflicts_with = "host_path")]
     pub chown: Option<FilePermissions>,
     /// Label of the volume; repeatable.

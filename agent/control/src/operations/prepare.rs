@@ -51,7 +51,7 @@ pub struct ExpectedChildren {
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
     pub capture: Option<PendingCapture>,
-    /// Gives the parent the priority of its children until they are loaded. Otherwise its guest would stand still
+    /// Gives the parent the priority of its children until they are loaded. Otherwise its guest would stall
     /// meanwhile on a host without an idle processor.
     pub parent_priority: Option<RaisedPriority>,
     /// Children from the pool, and their snapshot.

@@ -177,7 +177,7 @@ pub enum AtRest {
     #[error("it is paused")]
     Paused,
     /// QEMU stopped the VM because the host's disk is full.
-    #[error("it stands still because its host's disk is full")]
+    #[error("it is paused because its host's disk is full")]
     DiskFull,
     /// The VM was suspended.
     #[error("it is suspended")]

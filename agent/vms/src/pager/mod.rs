@@ -110,7 +110,7 @@ impl Pager {
                     vm = %guest.vm,
                     may_write_mib = growth(guest) >> 20,
                     available_mib = available >> 20,
-                    "a held guest stands still until the next agent starts: the host has too little memory for it"
+                    "a guest remains held until the next agent starts: the host has too little memory for it"
                 );
             }
         }

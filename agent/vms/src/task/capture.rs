@@ -165,7 +165,7 @@ impl VmTask {
         };
 
         let step = machine.share_layer().await;
-        // The guest's clock has stood still in each step.
+        // Each step has paused the guest, and so its clock.
         if matches!(step, Ok(ShareStep::Finished) | Err(_)) && self.is_guest_running() {
             self.guest.send_time();
         }

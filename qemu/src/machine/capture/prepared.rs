@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::{draft::Draft, report::Report, seal::MemoryPlan};
 use crate::{memory::Changes, names::StreamName, stream::Block};
 
-/// The longest that a guest should stand still for the copy of its memory.
+/// The longest that a guest should be paused for the copy of its memory.
 pub(super) const LONGEST_COPY: Duration = Duration::from_millis(20);
 /// The most pages that the pause reads into the agent's memory: 32 MiB. More go to the file, which takes longer.
 pub(super) const MAX_BUFFERED_PAGES: usize = 8192;

@@ -60,7 +60,7 @@ pub(super) fn explain(report: &Report) -> String {
         return String::new();
     }
     if !report.live {
-        return "memory was copied while the guest stood still".to_owned();
+        return "memory was copied while the guest was paused".to_owned();
     }
     if report.paused_bytes > 4 << 20 {
         return format!(
@@ -109,7 +109,7 @@ mod tests {
                 pause: long,
                 ..Report::default()
             })
-            .contains("stood still")
+            .contains("was paused")
         );
         assert_eq!(
             explain(&Report {

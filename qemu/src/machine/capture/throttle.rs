@@ -14,7 +14,7 @@ use crate::machine::{
     instance::{DiskRates, Instance},
 };
 
-/// How long the guest stands still and then runs, at each level. Without a time of its own, it runs from one QMP command
+/// How long the guest is paused and then runs, at each level. Without a time of its own, it runs from one QMP command
 /// to the next. The longest stop is the limit of QEMU's migration.
 const LEVELS: [(Duration, Duration); 4] = [
     (LONGEST_COPY, Duration::from_millis(8)),

@@ -106,7 +106,7 @@ fn thread_times(pids: &[u32]) -> ThreadTimes {
     all
 }
 
-/// Returns an upper bound of the time for which a busy guest stood still between its old and its new process. On a busy
+/// Returns an upper bound of the time for which a busy guest was paused between its old and its new process. On a busy
 /// host there are few samples, and the bound is much longer than the pause. Uses the busiest thread of each process,
 /// which is its virtual processor. `old` is the id of the old process.
 fn pause_by_threads(samples: &[Sample], old: u32) -> anyhow::Result<Duration> {
