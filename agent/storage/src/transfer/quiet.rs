@@ -11,8 +11,8 @@ use tokio::{
 
 /// Background downloads start once no guest has waited for a page for this long.
 const QUIET: Duration = Duration::from_millis(100);
-/// Maximum delay of a file's download, because some guests read continuously.
-const AT_LATEST: Duration = Duration::from_millis(1500);
+/// Maximum delay of a file's download, because some guests read continuously. The link is mostly idle for this long.
+const AT_LATEST: Duration = Duration::from_millis(1200);
 /// The same while guests are being started.
 pub const LONGEST_HOLD: Duration = Duration::from_secs(5);
 
