@@ -130,6 +130,10 @@ inventory::submit!(Feature(RESUMABLE_STREAMS));
 /// VMs can get a snapshot after each step, `VM~N` names a snapshot, and forks can inherit volumes for reading only.
 pub const CHECKPOINTS: &str = "checkpoints";
 
+/// A restore keeps the snapshot that it has chosen, even if that belongs to an operation which the restore ends.
+pub const KEPT_RESTORE_POINTS: &str = "kept-restore-points";
+inventory::submit!(Feature(KEPT_RESTORE_POINTS));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
-    features::{EGRESS, ENDED_RESETS},
+    features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
@@ -183,6 +183,11 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         return;
     };
 
+    // A failed move or reset deletes its snapshot unless a VM depends on it, so the VM must do that first.
+    if state.has_feature(KEPT_RESTORE_POINTS) {
+        let source = VmSource::Snapshot(snapshot.id);
+        state.vms.change(&vm.id, |vm| vm.source = source);
+    }
     end_work_on(state, now, vm);
     moving::leave(state, now, vm, vm.node);
 

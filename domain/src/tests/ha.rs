@@ -197,6 +197,28 @@ fn a_restore_ends_an_open_reset() {
 }
 
 #[test]
+fn a_vm_that_is_lost_on_arrival_continues_from_the_snapshot_of_its_move() {
+    let (mut world, vm, _) = world();
+    world.state.version = version::THIRD;
+    world.state.features = features::supported().clone();
+    world.now += 1_000;
+    let command = world.move_command("a", Some("n3"));
+    let operation = world.begun(MoveVm {
+        candidates: online(1..=3),
+        ..command
+    });
+    world.arrive(operation, 3, true);
+    world.cleared(vm, 1);
+
+    world.lose(3, [1, 2]);
+
+    let restored = world.find("a");
+    assert_eq!(restored.node, 1);
+    assert_eq!(restored.source, VmSource::Snapshot(operation.snapshot()));
+    assert!(world.state.snapshots.contains_key(&operation.snapshot()));
+}
+
+#[test]
 fn what_it_could_be_restored_from_is_known() {
     let (mut world, vm, first) = world();
     let point = |world: &World| {

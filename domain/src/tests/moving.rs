@@ -27,7 +27,7 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, operation: OperationId, node: NodeId, runs: bool) {
+    pub(super) fn arrive(&mut self, operation: OperationId, node: NodeId, runs: bool) {
         self.ok(Self::arrive_command(operation, node, runs));
     }
 
@@ -40,7 +40,7 @@ impl World {
         left.map_or_else(Vec::new, |left| left.nodes.iter().copied().collect())
     }
 
-    fn cleared(&mut self, vm: VmId, node: NodeId) {
+    pub(super) fn cleared(&mut self, vm: VmId, node: NodeId) {
         self.ok(Purged {
             node,
             objects: vec![ObjectId::Left(vm)],
