@@ -249,7 +249,9 @@ impl Machine {
     /// Checks that a VM that has moved here continues where it was stopped.
     pub fn check_arrival(&self) {
         let loaded = self.with_guest(|guest| Ok(guest.moment())).ok();
-        if loaded != self.site.processes.last_moment(&self.name) {
+        let processes = &self.site.processes;
+        let is_repeated = loaded.is_some_and(|moment| processes.note_arrival(self.process, moment));
+        if !is_repeated && loaded != processes.last_moment(&self.name) {
             trace::violate(format!("{} has lost work in its move", self.name));
         }
     }

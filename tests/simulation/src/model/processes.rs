@@ -29,6 +29,8 @@ pub struct Process {
     /// True after `SIGSTOP`.
     pub is_frozen: bool,
     pub ended: CancellationToken,
+    /// The moment from which the guest has continued here, if it came by a move.
+    arrived_with: Option<u64>,
 }
 
 impl Process {
@@ -46,6 +48,8 @@ struct Table {
     alive: BTreeMap<u32, Process>,
     /// The [moments](super::guest::Moment::id) that the guest of each VM has reached, and when.
     moments: BTreeMap<VmName, Vec<(Duration, u64)>>,
+    /// The host and the moment of each arrival whose process was lost in a power failure.
+    lost_arrivals: BTreeMap<VmName, (NodeId, u64)>,
 }
 
 impl Table {
@@ -70,6 +74,7 @@ impl Processes {
             is_running: false,
             is_frozen: false,
             ended: CancellationToken::new(),
+            arrived_with: None,
         };
         table.alive.insert(pid, process);
         trace::count("processes");
@@ -96,8 +101,27 @@ impl Processes {
     }
 
     pub fn lose_power(&self, host: NodeId) {
-        let mut table = self.0.lock();
+        let table = &mut *self.0.lock();
+        for process in table.alive.values().filter(|process| process.host == host) {
+            if let Some(moment) = process.arrived_with {
+                table
+                    .lost_arrivals
+                    .insert(process.name.clone(), (host, moment));
+            }
+        }
         table.alive.retain(|_, process| process.host != host);
+    }
+
+    /// Records that a moved guest continues from `moment`. Returns true if this repeats an arrival that a power failure
+    /// has undone.
+    pub fn note_arrival(&self, id: ProcessId, moment: u64) -> bool {
+        let table = &mut *self.0.lock();
+        let Some(process) = table.alive.get_mut(&id.pid) else {
+            return false;
+        };
+
+        process.arrived_with = Some(moment);
+        table.lost_arrivals.remove(&process.name) == Some((process.host, moment))
     }
 
     /// Kills the processes of a host that `is_recorded` does not know, as a new agent does.
