@@ -11,7 +11,7 @@ use domain::{
 };
 use domain::{OperationKind, history::split_steps, names};
 use proto::peer::AwaitCheckpointsRequest;
-use raft::node::upgrade_blockers;
+use raft::node::{ProposeError, upgrade_blockers};
 use sha2::{Digest as _, Sha256};
 use storage::blobs::hex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -29,6 +29,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOST_MARGIN: Duration = Duration::from_secs(3);
 /// How long a change waits for the end of its VM's move.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a call checks whether the nodes' heartbeats have arrived.
+const HEARTBEAT_POLL: Duration = Duration::from_millis(20);
 
 /// The cluster, with the methods that calls need in addition.
 #[derive(Debug, Clone)]
@@ -310,6 +312,34 @@ impl ClusterAccess {
     pub(super) async fn read(&self, deadline: Instant) -> Result<Arc<State>, ApiError> {
         self.raft.read_barrier(deadline).await?;
         Ok(self.state())
+    }
+
+    /// Waits until this node knows which nodes are online. Call it before placing anything: after a long election, healthy
+    /// nodes seem offline for a moment, and the state would remember the refusal under the request's id.
+    pub(super) async fn await_heartbeats(&self, deadline: Instant) -> Result<(), ApiError> {
+        let is_settled = || {
+            self.heartbeats
+                .is_settled(self.state().nodes.keys().copied())
+        };
+        if is_settled() {
+            return Ok(());
+        }
+
+        // Without a leader, fail as the change itself would.
+        let barrier = self.raft.read_barrier(deadline).await;
+        barrier.map_err(|error| ProposeError::Consensus(error.into()))?;
+
+        let deadline = deadline.min(Instant::now() + OFFLINE_AFTER);
+        while !is_settled() && Instant::now() < deadline {
+            sleep(HEARTBEAT_POLL).await;
+        }
+
+        if self.heartbeats.online().is_none() {
+            let leader = self.raft.status().leader.unwrap_or(self.here());
+            let problem = "it does not answer heartbeats".to_owned();
+            return Err(offline(&self.state(), leader, problem));
+        }
+        Ok(())
     }
 
     /// Returns true if the cluster has a feature. Waits for a new or just upgraded cluster to enable it.

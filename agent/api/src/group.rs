@@ -56,6 +56,7 @@ impl Groups {
         let key = request_key(&request, |request| &mut request.request_id);
         let mode = convert::capture_mode(request.mode());
 
+        self.cluster.await_heartbeats(deadline).await?;
         let command = ForkGroup {
             operation: OperationId::from_ulid(Ulid::new().0),
             count: request.count,

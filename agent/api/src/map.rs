@@ -80,6 +80,7 @@ impl MapService for MapApi {
             0 => KEPT_FOR,
             time => time,
         };
+        self.cluster.await_heartbeats(deadline).await?;
         let command = StartMap {
             id: MapId(Ulid::new().0),
             name: Some(request.name.clone()).filter(|name| !name.is_empty()),

@@ -75,6 +75,7 @@ impl<'a> RoomRequest<'a> {
         memory_bytes: u64,
         place: &Prediction<'_>,
     ) -> Result<(), ApiError> {
+        self.cluster.await_heartbeats(self.deadline).await?;
         if !self.may_wait() || self.cluster.is_repeated(self.by, &self.key) {
             return Ok(());
         }

@@ -55,6 +55,7 @@ impl Replicator {
         let image = names::image(&state, by, &request.image)?;
         image.check_ruled_by(by)?;
 
+        self.cluster.await_heartbeats(deadline).await?;
         let mut nodes = self.requested_copies(&state, image, &request)?;
         let targets = &nodes - &image.nodes;
         // Named nodes are added to the earlier ones, and a number replaces those.

@@ -87,6 +87,10 @@ impl SnapshotService for SnapshotApi {
             );
         }
 
+        if request.replicas > 0 {
+            self.cluster.await_heartbeats(deadline).await?;
+        }
+
         let wait = request.wait;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let expires_at = self.coordinator.expiry();
@@ -189,6 +193,7 @@ impl SnapshotService for SnapshotApi {
         }
 
         let (vm, name) = vm_and_name(&request.snapshot);
+        self.cluster.await_heartbeats(deadline).await?;
         let command = ReplicateSnapshot {
             snapshot: name.to_owned(),
             vm: vm.map(str::to_owned),

@@ -65,6 +65,7 @@ impl Transitions {
         self.cluster
             .settle_name(by, &request.snapshot, deadline)
             .await?;
+        self.cluster.await_heartbeats(deadline).await?;
         let (of, name) = vm_and_name(&request.snapshot);
         let to = Some((name.to_owned(), of.map(str::to_owned)));
         let command = ResetVm {
@@ -281,6 +282,7 @@ impl Transitions {
         deadline: Instant,
     ) -> Result<MoveVmResponse, ApiError> {
         let key = request_key(&request, |request| &mut request.request_id);
+        self.cluster.await_heartbeats(deadline).await?;
         let command = MoveVm {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: request.vm,

@@ -342,6 +342,7 @@ impl VmService for VmApi {
         let key = request_key(&request, |request| &mut request.request_id);
         let ha = spec::ha(request.on_host_loss())?;
         let snapshots = spec::schedule_change(request.snapshots, request.stop_snapshots)?;
+        self.cluster.await_heartbeats(deadline).await?;
         let command = ProtectVm {
             vm: request.vm,
             snapshots,

@@ -54,6 +54,7 @@ impl VolumeService for VolumeApi {
         let by = for_owner(by, &request.owner)?;
         let key = request_key(&request, |request| &mut request.request_id);
 
+        self.cluster.await_heartbeats(deadline).await?;
         let command = CreateVolume {
             id: VolumeId(Ulid::new().0),
             placing: self.placing(&by, &request)?,

@@ -16,6 +16,9 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A node without a renewal for this long counts as offline.
 pub const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 
+/// After this long without a leader's answer, healthy nodes can seem offline. They all report to a new leader within the
+/// same time.
+const SETTLING: Duration = Duration::from_secs(2);
 /// An agent that only restarts is silent for less than this.
 const AWAY_AFTER: Duration = Duration::from_secs(10);
 /// Entries of nodes that have been silent for this long are deleted: such a node has been removed, or is away for long.
@@ -37,6 +40,8 @@ struct Inner {
     answered: Option<Instant>,
     /// Since when leaders have answered without an interruption. Earlier silence may have been this node's own.
     connected: Option<Instant>,
+    /// Time of the first answer after the latest gap of at least [`SETTLING`].
+    resumed: Option<Instant>,
 }
 
 /// The leader's report on a node: time since its last renewal, and its free resources then.
@@ -110,7 +115,23 @@ impl HeartbeatLog {
         if !inner.answered.is_some_and(|at| is_fresh(now - at)) {
             inner.connected = Some(now);
         }
+        if inner.answered.is_none_or(|at| now - at >= SETTLING) {
+            inner.resumed = Some(now);
+        }
         inner.answered = Some(now);
+    }
+
+    /// True if each of `nodes` is online, or has had the time to report to the leader. False right after this agent's
+    /// start or a long election.
+    pub fn is_settled(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+        let Some(online) = self.online() else {
+            return false;
+        };
+
+        let inner = self.inner.lock();
+        let answers = inner.resumed.zip(inner.answered);
+        answers.is_some_and(|(first, last)| last - first >= SETTLING)
+            || nodes.all(|node| online.contains(&node))
     }
 
     /// The nodes that are online. `None` if no leader has answered within [`OFFLINE_AFTER`], so that nothing is known.
@@ -200,6 +221,28 @@ mod tests {
         assert_eq!(follower.online(), Some([2].into()));
         tokio::time::advance(OFFLINE_AFTER).await;
         assert_eq!(follower.online(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_get_time_to_report_after_a_long_election() {
+        let leader = HeartbeatLog::default();
+        let follower = HeartbeatLog::default();
+        let is_settled = || follower.is_settled(1..=2);
+        assert!(!is_settled());
+        leader.renew(1, None);
+        follower.learn(leader.renew(2, None));
+        assert!(is_settled());
+
+        tokio::time::advance(OFFLINE_AFTER).await;
+        assert!(!is_settled());
+        for _ in 0..4 {
+            follower.learn(leader.renew(2, None));
+            assert!(!is_settled());
+            tokio::time::advance(HEARTBEAT_INTERVAL).await;
+        }
+
+        follower.learn(leader.renew(2, None));
+        assert!(is_settled() && follower.is_offline(1));
     }
 
     #[tokio::test(start_paused = true)]
