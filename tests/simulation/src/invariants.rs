@@ -82,7 +82,7 @@ pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes) {
         }
     });
     for snapshot in state.snapshots.values() {
-        check_holders(snapshot, hosts);
+        check_holders(state, snapshot, hosts);
     }
     for host in hosts.values().filter(|host| host.power_failure.is_some()) {
         check_images(host);
@@ -139,7 +139,7 @@ fn check_files_of_process(data: &Path, process: &Process) {
 }
 
 /// A node that the state lists as a holder has the files of a snapshot that is on disk.
-fn check_holders(snapshot: &Snapshot, hosts: &Hosts) {
+fn check_holders(state: &State, snapshot: &Snapshot, hosts: &Hosts) {
     let Some(content) = &snapshot.content else {
         return;
     };
@@ -148,15 +148,25 @@ fn check_holders(snapshot: &Snapshot, hosts: &Hosts) {
     }
 
     let id = snapshot.id;
+    let capturer = state
+        .operations
+        .get(&snapshot.operation)
+        .map(|capture| capture.node);
     for holder in &snapshot.nodes {
         let host = &hosts[holder];
+        // Another node may have synced the snapshot before the one that captured it. That one verifies it after a reboot.
+        let may_be_unsynced = capturer == Some(*holder) && snapshot.nodes.len() > 1;
+        if may_be_unsynced && host.power_failure.is_some() {
+            continue;
+        }
+
         let layout = Layout::at(host.disk.root());
         let mut paths = files_of(content).map(|file| file.path(&layout));
         if let Some(missing) = paths.find(|path| !path.exists()) {
             return trace::violate(format!("snapshot {id} has lost {}", missing.display()));
         }
 
-        // Another node may have synced the snapshot before the one that captured it. That one verifies it after a reboot.
+        // After a reboot, a node verifies its files before it uses them.
         if host.power_failure.is_some() {
             continue;
         }
