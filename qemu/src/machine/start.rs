@@ -245,10 +245,15 @@ async fn create_files(
     if launch.new_layer
         && let Some(layer) = launch.layers.first()
     {
-        engine.overlays.prepare(launch.disk_bytes).await?;
-        engine
-            .overlays
-            .create(layer, launch.disk_bytes, launch.user)?;
+        let overlays = &engine.overlays;
+        let prepared = overlays.prepare(launch.disk_bytes).await;
+        let created =
+            prepared.and_then(|()| overlays.create(layer, launch.disk_bytes, launch.user));
+        if created.is_err() {
+            // With a record that names the layer, no later start would create it.
+            fs::remove_file(dir.record()).map_err(system("cannot remove the VM's record"))?;
+        }
+        created?;
         failpoint::reached("restore.overlay-made");
     }
     if let Some(seed) = &launch.seed {

@@ -243,3 +243,20 @@ fn the_cache_of_a_build_goes_after_the_build_and_its_result_stays() -> anyhow::R
     );
     wait_files(&cluster, 1, &BTreeSet::new())
 }
+
+#[test]
+fn a_vm_whose_disk_could_not_be_created_starts_later() -> anyhow::Result<()> {
+    let cluster = Cluster::with_minimal(1)?;
+    let node = cluster.node(1);
+    let template = node.data.join(format!("run/layer-{}.qcow2", 1024 * MIB));
+
+    // A directory in place of the overlays' template fails at the same step as a full disk.
+    fs::create_dir(&template)?;
+    let create = "vm create v --image minimal --disk 1G --restart never --wait";
+    node.fp(&Vec::from_iter(create.split(' ')))?
+        .refused(&["cannot create the overlay"])?;
+    fs::remove_dir(&template)?;
+
+    node.fp(&["vm", "start", "v"])?.success()?;
+    cluster.wait_vm(1, "v", "running").map(drop)
+}

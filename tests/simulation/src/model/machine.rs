@@ -97,8 +97,10 @@ impl Machine {
         take(0..=4).await;
         if launch.new_layer
             && let Some(top) = launch.layers.first()
+            && let Err(error) = create_layer(engine, top, record.lineage())
         {
-            create_layer(engine, top, record.lineage()).map_err(failed)?;
+            fs::remove_file(dir.record()).map_err(failed)?;
+            return Err(failed(error));
         }
 
         let mut machine = Self {
