@@ -149,7 +149,8 @@ impl EventWriter<'_> {
         if is_new && let Some(content) = &now.content {
             let pause = match content.report.pause_us {
                 0 => String::new(),
-                us => format!("its VM was paused for {:.1} ms", us as f64 / 1e3),
+                // In format 2, this text is part of the state's digest, so it must match that of released agents.
+                us => format!("its VM stood still for {:.1} ms", us as f64 / 1e3),
             };
             let nodes = now.nodes.iter().map(|node| self.node_name(*node));
             let node = nodes.collect::<Vec<_>>().join(",");
