@@ -183,7 +183,7 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         return;
     };
 
-    // A failed move or reset deletes its snapshot unless a VM depends on it, so the VM must do that first.
+    // A failed move or reset deletes its snapshot unless a VM depends on it, so add that dependency first.
     if state.has_feature(KEPT_RESTORE_POINTS) {
         let source = VmSource::Snapshot(snapshot.id);
         state.vms.change(&vm.id, |vm| vm.source = source);
