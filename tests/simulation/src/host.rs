@@ -1,13 +1,13 @@
 //! A host with its disk, its log and its clock. Its agent can be killed and started again.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use control::{node::Node, reconcile::removal};
-use domain::NodeId;
+use domain::{NodeId, SnapshotId};
 use tokio_util::sync::CancellationToken;
 use trust::{
     TrustError,
@@ -44,6 +44,8 @@ pub struct Host {
     pub is_gone: bool,
     /// When it last lost its power.
     pub power_failure: Option<Duration>,
+    /// The snapshots that its earlier agents have synced to disk.
+    pub synced: BTreeSet<SnapshotId>,
     surroundings: Surroundings,
     log: Log,
     boot: u64,
@@ -86,6 +88,17 @@ impl Agent {
         Ok(agent)
     }
 
+    fn synced_snapshots(&self) -> Vec<SnapshotId> {
+        let Some(node) = self.node.get() else {
+            return Vec::new();
+        };
+
+        let state = node.cluster.state();
+        let ids = state.snapshots.keys().copied();
+        ids.filter(|id| node.storage.snapshots.has_synced(*id))
+            .collect()
+    }
+
     fn step(&mut self, disk_stalls_until: Duration) -> anyhow::Result<()> {
         if self.blocked_until <= time::now() {
             self.blocked_until = time::NEVER;
@@ -114,6 +127,7 @@ impl Host {
             clock_error: 0,
             disk_stalls_until: Duration::ZERO,
             power_failure: None,
+            synced: BTreeSet::new(),
             surroundings,
             log: Log::default(),
             boot: 1,
@@ -174,6 +188,7 @@ impl Host {
     /// Kills the agent. Its VMs keep running.
     pub fn kill_agent(&mut self) {
         if let Some(agent) = self.agent.take() {
+            self.synced.extend(agent.synced_snapshots());
             agent.executor.kill();
             std::mem::forget(agent.node);
             self.surroundings.network.reset(self.id);

@@ -74,7 +74,7 @@ pub fn check_places(state: &State, processes: &Processes) {
     });
 }
 
-pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes) {
+pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes, births: &Births) {
     processes.for_each(|_, process| {
         let is_wanted = id_of(process).is_some_and(|id| state.vms.contains_key(&id));
         if process.executes() && is_wanted {
@@ -82,7 +82,7 @@ pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes) {
         }
     });
     for snapshot in state.snapshots.values() {
-        check_holders(state, snapshot, hosts);
+        check_holders(state, snapshot, hosts, births);
     }
     for host in hosts.values().filter(|host| host.power_failure.is_some()) {
         check_images(host);
@@ -139,7 +139,7 @@ fn check_files_of_process(data: &Path, process: &Process) {
 }
 
 /// A node that the state lists as a holder has the files of a snapshot that is on disk.
-fn check_holders(state: &State, snapshot: &Snapshot, hosts: &Hosts) {
+fn check_holders(state: &State, snapshot: &Snapshot, hosts: &Hosts, births: &Births) {
     let Some(content) = &snapshot.content else {
         return;
     };
@@ -148,6 +148,7 @@ fn check_holders(state: &State, snapshot: &Snapshot, hosts: &Hosts) {
     }
 
     let id = snapshot.id;
+    let born = births.0.get(&id).copied().unwrap_or_default();
     let capturer = state
         .operations
         .get(&snapshot.operation)
@@ -155,8 +156,8 @@ fn check_holders(state: &State, snapshot: &Snapshot, hosts: &Hosts) {
     for holder in &snapshot.nodes {
         let host = &hosts[holder];
         // Another node may have synced the snapshot before the one that captured it. That one verifies it after a reboot.
-        let may_be_unsynced = capturer == Some(*holder) && snapshot.nodes.len() > 1;
-        if may_be_unsynced && host.power_failure.is_some() {
+        let lost_power_before_sync = host.power_failure >= Some(born) && !host.synced.contains(&id);
+        if lost_power_before_sync && capturer == Some(*holder) && snapshot.nodes.len() > 1 {
             continue;
         }
 

@@ -198,7 +198,12 @@ impl World {
         invariants::check_places(&self.latest.view, &self.processes);
         if self.next_file_check <= time::now() {
             self.next_file_check = time::now() + FILE_CHECKS * self.sampling();
-            invariants::check_files(&self.latest.view, &self.hosts, &self.processes);
+            invariants::check_files(
+                &self.latest.view,
+                &self.hosts,
+                &self.processes,
+                &self.births,
+            );
         }
     }
 
