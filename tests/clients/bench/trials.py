@@ -28,7 +28,7 @@ def environment(kind, folder):
     task = Task(folder)
     return kind(
         environment_dir=task.paths.environment_dir, environment_name=task.name, session_id=unique(),
-        trial_paths=TrialPaths(folder), task_env_config=task.config.environment, mounts=LOG_FOLDERS,
+        trial_paths=TrialPaths(folder), task_env_config=task.config.environment, auto_mounts=LOG_FOLDERS,
     )
 
 
