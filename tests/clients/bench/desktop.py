@@ -153,9 +153,7 @@ def report_all() -> None:
     beside("A screenshot from Python", "screenshot", "s", "screendump", "QEMU's `screendump` as PNG")
 
 
-def main() -> None:
-    use_new_key()
-    client = forkypig.Cluster()
+def measure_all(client: forkypig.Cluster) -> None:
     disk = cluster.HOME / "bare.qcow2"
     build_template()
     template = client.snapshot("desktop")
@@ -169,6 +167,12 @@ def main() -> None:
     for _ in range(ROUNDS):
         measure_starts(template, disk, is_emulated)
     measure_idle_fork(template, disk, is_emulated)
+
+
+def main() -> None:
+    use_new_key()
+    with forkypig.Cluster() as client:
+        measure_all(client)
     report_all()
 
 
