@@ -187,7 +187,7 @@ impl Core {
             }
             Ok(ProposeReply::Unreadable) => Attempt::Done(Err(Unreadable)),
             Ok(ProposeReply::NotLeader { .. }) => Attempt::Again,
-            Ok(ProposeReply::NoQuorum { .. }) => Attempt::NoQuorum,
+            Ok(ProposeReply::NoQuorum { .. }) => self.leader_lacks_quorum(),
             Err(error) => {
                 tracing::debug!(leader, %error, "a proposal could not be forwarded");
                 Attempt::Again
@@ -243,11 +243,23 @@ impl Core {
         };
         match answer {
             Ok(answer) => Attempt::Done(answer.index),
-            Err(CallError::Status { status, .. }) if says_no_quorum(&status) => Attempt::NoQuorum,
+            Err(CallError::Status { status, .. }) if says_no_quorum(&status) => {
+                self.leader_lacks_quorum()
+            }
             Err(error) => {
                 tracing::debug!(leader, %error, "the leader did not return its read index");
                 Attempt::Again
             }
+        }
+    }
+
+    /// Interprets a leader's refusal. At the end of an outage, a follower hears the leader before the leader has its
+    /// acknowledgement, which may be the one that restores the quorum.
+    fn leader_lacks_quorum<T>(&self) -> Attempt<T> {
+        if self.health.is_recovering() {
+            Attempt::Again
+        } else {
+            Attempt::NoQuorum
         }
     }
 

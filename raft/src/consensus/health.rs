@@ -1,14 +1,7 @@
 //! Tracks if the consensus works, as this node sees it: the current leader, the time since the last contact, and
 //! failures of openraft. One task follows openraft's metrics.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use openraft::{EmptyNode, RaftMetrics, ServerState};
 use os::ticks::IDLE_TICK;
@@ -61,8 +54,8 @@ impl Status {
 /// Tracks when the consensus last worked.
 pub(super) struct Health {
     last_good: Mutex<Instant>,
-    /// True if the consensus has worked since this process started.
-    heard: AtomicBool,
+    /// When the latest period of contact began. `None` if there has been none since this process started.
+    good_since: Mutex<Option<Instant>>,
     /// A leader counts as present for this time after its last contact.
     lease: Duration,
     /// The status is good for this time after the last contact.
@@ -75,7 +68,7 @@ impl Health {
     pub(super) fn new(lease: Duration, fine: Duration, timeout: Duration) -> Self {
         Self {
             last_good: Mutex::new(Instant::now()),
-            heard: AtomicBool::new(false),
+            good_since: Mutex::new(None),
             lease,
             fine,
             timeout,
@@ -88,8 +81,11 @@ impl Health {
     }
 
     fn good_at(&self, at: Instant) {
-        self.heard.store(true, Ordering::Relaxed);
         let mut last = self.last_good.lock();
+        let mut since = self.good_since.lock();
+        if since.is_none() || at >= *last + self.fine {
+            *since = Some(at);
+        }
         *last = (*last).max(at);
     }
 
@@ -105,11 +101,17 @@ impl Health {
     /// How long [`Health::hears_leader`] stays true without another contact. `None` if it is false.
     pub(super) fn leader_heard_for(&self) -> Option<Duration> {
         let left = self.lease.saturating_sub(self.silence());
-        (self.heard.load(Ordering::Relaxed) && !left.is_zero()).then_some(left)
+        (self.good_since.lock().is_some() && !left.is_zero()).then_some(left)
     }
 
     pub(super) fn is_fine(&self) -> bool {
         self.silence() < self.fine
+    }
+
+    /// Returns true if this node has only just started, or regained contact after an outage.
+    pub(super) fn is_recovering(&self) -> bool {
+        let since = *self.good_since.lock();
+        since.is_none_or(|since| since.elapsed() < self.timeout)
     }
 
     /// Returns true if there has been no contact for so long that requests must be refused.

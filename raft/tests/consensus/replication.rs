@@ -5,13 +5,21 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use raft::consensus::{Config, ProposeError, Unavailable};
 
-use crate::support::cluster::{Cluster, TIMEOUT, usual_config, within};
-use tokio::time::Instant;
+use crate::support::{
+    cluster::{Cluster, TIMEOUT, usual_config, within},
+    disk::Mood,
+};
+use tokio::time::{Instant, sleep};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn soon() -> Instant {
     Instant::now() + TIMEOUT
+}
+
+/// Makes a member refuse requests as early as an agent does.
+fn impatient(config: &mut Config) {
+    config.timeout = Duration::from_secs(2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,7 +200,6 @@ async fn reads_anywhere_see_what_was_answered() {
 async fn without_a_majority_requests_are_refused() {
     within(LIMIT, async {
         for leader_stays in [true, false] {
-            let impatient = |config: &mut Config| config.timeout = Duration::from_secs(2);
             let mut cluster = Cluster::of(3, impatient).await;
             let leader = cluster.leader(1, &[]).await;
             let stays = if leader_stays { leader } else { leader % 3 + 1 };
@@ -218,14 +225,48 @@ async fn without_a_majority_requests_are_refused() {
             assert!(!handle.status().quorum_ok);
 
             // The cluster recovers without intervention.
-            let other = stays % 3 + 1;
-            cluster.start(other, false).await;
+            cluster.start(stays % 3 + 1, false).await;
+            let again = cluster.ask("again");
+            while let Err(error) = handle.propose(again.clone(), soon()).await {
+                assert_eq!(error, Unavailable::NoLeader.into());
+                sleep(Duration::from_millis(50)).await;
+            }
             cluster
                 .until_status(stays, "a majority", |status| status.quorum_ok)
                 .await;
-            cluster.write(stays, "again").await;
             cluster.end().await;
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_follower_that_restores_the_majority_refuses_nothing() {
+    within(LIMIT, async {
+        let mut cluster = Cluster::of(3, impatient).await;
+        let leader = cluster.leader(1, &[]).await;
+        let follower = leader % 3 + 1;
+        for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+            cluster.stop(id).await;
+        }
+        let uncommitted = cluster.ask("uncommitted");
+        let refused = cluster.handle(leader).propose(uncommitted, soon()).await;
+        assert_eq!(refused, Err(Unavailable::NoLeader.into()));
+
+        // The follower hears the leader, but acknowledges the pending entry only after a slow sync.
+        cluster.retune(usual_config);
+        cluster.start(follower, false).await;
+        cluster.set_disk(follower, Mood::StandsStill);
+        let slow_sync = async {
+            sleep(Duration::from_millis(500)).await;
+            cluster.set_disk(follower, Mood::Works);
+        };
+
+        let handle = cluster.handle(follower);
+        let write = handle.propose(cluster.ask("again"), soon());
+        let (write, read, ()) = tokio::join!(write, handle.read_barrier(soon()), slow_sync);
+        assert!(write.is_ok() && read.is_ok(), "{write:?}, {read:?}");
+        cluster.end().await;
     })
     .await;
 }

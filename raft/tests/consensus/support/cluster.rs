@@ -125,6 +125,11 @@ impl Cluster {
         Arc::clone(&self.addresses) as Arc<dyn Dialer>
     }
 
+    /// Changes the settings of the members that start from now on.
+    pub fn retune(&mut self, tune: fn(&mut Config)) {
+        self.tune = tune;
+    }
+
     /// Starts a member at a new address.
     pub async fn start(&mut self, id: u64, create: bool) {
         self.start_in(id, create, "test", self.dir(id)).await;
