@@ -32,6 +32,8 @@ devmem $((at + 8)) 16 0x41; devmem $((memory + (2 * {0} - 1) * 4)) 32 0xc08040
 class Viewer:
     def __init__(self, machine, version=b"003.008"):
         self.link = socket.create_connection(("127.0.0.1", machine.port), TIMEOUT)
+        # Nagle's algorithm would deliver paced keys in bursts, which overflow QEMU's keyboard queue.
+        self.link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.file = self.link.makefile("rb")
         self.greeting = self.file.read(12)
         self.link.sendall(b"RFB " + version + b"\n")
