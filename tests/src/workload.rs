@@ -104,6 +104,12 @@ impl Workload {
         let kernel = kernel.display().to_string();
         node.fp(&["image", "import", HOLLOW, "--kernel", &kernel])?
             .success()?;
+
+        // A create is refused if faults keep all of the image's nodes offline for several seconds.
+        let replicas = cluster.agents.len().to_string();
+        node.fp(&["image", "replicate", HOLLOW, "--replicas", &replicas])?
+            .success()?;
+
         let shared = Arc::new(Shared {
             history: Mutex::new(History::new()),
             keys: Mutex::new(Keys::new(cluster.agents.len(), seed)),

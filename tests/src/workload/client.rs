@@ -472,7 +472,10 @@ async fn call<T>(
     match failure.kind {
         FailureKind::Unreachable | FailureKind::TimedOut if !sent.get() => Ok(Answer::Unsent),
         FailureKind::Unreachable | FailureKind::TimedOut => Ok(Answer::Unknown),
-        _ if reason == Reason::Unspecified => anyhow::bail!("{}", failure.line()),
+        // No call expects these, and only the message tells their cause.
+        _ if matches!(reason, Reason::Unspecified | Reason::NodeOffline) => {
+            anyhow::bail!("{}", failure.line())
+        }
         _ => Ok(Answer::Refused(reason)),
     }
 }
