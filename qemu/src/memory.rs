@@ -553,6 +553,10 @@ fn parse_rows(table: &str) -> Option<(RamBlock, Vec<RamBlock>)> {
     let mut others = Vec::new();
     let mut room = MAX_OTHERS;
     for row in table.lines().skip(1).filter(|row| !row.trim().is_empty()) {
+        if is_unnamed(row) {
+            continue;
+        }
+
         let ram = parse_row(row)?;
         let name = ram.block.name.as_str();
         if name.strip_prefix("/objects/").unwrap_or(name) == crate::spec::MAIN_MEMORY {
@@ -563,6 +567,13 @@ fn parse_rows(table: &str) -> Option<(RamBlock, Vec<RamBlock>)> {
         }
     }
     Some((main?, others))
+}
+
+/// True if a row lacks its first column. QEMU names only the blocks that it migrates, so the BARs of a host's PCI device
+/// have no name.
+fn is_unnamed(row: &str) -> bool {
+    let third_column = row.split_whitespace().nth(2);
+    third_column.is_some_and(|offset| offset.starts_with("0x"))
 }
 
 fn parse_row(row: &str) -> Option<RamBlock> {
@@ -610,6 +621,20 @@ mod tests {
             "the block would exceed the address space"
         );
         assert!(parse_blocks(&large).is_err(), "a firmware block of 1 TiB");
+    }
+
+    #[test]
+    fn the_memory_of_a_pci_device_is_left_out() {
+        let table = "Block Name  PSize  Offset  Used  Total  HVA  RO
+                  4 KiB  0x8300000 0x1000000000 0x1000000000 0x7e0000000000  rw
+                m 4 KiB  0x0000000 0x0008000000 0x0008000000 0x7fbee1a00000  rw
+          pc.bios 4 KiB  0x8000000 0x0000040000 0x0000040000 0x7fbee9c00000  ro";
+
+        let (main, others) = parse_blocks(table).unwrap();
+
+        assert_eq!(main.address, 0x7fbee1a00000);
+        let names: Vec<_> = others.iter().map(|ram| &ram.block.name).collect();
+        assert_eq!(names, ["pc.bios"]);
     }
 
     #[test]

@@ -119,7 +119,12 @@ fn devices_are_never_lost_or_shared() -> anyhow::Result<()> {
     queue(&cluster)?;
     refuse(&cluster)?;
     fork(&mut cluster)?;
-    rest_and_move(&mut cluster)
+    rest_and_move(&mut cluster)?;
+
+    // A restarted agent opens the memory of guests whose devices are plugged in.
+    let log = cluster.node(1).log_text();
+    assert!(!log.contains("cannot open the guest's memory"));
+    Ok(())
 }
 
 fn release(cluster: &mut Cluster) -> anyhow::Result<()> {
