@@ -258,7 +258,7 @@ RUN
             -device "nvme,addr=${disk%:*},serial=${disk#*:},drive=${disk#*:}")
     done
     make_host trixie
-    emulate trixie "$work/in" 3600 "${hardware[@]}"
+    emulate trixie "$work/in" 3600 "${hardware[@]}" "${counting_clock[@]}"
     exit
 fi
 if [ "${1:-}" = --quick ]; then
