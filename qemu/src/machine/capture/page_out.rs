@@ -158,18 +158,15 @@ async fn open_page_file(vm: &Instance) -> Result<File, CaptureError> {
     let path = vm.dir.page_file();
     let library = vm.library();
 
-    Ok(in_thread(
-        "cannot use a page file; a VM that an older agent has started needs a restart for it",
-        move || {
-            let file = File::options()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(&path)?;
-            library.overlay(&File::open(&path)?, &[])?;
-            Ok(file)
-        },
-    )
+    Ok(in_thread("cannot use a page file", move || {
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)?;
+        library.overlay(&File::open(&path)?, &[])?;
+        Ok(file)
+    })
     .await?)
 }
 
