@@ -11,7 +11,7 @@ use domain::{
 };
 use domain::{OperationKind, history::split_steps, names};
 use proto::peer::AwaitCheckpointsRequest;
-use raft::node::{ProposeError, upgrade_blockers};
+use raft::node::{ProposeError, Unavailable, upgrade_blockers};
 use sha2::{Digest as _, Sha256};
 use storage::blobs::hex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -334,10 +334,9 @@ impl ClusterAccess {
             sleep(HEARTBEAT_POLL).await;
         }
 
+        // This node has lost the leader again. Another node may still reach it, so the client should retry.
         if self.heartbeats.online().is_none() {
-            let leader = self.raft.status().leader.unwrap_or(self.here());
-            let problem = "it does not answer heartbeats".to_owned();
-            return Err(offline(&self.state(), leader, problem));
+            return Err(ProposeError::Consensus(Unavailable::NoLeader.into()).into());
         }
         Ok(())
     }

@@ -150,6 +150,11 @@ pub fn silence(node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>
     cause(kind.unwrap_or(Kind::Kill), node, world)
 }
 
+/// Breaks all links between `node` and the other nodes. Clients still reach it.
+pub fn isolate(node: NodeId, world: &World) -> Repair {
+    break_links(world, links_of(world, node))
+}
+
 fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
     event!("FAULT {kind:?} of node{node}");
     trace::count("faults");
@@ -172,7 +177,7 @@ fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<R
             Some(Repair::StartAgent(node))
         }
         Kind::BrokenLink => Some(break_links(world, chance::pick(links_of(world, node)))),
-        Kind::Isolation => Some(break_links(world, links_of(world, node))),
+        Kind::Isolation => Some(isolate(node, world)),
         Kind::ClockJump => jump_clock(world, node),
         // Only an agent that has started has released its reserve.
         Kind::FullDisk if world.host_mut(node)?.node().is_none() => None,

@@ -4,10 +4,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use common::cluster::heartbeats::OFFLINE_AFTER;
+use client::failure::reason_of;
+use common::cluster::heartbeats::{HEARTBEAT_INTERVAL, OFFLINE_AFTER};
 use domain::{NodeId, VmId};
-use futures::future::join_all;
-use proto::v1::{self, PowerAction};
+use futures::{FutureExt as _, future::join_all};
+use proto::v1::{self, PowerAction, Reason};
 use tonic::Code;
 
 use crate::{
@@ -69,6 +70,14 @@ pub fn check(world: &mut World, lost_after: Duration) -> anyhow::Result<()> {
     {
         sender.timeout = lost_after + BOUND;
         check_failure(world, sender, subjects.running)?;
+    }
+
+    let healthy_voters = &world.voters() - &minority;
+    let followers = healthy_voters
+        .into_iter()
+        .filter(|node| Some(*node) != world.leader());
+    if let Some(follower) = chance::pick(followers) {
+        check_flapping(world, follower)?;
     }
 
     repairs
@@ -151,4 +160,43 @@ fn check_failure(world: &mut World, mut sender: Sender, vm: VmId) -> anyhow::Res
         "a request for a lost node ends with {result:?}"
     );
     Ok(())
+}
+
+/// A node returns from a partition, takes a request, and is cut off again. It must not blame another node, because clients
+/// do not retry after `NODE_OFFLINE`.
+fn check_flapping(world: &mut World, node: NodeId) -> anyhow::Result<()> {
+    let hears_leader = |world: &World| {
+        world.hosts[&node].node().is_some_and(|agent| {
+            agent.cluster.raft.published().borrow().index == world.latest.index
+                && agent.cluster.heartbeats.online().is_some()
+        })
+    };
+
+    let partition = faults::isolate(node, world);
+    world.run_for(OFFLINE_AFTER + HEARTBEAT_INTERVAL)?;
+    partition.carry_out(world)?;
+    world.run_until("the leader", REST_TIMEOUT, |world| Ok(hears_leader(world)))?;
+    world.run_for(HEARTBEAT_INTERVAL)?;
+
+    let mut sender = world.sender();
+    sender.through = Some([node].into());
+    sender.attempts = 1;
+    let creation = v1::CreateVmRequest {
+        wait: false,
+        ..workload::creation(IMAGE)
+    };
+    let (call, answer) = sender.send(creation.into()).remote_handle();
+    world.clients.spawn(call);
+
+    // Long enough for the request's read barrier, and usually too short for another heartbeat.
+    world.run_for(HEARTBEAT_INTERVAL / 5)?;
+    let partition = faults::isolate(node, world);
+    if let Err(status) = world.run_client(answer)? {
+        ensure!(
+            reason_of(&status) != Reason::NodeOffline,
+            "a node that is cut off blames another: {}",
+            status.message()
+        );
+    }
+    partition.carry_out(world)
 }
