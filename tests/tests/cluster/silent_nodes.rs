@@ -3,6 +3,7 @@
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
+    fpagent::with_failpoints,
     requests::Request,
     soundness::{items, settled},
     space::json,
@@ -14,9 +15,16 @@ use rustix::process::Signal;
 
 const FORK: &str = "fork @seed -n 3 --spread --name child";
 
+/// Three nodes with failpoints. The first has the image `minimal`.
+fn start() -> anyhow::Result<Cluster> {
+    let cluster = Cluster::start_running(3, with_failpoints())?;
+    cluster.import_minimal("")?;
+    Ok(cluster)
+}
+
 /// Three nodes, each of which has the snapshot `seed`.
 fn with_snapshot() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_minimal(3)?;
+    let cluster = start()?;
     fp(
         &cluster,
         "vm create seed --image minimal --node node1 --wait",
@@ -89,7 +97,7 @@ fn a_node_that_hangs_loses_its_new_vms_and_fails_other_requests() -> anyhow::Res
 
 #[test]
 fn a_new_vm_fails_if_its_image_is_lost_before_it_has_arrived() -> anyhow::Result<()> {
-    let cluster = Cluster::with_minimal(3)?;
+    let cluster = start()?;
     cluster.wait_all_voters()?;
     cluster.node(1).arm("transfer.part-read", KILL)?;
 

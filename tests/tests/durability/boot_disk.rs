@@ -7,8 +7,10 @@ use harness::{
     buckets::{self, TestBucket},
     cluster::Cluster,
     containers,
+    fpagent::with_failpoints,
     gateway::Gateways,
     guests::{boot, shell},
+    image::Image,
     other_qemu::install_newer,
     wait_for,
 };
@@ -232,7 +234,8 @@ fn a_failed_boot_keeps_the_saved_state() -> anyhow::Result<()> {
 
 #[test]
 fn the_next_agent_completes_a_boot() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_guests(1)?;
+    let mut cluster = Cluster::start_running(1, with_failpoints())?;
+    cluster.import_image("guest", Image::of_guests()?, "")?;
     save(&cluster, WRITE_NOTES)?;
 
     let resume = ["vm", "resume", "vm"].as_slice();

@@ -4,7 +4,7 @@ use std::thread;
 
 use harness::{
     cluster::{Cluster, TIMEOUT},
-    fpagent::Answer,
+    fpagent::{Answer, with_failpoints},
     gateway::Gateways,
     guests::{boot, shell},
     image::Image,
@@ -17,7 +17,11 @@ use serde_json::Value;
 
 /// A cluster with `work` on its first node: a fork of `@dev` with checkpoints.
 fn start(nodes: usize) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_guests(nodes)?;
+    with_work(Cluster::start(nodes)?)
+}
+
+fn with_work(cluster: Cluster) -> anyhow::Result<Cluster> {
+    cluster.import_image("guest", Image::of_guests()?, "")?;
     boot(&cluster, 1, &[("seed", &["--node", "node1"])])?;
     ok(&cluster, "snapshot create seed dev")?;
     ok(&cluster, "vm rm --force seed")?;
@@ -113,7 +117,7 @@ fn a_killed_server_is_bisected_and_brought_back() -> anyhow::Result<()> {
 
 #[test]
 fn a_slow_checkpoint_holds_up_the_next_step_and_no_answer() -> anyhow::Result<()> {
-    let cluster = start(2)?;
+    let cluster = with_work(Cluster::start_running(2, with_failpoints())?)?;
     cluster.node(1).slow_down("capture.flushing", 3000)?;
     shell(&cluster, 1, "work", "echo 1 >/n; sync")?;
     let complete = fp(&cluster, "snapshot ls --checkpoints -o json")?.json()?;
