@@ -1,4 +1,4 @@
-//! Starts the background tasks of a node. docs/internals/tasks.md lists them, with what wakes each.
+//! Starts the background tasks of a node. docs/internals/tasks.md explains on which threads they run.
 
 use std::{sync::Arc, time::Duration};
 
