@@ -337,16 +337,21 @@ fn use_failpoints(cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
 fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()> {
     let mut cluster = with_minimal_parent()?;
     use_failpoints(&mut cluster, 2)?;
+
     // Node 2 is online when the fork is placed, and ends before it has done anything for it.
     cluster.node(2).arm("operation.begun", KILL)?;
+    // The leader gives the child of an offline node to another node, unless it must stay apart from its siblings.
     let spread = ["fork", "parent", "-n", "3", "--spread", "-o", "json"];
-    let request = Request::begin(&cluster, 3, &spread);
+    let apart = ["--label", "role=child", "--apart-from", "role=child"];
+    let request = Request::begin(&cluster, 3, &[&spread[..], &apart].concat());
     cluster.node_mut(2).wait_end()?;
     wait_for("the children on node1 and node3 to run", TIMEOUT, || {
         let list = cluster.node(3).json(&["vm", "ls"])?;
         let vms = list["items"].as_array().into_iter().flatten();
         Ok((vms.filter(|vm| vm["state"] == "running").count() == 3).then_some(()))
     })?;
+    missed(&cluster, 1, "node2")?;
+
     cluster.node_mut(2).start()?;
     cluster.node_mut(2).wait_answers()?;
     let made = request.answer()?.json()?;
