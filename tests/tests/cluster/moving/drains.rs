@@ -4,7 +4,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -22,7 +25,7 @@ use serde_json::Value;
 
 use super::{
     cluster_with_web, create_vm,
-    pause::{MARK_INTERVAL, pause_by_marks, record_marks},
+    pause::{MARK_INTERVAL, OLD_NODE, OTHER_NODES, pause_by_marks, record_marks, wait_for_marks},
 };
 
 /// Waits until the drain of a node has ended.
@@ -68,25 +71,25 @@ fn a_drain_reports_pauses_and_runs_no_vm_twice() -> anyhow::Result<()> {
         assert_eq!(vm["node"], "node1", "{vm}");
         ids.push(vm["id"].as_str().context("no id")?.to_owned());
     }
+
+    let marks = Mutex::default();
+    let drain = || {
+        wait_for_marks(&marks, &ids, OLD_NODE)?;
+        let drain = ["node", "drain", "node1", "--timeout", "5m"];
+        cluster.node(2).fp(&drain)?.success()?;
+        wait_for_marks(&marks, &ids, OTHER_NODES)
+    };
     let done = AtomicBool::new(false);
     let begun = Instant::now();
-    let (drained, marks) = thread::scope(|scope| {
-        let recording = scope.spawn(|| record_marks(&cluster, &ids, &done));
-        thread::sleep(Duration::from_secs(1));
-        let drain = ["node", "drain", "node1", "--timeout", "5m"];
-        let drained = cluster
-            .node(2)
-            .fp(&drain)
-            .and_then(|answer| answer.success());
-        thread::sleep(Duration::from_secs(2));
+    thread::scope(|scope| {
+        scope.spawn(|| record_marks(&cluster, &ids, &marks, &done));
+        let drained = drain();
         done.store(true, Ordering::Release);
-        let marks = recording
-            .join()
-            .map_err(|_| anyhow::anyhow!("the recording thread panicked"));
-        (drained, marks)
-    });
-    drained?;
-    let (took, marks) = (begun.elapsed(), marks??);
+        drained
+    })?;
+    let took = begun.elapsed();
+
+    let marks = marks.into_inner()?;
     let pauses = reported_pauses(&cluster)?;
     for (name, id) in all.iter().zip(&ids) {
         let vm = cluster.vm(3, name)?;

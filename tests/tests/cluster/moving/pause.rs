@@ -3,14 +3,21 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    ops::Range,
     os::unix::fs::FileExt as _,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use harness::cluster::Cluster;
+use harness::{
+    cluster::{Cluster, TIMEOUT},
+    wait_for,
+};
 
 /// Processor time by thread, in nanoseconds. A thread is named by its process id and its thread id.
 type ThreadTimes = BTreeMap<(u32, String), u64>;
@@ -150,13 +157,18 @@ pub(super) const MARK_INTERVAL: Duration = Duration::from_millis(200);
 /// The times of a guest's marks, by VM id and by index of the node whose console log has them.
 pub(super) type Marks = BTreeMap<(String, usize), Vec<Instant>>;
 
+/// Indexes of the node that the VMs leave, and of the nodes that they can move to.
+pub(super) const OLD_NODE: Range<usize> = 0..1;
+pub(super) const OTHER_NODES: Range<usize> = 1..3;
+
 /// Records the marks on the consoles of VMs on all nodes until `done` is set. The guests print nothing else there.
 pub(super) fn record_marks(
     cluster: &Cluster,
     ids: &[String],
+    marks: &Mutex<Marks>,
     done: &AtomicBool,
-) -> anyhow::Result<Marks> {
-    let (mut lengths, mut marks) = (BTreeMap::new(), Marks::new());
+) {
+    let mut lengths = BTreeMap::new();
     let mut is_first = true;
     while !done.load(Ordering::Acquire) {
         for id in ids {
@@ -174,23 +186,40 @@ pub(super) fn record_marks(
                 let read =
                     File::open(&console).and_then(|log| log.read_exact_at(&mut new, old_length));
                 if read.is_ok() && new.contains(&b'.') {
-                    let marks = marks.entry((id.clone(), number)).or_default();
-                    marks.push(Instant::now());
+                    let mut marks = marks.lock().unwrap_or_else(PoisonError::into_inner);
+                    let times = marks.entry((id.clone(), number)).or_default();
+                    times.push(Instant::now());
                 }
             }
         }
         is_first = false;
         thread::sleep(Duration::from_millis(4));
     }
-    Ok(marks)
+}
+
+/// Waits until each VM has printed a mark on one of `nodes`. On a busy host, the first mark can take seconds.
+pub(super) fn wait_for_marks(
+    marks: &Mutex<Marks>,
+    ids: &[String],
+    nodes: Range<usize>,
+) -> anyhow::Result<()> {
+    for id in ids {
+        wait_for(&format!("{id} to print a mark"), TIMEOUT, || {
+            let marks = marks.lock().unwrap_or_else(PoisonError::into_inner);
+            let has_mark = |node| marks.contains_key(&(id.clone(), node));
+            Ok(nodes.clone().any(has_mark).then_some(()))
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns how long a VM printed no mark while it moved from the first node to another. Fails if it printed a mark on
 /// the old node after one on the new node.
 pub(super) fn pause_by_marks(marks: &Marks, id: &str) -> anyhow::Result<Duration> {
     let times = |number| marks.get(&(id.to_owned(), number));
-    let old = times(0).with_context(|| format!("{id} printed no mark on its old node"))?;
-    let elsewhere: Vec<_> = (1..3).filter_map(times).collect();
+    let old =
+        times(OLD_NODE.start).with_context(|| format!("{id} printed no mark on its old node"))?;
+    let elsewhere: Vec<_> = OTHER_NODES.filter_map(times).collect();
     let [new] = elsewhere.as_slice() else {
         anyhow::bail!("{id} printed marks on {} other nodes", elsewhere.len());
     };
