@@ -134,6 +134,10 @@ pub const CHECKPOINTS: &str = "checkpoints";
 pub const KEPT_RESTORE_POINTS: &str = "kept-restore-points";
 inventory::submit!(Feature(KEPT_RESTORE_POINTS));
 
+/// The records of removed nodes and ended operations are dropped in the order of their ends, not of their ids.
+pub const OLDEST_RECORDS: &str = "oldest-records";
+inventory::submit!(Feature(OLDEST_RECORDS));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     KEPT_REMOVED,
-    features::{RESUME_ANYWHERE, SECOND_COPIES},
+    features::{OLDEST_RECORDS, RESUME_ANYWHERE, SECOND_COPIES},
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
     model::{
@@ -160,7 +160,19 @@ fn remove(state: &mut State, now: Millis, node: &Node) {
         snapshots,
         images,
     };
-    state.removed.insert(node.id, Arc::new(removed));
+    record_removal(state, node.id, removed);
+}
+
+/// Makes room first, because the caller and the removed node have yet to read the new record.
+fn record_removal(state: &mut State, node: NodeId, record: RemovedNode) {
+    if state.has_feature(OLDEST_RECORDS)
+        && state.removed.len() >= KEPT_REMOVED
+        && let Some((&oldest, _)) = state.removed.iter().min_by_key(|(_, old)| old.removed_at)
+    {
+        state.removed.remove(&oldest);
+    }
+
+    state.removed.insert(node, Arc::new(record));
     while state.removed.len() > KEPT_REMOVED {
         state.removed.pop_first();
     }

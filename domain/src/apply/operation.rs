@@ -11,6 +11,7 @@ use crate::{
     KEPT_OPERATIONS,
     command::FailOperation,
     estimates::memory_of_growth,
+    features::OLDEST_RECORDS,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     model::{
@@ -241,19 +242,24 @@ fn end(state: &mut State, now: Millis, id: OperationId, how: OperationState) {
         }
     }
 
-    forget_oldest(state);
+    forget_oldest(state, id);
 }
 
-/// Removes the oldest ended operations beyond [`KEPT_OPERATIONS`].
-fn forget_oldest(state: &mut State) {
-    let ended: Vec<OperationId> = state
-        .operations
-        .values()
-        .filter(|operation| operation.state != OperationState::Open)
-        .map(|operation| operation.id)
-        .collect();
+/// Removes the oldest ended operations beyond [`KEPT_OPERATIONS`]. `latest` has just ended. It stays, however long ago it
+/// began and whatever the clock says, because its result has yet to be applied to its VM.
+fn forget_oldest(state: &mut State, latest: OperationId) {
+    let operations = state.operations.values();
+    let mut ended = Vec::from_iter(
+        operations
+            .filter(|operation| operation.state != OperationState::Open)
+            .map(|operation| (operation.ended_at, operation.id)),
+    );
     let surplus = ended.len().saturating_sub(KEPT_OPERATIONS);
-    for id in &ended[..surplus] {
+    if surplus > 0 && state.has_feature(OLDEST_RECORDS) {
+        ended.select_nth_unstable_by_key(surplus - 1, |&(at, id)| (id == latest, at, id));
+    }
+
+    for (_, id) in &ended[..surplus] {
         state.operations.remove(id);
     }
 }

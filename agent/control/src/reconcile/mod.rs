@@ -152,7 +152,13 @@ pub async fn run(node: Arc<Node>) {
     let mut had_news = true;
     let mut observer = observe::Observer::new(&node);
     let mut uses = holdings::Uses::default();
+    let removed = node.cluster.peers.removed();
     loop {
+        // The state of a removed node is outdated for good, and would resume the guests that `removal` pauses.
+        if removed.borrow().is_some() {
+            return node.cancel.cancelled().await;
+        }
+
         let begun = Instant::now();
         let (state, observed) = observer.observe(&node);
         let now = plan::Now {

@@ -1,18 +1,19 @@
 //! Removal of this node from its cluster: how the agent learns of it, and how the agent shuts down.
 //!
 //! A running node sees its removal in its own copy of the state, and stays until the other nodes no longer need its
-//! vote. A node that was offline is told by the first node that it calls.
+//! vote. A node that was offline is told by the first node that it calls. Either way, no guest keeps running, because
+//! other nodes may now resume the same VMs.
 
 use std::time::Duration;
 
-use domain::{NodeId, VmId};
+use domain::{NodeId, State, VmId};
 use tokio::time::{sleep, timeout};
 use trust::identity::DataDir;
-use vms::{VmHandle, command::VmCommand};
+use vms::{command::VmCommand, status::VmPhase};
 
 use crate::node::Node;
 
-/// How long the processes of abandoned VMs may take to end.
+/// How long guests may take to end or pause.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the kernel may take to release a control group after its processes have ended.
@@ -28,20 +29,31 @@ pub async fn learned(node: &Node) -> Option<NodeId> {
             Err(_) => std::future::pending().await,
         }
     };
+    let seen = async {
+        let here = node.cluster.here();
+        node.cluster
+            .raft
+            .eventually(|state| state.was_removed(here))
+            .await;
+
+        // The change of voters can take long, and the VMs belong to other nodes already.
+        halt_guests(node).await;
+        node.cluster.raft.removed(here).await;
+    };
     tokio::select! {
-        () = node.cluster.raft.removed(node.cluster.here()) => None,
+        () = seen => None,
         by = reported => by,
     }
 }
 
-/// Marks the data directory as removed, and ends the VMs that were abandoned with this node according to the state. All
-/// other VMs keep running. Returns a message for the operator.
+/// Halts all guests, and marks the data directory as removed. Returns a message for the operator.
 pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) -> String {
+    // No agent starts after the mark, so this must come first.
+    halt_guests(node).await;
     if let Err(error) = data.mark_removed() {
         tracing::error!(error = %client::failure::chain(&error), "cannot record that this node was removed; \
          the next start will learn of it again");
     }
-    end_abandoned(node).await;
 
     let own = &node.cluster.identity;
     let name = &own.name;
@@ -51,10 +63,10 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
         Some(by) => format!(", as node {by} says"),
         None => String::new(),
     };
-    let left = match running(node) {
+    let left = match remaining_pids(node) {
         pids if pids.is_empty() => String::new(),
         pids => format!(
-            " VMs of this node still run, and no agent manages them any more: end their processes ({})",
+            " VMs of this node are paused, and no agent manages them any more: end their processes ({})",
             pids.join(", ")
         ),
     };
@@ -80,40 +92,52 @@ pub async fn remove_cgroup(node: &Node) {
     }
 }
 
-async fn end_abandoned(node: &Node) {
-    let state = node.cluster.state();
-    let Some(removed) = state.removed.get(&node.cluster.here()) else {
-        return;
-    };
-    // A VM that is still in the state belongs to another node now.
-    let mut abandoned: Vec<VmId> = node.vms.active().into_iter().map(|(vm, _)| vm).collect();
-    abandoned.retain(|vm| state.vms.contains_key(vm));
-    abandoned.extend(removed.vms.keys());
-
-    for (vm, handle) in with_process(node, &abandoned) {
-        tracing::warn!(%vm, "ending a VM that was abandoned with this node; its files stay");
-        // If the VM's task no longer takes commands, the loop below still waits for the process.
-        let _gone = handle.tell(VmCommand::Kill).await;
-    }
-
-    let ended = async {
-        while with_process(node, &abandoned).next().is_some() {
+/// Kills the guests that were abandoned with this node, and pauses all others. Their files stay.
+async fn halt_guests(node: &Node) {
+    let halted = async {
+        while !try_halt(node).await {
             sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(TIMEOUT, ended).await.is_err() {
-        tracing::error!("VMs that were abandoned with this node do not end");
+    if timeout(TIMEOUT, halted).await.is_err() {
+        tracing::error!("VMs of this removed node do not stop");
     }
 }
 
-/// Those of `vms` that still have a process.
-fn with_process(node: &Node, vms: &[VmId]) -> impl Iterator<Item = (VmId, VmHandle)> {
-    let all = node.vms.all().into_iter();
-    all.filter(|(vm, handle)| vms.contains(vm) && handle.pid() != 0)
+/// Returns true if no guest was left to kill or pause.
+async fn try_halt(node: &Node) -> bool {
+    let state = node.cluster.state();
+    let mut is_halted = true;
+    for (vm, handle) in node.vms.all() {
+        let command = match handle.seen().phase {
+            _ if handle.pid() == 0 => continue,
+            _ if is_abandoned(&state, node.cluster.here(), vm) => VmCommand::Kill,
+            VmPhase::Running { .. } | VmPhase::Booting { .. } => VmCommand::Pause,
+            _ => continue,
+        };
+        is_halted = false;
+        // If the VM's task no longer takes commands, the next round still finds the process.
+        let _gone = handle.tell(command).await;
+    }
+    is_halted
 }
 
-/// Process ids of the running VMs. Forks that were only prepared do not count: they end with the agent.
-fn running(node: &Node) -> Vec<String> {
+/// True if the state shows that a VM on the node `here` was deleted or given to another node. A node that has only heard
+/// of its removal cannot know that, and a restored state knows nothing of newer VMs.
+fn is_abandoned(state: &State, here: NodeId, vm: VmId) -> bool {
+    let may_be_newer = state
+        .forgotten
+        .as_ref()
+        .is_some_and(|time| time.contains(vm.0));
+    let is_given_up = state
+        .removed
+        .get(&here)
+        .is_some_and(|own| own.vms.contains_key(&vm));
+    state.was_removed(here) && (!may_be_newer || is_given_up || state.vms.contains_key(&vm))
+}
+
+/// Process ids of the remaining VMs. Forks that were only prepared do not count: they end with the agent.
+fn remaining_pids(node: &Node) -> Vec<String> {
     let all = node.vms.all().into_iter();
     all.filter(|(_, handle)| handle.seen().has_run && handle.pid() != 0)
         .map(|(_, handle)| handle.pid().to_string())
