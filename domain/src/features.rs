@@ -138,6 +138,9 @@ inventory::submit!(Feature(KEPT_RESTORE_POINTS));
 pub const OLDEST_RECORDS: &str = "oldest-records";
 inventory::submit!(Feature(OLDEST_RECORDS));
 
+/// The node that captured a snapshot counts as a copy only once it has synced the files itself.
+pub const DURABLE_COPIES: &str = "durable-copies";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -59,8 +59,17 @@ impl State {
     /// True if the loss of one node would lose an object, or an image that it needs.
     pub fn has_single_copy(&self, object: Holding) -> bool {
         self.with_images(object)
-            .filter_map(|part| self.vital_holders(part))
-            .any(|holders| holders.len() == 1)
+            .any(|part| self.vital_holders(part).is_some() && self.synced_holders(part).count() < 2)
+    }
+
+    /// The holders of an object, apart from one that has [yet to sync it](Snapshot::unsynced).
+    fn synced_holders(&self, object: Holding) -> impl Iterator<Item = NodeId> {
+        let unsynced = match object {
+            Holding::Image(_) => None,
+            Holding::Snapshot(id) => self.snapshots.get(&id).and_then(|found| found.unsynced),
+        };
+        let holders = self.holders_of(object).into_iter().flatten().copied();
+        holders.filter(move |node| Some(*node) != unsynced)
     }
 
     /// The nodes that have all that the bucket lacks of an object and its images. `None` if no node is needed.
@@ -80,8 +89,7 @@ impl State {
 
     /// True if neither the bucket nor a node for which `stays` is true has an object that some node has.
     pub fn is_stranded(&self, object: Holding, stays: impl Fn(NodeId) -> bool) -> bool {
-        self.vital_holders(object)
-            .is_some_and(|holders| !holders.iter().copied().any(stays))
+        self.vital_holders(object).is_some() && !self.synced_holders(object).any(stays)
     }
 
     /// All images and finished snapshots on a node. Visits those of all nodes.

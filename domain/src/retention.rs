@@ -257,7 +257,7 @@ impl<'a> Retention<'a> {
             return Err(Retained::Requested);
         }
         let ground = self.other_holder(&snapshot.nodes, &has_files)?;
-        if !snapshot.is_held_as_asked() {
+        if !snapshot.is_held_as_asked() || snapshot.has_unsynced_holder() {
             return Err(Retained::CopiesPending);
         }
 

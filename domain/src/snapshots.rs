@@ -32,6 +32,7 @@ fn is_managed(snapshot: &Snapshot) -> bool {
         || snapshot.is_scheduled
         || snapshot.life != Life::Unbounded
         || snapshot.warm > 0
+        || snapshot.has_unsynced_holder()
         || snapshot.replicas > 0
         || !snapshot.copies.is_empty()
         || snapshot

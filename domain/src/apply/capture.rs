@@ -121,6 +121,7 @@ pub(super) fn add_snapshot(
         note: Default::default(),
         boot: state.has_feature(HISTORY).then_some(vm.boot),
         imported: Default::default(),
+        unsynced: None,
         was_sandbox: state
             .has_feature(SECOND_COPIES)
             .then_some(vm.serving.sandbox.is_some()),

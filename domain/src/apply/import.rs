@@ -93,6 +93,7 @@ pub(super) fn import(
         note,
         boot: None,
         imported: history.into(),
+        unsynced: None,
         was_sandbox: state
             .has_feature(crate::features::SECOND_COPIES)
             .then_some(false),

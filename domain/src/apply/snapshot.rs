@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{capture::check_name, fields::invalid, schedule, suspensions};
 use crate::{
     MAX_CHILDREN,
+    features::DURABLE_COPIES,
     ids::{NodeId, SnapshotId},
     kind::ObjectKind,
     model::{Checksums, Content, Millis, Safety, State},
@@ -58,11 +59,19 @@ pub(super) fn warm(
 /// Never refused: the snapshot may be gone.
 pub(super) fn hold(state: &mut State, now: Millis, id: SnapshotId, node: NodeId) -> Outcome {
     let is_member = state.nodes.contains_key(&node);
+    let tracks_syncs = state.has_feature(DURABLE_COPIES);
     if let Some(snapshot) = state.snapshots.get_mut(&id)
-        && snapshot.content.is_some()
+        && let Some(content) = &snapshot.content
         && is_member
     {
-        Arc::make_mut(snapshot).nodes.insert(node);
+        // From now on, checksums in the state no longer prove that the first holder has synced its files.
+        let is_early = content.safety == Safety::Memory && snapshot.nodes.len() == 1;
+        let snapshot = Arc::make_mut(snapshot);
+        if tracks_syncs && is_early {
+            snapshot.unsynced = snapshot.nodes.first().copied();
+        }
+        snapshot.unsynced.take_if(|unsynced| *unsynced == node);
+        snapshot.nodes.insert(node);
     }
 
     suspensions::note_copy(state, now, id);
@@ -84,9 +93,17 @@ pub(super) fn secure(
             .content
             .as_ref()
             .is_some_and(|content| covers(checksums, content))
-        && let Some(content) = &mut Arc::make_mut(snapshot).content
+        && let snapshot = Arc::make_mut(snapshot)
+        && let Some(content) = &mut snapshot.content
     {
         content.safety = Safety::Disk(checksums.clone());
+        if snapshot
+            .unsynced
+            .take_if(|unsynced| *unsynced == node)
+            .is_some()
+        {
+            suspensions::note_copy(state, now, id);
+        }
     }
     schedule::prune_beside(state, now, id);
     Ok(Response::Done)

@@ -54,8 +54,9 @@ pub(super) fn is_latest_suspension(state: &State, id: SnapshotId) -> bool {
 
 fn is_fallback(state: &State, earlier: &Snapshot, latest: &Snapshot) -> bool {
     let is_safer_in_bucket = earlier.is_in_bucket;
+    let lacks_copy = latest.nodes.len() < 2 || latest.has_unsynced_holder();
     let is_safer_on_nodes =
-        earlier.nodes.len() > 1 && latest.nodes.len() < 2 && state.wants_second_copy(latest);
+        earlier.nodes.len() > 1 && lacks_copy && state.wants_second_copy(latest);
 
     !latest.is_in_bucket && (is_safer_in_bucket || is_safer_on_nodes)
 }

@@ -26,6 +26,9 @@ pub struct Snapshot {
     pub parent: Option<SnapshotId>,
     /// Nodes that hold the snapshot's files.
     pub nodes: BTreeSet<NodeId>,
+    /// The first holder, while it has not synced the files that another node has fetched from it. All later holders sync
+    /// before they are listed. Read it with [`Self::durable_nodes`].
+    pub unsynced: Option<NodeId>,
     /// True if the bucket holds the snapshot's files.
     pub is_in_bucket: bool,
     /// The VM's specification at the capture.
@@ -136,20 +139,28 @@ impl Snapshot {
         content.map_or(0, |content| content.stream_bytes)
     }
 
-    /// How many nodes have the snapshot on disk. If `replicas` is set, only the nodes in `copies` count.
-    pub fn copies_on_disk(&self) -> u32 {
-        let is_on_disk = self
+    /// The nodes whose copies survive a power failure.
+    pub fn durable_nodes(&self) -> impl Iterator<Item = NodeId> {
+        // Without checksums, a node cannot verify its files after a reboot, and discards them.
+        let has_checksums = self
             .content
             .as_ref()
             .is_some_and(|content| matches!(content.safety, Safety::Disk(_)));
-        if !is_on_disk {
-            return 0;
-        }
-        let held = match self.replicas {
-            0 => self.nodes.len(),
-            _ => self.nodes.intersection(&self.copies).count(),
-        };
-        u32::try_from(held).unwrap_or(u32::MAX)
+        let nodes = self.nodes.iter().copied();
+        nodes.filter(move |node| has_checksums && self.unsynced != Some(*node))
+    }
+
+    /// True while a holder has yet to sync files that another node has fetched from it.
+    pub fn has_unsynced_holder(&self) -> bool {
+        self.unsynced.is_some_and(|node| self.nodes.contains(&node))
+    }
+
+    /// How many nodes have the snapshot on disk. If `replicas` is set, only the nodes in `copies` count.
+    pub fn copies_on_disk(&self) -> u32 {
+        let counted = self
+            .durable_nodes()
+            .filter(|node| self.replicas == 0 || self.copies.contains(node));
+        u32::try_from(counted.count()).unwrap_or(u32::MAX)
     }
 
     /// True if the snapshot survives the loss of one host: at least two nodes have it on disk, and at least `replicas`.
@@ -328,7 +339,7 @@ layouts! {
         copies, is_scheduled, life, created_at;
         1: template in "templates", 2: note in "history", 3: boot in "history", 4: imported in "history",
         5: is_in_bucket in "bucket", 6: was_sandbox in "second-copies",
-        7: trail in "checkpoints", 8: checkpoint in "checkpoints",
+        7: trail in "checkpoints", 8: checkpoint in "checkpoints", 9: unsynced in "durable-copies",
     }
     struct Note { author, message }
     struct HistoryStep { name, note, created_at, added_bytes }

@@ -443,6 +443,7 @@ fn add_operations(state: &mut State) {
             note: Default::default(),
             boot: None,
             imported: Default::default(),
+            unsynced: None,
             was_sandbox: None,
             content,
             lost: "its host was restarted".into(),

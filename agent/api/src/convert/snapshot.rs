@@ -107,6 +107,13 @@ pub fn snapshot(
             None => v1::SnapshotSafety::Unspecified,
             Some(_) if snapshot.is_replicated() => v1::SnapshotSafety::Replicated,
             Some(Safety::Memory) => v1::SnapshotSafety::Memory,
+            Some(_)
+                if snapshot.has_unsynced_holder()
+                    && snapshot.nodes.len() == 1
+                    && !snapshot.is_in_bucket =>
+            {
+                v1::SnapshotSafety::Memory
+            }
             Some(Safety::Disk(_)) => v1::SnapshotSafety::Disk,
         }
         .into(),

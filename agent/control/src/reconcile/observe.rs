@@ -117,6 +117,7 @@ impl Observer {
                 .content
                 .as_ref()
                 .is_some_and(|content| content.safety == Safety::Memory)
+                || snapshot.has_unsynced_holder()
             {
                 ids.insert(snapshot.id);
             }

@@ -182,7 +182,11 @@ async fn secure(
     }
     storage.snapshots.note_synced(snapshot);
     failpoint::reached("secure.folders-synced");
-    if content.safety != Safety::Memory {
+    let unsynced = state
+        .snapshots
+        .get(&snapshot)
+        .and_then(|found| found.unsynced);
+    if content.safety != Safety::Memory && unsynced != Some(storage.cluster.here()) {
         return Ok(());
     }
 

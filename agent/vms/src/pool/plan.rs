@@ -139,6 +139,7 @@ mod tests {
             note: Default::default(),
             boot: None,
             imported: Default::default(),
+            unsynced: None,
             was_sandbox: None,
             life: Default::default(),
             created_at: 0,

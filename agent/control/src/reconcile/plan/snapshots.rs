@@ -79,7 +79,9 @@ pub(super) fn plan_snapshots(
         let id = snapshot.id;
 
         match (observed.snapshots.get(&id), &content.safety) {
-            (Some(FilesStatus::Good), Safety::Disk(_)) if observed.unsynced.contains(&id) => {
+            (Some(FilesStatus::Good), Safety::Disk(_))
+                if snapshot.unsynced == Some(node) || observed.unsynced.contains(&id) =>
+            {
                 secure.push(snapshot);
             }
             (None, _) | (Some(FilesStatus::Good), Safety::Disk(_)) => {}

@@ -71,6 +71,7 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         note: Default::default(),
         boot: None,
         imported: Default::default(),
+        unsynced: None,
         was_sandbox: None,
         life: Default::default(),
         created_at: 0,
