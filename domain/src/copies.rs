@@ -12,6 +12,7 @@ use std::{
 use crate::{
     command::{Candidate, Holding, Room},
     compatible,
+    features::RESCUES,
     footprint::Footprint,
     ids::{NodeId, SnapshotId},
     model::{Content, Image, Node, Snapshot, State},
@@ -184,7 +185,11 @@ impl State {
             }),
         };
         let count = self.wanted_copies(snapshot);
-        let mut copies = pick(self, &copied, count, rooms).chosen;
+        let mut copies = if snapshot.template.follows_nodes() {
+            pick(self, &copied, count, rooms).chosen
+        } else {
+            pick_despite_cordons(self, &copied, count, rooms)
+        };
         let missing = (count as usize).saturating_sub(copies.len());
         let given_up = snapshot.copies.iter().filter(|node| lost.contains(node));
         copies.extend(given_up.take(missing));
@@ -243,6 +248,7 @@ impl State {
     }
 
     /// Chooses the node for one more copy of an object with its images. It must have `spare_bytes` free afterwards.
+    /// A cordoned node is chosen if no other one can keep the copy as safely.
     ///
     /// # Errors
     ///
@@ -296,6 +302,7 @@ impl State {
                 hints.failures.get(&node.id),
                 !self.is_held_by(object, node.id),
                 would_all_be_ephemeral(self, &holders, node),
+                !node.schedulable,
                 count_in_zone(self, &holders, node.zone()),
                 !could_run(self.version, node, content),
                 !hints.preferred.contains(&node.id),
@@ -347,7 +354,12 @@ pub(crate) fn pick(
     let mut incompatible = Vec::new();
     for node in state.nodes.values() {
         let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
-        match incompatible_with(node, copied.bytes_on(node.id), rooms) {
+        let cordon = (node.is_only_cordoned() && rooms.contains_key(&node.id)).then(|| {
+            Problem::NodeCordoned {
+                node: node.name.clone(),
+            }
+        });
+        match cordon.or_else(|| incompatible_with(node, copied.bytes_on(node.id), rooms)) {
             Some(reason) if !is_there => incompatible.push(reason),
             _ => eligible.push(node),
         }
@@ -390,6 +402,26 @@ pub(crate) fn pick(
     }
 }
 
+/// Like [`pick`], but adds cordoned nodes if the others are too few.
+pub(crate) fn pick_despite_cordons(
+    state: &State,
+    copied: &Copied<'_>,
+    count: u32,
+    rooms: &BTreeMap<NodeId, Option<Room>>,
+) -> BTreeSet<NodeId> {
+    let chosen = pick(state, copied, count, rooms).chosen;
+    if chosen.len() >= count as usize || !state.has_feature(RESCUES) {
+        return chosen;
+    }
+
+    let rest = Copied {
+        first: &chosen,
+        affinity: None,
+        ..*copied
+    };
+    pick(&state.without_cordons(), &rest, count, rooms).chosen
+}
+
 /// Ephemeral nodes tend to vanish together, so one copy belongs on a permanent node.
 fn would_all_be_ephemeral(state: &State, chosen: &BTreeSet<NodeId>, next: &Node) -> bool {
     let mut nodes = chosen.iter().filter_map(|node| state.nodes.get(node));
@@ -402,7 +434,7 @@ fn count_in_zone(state: &State, chosen: &BTreeSet<NodeId>, zone: &str) -> usize 
     nodes.filter(|node| node.zone() == zone).count()
 }
 
-/// Why a node cannot receive a copy.
+/// Why a node cannot receive a copy, apart from a cordon.
 fn incompatible_with(
     node: &Node,
     needed_bytes: u64,
@@ -414,9 +446,6 @@ fn incompatible_with(
     };
     if node.drain.is_some() {
         return Some(Problem::NodeDraining { node: name });
-    }
-    if !node.schedulable {
-        return Some(Problem::NodeCordoned { node: name });
     }
 
     let needed = needed_bytes >> 20;

@@ -141,6 +141,10 @@ inventory::submit!(Feature(OLDEST_RECORDS));
 /// The node that captured a snapshot counts as a copy only once it has synced the files itself.
 pub const DURABLE_COPIES: &str = "durable-copies";
 
+/// Quotas, cordons and groups do not keep the cluster from saving a VM, and a protected VM survives its node's departure.
+pub const RESCUES: &str = "rescues";
+inventory::submit!(Feature(RESCUES));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -269,6 +269,9 @@ problems! {
     119: GroupOnOtherNode { node: String } => "the group's members are on node {node}, and all of them live together";
     120: InGroup { group: String } =>
         "is in group {group:?}, whose members stay on one node; a fork of it alone can be moved";
+    290: GroupSplit { nodes: Vec<String> } =>
+        "is in a group that a leaving node has split between {}: wait until it has left, or bring the members together \
+         with `fpagent vm move`", nodes.join(" and ");
     121: MemberNameTwice { name: String } => "two members of the copies would be called {name:?}";
     122: MemberRunning { vm: String } => "has a member that is running, {vm}: stop it first, or use --force";
     123: NoCaptures => "must name operations";

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints},
+    features::RESCUES,
     history::{Entry, Line},
     ids::{OperationId, VmId},
     model::{CaptureMode, Checkpoint, Millis, State, Step, Vm},
@@ -75,7 +76,7 @@ pub(super) fn record(state: &mut State, now: Millis, command: &RecordSteps) -> O
 
     let refusal = match check(state, vm, operation) {
         Err(refusal) => Some(reason_for(&refusal)),
-        Ok(()) => is_node_leaving(state, vm).then_some(LEAVING),
+        Ok(()) => is_node_leaving(state, now, vm).then_some(LEAVING),
     };
     let obstacle = command.obstacle.clone().or(refusal.map(str::to_owned));
     for step in earlier {
@@ -110,12 +111,9 @@ pub(super) fn save_before_undo(
 }
 
 /// A node that leaves needs its remaining time for saving VMs.
-fn is_node_leaving(state: &State, vm: &Vm) -> bool {
-    state
-        .nodes
-        .get(&vm.node)
-        .and_then(|node| node.drain.as_ref())
-        .is_some_and(|drain| drain.deadline.is_some())
+fn is_node_leaving(state: &State, now: Millis, vm: &Vm) -> bool {
+    let deadline = state.nodes.get(&vm.node).and_then(|node| node.deadline());
+    deadline.is_some_and(|deadline| now < deadline || !state.has_feature(RESCUES))
 }
 
 fn has_step(state: &State, vm: &Vm, step: &Step) -> bool {

@@ -3,6 +3,9 @@
 //! A group exists only through its members ([`InGroup`]): it starts with the first and ends with the last. Forking a
 //! group creates one operation for each member. One log entry starts all of them, one reports all captures and one
 //! reports all children; if one operation fails, all fail.
+//!
+//! Members run on one node. When that node leaves, the running ones are suspended, and the disks of the stopped ones
+//! then move one by one. The group is *split* meanwhile, and no member may start until all are on one node again.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,7 +17,7 @@ use super::{
     operation::{self, others},
     origin::Origin,
     placement::{self, PlacementRequest},
-    preconditions, schedule, vm, volume_mounts,
+    preconditions, rescue, schedule, vm, volume_mounts,
 };
 use crate::{
     MAX_MEMBERS,
@@ -49,6 +52,9 @@ pub(super) fn join(state: &State, by: &Actor, name: &str, vm: VmId) -> Result<Jo
         problem: Problem::GroupFull { max: MAX_MEMBERS },
     })?;
     let first = members.first();
+    if let Some((_, member)) = first {
+        check_together(state, member)?;
+    }
     Ok(Joined {
         group: InGroup {
             id: first.map_or(vm, |(group, _)| group.id),
@@ -89,16 +95,45 @@ pub(super) fn beside(
     }
 }
 
-/// Refuses a member of a group, for actions that would separate it from the others.
-pub(super) fn check_alone(vm: &Vm) -> Result<(), Rejection> {
-    match &vm.group {
-        None => Ok(()),
-        Some(group) => Err(Rejection::WrongState {
-            kind: ObjectKind::Vm,
-            name: vm.name.clone(),
-            problem: group.why_it_stays(),
-        }),
+/// The nodes that the members of a VM's group are on or are moving to. Empty for a VM without a group.
+pub(super) fn nodes_of(state: &State, vm: &Vm) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    if let Some(group) = &vm.group {
+        for (_, member) in members(state, &vm.ownership.owner, &group.name) {
+            let moving =
+                preconditions::open_of(state, member.id, |kind| kind == OperationKind::Move);
+            nodes.insert(member.node);
+            nodes.extend(moving.and_then(|operation| operation.to));
+        }
     }
+    nodes
+}
+
+/// Refuses a member of a split group, which would run without the others' network.
+pub(super) fn check_together(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    let nodes = nodes_of(state, vm);
+    if nodes.len() < 2 {
+        return Ok(());
+    }
+    let nodes = nodes.iter().map(|node| state.node_name(*node)).collect();
+    Err(preconditions::wrong_state(
+        vm,
+        Problem::GroupSplit { nodes },
+    ))
+}
+
+/// Refuses a member of a group, unless no member runs, and the group must leave its node or is split already.
+pub(super) fn check_movable(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    let Some(group) = &vm.group else {
+        return Ok(());
+    };
+
+    let members = members(state, &vm.ownership.owner, &group.name);
+    let is_at_rest = !members.iter().any(|(_, member)| member.may_run());
+    if is_at_rest && (rescue::is_departing(state, vm) || nodes_of(state, vm).len() > 1) {
+        return Ok(());
+    }
+    Err(preconditions::wrong_state(vm, group.why_it_stays()))
 }
 
 pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &ForkGroup) -> Outcome {

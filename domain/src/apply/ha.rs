@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::{
     completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
-    preconditions, removal, reset, schedule, trails,
+    preconditions, removal, rescue, reset, schedule, serving, trails,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
-    features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS},
+    features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS, RESCUES},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
@@ -113,22 +113,32 @@ struct Point {
     node: NodeId,
 }
 
-/// Protected VMs of a node that have a process there, as far as the state knows.
+/// Protected VMs of a node that have a process there, as far as the state knows, or had one until it began to leave.
 fn lost_with(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
     state.vms.of(node).filter(|vm| {
         vm.ha == Ha::Restore
             && vm.group.is_none()
-            && matches!(vm.power, Power::Running | Power::Paused)
+            && matches!(intended_power(state, vm), Power::Running | Power::Paused)
             && !matches!(vm.phase, Phase::Stopped | Phase::Failed)
     })
 }
 
-/// The newest snapshot of a VM that a candidate holds and can restore.
+/// The power state that a VM would have if its node were not leaving.
+fn intended_power(state: &State, vm: &Vm) -> Power {
+    match (vm.power, vm.rests_from) {
+        (Power::Suspended, Some(power)) if rescue::is_departing(state, vm) => power,
+        (power, _) => power,
+    }
+}
+
+/// The newest snapshot of a VM that a candidate holds and can restore. A cordoned node comes before an older snapshot.
 fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Point> {
+    let uncordoned = state.has_feature(RESCUES).then(|| state.without_cordons());
     moments_of(state, vm)
         .into_iter()
         .find_map(|(snapshot, content)| {
-            let node = place(state, vm, snapshot, content, candidates)?;
+            let node = place(state, vm, snapshot, content, candidates)
+                .or_else(|| place(uncordoned.as_ref()?, vm, snapshot, content, candidates))?;
             let snapshot = snapshot.id;
             Some(Point { snapshot, node })
         })
@@ -203,6 +213,8 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         disk: None,
         generation: vm.generation + 1,
         boot: vm.boot + 1,
+        power: intended_power(state, vm),
+        rests_from: vm.rests_from.filter(|_| !state.has_feature(RESCUES)),
         phase: Phase::Pending,
         reason: String::new(),
         ending: None,
@@ -227,6 +239,9 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         trails::go_back(vm, &snapshot);
     });
 
+    if vm.power == Power::Suspended {
+        serving::follow_power(state, now, vm.id);
+    }
     if let VmSource::Snapshot(before) = vm.source {
         removal::collect(state, now, Some(before));
     }

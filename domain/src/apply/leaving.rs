@@ -11,12 +11,13 @@ use super::{
 };
 use crate::{
     KEPT_REMOVED,
-    features::{OLDEST_RECORDS, RESUME_ANYWHERE, SECOND_COPIES},
+    command::Holding,
+    features::{OLDEST_RECORDS, RESCUES, RESUME_ANYWHERE, SECOND_COPIES},
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
     model::{
-        Image, LostVm, Millis, Node, ObjectId, OperationState, Phase, Power, RemovedNode, Restored,
-        Snapshot, State, Vm, VmSource,
+        Ha, Image, LostVm, Millis, Node, ObjectId, OperationState, Phase, Power, RemovedNode,
+        Restored, Snapshot, State, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -36,11 +37,10 @@ pub(super) fn delete_node(
     if !force {
         removal::refuse_dependents(ObjectKind::Node, &node.name, only_there(state, by, node.id))?;
     }
-    if let Some(vm) = state
-        .vms
-        .of(node.id)
-        .find(|vm| survives(state, vm) && relocation::successor(state, vm).is_none())
-    {
+    if let Some(vm) = state.vms.of(node.id).find(|vm| {
+        (survives(state, vm) || restore_point(state, vm).is_some())
+            && relocation::successor(state, vm).is_none()
+    }) {
         return Err(wrong_state(vm, Problem::RemainsEverywhere));
     }
 
@@ -67,9 +67,14 @@ fn check_others_remain(state: &State, node: &Node) -> Result<(), Rejection> {
 }
 
 impl State {
-    /// True if the removal of `node` would lose nothing, and interrupt no operation. Only copies in the bucket and on
-    /// `online` nodes that stay count.
+    /// True if the removal of `node` would lose nothing, and interrupt no operation.
     pub fn is_dispensable(&self, node: NodeId, online: &BTreeSet<NodeId>) -> bool {
+        self.dependents_of_node(node, online).is_empty()
+    }
+
+    /// What only `node` has. If there is nothing: what neither the bucket nor an `online` node that stays has, and the
+    /// operations that its removal would interrupt.
+    pub fn dependents_of_node(&self, node: NodeId, online: &BTreeSet<NodeId>) -> Vec<Problem> {
         let stays = |other| {
             other != node
                 && online.contains(&other)
@@ -79,11 +84,26 @@ impl State {
                     .is_some_and(|other| !other.is_leaving())
         };
 
-        only_there(self, &Actor::cluster(), node).is_empty()
-            && operations_of(self, node).is_empty()
-            && !self
+        let by = &Actor::cluster();
+        let mut dependents = only_there(self, by, node);
+        if dependents.is_empty() {
+            let stranded = self
                 .holdings_of(node)
-                .any(|object| self.is_stranded(object, stays))
+                .filter(|object| self.is_stranded(*object, stays));
+            dependents.extend(stranded.map(|object| match object {
+                Holding::Image(id) => removal::dependent(&self.images[&id], by),
+                Holding::Snapshot(id) => removal::dependent(&self.snapshots[&id], by),
+            }));
+            dependents.extend(
+                operations_of(self, node)
+                    .iter()
+                    .map(|id| Problem::Dependent {
+                        kind: ObjectKind::Operation,
+                        name: id.to_string(),
+                    }),
+            );
+        }
+        dependents
     }
 }
 
@@ -146,6 +166,7 @@ fn images_of(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Image>> {
 fn remove(state: &mut State, now: Millis, node: &Node) {
     let lost = format!("node {} was removed from the cluster", node.name);
     fail_operations(state, now, node.id, &lost);
+    use_restore_points(state, now, node.id, &lost);
     use_fallbacks(state, now, node.id, &lost);
     let vms = give_up_vms(state, now, node.id);
     hand_over_vms(state, now, node.id, &lost);
@@ -193,6 +214,30 @@ fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
     for id in operations_of(state, node) {
         // The outcome does not matter: the operation is open.
         let _failed = operation::fail_operation(state, now, id, reason, false);
+    }
+}
+
+/// The snapshot from which a failover would continue a protected VM.
+fn restore_point(state: &State, vm: &Vm) -> Option<SnapshotId> {
+    let is_saved = vm.power == Power::Suspended && survives(state, vm);
+    if vm.ha == Ha::Off || is_saved || !state.has_feature(RESCUES) {
+        return None;
+    }
+    Some(state.restore_point(vm)?.id)
+}
+
+/// Sets the protected VMs of `node` back to their newest snapshots that have a copy.
+fn use_restore_points(state: &mut State, now: Millis, node: NodeId, lost: &str) {
+    for vm in Vec::from_iter(state.vms.of(node).cloned()) {
+        let Some(point) = restore_point(state, &vm) else {
+            continue;
+        };
+
+        state
+            .vms
+            .change(&vm.id, |vm| vm.source = VmSource::Snapshot(point));
+        roll_back(state, now, vm.id, node, lost);
+        removal::collect(state, now, vm.source.snapshot());
     }
 }
 

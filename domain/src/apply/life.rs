@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{expiry::check, fields::invalid, operation, removal, schedule, vm};
+use super::{expiry::check, fields::invalid, operation, removal, rescue, schedule, vm};
 use crate::{
     command::ObjectName,
     ids::{BuildId, LeaseId, SnapshotId, VmId},
@@ -132,6 +132,7 @@ pub(super) fn set(
             snapshot.check_ruled_by(by)?;
             let id = snapshot.id;
             check(state, by, &snapshot.ownership.owner, now, life)?;
+            rescue::check_keeping(state, snapshot)?;
             if let Some(snapshot) = state.snapshots.get_mut(&id) {
                 Arc::make_mut(snapshot).life = life;
             }

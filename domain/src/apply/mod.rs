@@ -44,6 +44,7 @@ mod reassignment;
 mod relocation;
 mod removal;
 mod replicas;
+mod rescue;
 mod reset;
 mod resize;
 mod resized;

@@ -12,7 +12,7 @@ use super::{
     new_operation::{self, NewOperation},
     operation,
     placement::{self, PlacementRequest},
-    preconditions, removal,
+    preconditions, removal, rescue,
 };
 use crate::{
     command::{Arrive, Candidate, Constraints, MoveVm, Placing},
@@ -26,7 +26,6 @@ use crate::{
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
-    quotas::Usage,
     response::{Outcome, Rejection, Response},
 };
 
@@ -41,13 +40,16 @@ pub(super) fn begin(state: &mut State, by: &Actor, now: Millis, command: &MoveVm
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
-    group::check_alone(&vm)?;
+    group::check_movable(state, &vm)?;
     preconditions::check_free(state, &vm)?;
     preconditions::check_not_captured(state, &vm, by)?;
     check_made(state, &vm)?;
     let rests = rests(&vm)?;
-    let to = place(state, &vm, rests, node.as_deref(), candidates)?;
-    state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
+    let to = match node {
+        None if rests => place_files(state, &vm, candidates)?,
+        _ => place(state, &vm, rests, node.as_deref(), candidates)?,
+    };
+    rescue::check_snapshot_quota(state, &vm)?;
     let new = NewOperation {
         kind: OperationKind::Move,
         mode: CaptureMode::Auto,
@@ -87,7 +89,21 @@ fn rests(vm: &Vm) -> Result<bool, Rejection> {
     Err(preconditions::wrong_state(vm, problem))
 }
 
-/// Chooses the destination.
+/// Chooses the destination of a VM without a process. A member of a group follows the others.
+fn place_files(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Result<NodeId, Rejection> {
+    let shelters = rescue::shelters(state, vm, candidates);
+    let of_group = group::nodes_of(state, vm);
+    if let Some(node) = shelters.iter().find(|node| of_group.contains(node)) {
+        return Ok(*node);
+    }
+
+    match (place(state, vm, true, None, candidates), shelters.first()) {
+        (Err(_), Some(shelter)) if rescue::is_departing(state, vm) => Ok(*shelter),
+        (placed, _) => placed,
+    }
+}
+
+/// Chooses a destination on which the VM can run.
 fn place(
     state: &State,
     vm: &Arc<Vm>,

@@ -3,6 +3,7 @@
 use std::{slice, sync::Arc};
 
 use super::{
+    group,
     isolation::IsolationDemand,
     moving,
     origin::Origin,
@@ -129,7 +130,11 @@ fn place(
 /// Chooses the node that lists a VM whose own node is removed. It needs no room: a resume chooses again.
 pub(super) fn successor(state: &State, vm: &Arc<Vm>) -> Option<NodeId> {
     let members = with_group(state, vm);
-    let holders = &state.own_source(vm)?.nodes;
+    let holders = &state
+        .own_source(vm)
+        .or_else(|| state.restore_point(vm))?
+        .nodes;
+    let of_group = group::nodes_of(state, vm);
     // A VM that is stopped and started boots on the node that lists it.
     let isolation = IsolationDemand::of_boot(state, &vm.ownership.owner, &vm.spec, false);
 
@@ -141,6 +146,7 @@ pub(super) fn successor(state: &State, vm: &Arc<Vm>) -> Option<NodeId> {
         .filter(|node| is_clean(state, &members, node.id))
         .min_by_key(|node| {
             (
+                !of_group.contains(&node.id),
                 isolation.ineligible(node).is_some(),
                 !node.schedulable,
                 !has_ports_free(state, &members, node.id),
@@ -169,7 +175,7 @@ pub(super) fn relocate(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeI
     }
 }
 
-/// A VM and the other members of its group, which are always on one node.
+/// A VM and the other members of its group on its node.
 fn with_group(state: &State, vm: &Arc<Vm>) -> Vec<Arc<Vm>> {
     let Some(group) = &vm.group else {
         return vec![Arc::clone(vm)];

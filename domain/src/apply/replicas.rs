@@ -9,7 +9,7 @@ use std::{
 use super::{fields::invalid, preconditions::wrong_snapshot_state};
 use crate::{
     command::{Candidate, ReplicateSnapshot, Room},
-    copies::{Copied, pick, rooms},
+    copies::{Copied, pick, pick_despite_cordons, rooms},
     ids::{NodeId, SnapshotId},
     model::{SecondCopies, State},
     names,
@@ -108,7 +108,7 @@ pub(super) fn as_many_as_there_are(
         content: None,
         affinity: None,
     };
-    pick(state, &copied, replicas, &rooms(candidates)).chosen
+    pick_despite_cordons(state, &copied, replicas, &rooms(candidates))
 }
 
 /// Never refused: the lost nodes may have returned, and the snapshots may be gone.

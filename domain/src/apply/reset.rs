@@ -9,10 +9,10 @@ use super::{
     completion::{is_resume, spec_after},
     devices,
     fields::invalid,
-    isolation, layers,
+    group, isolation, layers,
     new_operation::{self, NewOperation, Target},
     preconditions::{self, check_free, check_not_captured, open_of, wrong_state},
-    relocation,
+    relocation, rescue,
 };
 use crate::{
     command::{Candidate, ResetVm, SuspendVm},
@@ -20,13 +20,12 @@ use crate::{
     ids::VmId,
     kind::ObjectKind,
     model::{
-        AppLayers, CaptureMode, DrainHow, Millis, OperationKind, Phase, Power, Snapshot, State, Vm,
-        VmSource, VmSpec,
+        AppLayers, CaptureMode, DrainHow, Ha, Millis, OperationKind, Phase, Power, Snapshot, State,
+        Vm, VmSource, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
-    quotas::Usage,
     response::{Outcome, Rejection},
     version::SECOND,
 };
@@ -46,6 +45,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     check_free(state, &vm)?;
+    group::check_together(state, &vm)?;
 
     let snapshot = target_snapshot(state, by, &vm, command)?;
     check_held(state, &vm, &snapshot)?;
@@ -72,9 +72,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
         devices::check_free(state, &vm)?;
     }
     spec_after(&vm, &snapshot).ok_or_else(layers::too_many)?;
-    if !vm.counts_as_running() {
-        state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
-    }
+    rescue::check_running_quota(state, &vm)?;
 
     let new = NewOperation {
         kind: OperationKind::Reset,
@@ -186,7 +184,7 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
     vm.check_ruled_by(by)?;
     preconditions::check_capturable(state, &vm)?;
     preconditions::check_no_checkpoint(state, &vm)?;
-    state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
+    rescue::check_snapshot_quota(state, &vm)?;
     boot_disk::set_for_resume(state, &vm, *boots_on_resume)?;
     let new = NewOperation {
         kind: OperationKind::Suspend,
@@ -203,7 +201,9 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
         .nodes
         .get(&vm.node)
         .and_then(|node| node.drain.as_ref());
-    let rests = drain.is_some_and(|drain| matches!(drain.how, DrainHow::Rest { .. }));
+    // A protected VM would run again after a power failure, so it must after a notice, too.
+    let rests = drain.is_some_and(|drain| matches!(drain.how, DrainHow::Rest { .. }))
+        || vm.ha != Ha::Off && rescue::is_departing(state, &vm);
     state
         .vms
         .change(&vm.id, |vm| vm.rests_from = rests.then_some(vm.power));

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, TakeScheduled},
+    features::RESCUES,
     ids::{NodeId, SnapshotId, VmId},
     model::{CaptureMode, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
     names,
@@ -80,7 +81,12 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     }
     preconditions::check_not_captured(state, &vm, &cluster)?;
     check_capturable(state, &vm)?;
-    state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
+    match state.check_quota(&vm.ownership.owner, Usage::of_snapshot()) {
+        Err(_) if state.has_feature(RESCUES) => release_oldest(state, now, vm.id),
+        checked => checked?,
+    }
+    // A deleted snapshot may have changed the VM's trail.
+    let vm = Arc::clone(&state.vms[&vm.id]);
 
     let new = NewOperation::snapshot(&vm.ownership.owner, CaptureMode::Auto, *expires_at);
     let outcome = capture::begin(state, now, *operation, &vm, None, new);
@@ -100,6 +106,20 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         vm.next_snapshot = now.saturating_add(schedule.every);
     });
     outcome
+}
+
+/// Makes room for the next scheduled snapshot when the quota is full. The newest one stays, and so does the newest one
+/// with all its copies.
+fn release_oldest(state: &mut State, now: Millis, vm: VmId) {
+    let mut all = scheduled(state, vm);
+    let safe = all
+        .iter()
+        .rfind(|one| one.is_held_as_asked())
+        .map(|one| one.id);
+    all.pop();
+    if let Some(oldest) = all.iter().find(|one| Some(one.id) != safe) {
+        let_go(state, now, oldest.id);
+    }
 }
 
 /// Deletes surplus scheduled snapshots of the VM after snapshot `id` has changed. Does nothing if `id` is not a

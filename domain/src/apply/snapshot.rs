@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{capture::check_name, fields::invalid, schedule, suspensions};
+use super::{capture::check_name, fields::invalid, rescue, schedule, suspensions};
 use crate::{
     MAX_CHILDREN,
     features::DURABLE_COPIES,
@@ -20,6 +20,7 @@ pub(super) fn tag(state: &mut State, by: &Actor, snapshot: &str, name: &str) -> 
     found.check_ruled_by(by)?;
     let id = found.id;
     check_name(state, name, &found.ownership.owner, Some(id))?;
+    rescue::check_keeping(state, found)?;
     if let Some(snapshot) = state.snapshots.get_mut(&id) {
         let snapshot = Arc::make_mut(snapshot);
         snapshot.name = Some(name.to_owned());

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::removal;
+use super::{removal, rescue};
 use crate::{Millis, Snapshot, SnapshotId, State, VmSource, features::SECOND_COPIES};
 
 impl State {
@@ -54,9 +54,11 @@ pub(super) fn is_latest_suspension(state: &State, id: SnapshotId) -> bool {
 
 fn is_fallback(state: &State, earlier: &Snapshot, latest: &Snapshot) -> bool {
     let is_safer_in_bucket = earlier.is_in_bucket;
+    let vm = state.vms.get(&latest.vm.vm);
+    let gets_copy =
+        state.wants_second_copy(latest) || vm.is_some_and(|vm| rescue::is_departing(state, vm));
     let lacks_copy = latest.nodes.len() < 2 || latest.has_unsynced_holder();
-    let is_safer_on_nodes =
-        earlier.nodes.len() > 1 && lacks_copy && state.wants_second_copy(latest);
+    let is_safer_on_nodes = earlier.nodes.len() > 1 && lacks_copy && gets_copy;
 
     !latest.is_in_bucket && (is_safer_in_bucket || is_safer_on_nodes)
 }

@@ -75,6 +75,8 @@ pub(super) fn tag(state: &mut State, by: &Actor, now: Millis, command: &TagTempl
     if found.content.is_none() {
         return Err(not_ready(snapshot));
     }
+    super::rescue::check_keeping(state, &found)?;
+
     let id = found.id;
     move_tags(state, now, found, template, tags);
     Ok(Response::Snapshot(id))

@@ -186,6 +186,7 @@ fn check_place(vm: &Vm) -> Result<(), Violation> {
 pub(super) fn groups(state: &State) -> Result<(), Violation> {
     let mut numbers = BTreeSet::new();
     let mut groups = BTreeMap::new();
+    let mut nodes = BTreeMap::new();
     let mut ids = BTreeMap::new();
     for (id, vm) in &state.vms {
         let Some(group) = &vm.group else { continue };
@@ -197,11 +198,17 @@ pub(super) fn groups(state: &State) -> Result<(), Violation> {
         require(names::is_valid(&group.name), id, "group names are valid")?;
         let owner = &vm.ownership.owner;
         let name = &group.name;
-        let shared = (vm.node, owner, name);
+        let may_be_apart = !vm.may_run() && state.has_feature(crate::features::RESCUES);
+        require(
+            may_be_apart || *nodes.entry(group.id).or_insert(vm.node) == vm.node,
+            id,
+            "members of a group run on one node",
+        )?;
+        let shared = (owner, name);
         require(
             *groups.entry(group.id).or_insert(shared) == shared,
             id,
-            "members of a group share node, owner and group name",
+            "members of a group share owner and group name",
         )?;
         require(
             *ids.entry((owner, name)).or_insert(group.id) == group.id,

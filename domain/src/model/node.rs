@@ -68,7 +68,7 @@ pub struct Drain {
     pub copies: DrainCopies,
     /// Why some volumes cannot be moved to other nodes.
     pub volumes_stay: Option<String>,
-    /// When the node is removed, if it leaves the cluster. VMs that cannot move in time are suspended.
+    /// By when the node is to leave the cluster. VMs that cannot move in time are suspended.
     pub deadline: Option<Millis>,
 }
 
@@ -117,6 +117,16 @@ impl Node {
         self.drain
             .as_ref()
             .is_some_and(|drain| drain.how == DrainHow::Move)
+    }
+
+    /// When the node's host may be switched off, if the node has been asked to leave the cluster.
+    pub fn deadline(&self) -> Option<Millis> {
+        self.drain.as_ref()?.deadline
+    }
+
+    /// True if the node takes no new VMs, but is meant to stay. It still takes what would otherwise be lost.
+    pub fn is_only_cordoned(&self) -> bool {
+        !self.schedulable && self.drain.is_none()
     }
 
     /// The node's zone from its label; empty without one.

@@ -175,7 +175,8 @@ pub struct Vm {
     pub schedule: Option<Schedule>,
     /// When the next scheduled snapshot is due.
     pub next_snapshot: Millis,
-    /// The power state to restore when the node stops resting. Set only while the VM is suspended for the node's rest.
+    /// The power state to restore once the VM is on a node without a drain. Set while the VM is suspended for its node's
+    /// rest, or is protected and suspended for its node's departure.
     pub rests_from: Option<Power>,
     /// What happens to the VM when its node is lost. Forks do not inherit this.
     pub ha: Ha,

@@ -21,7 +21,7 @@ pub struct Situation {
     /// The nodes whose copies count: neither lost nor leaving.
     reliable: BTreeSet<NodeId>,
     online: BTreeSet<NodeId>,
-    /// The other nodes that are online and not cordoned.
+    /// The other nodes that are online and not drained.
     takers: BTreeSet<NodeId>,
     /// When this node's drain was requested. Set once its VMs have left, since they take files along, or at once
     /// if the drain has a deadline.
@@ -42,7 +42,7 @@ impl Situation {
         let takers = state
             .nodes
             .values()
-            .filter(|node| node.id != here && node.schedulable && online.contains(&node.id));
+            .filter(|node| node.id != here && node.drain.is_none() && online.contains(&node.id));
         let drain = state
             .nodes
             .get(&here)

@@ -64,7 +64,10 @@ pub fn layers_without_checksums(
 /// The snapshots whose second copy may come to `node`. It keeps what it has of their files, so that a VM's next
 /// suspension costs only its new layers, although it replaces the previous one.
 pub fn expected_copies(state: &State, node: NodeId) -> impl Iterator<Item = &Content> {
-    let takes_copies = state.nodes.get(&node).is_some_and(|own| own.schedulable);
+    let takes_copies = state
+        .nodes
+        .get(&node)
+        .is_some_and(|own| own.drain.is_none());
     state
         .snapshots
         .values()

@@ -184,9 +184,17 @@ impl Drain {
         tried: &BTreeSet<NodeId>,
     ) -> Result<NodeId, VolumeError> {
         let cluster = &self.servers.cluster;
-        let state = cluster.state();
+        let mut state = cluster.state();
         let mut others = cluster.candidates(None);
         others.retain(|candidate| candidate.node != cluster.here());
+
+        // For a node that leaves, a cordoned target is better than none.
+        let own = state.nodes.get(&cluster.here());
+        if own.is_some_and(|own| own.deadline().is_some())
+            && state.node_for_volume(&others, volume.used_bytes).is_err()
+        {
+            state = state.without_cordons().into();
+        }
         let any = state.node_for_volume(&others, volume.used_bytes)?;
 
         others.retain(|candidate| !tried.contains(&candidate.node));
