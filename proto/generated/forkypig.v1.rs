@@ -6549,7 +6549,7 @@ pub struct LeaveNodeRequest {
 #[serde(rename_all = "camelCase")]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveNodeResponse {
-    /// The removed node, and what could not be saved.
+    /// The removed node. It lists losses only if somebody has removed the node by force meanwhile.
     #[prost(message, optional, tag = "1")]
     pub removed: ::core::option::Option<DeleteNodeResponse>,
     /// Names of the VMs that were moved to other nodes.
@@ -6558,6 +6558,9 @@ pub struct LeaveNodeResponse {
     /// Names of the VMs that were suspended instead. They can resume on any node.
     #[prost(string, repeated, tag = "3")]
     pub suspended_vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of those moved VMs that were stopped first, such as guests that did not finish booting in time.
+    #[prost(string, repeated, tag = "4")]
+    pub stopped_vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Availability of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -6730,11 +6733,11 @@ pub mod node_service_client {
             )
         }
         /// Takes a node out of the cluster within a time limit, before its host is switched off for good. Moves its VMs,
-        /// suspends those that cannot move, copies what only this node holds, and removes the node. What is not safe at the end
-        /// of the time is given up. The call's deadline must be longer than the time limit.
+        /// suspends those that cannot move, copies what only this node holds, and removes the node. The call's deadline must be
+        /// longer than the time limit.
         ///
-        /// FAILED_PRECONDITION if no majority of the voters would remain. UNAVAILABLE if the node is offline at the end of the
-        /// time, and is still needed.
+        /// A node that is still needed at the end of the time stays a member, and nothing is given up. The error is ABORTED if it
+        /// has unsaved data, UNAVAILABLE if it is offline, and FAILED_PRECONDITION if no majority of the voters would remain.
         pub fn leave_node(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveNodeRequest>,
@@ -6793,11 +6796,11 @@ pub mod node_service_server {
             request: tonic::Request<super::DeleteNodeRequest>,
         ) -> impl Future<Output = Result<super::DeleteNodeResponse, tonic::Status>> + Send;
         /// Takes a node out of the cluster within a time limit, before its host is switched off for good. Moves its VMs,
-        /// suspends those that cannot move, copies what only this node holds, and removes the node. What is not safe at the end
-        /// of the time is given up. The call's deadline must be longer than the time limit.
+        /// suspends those that cannot move, copies what only this node holds, and removes the node. The call's deadline must be
+        /// longer than the time limit.
         ///
-        /// FAILED_PRECONDITION if no majority of the voters would remain. UNAVAILABLE if the node is offline at the end of the
-        /// time, and is still needed.
+        /// A node that is still needed at the end of the time stays a member, and nothing is given up. The error is ABORTED if it
+        /// has unsaved data, UNAVAILABLE if it is offline, and FAILED_PRECONDITION if no majority of the voters would remain.
         fn leave_node(
             &self,
             request: tonic::Request<super::LeaveNodeRequest>,

@@ -60,6 +60,9 @@ pub enum ApiError {
     /// The work was started and failed.
     #[error("{0}")]
     WorkFailed(String),
+    /// A node has reached its deadline with data that no other node has.
+    #[error("{node} stays in the cluster, because it could not save {unsaved}")]
+    NodeStays { node: String, unsaved: String },
     /// Work that the agent does as a client has failed. The text has its own hint.
     #[error("{0}")]
     ClientFailed(String),

@@ -1,18 +1,22 @@
 //! The steps of `LeaveNode` before and after the removal. The node itself moves, suspends and copies: see
 //! `control::reconcile::draining`.
+//!
+//! A departure never removes a node by force. After a power failure, the VMs of a host wait for its return, and a notice
+//! must not lose more than that.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use domain::{
-    Actor, DeleteNode, DrainNode, Millis, NodeId, Power, RequestKey, Response, State, names,
+    Actor, DeleteNode, DrainCopies, DrainNode, EventKind, Millis, Node, NodeId, Power, Problem,
+    RequestKey, Response, State, Subject,
 };
-use proto::v1::{DeleteNodeResponse, LeaveNodeResponse};
+use proto::v1::{DeleteNodeResponse, LeaveNodeRequest, LeaveNodeResponse};
 use sha2::{Digest as _, Sha256};
 use storage::blobs::hex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{
-    call::unexpected,
+    call::{request_key, unexpected},
     cluster_access::ClusterAccess,
     errors::{ApiError, invalid},
 };
@@ -23,14 +27,9 @@ const MIN_TIME: Duration = Duration::from_secs(5);
 const MAX_TIME: Duration = Duration::from_secs(50 * 60);
 /// The end of the time limit is reserved for the removal.
 const REMOVAL_TIME: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Whether everything of a node is safe elsewhere.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evacuation {
-    Complete,
-    Incomplete,
-}
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of objects that an error names.
+const LISTED: usize = 20;
 
 pub(super) fn time_limit(within_ms: u64) -> Result<Duration, ApiError> {
     match Duration::from_millis(within_ms) {
@@ -40,6 +39,21 @@ pub(super) fn time_limit(within_ms: u64) -> Result<Duration, ApiError> {
             "withinMs",
             "must be between 5 seconds and 50 minutes",
         )),
+    }
+}
+
+/// The key under which a request starts its drain. A client that repeats the request passes only the time that is left,
+/// so the key leaves that out.
+pub(super) fn drain_key(request: &LeaveNodeRequest) -> RequestKey {
+    let timeless = LeaveNodeRequest {
+        within_ms: 0,
+        ..request.clone()
+    };
+    let key = request_key(&timeless, |request| &mut request.request_id);
+    // Older agents use the id itself for the removal, and its plain hash with another body.
+    RequestKey {
+        id: hex(&Sha256::digest(format!("drain for {}", key.id))),
+        body: key.body,
     }
 }
 
@@ -53,16 +67,14 @@ pub(super) async fn begin(
     deadline: Instant,
 ) -> Result<NodeId, ApiError> {
     // A node that cannot be removed must not suspend its VMs.
-    let removal = DeleteNode {
-        node: node.to_owned(),
-        force: true,
-    };
-    cluster.try_out(by, None, removal.into())?;
+    if !cluster.is_repeated(by, key) {
+        let removal = DeleteNode {
+            node: node.to_owned(),
+            force: true,
+        };
+        cluster.try_out(by, None, removal.into())?;
+    }
 
-    let key = RequestKey {
-        id: hex(&Sha256::digest(&key.id)),
-        body: key.body,
-    };
     let drain = DrainNode {
         node: node.to_owned(),
         // The removal replaces a voter before its host is switched off.
@@ -72,75 +84,123 @@ pub(super) async fn begin(
         rest: false,
         deadline: Some(cluster.now() + (within - REMOVAL_TIME).as_millis() as Millis),
     };
-    match cluster.change(by, key, drain.into(), deadline).await? {
+    match cluster
+        .change(by, key.clone(), drain.into(), deadline)
+        .await?
+    {
         Response::Node(id) => Ok(id),
         other => Err(unexpected(other)),
     }
 }
 
-/// Waits until the node is no longer needed, or its time is over.
-pub(super) async fn wait(
+/// Says why the cluster still needs a node.
+pub(super) fn check_dispensable(
     cluster: &ClusterAccess,
-    id: NodeId,
-    deadline: Instant,
-) -> Result<Evacuation, ApiError> {
-    loop {
-        let state = cluster.read(deadline).await?;
-        let node = names::node_with_id(&state, id)?;
-        let name = node.name.clone();
-        let Some(end) = node.drain.as_ref().and_then(|drain| drain.deadline) else {
-            return Err(ApiError::WorkFailed(format!(
-                "node {name} stays: it was uncordoned, or drained anew"
-            )));
-        };
-
-        let online = cluster.heartbeats.online().unwrap_or_default();
-        if state.is_dispensable(id, &online) {
-            return Ok(Evacuation::Complete);
-        }
-        if cluster.now() >= end {
-            // A node that sees its removal ends its guests. An offline one might keep running them.
-            if online.contains(&id) {
-                return Ok(Evacuation::Incomplete);
-            }
-            let problem = format!(
-                "it still has VMs or last copies; if its host is gone, use `fpagent node rm --force {name}`"
-            );
-            return Err(ApiError::NodeOffline {
-                node: name,
-                problem,
-            });
-        }
-
-        if Instant::now() + REMOVAL_TIME >= deadline {
-            let what = format!("the drain of node {name} (repeat the request to remove the node)");
-            return Err(ApiError::Pending {
-                what,
-                operation: None,
-            });
-        }
-        sleep(POLL_INTERVAL).await;
+    state: &State,
+    node: &Node,
+) -> Result<(), ApiError> {
+    let online = cluster.heartbeats.online().unwrap_or_default();
+    let dependents = state.dependents_of_node(node.id, &online);
+    if dependents.is_empty() {
+        return Ok(());
     }
+
+    let name = &node.name;
+    if !online.contains(&node.id) {
+        let problem = format!(
+            "it still has VMs or last copies; if its host is gone, use `fpagent node rm --force {name}`"
+        );
+        return Err(ApiError::NodeOffline {
+            node: name.clone(),
+            problem,
+        });
+    }
+    Err(ApiError::NodeStays {
+        node: name.clone(),
+        unsaved: describe_unsaved(node, dependents),
+    })
 }
 
-/// Says what has become of the VMs that the node had in the state `before`.
+fn describe_unsaved(node: &Node, mut dependents: Vec<Problem>) -> String {
+    if dependents.len() > LISTED {
+        let count = dependents.split_off(LISTED).len();
+        dependents.push(Problem::MoreDependents { count });
+    }
+
+    let mut parts = vec![Vec::from_iter(dependents.iter().map(Problem::to_string)).join(", ")];
+    if let Some(drain) = &node.drain {
+        if let DrainCopies::Failing(reason) = &drain.copies {
+            parts.push(reason.clone());
+        }
+        parts.extend(drain.volumes_stay.clone());
+    }
+    parts.join("; ")
+}
+
+/// Returns the error with which a departure ends after it has met `obstacle`, or `None` while it has time left.
+pub(super) fn gives_up(
+    cluster: &ClusterAccess,
+    id: NodeId,
+    obstacle: ApiError,
+    deadline: Instant,
+) -> Option<ApiError> {
+    let state = cluster.state();
+    let node = state.nodes.get(&id)?;
+    if node.deadline().is_none_or(|end| end <= cluster.now()) {
+        return Some(obstacle);
+    }
+
+    (Instant::now() + REMOVAL_TIME >= deadline).then(|| ApiError::Pending {
+        what: format!(
+            "the drain of node {} (repeat the request to remove the node)",
+            node.name
+        ),
+        operation: None,
+    })
+}
+
+/// Says what has become of the VMs of a removed node. `before` is the state when this call began. The events add what
+/// happened during earlier attempts of the request.
 pub(super) fn report(
     before: &State,
     state: &State,
     removed: DeleteNodeResponse,
 ) -> LeaveNodeResponse {
+    let events = Vec::from_iter(state.events.iter().map(|(_, event)| event));
+    let events = events.into_iter().rev().take_while(|event| {
+        (event.kind, event.subject) != (EventKind::NodeDraining, Subject::Node(removed.id))
+    });
+
+    let had_process = before.vms.of(removed.id).filter(|vm| vm.may_run());
+    let mut ended = BTreeSet::from_iter(had_process.map(|vm| vm.id));
+    let mut evacuated = BTreeSet::from_iter(before.vms.of(removed.id).map(|vm| vm.id));
+    for event in events {
+        let Subject::Vm(vm) = event.subject else {
+            continue;
+        };
+        if event.is_move_from(&removed.name) {
+            evacuated.insert(vm);
+        } else if matches!(event.kind, EventKind::VmSuspended | EventKind::VmStopped)
+            && event.node == removed.name
+        {
+            ended.insert(vm);
+        }
+    }
+
     let mut response = LeaveNodeResponse::default();
-    for then in before.vms.of(removed.id) {
-        let saved = state
-            .vms
-            .get(&then.id)
-            .filter(|vm| vm.restored == then.restored);
-        match saved {
-            Some(vm) if vm.power == Power::Suspended && then.power != Power::Suspended => {
-                response.suspended_vms.push(vm.name.clone())
+    for vm in evacuated.iter().filter_map(|id| state.vms.get(id)) {
+        let name = vm.name.clone();
+        match vm.power {
+            _ if before
+                .vms
+                .get(&vm.id)
+                .is_some_and(|then| then.restored != vm.restored) => {}
+            Power::Suspended if ended.contains(&vm.id) => response.suspended_vms.push(name),
+            Power::Stopped { .. } if ended.contains(&vm.id) => {
+                response.moved_vms.push(name.clone());
+                response.stopped_vms.push(name);
             }
-            Some(vm) => response.moved_vms.push(vm.name.clone()),
-            None => {}
+            _ => response.moved_vms.push(name),
         }
     }
 

@@ -19,7 +19,7 @@ use trust::audit;
 use super::{
     call::{asked, request_key, unexpected},
     cluster_access::ClusterAccess,
-    leave::{self, Evacuation},
+    leave,
 };
 use crate::{convert, errors::ApiError, parts::from_node};
 
@@ -128,24 +128,21 @@ impl NodeService for NodeApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("node {}", request.node));
-        let key = request_key(&request, |request| &mut request.request_id);
+        let key = leave::drain_key(&request);
         let within = leave::time_limit(request.within_ms)?;
 
         let before = self.cluster.read(deadline).await?;
-        let mut force = false;
-        if !self.cluster.is_repeated(&by, &key) {
-            self.check_majority_without(&request.node, deadline).await?;
-            let node =
-                leave::begin(&self.cluster, &by, &key, &request.node, within, deadline).await?;
-            force = leave::wait(&self.cluster, node, deadline).await? == Evacuation::Incomplete;
-            self.check_majority_without(&request.node, deadline).await?;
+        let id = leave::begin(&self.cluster, &by, &key, &request.node, within, deadline).await?;
+        // Any obstacle may pass: unsaved data, an election, or a voter that restarts.
+        while let Err(obstacle) = self.try_leave(&by, id, deadline).await {
+            if let Some(error) = leave::gives_up(&self.cluster, id, obstacle, deadline) {
+                return Err(error.into());
+            }
+            sleep(leave::POLL_INTERVAL).await;
         }
 
-        let command = DeleteNode {
-            node: request.node,
-            force,
-        };
-        let removed = self.remove(&by, key, command, deadline).await?;
+        // Somebody else may have removed the node by force, so there can be losses to report.
+        let removed = self.await_removal(id, deadline).await?;
         Ok(leave::report(&before, &self.cluster.state(), removed))
     }
 }
@@ -189,9 +186,51 @@ impl NodeApi {
             Outcome::DeletedNode(id) => id,
             other => return Err(unexpected(other)),
         };
+        self.await_removal(id, deadline).await
+    }
+
+    /// Removes a node that leaves, if nothing is lost by that. Also succeeds if the node has been removed already.
+    async fn try_leave(&self, by: &Actor, id: NodeId, deadline: Instant) -> Result<(), ApiError> {
+        // A removed node cannot read from the leader any more.
+        if self.cluster.state().was_removed(id) {
+            return Ok(());
+        }
+
+        let state = self.cluster.read(deadline).await?;
+        let node = names::node_with_id(&state, id)?;
+        if node.deadline().is_none() {
+            let problem = format!(
+                "node {} stays: it was uncordoned, or drained anew",
+                node.name
+            );
+            return Err(ApiError::WorkFailed(problem));
+        }
+        leave::check_dispensable(&self.cluster, &state, node)?;
+        self.check_majority_without(&node.name, deadline).await?;
+
+        // Without a request id, because the state would repeat a refusal.
+        let removal = DeleteNode {
+            node: node.name.clone(),
+            force: false,
+        };
+        self.cluster
+            .change_repeatable(by, removal.into(), deadline)
+            .await
+            .map(drop)
+    }
+
+    /// Waits until the host of a removed node can be switched off, and reports what was lost with it.
+    async fn await_removal(
+        &self,
+        id: NodeId,
+        deadline: Instant,
+    ) -> Result<DeleteNodeResponse, ApiError> {
         let removed = self.cluster.state().removed.get(&id).cloned();
         let removed = removed.ok_or_else(|| {
-            ApiError::Internal(format!("the record of the removed node {id} is gone"))
+            ApiError::WorkFailed(format!(
+                "node {id} has been removed, but its record has given way to those of later removals; `fpagent events` \
+                 shows what was lost with it"
+            ))
         })?;
         tracing::info!(node = id, name = removed.name, "a node was removed");
 

@@ -178,7 +178,17 @@ impl FromIterator<(u64, Arc<Event>)> for Events {
     }
 }
 
+/// The stored detail of [`EventKind::VmMoved`].
+fn origin_detail(node: &str) -> String {
+    format!("from {node}")
+}
+
 impl Event {
+    /// True if a VM has moved away from the node with this name.
+    pub fn is_move_from(&self, node: &str) -> bool {
+        self.kind == EventKind::VmMoved && self.detail == origin_detail(node)
+    }
+
     /// True if the event is about this VM, or about a snapshot or operation of it.
     pub fn is_about(&self, vm: VmId) -> bool {
         self.subject == Subject::Vm(vm) || self.vm.as_ref().is_some_and(|of| of.vm == vm)

@@ -91,6 +91,14 @@ impl ApiError {
                 Reason::WorkFailed,
                 "the agent's log has the details",
             ),
+            Self::NodeStays { node, .. } => Answer::new(
+                Aborted,
+                Reason::WorkFailed,
+                format!(
+                    "nothing was deleted, and the drain continues: repeat the command, end the drain with `fpagent node \
+                     uncordon {node}`, or give the rest up with `fpagent node rm --force {node}`"
+                ),
+            ),
             Self::ClientFailed(_) => Answer::new(Aborted, Reason::WorkFailed, ""),
             Self::VmFailed { vm, .. } => Answer::new(
                 Aborted,

@@ -349,9 +349,9 @@ VMs move to other nodes. Those that find no place, or have not begun to move aft
 the time, are suspended. Their state, and all else that only this node holds, is copied to
 other nodes or the store. The node is removed as soon as nothing depends on it.
 
-What is not safe at the end of the time is GIVEN UP. It is printed, and the exit code is 1.
-Without a time limit, use `node drain` and `node rm`. If this command is interrupted, the
-node is not removed: repeat the command, or keep the node with `node uncordon`.")]
+If something is not safe at the end of the time, it is printed, and the exit code is 1.
+The node then stays a member, as it does if this command is interrupted. Repeat the command,
+keep the node with `node uncordon`, or give the rest up with `node rm --force`.")]
     Leave {
         /// Name or id of the node [default: the node of this host].
         node: Option<String>,

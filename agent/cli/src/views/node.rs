@@ -178,6 +178,7 @@ pub fn leave_lines(left: &v1::LeaveNodeResponse) -> Vec<String> {
     for (fate, names) in [
         ("moved", &left.moved_vms),
         ("suspended", &left.suspended_vms),
+        ("stopped", &left.stopped_vms),
     ] {
         if !names.is_empty() {
             lines.push(format!("  {fate}: VMs {}", names.join(", ")));

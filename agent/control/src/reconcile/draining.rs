@@ -5,11 +5,11 @@
 use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, CaptureMode, Drain, DrainHow, Millis, MoveVm, Node as Member, NodeId, Operation,
-    OperationId, OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode,
-    SuspendVm, Vm, VmId, VmSource, WakeNode,
+    Actor, CaptureMode, Drain, DrainHow, Ha, Millis, MoveVm, Node as Member, NodeId, Operation,
+    OperationId, OperationKind, OperationState, Phase, Power, PowerAction, Rejection, ResetVm,
+    SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource, WakeNode,
 };
-use os::{files::if_there, sizing::Sizing};
+use os::{backoff::Backoff, files::if_there, sizing::Sizing};
 use qemu::layout::write_whole;
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
@@ -21,8 +21,9 @@ use crate::node::Node;
 const FIRST_AT_ONCE: usize = 2;
 /// A step that takes longer shows that the network or the disk has no room for more at once. In milliseconds.
 const SLOW_STEP: Millis = 15_000;
-/// Number of attempts for each VM.
+/// Number of attempts for each VM. A node that leaves makes further ones, after these pauses.
 const TRIES: usize = 2;
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 16_000);
 /// How long to retry a VM that is busy with another operation.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to retry a VM for which no node has room.
@@ -50,6 +51,7 @@ struct Refused {
 enum Step {
     Move(VmId),
     Suspend(VmId),
+    Stop(VmId),
     Resume(VmId, Power),
     Stay(VmId, String),
 }
@@ -97,14 +99,16 @@ fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<St
     let most = Sizing::here().drain_steps;
     let stays_paused = |vm: &Vm| stays_paused(node, vm);
 
+    // A host that outlives its deadline is in no hurry any more, and continues with an ordinary drain.
     if let Some(drain) = member(state, here).and_then(|own| own.drain.as_ref())
-        && let Some(deadline) = drain.deadline
+        && let Some(deadline) = drain.deadline.filter(|deadline| now < *deadline)
     {
         let departure = Departure {
             state,
             node: here,
             drain,
-            is_late: now >= drain.since.midpoint(deadline),
+            deadline,
+            time: now,
             refused,
             now: Instant::now(),
         };
@@ -158,7 +162,7 @@ async fn wake(node: &Node) {
     }
 }
 
-/// The VMs that were suspended for this node's maintenance, once that is over, with the power state to return to.
+/// The VMs that a drain has suspended for the time being, with the power state to return to. None while `node` is drained.
 fn to_resume(state: &State, node: NodeId) -> impl Iterator<Item = (&Arc<Vm>, Power)> {
     let rests = member(state, node).is_none_or(|own| own.drain.is_some());
     let here = state.vms.active_of(node).filter(move |_| !rests);
@@ -276,13 +280,14 @@ fn next(
 }
 
 /// The drain of a node that leaves the cluster by a deadline. A VM that cannot move is suspended. It then stays, because
-/// its snapshot is copied, and the removal of the node gives it to another.
+/// its snapshot is copied, and the removal of the node gives it to another. A VM without a process always moves.
 struct Departure<'a> {
     state: &'a State,
     node: NodeId,
     drain: &'a Drain,
-    /// True in the second half of the time, when running VMs no longer begin to move.
-    is_late: bool,
+    deadline: Millis,
+    /// The cluster's time.
+    time: Millis,
     refused: &'a BTreeMap<VmId, Refused>,
     now: Instant,
 }
@@ -299,15 +304,25 @@ impl Departure<'_> {
 
         let mut moves = Vec::new();
         let mut suspensions = Vec::new();
+        let mut stops = Vec::new();
         for vm in self.state.vms.of(self.node) {
-            if vm.power == Power::Suspended || self.state.has_operation(vm.id) || stays_paused(vm) {
+            if vm.power == Power::Suspended
+                || moving.contains(&vm.id)
+                || self.state.is_switching(vm.id)
+                || stays_paused(vm)
+            {
                 continue;
             }
 
-            if failed_moves.get(&vm.id).map_or(0, Vec::len) < TRIES && !self.must_suspend(vm) {
+            let [failed_moves, failed_suspensions] = [&failed_moves, &failed_suspensions]
+                .map(|failures| failures.get(&vm.id).map_or(&[][..], Vec::as_slice));
+            if self.must_stop(vm) {
+                stops.push(Step::Stop(vm.id));
+            } else if self.must_suspend(vm, failed_moves.len()) {
+                // Unlike a move, a suspension need not wait for captures, of which there may always be one.
+                suspensions.extend(self.is_due(failed_suspensions).then_some(vm.id));
+            } else if self.is_due(failed_moves) && !self.state.has_operation(vm.id) {
                 moves.push(vm.id);
-            } else if failed_suspensions.get(&vm.id).map_or(0, Vec::len) < TRIES && vm.may_run() {
-                suspensions.push(vm.id);
             }
         }
 
@@ -316,15 +331,41 @@ impl Departure<'_> {
         moves
             .map(Step::Move)
             .chain(suspensions.map(Step::Suspend))
+            .chain(stops)
             .collect()
     }
 
-    fn must_suspend(&self, vm: &Vm) -> bool {
+    fn half_time(&self) -> Millis {
+        self.drain.since.midpoint(self.deadline)
+    }
+
+    fn must_suspend(&self, vm: &Vm, failed_moves: usize) -> bool {
         let has_no_place = self
             .refused
             .get(&vm.id)
             .is_some_and(|refused| gives_up(refused, self.now).is_some());
-        vm.group.is_some() || vm.may_run() && (self.is_late || has_no_place)
+        let cannot_move = vm.group.is_some() || has_no_place || failed_moves >= TRIES;
+        vm.may_run() && (cannot_move || self.time >= self.half_time())
+    }
+
+    /// A guest that never finishes booting cannot be captured. The last quarter of the time is for saving its disk. A
+    /// protected VM is left to its failover, which a stop would prevent.
+    fn must_stop(&self, vm: &Vm) -> bool {
+        matches!(vm.phase, Phase::Pending | Phase::Restarting)
+            && vm.counts_as_running()
+            && vm.ha == Ha::Off
+            && self.time >= self.half_time().midpoint(self.deadline)
+    }
+
+    /// True if it is time for the next attempt after these failures.
+    fn is_due(&self, failures: &[&Arc<Operation>]) -> bool {
+        let last = failures.iter().filter_map(|failed| failed.ended_at).max();
+        match failures.len().checked_sub(TRIES).zip(last) {
+            Some((retries, last)) => {
+                self.time >= last + units::millis(BACKOFF.pause(retries as u32))
+            }
+            None => true,
+        }
     }
 
     /// Takes `count` VMs. Refused ones take turns after all others, so that they block nobody.
@@ -380,7 +421,11 @@ async fn carry_out(
     step: Step,
     refused: &mut BTreeMap<VmId, Refused>,
 ) {
-    let (Step::Move(vm) | Step::Suspend(vm) | Step::Resume(vm, _) | Step::Stay(vm, _)) = step;
+    let (Step::Move(vm)
+    | Step::Suspend(vm)
+    | Step::Stop(vm)
+    | Step::Resume(vm, _)
+    | Step::Stay(vm, _)) = step;
     if let Step::Stay(_, reason) = &step {
         let name = state.vms.get(&vm).map(|vm| vm.name.clone());
         tracing::warn!(%vm, name, reason, "cannot move or suspend a VM of this node, which is being drained");
@@ -428,6 +473,11 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             mode: CaptureMode::Auto,
             expires_at,
             boots_on_resume: false,
+        }
+        .into(),
+        Step::Stop(vm) => SetPower {
+            vm: vm.to_string(),
+            action: PowerAction::Stop,
         }
         .into(),
         Step::Resume(vm, power) => ResetVm {

@@ -70,7 +70,7 @@ impl EventWriter<'_> {
             let detail = format!("from {from}: the last {seconds} s before that was lost are lost");
             self.vm_event(EventKind::VmRestored, now, detail);
         } else if then.node != now.node {
-            let from = format!("from {}", self.node_name(then.node));
+            let from = crate::events::origin_detail(&self.node_name(then.node));
             self.vm_event(EventKind::VmMoved, now, from);
         }
     }

@@ -239,7 +239,8 @@ fn a_node_that_leaves_suspends_what_it_cannot_move_in_time() {
             state,
             node: NODE,
             drain: state.nodes[&NODE].drain.as_ref().unwrap(),
-            is_late,
+            deadline: 100,
+            time: if is_late { 60 } else { 20 },
             refused: &BTreeMap::new(),
             now: Instant::now(),
         };
