@@ -18,6 +18,7 @@ mod membership;
 mod owner;
 mod reassignment;
 mod resume;
+mod review;
 mod snapshot;
 mod template;
 mod vm;
@@ -25,8 +26,8 @@ mod volume;
 
 pub use self::{
     backups::*, bucket::*, checkpoint::*, egress::*, eviction::*, fields::*, gateway::*, image::*,
-    life::*, map::*, membership::*, owner::*, reassignment::*, resume::*, snapshot::*, template::*,
-    vm::*, volume::*,
+    life::*, map::*, membership::*, owner::*, reassignment::*, resume::*, review::*, snapshot::*,
+    template::*, vm::*, volume::*,
 };
 use crate::layout::layouts;
 
@@ -182,6 +183,7 @@ commands! {
     125: SetCheckpoints in "checkpoints",
     126: RecordSteps in "checkpoints",
     127: SaveBeforeUndo in "checkpoints",
+    128: ReportHost in "restore-review",
 }
 
 impl Command {

@@ -120,6 +120,9 @@ pub const FAILURE_CAUSES: &str = "failure-causes";
 /// New VMs leave a node that stops answering before it has started them. Moves and suspensions of a lost node fail.
 pub const REASSIGNMENT: &str = "reassignment";
 
+/// Nodes report what they have after a restore. The restore of a backup enables this itself.
+pub const RESTORE_REVIEW: &str = "restore-review";
+
 /// Reusable join tokens, nodes that never vote, and drains with a deadline.
 pub const EPHEMERAL_NODES: &str = "ephemeral-nodes";
 

@@ -44,6 +44,7 @@ mod requests;
 mod resized;
 mod response;
 mod restore_backup;
+mod restore_conflicts;
 mod retention;
 mod shared_map;
 mod sizes;
@@ -137,6 +138,7 @@ impl Default for State {
             second_copies: Default::default(),
             volumes: Default::default(),
             isolation_limits: Default::default(),
+            review: Default::default(),
         }
     }
 }
@@ -161,9 +163,11 @@ impl State {
     }
 
     /// True if the node was a member and has been removed. False for numbers that this state has not assigned yet: such
-    /// a node may have joined in an entry that is not applied here yet.
+    /// a node may have joined in an entry that is not applied here yet, or that a restore has lost.
     pub fn was_removed(&self, node: NodeId) -> bool {
-        node < self.next_node && !self.nodes.contains_key(&node)
+        node < self.next_node
+            && !self.nodes.contains_key(&node)
+            && !self.review.skipped_nodes.contains(&node)
     }
 }
 

@@ -252,6 +252,9 @@ problems! {
         "has no checkpoint ({reason}): the next earlier one is {earlier}";
     272: BeforeHistory { oldest: String } => "is before the oldest snapshot, which is {oldest}";
     273: NoHistory => "has no snapshots to go back to: see `fpagent checkpoints --help`";
+    274: Unconfirmed { nodes: Vec<String> } =>
+        "may have changed since the restored backup: it waits until these nodes have followed or are removed: {}",
+        nodes.join(", ");
     109: BeingCapturedByOther => "is being captured by another owner: wait for its end";
     110: DiskShrinks { bytes: u64 } => "cannot shrink: give the new total size, at least {}", size(*bytes);
     111: BadDiskSize { sector: u64, max: u64 } => "must be a multiple of {sector} bytes, and at most {}", size(*max);

@@ -57,6 +57,7 @@ impl Command {
             | Self::ReassignResume(_)
             | Self::ClaimVms(_)
             | Self::ReassignVms(_)
+            | Self::ReportHost(_)
             | Self::StayOnNode(_)
             | Self::ReportDrainCopies(_)
             | Self::BeginUploads(_)

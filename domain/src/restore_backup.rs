@@ -1,17 +1,20 @@
 //! Restores an older state: the copy of one node after the quorum was lost, or a backup. Later changes are missing from
 //! such a state, but may have taken effect on the nodes. Used offline, before a new Raft log exists.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    Actor, Command, DeleteNode, LoseUploads, Proposal,
-    apply::{add_node, apply, revoke},
+    Actor, BuildId, ChildResult, Command, DeleteNode, LeaseId, Life, LoseUploads, Node, Operation,
+    Proposal, Unconfirmed, Vm, VmSource,
+    apply::{add_node, apply, fail_operation, revoke},
     authority::Replacement,
+    features::RESTORE_REVIEW,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     model::{BucketSettings, Forgotten, Millis, OperationKind, OperationState, State, UploadIds},
     names,
     response::Rejection,
+    version::THIRD,
 };
 
 /// Node numbers to skip. Nodes that joined after the restored state hold these numbers, with valid certificates.
@@ -46,6 +49,16 @@ impl Forgotten {
     /// True if the ULID was created before the state was restored.
     pub fn is_older(&self, id: u128) -> bool {
         made_at(id) <= self.to
+    }
+}
+
+impl Unconfirmed {
+    pub(crate) fn of(vm: &Vm) -> Self {
+        Self {
+            boot: vm.boot,
+            was_suspended: vm.power == crate::Power::Suspended,
+            newest: None,
+        }
     }
 }
 
@@ -85,8 +98,143 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Prepares an older state for further use. Deletes all join tokens, since they may have been used in the meantime.
+    /// The period whose files `node` keeps, even if nothing refers to them. While a VM is unaccounted for, any older file
+    /// may be a part of it.
+    pub fn kept_period(&self, node: NodeId) -> Option<Forgotten> {
+        let mut period = self.forgotten.clone()?;
+        if self.awaits_report(node)
+            || !self.review.unconfirmed.is_empty()
+            || self.open_gaps().next().is_some()
+        {
+            period.from = 0;
+        }
+        Some(period)
+    }
+
+    /// Prepares a backup for hosts that have moved on. Nothing that it orders is carried out before they have confirmed it.
     pub fn restore_backup(&mut self, now: Millis, users: Users) {
+        // An agent without the feature would act on the old state, so it must not be able to follow.
+        self.version = self.version.max(THIRD);
+        self.features.insert(RESTORE_REVIEW.to_owned());
+        self.recover(now, users);
+
+        let open = self
+            .operations
+            .values()
+            .filter(|one| one.state == OperationState::Open);
+        let open = Vec::from_iter(open.cloned());
+        for operation in &open {
+            self.keep_results(operation);
+        }
+        for operation in &open {
+            let reason = "it was open in a backup that was restored, so its outcome is unknown";
+            let _never_refused = fail_operation(self, now, operation.id, reason, false);
+        }
+
+        for node in self.nodes.values_mut().map(Arc::make_mut) {
+            node.drain = None;
+            node.start_by = None;
+        }
+        for vm in Vec::from_iter(self.vms.values().cloned()) {
+            self.review_mut()
+                .unconfirmed
+                .insert(vm.id, Unconfirmed::of(&vm));
+            self.vms.change(&vm.id, |vm| vm.tentative = None);
+        }
+        self.suspend_lifetimes();
+        self.snapshots.reindex();
+    }
+
+    /// Keeps the failure of an open operation from deleting what it may have created.
+    fn keep_results(&mut self, operation: &Operation) {
+        if let Some(forgotten) = &mut self.forgotten {
+            forgotten.from = forgotten
+                .from
+                .min(operation.created_at.saturating_sub(SKEW));
+        }
+        if operation.kind == OperationKind::Fork
+            && let Some(fork) = self.operations.get_mut(&operation.id)
+        {
+            // This includes failed children, which a user may have started since.
+            let results = (0..operation.count).map(|child| (child, ChildResult::default()));
+            Arc::make_mut(fork).results = results.collect();
+        }
+        if let Some(vm) = operation.vm.filter(|_| operation.has_arrived()) {
+            self.vms
+                .change(&vm, |vm| vm.source = VmSource::Snapshot(operation.snapshot));
+        }
+    }
+
+    /// Keeps users' objects from expiring, since any lifetime may have been extended or removed. Objects leave their
+    /// leases, which may then end. The leases of maps and builds hold only temporary objects.
+    fn suspend_lifetimes(&mut self) {
+        let ends: BTreeMap<LeaseId, Millis> = (self.leases.iter())
+            .filter(|(id, _)| !self.builds.contains_key(&BuildId(id.0)))
+            .filter(|(id, _)| self.maps.values().all(|map| map.lease != Some(**id)))
+            .map(|(id, lease)| (*id, lease.expires_at))
+            .collect();
+        let end_of = |life| match life {
+            Life::Unbounded => None,
+            Life::Until(end) => Some(end),
+            Life::Leased(lease) => ends.get(&lease).copied(),
+        };
+
+        for vm in Vec::from_iter(self.vms.values().cloned()) {
+            let end = end_of(vm.life);
+            if let Some(end) = end {
+                self.vms.change(&vm.id, |vm| vm.life = Life::Until(end));
+            }
+            if end.is_some() || vm.serving.sandbox.is_some() {
+                self.review_mut().kept_vms.insert(vm.id);
+            }
+        }
+
+        let snapshots = self
+            .snapshots
+            .values()
+            .filter(|one| !one.template.is_resized);
+        let snapshots = snapshots.filter_map(|one| Some((one.id, end_of(one.life)?)));
+        for (id, end) in Vec::from_iter(snapshots) {
+            if let Some(snapshot) = self.snapshots.get_mut(&id) {
+                Arc::make_mut(snapshot).life = Life::Until(end);
+            }
+            self.review_mut().kept_snapshots.insert(id);
+        }
+    }
+
+    /// Adds the nodes of a `newer` state that have joined after the restored backup. One whose name is taken gets its
+    /// number appended.
+    pub fn admit_newer_nodes(&mut self, newer: &State) {
+        for node in newer.nodes.values().filter(|node| node.has_started()) {
+            if self.nodes.contains_key(&node.id) || self.was_removed(node.id) {
+                continue;
+            }
+
+            let mut name = node.name.clone();
+            if self.nodes.values().any(|other| other.name == name) {
+                name = format!("{name:.40}-{}", node.id);
+            }
+            let admitted = Node {
+                is_ephemeral: node.is_ephemeral,
+                schedulable: node.schedulable,
+                labels: node.labels.clone(),
+                ..Node::new(node.id, &name, &node.address, node.created_at)
+            };
+            self.nodes.insert(node.id, Arc::new(admitted));
+            self.next_node = self.next_node.max(node.id + 1);
+            self.await_report(node.id);
+        }
+    }
+
+    fn await_report(&mut self, node: NodeId) {
+        let review = self.review_mut();
+        review.skipped_nodes.remove(&node);
+        review.unreported.insert(node);
+    }
+
+    /// Prepares the newest remaining state for further use, so only lost nodes can have acted on later changes. Deletes
+    /// all join tokens, since they may have been used in the meantime.
+    pub fn recover(&mut self, now: Millis, users: Users) {
         let from = self.newest().saturating_sub(SKEW);
         let before = self.forgotten.as_ref();
         self.forgotten = Some(Forgotten {
@@ -94,6 +242,13 @@ impl State {
             to: before.map_or(now, |before| before.to.max(now)),
         });
 
+        if self.has_feature(RESTORE_REVIEW) {
+            let review = Arc::make_mut(&mut self.review);
+            review
+                .skipped_nodes
+                .extend(self.next_node..self.next_node + NUMBERS_LEFT_OUT);
+            review.unreported = self.nodes.keys().copied().collect();
+        }
         self.next_node += NUMBERS_LEFT_OUT;
         self.tokens.clear();
         if users == Users::Revoke {
@@ -144,6 +299,9 @@ impl State {
     ) -> Result<NodeId, Rejection> {
         names::check_name("name", name)?;
         let old: Vec<String> = self.nodes.values().map(|node| node.name.clone()).collect();
+
+        // No host is left that could be newer than the state.
+        self.review = Arc::default();
 
         // Suspended VMs then go to the new node directly.
         for node in self.nodes.values_mut() {
@@ -212,6 +370,7 @@ impl State {
         let next = self.next_node;
         if let Some(number) = number {
             self.next_node = number;
+            self.await_report(number);
         }
         let number = add_node(self, now, name, address, None);
         self.next_node = self.next_node.max(next);

@@ -293,6 +293,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::resources::proposals());
     all.extend(samples::isolation::proposals());
     all.extend(samples::cpu_features::proposals());
+    all.push(samples::review::proposal());
     all.extend(samples::resizing::proposals());
     all.extend(samples::failure_causes::proposals());
     all.extend(samples::elastic::proposals());
@@ -305,7 +306,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 14] {
+fn third_states() -> [(String, State); 15] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -361,6 +362,7 @@ fn third_states() -> [(String, State); 14] {
             features::SEALED_TOKENS.to_owned(),
             samples::gateway::with_kept_tokens(full.clone()),
         ),
+        samples::review::state(),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),
     ]

@@ -181,6 +181,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::ReassignResume(_)
         | Command::ClaimVms(_)
         | Command::ReassignVms(_)
+        | Command::ReportHost(_)
         | Command::PlaceMap(_)
         | Command::TakeMap(_)
         | Command::ReportMap(_)

@@ -5,9 +5,18 @@
 //! The file format is: `MAGIC`, a version byte, three parts with their lengths (the description, the state, and the
 //! private key, which may be empty), and a SHA-256 of everything before.
 
+use std::{collections::BTreeMap, fs};
+
 use domain::{
-    self, ClusterId, Millis, Published, State, Violation,
+    self, ClusterId, FoundCondition, FoundVm, Millis, Published, State, Violation, VmId,
     codec::{self, CodecError},
+};
+use os::files::if_there;
+use qemu::{
+    exits::Cause,
+    layout::Layout,
+    names::VmName,
+    record::{RecordError, Stage, VmRecord},
 };
 use raft::node::Position;
 use serde::{Deserialize, Serialize};
@@ -201,6 +210,35 @@ fn cut_off(bytes: &[u8], expected: u64) -> BackupError {
         there: bytes.len(),
         expected,
     }
+}
+
+/// The VMs that have run on a host according to their records, for the comparison with a backup. A record does not show
+/// whether its process is paused or frozen, or has ended while no agent ran.
+pub fn recorded_vms(layout: &Layout) -> Result<BTreeMap<VmId, FoundVm>, RecordError> {
+    let mut vms = BTreeMap::new();
+    for entry in if_there(fs::read_dir(layout.vms()))?.into_iter().flatten() {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let Ok(id) = name.parse() else { continue };
+        let record = VmRecord::load(&layout.vm(&VmName(name)))?;
+        let Some(record) = record.filter(|record| record.has_run) else {
+            continue;
+        };
+
+        let was_stopped = record
+            .exits
+            .last
+            .is_some_and(|end| end.cause == Cause::Stopped);
+        let condition = match (record.stage, record.stays_paused) {
+            (Stage::Running, true) => FoundCondition::Held,
+            (Stage::Running, false) => FoundCondition::Running,
+            (Stage::Ended, true) => FoundCondition::Suspended,
+            (Stage::Ended, false) if was_stopped => FoundCondition::Stopped,
+            (Stage::Ended | Stage::Preparing, _) => FoundCondition::Ended,
+        };
+        let boot = record.boot;
+        vms.insert(id, FoundVm { boot, condition });
+    }
+    Ok(vms)
 }
 
 #[cfg(test)]

@@ -117,6 +117,7 @@ struct Point {
 fn lost_with(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
     state.vms.of(node).filter(|vm| {
         vm.ha == Ha::Restore
+            && !state.is_unconfirmed(vm.id)
             && vm.group.is_none()
             && matches!(intended_power(state, vm), Power::Running | Power::Paused)
             && !matches!(vm.phase, Phase::Stopped | Phase::Failed)

@@ -125,6 +125,7 @@ pub(super) fn set(
             let id = vm.id;
             check(state, by, &vm.ownership.owner, now, life)?;
             state.vms.change(&id, |vm| vm.life = life);
+            state.confirm_life(id);
             Ok(Response::Vm(id))
         }
         ObjectName::Snapshot(name) => {
@@ -135,6 +136,9 @@ pub(super) fn set(
             rescue::check_keeping(state, snapshot)?;
             if let Some(snapshot) = state.snapshots.get_mut(&id) {
                 Arc::make_mut(snapshot).life = life;
+            }
+            if state.review.kept_snapshots.contains(&id) {
+                state.review_mut().kept_snapshots.remove(&id);
             }
             Ok(Response::Snapshot(id))
         }
@@ -208,7 +212,7 @@ impl State {
             .collect();
         let ended: BTreeSet<LeaseId> = leases.iter().copied().collect();
 
-        let snapshots = of_snapshots(self, |lifetime| match lifetime {
+        let mut snapshots = of_snapshots(self, |lifetime| match lifetime {
             Life::Unbounded => false,
             Life::Until(end) => end <= now,
             Life::Leased(lease) => ended.contains(&lease),
@@ -216,7 +220,10 @@ impl State {
         let leased = leases.iter().flat_map(|lease| self.vms.leased(*lease));
         let maps = self.maps.values();
         let maps = maps.filter(|map| map.kept_until().is_some_and(|end| end <= now));
-        let vms: Vec<VmId> = self.vms.ending_by(now).chain(leased).collect();
+        let mut vms: Vec<VmId> = self.vms.ending_by(now).chain(leased).collect();
+
+        vms.retain(|id| !self.review.kept_vms.contains(id));
+        snapshots.retain(|id| !self.review.kept_snapshots.contains(id));
         Overdue {
             vms,
             snapshots,

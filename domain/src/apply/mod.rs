@@ -49,6 +49,7 @@ mod reset;
 mod resize;
 mod resized;
 mod resume;
+mod review;
 mod schedule;
 mod secrets;
 mod serving;
@@ -84,6 +85,7 @@ pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub use devices::find_device;
 pub use fork::{memory_of_children, places_of_fork};
 pub(super) use membership::add_node;
+pub(super) use operation::fail_operation;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
 
@@ -139,6 +141,7 @@ fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Out
     state.snapshots.reindex();
     // A refusal changes nothing, so it has no events.
     if outcome.is_ok() {
+        review::conclude(state);
         devices::assign(state);
         before.tell(state, now);
     }
@@ -194,6 +197,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetServing(c) => serving::change(state, by, now, &c.vm, c.change),
         Command::ReportPorts(c) => published::report(state, c.vm, &c.ports),
         Command::ReportVms(c) => vm::report(state, now, c.node, &c.reports),
+        Command::ReportHost(c) => review::report(state, now, c),
         Command::ReportSteps(c) => vm::report_steps(state, c.vm, c.boot, &c.failed),
 
         Command::CreateSnapshot(c) => capture::create_snapshot(state, by, now, c),

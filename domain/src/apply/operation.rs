@@ -281,7 +281,7 @@ pub(super) fn give_up(state: &mut State, now: Millis, command: &FailOperation) -
 }
 
 /// Fails an operation and, for a group fork, all its other operations. Never refused: the operation may have ended.
-pub(super) fn fail_operation(
+pub(crate) fn fail_operation(
     state: &mut State,
     now: Millis,
     id: OperationId,

@@ -11,8 +11,13 @@ use crate::{
     response::Rejection,
 };
 
-/// Refuses a VM that is being reset, suspended, resumed or moved.
+/// Refuses a VM that is being reset, suspended, resumed or moved, or that a restore has left unconfirmed.
 pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    if state.is_unconfirmed(vm.id) {
+        let nodes = state.unreported_nodes();
+        return Err(wrong_state(vm, Problem::Unconfirmed { nodes }));
+    }
+
     match open_of(state, vm.id, is_exclusive) {
         None => Ok(()),
         // The message may contain the operation's id: the id reveals nothing to users who only share the VM.

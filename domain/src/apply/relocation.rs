@@ -176,7 +176,7 @@ pub(super) fn relocate(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeI
 }
 
 /// A VM and the other members of its group on its node.
-fn with_group(state: &State, vm: &Arc<Vm>) -> Vec<Arc<Vm>> {
+pub(super) fn with_group(state: &State, vm: &Arc<Vm>) -> Vec<Arc<Vm>> {
     let Some(group) = &vm.group else {
         return vec![Arc::clone(vm)];
     };

@@ -117,6 +117,12 @@ pub(super) fn change(
         vm.serving = Arc::new(serving);
         set_life(vm, now);
     });
+    if matches!(
+        change,
+        ServingChange::Timeout(_) | ServingChange::Retention(_)
+    ) {
+        state.confirm_life(vm.id);
+    }
     Ok(Response::Vm(vm.id))
 }
 

@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    Build, Certificate, Image, IsolationLimit, Lease, Map, Node, Operation, RemovedNode, Secret,
-    Token, Vault,
+    Build, Certificate, Image, IsolationLimit, Lease, Map, Node, Operation, RemovedNode, Review,
+    Secret, Token, Vault,
     bucket::{Bucket, SecondCopies},
     values::Millis,
     volume::Volume,
@@ -86,6 +86,8 @@ pub struct State {
     pub volumes: OwnedMap<VolumeId, Volume>,
     /// Limits on nested virtualization and emulation, by owner: see [`State::nested_allowance`].
     pub isolation_limits: BTreeMap<String, IsolationLimit>,
+    /// Empty unless the state was restored.
+    pub review: Arc<Review>,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.

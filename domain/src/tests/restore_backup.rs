@@ -93,11 +93,212 @@ fn a_fork_that_was_under_way_is_not_given_up_before_its_node_is_back() {
     let capture = world.capture("a", Some("s"));
     let expiry = |world: &World, id| world.state.operations[&id].expires_at;
     let before = expiry(&world, capture);
-    world.state.restore_backup(2 * HOUR, Users::Keep);
+    world.state.recover(2 * HOUR, Users::Keep);
     check(&world.state).unwrap();
     assert!(
         expiry(&world, fork) > 10 * HOUR,
         "its children may be running"
     );
     assert_eq!(expiry(&world, capture), before);
+}
+
+/// A cluster with the running VM `a` on node 1.
+fn with_vm() -> (World, VmId) {
+    let mut world = World::upgraded();
+    world.by = Actor::cluster();
+    let mut command = world.vm("a");
+    command.candidates = online([1]);
+    let id = world.run(command);
+    (world, id)
+}
+
+fn restore(world: &mut World) {
+    world.now = 2 * HOUR;
+    world.state.restore_backup(world.now, Users::Keep);
+    check(&world.state).unwrap();
+    let stored = codec::encode_state(&world.state);
+    assert_eq!(codec::decode_state(&stored).unwrap(), world.state);
+}
+
+fn follow(world: &mut World, node: NodeId, vms: &[(VmId, u64, FoundCondition)]) {
+    let vms = vms
+        .iter()
+        .map(|&(id, boot, condition)| (id, FoundVm { boot, condition }));
+    world.ok(ReportHost {
+        node,
+        vms: vms.collect(),
+        ..Default::default()
+    });
+}
+
+fn suspend(world: &mut World) {
+    let operation = OperationId(world.id());
+    world.ok(SuspendVm {
+        operation,
+        vm: "a".into(),
+        mode: CaptureMode::Auto,
+        expires_at: HOUR,
+        boots_on_resume: false,
+    });
+    world.ready(operation);
+    world.children(operation, &[(0, "")]);
+}
+
+fn conflicts(world: &World) -> String {
+    world.state.open_conflicts(&world.by, world.now).join("\n")
+}
+
+#[test]
+fn a_vm_that_was_resumed_since_keeps_running() {
+    let (mut world, id) = with_vm();
+    suspend(&mut world);
+    let found = FoundVm {
+        boot: 2,
+        condition: FoundCondition::Running,
+    };
+    let dry_run = world.state.conflicts_with_host(1, &[(id, found)].into());
+    assert!(dry_run[0].contains("was resumed"), "{dry_run:?}");
+
+    restore(&mut world);
+    follow(&mut world, 1, &[(id, 2, FoundCondition::Running)]);
+    assert_eq!(
+        (world.find("a").power, world.find("a").boot),
+        (Power::Running, 2)
+    );
+    assert_eq!(conflicts(&world), "");
+}
+
+#[test]
+fn the_newest_host_gets_the_vm_in_any_order_of_reports() {
+    use FoundCondition::*;
+    for (left, boot, newest) in [
+        (Held, 1, Running),
+        (Frozen, 2, Frozen),
+        (Suspended, 3, Stopped),
+        (Ended, 2, Paused),
+    ] {
+        for order in [[1, 2], [2, 1]] {
+            let (mut world, id) = with_vm();
+            restore(&mut world);
+            for node in order {
+                let found = if node == 1 {
+                    (id, 1, left)
+                } else {
+                    (id, boot, newest)
+                };
+                follow(&mut world, node, &[found]);
+            }
+            assert_eq!((world.find("a").node, world.find("a").boot), (2, boot));
+            assert!(world.state.has_remains(1, id) && !world.state.has_remains(2, id));
+            assert_eq!(conflicts(&world), "");
+        }
+    }
+}
+
+#[test]
+fn a_vm_without_a_live_guest_waits_for_all_nodes() {
+    let (mut world, id) = with_vm();
+    suspend(&mut world);
+    restore(&mut world);
+    follow(&mut world, 1, &[(id, 1, FoundCondition::Suspended)]);
+    let refusal = world.power("a", PowerAction::Stop).unwrap_err();
+    assert!(refusal.to_string().contains("removed: n2"), "{refusal}");
+
+    world.ok(DeleteNode {
+        node: "n2".into(),
+        force: true,
+    });
+    assert_eq!(world.find("a").power, Power::Suspended);
+    assert_eq!(conflicts(&world), "");
+}
+
+#[test]
+fn a_newer_suspension_keeps_its_files_until_a_user_decides() {
+    let (mut world, id) = with_vm();
+    world.now = HOUR / 2;
+    suspend(&mut world);
+    restore(&mut world);
+    follow(&mut world, 1, &[(id, 2, FoundCondition::Suspended)]);
+    follow(&mut world, 2, &[]);
+    assert!(conflicts(&world).contains("suspended after the backup"));
+    assert!(world.state.kept_period(2).unwrap().contains(made(1)));
+
+    world.power("a", PowerAction::Start).unwrap();
+    assert_eq!((world.find("a").boot, &world.find("a").disk), (3, &None));
+    assert!(!world.state.kept_period(2).unwrap().contains(made(1)));
+}
+
+#[test]
+fn a_second_live_guest_is_reported_and_not_ended() {
+    let (mut world, id) = with_vm();
+    restore(&mut world);
+    follow(&mut world, 1, &[(id, 2, FoundCondition::Running)]);
+    follow(&mut world, 2, &[(id, 1, FoundCondition::Running)]);
+    assert!(world.state.may_have_forgotten(id, 2));
+    assert!(conflicts(&world).contains("n2 has it too"));
+    follow(&mut world, 2, &[]);
+    assert_eq!(conflicts(&world), "");
+}
+
+#[test]
+fn an_open_fork_keeps_its_children_and_starts_none_again() {
+    let (mut world, id) = with_vm();
+    let fork = world.fork("a", 2, None);
+    world.drain("n1");
+    restore(&mut world);
+    assert!(!world.state.has_operation(id) && world.state.nodes[&1].drain.is_none());
+
+    follow(&mut world, 1, &[]);
+    follow(
+        &mut world,
+        2,
+        &[(fork.child(0), 1, FoundCondition::Running)],
+    );
+    assert_eq!(world.state.vms[&fork.child(0)].phase, Phase::Running);
+    assert_eq!(world.state.vms[&fork.child(1)].phase, Phase::Failed);
+}
+
+#[test]
+fn nothing_expires_until_its_lifetime_is_set_again() {
+    let lease = LeaseId(5);
+    for life in [Life::Until(HOUR), Life::Leased(lease)] {
+        let (mut world, id) = with_vm();
+        world.publish_snapshot("a", "s");
+        world.ok(CreateLease {
+            id: lease,
+            ttl: HOUR,
+        });
+        let set = |world: &mut World, life| {
+            for object in [ObjectName::Vm("a".into()), ObjectName::Snapshot("s".into())] {
+                world.ok(SetLife { object, life });
+            }
+        };
+        set(&mut world, life);
+        restore(&mut world);
+        world.ok(Expire);
+        assert_eq!(conflicts(&world).matches("fpagent keep").count(), 2);
+
+        set(&mut world, Life::Until(3 * HOUR));
+        let overdue = world.state.overdue(3 * HOUR);
+        assert_eq!((overdue.vms, overdue.snapshots.len()), (vec![id], 1));
+    }
+}
+
+#[test]
+fn a_newer_node_counts_as_removed_only_after_its_removal() {
+    let (mut world, _) = with_vm();
+    let backup = world.state.clone();
+    let node = world.join("n3");
+    Arc::make_mut(world.state.nodes.get_mut(&node).unwrap()).start_by = None;
+    let newer = std::mem::replace(&mut world.state, backup);
+    restore(&mut world);
+    assert!(!world.state.was_removed(node));
+
+    world.state.admit_newer_nodes(&newer);
+    assert!(world.state.awaits_report(node));
+    world.ok(DeleteNode {
+        node: "n3".into(),
+        force: true,
+    });
+    assert!(world.state.was_removed(node));
 }

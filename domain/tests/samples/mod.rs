@@ -16,6 +16,7 @@ pub mod isolation;
 pub mod memory_layers;
 pub mod resizing;
 pub mod resources;
+pub mod review;
 mod states;
 pub mod templates;
 

@@ -52,6 +52,10 @@ pub(super) fn check_permission(
         (PeerRole::Local, Permission::Role(_)) | (PeerRole::Joiner { .. }, Permission::Token) => {
             return Ok(());
         }
+        (PeerRole::Node(id), _) if state.review.skipped_nodes.contains(id) => format!(
+            "node {id} has joined after the state that the cluster was restored to: restore a newer backup, or \
+             restore on a node that still has its log"
+        ),
         (PeerRole::Node(id), Permission::Node | Permission::RaftMember) => {
             if !state.was_removed(*id) {
                 return Ok(());

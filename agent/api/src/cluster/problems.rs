@@ -61,6 +61,7 @@ None => format!("node {name} is offline: start its agent (fpagent run)"),
     problems.extend(doctor::authority::problems(cluster, &state));
     problems.extend(upgrade::upgrade_blockers(&state));
     problems.extend(host.density.problems());
+    problems.extend(state.open_conflicts(by, cluster.now()));
     if by.is_admin {
         problems.extend(store_problems(&state, host, storage));
     }

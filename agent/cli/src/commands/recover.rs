@@ -41,7 +41,7 @@ pub(super) fn say_what_is_next(
     incarnation: Ulid,
 ) -> Result<(), Failure> {
     context.say(format_args!(
-        "  start it             fpagent run --data-dir {}",
+        "  start it             systemctl start fpagent, or fpagent run --data-dir {} with its usual options",
         data_dir.display()
     ))?;
     context.say(format_args!(
@@ -143,7 +143,7 @@ fn follow(
         "\n{name} follows the incarnation {incarnation}."
     ))?;
     context.say(format_args!(
-        "  start it            fpagent run --data-dir {}",
+        "  start it            systemctl start fpagent, or fpagent run --data-dir {} with its usual options",
         args.data_dir.display()
     ))
 }

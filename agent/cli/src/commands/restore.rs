@@ -4,10 +4,14 @@
 use std::sync::Arc;
 
 use client::failure::Failure;
-use common::backup::Backup;
+use common::{backup::Backup, cluster::clock};
 use domain::Users;
 use serde::Serialize;
-use trust::{authority::Authority, identity::DataDir, replacement::Known};
+use trust::{
+    authority::Authority,
+    identity::{DataDir, Identity},
+    replacement::Known,
+};
 use ulid::Ulid;
 
 use super::{backup::load, init::check_args, recover};
@@ -32,6 +36,8 @@ struct Restored<'a> {
     name: &'a str,
     /// The node's incarnation of the cluster after the restore.
     incarnation: String,
+    /// Where the backup disagrees with this host, and how to settle it.
+    conflicts: &'a [String],
 }
 
 pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
@@ -78,14 +84,15 @@ fn on_existing_node(
     users: Users,
 ) -> Result<(), Failure> {
     let mut node = StoppedNode::open(data)?;
-    let id = node.identity.node;
     let name = node.identity.name.clone();
+    let conflicts = node.conflicts(backup)?;
     if !args.yes {
         if context.for_people() {
             context.lines(&view.lines())?;
             context.say(format_args!("\n{}", WARNING.replace("NODE", &name)))?;
+            say_conflicts(context, &conflicts)?;
         } else {
-            print_data(context, view, false, id, &name, node.identity.incarnation)?
+            print_data(context, view, false, &node.identity, &conflicts)?
         }
         return Err(Failure::refused(
             format!("{name} would be restored to this state"),
@@ -95,9 +102,10 @@ fn on_existing_node(
 
     let incarnation = node.restore(backup, users)?;
     if !context.for_people() {
-        return print_data(context, view, true, id, &name, incarnation);
+        return print_data(context, view, true, &node.identity, &conflicts);
     }
     context.lines(&view.lines())?;
+    say_conflicts(context, &conflicts)?;
     context.say(format_args!(
         "\n{name} continues from this backup, as the only voter of the cluster."
     ))?;
@@ -108,7 +116,15 @@ const WARNING: &str = "\
 With --yes, NODE continues from this backup as the only voter of the cluster. Its own newer state is discarded.
   The cluster then knows nothing that happened after the backup. VMs, snapshots and images of that time stay on their
   nodes. Such VMs keep running, unknown to the cluster (`fpagent doctor` lists them). VMs that were deleted after the
-  backup are shown as failed. The current log stays in the data directory, unused.";
+  backup are shown as failed. The current log stays in the data directory, unused.
+  Each other node is compared with the backup when it follows. `fpagent status` then lists what is left to settle.";
+
+fn say_conflicts(context: &Context, conflicts: &[String]) -> Result<(), Failure> {
+    if conflicts.is_empty() {
+        return Ok(());
+    }
+    context.say(format_args!("\nConflicts:\n  {}", conflicts.join("\n  ")))
+}
 
 /// The old cluster may still run, and two clusters would delete each other's objects.
 fn with_read_only_bucket(mut backup: Backup) -> Backup {
@@ -146,6 +162,10 @@ fn on_new_node(
         None => None,
     };
 
+    let mut restored = backup.state.clone();
+    restored.restore_backup(clock::of_host(), users);
+    let conflicts = backup.state.conflicts_with_restored(&restored);
+
     data.check(None, &new.name)?;
     let identity = offline::restore_new(&data, new, backup, authority, known, users)?;
 
@@ -155,11 +175,10 @@ fn on_new_node(
         );
     }
     if !context.for_people() {
-        let id = identity.node;
-        let name = &identity.name;
-        return print_data(context, view, true, id, name, identity.incarnation);
+        return print_data(context, view, true, &identity, &conflicts);
     }
     context.lines(&view.lines())?;
+    say_conflicts(context, &conflicts)?;
     context.say(format_args!(
         "\n{} is node {} and the only voter of the cluster, which continues from this backup.",
         identity.name, identity.node
@@ -206,15 +225,15 @@ fn print_data(
     context: &Context,
     backup: &BackupView,
     done: bool,
-    node_id: u64,
-    name: &str,
-    incarnation: Ulid,
+    identity: &Identity,
+    conflicts: &[String],
 ) -> Result<(), Failure> {
     context.data(&Restored {
         backup,
         done,
-        node_id,
-        name,
-        incarnation: incarnation.to_string(),
+        node_id: identity.node,
+        name: &identity.name,
+        incarnation: identity.incarnation.to_string(),
+        conflicts,
     })
 }

@@ -13,8 +13,12 @@ use std::{
 };
 
 use client::failure::{Failure, chain};
-use common::{backup::Backup, cluster::clock};
+use common::{
+    backup::{Backup, recorded_vms},
+    cluster::clock,
+};
 use domain::{Certificate, ClusterId, Millis, NodeId, Rejection, State, Users};
+use qemu::{layout::Layout, record::RecordError};
 use raft::node::{BeginError, Position, StartError, StoredMember};
 use trust::{
     TrustError,
@@ -73,6 +77,8 @@ pub enum RecoveryError {
     OtherAuthority,
     #[error("the backup's state does not accept the node")]
     Refused(#[source] Rejection),
+    #[error("cannot compare the backup with the VMs of this host")]
+    Record(#[from] RecordError),
     /// The new log cannot be written.
     #[error("the state cannot be written")]
     Begin(#[from] BeginError),
@@ -147,7 +153,7 @@ impl StoppedNode {
     pub fn continue_alone(&mut self, stored: &StoredMember) -> Result<Ulid, RecoveryError> {
         self.may_continue_alone(stored)?;
         let mut state = State::clone(&stored.app);
-        state.restore_backup(clock::of_host(), Users::Keep);
+        state.recover(clock::of_host(), Users::Keep);
         state.inherit_bucket(Ulid::new().random());
         let after = Position {
             term: stored.term.max(stored.last.term),
@@ -174,6 +180,30 @@ impl StoppedNode {
     /// Makes the node the only voter of a new incarnation that starts with the state of a backup. Returns the new
     /// incarnation.
     pub fn restore(&mut self, backup: &Backup, users: Users) -> Result<Ulid, RecoveryError> {
+        let state = self.restored_state(backup, users)?;
+        let incarnation = self.begin(&state, backup.about.position())?;
+        self.note("restore", "ok")?;
+        Ok(incarnation)
+    }
+
+    /// Lists where a backup disagrees with this host. Changes nothing.
+    pub fn conflicts(&self, backup: &Backup) -> Result<Vec<String>, RecoveryError> {
+        let restored = self.restored_state(backup, Users::Keep)?;
+        let found = recorded_vms(&Layout::at(self.data.root()))?;
+
+        let mut conflicts = backup.state.conflicts_with_host(self.identity.node, &found);
+        conflicts.extend(backup.state.conflicts_with_restored(&restored));
+        if self.inspect().is_err() {
+            conflicts.push(
+                "this node has no readable log, so nodes that joined after the backup cannot follow, and their VMs \
+                 stay unknown: if there are any, restore on a node that has its log"
+                    .to_owned(),
+            );
+        }
+        Ok(conflicts)
+    }
+
+    fn restored_state(&self, backup: &Backup, users: Users) -> Result<State, RecoveryError> {
         let own = ClusterId(self.identity.cluster.0);
         if backup.cluster() != own {
             return Err(RecoveryError::OtherCluster {
@@ -197,10 +227,11 @@ impl StoppedNode {
                 .admit(now, Some(me), name, &self.identity.advertise)
                 .map_err(RecoveryError::Refused)?;
         }
-
-        let incarnation = self.begin(&state, backup.about.position())?;
-        self.note("restore", "ok")?;
-        Ok(incarnation)
+        // A lost log is a usual reason for a restore. `conflicts` reports it.
+        if let Ok(stored) = self.inspect() {
+            state.admit_newer_nodes(&stored.app);
+        }
+        Ok(state)
     }
 
     /// Starts an incarnation with this node as the only voter. The log is written first; the incarnation takes effect
@@ -275,6 +306,7 @@ impl From<RecoveryError> for Failure {
                  directory certs of a remaining node"
             }
             RecoveryError::Refused(_) => "choose another --name",
+            RecoveryError::Record(_) => "repair or remove the record in the directory vms",
             RecoveryError::Begin(_) => "nothing was changed: repair the disk, and try again",
             RecoveryError::Audit(_) => "repair the disk before you start the agent",
         };

@@ -47,6 +47,8 @@ pub(super) async fn remove(node: &Node, since: Instant) {
     );
     let Some(id) = dead
         .into_iter()
+        // A restored state does not know what such a node has.
+        .filter(|id| !state.awaits_report(*id))
         .find(|id| state.is_dispensable(*id, &online))
     else {
         return;

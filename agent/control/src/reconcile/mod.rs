@@ -11,6 +11,7 @@ mod observe;
 pub mod plan;
 pub mod removal;
 mod restart;
+mod review;
 pub mod schedules;
 pub mod sleep;
 pub mod survey;
@@ -169,6 +170,7 @@ pub async fn run(node: Arc<Node>) {
         metrics::planned(begun.elapsed());
 
         uses.note(&node, &state);
+        review::report_if_due(&node, &state);
         for action in actions {
             execute::execute(&node, &state, action);
         }

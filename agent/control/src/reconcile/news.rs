@@ -49,6 +49,7 @@ fn may_need(node: NodeId, state: &State, snapshot: &Snapshot) -> bool {
 fn has_other_changes(before: &State, state: &State) -> bool {
     state.version != before.version
         || state.features != before.features
+        || state.review != before.review
         || state.nodes != before.nodes
         || state.quotas != before.quotas
         || state.egress_limits != before.egress_limits

@@ -36,6 +36,10 @@ pub struct Now {
 
 /// Returns the actions for `node`.
 pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<Action> {
+    if state.awaits_report(node) {
+        return Vec::new();
+    }
+
     let mut planner = Planner {
         state,
         node,
@@ -50,7 +54,7 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
 
     let taken = taken_by_operations(state, node);
     for vm in observed.scope.vms_of(state, node) {
-        if !taken.contains(&vm.id) && !belongs_to_fork(state, vm) {
+        if !taken.contains(&vm.id) && !belongs_to_fork(state, vm) && !state.is_unconfirmed(vm.id) {
             planner.advance_vm(vm, now.host);
         }
     }
@@ -155,9 +159,8 @@ impl Planner<'_> {
             if status.busy || is_unidentified || captured.contains(id) {
                 continue;
             }
-            let has_left = tombstones
-                .get(&ObjectId::Left(*id))
-                .is_some_and(|left| left.nodes.contains(&self.node));
+            let has_left =
+                self.state.has_remains(self.node, *id) && !self.state.is_unconfirmed(*id);
             if has_left || tombstones.contains_key(&ObjectId::Vm(*id)) {
                 self.actions.push(Action::Destroy(*id));
             }

@@ -132,7 +132,8 @@ fn free_unused(
     pins: &PinWatch,
 ) -> Result<(), SweepError> {
     let layout = &engine.layout;
-    let forgotten = state.forgotten.as_ref();
+    let kept_period = state.kept_period(node);
+    let forgotten = kept_period.as_ref();
     let kept = kept_blobs(state, node);
     candidates
         .images
@@ -147,7 +148,7 @@ fn free_unused(
         free = unreferenced(&free, &referenced, in_flight, forgotten);
     }
     free.images
-        .retain(|name| is_disposable(state, layout, name));
+        .retain(|name| is_disposable(state, forgotten, layout, name));
     for path in free.paths() {
         remove(pins, layout, &path)?;
     }
@@ -163,12 +164,14 @@ fn free_unused(
 }
 
 /// False for a file of an image that is still arriving, or that dates from a period that the state has lost.
-fn is_disposable(state: &State, layout: &Layout, name: &str) -> bool {
+fn is_disposable(
+    state: &State,
+    forgotten: Option<&Forgotten>,
+    layout: &Layout,
+    name: &str,
+) -> bool {
     let path = layout.image(name);
-    let is_forgotten = state
-        .forgotten
-        .as_ref()
-        .is_some_and(|forgotten| is_of(forgotten, &path));
+    let is_forgotten = forgotten.is_some_and(|forgotten| is_of(forgotten, &path));
     let is_arriving = path.is_symlink()
         && unhex(name).is_some_and(|sha256| !state.holders_of_blob(&sha256).is_empty());
     !is_forgotten && !is_arriving

@@ -443,7 +443,9 @@ async fn compare(
                 Order::Forget { vm }
             }
             _ if !is_stopped || !is_current => continue,
+            _ if state.awaits_report(fence.node) || state.is_unconfirmed(id) => continue,
             Some(found) if found.node == fence.node => Order::Resume { vm, known_until },
+            _ if state.may_have_forgotten(id, fence.node) => continue,
             // The VM now lives on another node, or was deleted.
             _ => Order::End { vm },
         };

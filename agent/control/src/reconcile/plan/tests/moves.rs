@@ -106,3 +106,15 @@ fn a_vm_that_moved_while_stopped_boots_from_its_disk() {
     observed.caught_up = false;
     assert_eq!(plan(&state, NODE, 0, &observed), []);
 }
+
+#[test]
+fn a_restored_state_is_not_carried_out_before_the_hosts_confirm_it() {
+    let (mut state, mut observed) = (State::new(), idle_node());
+    let one = vm(1, Power::Suspended, Phase::Suspended, 1, 1, VmSource::Image);
+    state.vms.insert(one.id, Arc::new(one));
+    set_phase(&mut observed, VmId(1), VmPhase::Running { boot: 2 });
+    assert_eq!(plan(&state, NODE, 50, &observed), [Action::Kill(VmId(1))]);
+
+    state.restore_backup(40, domain::Users::Keep);
+    assert_eq!(plan(&state, NODE, 50, &observed), []);
+}

@@ -1,0 +1,255 @@
+//! Corrects a restored state by what the hosts have.
+//!
+//! After the backup, any VM may have been started, suspended or moved. So the restore marks all VMs as *unconfirmed*, and
+//! no node acts before it has sent [`ReportHost`]. A VM takes the node, boot and power of the newest report. A live guest
+//! confirms its VM at once. Anything else may be what a VM left behind when it continued elsewhere, so those VMs wait
+//! until every node has reported or is removed.
+
+use std::sync::Arc;
+
+use super::{completion::forget_stay, image, moving, relocation, removal, serving};
+use crate::{
+    FoundCondition, FoundVm, Millis, NodeId, ObjectId, Outcome, Phase, Power, ReportHost, Response,
+    Review, State, Unconfirmed, Vm, VmGap, VmId,
+};
+
+const MISSING: &str = "nothing of it is left on the nodes that have followed the restored backup: see `fpagent status`";
+
+/// Never refused. A node repeats its report when a duplicate is gone.
+pub(super) fn report(state: &mut State, now: Millis, report: &ReportHost) -> Outcome {
+    let node = report.node;
+    let review = state.review_mut();
+    review
+        .duplicates
+        .retain(|(vm, holder)| *holder != node || report.vms.contains_key(vm));
+    if !review.unreported.remove(&node) || !state.nodes.contains_key(&node) {
+        return Ok(Response::Done);
+    }
+
+    // A drain may have brought the last copies here. Unlisted files would be deleted.
+    for id in &report.images {
+        image::report(state, *id, node)?;
+    }
+    for id in &report.snapshots {
+        if let Some(snapshot) = state.snapshots.get_mut(id) {
+            Arc::make_mut(snapshot).nodes.insert(node);
+        }
+    }
+
+    for (id, found) in &report.vms {
+        let Some(vm) = state.vms.get(id).cloned() else {
+            continue;
+        };
+        if let Some(unconfirmed) = state.review.unconfirmed.get(id).copied() {
+            compare(state, now, &vm, unconfirmed, node, *found);
+        } else if vm.node != node {
+            set_aside(state, now, &vm, node, *found);
+        } else if found.boot > vm.boot && !state.has_operation(*id) {
+            // After a recovery, a node that counted as lost has returned with a longer log.
+            adopt(state, now, &vm, node, *found);
+        }
+    }
+    Ok(Response::Done)
+}
+
+impl Unconfirmed {
+    /// True if a host has nothing that the backup lacks: an earlier boot, or what the known suspension left.
+    pub(crate) fn covers(self, found: FoundVm) -> bool {
+        found.boot < self.boot
+            || (found.boot == self.boot && self.was_suspended && !found.is_live())
+    }
+}
+
+fn compare(
+    state: &mut State,
+    now: Millis,
+    vm: &Arc<Vm>,
+    mut unconfirmed: Unconfirmed,
+    node: NodeId,
+    found: FoundVm,
+) {
+    let is_covered = unconfirmed.covers(found);
+    let earlier = unconfirmed
+        .newest
+        .filter(|(other, _)| state.nodes.contains_key(other));
+    // A group changes its node only by a resume, which begins a new boot.
+    let may_have_moved = !is_covered && (vm.group.is_none() || found.boot > unconfirmed.boot);
+    if earlier.is_some_and(|(_, earlier)| earlier >= found) || (node != vm.node && !may_have_moved)
+    {
+        return set_aside(state, now, vm, node, found);
+    }
+
+    unconfirmed.newest = Some((node, found));
+    state.review_mut().unconfirmed.insert(vm.id, unconfirmed);
+    if is_covered {
+        return;
+    }
+
+    adopt(state, now, vm, node, found);
+    if found.is_live() {
+        state.review_mut().unconfirmed.remove(&vm.id);
+    }
+    if let Some((other, earlier)) = earlier
+        && let Some(vm) = state.vms.get(&vm.id).cloned()
+    {
+        set_aside(state, now, &vm, other, earlier);
+    }
+}
+
+/// Deals with what `node` has of a VM that lives elsewhere. It is deleted only if the VM has continued after it.
+fn set_aside(state: &mut State, now: Millis, vm: &Vm, node: NodeId, found: FoundVm) {
+    if node == vm.node {
+        return;
+    }
+
+    let is_handed_over = found.boot == vm.boot
+        && (found.condition == FoundCondition::Held || state.has_remains(node, vm.id));
+    if !found.is_live() && (found.boot < vm.boot || is_handed_over) {
+        moving::leave(state, now, vm, node);
+    } else {
+        spare(state, vm.id, node);
+        state.review_mut().duplicates.insert((vm.id, node));
+    }
+}
+
+/// Withdraws the backup's order to delete what a VM left on `node`, because the VM has returned since.
+fn spare(state: &mut State, vm: VmId, node: NodeId) {
+    let _never_refused = removal::purged(state, node, &[ObjectId::Left(vm)]);
+}
+
+/// Changes a VM so that the reconciler of `node` leaves it as it was found.
+fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, found: FoundVm) {
+    spare(state, vm.id, node);
+    if node != vm.node {
+        for member in relocation::with_group(state, vm) {
+            forget_stay(state, member.node, member.id);
+            let moved = Vm {
+                node,
+                ..Vm::clone(&member)
+            };
+            state.vms.insert(member.id, Arc::new(moved));
+        }
+    }
+
+    let (power, phase) = power_of(vm, node, found);
+    state.vms.change(&vm.id, |vm| {
+        vm.generation = (vm.generation + 1).max(found.boot);
+        vm.boot = found.boot;
+        vm.reported_boot = found.boot;
+        vm.power = power;
+        vm.phase = phase;
+        vm.disk = None;
+        vm.tentative = None;
+        vm.next_start = None;
+        vm.rests_from = None;
+    });
+    serving::follow_power(state, now, vm.id);
+
+    // A VM that a user has stopped while it was suspended has no memory to lose.
+    let was_stopped = vm.boot == found.boot && matches!(vm.power, Power::Stopped { .. });
+    let gaps = &mut state.review_mut().gaps;
+    if found.condition != FoundCondition::Suspended {
+        gaps.remove(&vm.id);
+    } else if !was_stopped {
+        gaps.insert(vm.id, (found.boot, VmGap::SuspendedSince));
+    }
+}
+
+fn power_of(vm: &Vm, node: NodeId, found: FoundVm) -> (Power, Phase) {
+    use FoundCondition::{Ended, Frozen, Held, Paused, Running, Stopped, Suspended};
+
+    let is_same_process = vm.node == node && vm.boot == found.boot;
+    match (found.condition, vm.power) {
+        // Only a new boot can have taken back a request to stop.
+        (_, Power::Stopped { .. }) if is_same_process => (vm.power, vm.phase),
+        (Held | Frozen, Power::Paused) if is_same_process => (Power::Paused, Phase::Paused),
+        (Running | Held | Frozen, _) => (Power::Running, Phase::Running),
+        (Paused, _) => (Power::Paused, Phase::Paused),
+        // The restart policy decides.
+        (Ended, _) => (Power::Running, Phase::Failed),
+        (Stopped | Suspended, _) => (Power::Stopped { force: false }, Phase::Stopped),
+    }
+}
+
+/// Confirms the remaining VMs once the last node has reported or is removed.
+pub(super) fn conclude(state: &mut State) {
+    if state.review.unconfirmed.is_empty() || !state.unreported_nodes().is_empty() {
+        return;
+    }
+
+    for (id, unconfirmed) in std::mem::take(&mut state.review_mut().unconfirmed) {
+        // A suspended VM needs no files of its own, nor does one that the removal of its node has restored.
+        let is_missing = state.vms.get(&id).is_some_and(|vm| {
+            unconfirmed.newest.is_none()
+                && vm.boot == unconfirmed.boot
+                && vm.power != Power::Suspended
+                && vm.phase != Phase::Failed
+        });
+        if !is_missing {
+            continue;
+        }
+
+        state
+            .review_mut()
+            .gaps
+            .insert(id, (unconfirmed.boot, VmGap::Missing));
+        state.vms.change(&id, |vm| {
+            // This includes a VM that had yet to start: it may run on a node that the state lacks.
+            if vm.counts_as_running() {
+                vm.phase = Phase::Failed;
+                vm.reported_boot = vm.boot;
+                vm.next_start = None;
+                MISSING.clone_into(&mut vm.reason);
+            }
+        });
+    }
+}
+
+impl State {
+    pub(crate) fn review_mut(&mut self) -> &mut Review {
+        Arc::make_mut(&mut self.review)
+    }
+
+    /// Lets a VM expire again, because a user has set its lifetime.
+    pub(super) fn confirm_life(&mut self, vm: VmId) {
+        if self.review.kept_vms.contains(&vm) {
+            self.review_mut().kept_vms.remove(&vm);
+        }
+    }
+
+    /// See [`Review::unconfirmed`].
+    pub fn is_unconfirmed(&self, vm: VmId) -> bool {
+        self.review.unconfirmed.contains_key(&vm)
+    }
+
+    /// True until `node` has said what it has after a restore. Until then, it must change nothing.
+    pub fn awaits_report(&self, node: NodeId) -> bool {
+        self.review.unreported.contains(&node)
+    }
+
+    /// The names of the nodes for which unconfirmed VMs wait.
+    pub(crate) fn unreported_nodes(&self) -> Vec<String> {
+        let members = self
+            .review
+            .unreported
+            .iter()
+            .filter_map(|id| self.nodes.get(id));
+        members.map(|node| node.name.clone()).collect()
+    }
+
+    /// The gaps of the VMs that were neither started nor deleted since.
+    pub(crate) fn open_gaps(&self) -> impl Iterator<Item = (&Arc<Vm>, VmGap)> {
+        self.review.gaps.iter().filter_map(|(id, (boot, gap))| {
+            Some((self.vms.get(id).filter(|vm| vm.boot == *boot)?, *gap))
+        })
+    }
+
+    /// True if `node` must not end a VM's process, although the state does not place the VM there: the state was
+    /// restored, and records neither the VM's deletion nor its departure from the node.
+    pub fn may_have_forgotten(&self, vm: VmId, node: NodeId) -> bool {
+        self.forgotten.is_some()
+            && self.nodes.contains_key(&node)
+            && !self.has_remains(node, vm)
+            && !self.tombstones.contains_key(&ObjectId::Vm(vm))
+    }
+}

@@ -1,0 +1,82 @@
+//! The comparison of a restored state with its hosts. `apply::review` explains the steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    ids::{NodeId, SnapshotId, VmId},
+    layout::layouts,
+};
+
+/// What a restored state still doubts. Entries may outlive their objects.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Review {
+    /// Numbers that nodes may have got in the forgotten period. They do not count as removed.
+    pub skipped_nodes: BTreeSet<NodeId>,
+    /// Nodes that have not reported what they have.
+    pub unreported: BTreeSet<NodeId>,
+    /// VMs that nothing may start, stop or move, because a node may have a newer state of them.
+    pub unconfirmed: BTreeMap<VmId, Unconfirmed>,
+    /// VMs whose newest state is unknown, each with its boot. The next start settles it.
+    pub gaps: BTreeMap<VmId, (u64, VmGap)>,
+    /// Second copies of VMs that are not known to be obsolete.
+    pub duplicates: BTreeSet<(VmId, NodeId)>,
+    /// VMs that do not expire until a user sets their lifetime again.
+    pub kept_vms: BTreeSet<VmId>,
+    /// Likewise for snapshots.
+    pub kept_snapshots: BTreeSet<SnapshotId>,
+}
+
+/// A VM as the backup had it, and the newest report of it so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unconfirmed {
+    pub boot: u64,
+    pub was_suspended: bool,
+    pub newest: Option<(NodeId, FoundVm)>,
+}
+
+/// Why the cluster cannot continue a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VmGap {
+    /// No node has reported the VM.
+    Missing,
+    /// The VM was suspended into a snapshot that the state lacks.
+    SuspendedSince,
+}
+
+/// What a host has of a VM. Of two hosts, the one with the greater value has the newer state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FoundVm {
+    pub boot: u64,
+    pub condition: FoundCondition,
+}
+
+/// The condition of a [`FoundVm`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FoundCondition {
+    /// The guest was paused for a move or a suspension, and still has its process.
+    Held,
+    /// That process has ended.
+    Suspended,
+    /// The process has ended without a request.
+    Ended,
+    Stopped,
+    /// The process does not answer, as when its watchdog has stopped it.
+    Frozen,
+    Paused,
+    Running,
+}
+
+impl FoundVm {
+    /// True if the VM cannot have continued on another host.
+    pub fn is_live(self) -> bool {
+        self.condition >= FoundCondition::Paused
+    }
+}
+
+layouts! {
+    struct Review { skipped_nodes, unreported, unconfirmed, gaps, duplicates, kept_vms, kept_snapshots }
+    struct Unconfirmed { boot, was_suspended, newest }
+    enum VmGap { 0: Missing, 1: SuspendedSince }
+    struct FoundVm { boot, condition }
+    enum FoundCondition { 0: Held, 1: Suspended, 2: Ended, 3: Stopped, 4: Frozen, 5: Paused, 6: Running }
+}

@@ -1,0 +1,150 @@
+//! Says where a backup disagrees with the hosts, and how to settle it: for `fpagent restore`, and later for `status`.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    Actor, FoundCondition, FoundVm, Life, Millis, NodeId, OperationState, Owned as _, Power, State,
+    Unconfirmed, Vm, VmGap, VmId,
+};
+
+const SUSPENDED_SINCE: &str = "was suspended after the backup, and counts as stopped: restore a newer backup to resume it, \
+    or boot its current disk with `fpagent vm start`";
+
+impl State {
+    /// The conflicts of this backup with what `node` has.
+    pub fn conflicts_with_host(
+        &self,
+        node: NodeId,
+        found: &BTreeMap<VmId, FoundVm>,
+    ) -> Vec<String> {
+        let mut conflicts = Vec::new();
+        for vm in self.vms.values() {
+            if let Some(conflict) = conflict_of(vm, node, found.get(&vm.id).copied()) {
+                conflicts.push(format!("VM {} {conflict}", vm.name_for(&Actor::cluster())));
+            }
+        }
+        for id in found.keys().filter(|id| !self.vms.contains_key(id)) {
+            conflicts.push(format!(
+                "VM {id} is on this host, but not in the backup: restore a newer backup to manage it"
+            ));
+        }
+        conflicts
+    }
+
+    /// The conflicts of this backup with the `restored` state that was made of it.
+    pub fn conflicts_with_restored(&self, restored: &State) -> Vec<String> {
+        let mut conflicts = Vec::new();
+        for node in restored.nodes.values() {
+            let name = &node.name;
+            match self.nodes.get(&node.id) {
+                None => conflicts.push(format!(
+                    "node {name} has joined after the backup: it stays a member, and follows like the others"
+                )),
+                Some(before) if before.drain.is_some() => conflicts.push(format!(
+                    "node {name} was being drained, and is only cordoned now: drain or uncordon it"
+                )),
+                Some(_) => {}
+            }
+        }
+        for open in self
+            .operations
+            .values()
+            .filter(|one| one.state == OperationState::Open)
+        {
+            conflicts.push(format!(
+                "operation {} was open, and counts as failed: its VMs stay as the hosts have them; repeat it if needed",
+                open.id
+            ));
+        }
+        conflicts.extend(restored.kept_beyond(&Actor::cluster(), Millis::MAX));
+        conflicts
+    }
+
+    /// The conflicts of a restored state that are not settled yet, as far as `by` may see them.
+    pub fn open_conflicts(&self, by: &Actor, now: Millis) -> Vec<String> {
+        let seen = |id: &VmId| self.vms.get(id).filter(|vm| vm.ownership.is_seen_by(by));
+        let mut conflicts = Vec::new();
+
+        let waiting = self.review.unconfirmed.keys().filter_map(seen).count();
+        if waiting > 0 {
+            conflicts.push(format!(
+                "{waiting} of the VMs may have changed since the restored backup, and wait until these nodes have \
+                 followed or are removed: {}",
+                self.unreported_nodes().join(", ")
+            ));
+        }
+
+        for (vm, gap) in self
+            .open_gaps()
+            .filter(|(vm, _)| vm.ownership.is_seen_by(by))
+        {
+            let conflict = match gap {
+                VmGap::SuspendedSince => SUSPENDED_SINCE,
+                VmGap::Missing => {
+                    "was found on no node after the restore: if it was moved since the backup, restore a newer one; \
+                     otherwise start or delete it"
+                }
+            };
+            conflicts.push(format!("VM {} {conflict}", vm.name_for(by)));
+        }
+
+        for (id, node) in &self.review.duplicates {
+            if let (Some(vm), Some(other)) = (seen(id), self.nodes.get(node)) {
+                conflicts.push(format!(
+                    "VM {} is on node {}, but node {} has it too: stop that node's agent, end the VM's process \
+                     there, delete DATA/vms/{id}, and start the agent",
+                    vm.name_for(by),
+                    self.node_name(vm.node),
+                    other.name
+                ));
+            }
+        }
+
+        conflicts.extend(self.kept_beyond(by, now));
+        conflicts
+    }
+
+    /// Describes the objects that would have expired by `time` without the restore.
+    fn kept_beyond(&self, by: &Actor, time: Millis) -> Vec<String> {
+        let is_over = |life| matches!(life, Life::Until(end) if end <= time);
+        let vms = (self.review.kept_vms.iter())
+            .filter_map(|id| self.vms.get(id))
+            .filter(|vm| is_over(vm.life) && vm.ownership.is_seen_by(by))
+            .map(|vm| ("vm", vm.name_for(by)));
+        let snapshots = (self.review.kept_snapshots.iter())
+            .filter_map(|id| self.snapshots.get(id))
+            .filter(|snapshot| is_over(snapshot.life) && snapshot.ownership.is_seen_by(by))
+            .map(|snapshot| ("snapshot", snapshot.name_for(by)));
+
+        vms.chain(snapshots)
+            .map(|(kind, name)| {
+                format!(
+                    "{name} does not expire, because its lifetime may have been extended after the backup: set it \
+                     with `fpagent keep {kind} {name}`, or delete it"
+                )
+            })
+            .collect()
+    }
+}
+
+fn conflict_of(vm: &Vm, node: NodeId, found: Option<FoundVm>) -> Option<&'static str> {
+    let Some(found) = found else {
+        return (vm.node == node && vm.power != Power::Suspended)
+            .then_some("is not on this host: let the node that has it follow, or delete it");
+    };
+
+    let is_same_boot = found.boot == vm.boot;
+    let is_still_stopped = is_same_boot && !vm.counts_as_running() && !found.is_live();
+    if Unconfirmed::of(vm).covers(found) || (is_still_stopped && vm.node == node) {
+        None
+    } else if found.condition == FoundCondition::Suspended {
+        Some(SUSPENDED_SINCE)
+    } else if vm.node != node {
+        Some("has come to this host after the backup: it stays as it is here")
+    } else if !is_same_boot {
+        Some("was resumed, started or reset after the backup: it stays as it is here")
+    } else {
+        (found.condition == FoundCondition::Stopped)
+            .then_some("was stopped after the backup: it stays stopped")
+    }
+}

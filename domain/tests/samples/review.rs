@@ -1,0 +1,49 @@
+//! Samples of the records that use the feature `restore-review`.
+
+use std::sync::Arc;
+
+use domain::{features::RESTORE_REVIEW, *};
+
+const FOUND: FoundVm = FoundVm {
+    boot: 3,
+    condition: FoundCondition::Frozen,
+};
+
+pub fn proposal() -> (String, Proposal) {
+    let report = ReportHost {
+        node: 2,
+        vms: [(VmId(1), FOUND)].into(),
+        snapshots: vec![SnapshotId(4)],
+        images: vec![ImageId(5)],
+    };
+    let proposal = Proposal {
+        request: None,
+        by: Actor::cluster(),
+        now: 1,
+        command: report.into(),
+    };
+    (RESTORE_REVIEW.to_owned(), proposal)
+}
+
+pub fn state() -> (String, State) {
+    let unconfirmed = Unconfirmed {
+        boot: 2,
+        was_suspended: true,
+        newest: Some((1, FOUND)),
+    };
+    let review = Review {
+        skipped_nodes: [9].into(),
+        unreported: [2].into(),
+        unconfirmed: [(VmId(1), unconfirmed)].into(),
+        gaps: [(VmId(2), (4, VmGap::SuspendedSince))].into(),
+        duplicates: [(VmId(3), 1)].into(),
+        kept_vms: [VmId(4)].into(),
+        kept_snapshots: [SnapshotId(5)].into(),
+    };
+    let state = State {
+        version: 3,
+        review: Arc::new(review),
+        ..State::new()
+    };
+    (RESTORE_REVIEW.to_owned(), state)
+}
