@@ -6,16 +6,14 @@ use domain::{NodeId, OperationState};
 use futures::FutureExt as _;
 
 use crate::{
-    runtime::{
-        chance, time,
-        trace::{self, event},
-    },
+    coverage::Mark,
+    runtime::{chance, time, trace::event},
     workload,
     world::{Membership, World},
 };
 
 #[derive(Debug, Clone, Copy)]
-enum Kind {
+pub enum Kind {
     Kill,
     /// Kills the agent, or cuts the power, at a failpoint.
     Crash,
@@ -23,18 +21,24 @@ enum Kind {
     PowerFailure,
     BrokenLink,
     Isolation,
+    /// A firewall drops the other nodes' connections to a node. Its own still work.
+    Unreachable,
+    /// The reverse of that.
+    Mute,
+    /// Either, between two nodes only.
+    FilteredLink,
     ClockJump,
     FullDisk,
     StalledDisk,
     MissingStore,
     Join,
-    /// A host is switched off for good after a notice.
+    /// A host is switched off or rebooted after a notice.
     Leave,
     /// A host vanishes for good.
     Loss,
 }
 
-const KINDS: [(u64, Kind); 13] = [
+const KINDS: [(u64, Kind); 16] = [
     (4, Kind::Kill),
     (6, Kind::Crash),
     (2, Kind::Hang),
@@ -44,6 +48,9 @@ const KINDS: [(u64, Kind); 13] = [
     (2, Kind::PowerFailure),
     (3, Kind::BrokenLink),
     (2, Kind::Isolation),
+    (1, Kind::Unreachable),
+    (1, Kind::Mute),
+    (1, Kind::FilteredLink),
     (1, Kind::ClockJump),
     (2, Kind::FullDisk),
     (2, Kind::StalledDisk),
@@ -59,6 +66,7 @@ pub enum Repair {
     Continue(NodeId),
     /// Switches a host off, and asks for the removal of its node.
     Remove(NodeId),
+    Reboot(NodeId),
     StartAgent(NodeId),
     MendLinks(Vec<(NodeId, NodeId)>),
     SetClock(NodeId),
@@ -151,13 +159,18 @@ pub fn silence(node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>
 }
 
 /// Breaks all links between `node` and the other nodes. Clients still reach it.
-pub fn isolate(node: NodeId, world: &World) -> Repair {
+pub fn isolate(node: NodeId, world: &mut World) -> Repair {
+    world
+        .hosts
+        .entry(node)
+        .and_modify(|host| host.has_had_fault = true);
     break_links(world, links_of(world, node))
 }
 
-fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
+pub fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
     event!("FAULT {kind:?} of node{node}");
-    trace::count("faults");
+    Mark::Fault.count();
+    world.host_mut(node)?.has_had_fault = true;
 
     Ok(match kind {
         Kind::Kill => {
@@ -178,6 +191,15 @@ fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<R
         }
         Kind::BrokenLink => Some(break_links(world, chance::pick(links_of(world, node)))),
         Kind::Isolation => Some(isolate(node, world)),
+        Kind::Unreachable => Some(filter(
+            world,
+            links_of(world, node).filter(|(_, to)| *to == node),
+        )),
+        Kind::Mute => Some(filter(
+            world,
+            links_of(world, node).filter(|(from, _)| *from == node),
+        )),
+        Kind::FilteredLink => Some(filter(world, chance::pick(links_of(world, node)))),
         Kind::ClockJump => jump_clock(world, node),
         // Only an agent that has started has released its reserve.
         Kind::FullDisk if world.host_mut(node)?.node().is_none() => None,
@@ -211,12 +233,11 @@ fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<R
 fn take_away(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Option<Repair>> {
     let state = world.state();
     let is_ephemeral = state.nodes.get(&node).is_some_and(|node| node.is_ephemeral);
-    if !is_ephemeral && world.hosts.values().any(|host| host.is_doomed) {
+    if !is_ephemeral && std::mem::replace(&mut world.has_lost_permanent_node, true) {
         return Ok(None);
     }
 
     let host = world.host_mut(node)?;
-    host.is_doomed = true;
     if matches!(kind, Kind::Loss) {
         host.switch_off();
     } else {
@@ -227,6 +248,9 @@ fn take_away(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Opti
                 .send(workload::leave(state.node_name(node), NOTICE))
                 .map(drop),
         );
+        if chance::one_in(2) {
+            return Ok(Some(Repair::Reboot(node)));
+        }
     }
     Ok(Some(Repair::Remove(node)))
 }
@@ -250,6 +274,16 @@ fn break_links(world: &World, directions: impl IntoIterator<Item = (NodeId, Node
     Repair::MendLinks(directions)
 }
 
+fn filter(world: &World, connections: impl IntoIterator<Item = (NodeId, NodeId)>) -> Repair {
+    Mark::OneWayLink.count();
+    let connections = Vec::from_iter(connections);
+    for (caller, listener) in &connections {
+        event!("node{caller} cannot call node{listener}");
+        world.network.filter(*caller, *listener);
+    }
+    Repair::MendLinks(connections)
+}
+
 /// The cluster's time is the median of the voters' clocks, so only one clock is wrong at a time.
 fn jump_clock(world: &mut World, node: NodeId) -> Option<Repair> {
     const DAY_MS: u64 = 86_400_000;
@@ -270,6 +304,10 @@ impl Repair {
                 let host = world.host_mut(node)?;
                 host.crash_after(0);
                 host.start_agent()?;
+            }
+            Self::Reboot(node) => {
+                world.host_mut(node)?.lose_power()?;
+                world.host_mut(node)?.start_agent()?;
             }
             Self::Continue(node) => world.host_mut(node)?.hangs = false,
             Self::Remove(node) => {

@@ -1,18 +1,20 @@
 //! A host with its disk, its log and its clock. Its agent can be killed and started again.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use control::{node::Node, reconcile::removal};
-use domain::{NodeId, SnapshotId};
+use domain::{NodeId, State, codec};
+use raft::consensus::offline;
 use tokio_util::sync::CancellationToken;
 use trust::{
     TrustError,
     identity::{DataDir, LocalNode},
 };
+use ulid::Ulid;
 
 use crate::{
     model::{disk::Disk, log::Log, watchdog::Watchdog},
@@ -38,14 +40,12 @@ pub struct Host {
     pub disk_stalls_until: Duration,
     /// True while the agent stands still, as after `SIGSTOP`.
     pub hangs: bool,
-    /// True if a fault takes the host away for good, so that its VMs and files may be lost.
-    pub is_doomed: bool,
+    /// True if a fault has touched the host since the cluster was last healthy. Others may then count it as offline.
+    pub has_had_fault: bool,
     /// True once it is switched off for good.
     pub is_gone: bool,
     /// When it last lost its power.
     pub power_failure: Option<Duration>,
-    /// The snapshots that its earlier agents have synced to disk.
-    pub synced: BTreeSet<SnapshotId>,
     surroundings: Surroundings,
     log: Log,
     boot: u64,
@@ -88,17 +88,6 @@ impl Agent {
         Ok(agent)
     }
 
-    fn synced_snapshots(&self) -> Vec<SnapshotId> {
-        let Some(node) = self.node.get() else {
-            return Vec::new();
-        };
-
-        let state = node.cluster.state();
-        let ids = state.snapshots.keys().copied();
-        ids.filter(|id| node.storage.snapshots.has_synced(*id))
-            .collect()
-    }
-
     fn step(&mut self, disk_stalls_until: Duration) -> anyhow::Result<()> {
         if self.blocked_until <= time::now() {
             self.blocked_until = time::NEVER;
@@ -127,14 +116,13 @@ impl Host {
             clock_error: 0,
             disk_stalls_until: Duration::ZERO,
             power_failure: None,
-            synced: BTreeSet::new(),
             surroundings,
             log: Log::default(),
             boot: 1,
             agent: None,
             watchdog: None,
             hangs: false,
-            is_doomed: false,
+            has_had_fault: false,
             is_gone: false,
         })
     }
@@ -158,7 +146,7 @@ impl Host {
             DataDir::new(self.disk.root()).load(),
             Err(TrustError::Removed { .. })
         ) {
-            self.switch_off();
+            self.retire();
         }
         if self.agent.is_some() || self.is_gone {
             return Ok(());
@@ -188,7 +176,6 @@ impl Host {
     /// Kills the agent. Its VMs keep running.
     pub fn kill_agent(&mut self) {
         if let Some(agent) = self.agent.take() {
-            self.synced.extend(agent.synced_snapshots());
             agent.executor.kill();
             std::mem::forget(agent.node);
             self.surroundings.network.reset(self.id);
@@ -207,6 +194,46 @@ impl Host {
         self.watchdog = None;
         self.surroundings.network.lose_power(self.id);
         self.surroundings.processes.lose_power(self.id);
+    }
+
+    /// Checks that the last agent of a removed node has left no guest running.
+    fn retire(&mut self) {
+        self.surroundings.processes.for_each(|_, process| {
+            if process.host == self.id && process.executes() {
+                trace::violate(format!(
+                    "the removed node{} keeps running {}",
+                    self.id, process.name
+                ));
+            }
+        });
+        self.switch_off();
+    }
+
+    /// Does what `fpagent recover --follow` does, while no agent runs.
+    pub fn follow(&mut self, incarnation: Ulid) -> anyhow::Result<()> {
+        let data = DataDir::new(self.disk.root());
+        let mut identity = data.load()?.identity;
+        identity.incarnation = incarnation;
+        self.log = Log::default();
+        Ok(data.save_identity(&identity)?)
+    }
+
+    /// Makes this node the only voter of the incarnation that it follows, with `state` after the entry `index`.
+    pub fn lead_with(&self, state: &State, index: u64) -> anyhow::Result<()> {
+        let data = DataDir::new(self.disk.root());
+        let identity = data.load()?.identity;
+        let member = raft::log::Identity {
+            node_id: self.id,
+            cluster_id: identity.incarnation.to_string(),
+        };
+        let after = offline::Position { term: 1, index };
+
+        let folder = data.raft(&identity);
+        std::fs::create_dir_all(&folder)?;
+        let state = codec::encode_state(state);
+        Ok(offline::begin_on(&folder, &member, after, &state, |_| {
+            Ok(self.log.clone())
+        })?)
     }
 
     /// The host never returns.
@@ -257,7 +284,7 @@ impl Host {
         }
 
         if agent.departed.is_cancelled() {
-            self.switch_off();
+            self.retire();
         } else if agent.executor.has_crashed() {
             self.kill_agent();
             if chance::one_in(3) {

@@ -4,20 +4,30 @@
 use std::{collections::BTreeMap, fs, io::IoSlice, path::Path, sync::Arc, time::Duration};
 
 use domain::{
-    NodeId, OperationState, Phase, Power, Published, Safety, Snapshot, SnapshotId, State, VmId,
+    Life, NodeId, OperationState, Phase, Power, Published, SecondCopies, Snapshot, State, Vm, VmId,
 };
 use qemu::{checksum, layout::Layout, record::VmRecord};
 use sha2::{Digest as _, Sha256};
-use storage::{blobs::hex, files::FileSet, names::stream_name, snapshots::files_of};
+use storage::{
+    blobs::hex,
+    files::FileSet,
+    names::{layer_name, stream_name},
+    snapshots::files_of,
+};
 
 use crate::{
+    coverage::Mark,
     host::{Host, Hosts},
     model::{
         disk::FILE_FOLDERS,
+        guest,
         processes::{Process, Processes},
     },
     runtime::{time, trace},
 };
+
+/// How long a node may take to see its removal, and to halt its guests. They must not run twice meanwhile.
+const HALT_TIME: Duration = Duration::from_secs(1);
 
 pub fn check_state(state: &State) {
     if let Err(violation) = domain::check(state) {
@@ -25,28 +35,28 @@ pub fn check_state(state: &State) {
     }
 }
 
-/// When each snapshot has appeared in the state.
-#[derive(Default)]
-pub struct Births(BTreeMap<SnapshotId, Duration>);
-
-/// Only the loss of a host destroys a synced file. Only a power failure destroys others, if they exist by then.
-pub fn check_losses(before: &State, state: &State, hosts: &Hosts, births: &mut Births) {
-    for (id, then, now) in state.snapshots.differences(&before.snapshots) {
-        let born = *births.0.entry(*id).or_insert_with(time::now);
-        let Some((then, now)) = then.zip(now) else {
-            continue;
-        };
-        let Some(content) = &then.content else {
-            continue;
-        };
-
-        let has_lost_power = |node: &NodeId| hosts[node].power_failure >= Some(born);
-        let is_doomed = then.nodes.iter().any(|node| hosts[node].is_doomed);
-        let is_excused =
-            is_doomed || content.safety == Safety::Memory && then.nodes.iter().any(has_lost_power);
-        if now.is_lost() && !then.is_lost() && !is_excused {
-            trace::violate(format!("snapshot {id} is lost: {}", now.lost));
+/// Each copy that the state counts as durable survives a power failure, by the model of its disk.
+pub fn check_durability(snapshot: &Snapshot, hosts: &Hosts) {
+    let Some(content) = &snapshot.content else {
+        return;
+    };
+    let id = snapshot.id;
+    let layers = Vec::from_iter(content.layers.iter().copied().map(layer_name));
+    for node in snapshot.durable_nodes() {
+        Mark::DurableCopy.count();
+        let layout = Layout::at(hosts[&node].disk.root());
+        if let Err(problem) = guest::check_durable(&layout, &stream_name(content.stream), &layers) {
+            trace::violate(format!(
+                "snapshot {id} is not durable on node{node}: {problem}"
+            ));
         }
+    }
+
+    let durable = snapshot.durable_nodes().count();
+    if snapshot.copies_on_disk() as usize > durable || snapshot.is_replicated() && durable < 2 {
+        trace::violate(format!(
+            "snapshot {id} counts more than its {durable} durable copies"
+        ));
     }
 }
 
@@ -58,6 +68,7 @@ impl Replicas {
     pub fn compare(&mut self, node: NodeId, published: &Published) {
         let Published { index, view } = published;
         let (first, state) = self.0.entry(*index).or_insert((node, Arc::clone(view)));
+        Mark::Replica.count_if(*first != node);
         if state != view {
             trace::violate(format!(
                 "node{first} and node{node} have different states at entry {index}"
@@ -74,7 +85,7 @@ pub fn check_places(state: &State, processes: &Processes) {
     });
 }
 
-pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes, births: &Births) {
+pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes) {
     processes.for_each(|_, process| {
         let is_wanted = id_of(process).is_some_and(|id| state.vms.contains_key(&id));
         if process.executes() && is_wanted {
@@ -82,7 +93,7 @@ pub fn check_files(state: &State, hosts: &Hosts, processes: &Processes, births: 
         }
     });
     for snapshot in state.snapshots.values() {
-        check_holders(state, snapshot, hosts, births);
+        check_holders(snapshot, hosts);
     }
     for host in hosts.values().filter(|host| host.power_failure.is_some()) {
         check_images(host);
@@ -109,6 +120,13 @@ fn id_of(process: &Process) -> Option<VmId> {
 
 /// A VM runs only on the node that the state names.
 fn check_place(state: &State, process: &Process) {
+    let removal = state.removed.get(&process.host);
+    if removal.is_some_and(|removal| {
+        time::wall_clock() < Duration::from_millis(removal.removed_at) + HALT_TIME
+    }) {
+        return;
+    }
+
     if let Some(vm) = id_of(process).and_then(|id| state.vms.get(&id))
         && vm.node != process.host
     {
@@ -139,43 +157,66 @@ fn check_files_of_process(data: &Path, process: &Process) {
 }
 
 /// A node that the state lists as a holder has the files of a snapshot that is on disk.
-fn check_holders(state: &State, snapshot: &Snapshot, hosts: &Hosts, births: &Births) {
+fn check_holders(snapshot: &Snapshot, hosts: &Hosts) {
     let Some(content) = &snapshot.content else {
         return;
     };
-    if content.safety == Safety::Memory {
-        return;
-    }
 
     let id = snapshot.id;
-    let born = births.0.get(&id).copied().unwrap_or_default();
-    let capturer = state
-        .operations
-        .get(&snapshot.operation)
-        .map(|capture| capture.node);
-    for holder in &snapshot.nodes {
-        let host = &hosts[holder];
-        // Another node may have synced the snapshot before the one that captured it. That one verifies it after a reboot.
-        let lost_power_before_sync = host.power_failure >= Some(born) && !host.synced.contains(&id);
-        if lost_power_before_sync && capturer == Some(*holder) && snapshot.nodes.len() > 1 {
-            continue;
-        }
-
-        let layout = Layout::at(host.disk.root());
+    for holder in snapshot.durable_nodes() {
+        let layout = Layout::at(hosts[&holder].disk.root());
         let mut paths = files_of(content).map(|file| file.path(&layout));
         if let Some(missing) = paths.find(|path| !path.exists()) {
             return trace::violate(format!("snapshot {id} has lost {}", missing.display()));
         }
 
-        // After a reboot, a node verifies its files before it uses them.
-        if host.power_failure.is_some() {
-            continue;
-        }
         let stream = fs::read(layout.stream(&stream_name(content.stream))).unwrap_or_default();
         if checksum::of_parts(&[IoSlice::new(&stream)]) != content.stream_checksum {
             trace::violate(format!("snapshot {id} has another stream on node{holder}"));
         }
     }
+}
+
+/// Describes a sync or a copy that a snapshot was promised, and lacks.
+fn missing_copy(state: &State, snapshot: &Snapshot) -> Option<String> {
+    let image = state.images.get(&snapshot.spec.image)?;
+    if snapshot.content.is_none() || snapshot.is_lost() || image.is_lost() {
+        return None;
+    }
+
+    let is_suspension = state.vms.get(&snapshot.vm.vm).is_some_and(|vm| {
+        vm.power == Power::Suspended && vm.source.snapshot() == Some(snapshot.id)
+    });
+    let is_saved_work = is_suspension || snapshot.name.is_some();
+    let promised = match snapshot.replicas {
+        0 if is_saved_work
+            && state.second_copies == SecondCopies::All
+            && !snapshot.is_in_bucket =>
+        {
+            2
+        }
+        replicas => replicas as usize,
+    };
+    let possible = state
+        .nodes
+        .values()
+        .filter(|node| node.drain.is_none())
+        .count();
+
+    let lacks_copy =
+        snapshot.durable_nodes().count() < promised.min(possible).max(snapshot.nodes.len());
+    let lacks_upload = is_saved_work && state.bucket.is_some() && !snapshot.is_in_bucket;
+    (lacks_copy || lacks_upload).then(|| format!("a snapshot lacks a durable copy: {snapshot:?}"))
+}
+
+/// True if a VM should have been deleted by now.
+fn is_overdue(state: &State, vm: &Vm) -> bool {
+    let end = match vm.life {
+        Life::Unbounded => u64::MAX,
+        Life::Until(end) => end,
+        Life::Leased(lease) => state.leases.get(&lease).map_or(0, |lease| lease.expires_at),
+    };
+    u128::from(end) < time::wall_clock().as_millis() && !state.review.kept_vms.contains(&vm.id)
 }
 
 /// Describes something that a cluster without clients and faults still has to do. `None` once it is at rest.
@@ -186,6 +227,17 @@ pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
     }
     if let Some((object, tombstone)) = state.tombstones.iter().next() {
         return Some(format!("{object:?} is not collected: {tombstone:?}"));
+    }
+
+    if let Some(missing) = state
+        .snapshots
+        .values()
+        .find_map(|one| missing_copy(state, one))
+    {
+        return Some(missing);
+    }
+    if let Some(vm) = state.vms.values().find(|vm| is_overdue(state, vm)) {
+        return Some(format!("{} has outlived its lifetime", vm.id));
     }
 
     let mut running = BTreeMap::<VmId, NodeId>::new();

@@ -32,9 +32,7 @@ struct Subjects {
 }
 
 pub fn check(world: &mut World, lost_after: Duration) -> anyhow::Result<()> {
-    world.run_until("all nodes", REST_TIMEOUT, |world| Ok(is_healthy(world)))?;
-    // Heartbeats spread how much room each node has.
-    world.run_for(OFFLINE_AFTER)?;
+    world.wait_for_health()?;
 
     let mut sender = world.sender();
     sender.timeout = BOUND;
@@ -84,19 +82,6 @@ pub fn check(world: &mut World, lost_after: Duration) -> anyhow::Result<()> {
         .into_iter()
         .try_for_each(|repair| repair.carry_out(world))?;
     world.wait_for_rest()
-}
-
-/// True if only members have agents, and each is up to date and knows that all are online.
-fn is_healthy(world: &World) -> bool {
-    let members = BTreeSet::from_iter(world.state().nodes.keys().copied());
-    let mut hosts = world.hosts.values().filter(|host| !host.is_gone);
-    world.voters().is_subset(&members)
-        && hosts.all(|host| {
-            host.node().is_some_and(|node| {
-                node.cluster.raft.published().borrow().index == world.latest.index
-                    && node.cluster.heartbeats.online().as_ref() == Some(&members)
-            })
-        })
 }
 
 fn prepare(world: &mut World, sender: &Sender) -> anyhow::Result<Subjects> {

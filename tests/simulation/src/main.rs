@@ -1,5 +1,7 @@
 //! Runs a whole cluster in one process, on simulated time. docs/internals/simulation.md explains it.
 
+mod coverage;
+mod directed;
 mod faults;
 mod growth;
 mod host;
@@ -7,6 +9,7 @@ mod invariants;
 mod liveness;
 mod model;
 mod node;
+mod operator;
 mod oracle;
 mod requests;
 mod rig;
@@ -26,10 +29,14 @@ use std::{
     time::Duration,
 };
 
-use clap::Parser;
+use clap::{Parser, ValueEnum as _};
 use tracing_subscriber::{EnvFilter, fmt::format::Writer};
 
-use self::runtime::{chance, executor, isolation, sys, time, trace};
+use self::{
+    coverage::Mark,
+    directed::Scenario,
+    runtime::{chance, executor, isolation, sys, time, trace},
+};
 
 /// Runs a cluster with random clients and faults, and checks its invariants. The same seed gives the same run. Needs root.
 #[derive(Parser)]
@@ -37,6 +44,7 @@ use self::runtime::{chance, executor, isolation, sys, time, trace};
   simulation 7
   simulation 7 --trace --log agent=debug
   simulation 1000 --search 1h
+  simulation 1 --scenario departure
   simulation 1 --grow 100
   simulation 1 --nodes 100 --sandboxes 50000 --span 10s")]
 struct Options {
@@ -57,6 +65,9 @@ struct Options {
     /// Check instead that the model of a hypervisor behaves as QEMU must
     #[arg(long, conflicts_with_all = ["nodes", "span", "grow"])]
     contract: bool,
+    /// Steer towards a rare event instead
+    #[arg(long, conflicts_with_all = ["nodes", "span", "grow", "contract"])]
+    scenario: Option<Scenario>,
     /// The number of sandboxes in the measured cluster
     #[arg(long, value_name = "N", default_value_t = 1000, requires = "nodes")]
     sandboxes: u32,
@@ -73,6 +84,9 @@ impl Options {
     fn of_run(&self) -> Vec<String> {
         if self.contract {
             return vec!["--contract".to_owned()];
+        }
+        if let Some(name) = self.scenario.and_then(|one| one.to_possible_value()) {
+            return vec![format!("--scenario={}", name.get_name())];
         }
         if let Some(nodes) = self.grow {
             return vec![format!("--grow={nodes}")];
@@ -103,16 +117,19 @@ fn main() -> anyhow::Result<ExitCode> {
         (_, Some(nodes)) => growth::run(nodes),
         (Some(nodes), _) => scale::run(nodes, options.sandboxes, options.span),
         _ if options.contract => rig::run(),
-        _ => scenario::run(options.span),
+        _ => options
+            .scenario
+            .map_or_else(|| scenario::run(options.span), Scenario::run),
     };
     let seconds = time::now().as_secs_f64();
     match &outcome {
         Ok(world) => println!(
-            "seed {seed} passed: trace {:016x}, {} nodes, {seconds:.0} s, {} entries, {:?}",
+            "seed {seed} passed: trace {:016x}, {} nodes, {seconds:.0} s, {} entries, {:?}, unreached: {:?}",
             trace::digest(),
             world.hosts.len(),
             world.latest.index,
-            trace::counts()
+            trace::counts(),
+            unreached_marks()
         ),
         Err(error) => {
             println!("seed {seed} FAILED after {seconds:.3} s: {error:#}");
@@ -126,6 +143,19 @@ fn main() -> anyhow::Result<ExitCode> {
 
     // The runtimes of the hosts would wait for their blocking threads.
     process::exit(i32::from(outcome.is_err()))
+}
+
+/// The marks that neither this run has reached nor any directed scenario must.
+fn unreached_marks() -> Vec<&'static str> {
+    let is_directed = |mark| {
+        Scenario::value_variants()
+            .iter()
+            .any(|one| one.marks().contains(mark))
+    };
+    let unreached = Mark::ALL
+        .iter()
+        .filter(|mark| !mark.is_reached() && !is_directed(mark));
+    unreached.map(|mark| mark.name()).collect()
 }
 
 /// Turns this process into the run of one seed.

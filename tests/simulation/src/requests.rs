@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use proto::v1::{
-    self, node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
-    snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
-    store_service_client::StoreServiceClient, vm_service_client::VmServiceClient,
+    self, history_service_client::HistoryServiceClient, lease_service_client::LeaseServiceClient,
+    node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
+    owner_service_client::OwnerServiceClient, snapshot_service_client::SnapshotServiceClient,
+    space_service_client::SpaceServiceClient, store_service_client::StoreServiceClient,
+    vm_service_client::VmServiceClient,
 };
 use tonic::{Status, Streaming, transport::Channel};
 
@@ -13,9 +15,11 @@ use tonic::{Status, Streaming, transport::Channel};
 #[derive(Debug)]
 pub enum Answer {
     Done,
-    /// The id of the new VM or snapshot.
+    /// The id of the new VM or snapshot, or of a lease.
     Created(String),
     Forked(Box<v1::ForkResponse>),
+    /// The node that has left.
+    Removed(domain::NodeId),
     /// The ids of all VMs.
     Listed(BTreeSet<String>),
 }
@@ -69,13 +73,31 @@ requests! {
     Cancel(CancelOperationRequest) => OperationServiceClient::cancel_operation, done;
     Drain(DrainNodeRequest) => NodeServiceClient::drain_node, done;
     Cordon(CordonNodeRequest) => NodeServiceClient::cordon_node, done;
-    Leave(LeaveNodeRequest) => NodeServiceClient::leave_node, done;
+    Leave(LeaveNodeRequest) => NodeServiceClient::leave_node, left;
     Remove(DeleteNodeRequest) => NodeServiceClient::delete_node, done;
     Protect(ProtectVmRequest) => VmServiceClient::protect_vm, done;
     List(ListVmsRequest) => VmServiceClient::list_vms, listed;
     Prune(PruneRequest) => SpaceServiceClient::prune, done;
     SetStore(SetStoreRequest) => StoreServiceClient::set_store, done;
     SetCopies(SetSecondCopiesRequest) => StoreServiceClient::set_second_copies, done;
+    SetQuota(SetQuotaRequest) => OwnerServiceClient::set_quota, done;
+    DeleteQuota(DeleteQuotaRequest) => OwnerServiceClient::delete_quota, done;
+    Keep(SetKeepRequest) => LeaseServiceClient::set_keep, done;
+    Lease(CreateLeaseRequest) => LeaseServiceClient::create_lease, leased;
+    Renew(RenewLeaseRequest) => LeaseServiceClient::renew_lease, leased;
+    Checkpoints(SetCheckpointsRequest) => HistoryServiceClient::set_checkpoints, done;
+    Undo(UndoRequest) => HistoryServiceClient::undo, done;
+}
+
+async fn leased(lease: v1::Lease) -> Result<Answer, Status> {
+    Ok(Answer::Created(lease.id))
+}
+
+async fn left(response: v1::LeaveNodeResponse) -> Result<Answer, Status> {
+    let removed = response
+        .removed
+        .ok_or_else(|| Status::internal("no node has left"))?;
+    Ok(Answer::Removed(removed.id))
 }
 
 async fn done<T>(_: T) -> Result<Answer, Status> {

@@ -8,6 +8,7 @@ use proto::v1::{self, PowerAction};
 use qemu::{layout::Layout, record::VmRecord};
 
 use crate::{
+    model::processes::GuestEventKind,
     workload,
     world::{IMAGE, REST_TIMEOUT, Size, World},
 };
@@ -52,7 +53,9 @@ impl Rig for World {
             Step::Start => workload::power(name, PowerAction::Start),
             Step::KillProcess => {
                 let process = self.record_in(vm, "running")?.process;
-                self.processes.kill(process.context("no process")?);
+                self.host_mut(1)?.has_had_fault = true;
+                self.processes
+                    .end(process.context("no process")?, GuestEventKind::Lost);
                 return Ok(());
             }
             Step::RestartAgent => {

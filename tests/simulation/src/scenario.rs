@@ -1,14 +1,14 @@
 //! One run: a new cluster, a time of clients and faults, and the checks of how it comes to rest.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use anyhow::bail;
+use domain::State;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     faults::Faults,
     invariants, liveness,
-    requests::Request,
+    operator::{self, send_all},
     runtime::{chance, time, trace::event},
     workload::{self, Workload},
     world::{Membership, REST_TIMEOUT, Size, World},
@@ -32,18 +32,43 @@ pub fn run(span: Duration) -> anyhow::Result<World> {
         }
     }
 
-    stress(&mut world, span)?;
+    let backup = stress(&mut world, span)?;
 
     event!("the faults have ended");
-    send_all(&mut world, next_repair)?;
-    world.wait_for_rest()?;
+    operator::tidy_up(&mut world)?;
     liveness::check(&mut world, lost_after)?;
 
-    delete_everything(&mut world)?;
+    world.wait_for_health()?;
+    operator::delete_ruins(&mut world)?;
+    let restores = chance::one_in(3);
+    if restores {
+        operator::restore_and_return(&mut world, &backup)?;
+    }
+    shrink(&mut world)?;
+    operator::revive(&mut world)?;
+
+    // After a restore, nodes keep the files that the backup may not know.
+    if !restores {
+        delete_everything(&mut world)?;
+    }
     Ok(world)
 }
 
-fn options(lost_after: Duration) -> Vec<String> {
+/// Lets the node with the most VMs leave.
+fn shrink(world: &mut World) -> anyhow::Result<()> {
+    if chance::one_in(2) {
+        operator::restrict(world)?;
+    }
+
+    let state = world.state();
+    let fullest = state
+        .nodes
+        .keys()
+        .max_by_key(|node| state.vms.count_of(**node));
+    fullest.map_or(Ok(()), |node| operator::depart(world, *node))
+}
+
+pub fn options(lost_after: Duration) -> Vec<String> {
     vec![
         format!("--ready-forks={}", chance::number(0..=2)),
         format!("--lost-after={}s", lost_after.as_secs()),
@@ -54,8 +79,8 @@ fn options(lost_after: Duration) -> Vec<String> {
     ]
 }
 
-/// Runs clients and faults for `span`.
-fn stress(world: &mut World, span: Duration) -> anyhow::Result<()> {
+/// Runs clients and faults for `span`. Returns a backup from some moment in that time.
+fn stress(world: &mut World, span: Duration) -> anyhow::Result<Arc<State>> {
     let mut sender = world.sender();
     sender.loses_answers = true;
     let workload = Workload::new();
@@ -68,27 +93,31 @@ fn stress(world: &mut World, span: Duration) -> anyhow::Result<()> {
 
     let mut faults = Faults::new();
     let end = time::now() + span;
+    let backup_time = time::now() + chance::millis(0..=units::millis(span));
+    let mut backup = world.state();
+    let mut next_step = time::now();
     while time::now() < end {
+        let state = world.state();
+        if next_step <= time::now() {
+            next_step += chance::millis(100..=1_500);
+            if let Some(vm) =
+                chance::pick(state.vms.values().filter(|vm| vm.spec.checkpoints.is_on()))
+            {
+                world.end_step(vm);
+            }
+        }
+        if time::now() < backup_time {
+            backup = state;
+        }
+
         faults.step(world)?;
         world.step(end.min(faults.due()))?;
     }
 
     stop.cancel();
     faults.repair_all(world)?;
-    world.run_until("the clients", REST_TIMEOUT, |_| Ok(clients.is_empty()))
-}
-
-/// What an operator does after the faults.
-fn next_repair(world: &World) -> Option<Request> {
-    let state = world.state();
-    match state
-        .nodes
-        .values()
-        .find(|node| world.hosts[&node.id].is_gone)
-    {
-        Some(lost) => Some(workload::forced_removal(lost.name.clone())),
-        None => workload::uncordon(&state),
-    }
+    world.run_until("the clients", REST_TIMEOUT, |_| Ok(clients.is_empty()))?;
+    Ok(backup)
 }
 
 /// No process and no file may be left afterwards.
@@ -97,18 +126,4 @@ pub fn delete_everything(world: &mut World) -> anyhow::Result<()> {
     send_all(world, |world| workload::clean_up(&world.state()))?;
     world.wait_for_rest()?;
     world.wait_until_none(|world| invariants::leftover(&world.hosts, &world.processes))
-}
-
-/// Sends requests until `next` has no further one.
-fn send_all(world: &mut World, next: fn(&World) -> Option<Request>) -> anyhow::Result<()> {
-    let deadline = time::now() + REST_TIMEOUT;
-    while let Some(request) = next(world) {
-        if let Err(status) = world.run_client(world.sender().send(request))? {
-            if time::now() > deadline {
-                bail!("a request still fails without faults: {}", status.message());
-            }
-            world.run_for(Duration::from_millis(200))?;
-        }
-    }
-    Ok(())
 }

@@ -131,7 +131,7 @@ fn first_created(answer: Result<Answer, Status>) -> Result<String, String> {
             Some(failed) => Err(failed.error.clone()),
             None => Ok(fork.children[0].id.clone()),
         },
-        Answer::Done | Answer::Listed(_) => Ok(String::new()),
+        Answer::Done | Answer::Removed(_) | Answer::Listed(_) => Ok(String::new()),
     }
 }
 

@@ -2,27 +2,30 @@
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{OperationState, Power, State, Vm};
-use proto::v1::{
-    PowerAction, {self},
-};
+use domain::{Life, OperationState, Power, State, Vm};
+use proto::v1::{self, PowerAction, keep::HowLong, set_keep_request::Object, undo_request::Target};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::store, oracle::REQUEST_LABEL, requests::Request, runtime::chance, sender::Sender,
+    model::store,
+    oracle::{LEASE_TTL, REQUEST_LABEL},
+    requests::Request,
+    runtime::{chance, time},
+    sender::Sender,
     world::IMAGE,
 };
 
 /// With this many VMs, clients create no further ones.
 const MAX_VMS: usize = 10;
 const MAX_SNAPSHOTS: usize = 12;
+pub const OWNERS: [&str; 2] = [domain::LOCAL_OWNER, "ann"];
 const MIB: u64 = 1 << 20;
 
 /// Returns a request, or `None` if the state has nothing that it could be about.
 type Action = fn(&State) -> Option<Request>;
 
-const ACTIONS: [(u64, Action); 19] = [
+const ACTIONS: [(u64, Action); 25] = [
     (10, list),
     (4, protect),
     (4, create),
@@ -42,6 +45,12 @@ const ACTIONS: [(u64, Action); 19] = [
     (1, drain),
     (3, uncordon),
     (3, prune),
+    (1, cordon),
+    (2, set_quota),
+    (2, set_lifetime),
+    (2, renew_lease),
+    (2, enable_checkpoints),
+    (3, undo),
 ];
 
 /// The requests of one run.
@@ -111,6 +120,8 @@ fn create(state: &State) -> Option<Request> {
     let request = v1::CreateVmRequest {
         node: maybe_node(state),
         restart: restart.into(),
+        owner: chance::pick(OWNERS)?.to_owned(),
+        group: if chance::one_in(4) { "app" } else { "" }.to_owned(),
         ..creation(IMAGE)
     };
     Some(request.into())
@@ -164,8 +175,12 @@ fn protect(state: &State) -> Option<Request> {
         return unprotect(state);
     }
 
+    any_vm_that(state, Power::Running).map(protection)
+}
+
+pub fn protection(vm: String) -> Request {
     let request = v1::ProtectVmRequest {
-        vm: any_vm_that(state, Power::Running)?,
+        vm,
         snapshots: Some(v1::SnapshotSchedule {
             every_ms: 10_000,
             keep: 2,
@@ -176,7 +191,7 @@ fn protect(state: &State) -> Option<Request> {
         request_id: request_id(),
         ..Default::default()
     };
-    Some(request.into())
+    request.into()
 }
 
 fn unprotect(state: &State) -> Option<Request> {
@@ -216,6 +231,8 @@ fn fork(state: &State, source: String) -> Option<Request> {
 
     let node = maybe_node(state);
     let request = v1::ForkRequest {
+        owner: chance::pick(OWNERS)?.to_owned(),
+        keep: chance::one_in(6).then(|| any_lifetime(state)),
         paused: chance::one_in(6),
         spread: node.is_empty() && chance::one_in(2),
         node,
@@ -302,12 +319,16 @@ fn reset(state: &State) -> Option<Request> {
 }
 
 fn move_vm(state: &State) -> Option<Request> {
-    let request = v1::MoveVmRequest {
-        vm: any_vm(state)?.id.to_string(),
-        node: maybe_node(state),
+    Some(moving(any_vm(state)?.id.to_string(), maybe_node(state)))
+}
+
+pub fn moving(vm: String, node: String) -> Request {
+    v1::MoveVmRequest {
+        vm,
+        node,
         request_id: request_id(),
-    };
-    Some(request.into())
+    }
+    .into()
 }
 
 fn resize(state: &State) -> Option<Request> {
@@ -361,7 +382,7 @@ fn replicate(state: &State) -> Option<Request> {
     Some(request.into())
 }
 
-fn cancel(state: &State) -> Option<Request> {
+pub fn cancel(state: &State) -> Option<Request> {
     let operations = state.operations.values();
     let open = operations.filter(|operation| operation.state == OperationState::Open);
     let request = v1::CancelOperationRequest {
@@ -385,21 +406,134 @@ fn drain(state: &State) -> Option<Request> {
     Some(request.into())
 }
 
-/// Also ends the node's drain.
-pub fn uncordon(state: &State) -> Option<Request> {
-    let cordoned = state.nodes.values().filter(|node| {
-        !node.schedulable
-            && node
-                .drain
-                .as_ref()
-                .is_none_or(|drain| drain.deadline.is_none())
-    });
-    let request = v1::CordonNodeRequest {
-        node: chance::pick(cordoned)?.name.clone(),
-        schedulable: true,
+fn cordon(state: &State) -> Option<Request> {
+    Some(scheduling(any_node(state)?, false))
+}
+
+/// Also ends the node's drain, unless its departure has time left.
+fn uncordon(state: &State) -> Option<Request> {
+    let now = time::wall_clock().as_millis() as u64;
+    let cordoned = state
+        .nodes
+        .values()
+        .filter(|node| !node.schedulable && node.deadline() < Some(now));
+    Some(scheduling(chance::pick(cordoned)?.name.clone(), true))
+}
+
+pub fn scheduling(node: String, schedulable: bool) -> Request {
+    v1::CordonNodeRequest {
+        node,
+        schedulable,
         request_id: request_id(),
+    }
+    .into()
+}
+
+/// Sets a quota that is full or nearly so, or lifts one.
+fn set_quota(state: &State) -> Option<Request> {
+    let owner = chance::pick(OWNERS)?;
+    lift_quota(state).or_else(|| Some(quota(state, owner, chance::number(0..=2))))
+}
+
+/// Allows an owner `more` than it has.
+pub fn quota(state: &State, owner: &str, more: u64) -> Request {
+    let used = state.used_by(owner);
+    let quota = v1::Quota {
+        vms: Some(used.vms + more),
+        cpus: Some(used.cpus + more),
+        snapshots: Some(used.snapshots + more),
+        ..Default::default()
     };
-    Some(request.into())
+    v1::SetQuotaRequest {
+        owner: owner.to_owned(),
+        quota: Some(quota),
+        request_id: request_id(),
+    }
+    .into()
+}
+
+pub fn lift_quota(state: &State) -> Option<Request> {
+    let owner = chance::pick(state.quotas.keys())?.clone();
+    Some(
+        v1::DeleteQuotaRequest {
+            owner,
+            request_id: request_id(),
+        }
+        .into(),
+    )
+}
+
+fn any_lifetime(state: &State) -> v1::Keep {
+    let lease = chance::pick(state.leases.keys()).map(|id| HowLong::Lease(id.to_string()));
+    let ttl = HowLong::TtlMs(chance::number(2_000..=20_000));
+    v1::Keep {
+        how_long: chance::pick([lease, Some(ttl), None]).flatten(),
+    }
+}
+
+/// Prefers a VM whose lifetime is about to end.
+fn set_lifetime(state: &State) -> Option<Request> {
+    let mortal = state.vms.values().filter(|vm| vm.life != Life::Unbounded);
+    let vm = chance::pick(mortal.chain(any_vm(state)))?;
+    Some(lifetime(vm.id.to_string(), any_lifetime(state).how_long))
+}
+
+pub fn lifetime(vm: String, how_long: Option<HowLong>) -> Request {
+    v1::SetKeepRequest {
+        object: Some(Object::Vm(vm)),
+        keep: Some(v1::Keep { how_long }),
+        request_id: request_id(),
+    }
+    .into()
+}
+
+/// Creates a lease if there is none.
+pub fn renew_lease(state: &State) -> Option<Request> {
+    Some(match chance::pick(state.leases.keys()) {
+        Some(id) => v1::RenewLeaseRequest {
+            lease: id.to_string(),
+        }
+        .into(),
+        None => v1::CreateLeaseRequest {
+            ttl_ms: units::millis(LEASE_TTL),
+            request_id: request_id(),
+            ..Default::default()
+        }
+        .into(),
+    })
+}
+
+fn enable_checkpoints(state: &State) -> Option<Request> {
+    any_vm_that(state, Power::Running).map(checkpoints)
+}
+
+pub fn checkpoints(source: String) -> Request {
+    let policy = v1::CheckpointPolicy {
+        enabled: true,
+        keep: 3,
+        max_bytes: 0,
+    };
+    v1::SetCheckpointsRequest {
+        source,
+        checkpoints: Some(policy),
+        request_id: request_id(),
+    }
+    .into()
+}
+
+fn undo(state: &State) -> Option<Request> {
+    let vm = chance::pick(state.vms.values().filter(|vm| vm.trail.is_some()))?;
+    Some(undoing(vm.id.to_string(), Target::Redo(chance::one_in(3))))
+}
+
+pub fn undoing(vm: String, target: Target) -> Request {
+    v1::UndoRequest {
+        vm,
+        target: Some(target),
+        discard: false,
+        request_id: request_id(),
+    }
+    .into()
 }
 
 fn prune(state: &State) -> Option<Request> {

@@ -9,11 +9,13 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use common::cluster::heartbeats::OFFLINE_AFTER;
 use domain::{NodeId, Published, State};
 use trust::authority::Authority;
 
 pub use self::setup::{IMAGE, Membership};
 use crate::{
+    coverage::{self, Mark},
     host::{Host, Hosts},
     invariants,
     model::{
@@ -23,6 +25,7 @@ use crate::{
     },
     node::Surroundings,
     oracle::Oracle,
+    requests::Request,
     runtime::{
         executor::Executor,
         meters, time,
@@ -61,11 +64,14 @@ pub struct World {
     pub oracle: Oracle,
     /// The newest state that any node has applied.
     pub latest: Published,
+    /// True while the cluster runs on a backup that is older than the hosts.
+    pub is_restoring: bool,
+    /// True once a fault has begun to take a node away that can vote.
+    pub has_lost_permanent_node: bool,
     surroundings: Surroundings,
     authority: Authority,
     /// The index of each node's state after its last step.
     indexes: BTreeMap<NodeId, u64>,
-    births: invariants::Births,
     replicas: invariants::Replicas,
     next_file_check: Duration,
 }
@@ -116,6 +122,7 @@ impl World {
         let due = self.hosts.values().filter(|host| host.due() <= now);
         for id in Vec::from_iter(due.map(|host| host.id)) {
             self.step_host(id)?;
+            self.check_guests();
         }
 
         if self.size != Size::Large {
@@ -169,41 +176,37 @@ impl World {
         let state = self.state();
 
         self.start_newcomers()?;
-        self.switch_off_abandoned();
-        self.oracle
-            .observe(&state, |node| self.hosts[&node].is_doomed);
         if self.size != Size::Large {
             invariants::check_state(&state);
-            invariants::check_losses(&before, &state, &self.hosts, &mut self.births);
+        }
+        if self.is_restoring {
+            return Ok(());
+        }
+
+        self.oracle.observe(&state, &self.hosts);
+        coverage::count_events(&before, &state);
+        if self.size != Size::Large {
+            let changed = state.snapshots.differences(&before.snapshots);
+            for snapshot in changed.filter_map(|(_, _, now)| now) {
+                invariants::check_durability(snapshot, &self.hosts);
+            }
         }
         Ok(())
     }
 
-    /// Whoever removes a node by force answers for the end of its guests.
-    fn switch_off_abandoned(&mut self) {
-        for host in self.hosts.values_mut() {
-            if host.is_doomed && !host.is_gone && self.latest.view.was_removed(host.id) {
-                let mut has_guests = false;
-                self.processes.for_each(|_, process| {
-                    has_guests |= process.host == host.id && process.is_running
-                });
-                if has_guests {
-                    host.switch_off();
-                }
-            }
+    fn check_guests(&self) {
+        for event in self.processes.take_events() {
+            self.oracle.observe_guest(event, self.is_restoring);
         }
     }
 
+    /// During a restore, the oracle keeps the state from before it. No guest may move, and no named file may vanish.
     fn check_hosts(&mut self) {
-        invariants::check_places(&self.latest.view, &self.processes);
+        let state = self.oracle.state();
+        invariants::check_places(&state, &self.processes);
         if self.next_file_check <= time::now() {
             self.next_file_check = time::now() + FILE_CHECKS * self.sampling();
-            invariants::check_files(
-                &self.latest.view,
-                &self.hosts,
-                &self.processes,
-                &self.births,
-            );
+            invariants::check_files(&state, &self.hosts, &self.processes);
         }
     }
 
@@ -262,7 +265,49 @@ impl World {
                 &world.state(),
                 &world.processes,
             ))
-        })
+        })?;
+
+        Mark::Rest.count();
+        for snapshot in self.state().snapshots.values() {
+            invariants::check_durability(snapshot, &self.hosts);
+        }
+        self.run_for(time::TICK)
+    }
+
+    /// Sends a request that must succeed. Returns the id of what it has created.
+    pub fn demand(&mut self, request: impl Into<Request>) -> anyhow::Result<String> {
+        self.run_client(self.patient_sender().demand(request.into()))
+    }
+
+    /// A client that outlasts elections.
+    pub fn patient_sender(&self) -> Sender {
+        let mut sender = self.sender();
+        sender.timeout = REST_TIMEOUT;
+        sender.attempts = u32::MAX;
+        sender
+    }
+
+    /// Runs until only members have agents, and each is up to date and knows that all are online.
+    pub fn wait_for_health(&mut self) -> anyhow::Result<()> {
+        self.run_until("all nodes", REST_TIMEOUT, |world| Ok(world.is_healthy()))?;
+        // Heartbeats spread how much room each node has.
+        self.run_for(OFFLINE_AFTER)?;
+        for host in self.hosts.values_mut() {
+            host.has_had_fault = false;
+        }
+        Ok(())
+    }
+
+    fn is_healthy(&self) -> bool {
+        let members = BTreeSet::from_iter(self.state().nodes.keys().copied());
+        let mut hosts = self.hosts.values().filter(|host| !host.is_gone);
+        self.voters().is_subset(&members)
+            && hosts.all(|host| {
+                host.node().is_some_and(|node| {
+                    node.cluster.raft.published().borrow().index == self.latest.index
+                        && node.cluster.heartbeats.online().as_ref() == Some(&members)
+                })
+            })
     }
 
     /// Runs until `problem` finds none.

@@ -38,11 +38,44 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
 
 #[test]
 fn answers_are_right_despite_faults() -> anyhow::Result<()> {
-    let printed = simulate(4, &["--span=8s"])?;
-    for counted in ["faults", "checked changes", "checked contents", "list_vms"] {
-        assert!(printed.contains(counted), "no {counted}: {printed}");
+    for seed in 2..=4 {
+        let printed = simulate(seed, &["--span=15s"])?;
+        assert!(printed.contains("unreached: []"), "{printed}");
     }
     Ok(())
+}
+
+/// Declares a test for each directed scenario. A scenario fails by itself unless it reaches its marks.
+macro_rules! scenarios {
+    ($($name:ident),*) => {
+        $(#[test]
+        fn $name() -> anyhow::Result<()> {
+            super::simulate(1, &["--scenario", &stringify!($name).replace('_', "-")]).map(drop)
+        })*
+
+        #[test]
+        fn every_scenario_has_a_test() {
+            let names = [$(stringify!($name)),*].join(", ").replace('_', "-");
+            let refusal = super::simulate(1, &["--scenario=unknown"]).unwrap_err().to_string();
+            assert!(refusal.contains(&format!("[possible values: {names}]")), "{refusal}");
+        }
+    };
+}
+
+mod directed {
+    scenarios!(
+        crashes,
+        departure,
+        early_copy,
+        failover,
+        forced_removal,
+        lifetimes,
+        maintenance,
+        missed_deadline,
+        one_way_links,
+        reassignment,
+        restore
+    );
 }
 
 #[test]

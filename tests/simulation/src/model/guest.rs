@@ -8,18 +8,20 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::FileExt as _,
+    path::PathBuf,
 };
 
+use anyhow::{Context as _, ensure};
 use os::PAGE;
 use qemu::{
     layout::Layout,
     memory_map::MemoryMap,
-    names::{BaseName, DiskLayerName},
-    stream::map_trailer,
+    names::{BaseName, DiskLayerName, StreamName},
+    stream::{FOOTER, map_length, map_trailer},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::chance;
+use crate::runtime::{chance, durability::durable_content};
 
 const PAGES: u32 = 6;
 const BLOCKS: u64 = 4;
@@ -34,7 +36,7 @@ pub struct Moment {
     pub id: u64,
     /// The first bytes of each page.
     memory: Vec<u64>,
-    disk: Blocks,
+    pub disk: Blocks,
 }
 
 #[derive(Debug)]
@@ -86,8 +88,13 @@ impl Guest {
         })
     }
 
-    pub fn moment(&self) -> u64 {
-        self.moment.id
+    pub fn moment(&self) -> &Moment {
+        &self.moment
+    }
+
+    /// False if the guest has booted.
+    pub fn is_loaded(&self) -> bool {
+        self.mapped.is_some()
     }
 
     /// Writes to some pages.
@@ -169,6 +176,44 @@ impl Guest {
     pub fn note_captured(&mut self) {
         self.dirty.clear();
     }
+}
+
+/// Fails unless a guest could continue from a snapshot after any power failure of its host.
+pub fn check_durable(
+    layout: &Layout,
+    stream: &StreamName,
+    layers: &[DiskLayerName],
+) -> anyhow::Result<()> {
+    let read = |path: PathBuf| {
+        durable_content(&path).with_context(|| format!("{} is not on disk", path.display()))
+    };
+
+    let stream = read(layout.stream(stream))?;
+    let (body, footer) = stream.split_last_chunk::<FOOTER>().context("no stream")?;
+    let length = map_length(footer).context("no memory map")?;
+    let (moment, map) = body.split_at(body.len() - length as usize);
+    let moment: Moment = serde_json::from_slice(moment)?;
+    let map: MemoryMap = str::from_utf8(map)?.parse()?;
+
+    for (page, value) in (0..).zip(&moment.memory) {
+        let source = map.within(page..page + 1).find_map(|extent| extent.source);
+        let source = source.context("a page is in no file")?;
+        let file = read(layout.base(&map.files()[source.file as usize]))?;
+        let found = file.get(source.page as usize * PAGE..).unwrap_or_default();
+        ensure!(
+            found.starts_with(&value.to_le_bytes()),
+            "page {page} of {map} is not on disk"
+        );
+    }
+
+    let mut disk = Blocks::new();
+    for layer in layers.iter().rev() {
+        disk.extend(serde_json::from_slice::<Blocks>(&read(
+            layout.layer(layer),
+        )?)?);
+    }
+    ensure!(disk == moment.disk, "the disk {layers:?} is wrong");
+    Ok(())
 }
 
 /// Creates an empty layer.

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     guest::{self, Guest},
-    processes::Processes,
+    processes::{GuestEventKind, Processes},
 };
 use crate::runtime::{chance, trace};
 
@@ -248,31 +248,20 @@ impl Machine {
         Ok(())
     }
 
-    /// Checks that a VM that has moved here continues where it was stopped.
-    pub fn check_arrival(&self) {
-        let loaded = self.with_guest(|guest| Ok(guest.moment())).ok();
-        let processes = &self.site.processes;
-        let is_repeated = loaded.is_some_and(|moment| processes.note_arrival(self.process, moment));
-        if !is_repeated && loaded != processes.last_moment(&self.name) {
-            trace::violate(format!("{} has lost work in its move", self.name));
-        }
-    }
-
     /// Makes the process the VM, unless it is that already.
     pub fn claim(&mut self, boot: u64) -> Result<(), MachineError> {
         if self.record.stage == Stage::Running {
             return Ok(());
         }
 
-        let moment = self.with_guest(|guest| Ok(guest.moment()));
-        let moment = moment.map_err(failed)?;
+        self.with_guest(|_| Ok(())).map_err(failed)?;
         self.update_record(|record| {
             record.stage = Stage::Running;
             record.boot = boot;
             record.has_run = true;
             record.exits.running_since = Some(clock::of_host());
         })?;
-        self.site.processes.note_moment(&self.name, moment);
+        self.site.processes.claim(self.process, boot);
         Ok(())
     }
 
@@ -300,6 +289,9 @@ impl Machine {
         {
             trace::violate(format!("{} cannot write its disk: {error}", self.name));
         }
+        if self.answers() {
+            self.site.processes.note(self.process, GuestEventKind::Ran);
+        }
     }
 
     pub fn pause(&self) {
@@ -307,7 +299,9 @@ impl Machine {
     }
 
     pub fn kill(&self) {
-        self.site.processes.kill(self.process);
+        self.site
+            .processes
+            .end(self.process, GuestEventKind::Killed);
     }
 
     /// True if the guest has not written to the top layer of its disk, which a snapshot then leaves out.
@@ -392,6 +386,9 @@ impl Machine {
             Ok(())
         })
         .map_err(failed)?;
+        self.site
+            .processes
+            .note(self.process, GuestEventKind::Captured(stream.clone()));
         Ok(self.describe(&capture))
     }
 

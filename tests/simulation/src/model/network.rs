@@ -53,6 +53,8 @@ struct Links {
     listeners: BTreeMap<NodeId, mpsc::UnboundedSender<Stream>>,
     /// The directions in which nothing arrives, as sender and receiver.
     broken: BTreeSet<(NodeId, NodeId)>,
+    /// Pairs of a caller and a listener between which a firewall drops everything. Calls the other way still work.
+    filtered: BTreeSet<(NodeId, NodeId)>,
     /// Hosts without power.
     silent: BTreeSet<NodeId>,
 }
@@ -75,7 +77,7 @@ impl Links {
 
     fn deliver(&self, pipe: &SharedPipe) {
         let mut pipe = pipe.lock();
-        if self.carries(pipe.from, pipe.to) {
+        if self.carries(pipe.from, pipe.to) && !self.filtered.contains(&pipe.connection) {
             pipe.deliver();
         }
     }
@@ -86,6 +88,8 @@ impl Links {
 struct Pipe {
     from: NodeId,
     to: NodeId,
+    /// The caller and the listener.
+    connection: (NodeId, NodeId),
     /// Each with the earliest time of its arrival.
     in_flight: VecDeque<(Duration, Segment)>,
     arrived: VecDeque<Segment>,
@@ -202,9 +206,15 @@ impl Network {
         self.0.lock().broken.insert((from, to));
     }
 
+    /// Drops the connections that `caller` opens to `listener`, also existing ones.
+    pub fn filter(&self, caller: NodeId, listener: NodeId) {
+        self.0.lock().filtered.insert((caller, listener));
+    }
+
     pub fn mend_link(&self, from: NodeId, to: NodeId) {
         let mut links = self.0.lock();
         links.broken.remove(&(from, to));
+        links.filtered.remove(&(from, to));
         links.retransmit();
     }
 
@@ -219,7 +229,11 @@ impl Network {
     /// Returns `None` if the request or its answer does not arrive.
     fn try_connect(&self, from: NodeId, to: NodeId) -> Option<io::Result<Stream>> {
         let mut links = self.0.lock();
-        if !links.carries(from, to) || !links.carries(to, from) {
+        let connection = (from, to);
+        if !links.carries(from, to)
+            || !links.carries(to, from)
+            || links.filtered.contains(&connection)
+        {
             return None;
         }
         let Some(listener) = links.listeners.get(&to).cloned() else {
@@ -230,6 +244,7 @@ impl Network {
             Arc::new(Mutex::new(Pipe {
                 from,
                 to,
+                connection,
                 ..Pipe::default()
             }))
         });

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use domain::NodeId;
+use domain::{NodeId, VmId};
 use os::process::ProcessId;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use qemu::names::VmName;
+use qemu::names::{StreamName, VmName};
 use tokio_util::sync::CancellationToken;
 
-use super::guest::Guest;
+use super::guest::{Guest, Moment};
 use crate::runtime::{
     time,
     trace::{self, event},
@@ -29,13 +29,46 @@ pub struct Process {
     /// True after `SIGSTOP`.
     pub is_frozen: bool,
     pub ended: CancellationToken,
-    /// The moment from which the guest has continued here, if it came by a move.
-    arrived_with: Option<u64>,
+    /// The VM's boot, once the process has become the VM.
+    boot: Option<u64>,
+}
+
+/// Something that has happened to the guest of a VM.
+#[derive(Debug)]
+pub struct GuestEvent {
+    pub kind: GuestEventKind,
+    pub vm: VmId,
+    pub host: NodeId,
+    pub boot: u64,
+    pub moment: Moment,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum GuestEventKind {
+    Booted,
+    Loaded,
+    Ran,
+    Captured(StreamName),
+    /// An agent has ended the process.
+    Killed,
+    /// A fault has ended the process.
+    Lost,
 }
 
 impl Process {
     pub fn executes(&self) -> bool {
         self.is_running && !self.is_frozen
+    }
+
+    /// Returns `None` unless the process is a VM.
+    fn event(&self, kind: GuestEventKind) -> Option<GuestEvent> {
+        Some(GuestEvent {
+            kind,
+            vm: self.name.0.parse().ok()?,
+            host: self.host,
+            boot: self.boot?,
+            moment: self.guest.as_ref()?.moment().clone(),
+        })
     }
 }
 
@@ -48,11 +81,19 @@ struct Table {
     alive: BTreeMap<u32, Process>,
     /// The [moments](super::guest::Moment::id) that the guest of each VM has reached, and when.
     moments: BTreeMap<VmName, Vec<(Duration, u64)>>,
-    /// The host and the moment of each arrival whose process was lost in a power failure.
-    lost_arrivals: BTreeMap<VmName, (NodeId, u64)>,
+    /// What the oracle has yet to see.
+    events: Vec<GuestEvent>,
 }
 
 impl Table {
+    fn note(&mut self, id: ProcessId, kind: GuestEventKind) {
+        let event = self
+            .alive
+            .get(&id.pid)
+            .and_then(|process| process.event(kind));
+        self.events.extend(event);
+    }
+
     fn note_moment(&mut self, name: &VmName, moment: u64) {
         self.moments
             .entry(name.clone())
@@ -74,7 +115,7 @@ impl Processes {
             is_running: false,
             is_frozen: false,
             ended: CancellationToken::new(),
-            arrived_with: None,
+            boot: None,
         };
         table.alive.insert(pid, process);
         trace::count("processes");
@@ -93,43 +134,29 @@ impl Processes {
         }
     }
 
-    pub fn kill(&self, id: ProcessId) {
-        if let Some(process) = self.0.lock().alive.remove(&id.pid) {
+    /// Ends a process, as [`GuestEventKind::Killed`] or [`GuestEventKind::Lost`].
+    pub fn end(&self, id: ProcessId, how: GuestEventKind) {
+        let mut table = self.0.lock();
+        table.note(id, how);
+        if let Some(process) = table.alive.remove(&id.pid) {
             event!("node{} kills the process of {}", process.host, process.name);
             process.ended.cancel();
         }
     }
 
     pub fn lose_power(&self, host: NodeId) {
-        let table = &mut *self.0.lock();
-        for process in table.alive.values().filter(|process| process.host == host) {
-            if let Some(moment) = process.arrived_with {
-                table
-                    .lost_arrivals
-                    .insert(process.name.clone(), (host, moment));
-            }
-        }
-        table.alive.retain(|_, process| process.host != host);
-    }
-
-    /// Records that a moved guest continues from `moment`. Returns true if this repeats an arrival that a power failure
-    /// has undone.
-    pub fn note_arrival(&self, id: ProcessId, moment: u64) -> bool {
-        let table = &mut *self.0.lock();
-        let Some(process) = table.alive.get_mut(&id.pid) else {
-            return false;
-        };
-
-        process.arrived_with = Some(moment);
-        table.lost_arrivals.remove(&process.name) == Some((process.host, moment))
+        let Table { alive, events, .. } = &mut *self.0.lock();
+        let lost = alive.extract_if(.., |_, process| process.host == host);
+        events.extend(lost.filter_map(|(_, process)| process.event(GuestEventKind::Lost)));
     }
 
     /// Kills the processes of a host that `is_recorded` does not know, as a new agent does.
     pub fn end_strays(&self, host: NodeId, is_recorded: impl Fn(u32, &VmName) -> bool) {
-        let mut table = self.0.lock();
-        table
-            .alive
-            .retain(|pid, process| process.host != host || is_recorded(*pid, &process.name));
+        let Table { alive, events, .. } = &mut *self.0.lock();
+        let strays = alive.extract_if(.., |pid, process| {
+            process.host == host && !is_recorded(*pid, &process.name)
+        });
+        events.extend(strays.filter_map(|(_, process)| process.event(GuestEventKind::Killed)));
     }
 
     /// Lets a guest run. No other process may run as the same VM.
@@ -149,8 +176,9 @@ impl Processes {
             trace::violate(format!("{name} runs with damaged memory: {problem}"));
         }
         guest.compute();
-        let moment = guest.moment();
+        let moment = guest.moment().id;
         table.note_moment(&name, moment);
+        table.note(id, GuestEventKind::Ran);
 
         let instances = table
             .alive
@@ -194,13 +222,31 @@ impl Processes {
         all[first..].iter().map(|(_, moment)| *moment).collect()
     }
 
-    /// The moment at which a VM's guest has last run, on any host.
-    pub fn last_moment(&self, name: &VmName) -> Option<u64> {
-        self.moments_since(name, time::NEVER).pop()
+    /// Records that a process has become its VM.
+    pub fn claim(&self, id: ProcessId, boot: u64) {
+        let mut table = self.0.lock();
+        let Some(process) = table.alive.get_mut(&id.pid) else {
+            return;
+        };
+        let Some(guest) = &process.guest else { return };
+        process.boot = Some(boot);
+
+        let kind = if guest.is_loaded() {
+            GuestEventKind::Loaded
+        } else {
+            GuestEventKind::Booted
+        };
+        let name = process.name.clone();
+        let moment = guest.moment().id;
+        table.note_moment(&name, moment);
+        table.note(id, kind);
     }
 
-    /// Records that a guest which stays paused is now the VM's.
-    pub fn note_moment(&self, name: &VmName, moment: u64) {
-        self.0.lock().note_moment(name, moment);
+    pub fn note(&self, id: ProcessId, kind: GuestEventKind) {
+        self.0.lock().note(id, kind);
+    }
+
+    pub fn take_events(&self) -> Vec<GuestEvent> {
+        std::mem::take(&mut self.0.lock().events)
     }
 }

@@ -388,9 +388,6 @@ impl Task {
         take(0..=4).await;
 
         let machine = self.machine()?;
-        if then == AfterLoad::Arrive {
-            machine.check_arrival();
-        }
         machine.claim(boot)?;
         if then != AfterLoad::Pause {
             machine.resume().await?;

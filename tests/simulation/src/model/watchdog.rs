@@ -14,7 +14,7 @@ use helpers::fence::{
 use os::process::ProcessId;
 use qemu::layout::Layout;
 
-use super::processes::Processes;
+use super::processes::{GuestEventKind, Processes};
 use crate::runtime::time;
 
 pub struct Watchdog {
@@ -113,7 +113,7 @@ impl Watchdog {
             }
             Order::End { vm } => self
                 .processes_of(&vm)
-                .for_each(|id| self.processes.kill(id)),
+                .for_each(|id| self.processes.end(id, GuestEventKind::Killed)),
         }
         Ok(())
     }

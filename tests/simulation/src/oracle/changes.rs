@@ -1,11 +1,11 @@
 //! A change of a VM happens once if it is acknowledged, and not at all if it is refused. This can be told only while nobody
 //! else changes the VM.
 
-use domain::{Ha, Power, State, Vm, VmId};
+use domain::{Power, State, Vm, VmId};
 use proto::v1::PowerAction;
 
 use super::{Call, Outcome, Verdict};
-use crate::{requests::Request, runtime::trace};
+use crate::{coverage::Mark, requests::Request};
 
 /// The VM that a request changes.
 pub fn subject(request: &Request) -> Option<VmId> {
@@ -13,6 +13,7 @@ pub fn subject(request: &Request) -> Option<VmId> {
         Request::Power(request) => &request.vm,
         Request::Suspend(request) => &request.vm,
         Request::Reset(request) => &request.vm,
+        Request::Undo(request) => &request.vm,
         Request::Move(request) => &request.vm,
         Request::Resize(request) => &request.vm,
         Request::Protect(request) => &request.vm,
@@ -34,7 +35,10 @@ pub fn undisturbed(call: &Call) -> Option<(&Vm, &Vm)> {
     for state in &call.states {
         let vm = state.vms.get(&id)?;
         let is_drained = state.nodes.get(&vm.node)?.drain.is_some() || vm.rests_from.is_some();
-        if is_drained || vm.ha != Ha::Off || vm.tentative.is_some() {
+        let has_failed_over = vm.restored != first.vms.get(&id)?.restored;
+        // The resume of another member can take a whole group along.
+        let has_followed = vm.group.is_some() && vm.node != first.vms.get(&id)?.node;
+        if is_drained || has_failed_over || has_followed || vm.tentative.is_some() {
             return None;
         }
     }
@@ -45,7 +49,7 @@ pub fn check(call: &Call, request: &Request, outcome: Outcome<'_>) -> Verdict {
     let Some(((before, after), state)) = undisturbed(call).zip(call.states.last()) else {
         return Ok(());
     };
-    trace::count("checked changes");
+    Mark::Change.count();
 
     let desired = |vm: &Vm| (vm.power, vm.boot, vm.node, vm.source, vm.spec.size());
     let problem = match outcome {

@@ -1,17 +1,17 @@
-//! A fork begins with the content that its source had during the call, and a reset or a resume with that of its snapshot. The
+//! A fork begins with the content that its source had during the call, and a reset with that of its snapshot. The
 //! oracle compares [moments](crate::model::guest::Moment::id); each guest checks that its memory and disk are those of its moment.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use domain::{Power, VmId};
-use proto::v1::{ForkResponse, PowerAction};
+use domain::VmId;
+use proto::v1::ForkResponse;
 use qemu::names::VmName;
 
-use super::{Call, Verdict, changes};
+use super::{Call, Verdict};
 use crate::{
+    coverage::Mark,
     model::processes::Processes,
     requests::{Answer, Request},
-    runtime::trace,
 };
 
 pub struct Contents {
@@ -46,9 +46,6 @@ impl Contents {
                 &self.moments(&reset.vm, call.sent),
                 &reset.snapshot,
             ),
-            (Request::Power(power), _) if power.action() == PowerAction::Resume => {
-                self.check_resume(call, &power.vm)
-            }
             _ => Ok(()),
         }
     }
@@ -58,17 +55,11 @@ impl Contents {
     }
 
     fn note_capture(&mut self, call: &Call, vm: &str, snapshot: &str) {
-        let Ok(id) = vm.parse::<VmId>() else { return };
-
-        // The loss of a node sets a VM back to an earlier moment.
-        let mut records = call.states.iter().filter_map(|state| state.vms.get(&id));
-        let since = if records.any(|vm| vm.restored.is_some()) {
-            Duration::ZERO
-        } else {
-            call.sent
-        };
+        if vm.parse::<VmId>().is_err() {
+            return;
+        }
         self.snapshots
-            .insert(format!("@{snapshot}"), self.moments(vm, since));
+            .insert(format!("@{snapshot}"), self.moments(vm, call.sent));
     }
 
     fn check_children(&self, snapshot: &str, fork: &ForkResponse) -> Verdict {
@@ -86,24 +77,12 @@ impl Contents {
             return Ok(());
         };
 
-        trace::count("checked contents");
+        Mark::Content.count();
         if moments.iter().any(|moment| expected.contains(moment)) {
             return Ok(());
         }
         Err(format!(
             "{vm} lacks the content of its source ({moments:?}, not {expected:?})"
         ))
-    }
-
-    fn check_resume(&self, call: &Call, vm: &str) -> Verdict {
-        let was_suspended = changes::undisturbed(call).is_some_and(|(before, _)| {
-            before.power == Power::Suspended && before.restored.is_none()
-        });
-        match self.moments(vm, call.sent)[..] {
-            [saved, loaded, ..] if was_suspended && saved != loaded => {
-                Err(format!("{vm} does not continue where it was suspended"))
-            }
-            _ => Ok(()),
-        }
     }
 }

@@ -1,7 +1,11 @@
 //! Checks each answer that a client gets against the states that the cluster had during the call, and against the guests.
 
 mod changes;
+mod consent;
 mod contents;
+mod guests;
+mod limits;
+mod losses;
 mod objects;
 
 use std::{
@@ -10,13 +14,17 @@ use std::{
     time::Duration,
 };
 
-use domain::{NodeId, State, VmId};
+use domain::{State, VmId};
 use parking_lot::Mutex;
 
-pub use self::objects::REQUEST_LABEL;
-use self::{contents::Contents, objects::Objects};
+use self::{
+    consent::Consent, contents::Contents, guests::Guests, losses::Transition, objects::Objects,
+};
+pub use self::{consent::LEASE_TTL, objects::REQUEST_LABEL};
 use crate::{
-    model::processes::Processes,
+    coverage::Mark,
+    host::Hosts,
+    model::processes::{GuestEvent, GuestEventKind, Processes},
     requests::{Answer, Request, summary},
     runtime::{time, trace},
 };
@@ -43,10 +51,13 @@ struct Knowledge {
     uncertain: BTreeSet<VmId>,
     objects: Objects,
     contents: Contents,
+    consent: Consent,
+    guests: Guests,
 }
 
 /// A request that has no outcome yet.
 struct Call {
+    number: u64,
     sent: Duration,
     /// The newest state when it was sent, and all later ones. Nodes apply entries in batches, so there are gaps.
     states: Vec<Arc<State>>,
@@ -65,6 +76,8 @@ impl Oracle {
             uncertain: BTreeSet::new(),
             objects: Objects::default(),
             contents: Contents::new(processes),
+            consent: Consent::default(),
+            guests: Guests::default(),
         })))
     }
 
@@ -73,24 +86,48 @@ impl Oracle {
         Arc::clone(&self.0.lock().state)
     }
 
-    /// Takes the next state. `is_doomed` is true for the nodes with which something may be lost.
-    pub fn observe(&self, state: &Arc<State>, is_doomed: impl Fn(NodeId) -> bool) {
-        let mut known = self.0.lock();
+    /// Takes the next state.
+    pub fn observe(&self, state: &Arc<State>, hosts: &Hosts) {
+        let known = &mut *self.0.lock();
         let before = std::mem::replace(&mut known.state, Arc::clone(state));
         for call in known.open.values_mut() {
             call.states.push(Arc::clone(state));
         }
 
-        if let Err(problem) = known.objects.observe(&before, state, is_doomed) {
-            trace::violate(problem);
+        known.guests.observe(&before, state, &known.consent);
+        let transition = Transition {
+            before: &before,
+            state,
+            consent: &known.consent,
+            hosts,
+        };
+        let verdict = known
+            .objects
+            .observe(&transition)
+            .and_then(|()| transition.check())
+            .and_then(|()| limits::check(&before, state));
+        verdict.unwrap_or_else(trace::violate);
+    }
+
+    /// Takes what has happened to a guest. While `is_restoring`, the cluster acts on a backup, and may end no guest.
+    pub fn observe_guest(&self, event: GuestEvent, is_restoring: bool) {
+        let known = &mut *self.0.lock();
+        if is_restoring && event.kind == GuestEventKind::Killed {
+            trace::violate(format!("a restore has killed {}", event.vm));
         }
+        known
+            .guests
+            .check(&known.state, event, &known.consent)
+            .unwrap_or_else(trace::violate);
     }
 
     /// Returns the number of the call.
     pub fn begin(&self, request: &Request) -> u64 {
         let known = &mut *self.0.lock();
         let vm = changes::subject(request);
+        known.begun += 1;
         let mut call = Call {
+            number: known.begun,
             sent: time::now(),
             states: vec![Arc::clone(&known.state)],
             vm,
@@ -102,7 +139,7 @@ impl Oracle {
         }
 
         known.objects.begin(request);
-        known.begun += 1;
+        known.consent.begin(&call, request);
         known.open.insert(known.begun, call);
         known.begun
     }
@@ -119,11 +156,15 @@ impl Oracle {
 
 impl Knowledge {
     fn judge(&mut self, call: &Call, request: &Request, outcome: Outcome<'_>) -> Verdict {
+        self.consent.end(call, request, outcome);
         self.objects.end(request, outcome)?;
         changes::check(call, request, outcome)?;
 
         match outcome {
             Outcome::Acknowledged(Answer::Listed(ids)) => check_list(call, ids),
+            Outcome::Acknowledged(Answer::Removed(node)) if self.state.nodes.contains_key(node) => {
+                Err("a node that has left is still a member".to_owned())
+            }
             Outcome::Acknowledged(answer) => self.contents.check(call, request, answer),
             Outcome::Refused => Ok(()),
             Outcome::Unknown => {
@@ -136,6 +177,7 @@ impl Knowledge {
 
 /// A read is linearizable: it shows a state that was the newest at some time during the call.
 fn check_list(call: &Call, listed: &BTreeSet<String>) -> Verdict {
+    Mark::List.count();
     let ids = |state: &Arc<State>| BTreeSet::from_iter(state.vms.all().keys().map(VmId::to_string));
     let known = Vec::from_iter(call.states.iter().map(ids));
 

@@ -3,12 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use domain::{NodeId, State};
-
-use super::{Outcome, Verdict};
+use super::{Outcome, Verdict, losses::Transition};
 use crate::{
+    coverage::Mark,
     requests::{Answer, Request},
-    runtime::trace,
 };
 
 /// The label that ties a VM to its request. Snapshots have unique names instead.
@@ -65,22 +63,12 @@ impl Objects {
         }
     }
 
-    pub fn observe(
-        &mut self,
-        before: &State,
-        state: &State,
-        is_doomed: impl Fn(NodeId) -> bool,
-    ) -> Verdict {
-        let is_lost = |node: NodeId| is_doomed(node) && state.was_removed(node);
+    pub fn observe(&mut self, transition: &Transition<'_>) -> Verdict {
+        let Transition { before, state, .. } = transition;
         for (id, then, now) in state.vms.all().differences(before.vms.all()) {
             match (then, now) {
                 (None, Some(vm)) => self.appear(id.to_string(), vm.labels.get(REQUEST_LABEL))?,
-                (Some(vm), None) => self.vanish(&id.to_string(), is_lost(vm.node))?,
-                (Some(then), Some(now))
-                    if now.restored.is_some() && then.restored != now.restored =>
-                {
-                    trace::count("failovers")
-                }
+                (Some(vm), None) => self.vanish(&id.to_string(), transition.may_vanish(vm))?,
                 _ => {}
             }
         }
@@ -110,10 +98,11 @@ impl Objects {
         Ok(())
     }
 
-    fn vanish(&mut self, object: &str, is_lost: bool) -> Verdict {
+    fn vanish(&mut self, object: &str, is_allowed: bool) -> Verdict {
+        Mark::Deletion.count();
         self.existing.remove(object);
         let is_deleted = self.deletions.get(object).is_some_and(|count| *count > 0);
-        if self.acknowledged.contains(object) && !is_deleted && !is_lost {
+        if self.acknowledged.contains(object) && !is_deleted && !is_allowed {
             return Err(format!("{object} has vanished, but nobody has deleted it"));
         }
         Ok(())
@@ -166,6 +155,7 @@ impl Objects {
                 creation.created
             ));
         }
+        Mark::Creation.count();
         self.acknowledged.extend(answered);
         Ok(())
     }

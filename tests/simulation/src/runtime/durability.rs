@@ -104,6 +104,18 @@ pub fn synced_content(file: &Metadata) -> Option<Vec<u8>> {
         .cloned()
 }
 
+/// What a file contains after the worst power failure. `None` if it may be gone.
+pub fn durable_content(path: &Path) -> Option<Vec<u8>> {
+    let about = path.metadata().ok()?;
+    let content = synced_content(&about)?;
+    let devices = DEVICES.lock();
+    let mut renames = devices.get(&about.dev())?.renames.iter();
+    match renames.find(|rename| rename.to == path) {
+        Some(first) => first.replaced.clone(),
+        None => Some(content),
+    }
+}
+
 /// Takes the renames of a device that are not safe yet, the oldest first.
 pub fn take_renames(device: u64) -> Vec<Rename> {
     let mut renames = std::mem::take(&mut DEVICES.lock().entry(device).or_default().renames);

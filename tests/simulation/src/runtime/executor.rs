@@ -26,7 +26,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{
     time,
-    trace::{self, event},
+    trace::event,
 };
 
 /// As large as the main thread's stack.
@@ -227,7 +227,7 @@ pub fn reach_failpoint(name: &str) {
     }
 
     event!("CRASH at {name}");
-    trace::count("crashes at failpoints");
+    crate::coverage::Mark::Crash.count();
     has_happened.store(true, Ordering::Relaxed);
     worker.set_turn(false);
     loop {

@@ -12,7 +12,7 @@ use anyhow::{Context as _, anyhow};
 use control::node::Node;
 use domain::{
     Blob, Command, CreateToken, DiskBlob, GuestAgent, ImageId, ImportImage, Join, NodeId,
-    Published, TokenId, features, version::NEWEST,
+    OperationId, Published, RecordSteps, Step, TokenId, Vm, features, version::NEWEST,
 };
 use qemu::{confinement::Confinement, layout::Layout};
 use sha2::{Digest as _, Sha256};
@@ -95,7 +95,8 @@ impl World {
             surroundings,
             authority: Authority::create(Ulid::new())?,
             indexes: BTreeMap::new(),
-            births: Default::default(),
+            is_restoring: false,
+            has_lost_permanent_node: false,
             replicas: Default::default(),
             next_file_check: Duration::ZERO,
         })
@@ -192,7 +193,9 @@ impl World {
             replacement: None,
             identity: Identity {
                 cluster,
-                incarnation: cluster,
+                incarnation: self
+                    .first_agent()
+                    .map_or(cluster, |(_, node)| node.cluster.identity.incarnation),
                 node: own.id,
                 name: own.name.clone(),
                 listen: own.address.clone(),
@@ -253,6 +256,27 @@ impl World {
             node: host.id,
         };
         self.propose(image)
+    }
+
+    /// Lets a VM's node record a step, as after a command in the guest. Simulated guests have no agent that could run one.
+    pub fn end_step(&self, vm: &Vm) {
+        let host = &self.hosts[&vm.node];
+        let Some(node) = host.node().cloned() else {
+            return;
+        };
+        let step = RecordSteps {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            vm: vm.id,
+            boot: vm.boot,
+            steps: vec![Step::new(
+                "work",
+                Some(0),
+                time::wall_clock().as_millis() as u64,
+            )],
+            obstacle: None,
+            expires_at: in_an_hour(),
+        };
+        host.spawn(async move { drop(node.cluster.report(step.into()).await) });
     }
 
     /// Proposes a command on the first node, and runs until it is applied.

@@ -1,0 +1,520 @@
+//! Short runs that steer towards what random faults rarely reach. They only set the scene: the oracle judges them like any
+//! other run, and each must reach its [marks](Scenario::marks).
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use domain::{Ha, NodeId, OperationState, Phase, Power, Vm};
+use futures::FutureExt as _;
+use proto::v1::{self, PowerAction, keep::HowLong, undo_request::Target};
+
+use crate::{
+    coverage::Mark,
+    faults::{self, Kind, Repair},
+    operator,
+    requests::Request,
+    runtime::{chance, time},
+    scenario, workload,
+    world::{IMAGE, Membership, Size, World},
+};
+
+/// The ephemeral node that each scenario has beside three voters.
+const SPOT: NodeId = 4;
+const SECOND: Duration = Duration::from_secs(1);
+/// Time limit for what the cluster does by itself.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub enum Scenario {
+    Crashes,
+    Departure,
+    EarlyCopy,
+    Failover,
+    ForcedRemoval,
+    Lifetimes,
+    Maintenance,
+    MissedDeadline,
+    OneWayLinks,
+    Reassignment,
+    Restore,
+}
+
+impl Scenario {
+    pub fn marks(self) -> &'static [Mark] {
+        use Mark::*;
+        match self {
+            Self::Crashes => &[Crash, DiskBoot],
+            Self::Departure => &[Departure, Quota, QuotaRescue, RescueSuspension, SplitGroup],
+            Self::EarlyCopy => &[UnsyncedHolder, Eviction],
+            Self::Failover => &[FailoverChoice],
+            Self::ForcedRemoval => &[AbandonedVm, HaltedGuest, LostSnapshot, Rollback],
+            Self::Lifetimes => &[Expiry, DeadNode],
+            Self::Maintenance => &[Checkpoint, Reset],
+            Self::MissedDeadline => &[MissedDeadline, Failover],
+            Self::OneWayLinks => &[OneWayLink],
+            Self::Reassignment => &[ReassignedChild, ReassignedResume],
+            Self::Restore => &[Restore],
+        }
+    }
+
+    pub fn run(self) -> anyhow::Result<World> {
+        let mut world = World::found(3, Size::Small, scenario::options(20 * SECOND))?;
+        world.add_host(Membership::Ephemeral)?;
+        world.wait_for_health()?;
+
+        let steer = match self {
+            Self::Crashes => crashes,
+            Self::Departure => departure,
+            Self::EarlyCopy => early_copy,
+            Self::Failover => failover,
+            Self::ForcedRemoval => forced_removal,
+            Self::Lifetimes => lifetimes,
+            Self::Maintenance => maintenance,
+            Self::MissedDeadline => missed_deadline,
+            Self::OneWayLinks => one_way_links,
+            Self::Reassignment => reassignment,
+            Self::Restore => restore,
+        };
+        steer(&mut world)?;
+        operator::revive(&mut world)?;
+
+        for mark in self.marks() {
+            ensure!(mark.is_reached(), "the run has had no {}", mark.name());
+        }
+        Ok(world)
+    }
+}
+
+/// Interrupts suspensions, resumes and moves at their failpoints, and cancels them while the agent is away.
+fn crashes(world: &mut World) -> anyhow::Result<()> {
+    let vm = create(world, SPOT)?;
+    for failpoint in 1..=24 {
+        world.host_mut(SPOT)?.has_had_fault = true;
+        world.hosts[&SPOT].crash_after(failpoint);
+        begin(world, workload::suspension(vm.clone()));
+        world.run_for(SECOND / 2)?;
+
+        if let Some(cancellation) = workload::cancel(&world.state()) {
+            begin(world, cancellation);
+            world.run_for(SECOND / 10)?;
+        }
+        Repair::StartAgent(SPOT).carry_out(world)?;
+        operator::revive(world)?;
+        operator::send_all(world, |world| {
+            (find(world, &vm).ok()?.node != SPOT).then(|| workload::moving(vm.clone(), name(SPOT)))
+        })?;
+    }
+    world
+        .demand(workload::power(vm, PowerAction::Restart))
+        .map(drop)
+}
+
+/// A node with every kind of VM leaves a cordoned cluster with full quotas, whose leader restarts meanwhile.
+fn departure(world: &mut World) -> anyhow::Result<()> {
+    let vms = populate(world)?;
+    operator::restrict(world)?;
+
+    let mut sender = world.patient_sender();
+    sender.through = Some([SPOT].into());
+    sender.attempts = 1;
+    let (call, answer) = sender
+        .demand(workload::leave(name(SPOT), operator::NOTICE))
+        .remote_handle();
+    world.clients.spawn(call);
+
+    world.run_for(chance::millis(500..=5_000))?;
+    let leader = world.leader().context("no leader")?;
+    during(world, Kind::Kill, leader, |world| world.run_for(4 * SECOND))?;
+    world.run_client(answer)?;
+    wait_until_running_elsewhere(world, &vms.protected)
+}
+
+/// The copy of a fork's snapshot is synced before its original, whose host then loses power.
+fn early_copy(world: &mut World) -> anyhow::Result<()> {
+    let vm = create(world, SPOT)?;
+    for _ in 0..20 {
+        let fork = v1::ForkRequest {
+            node: name(1),
+            ..workload::forks(vm.clone(), 1)
+        };
+        let child = world.demand(fork)?;
+        during(world, Kind::Hang, SPOT, |world| world.run_for(2 * SECOND))?;
+        if Mark::UnsyncedHolder.is_reached() {
+            break;
+        }
+        world.demand(workload::deletion(child))?;
+    }
+    Repair::Reboot(SPOT).carry_out(world)?;
+    operator::revive(world)?;
+
+    // Of three copies that nobody needs, one must stay.
+    let snapshot = snapshot(world, &vm, 3)?;
+    world.demand(workload::deletion(vm))?;
+    world.demand(v1::ReplicateSnapshotRequest {
+        snapshot,
+        replicas: 1,
+        ..Default::default()
+    })?;
+    world.run_for(2 * SECOND)?;
+    for node in 1..=SPOT {
+        world.demand(v1::PruneRequest {
+            node: name(node),
+            ..Default::default()
+        })?;
+    }
+    Ok(())
+}
+
+/// A protected VM with several snapshots loses its node, while quotas are full and all other nodes are cordoned.
+fn failover(world: &mut World) -> anyhow::Result<()> {
+    let vm = create_protected(world)?;
+    snapshot(world, &vm, 4)?;
+    create(world, SPOT)?;
+    operator::restrict(world)?;
+
+    let restore_point = |world: &World| {
+        anyhow::Ok(
+            world
+                .state()
+                .restore_point(&*find(world, &vm)?)
+                .map(|point| point.id),
+        )
+    };
+    let first = restore_point(world)?;
+    world.run_until("a scheduled snapshot", TIMEOUT, |world| {
+        Ok(restore_point(world)? != first)
+    })?;
+    during(world, Kind::Isolation, SPOT, |world| {
+        wait_until_running_elsewhere(world, &vm)
+    })
+}
+
+/// Two nodes with running guests are removed by force. One of them learns of that only later.
+fn forced_removal(world: &mut World) -> anyhow::Result<()> {
+    let vms = populate(world)?;
+    let saved = snapshot(world, &vms.running, 2)?;
+    world.demand(v1::ResetVmRequest {
+        vm: vms.running.clone(),
+        snapshot: saved,
+        ..Default::default()
+    })?;
+    world.demand(workload::forced_removal(name(SPOT)))?;
+    world.run_until("the end of its agent", TIMEOUT, |world| {
+        Ok(world.hosts[&SPOT].is_gone)
+    })?;
+
+    create(world, 3)?;
+    during(world, Kind::Kill, 3, |world| {
+        world.demand(workload::forced_removal(name(3)))?;
+        world.run_for(10 * SECOND)
+    })
+}
+
+/// Lifetimes end when they should, despite a wrong clock, and a node that had nothing else is removed afterwards.
+fn lifetimes(world: &mut World) -> anyhow::Result<()> {
+    let renewal = |world: &World| workload::renew_lease(&world.state()).context("no request");
+    let [brief, extended, leased] = [create(world, SPOT)?, create(world, 1)?, create(world, 2)?];
+    let lease = world.demand(renewal(world)?)?;
+    for (vm, how_long) in [
+        (&brief, HowLong::TtlMs(12_000)),
+        (&extended, HowLong::TtlMs(3_000)),
+        (&extended, HowLong::TtlMs(3_600_000)),
+        (&leased, HowLong::Lease(lease)),
+    ] {
+        world.demand(workload::lifetime(vm.clone(), Some(how_long)))?;
+    }
+
+    faults::cause(Kind::Loss, SPOT, world)?;
+    let leader = world.leader().context("no leader")?;
+    during(world, Kind::ClockJump, leader, |world| {
+        for _ in 0..4 {
+            world.run_for(3 * SECOND)?;
+            world.demand(renewal(world)?)?;
+        }
+        Ok(())
+    })?;
+    world.run_until("the expiries and the removal", TIMEOUT, |world| {
+        Ok(world.state().vms.len() == 1 && world.state().was_removed(SPOT))
+    })
+}
+
+/// A host is rebooted with its VMs suspended, and then drained. The history of a VM survives both.
+fn maintenance(world: &mut World) -> anyhow::Result<()> {
+    let vms = populate(world)?;
+    world.demand(workload::quota(&world.state(), domain::LOCAL_OWNER, 0))?;
+    let phases =
+        |world: &World| Vec::from_iter(world.state().vms.values().map(|vm| (vm.phase, vm.node)));
+    let before = phases(world);
+
+    world.demand(v1::DrainNodeRequest {
+        node: name(SPOT),
+        suspend: true,
+        ..Default::default()
+    })?;
+    wait_until_drained(world)?;
+    during(world, Kind::PowerFailure, SPOT, |world| {
+        world.run_for(8 * SECOND)
+    })?;
+    world.run_until("the same VMs", TIMEOUT, |world| Ok(phases(world) == before))?;
+
+    for member in world.state().vms.values().filter(|vm| vm.group.is_some()) {
+        world.demand(workload::deletion(member.id.to_string()))?;
+    }
+    world.demand(v1::DrainNodeRequest {
+        node: name(SPOT),
+        ..Default::default()
+    })?;
+    wait_until_drained(world)?;
+    world.demand(v1::DeleteNodeRequest {
+        node: name(SPOT),
+        ..Default::default()
+    })?;
+
+    operator::tidy_up(world)?;
+    for target in [Target::Steps(1), Target::Redo(true)] {
+        world.demand(workload::undoing(vms.running.clone(), target))?;
+    }
+    Ok(())
+}
+
+/// No other node has space during a notice. The host is switched off, and returns later.
+fn missed_deadline(world: &mut World) -> anyhow::Result<()> {
+    let vms = populate(world)?;
+    for node in 1..SPOT {
+        world.hosts[&node].disk.fill(0)?;
+    }
+    let answer = world.run_client(
+        world
+            .patient_sender()
+            .send(workload::leave(name(SPOT), 8 * SECOND)),
+    )?;
+    Mark::MissedDeadline
+        .count_if(answer.is_err() && find(world, &vms.protected)?.power == Power::Suspended);
+
+    during(world, Kind::PowerFailure, SPOT, |world| {
+        (1..SPOT).try_for_each(|node| Repair::MakeRoom(node).carry_out(world))?;
+        wait_until_running_elsewhere(world, &vms.protected)
+    })
+}
+
+/// The leader, and then another node, can call but not be called, or the reverse. The others carry on without it.
+fn one_way_links(world: &mut World) -> anyhow::Result<()> {
+    let vm = create(world, SPOT)?;
+    let template = snapshot(world, &vm, 4)?;
+    for (kind, is_leader) in [
+        (Kind::Unreachable, true),
+        (Kind::Mute, true),
+        (Kind::Unreachable, false),
+    ] {
+        let node = if is_leader {
+            world.leader().context("no leader")?
+        } else {
+            SPOT
+        };
+        let mut sender = world.patient_sender();
+        sender.timeout = 15 * SECOND;
+        sender.through = Some((1..=SPOT).filter(|other| *other != node).collect());
+
+        let fork = v1::ForkRequest {
+            spread: true,
+            ..workload::forks(template.clone(), 4)
+        };
+        during(world, kind, node, |world| {
+            world.run_client(sender.demand(fork)).map(drop)
+        })?;
+        world.wait_for_health()?;
+    }
+    Ok(())
+}
+
+/// A node is too slow to claim a child or a resume, and continues while another node is about to start the same VM.
+fn reassignment(world: &mut World) -> anyhow::Result<()> {
+    let other = world.add_host(Membership::Ephemeral)?;
+    world.wait_for_health()?;
+    // These VMs keep both nodes from being removed as dead.
+    create(world, other)?;
+    let parent = create(world, SPOT)?;
+    let template = snapshot(world, &parent, 5)?;
+
+    let sleeper = create(world, SPOT)?;
+    world.demand(workload::copy_everything())?;
+    world.demand(workload::suspension(sleeper.clone()))?;
+    for node in 1..SPOT {
+        world.demand(workload::scheduling(name(node), false))?;
+    }
+
+    let fork = v1::ForkRequest {
+        spread: true,
+        ..workload::forks(template, 1)
+    };
+    for request in [fork.into(), workload::power(sleeper, PowerAction::Resume)] {
+        world.wait_for_rest()?;
+        begin(world, request);
+        let slow = wait_for_unclaimed(world, None)?;
+        let partition = faults::isolate(slow, world);
+        let next = wait_for_unclaimed(world, Some(slow))?;
+        during(world, Kind::Hang, next, |world| {
+            partition.carry_out(world)?;
+            world.run_for(2 * SECOND)
+        })?;
+        world.wait_for_health()?;
+    }
+    Ok(())
+}
+
+/// Runs until a node other than `former` has just learned of a VM that it must claim.
+fn wait_for_unclaimed(world: &mut World, former: Option<NodeId>) -> anyhow::Result<NodeId> {
+    let deadline = time::now() + TIMEOUT;
+    loop {
+        let found = world
+            .hosts
+            .values()
+            .filter(|host| Some(host.id) != former)
+            .find(|host| {
+                let state = host.node().map(|node| node.cluster.state());
+                state.is_some_and(|state| {
+                    state
+                        .vms
+                        .of(host.id)
+                        .any(|vm| vm.tentative.is_some() || vm.is_going_back)
+                })
+            });
+        if let Some(host) = found {
+            return Ok(host.id);
+        }
+        ensure!(time::now() < deadline, "no node has got the VM");
+        world.step(deadline)?;
+    }
+}
+
+/// Every VM changes after a backup, and a node joins.
+fn restore(world: &mut World) -> anyhow::Result<()> {
+    let vms = populate(world)?;
+    world.demand(workload::lifetime(
+        vms.running.clone(),
+        Some(HowLong::TtlMs(5_000)),
+    ))?;
+    let backup = world.state();
+
+    operator::revive(world)?;
+    let newer = world.add_host(Membership::Ephemeral)?;
+    world.wait_for_health()?;
+    create(world, newer)?;
+    world.demand(workload::moving(vms.protected, name(newer)))?;
+    world.demand(workload::suspension(vms.running))?;
+    operator::restore_and_return(world, &backup)
+}
+
+struct Population {
+    /// It has checkpoints and a named snapshot.
+    running: String,
+    protected: String,
+}
+
+/// Gives [`SPOT`] a VM of each kind and in each state.
+fn populate(world: &mut World) -> anyhow::Result<Population> {
+    for (group, action) in [
+        ("", PowerAction::Pause),
+        ("", PowerAction::Stop),
+        ("app", PowerAction::Resume),
+        ("app", PowerAction::Stop),
+    ] {
+        let vm = world.demand(v1::CreateVmRequest {
+            node: name(SPOT),
+            group: group.to_owned(),
+            ..workload::creation(IMAGE)
+        })?;
+        world.demand(workload::power(vm, action))?;
+    }
+    let suspended = create(world, SPOT)?;
+    world.demand(workload::suspension(suspended))?;
+
+    let running = create(world, SPOT)?;
+    snapshot(world, &running, 0)?;
+    world.demand(workload::checkpoints(running.clone()))?;
+    for _ in 0..4 {
+        world.end_step(&*find(world, &running)?);
+        world.run_for(SECOND / 4)?;
+        world.run_until("a checkpoint", TIMEOUT, |world| {
+            Ok(world
+                .state()
+                .operations
+                .values()
+                .all(|one| one.state != OperationState::Open))
+        })?;
+    }
+    Ok(Population {
+        running,
+        protected: create_protected(world)?,
+    })
+}
+
+fn name(node: NodeId) -> String {
+    format!("node{node}")
+}
+
+fn find(world: &World, vm: &str) -> anyhow::Result<Arc<Vm>> {
+    world
+        .state()
+        .vms
+        .get(&vm.parse()?)
+        .cloned()
+        .context("a VM is gone")
+}
+
+fn create(world: &mut World, node: NodeId) -> anyhow::Result<String> {
+    world.demand(v1::CreateVmRequest {
+        node: name(node),
+        ..workload::creation(IMAGE)
+    })
+}
+
+fn create_protected(world: &mut World) -> anyhow::Result<String> {
+    let id = create(world, SPOT)?;
+    world.demand(workload::protection(id.clone()))?;
+    world.run_until("the protection", TIMEOUT, |world| {
+        let vm = find(world, &id)?;
+        Ok(vm.ha == Ha::Restore && world.state().restore_point(&vm).is_some())
+    })?;
+    Ok(id)
+}
+
+fn snapshot(world: &mut World, vm: &str, replicas: u32) -> anyhow::Result<String> {
+    let id = world.demand(v1::CreateSnapshotRequest {
+        replicas,
+        ..workload::capture(vm.to_owned())
+    })?;
+    Ok(format!("@{id}"))
+}
+
+/// Sends a request through a voter, without waiting for its outcome.
+fn begin(world: &World, request: Request) {
+    let mut sender = world.sender();
+    sender.through = Some(world.voters());
+    world.clients.spawn(sender.send(request).map(drop));
+}
+
+/// Does `work` while `node` has a fault.
+fn during(
+    world: &mut World,
+    kind: Kind,
+    node: NodeId,
+    work: impl FnOnce(&mut World) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let repair = faults::cause(kind, node, world)?;
+    work(world)?;
+    repair.map_or(Ok(()), |repair| repair.carry_out(world))
+}
+
+fn wait_until_running_elsewhere(world: &mut World, vm: &str) -> anyhow::Result<()> {
+    world.run_until("a protected VM to run again", TIMEOUT, |world| {
+        find(world, vm).map(|vm| vm.node != SPOT && vm.phase == Phase::Running)
+    })
+}
+
+fn wait_until_drained(world: &mut World) -> anyhow::Result<()> {
+    world.run_until("the drain", TIMEOUT, |world| {
+        let state = world.state();
+        Ok(state.is_drained(&state.nodes[&SPOT]))
+    })
+}
