@@ -64,6 +64,9 @@ pub struct RenewLeaseRequest {
     /// True if the caller's watchdog has stopped a VM, which needs a grant to continue even without high availability.
     #[prost(bool, tag = "6")]
     pub needs_grant: bool,
+    /// Numbers of the living nodes to which the caller cannot connect.
+    #[prost(uint64, repeated, tag = "7")]
+    pub unreachable: ::prost::alloc::vec::Vec<u64>,
 }
 /// Resources that a node has free for new VMs, beyond its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -90,6 +93,22 @@ pub struct RenewLeaseResponse {
     /// Number of requests that wait for room, by the number of their node. Nodes without any are left out.
     #[prost(btree_map = "uint64, uint32", tag = "4")]
     pub queued: ::prost::alloc::collections::BTreeMap<u64, u32>,
+    /// The links between living nodes that do not work.
+    #[prost(message, repeated, tag = "5")]
+    pub broken_links: ::prost::alloc::vec::Vec<BrokenLink>,
+    /// Numbers of the nodes that get no work because of these links.
+    #[prost(uint64, repeated, tag = "6")]
+    pub avoided: ::prost::alloc::vec::Vec<u64>,
+}
+/// One node cannot connect to another.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BrokenLink {
+    /// Number of the calling node.
+    #[prost(uint64, tag = "1")]
+    pub from: u64,
+    /// Number of the called node.
+    #[prost(uint64, tag = "2")]
+    pub to: u64,
 }
 /// Permission to run VMs that would be restored on another node if this node were lost. Valid for a fixed time, counted
 /// from the moment the renewal was sent, minus `age_us`.

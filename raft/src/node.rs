@@ -322,6 +322,17 @@ impl Handle {
         self.0.status()
     }
 
+    /// Makes this leader silent for a moment, so that the other voters elect another. Returns false, and does nothing,
+    /// if that was tried recently in this term.
+    pub fn step_aside(&self) -> bool {
+        self.0.step_aside()
+    }
+
+    /// Returns when `node` last answered a call of this member. A leader calls all members several times a second.
+    pub fn answered_at(&self, node: NodeId) -> Option<Instant> {
+        self.0.answered_at(node)
+    }
+
     /// Makes this node the first member of a new cluster. Does nothing if the node already belongs to a cluster.
     pub fn initialize(&self) -> BoxFuture<'_, Result<(), InitializeError>> {
         Box::pin(self.0.initialize())

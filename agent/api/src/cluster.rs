@@ -104,7 +104,7 @@ impl ClusterService for ClusterApi {
             leader: status
                 .leader
                 .map_or_else(String::new, |leader| state.node_name(leader)),
-            quorum: status.quorum_ok,
+            quorum: node.cluster.has_quorum(),
             term: status.term,
             applied_index: published.index,
             queued_requests: nodes.iter().map(|member| member.queued_requests).sum(),

@@ -6,14 +6,18 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{
-    cluster::{clock, heartbeats::HEARTBEAT_INTERVAL},
+    cluster::{
+        clock,
+        heartbeats::HEARTBEAT_INTERVAL,
+        links::{self, Link, LinkVerdict},
+    },
     host::Host,
 };
 use domain::{MoveNode, NodeId};
 use futures::future::join_all;
 use helpers::fence::{self, Answered};
 use os::ticks::next_tick;
-use proto::peer::{Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
+use proto::peer::{BrokenLink, Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
@@ -71,7 +75,9 @@ impl Heartbeats {
             room,
             queued,
             needs_grant,
+            unreachable,
         } = request.into_inner();
+        self.cluster.links.report(node, unreachable);
         self.cluster.queue.reported.lock().insert(node, queued);
 
         // Read this node's own clock again. It may have been corrected since; an outdated value and the wrong value of
@@ -95,7 +101,13 @@ impl Heartbeats {
         // Grant this only after the heartbeat was recorded: see `fence`.
         let term = self.cluster.raft.status().term;
         let granted = self.vms.fence().answer(node, term);
+        let LinkVerdict { broken, avoided } = self.cluster.links.verdict();
         Ok(RenewLeaseResponse {
+            broken_links: broken
+                .into_iter()
+                .map(|Link { from, to }| BrokenLink { from, to })
+                .collect(),
+            avoided: avoided.into_iter().collect(),
             ages: ages.collect(),
             queued: self.queue_lengths(),
             now_ms,
@@ -132,16 +144,15 @@ impl Heartbeats {
     /// Sends heartbeats to the leader until the node stops.
     pub async fn send_heartbeats(self) {
         loop {
-            match self.cluster.raft.status().leader {
-                Some(leader) if leader == self.cluster.here() => self.renew_as_leader(),
-                Some(leader) => self.send_to(leader).await,
-                // Without a known leader, ask all nodes. The leader may not have this node's current address, or this
-                // node may have been removed: any node can report that.
-                None => {
-                    let others = self.cluster.peers.others(self.cluster.here());
-                    join_all(others.into_iter().map(|other| self.send_to(other))).await;
-                }
+            if self.cluster.raft.status().leader == Some(self.cluster.here()) {
+                self.renew_as_leader();
             }
+            join_all(
+                self.recipients()
+                    .into_iter()
+                    .map(|other| self.send_to(other)),
+            )
+            .await;
             self.send_to_moved_nodes().await;
             self.cluster.forget_removed_nodes();
 
@@ -157,9 +168,30 @@ impl Heartbeats {
         }
     }
 
+    /// The other nodes that get this node's next heartbeat.
+    fn recipients(&self) -> Vec<NodeId> {
+        let status = self.cluster.raft.status();
+        let state = self.cluster.state();
+        let mut nodes = self.cluster.peers.others(self.cluster.here());
+        // Without a known leader, ask all nodes. The leader may not have this node's current address, or this node may
+        // have been removed: any node can report that.
+        let Some(leader) = status.leader else {
+            return nodes;
+        };
+
+        // A node that cannot be called does not learn of a new leader, which would take it for dead.
+        nodes.retain(|node| {
+            let may_lead = state.nodes.get(node).is_none_or(|node| !node.is_ephemeral);
+            !status.quorum_ok && may_lead && *node != leader
+        });
+        nodes.extend((leader != self.cluster.here()).then_some(leader));
+        nodes
+    }
+
     /// Records the leader's own heartbeat.
     fn renew_as_leader(&self) {
         let here = self.cluster.here();
+        links::judge(&self.cluster);
         let renewals = self.cluster.heartbeats.renew(here, self.host.room());
         self.cluster.heartbeats.learn(renewals);
         self.cluster.hear_own_clock();
@@ -193,6 +225,7 @@ impl Heartbeats {
             now_ms: clock::of_host(),
             queued: self.cluster.queue.count(),
             needs_grant: self.vms.fence().needs_grant(),
+            unreachable: self.cluster.links.unreachable(),
             room: self.host.room().map(convert::room_message),
         };
 
@@ -205,7 +238,16 @@ impl Heartbeats {
                     now_ms,
                     grant,
                     queued,
+                    broken_links,
+                    avoided,
                 } = answer.into_inner();
+                self.cluster.links.learn(LinkVerdict {
+                    broken: broken_links
+                        .into_iter()
+                        .map(|BrokenLink { from, to }| Link { from, to })
+                        .collect(),
+                    avoided: avoided.into_iter().collect(),
+                });
                 *self.cluster.queue.reported.lock() = queued;
                 if let Some(Grant { age_us, index }) = grant {
                     let age = Duration::from_micros(age_us);
@@ -224,7 +266,12 @@ impl Heartbeats {
                 self.cluster.peers.note_refusal(other, &status);
                 tracing::debug!(%status, other, "the heartbeat was not answered");
             }
-            Err(_) => tracing::debug!(other, "the heartbeat was not answered in time"),
+            Err(_) => {
+                // After an outage, TCP's back-off can keep a connection silent for seconds, which the leader would take
+                // for a broken link.
+                self.cluster.peers.redial_calls(other);
+                tracing::debug!(other, "the heartbeat was not answered in time");
+            }
         }
     }
 }

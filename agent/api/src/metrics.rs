@@ -50,7 +50,7 @@ fn update_raft(node: &Node) {
         &LEADER,
         u64::from(status.leader == Some(node.cluster.here())),
     );
-    set(&QUORUM, status.quorum_ok.into());
+    set(&QUORUM, node.cluster.has_quorum().into());
     set(&APPLIED, status.applied);
     set(&LAG, status.last_log.saturating_sub(status.applied));
 }

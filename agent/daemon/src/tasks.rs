@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use api::parts::FromNode as _;
 use common::{
     blocking::blocking,
-    cluster::rotation,
+    cluster::{links, rotation},
     host::{density, devices},
 };
 use control::{
@@ -65,6 +65,7 @@ impl Background {
         // Work on VMs must not delay these tasks.
         for task in [
             api::Heartbeats::from_node(node).send_heartbeats().boxed(),
+            probe_links(node),
             lead(Arc::clone(node)).boxed(),
             guard(Arc::clone(node)).boxed(),
             Arc::clone(&node.operations).start_prepared().boxed(),
@@ -161,6 +162,15 @@ impl Background {
 async fn reconcile_when_caught_up(node: Arc<Node>) {
     node.cluster.catch_up().await;
     node.wake.notify_one();
+}
+
+fn probe_links(node: &Node) -> Task {
+    let probes = links::probe(Arc::clone(&node.cluster));
+    node.cancel
+        .clone()
+        .run_until_cancelled_owned(probes)
+        .map(drop)
+        .boxed()
 }
 
 fn drain_volumes(node: &Node) -> Task {

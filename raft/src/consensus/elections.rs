@@ -5,7 +5,7 @@
 //! This is the part of Raft's pre-vote (section 9.6 of Ongaro's dissertation) that openraft 0.9 lacks. The vote itself
 //! compares the logs.
 //!
-//! openraft's own elections stay disabled until this task enables them, and are disabled again when a leader is heard.
+//! openraft's own elections stay disabled until this task enables them, and are disabled again when the voters hear a leader.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -48,7 +48,8 @@ impl Elections {
                 () = self.stop.cancelled() => return,
                 () = self.alone.pause(sleep(pause)) => {}
             }
-            allowed = !self.health.hears_leader() && (allowed || self.none_is_heard().await);
+            // Ask each time: a node that cannot be called never hears the winner, and would campaign against it forever.
+            allowed = !self.health.hears_leader() && self.none_is_heard().await;
         }
     }
 

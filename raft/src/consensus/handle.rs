@@ -205,6 +205,17 @@ impl<A: App> Handle<A> {
         }
     }
 
+    /// Makes this leader silent for a moment, so that the other voters elect another. Returns false, and does nothing,
+    /// if that was tried recently in this term.
+    pub fn step_aside(&self) -> bool {
+        self.core.peers.step_aside(self.status().term)
+    }
+
+    /// Returns when `node` last answered a call of this member. A leader calls all members several times a second.
+    pub fn answered_at(&self, node: u64) -> Option<Instant> {
+        self.core.peers.answered_at(node)
+    }
+
     /// Makes this node the first member of a new cluster. Does nothing if the node already belongs to a cluster.
     pub async fn initialize(&self) -> Result<(), InitializeError> {
         let members = BTreeMap::from([(self.core.id, EmptyNode {})]);

@@ -131,6 +131,9 @@ impl Link {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         limit: Duration,
     ) -> Result<AppendEntriesResponse<u64>, Failure> {
+        if self.peers.stands_aside(rpc.vote.leader_id().get_term()) {
+            return Err(Unreachable::new(&CallError::Aside).into());
+        }
         self.hide_unsynced_commit(&mut rpc)
             .await
             .map_err(|e| Unreachable::new(&e))?;

@@ -31,6 +31,12 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(2);
 /// A member counts as waiting for commits for this long after it has forwarded a proposal.
 const PROPOSING: Duration = Duration::from_millis(100);
 
+/// A leader that steps aside sends nothing for this time, which is enough for several elections.
+const ASIDE: Duration = Duration::from_secs(3);
+
+/// If no other leader was elected, the leader works for this long before it steps aside again.
+const ASIDE_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Creates connections to other nodes. Implemented by the agent, which knows their addresses and certificates.
 #[async_trait]
 pub trait Dialer: Send + Sync + 'static {
@@ -61,6 +67,9 @@ pub(super) enum CallError {
     /// There is no connection, so nothing was sent.
     #[error("{0}")]
     Dial(Arc<str>),
+    /// Nothing was sent, so that another leader is elected.
+    #[error("this leader has stepped aside")]
+    Aside,
     /// The time limit was exceeded.
     #[error("node {node} did not answer within {limit:?}")]
     Timeout { node: u64, limit: Duration },
@@ -98,6 +107,8 @@ pub(super) struct Peers {
     tasks: TaskTracker,
     stop: CancellationToken,
     peers: Mutex<BTreeMap<u64, Peer>>,
+    /// The term in which this node last stepped aside as the leader, and when.
+    aside: Mutex<Option<(u64, Instant)>>,
     /// The members without a vote.
     pub(super) learners: Mutex<BTreeSet<u64>>,
 }
@@ -115,6 +126,7 @@ impl Peers {
             tasks,
             stop,
             learners: Mutex::default(),
+            aside: Mutex::default(),
             peers: Mutex::default(),
         }
     }
@@ -197,6 +209,23 @@ impl Peers {
     /// Returns the time of a node's last answer.
     pub(super) fn answered_at(&self, node: u64) -> Option<Instant> {
         self.lock().get(&node).and_then(|peer| peer.answered)
+    }
+
+    /// See [`super::Handle::step_aside`].
+    pub(super) fn step_aside(&self, term: u64) -> bool {
+        let mut aside = self.aside.lock();
+        let is_due = aside.is_none_or(|(then, at)| then != term || at.elapsed() >= ASIDE_INTERVAL);
+        if is_due {
+            *aside = Some((term, Instant::now()));
+        }
+        is_due
+    }
+
+    /// True while this node must send nothing as the leader of `term`.
+    pub(super) fn stands_aside(&self, term: u64) -> bool {
+        self.aside
+            .lock()
+            .is_some_and(|(then, at)| then == term && at.elapsed() < ASIDE)
     }
 
     pub(super) fn note_proposal(&self, node: u64) {

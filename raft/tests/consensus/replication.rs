@@ -270,3 +270,18 @@ async fn the_follower_that_restores_the_majority_refuses_nothing() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_steps_aside_follows_its_successor() {
+    within(LIMIT, async {
+        let cluster = Cluster::of(3, usual_config).await;
+        let old = cluster.leader(1, &[]).await;
+        assert!(cluster.handle(old).step_aside());
+
+        let new = cluster.leader(old, &[old]).await;
+        cluster.write(new, "afterwards").await;
+        cluster.until_text(old, "afterwards").await;
+        cluster.end().await;
+    })
+    .await;
+}

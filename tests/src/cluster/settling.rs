@@ -50,3 +50,25 @@ fn count(list: &Value, counts: impl Fn(&Value) -> bool) -> usize {
     let all = list.as_array().into_iter().flatten();
     all.filter(|one| counts(one)).count()
 }
+
+impl super::Agent {
+    /// Waits until this node's status has a problem or a warning that contains `words`.
+    pub fn wait_problem(&self, words: &str) -> anyhow::Result<()> {
+        wait_for(words, TIMEOUT, || {
+            let status = self.json(&["status"])?;
+            let listed = format!("{} {}", status["problems"], status["warnings"]);
+            Ok(listed.contains(words).then_some(()))
+        })
+    }
+
+    /// Waits until this node's status has no problem.
+    pub fn wait_no_problem(&self) -> anyhow::Result<()> {
+        wait_for("a status without problems", TIMEOUT, || {
+            let status = self.json(&["status"])?;
+            Ok(status["problems"]
+                .as_array()
+                .is_some_and(Vec::is_empty)
+                .then_some(()))
+        })
+    }
+}

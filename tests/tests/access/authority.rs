@@ -495,7 +495,7 @@ fn ask_as_node(
             address: cluster.node(2).listen.clone(),
             now_ms: 0,
             room: None,
-            needs_grant: false,
+            ..Default::default()
         };
         let asked = peers.renew_lease(request).await;
         Ok(match asked {

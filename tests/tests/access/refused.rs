@@ -305,7 +305,7 @@ async fn a_node_cannot_act_for_another_node() -> anyhow::Result<()> {
         address: thief.listen.clone(),
         now_ms: 0,
         room: None,
-        needs_grant: false,
+        ..Default::default()
     };
     peers.renew_lease(renew(thief_id)).await?;
 

@@ -6,6 +6,7 @@ mod clocks;
 mod crashes;
 mod ephemeral;
 mod events;
+mod firewalls;
 mod ha;
 mod kills;
 mod membership;

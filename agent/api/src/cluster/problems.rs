@@ -1,8 +1,11 @@
 //! The cluster's problems, as `fpagent status` shows them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use common::host::Host;
+use common::{
+    cluster::links::{Link, LinkVerdict},
+    host::Host,
+};
 use control::leader::upgrade;
 use domain::{Actor, Candidate, NodeId, Owned as _, Phase, State};
 use raft::node::Status;
@@ -29,17 +32,35 @@ pub(super) fn problems(
         );
     }
 
+    let mut links = cluster.links.verdict();
+    let from = cluster.here();
+    links.broken.extend(
+        cluster
+            .links
+            .unreachable()
+            .into_iter()
+            .map(|to| Link { from, to }),
+    );
+    problems.extend(broken_links(&state, &links, online));
+
     for node in state.nodes.values() {
-        if !node.has_started() {
+        // The agent of such a node runs, so the advice below would mislead.
+        let has_broken_link = links
+            .broken
+            .iter()
+            .any(|link| link.from == node.id || link.to == node.id);
+        if !has_broken_link && !node.has_started() {
             problems.push(format!(
                 "node {} has joined but has not started: start its agent (fpagent run), or it will be removed",
                 node.name
             ));
-        } else if let Some(online) = online.filter(|online| !online.contains(&node.id)) {
+        } else if let Some(online) =
+            online.filter(|online| !has_broken_link && !online.contains(&node.id))
+        {
             let name = &node.name;
             problems.push(match state.forgotten {
                 None if node.is_ephemeral => offline_ephemeral(name, state.is_dispensable(node.id, online)),
-None => format!("node {name} is offline: start its agent (fpagent run)"),
+                None => format!("node {name} is offline: start its agent (fpagent run)"),
                 // After a recovery, a node of the old incarnation must not return with its old state.
                 Some(_) => format!(
                     "node {name} is offline, and the cluster was recovered or restored: make the node follow \
@@ -71,6 +92,44 @@ None => format!("node {name} is offline: start its agent (fpagent run)"),
         ));
     }
     problems.extend(full_disks(cluster, host, &state));
+    problems
+}
+
+/// Describes the broken links, in one line for each node that cannot be called.
+fn broken_links(
+    state: &State,
+    links: &LinkVerdict,
+    online: Option<&BTreeSet<NodeId>>,
+) -> Vec<String> {
+    let mut callers: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+    for link in &links.broken {
+        callers.entry(link.to).or_default().push(link.from);
+    }
+
+    let names = |nodes: &[NodeId]| {
+        Vec::from_iter(nodes.iter().map(|node| state.node_name(*node))).join(", ")
+    };
+    let mut problems = Vec::new();
+    for (to, mut nodes) in callers {
+        let Some(target) = state.nodes.get(&to) else {
+            continue;
+        };
+        let from = names(&nodes);
+        nodes.push(to);
+        nodes.retain(|node| {
+            links.avoided.contains(node) || online.is_some_and(|online| !online.contains(node))
+        });
+        let effect = if nodes.is_empty() {
+            String::new()
+        } else {
+            format!(", so no work goes to {}", names(&nodes))
+        };
+        problems.push(format!(
+            "{from} cannot connect to node {} at {}, although the agents run{effect}: check the firewalls, the \
+             routes and that address",
+            target.name, target.address
+        ));
+    }
     problems
 }
 

@@ -36,6 +36,8 @@ struct Inner {
     renewed: BTreeMap<NodeId, (Instant, Option<Room>)>,
     /// Last renewal of each node according to the leader's answers, with the free resources reported.
     heard: BTreeMap<NodeId, (Instant, Option<Room>)>,
+    /// On the leader: the nodes that it cannot call, and since when. Their renewals do not make them online.
+    unreachable: BTreeMap<NodeId, Instant>,
     /// Time of the leader's last answer.
     answered: Option<Instant>,
     /// Since when leaders have answered without an interruption. Earlier silence may have been this node's own.
@@ -54,7 +56,9 @@ impl HeartbeatLog {
         let mut inner = self.inner.lock();
         inner.renewed.insert(node, (Instant::now(), room));
         let mut newest = inner.heard.clone();
-        hear(&mut newest, inner.renewed.clone());
+        let mut renewed = inner.renewed.clone();
+        renewed.retain(|node, _| !inner.unreachable.contains_key(node));
+        hear(&mut newest, renewed);
         newest
             .into_iter()
             .map(|(node, (at, room))| (node, (at.elapsed(), room)))
@@ -69,10 +73,37 @@ impl HeartbeatLog {
             .elapsed()
     }
 
+    /// Like [`Self::silent_for`], but also counts the time for which this leader has been unable to call `node`.
+    pub fn absent_for(&self, node: NodeId, since: Instant) -> Duration {
+        let unreachable = self.inner.lock().unreachable.get(&node).copied();
+        let unreachable_for = unreachable.map_or(Duration::ZERO, |at| at.max(since).elapsed());
+        self.silent_for(node, since).max(unreachable_for)
+    }
+
+    /// On the leader: sets the nodes that send heartbeats, but get no log.
+    pub fn set_unreachable(&self, nodes: &[NodeId]) {
+        let unreachable = &mut self.inner.lock().unreachable;
+        unreachable.retain(|node, _| nodes.contains(node));
+        for node in nodes {
+            unreachable.entry(*node).or_insert_with(Instant::now);
+        }
+    }
+
+    /// The nodes whose heartbeats this node has received as the leader within `time`.
+    pub fn senders_within(&self, time: Duration) -> BTreeSet<NodeId> {
+        let inner = self.inner.lock();
+        let recent = inner
+            .renewed
+            .iter()
+            .filter(|(_, (at, _))| at.elapsed() < time);
+        recent.map(|(node, _)| *node).collect()
+    }
+
     /// Time since this node last heard of `node`, directly or from a leader. `None` if it never did.
     pub fn unheard_for(&self, node: NodeId) -> Option<Duration> {
         let inner = self.inner.lock();
         let renewed = inner.renewed.get(&node).map(|(at, _)| *at);
+        let renewed = renewed.filter(|_| !inner.unreachable.contains_key(&node));
         let heard = inner.heard.get(&node).map(|(at, _)| *at);
         renewed.max(heard).map(|at| at.elapsed())
     }
@@ -277,5 +308,22 @@ mod tests {
         assert_eq!(follower.online(), Some([1, 2].into()));
         tokio::time::advance(Duration::from_millis(500)).await;
         assert_eq!(follower.online(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_the_leader_cannot_call_is_offline_but_not_silent() {
+        let leader = HeartbeatLog::default();
+        let since = Instant::now();
+        leader.learn(leader.renew(2, None));
+        leader.set_unreachable(&[2]);
+        tokio::time::advance(OFFLINE_AFTER).await;
+        leader.learn(leader.renew(2, None));
+        assert!(leader.is_offline(2));
+        assert_eq!(leader.absent_for(2, since), OFFLINE_AFTER);
+        assert_eq!(leader.silent_for(2, since), Duration::ZERO);
+
+        leader.set_unreachable(&[]);
+        leader.learn(leader.renew(2, None));
+        assert!(!leader.is_offline(2));
     }
 }

@@ -4,6 +4,7 @@
 mod bucket;
 pub mod clock;
 pub mod heartbeats;
+pub mod links;
 pub mod network;
 pub mod peers;
 pub mod queue;
@@ -53,6 +54,8 @@ pub struct Cluster {
     pub clock: Arc<Clock>,
     /// Which nodes are online.
     pub heartbeats: HeartbeatLog,
+    /// Which nodes cannot connect to each other.
+    pub links: links::Links,
     /// The requests that wait for room.
     pub queue: queue::RoomQueue,
     /// The connections to the other nodes.
@@ -86,6 +89,7 @@ impl Cluster {
             raft,
             clock,
             heartbeats: HeartbeatLog::default(),
+            links: links::Links::default(),
             queue: queue::RoomQueue::default(),
             peers,
             own,
@@ -136,13 +140,34 @@ impl Cluster {
         *self.signing.write() = Arc::new(authority);
     }
 
-    /// The nodes that can be given work: those that are online. `room` are this node's current free resources.
+    /// The nodes that can be given work: those that are online and can be reached. `room` are this node's current free
+    /// resources.
     pub fn candidates(&self, room: Option<Room>) -> Vec<Candidate> {
         let mut all = self.heartbeats.candidates().unwrap_or_default();
+        let avoided = self.links.verdict().avoided;
+        all.retain(|one| !avoided.contains(&one.node));
         if let Some(own) = all.iter_mut().find(|one| one.node == self.here()) {
             own.room = room;
         }
         all
+    }
+
+    /// Time since `node` last called or answered this node, which has been the leader since `since`. Only this may
+    /// justify giving up a node or its VMs: behind a link that works in one direction, the guests are intact.
+    pub fn lifeless_for(&self, node: NodeId, since: Instant) -> Duration {
+        let answered = self.raft.answered_at(node);
+        self.heartbeats
+            .silent_for(node, answered.map_or(since, |at| at.max(since)))
+    }
+
+    /// True if this node hears a leader that has a majority, and is not known to be unable to call it.
+    pub fn has_quorum(&self) -> bool {
+        let status = self.raft.status();
+        let is_locked_out = self.heartbeats.online().is_none()
+            && status
+                .leader
+                .is_some_and(|leader| self.links.unreachable().contains(&leader));
+        status.quorum_ok && !is_locked_out
     }
 
     /// The number of requests that wait for room on a node. 0 if the node is offline.

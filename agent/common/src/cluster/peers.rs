@@ -229,6 +229,11 @@ impl Peers {
         channels.clear();
     }
 
+    /// Makes the next short call to `node` open a new connection. Calls in flight continue.
+    pub fn redial_calls(&self, node: NodeId) {
+        self.channels.lock().remove(&(node, Purpose::Calls));
+    }
+
     /// Drops the channels to nodes that have left the cluster.
     pub fn forget_removed(&self, state: &State) {
         self.channels

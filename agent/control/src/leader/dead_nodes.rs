@@ -34,10 +34,7 @@ pub(super) async fn remove(node: &Node, since: Instant) {
         .filter(|member| !online.contains(&member.id));
     let silences = offline.map(|member| {
         let age = Duration::from_millis(cluster.now().saturating_sub(member.created_at));
-        (
-            member.id,
-            cluster.heartbeats.silent_for(member.id, since).min(age),
-        )
+        (member.id, cluster.lifeless_for(member.id, since).min(age))
     });
 
     let dead = dead(

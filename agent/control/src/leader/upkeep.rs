@@ -50,7 +50,7 @@ pub async fn run(node: Arc<Node>) {
             propose(&node, Expire.into()).await;
         }
 
-        let silent_for = |id| node.cluster.heartbeats.silent_for(id, since);
+        let silent_for = |id| node.cluster.heartbeats.absent_for(id, since);
         for command in waited_for_too_long(&state, node.settings.lost_after, silent_for) {
             propose(&node, command).await;
         }
@@ -82,7 +82,7 @@ fn started_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
     let state = node.cluster.state();
     let heartbeats = &node.cluster.heartbeats;
     let offline = state.nodes.keys().copied().filter(|id| {
-        heartbeats.silent_for(*id, since) >= OFFLINE_AFTER && heartbeats.is_offline(*id)
+        heartbeats.absent_for(*id, since) >= OFFLINE_AFTER && heartbeats.is_offline(*id)
     });
 
     let mut commands = Vec::new();
@@ -94,7 +94,7 @@ fn started_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
         {
             // If no other node has the files, the reassignment fails the resume.
             let online = candidates.iter().map(|candidate| candidate.node).collect();
-            if heartbeats.silent_for(from, since) < RESTART_TIME
+            if heartbeats.absent_for(from, since) < RESTART_TIME
                 && state
                     .awaited_holder(Holding::Snapshot(resume.snapshot), &online)
                     .is_some()

@@ -143,9 +143,10 @@ async fn restore_if_lost(
     fence.given_up.lock().remove(&node);
 }
 
-/// True if the last grant to `node` has certainly expired. This node has been the leader since `since`.
+/// True if the last grant to `node` has certainly expired, and the node does not answer either. This node has been the
+/// leader since `since`.
 fn is_lost(cluster: &Cluster, node: NodeId, since: Instant) -> bool {
-    cluster.heartbeats.silent_for(node, since) >= GRANT_TTL + MARGIN
+    cluster.lifeless_for(node, since) >= GRANT_TTL + MARGIN
 }
 
 /// Proposes `command` until its outcome is known, or this node is no longer the leader in `term`. In the latter case, a

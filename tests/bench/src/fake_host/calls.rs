@@ -58,7 +58,7 @@ pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: Cance
             address: calls.address.clone(),
             now_ms: clock::of_host(),
             room: None,
-            needs_grant: false,
+            ..Default::default()
         };
         if let Some(leader) = calls.raft.status().leader {
             if calls.is_leader() {
@@ -100,7 +100,7 @@ impl PeerService for Calls {
             queued: Default::default(),
             ages: ages.collect(),
             now_ms: Some(clock::of_host()),
-            grant: None,
+            ..Default::default()
         })
     }
 
