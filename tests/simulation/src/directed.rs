@@ -85,28 +85,45 @@ impl Scenario {
     }
 }
 
-/// Interrupts suspensions, resumes and moves at their failpoints, and cancels them while the agent is away.
+/// Interrupts suspensions, resumes and moves around their turning points, and cancels them while the agent is away.
 fn crashes(world: &mut World) -> anyhow::Result<()> {
     let vm = create(world, SPOT)?;
-    for failpoint in 1..=24 {
-        world.host_mut(SPOT)?.has_had_fault = true;
-        world.hosts[&SPOT].crash_after(failpoint);
-        begin(world, workload::suspension(vm.clone()));
-        world.run_for(SECOND / 2)?;
+    let suspend = || workload::suspension(vm.clone());
+    let resume = || workload::power(vm.clone(), PowerAction::Resume);
+    let move_to = |node| workload::moving(vm.clone(), name(node));
 
-        if let Some(cancellation) = workload::cancel(&world.state()) {
-            begin(world, cancellation);
-            world.run_for(SECOND / 10)?;
+    for repair in [Repair::StartAgent, Repair::Reboot] {
+        for (preparation, request, failpoint) in [
+            (None, suspend(), "suspend.reported"),
+            (None, suspend(), "suspend.killed"),
+            (Some(suspend()), resume(), "reset.old-killed"),
+            (Some(suspend()), resume(), "reset.resumed"),
+            (None, move_to(1), "move.stopped"),
+            (Some(move_to(1)), move_to(SPOT), "move.arrived"),
+            (Some(move_to(1)), move_to(SPOT), "move.resumed"),
+        ] {
+            preparation
+                .map(|request| world.demand(request))
+                .transpose()?;
+            world.host_mut(SPOT)?.has_had_fault = true;
+            world.hosts[&SPOT].crash_at(failpoint);
+            begin(world, request);
+            world.run_until(failpoint, TIMEOUT, |world| {
+                Ok(world.hosts[&SPOT].node().is_none())
+            })?;
+
+            if let Some(cancellation) = workload::cancel(&world.state()) {
+                begin(world, cancellation);
+                world.run_for(SECOND / 10)?;
+            }
+            repair(SPOT).carry_out(world)?;
+            operator::revive(world)?;
+            operator::send_all(world, |world| {
+                (find(world, &vm).ok()?.node != SPOT).then(|| move_to(SPOT))
+            })?;
         }
-        Repair::StartAgent(SPOT).carry_out(world)?;
-        operator::revive(world)?;
-        operator::send_all(world, |world| {
-            (find(world, &vm).ok()?.node != SPOT).then(|| workload::moving(vm.clone(), name(SPOT)))
-        })?;
     }
-    world
-        .demand(workload::power(vm, PowerAction::Restart))
-        .map(drop)
+    Ok(())
 }
 
 /// A node with every kind of VM leaves a cordoned cluster with full quotas, whose leader restarts meanwhile.

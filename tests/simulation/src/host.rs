@@ -83,6 +83,8 @@ impl Agent {
 
             let reported_by = removal::learned(node).await;
             removal::depart(node, &data, reported_by).await;
+            // A real agent lets its open calls end.
+            tokio::time::sleep(Duration::from_millis(500)).await;
             departed.cancel();
         });
         Ok(agent)
@@ -186,6 +188,12 @@ impl Host {
     pub fn crash_after(&self, count: u64) {
         if let Some(agent) = &self.agent {
             agent.executor.crash_after(count);
+        }
+    }
+
+    pub fn crash_at(&self, failpoint: &'static str) {
+        if let Some(agent) = &self.agent {
+            agent.executor.crash_at(failpoint);
         }
     }
 

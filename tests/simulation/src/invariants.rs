@@ -195,6 +195,7 @@ fn missing_copy(state: &State, snapshot: &Snapshot) -> Option<String> {
         {
             2
         }
+        1 if snapshot.is_in_bucket => 0,
         replicas => replicas as usize,
     };
     let possible = state
@@ -206,7 +207,7 @@ fn missing_copy(state: &State, snapshot: &Snapshot) -> Option<String> {
     let lacks_copy =
         snapshot.durable_nodes().count() < promised.min(possible).max(snapshot.nodes.len());
     let lacks_upload = is_saved_work && state.bucket.is_some() && !snapshot.is_in_bucket;
-    (lacks_copy || lacks_upload).then(|| format!("a snapshot lacks a durable copy: {snapshot:?}"))
+    (lacks_copy || lacks_upload).then(|| { let Snapshot { id, nodes, copies, .. } = snapshot; format!("snapshot {id} lacks a sync, a copy or its upload: it is on {nodes:?}, and meant for {copies:?}") })
 }
 
 /// True if a VM should have been deleted by now.

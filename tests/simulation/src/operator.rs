@@ -143,9 +143,13 @@ pub fn restore_and_return(world: &mut World, backup: &State) -> anyhow::Result<(
     }
 
     restore(world, &present)?;
-    world.wait_for_health()?;
+    let index = world.latest.index;
+    while world.latest.index == index {
+        world.step(time::NEVER)?;
+    }
     world.is_restoring = false;
     world.oracle.observe(&world.state(), &world.hosts);
+    world.wait_for_health()?;
     world.wait_for_rest()?;
 
     let place = |vm: &Arc<Vm>| (vm.node, vm.boot, vm.counts_as_running());

@@ -24,10 +24,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
 
-use super::{
-    time,
-    trace::event,
-};
+use super::{time, trace::event};
 
 /// As large as the main thread's stack.
 const STACK_BYTES: usize = 8 << 20;
@@ -52,6 +49,8 @@ pub struct Executor {
 struct Crash {
     /// The number of failpoints until the crash; 0 if none is planned.
     countdown: AtomicU64,
+    /// If set, only the failpoint with this name counts.
+    only_at: Mutex<Option<&'static str>>,
     has_happened: AtomicBool,
 }
 
@@ -180,6 +179,12 @@ impl Executor {
     /// Lets the process crash at the `count`th failpoint from now, or at none for 0.
     pub fn crash_after(&self, count: u64) {
         self.crash.countdown.store(count, Ordering::Relaxed);
+        *self.crash.only_at.lock() = None;
+    }
+
+    pub fn crash_at(&self, failpoint: &'static str) {
+        self.crash_after(1);
+        *self.crash.only_at.lock() = Some(failpoint);
     }
 
     /// A crashed process must be killed.
@@ -220,8 +225,12 @@ pub fn reach_failpoint(name: &str) {
     };
     let Crash {
         countdown,
+        only_at,
         has_happened,
     } = &*worker.crash;
+    if only_at.lock().is_some_and(|chosen| chosen != name) {
+        return;
+    }
     if countdown.load(Ordering::Relaxed) == 0 || countdown.fetch_sub(1, Ordering::Relaxed) > 1 {
         return;
     }
