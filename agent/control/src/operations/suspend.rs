@@ -1,5 +1,6 @@
 //! Suspends a VM: captures it, syncs the snapshot to disk, then kills the process. The guest is stopped from the
-//! capture on. If anything fails before the process is killed, the reconciler resumes the guest.
+//! capture on. If anything fails before the process is killed, the reconciler resumes the guest. Afterwards the
+//! operation is always completed, even if it is cancelled or expires while the agent is away.
 
 use std::{pin::pin, time::Duration};
 
@@ -8,7 +9,7 @@ use os::failpoint;
 use qemu::machine::capture::AfterCapture;
 use storage::snapshots::work;
 use tokio::time::{sleep, timeout};
-use vms::{command::VmCommand, errors::OperationError};
+use vms::{command::VmCommand, errors::OperationError, status::VmPhase};
 
 use super::{
     capture::capture,
@@ -34,7 +35,12 @@ impl Suspend<'_> {
         let job = self.job;
         let vm = job.operation.vm.ok_or(OperationError::NoVm)?;
 
-        // An earlier agent may have made the snapshot.
+        // An earlier agent may have killed the process, or only have made the snapshot.
+        let has_ended = matches!(job.services.vms.phase_of(vm), Some(VmPhase::Ended { .. }));
+        if has_ended && job.snapshot.copies_on_disk() > 0 {
+            job.report_vm(running(job.begun.elapsed())).await;
+            return Ok(());
+        }
         if job.snapshot.content.is_none() {
             self.capture(vm).await?;
         }

@@ -51,11 +51,19 @@ pub(super) fn with_unreported_capture(state: &State, node: NodeId) -> BTreeSet<V
 }
 
 /// True if an operation can no longer be given up. For a reset: the VM's old process is gone, and its replacement
-/// exists or must be started. For a move: the VM already lives on this node.
+/// exists or must be started. For a move: the VM already lives on this node. For a suspension: only its snapshot still has
+/// the guest's memory.
 fn must_be_completed(state: &State, operation: &Operation, observed: &Observed) -> bool {
     if operation.has_arrived() {
         return true;
     }
+    if let (OperationKind::Suspend, Some(vm)) = (operation.kind, operation.vm) {
+        let snapshot = state.snapshots.get(&operation.snapshot);
+        let phase = observed.vms.get(&vm).map(|status| &status.phase);
+        return snapshot.is_some_and(|snapshot| snapshot.copies_on_disk() > 0)
+            && matches!(phase, Some(VmPhase::Ended { .. }));
+    }
+
     let (OperationKind::Reset, Some(vm)) = (operation.kind, operation.vm) else {
         return false;
     };
