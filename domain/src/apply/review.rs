@@ -5,7 +5,7 @@
 //! confirms its VM at once. Anything else may be what a VM left behind when it continued elsewhere, so those VMs wait
 //! until every node has reported or is removed.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{completion::forget_stay, image, moving, relocation, removal, serving};
 use crate::{
@@ -36,6 +36,8 @@ pub(super) fn report(state: &mut State, now: Millis, report: &ReportHost) -> Out
         }
     }
 
+    drop_replaced_suspensions(state, now, report);
+
     for (id, found) in &report.vms {
         let Some(vm) = state.vms.get(id).cloned() else {
             continue;
@@ -50,6 +52,21 @@ pub(super) fn report(state: &mut State, now: Millis, report: &ReportHost) -> Out
         }
     }
     Ok(Response::Done)
+}
+
+/// Records which suspensions of the backup a node no longer has, so that [`conclude`] knows of them.
+fn drop_replaced_suspensions(state: &mut State, now: Millis, report: &ReportHost) {
+    let held = BTreeSet::from_iter(&report.snapshots);
+    let gone: Vec<_> = (state.review.unconfirmed.iter())
+        .filter(|(_, unconfirmed)| unconfirmed.was_suspended)
+        .filter_map(|(id, _)| state.vms.get(id)?.source.snapshot())
+        .filter(|source| !held.contains(source))
+        .collect();
+
+    for id in gone {
+        let reason = "its files were deleted after the restored backup";
+        let _never_refused = removal::lost_snapshot(state, now, id, report.node, reason);
+    }
 }
 
 impl Unconfirmed {
@@ -178,11 +195,12 @@ pub(super) fn conclude(state: &mut State) {
     }
 
     for (id, unconfirmed) in std::mem::take(&mut state.review_mut().unconfirmed) {
-        // A suspended VM needs no files of its own, nor does one that the removal of its node has restored.
+        // A suspended VM needs only its snapshot, as does one that the removal of its node has restored.
         let is_missing = state.vms.get(&id).is_some_and(|vm| {
             unconfirmed.newest.is_none()
                 && vm.boot == unconfirmed.boot
-                && vm.power != Power::Suspended
+                && (vm.power != Power::Suspended
+                    || state.own_source(vm).is_some_and(|source| source.is_lost()))
                 && vm.phase != Phase::Failed
         });
         if !is_missing {

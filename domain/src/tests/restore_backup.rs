@@ -302,3 +302,23 @@ fn a_newer_node_counts_as_removed_only_after_its_removal() {
     });
     assert!(world.state.was_removed(node));
 }
+
+#[test]
+fn a_suspension_is_found_after_a_drain_and_missed_after_its_replacement() {
+    for is_replaced in [false, true] {
+        let (mut world, _) = with_vm();
+        suspend(&mut world);
+        let source = world.find("a").source.snapshot().unwrap();
+        restore(&mut world);
+        follow(&mut world, 1, &[]);
+        let snapshots = Vec::from_iter((!is_replaced).then_some(source));
+        world.ok(ReportHost {
+            node: 2,
+            snapshots,
+            ..Default::default()
+        });
+
+        assert_eq!(world.state.snapshots[&source].is_lost(), is_replaced);
+        assert_eq!(conflicts(&world).contains("found on no node"), is_replaced);
+    }
+}

@@ -446,3 +446,70 @@ fn an_old_backup_is_restored_under_the_new_authority() -> anyhow::Result<()> {
     cluster.node(1).fp(&create)?.success()?;
     offline(&["vm", "ls", "--addr", &address, "--certs", &out])?.success()
 }
+
+#[test]
+fn a_restore_keeps_guests_that_were_resumed_or_moved_since() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_minimal(2)?;
+    let run = |cluster: &Cluster, line: &str| {
+        cluster
+            .node(1)
+            .fp(&Vec::from_iter(line.split(' ')))?
+            .success()
+    };
+    for vm in ["resumed", "moved", "asleep", "guarded --ha restore"] {
+        run(
+            &cluster,
+            &format!("vm create {vm} --image minimal --node node1 --wait"),
+        )?;
+    }
+    run(&cluster, "vm suspend resumed")?;
+    let file = backup(&cluster, "old.fpbackup", &[])?;
+    for change in [
+        "resume resumed",
+        "move moved",
+        "move guarded",
+        "suspend asleep",
+    ] {
+        run(&cluster, &format!("vm {change}"))?;
+    }
+    let mut pids = Vec::new();
+    for name in ["resumed", "moved", "guarded"] {
+        pids.push((name, cluster.vm(1, name)?["pid"].clone()));
+    }
+    for number in [2, 1] {
+        cluster.node_mut(number).terminate()?;
+    }
+    let is_frozen =
+        || anyhow::Ok(fs::read_to_string(format!("/proc/{}/stat", pids[2].1))?.contains(") T "));
+    wait_for("the watchdog to stop the guest", TIMEOUT, || {
+        Ok(is_frozen()?.then_some(()))
+    })?;
+
+    let data = text(&cluster.node(1).data);
+    let dry_run = offline(&["restore", &file, "--data-dir", &data])?.out;
+    for words in ["resumed was resumed", "asleep was suspended"] {
+        assert!(dry_run.contains(words), "{dry_run}");
+    }
+    let done = offline(&["restore", &file, "--data-dir", &data, "--yes", "-o", "json"])?.json()?;
+    start(cluster.node_mut(1))?;
+    cluster
+        .node(1)
+        .fp(&["vm", "start", "moved"])?
+        .refused(&["node2"])?;
+    let incarnation = done["incarnation"].as_str().context("no incarnation")?;
+    recover(cluster.node(2), &["--follow", incarnation, "--yes"])?.success()?;
+    start(cluster.node_mut(2))?;
+
+    wait_for("the guest to continue", TIMEOUT, || {
+        Ok((!is_frozen()?).then_some(()))
+    })?;
+    for (name, pid) in &pids {
+        wait_for(name, TIMEOUT, || {
+            Ok((cluster.vm(1, name)?["pid"] == *pid).then_some(()))
+        })?;
+    }
+    let problems = cluster.node(1).json(&["status"])?["problems"].to_string();
+    assert!(problems.contains("asleep was suspended"), "{problems}");
+    run(&cluster, "vm start asleep")?;
+    cluster.wait_vm(1, "asleep", "running").map(drop)
+}

@@ -193,6 +193,13 @@ impl Peers {
                 self.removed.send_replace(Some(by));
             }
             Reason::AuthorityReplaced => self.note_outdated(by, status),
+            // A node that the cluster does not know gets no state, so only its log can say why.
+            _ if status.code() == tonic::Code::PermissionDenied => {
+                static LOGGED: std::sync::Once = std::sync::Once::new();
+                LOGGED.call_once(|| {
+                    tracing::warn!("node {by} refuses this node: {}", status.message())
+                });
+            }
             _ => {}
         }
     }
