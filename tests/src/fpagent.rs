@@ -116,7 +116,12 @@ pub fn command(host: Option<&Namespace>, address: Option<&str>, args: &[&str]) -
         Some(host) => host.command(binary()),
         None => Command::new(binary()),
     };
-    if args.first().is_some_and(|first| PATIENT.contains(first)) && !args.contains(&"--timeout") {
+    // With a time, a query would also wait that long for an agent that a test has stopped.
+    let is_query = matches!(args, [_, "ls" | "show", ..]);
+    if !is_query
+        && args.first().is_some_and(|first| PATIENT.contains(first))
+        && !args.contains(&"--timeout")
+    {
         command.args(["--timeout", timeouts::COMMAND]);
     }
     command

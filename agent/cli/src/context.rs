@@ -27,12 +27,15 @@ impl Context {
 
     /// Like [`Self::reach`], for a request that may first wait `queue_ms` for room.
     pub(crate) fn reach_queued(&self, queue_ms: u64) -> Result<Reach, Failure> {
-        self.reach_for(self.global.timeout() + Duration::from_millis(queue_ms))
+        let queue = Duration::from_millis(queue_ms);
+        let reach = self.reach_for(self.global.timeout() + queue)?;
+        Ok(reach.retrying_for(self.global.timeout.unwrap_or_default() + queue))
     }
 
     /// Connects to the agents of `--addr`, with the given time limit for each call.
     pub(crate) fn reach_for(&self, timeout: Duration) -> Result<Reach, Failure> {
-        Reach::for_user(&self.global.addr, self.global.certs.as_deref(), timeout)
+        let reach = Reach::for_user(&self.global.addr, self.global.certs.as_deref(), timeout)?;
+        Ok(reach.retrying_for(self.global.timeout.unwrap_or_default()))
     }
 
     pub(crate) fn format(&self) -> Format {

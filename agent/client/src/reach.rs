@@ -48,6 +48,9 @@ use super::{
 /// Largest answer, bytes: the result of 1,000 forks comes in one message.
 const MAX_ANSWER: usize = 64 << 20;
 
+/// An agent without a leader is not asked again if less than this time is left.
+const SHORTEST_ATTEMPT: Duration = Duration::from_millis(500);
+
 /// Address of an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
@@ -104,6 +107,8 @@ pub struct Reach {
     /// Index of the agent that answered last. It is called first.
     preferred: Cell<usize>,
     timeout: Duration,
+    /// See [`Self::retrying_for`].
+    least_retry_time: Duration,
 }
 
 /// One try of a call.
@@ -322,7 +327,14 @@ impl Reach {
             agents,
             preferred: Cell::new(0),
             timeout,
+            least_retry_time: Duration::ZERO,
         }
+    }
+
+    /// Repeats each call for at least `time`, even if there is no agent or no leader at its start.
+    pub fn retrying_for(mut self, time: Duration) -> Self {
+        self.least_retry_time = self.least_retry_time.max(time);
+        self
     }
 
     /// Calls an agent. `retry` decides whether and when a failed call is repeated, with the next
@@ -407,7 +419,9 @@ impl Reach {
             )
         });
         let begun = Instant::now();
-        let mut budget = RetryBudget::new(self.agents.len(), self.timeout);
+        let mut budget =
+            RetryBudget::new(self.agents.len(), self.timeout).at_least(self.least_retry_time);
+        let mut pending = None;
 
         loop {
             let remaining = self.timeout.saturating_sub(begun.elapsed());
@@ -430,9 +444,21 @@ impl Reach {
                 return Err(match cause {
                     CallFailure::TimedOut => self.timed_out(&hint),
                     CallFailure::Broken => broken(&status, &hint),
+                    // The user must learn that the work was accepted.
+                    CallFailure::NotConnected => pending.unwrap_or(status).into(),
                     _ => status.into(),
                 });
             };
+
+            // An attempt without time for its answer would replace the cause by a timeout.
+            if cause == CallFailure::Unavailable
+                && begun.elapsed() + pause + SHORTEST_ATTEMPT > self.timeout
+            {
+                return Err(status.into());
+            }
+            if cause == CallFailure::Pending {
+                pending = Some(status);
+            }
 
             self.preferred
                 .set((self.preferred.get() + 1) % self.agents.len());

@@ -1,4 +1,7 @@
 //! Decides when a failed call is repeated. Pure, so that tests need neither a clock nor a network.
+//!
+//! A call that finds no agent or no leader at its start fails soon, unless its user has given it a time. A call that was
+//! interrupted uses all of its time.
 
 use std::time::Duration;
 
@@ -84,7 +87,8 @@ pub struct RetryBudget {
     timeout: Duration,
     tries: usize,
     distrusted: usize,
-    pending: usize,
+    /// When an agent first answered that it is unavailable.
+    outage: Option<Duration>,
     limit: Duration,
 }
 
@@ -96,9 +100,15 @@ impl RetryBudget {
             timeout,
             tries: 0,
             distrusted: 0,
-            pending: 0,
+            outage: None,
             limit: UNREACHED.min(timeout),
         }
+    }
+
+    /// Keeps trying for at least `time`, within the call's time limit.
+    pub fn at_least(mut self, time: Duration) -> Self {
+        self.limit = self.limit.max(time.min(self.timeout));
+        self
     }
 
     /// Decides what to do after a failed try. `elapsed` is the time since the call began.
@@ -108,12 +118,20 @@ impl RetryBudget {
             CallFailure::Final | CallFailure::TimedOut => return Step::GiveUp,
             CallFailure::NotConnected => {}
             CallFailure::Distrust => self.distrusted += 1,
-            CallFailure::Unavailable => self.limit = self.limit.max(UNAVAILABLE.min(self.timeout)),
+            CallFailure::Unavailable => {
+                // An agent that answers this late had begun the work.
+                let since = *self.outage.get_or_insert(elapsed);
+                let end = if since < UNAVAILABLE {
+                    since + UNAVAILABLE
+                } else {
+                    self.timeout
+                };
+                self.limit = self.limit.max(end.min(self.timeout));
+            }
             CallFailure::Broken => self.limit = self.timeout,
             CallFailure::Pending => {
-                // Agents answer when 95 % of the time is over. Another agent can wait in place of one that ended early.
-                self.pending += 1;
-                if self.pending == self.agents || elapsed >= self.timeout.mul_f64(0.9) {
+                // Agents answer when 95 % of the time is over. One that answers earlier is ending, and may return.
+                if elapsed >= self.timeout.mul_f64(0.9) {
                     return Step::GiveUp;
                 }
                 self.limit = self.timeout;
@@ -230,10 +248,34 @@ mod tests {
             |agents, elapsed| RetryBudget::new(agents, MINUTE).after(CallFailure::Pending, elapsed);
         assert_eq!(after(3, 2_000 * MS), Step::Again(Duration::ZERO));
         assert_eq!(after(3, 57_000 * MS), Step::GiveUp, "the time is over");
-        assert_eq!(after(1, MS), Step::GiveUp, "there is no other agent");
+        assert_eq!(after(1, MS), Step::Again(100 * MS), "the agent restarts");
         let details = ErrorDetails::with_error_info("PENDING", "forkypig", []);
         let pending = Status::with_error_details(Code::DeadlineExceeded, "not yet", details);
         assert_eq!(classify(&pending), CallFailure::Pending);
+    }
+
+    #[test]
+    fn an_outage_at_any_moment_ends_no_call_that_was_given_a_time() {
+        use CallFailure::{Broken, NotConnected, Pending, Unavailable};
+        for first in [NotConnected, Unavailable, Broken, Pending] {
+            for second in 0..50 {
+                let mut budget = RetryBudget::new(1, MINUTE).at_least(MINUTE);
+                assert_ne!(budget.after(first, second * 1_000 * MS), Step::GiveUp);
+                assert_ne!(budget.after(NotConnected, 58_000 * MS), Step::GiveUp);
+                assert_eq!(budget.after(Unavailable, MINUTE), Step::GiveUp);
+            }
+        }
+    }
+
+    #[test]
+    fn an_election_counts_from_its_own_beginning() {
+        for (begins, ends) in [(9, 18), (12, 55)] {
+            let mut budget = RetryBudget::new(1, MINUTE);
+            for second in [begins, ends] {
+                let step = budget.after(CallFailure::Unavailable, Duration::from_secs(second));
+                assert_ne!(step, Step::GiveUp);
+            }
+        }
     }
 
     #[test]

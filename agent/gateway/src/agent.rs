@@ -104,11 +104,13 @@ pub(crate) async fn retry<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Sta
 where
     F: Future<Output = Result<T, Status>>,
 {
-    let begun = Instant::now();
+    // The time counts from the first failure, since an attempt may first have waited for room or for a boot.
+    let mut outage = None;
     loop {
         match attempt().await {
             Err(status)
-                if status.code() == Code::Unavailable && begun.elapsed() < RETRY_TIMEOUT => {}
+                if status.code() == Code::Unavailable
+                    && outage.get_or_insert_with(Instant::now).elapsed() < RETRY_TIMEOUT => {}
             outcome => return outcome,
         }
         sleep(RETRY_PAUSE).await;

@@ -4,9 +4,37 @@ use std::time::Duration;
 
 use rmcp::model::{ContentBlock, IntoContents};
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use ulid::Ulid;
 
 /// Time limit for connecting to the gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The deadline that agents give a call without one.
+const DEFAULT_SECONDS: u32 = 60;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Methods that a request id makes safe to repeat.
+const CHANGES: [&str; 10] = [
+    "CreateSnapshot",
+    "CreateVm",
+    "CreateVolume",
+    "DeleteSnapshot",
+    "DeleteVm",
+    "DeleteVolume",
+    "Fork",
+    "ResetVm",
+    "SetEgress",
+    "Undo",
+];
+/// Methods that are safe to repeat as they are.
+const REPEATABLE: [&str; 6] = [
+    "GetHistory",
+    "PullImage",
+    "ReadConnections",
+    "Screenshot",
+    "SetCheckpoints",
+    "WaitVm",
+];
 
 /// Why a call or the session failed.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +47,9 @@ pub enum Error {
     /// An agent is too old for the call, with this explanation.
     #[error("{0}")]
     Unimplemented(String),
+    /// The cluster cannot answer at present, with this explanation.
+    #[error("{0}")]
+    Unavailable(String),
     /// The deadline has passed, with this explanation.
     #[error("{0}")]
     TimedOut(String),
@@ -67,8 +98,35 @@ impl Api {
         }
     }
 
-    /// Makes a call with one answer. `method` is `SERVICE/METHOD`.
-    pub async fn call(&self, method: &str, request: Value) -> Result<Value, Error> {
+    /// Makes a call with one answer. `method` is `SERVICE/METHOD`. Where that is safe, the call is repeated through
+    /// restarts and elections until its deadline.
+    pub async fn call(&self, method: &str, mut request: Value) -> Result<Value, Error> {
+        let name = method.split_once('/').map_or(method, |(_, name)| name);
+        if CHANGES.contains(&name) {
+            request["requestId"] = Ulid::new().to_string().into();
+        } else if !REPEATABLE.contains(&name) {
+            return self.attempt(method, request).await;
+        }
+
+        let seconds = self.seconds.unwrap_or(DEFAULT_SECONDS);
+        let end = Instant::now() + Duration::from_secs(seconds.into());
+        let mut left = seconds;
+        loop {
+            let outcome = self.within(left).attempt(method, request.clone()).await;
+            left = end
+                .saturating_duration_since(Instant::now() + RETRY_PAUSE)
+                .as_secs() as u32;
+            match outcome {
+                Err(Error::Unreachable(_) | Error::Unavailable(_)) if left > 0 => {}
+                // An agent answers when 95 % of the time is over, or earlier if it ends.
+                Err(Error::TimedOut(_)) if left > seconds / 10 => {}
+                outcome => return outcome,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn attempt(&self, method: &str, request: Value) -> Result<Value, Error> {
         let mut last = Value::Null;
         self.stream(method, &[request], &mut |answer| last = answer)
             .await?;
@@ -124,6 +182,7 @@ fn refusal(error: &Value) -> Error {
     match error["code"].as_str() {
         Some("unimplemented") => Error::Unimplemented(message),
         Some("deadline_exceeded") => Error::TimedOut(message),
+        Some("unavailable") => Error::Unavailable(message),
         _ => Error::Refused(message),
     }
 }

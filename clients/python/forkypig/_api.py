@@ -23,12 +23,13 @@ from .v1 import (
     screen_grpc, snapshot_grpc, template_grpc, vm_grpc, volume_content_grpc, volume_grpc,
 )
 
-Request = TypeVar("Request")
 Answer = TypeVar("Answer")
 Stub = TypeVar("Stub")
 
 RETRY_SECONDS = 10
 """How long a call is repeated while the cluster elects a leader, or the gateway restarts."""
+_DEFAULT_TIMEOUT = 60
+"""The deadline that agents give a call without one."""
 _FORMAT_WITH_FEATURES = 3
 """A new cluster begins with an older stored format, in which its nodes cannot report their features."""
 
@@ -157,17 +158,34 @@ def translated() -> Iterator[None]:
         raise Error(f"the connection to the gateway failed: {error}", "UNAVAILABLE") from error
 
 
-async def call(method: Callable[[Request], Awaitable[Answer]], request: Request) -> Answer:
-    """Makes a call, and repeats it while the cluster is unavailable. Its request id makes a change happen only once."""
+async def call(
+    method: Callable[..., Awaitable[Answer]], request: object, timeout: float | None = None, retry_for: float = 0,
+) -> Answer:
+    """Makes a call, and repeats it while the cluster is unavailable. Its request id makes a change happen only once.
+
+    An interrupted call uses all of its `timeout`. One that fails from its start ends sooner, but not before `retry_for`.
+    """
     if hasattr(request, "request_id"):
         request.request_id = uuid.uuid4().hex
+    begun = time.monotonic()
+    limit = _DEFAULT_TIMEOUT if timeout is None else timeout
     give_up = None
     while True:
+        options = {} if timeout is None else {"timeout": begun + timeout - time.monotonic()}
         try:
             with translated():
-                return await method(request)
+                return await method(request, **options)
         except Error as error:
-            give_up = give_up or time.monotonic() + RETRY_SECONDS
-            if error.reason not in ("NO_QUORUM", "UNAVAILABLE") or time.monotonic() > give_up:
+            elapsed = time.monotonic() - begun
+            # An agent answers when 95 % of the time is over, or earlier if it ends.
+            is_ending = error.reason == "PENDING" and elapsed < 0.9 * limit
+            if not is_ending and error.reason not in ("NO_QUORUM", "UNAVAILABLE"):
+                raise
+
+            was_working = give_up is None and elapsed > RETRY_SECONDS
+            give_up = give_up or max(elapsed + RETRY_SECONDS, retry_for)
+            if is_ending or was_working or isinstance(error.__cause__, StreamTerminatedError):
+                give_up = max(give_up, limit)
+            if elapsed > give_up or (timeout is not None and elapsed + 0.5 > timeout):
                 raise
         await asyncio.sleep(0.25)

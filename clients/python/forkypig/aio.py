@@ -260,7 +260,7 @@ class Source(Object):
 
     async def _fork(self, request: vm_pb2.ForkRequest) -> list[Vm]:
         # After the default deadline, the forks would still start, and nobody would delete them.
-        children = (await call(partial(self._api.vms.Fork, timeout=3600), request)).children
+        children = (await call(self._api.vms.Fork, request, timeout=3600)).children
         vms = [Vm(self._api, child.id, child.name) for child in children]
         await _all_or_none(vms, (fork_error(child) for child in children if child.error))
         return vms
@@ -435,7 +435,7 @@ class Vm(Source):
 
     async def _wait(self, until: vm_pb2.WaitFor, port: int, timeout: float) -> None:
         request = vm_pb2.WaitVmRequest(vm=self.id, until=until, port=port)
-        await call(lambda request: self._api.vms.WaitVm(request, timeout=timeout), request)
+        await call(self._api.vms.WaitVm, request, timeout, retry_for=timeout)
 
     @asynccontextmanager
     async def forward(self, port: int) -> AsyncIterator[int]:

@@ -9,7 +9,7 @@ import re
 import pytest
 
 import forkypig
-from forkypig import aio
+from forkypig import _api, aio
 from support import REPOSITORY, fp, unique
 
 
@@ -200,3 +200,16 @@ signal.signal(signal.SIGUSR1, lambda *_: memory.write(b"2")); open("/run/ready",
         vm.redo()
         assert vm.read("/mapped") == b"2\n"
         assert vm.log().steps[2].command == "(upload) /writer.py"
+
+
+def test_a_wait_outlasts_a_restart_with_the_time_that_is_left(monkeypatch):
+    monkeypatch.setattr(_api, "RETRY_SECONDS", 0)
+    failures, times = ["UNAVAILABLE", "NO_QUORUM", "PENDING"], []
+
+    async def method(request, timeout):
+        times.append(timeout)
+        if failures:
+            raise forkypig.Error("restarting", failures.pop(0))
+
+    asyncio.run(_api.call(method, None, 600, retry_for=600))
+    assert len(times) == 4 and times[-1] < 599.5

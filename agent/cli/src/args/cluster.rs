@@ -358,6 +358,9 @@ keep the node with `node uncordon`, or give the rest up with `node rm --force`."
         /// Time until the host is switched off.
         #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
         within: Duration,
+        /// Only check the value of --within, without an agent. For scripts that will leave at shutdown.
+        #[arg(long)]
+        check: bool,
         #[command(flatten)]
         change: Change,
     },

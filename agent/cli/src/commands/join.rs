@@ -51,7 +51,8 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
     check_free(&node.listen, "--listen")?;
     let reserved = dir.reserve()?;
 
-    let reach = Reach::for_joiner(&token, context.global.timeout())?;
+    let reach = Reach::for_joiner(&token, context.global.timeout())?
+        .retrying_for(context.global.timeout.unwrap_or_default());
     let progress = Progress::spinner("joining");
     let joined = tokio::select! {
         joined = request_membership(&reach, &token, node, advertise) => joined,

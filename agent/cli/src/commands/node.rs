@@ -1,13 +1,13 @@
 //! `fpagent node`: shows, labels, drains and removes nodes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use client::reach::Address;
 use proto::v1::{
     CordonNodeRequest, DeleteNodeRequest, DrainNodeRequest, GetNodeRequest, GetStatusRequest,
-    LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, Node,
+    LabelNodeRequest, LeaveNodeRequest, LeaveNodeResponse, ListNodesRequest, Node, Reason,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::image::{COPIED_WITHIN, replicate};
 use crate::{
@@ -20,9 +20,9 @@ use crate::{
 };
 use client::{
     ask, change,
-    failure::{Failure, FailureKind},
+    failure::{Failure, FailureKind, reason_of},
     progress::Progress,
-    reach::Reach,
+    reach::{Attempt, Reach},
 };
 
 pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure> {
@@ -67,9 +67,15 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), F
             drain(context, request, no_wait).await
         }
         NodeCommand::Leave {
+            within,
+            check: true,
+            ..
+        } => check_leave_time(within),
+        NodeCommand::Leave {
             node,
             within,
             change,
+            check: false,
         } => leave(context, node, within, change).await,
         NodeCommand::Rm {
             node,
@@ -126,9 +132,10 @@ async fn leave(
     within: Duration,
     change: Change,
 ) -> Result<(), Failure> {
+    let end = Instant::now() + within;
     let node = match node {
         Some(node) => node,
-        None => own_node(context).await?,
+        None => own_node(context, within).await?,
     };
     let request = LeaveNodeRequest {
         node,
@@ -138,9 +145,12 @@ async fn leave(
     };
 
     // An agent answers a little before the deadline of a call.
-    let reach = context.reach_for(within + within / 10 + context.global.timeout())?;
+    let left = end.saturating_duration_since(Instant::now());
+    let reach = context
+        .reach_for(left + left / 10 + context.global.timeout())?
+        .retrying_for(left);
     let progress = Progress::spinner(format!("moving and saving what {} has", request.node));
-    let left = change!(reach, nodes.leave_node, request)?;
+    let left = send_leave(&reach, &request, end).await?;
     drop(progress);
 
     if context.for_people() {
@@ -173,8 +183,56 @@ async fn leave(
     ))
 }
 
+/// The times that agents accept for a departure.
+const LEAVE_TIMES: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(50 * 60);
+
+/// Each attempt passes the time that is left until `end`, when the host is switched off.
+async fn send_leave(
+    reach: &Reach,
+    request: &LeaveNodeRequest,
+    end: Instant,
+) -> Result<LeaveNodeResponse, Failure> {
+    let sent = RefCell::new(Vec::new());
+    let send = async |attempt: Attempt| {
+        let left = end
+            .saturating_duration_since(Instant::now())
+            .max(*LEAVE_TIMES.start());
+        let mut request = request.clone();
+        request.within_ms = request
+            .within_ms
+            .min(units::millis(left).next_multiple_of(100));
+        let mut earlier = sent.borrow().clone().into_iter();
+        sent.borrow_mut().push(request.within_ms);
+
+        loop {
+            let answer = attempt
+                .nodes()
+                .leave_node(attempt.request(request.clone()))
+                .await;
+            // Agents up to 0.6.0 recognize a repetition only by the time of the attempt that began the drain.
+            match (&answer, earlier.next()) {
+                (Err(status), Some(time)) if reason_of(status) == Reason::RequestIdReused => {
+                    request.within_ms = time
+                }
+                _ => return answer,
+            }
+        }
+    };
+    reach.change(&request.request_id, send).await
+}
+
+fn check_leave_time(within: Duration) -> Result<(), Failure> {
+    if LEAVE_TIMES.contains(&within) {
+        return Ok(());
+    }
+    Err(Failure::usage(
+        "--within must be between 5 seconds and 50 minutes",
+        "",
+    ))
+}
+
 /// The name of this host's node. Over the network, a command might reach any node.
-async fn own_node(context: &Context) -> Result<String, Failure> {
+async fn own_node(context: &Context, within: Duration) -> Result<String, Failure> {
     if !matches!(context.global.addr[..], [Address::Unix(_)]) {
         return Err(Failure::usage(
             "name the node that leaves",
@@ -182,7 +240,9 @@ async fn own_node(context: &Context) -> Result<String, Failure> {
         ));
     }
 
-    let reach = context.reach()?;
+    let reach = context
+        .reach_for(within.max(context.global.timeout()))?
+        .retrying_for(within);
     let status = ask!(reach, cluster.get_status, GetStatusRequest::default())?;
     Ok(status.node.unwrap_or_default().name)
 }
@@ -197,6 +257,8 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
         return context.one(NodeView::from(node));
     }
 
+    // The drain continues through restarts and elections.
+    let reach = reach.retrying_for(context.global.timeout());
     // No time limit unless the user gives one.
     let deadline = context
         .global
@@ -205,18 +267,27 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
     let before = left_to_drain(&node);
     let progress = Progress::things(format!("draining {}", node.name), before);
     while node.drain.as_ref().is_some_and(|drain| !drain.done) {
-        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            return Err(Failure::new(
+        let poll = async {
+            sleep(POLL_INTERVAL).await;
+            ask!(
+                reach,
+                nodes.get_node,
+                GetNodeRequest {
+                    node: node.id.to_string()
+                }
+            )
+        };
+        let left = deadline.map_or(Duration::MAX, |end| {
+            end.saturating_duration_since(Instant::now())
+        });
+        let polled = timeout(left, poll).await;
+        node = polled.map_err(|_| {
+            Failure::new(
                 FailureKind::TimedOut,
                 format!("{} is not drained yet", node.name),
                 "draining continues in the cluster; `fpagent node show` shows its progress",
-            ));
-        }
-        sleep(POLL_INTERVAL).await;
-        let request = GetNodeRequest {
-            node: node.id.to_string(),
-        };
-        node = ask!(reach, nodes.get_node, request.clone())?;
+            )
+        })??;
         progress.at(before.saturating_sub(left_to_drain(&node)));
     }
     drop(progress);

@@ -5,14 +5,15 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 use bucket::{Credentials, Key};
 use client::{
     ask, change,
-    failure::{Failure, FailureKind},
+    failure::{Failure, FailureKind, reason_of},
     progress::Progress,
-    reach::{Reach, broken},
+    reach::Reach,
     retry::{CallFailure, classify},
 };
 use proto::v1::{
-    CheckStoreRequest, GetStoreRequest, SecondCopies, SetSecondCopiesRequest, SetStoreRequest,
-    Store, StoreCheck, StoreLocation, StoreSecrets, SyncStoreRequest, UnsetStoreRequest,
+    CheckStoreRequest, GetStoreRequest, Reason, SecondCopies, SetSecondCopiesRequest,
+    SetStoreRequest, Store, StoreCheck, StoreLocation, StoreSecrets, SyncStoreRequest,
+    UnsetStoreRequest,
 };
 use tokio::time::timeout;
 use tonic::Streaming;
@@ -137,21 +138,28 @@ fn secrets(key: &Key, credentials: Credentials) -> StoreSecrets {
 async fn sync(context: &Context) -> Result<(), Failure> {
     let reach = context.reach()?;
     let limit = context.global.timeout.unwrap_or(SYNC_TIMEOUT);
-    timeout(limit, follow_sync(&reach))
+    timeout(limit, follow_sync(context, &reach))
         .await
         .map_err(|_| unfinished(limit, "the uploads continue: see `fpagent store show`"))??;
 
     print(context, get(&reach).await?)
 }
 
-async fn follow_sync(reach: &Reach) -> Result<(), Failure> {
+async fn follow_sync(context: &Context, reach: &Reach) -> Result<(), Failure> {
     let progress = Progress::flow("uploading");
     let mut answers = ask!(reach, store.sync_store, SyncStoreRequest {})?;
     let mut total_bytes = 0;
     let mut printed = BTreeSet::new();
 
     loop {
-        let sync = next(&mut answers).await?;
+        let Some(sync) = next(&mut answers).await? else {
+            answers = ask!(
+                reconnect(context).await?,
+                store.sync_store,
+                SyncStoreRequest {}
+            )?;
+            continue;
+        };
         if sync.done {
             return Ok(());
         }
@@ -174,7 +182,7 @@ async fn follow_sync(reach: &Reach) -> Result<(), Failure> {
 async fn check(context: &Context, request: CheckStoreRequest) -> Result<(), Failure> {
     let reach = context.reach()?;
     let limit = context.global.timeout.unwrap_or(Duration::MAX);
-    let check = timeout(limit, follow_check(&reach, request))
+    let check = timeout(limit, follow_check(context, &reach, request))
         .await
         .map_err(|_| unfinished(limit, "use a longer --timeout"))??;
 
@@ -194,12 +202,19 @@ async fn check(context: &Context, request: CheckStoreRequest) -> Result<(), Fail
     ))
 }
 
-async fn follow_check(reach: &Reach, request: CheckStoreRequest) -> Result<StoreCheck, Failure> {
+async fn follow_check(
+    context: &Context,
+    reach: &Reach,
+    request: CheckStoreRequest,
+) -> Result<StoreCheck, Failure> {
     let progress = Progress::spinner("listing the store");
     let mut answers = ask!(reach, store.check_store, request)?;
 
     loop {
-        let check = next(&mut answers).await?;
+        let Some(check) = next(&mut answers).await? else {
+            answers = ask!(reconnect(context).await?, store.check_store, request)?;
+            continue;
+        };
         if check.done {
             return Ok(check);
         }
@@ -211,18 +226,22 @@ async fn follow_check(reach: &Reach, request: CheckStoreRequest) -> Result<Store
 }
 
 /// The next message of a stream that is not done yet.
-async fn next<T>(answers: &mut Streaming<T>) -> Result<T, Failure> {
-    let hint = "repeat the command";
+/// Returns `None` if a restart or an election has ended the stream.
+async fn next<T>(answers: &mut Streaming<T>) -> Result<Option<T>, Failure> {
     match answers.message().await {
-        Ok(Some(answer)) => Ok(answer),
-        Ok(None) => Err(Failure::new(
-            FailureKind::Unreachable,
-            "the agent has stopped",
-            hint,
-        )),
-        Err(status) if classify(&status) == CallFailure::Broken => Err(broken(&status, hint)),
-        Err(status) => Err(status.into()),
+        Err(status)
+            if classify(&status) == CallFailure::Broken
+                || reason_of(&status) == Reason::NoQuorum =>
+        {
+            Ok(None)
+        }
+        answer => Ok(answer?),
     }
+}
+
+async fn reconnect(context: &Context) -> Result<Reach, Failure> {
+    tokio::time::sleep(Duration::from_millis(250)).await;
+    Ok(context.reach()?.retrying_for(context.global.timeout()))
 }
 
 fn unfinished(limit: Duration, hint: &str) -> Failure {
