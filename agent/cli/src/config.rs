@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{CommandFactory as _, FromArgMatches as _, parser::ValueSource};
+use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, parser::ValueSource};
 use common::options::RunOptions;
 
 use crate::{
@@ -64,10 +64,9 @@ pub struct Setting {
 
 /// Parses the text of a configuration file.
 ///
-/// # Errors `Line` if a line is invalid or sets an option again.
+/// # Errors `Line` if a line is invalid.
 pub fn parse(text: &str) -> Result<Vec<Setting>, ConfigError> {
     let mut settings = Vec::new();
-    let mut seen = BTreeSet::new();
     let lines = text.lines().flat_map(|line| line.split('\r'));
     for (number, line) in lines.enumerate() {
         let number = number + 1;
@@ -77,9 +76,6 @@ pub fn parse(text: &str) -> Result<Vec<Setting>, ConfigError> {
         }
 
         let setting = parse_line(number, line).map_err(|problem| at_line(number, problem))?;
-        if !seen.insert(setting.name.clone()) {
-            return Err(at_line(number, "this option is set in a line before"));
-        }
         settings.push(setting);
     }
     Ok(settings)
@@ -102,6 +98,9 @@ fn parse_line(number: usize, line: &str) -> Result<Setting, &'static str> {
     let name = name.trim().to_ascii_lowercase();
     let value = plain(value.trim())?;
 
+    if name.contains('_') {
+        return Err("the words of an option are joined by hyphens, as in reserve-memory");
+    }
     if !is_option_name(&name) {
         return Err(
             "what is before = is no option: write it without hyphens before it, as in qemu = \
@@ -196,6 +195,7 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
     let typed = typed.subcommand_matches(RUN);
 
     let mut line = line.to_vec();
+    let mut seen = BTreeSet::new();
     for Setting {
         line: number,
         name,
@@ -209,17 +209,19 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
             });
         };
 
+        if !seen.insert(option.get_id()) && !matches!(option.get_action(), ArgAction::Append) {
+            return Err(at_line(number, "this option is set in a line before"));
+        }
+
         // The command line and the environment take precedence.
         let source = typed.and_then(|typed| typed.value_source(option.get_id().as_str()));
         if !matches!(source, None | Some(ValueSource::DefaultValue)) {
             continue;
         }
 
-        // Words such as `json` may be written `JSON`.
-        let words = option.get_possible_values();
-        let word = words.iter().find(|word| word.matches(&value, true));
-        let value = word.map_or(value.as_str(), clap::builder::PossibleValue::get_name);
-        line.push(format!("--{name}={value}").into());
+        let argument =
+            argument(option, &name, &value).map_err(|problem| at_line(number, problem))?;
+        line.extend(argument.map(OsString::from));
 
         // Parse after each added option, so that an error belongs to a known line.
         if let Err(error) = command.clone().try_get_matches_from(&line) {
@@ -239,6 +241,23 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
             )
             .into()),
     }
+}
+
+/// Writes a setting as on the command line. Returns `None` for a flag that is off.
+fn argument(option: &clap::Arg, name: &str, value: &str) -> Result<Option<String>, &'static str> {
+    if !option.get_action().takes_values() {
+        return match value.to_ascii_lowercase().as_str() {
+            "on" | "true" => Ok(Some(format!("--{name}"))),
+            "off" | "false" => Ok(None),
+            _ => Err("this option is either on or off"),
+        };
+    }
+
+    // Words such as `json` may be written `JSON`.
+    let words = option.get_possible_values();
+    let word = words.iter().find(|word| word.matches(value, true));
+    let value = word.map_or(value, clap::builder::PossibleValue::get_name);
+    Ok(Some(format!("--{name}={value}")))
 }
 
 #[cfg(test)]
@@ -288,6 +307,49 @@ mod tests {
     }
 
     #[test]
+    fn each_option_can_be_set_in_the_file() {
+        let samples = [
+            "on",
+            "7",
+            "70000",
+            "7G",
+            "7s",
+            "127.0.0.1:7",
+            "n=h:7",
+            "http://h:7",
+        ];
+        let parsed = |text: &str| {
+            complete(&line(""), text)
+                .ok()
+                .map(|options| format!("{options:?}"))
+        };
+        let unset = parsed("").unwrap();
+
+        let program = Cli::command();
+        for option in program.find_subcommand(RUN).unwrap().get_arguments() {
+            let name = option.get_long().unwrap();
+            let has_variable = option.get_env().and_then(std::env::var_os).is_some();
+            if TYPED.contains(&name) || has_variable {
+                continue;
+            }
+
+            let words = option.get_possible_values();
+            let mut values = words.iter().map(|word| word.get_name()).chain(samples);
+            let has_effect = values
+                .any(|value| parsed(&format!("{name} = {value}")).is_some_and(|set| set != unset));
+            assert!(has_effect, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_list_can_take_several_lines_and_a_flag_can_be_off() {
+        let text = "peer = a=h:1\npeer = b=h:2\ntemplates-on-all-nodes = off";
+        let options = complete(&line(""), text).unwrap();
+        assert_eq!(options.peer.len(), 2);
+        assert!(!options.templates_on_all_nodes);
+    }
+
+    #[test]
     fn a_line_that_is_wrong_is_named() {
         for (text, words) in [
             ("qemu", "line 1 of the settings: it is not NAME = VALUE"),
@@ -308,6 +370,9 @@ mod tests {
             ("qemu = f\u{fffd}nf", "save the file as UTF-8"),
             ("data-dir = /x", "on the command line only"),
             ("config = /x", "on the command line only"),
+            ("reserve_memory = 1G", "joined by hyphens"),
+            ("reserve-memory = 2048", "needs a unit"),
+            ("templates-on-all-nodes = 2", "on or off"),
             ("colour = red", "there is no option --colour"),
             ("timeout = 5s", "there is no option --timeout"),
             (

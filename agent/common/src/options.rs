@@ -83,6 +83,8 @@ enum OptionError {
     Size(#[from] units::ParseError),
     #[error("must be 1M at least")]
     RateTooLow,
+    #[error("needs a unit, as in 2G")]
+    NoUnit,
     #[error("{0:?} is not NODE=HOST:PORT")]
     Peer(String),
     #[error("must be the name of a system call, its number, or ioctl:NUMBER")]
@@ -96,6 +98,17 @@ fn parse_rate(text: &str) -> Result<u64, OptionError> {
         less if less < LEAST_RATE => Err(OptionError::RateTooLow),
         rate => Ok(rate),
     }
+}
+
+/// Refuses a small number without a unit, which was hardly meant as bytes.
+fn parse_reserve(text: &str) -> Result<u64, OptionError> {
+    if text
+        .parse::<u64>()
+        .is_ok_and(|bytes| (1..1 << 20).contains(&bytes))
+    {
+        return Err(OptionError::NoUnit);
+    }
+    Ok(parse_size(text)?)
 }
 
 fn system_call(text: &str) -> Result<String, OptionError> {
@@ -161,10 +174,10 @@ pub struct RunOptions {
     pub host_boot_file: PathBuf,
     /// Memory reserved for the host. Requests that would leave less are refused, and guests that would leave less are
     /// paged out to disk. Forks are prepared in advance only while twice as much is available.
-    #[arg(long, value_name = "SIZE", default_value = "256M", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", default_value = "256M", value_parser = parse_reserve)]
     pub reserve_memory: u64,
     /// Disk space reserved for the replicated log. Requests that would leave less are refused.
-    #[arg(long, value_name = "SIZE", default_value = "32M", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", default_value = "32M", value_parser = parse_reserve)]
     pub reserve_disk: u64,
     /// Above this, spare copies of images and snapshots and the caches of builds are evicted, least recently used first.
     /// A share of the file system, or a size of the data directory, such as 200G. 100% turns eviction off.

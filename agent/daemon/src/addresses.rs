@@ -65,3 +65,13 @@ pub(super) fn listen_ip(listen: &str) -> IpAddr {
     let address = listen.parse::<SocketAddr>();
     address.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip())
 }
+
+/// Warns if a host name stands for a loopback address, as a Debian host's own name does.
+pub(super) fn warn_of_loopback(listen: &str, bound: SocketAddr) {
+    let is_intended = listen.parse::<SocketAddr>().is_ok() || listen.starts_with("localhost:");
+    if bound.ip().is_loopback() && !is_intended {
+        tracing::warn!(
+            "{listen} is {bound} on this host, which other hosts cannot reach: give --listen an IP address"
+        );
+    }
+}

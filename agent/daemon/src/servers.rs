@@ -58,6 +58,7 @@ impl Servers {
                     node.cluster.identity.listen
                 )
             })?;
+        super::addresses::warn_of_loopback(&node.cluster.identity.listen, listener.local_addr()?);
         let gateway = gateway::start(
             &options.gateway,
             Backend::new(node, routes.clone()),

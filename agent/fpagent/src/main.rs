@@ -1,6 +1,10 @@
 //! `fpagent`: the daemon, its helpers and its client in one program.
 
-use std::process::ExitCode;
+use std::{
+    env, io,
+    os::unix::process::CommandExt as _,
+    process::{Command, ExitCode},
+};
 
 use cli::args::{Cli, CliCommand};
 use client::failure::chain;
@@ -10,7 +14,22 @@ use helpers::{fence, lazy_files, log::say, switch, volume_server};
 /// Exit code for an invalid command line or configuration.
 const WRONG_USAGE: u8 = 2;
 
+/// The beginnings of the names of the variables that this program reads as settings.
+const VARIABLES: [&str; 5] = [
+    "FPAGENT_",
+    "FORKYPIG_",
+    "DOCKER_CONFIG",
+    "SSL_CERT_",
+    "TMPDIR",
+];
+
 fn main() -> ExitCode {
+    if let Err(error) = unset_empty_variables() {
+        return exit_code(Err(
+            anyhow::Error::new(error).context("cannot unset empty variables")
+        ));
+    }
+
     let Cli { global, command } = cli::help::parse(option_env!("FP_COMMIT"));
     match command {
         CliCommand::Run(options) => run_daemon(*options),
@@ -25,12 +44,37 @@ fn main() -> ExitCode {
     }
 }
 
+/// Compose and systemd turn unset variables into empty ones, which clap and other libraries take for values. If there are
+/// any, the process executes itself without them, because changing its own environment is unsafe.
+fn unset_empty_variables() -> io::Result<()> {
+    let mut empty =
+        Vec::from_iter(env::vars_os().filter_map(|(name, value)| value.is_empty().then_some(name)));
+    empty.retain(|name| {
+        VARIABLES
+            .iter()
+            .any(|start| name.as_encoded_bytes().starts_with(start.as_bytes()))
+    });
+    if empty.is_empty() {
+        return Ok(());
+    }
+
+    let mut command = Command::new(env::current_exe()?);
+    for name in empty {
+        command.env_remove(name);
+    }
+    let mut line = env::args_os();
+    Err(command
+        .arg0(line.next().unwrap_or_default())
+        .args(line)
+        .exec())
+}
+
 fn run_daemon(options: RunOptions) -> ExitCode {
     let Some(file) = &options.config else {
         return exit_code(agent::run(options));
     };
 
-    let line: Vec<_> = std::env::args_os().collect();
+    let line: Vec<_> = env::args_os().collect();
     match cli::config::load(&line, file) {
         Ok(options) => exit_code(agent::run(options)),
         Err(error) => {

@@ -50,7 +50,7 @@ async fn exit_codes() {
     ];
     for (reply, code, line) in cases {
         fake.will_always(Some(reply));
-        let ran = fpagent(&fake.address, &["vm", "show", "demo"]).await;
+        let ran = fpagent(&fake.address, &["vm", "show", "demo", "--timeout", "5s"]).await;
         assert_eq!(
             (ran.code, ran.err.as_str(), ran.out.as_str()),
             (code, line, "")
@@ -70,6 +70,29 @@ async fn exit_codes() {
     let ran = fpagent(&nobody, &["vm", "ls"]).await;
     assert_eq!((ran.code, ran.err.lines().count()), (3, 1), "{}", ran.err);
     fake.end().await;
+}
+
+#[tokio::test]
+async fn a_call_outlasts_the_restart_of_its_only_agent() {
+    let fake = Fake::start().await;
+    fake.will([
+        refusal(Code::DeadlineExceeded, "PENDING", "ending"),
+        refusal(Code::Unavailable, "NO_QUORUM", "starting"),
+    ]);
+    assert_eq!(
+        fpagent(&fake.address, &["vm", "show", "demo"]).await.code,
+        0
+    );
+    fake.end().await;
+}
+
+#[tokio::test]
+async fn the_time_of_a_departure_is_checked_without_an_agent() {
+    for (time, code) in [("2m", 0), ("120", 2), ("2h", 2)] {
+        // An empty address is refused unless it counts as unset.
+        let ran = fpagent("", &["node", "leave", "--within", time, "--check"]).await;
+        assert_eq!(ran.code, code, "{time}: {}", ran.err);
+    }
 }
 
 #[tokio::test]

@@ -116,7 +116,7 @@ class Trial:
             _log.warning("cannot suspend the VM of %s: %s", self.name, error)
 
     async def _take_lease(self) -> None:
-        seconds = float(os.environ.get("FORKYPIG_LEASE_SECONDS", 120))
+        seconds = float(os.environ.get("FORKYPIG_LEASE_SECONDS") or 120)
         request = lease_pb2.CreateLeaseRequest(ttl_ms=int(seconds * 1000))
         self._lease = (await call(self._api.leases.CreateLease, request)).id
         self._renewal = asyncio.create_task(self._renew(seconds / 5))

@@ -175,7 +175,7 @@ def _inputs(config: SandboxEnvironmentConfigType | None, metadata: dict[str, str
     inputs = read(_project(config, metadata))
     # As with Docker, long health checks extend the time for the start.
     checks = [_check_seconds(section(service, "healthcheck")) for service in inputs.services.values()]
-    seconds = float(os.environ.get("FORKYPIG_READY_SECONDS", Compose.ready_timeout + max(checks, default=0)))
+    seconds = float(os.environ.get("FORKYPIG_READY_SECONDS") or Compose.ready_timeout + max(checks, default=0))
     return replace(inputs, project=replace(inputs.project, ready_timeout=seconds))
 
 
@@ -185,9 +185,9 @@ def _check_seconds(check: Any) -> int:
 
 def _project(config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]) -> Project:
     common: dict[str, Any] = {
-        "cpus": int(os.environ.get("FORKYPIG_CPUS", Compose.cpus)),
-        "memory_mib": int(os.environ.get("FORKYPIG_MEMORY_MIB", Compose.memory_mib)),
-        "disk_mib": int(os.environ.get("FORKYPIG_DISK_MIB", Compose.disk_mib)),
+        "cpus": int(os.environ.get("FORKYPIG_CPUS") or Compose.cpus),
+        "memory_mib": int(os.environ.get("FORKYPIG_MEMORY_MIB") or Compose.memory_mib),
+        "disk_mib": int(os.environ.get("FORKYPIG_DISK_MIB") or Compose.disk_mib),
         "exclude": _log_files(),
     }
 

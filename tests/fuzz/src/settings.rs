@@ -1,7 +1,6 @@
-//! Parses any text as the agent's settings file. Each setting must be in the text and occur once. An error must be one
-//! line.
+//! Parses any text as the agent's settings file. Each setting must be in the text. An error must be one line.
 
-use std::{collections::BTreeSet, ffi::OsString, fmt::Write as _};
+use std::{ffi::OsString, fmt::Write as _};
 
 use cli::config;
 
@@ -36,8 +35,6 @@ pub fn run(bytes: &[u8]) {
         Ok(read) => read,
         Err(error) => return one_line(&error.to_string()),
     };
-    let names: BTreeSet<&str> = read.iter().map(|setting| setting.name.as_str()).collect();
-    assert_eq!(names.len(), read.len(), "an option is set twice");
     let mut again = String::new();
     for setting in &read {
         let said = text.lines().nth(setting.line - 1).unwrap_or_default();
