@@ -97,7 +97,7 @@ async fn open_state(
     // If a log existed once, it must still exist: a node that lost its log has also lost its votes.
     let marker = data.started(identity);
     let log = data.raft(identity);
-    let create = !marker.exists() && !log.exists();
+    let create = data.is_new(identity);
     if create {
         super::founding::mark(data.root(), identity)
             .context("cannot write to the data directory")?;

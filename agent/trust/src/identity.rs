@@ -179,6 +179,11 @@ impl DataDir {
         self.of_incarnation("started", identity)
     }
 
+    /// True if this incarnation has never had a Raft log. An empty disk may be mounted in its place.
+    pub fn is_new(&self, identity: &Identity) -> bool {
+        !self.started(identity).exists() && is_unused(&self.raft(identity))
+    }
+
     fn of_incarnation(&self, name: &str, identity: &Identity) -> PathBuf {
         if identity.incarnation == identity.cluster {
             self.root.join(name)
@@ -373,11 +378,22 @@ impl DataDir {
                 .to_string_lossy()
                 .into_owned();
             let ours = name == "lost+found" || name == PREPARING || (interrupted && name == CERTS);
-            if !ours {
+            let is_disk_for_log = name == "raft" && is_unused(&self.root.join(&name));
+            if !ours && !is_disk_for_log {
                 return Ok(Some(name));
             }
         }
         Ok(None)
+    }
+}
+
+/// True if a directory is missing, or as empty as a new file system.
+fn is_unused(directory: &Path) -> bool {
+    match fs::read_dir(directory) {
+        Ok(mut entries) => {
+            entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+        }
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }
 

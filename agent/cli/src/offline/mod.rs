@@ -119,7 +119,7 @@ impl StoppedNode {
     pub fn inspect(&self) -> Result<StoredMember, RecoveryError> {
         let identity = &self.identity;
         let log = self.data.raft(identity);
-        if !log.exists() && !self.data.started(identity).exists() {
+        if self.data.is_new(identity) {
             return Err(RecoveryError::NeverRan(self.data.root().to_owned()));
         }
         let incarnation = ClusterId(identity.incarnation.0);

@@ -87,7 +87,7 @@ fn the_same_node_again_changes_nothing_and_others_are_refused() {
 #[test]
 fn a_directory_with_something_else_in_it_is_left_alone() {
     let parent = tempfile::tempdir().unwrap();
-    fs::create_dir(parent.path().join("raft")).unwrap();
+    fs::create_dir_all(parent.path().join("raft/log")).unwrap();
     let dir = DataDir::new(parent.path());
     let (node, _) = node(1, "host-a");
     let error = dir.prepare(&node, None).unwrap_err();
@@ -258,4 +258,23 @@ fn an_authority_takes_the_others_place_whatever_is_interrupted() {
     let loaded = data.load().unwrap();
     assert_eq!(loaded.authority.fingerprint(), third.fingerprint());
     assert_eq!(loaded.authority.key_der(), third.key_der());
+}
+
+#[test]
+fn an_empty_disk_at_raft_is_a_lost_log_only_after_a_start() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = DataDir::new(root.path());
+    let (node, _) = node(1, "host-a");
+    fs::create_dir_all(root.path().join("raft/log")).unwrap();
+    assert!(dir.check(None, "host-a").is_err());
+
+    fs::rename(
+        root.path().join("raft/log"),
+        root.path().join("raft/lost+found"),
+    )
+    .unwrap();
+    assert_eq!(dir.prepare(&node, None).unwrap(), Prepared::New);
+    assert!(dir.is_new(&node.identity));
+    fs::write(dir.started(&node.identity), "").unwrap();
+    assert!(!dir.is_new(&node.identity));
 }
