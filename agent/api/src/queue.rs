@@ -82,9 +82,7 @@ impl<'a> RoomRequest<'a> {
 
         let mut shortage = self.shortage(place);
         if shortage.is_some() {
-            // A request that an empty cluster would refuse can never fit.
-            let (empty, all_nodes) = self.cluster.state().without_load();
-            place(&empty, &all_nodes)?;
+            self.check_can_ever_fit(place)?;
         } else if self.cluster.queue.count() == 0 {
             return Ok(());
         }
@@ -141,6 +139,16 @@ impl<'a> RoomRequest<'a> {
         }
         sleep_until(next_attempt).await;
         Ok(())
+    }
+
+    /// Refuses a request that fits neither an empty cluster, nor the hosts that a scaling group could add.
+    fn check_can_ever_fit(&self, place: &Prediction<'_>) -> Result<(), ApiError> {
+        let state = self.cluster.state();
+        let (empty, all_nodes) = state.without_load();
+        place(&empty, &all_nodes).or_else(|refusal| match state.scaled_up(self.cluster.now()) {
+            Some((grown, nodes)) if place(&grown, &nodes).is_ok() => Ok(()),
+            _ => Err(refusal),
+        })
     }
 
     /// Returns why the request does not fit now.

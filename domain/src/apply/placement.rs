@@ -72,6 +72,30 @@ impl State {
         (empty, all_nodes.collect())
     }
 
+    /// Like [`Self::without_load`], with a host of unlimited size beside each node. `None` without a scaling group, which
+    /// needs a valid reusable token to add hosts.
+    pub fn scaled_up(&self, now: crate::Millis) -> Option<(Self, Vec<Candidate>)> {
+        let mut tokens = self.tokens.values();
+        tokens.find(|token| token.is_ephemeral && token.expires_at > now)?;
+
+        let (mut grown, mut candidates) = self.without_load();
+        for (id, model) in (self.next_node..).zip(self.nodes.values()) {
+            let mut host = Node::new(id, "new host", "", now);
+            host.shared_folder = model.shared_folder;
+            host.capacity = model.capacity.clone().map(|capacity| crate::Capacity {
+                cpus: 1 << 16,
+                memory_bytes: 1 << 50,
+                ..capacity
+            });
+            grown.nodes.insert(id, Arc::new(host));
+            candidates.push(Candidate {
+                node: id,
+                room: None,
+            });
+        }
+        Some((grown, candidates))
+    }
+
     /// The memory that placement would still give to new VMs on a node with the free resources `room`, in bytes.
     pub fn placeable_bytes(&self, node: NodeId, room: Room) -> u64 {
         let usable = self.nodes.get(&node).filter(|node| {

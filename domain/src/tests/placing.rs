@@ -396,3 +396,37 @@ fn what_a_vm_takes_follows_how_it_began() {
     world.delete("f-2");
     assert_eq!(load(&world), Load::default());
 }
+
+#[test]
+fn a_scaling_group_may_bring_a_larger_host() {
+    let mut world = World::new();
+    let mut large = world.vm("large");
+    large.spec.memory_bytes = 8 * capacity().memory_bytes;
+    assert!(matches!(
+        world.refused(large.clone()),
+        Rejection::NoCapacity { .. }
+    ));
+    assert!(world.state.scaled_up(world.now).is_none());
+
+    world.ok(CreateToken {
+        id: TokenId(3),
+        key_hash: [3; 32],
+        expires_at: 5_000,
+        authority: [1; 32],
+        is_ephemeral: true,
+    });
+    assert!(world.state.scaled_up(5_000).is_none());
+    let (mut grown, candidates) = world.state.scaled_up(world.now).unwrap();
+    let command = CreateVm {
+        candidates,
+        ..large
+    }
+    .into();
+    let proposal = Proposal {
+        request: None,
+        by: world.by,
+        now: world.now,
+        command,
+    };
+    apply(&mut grown, &proposal).unwrap();
+}
