@@ -306,7 +306,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 15] {
+fn third_states() -> [(String, State); 16] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -363,6 +363,10 @@ fn third_states() -> [(String, State); 15] {
             samples::gateway::with_kept_tokens(full.clone()),
         ),
         samples::review::state(),
+        (
+            features::DURABLE_COPIES.to_owned(),
+            samples::durability::with_unsynced_holder(full.clone()),
+        ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),
     ]

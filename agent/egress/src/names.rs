@@ -131,3 +131,27 @@ impl Names {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_full_table_keeps_the_addresses_that_were_learned_last(answers in vec(0..12_u32, 40)) {
+            let records = Records::<4>::default();
+            let mut latest = Vec::new();
+            for address in answers {
+                records.learn("example.net", &[address.into()]);
+                latest.retain(|earlier| *earlier != address);
+                latest.insert(0, address);
+            }
+
+            for (age, address) in latest.into_iter().enumerate() {
+                prop_assert_eq!(records.names(address.into()).len(), usize::from(age < 4));
+            }
+        }
+    }
+}

@@ -180,17 +180,6 @@ fn what_others_depend_on_stays_listed() {
 }
 
 #[test]
-fn the_records_of_removed_nodes_are_bounded() {
-    let mut world = World::new();
-    for number in 0..KEPT_REMOVED as u64 + 5 {
-        let node = world.join("n3");
-        assert_eq!(node, number + 3);
-        world.ok(delete("n3", false));
-    }
-    assert_eq!(world.state.removed.len(), KEPT_REMOVED);
-}
-
-#[test]
 fn a_newcomer_that_tries_again_gets_another_number_until_it_has_started() {
     let mut world = World::new();
     let key = token(&mut world, 9, 500);

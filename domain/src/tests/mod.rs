@@ -2,6 +2,7 @@
 
 mod authority;
 mod boot_disk;
+mod bounds;
 mod checkpoints;
 mod collector;
 mod devices;
@@ -28,6 +29,7 @@ mod redundancy;
 mod removal;
 mod replicas;
 mod requests;
+mod rescues;
 mod reset;
 mod resize;
 mod resized;

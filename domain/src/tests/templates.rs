@@ -17,13 +17,9 @@ fn advance(build: BuildId, to: BuildState) -> AdvanceBuild {
     }
 }
 
-/// Starts a build of the template `api`, and takes a snapshot for it.
-fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
-    let (id, tags) = (
-        BuildId(world.id()),
-        tags.iter().map(|tag| tag.to_string()).collect(),
-    );
-    let spec = BuildSpec {
+pub(super) fn build_spec(tags: &[&str]) -> BuildSpec {
+    let tags = tags.iter().map(|tag| tag.to_string()).collect();
+    BuildSpec {
         template: "api".into(),
         tags,
         cpus: 1,
@@ -34,7 +30,13 @@ fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
         is_nested: false,
         requester: None,
         maxima: Default::default(),
-    };
+    }
+}
+
+/// Starts a build of the template `api`, and takes a snapshot for it.
+fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
+    let id = BuildId(world.id());
+    let spec = build_spec(tags);
     world.ok(CreateBuild { id, spec, node: 1 });
     world.ok(advance(id, BuildState::Running));
     let operation = world.kept_snapshot("vm", None, Life::Leased(LeaseId(id.0)));

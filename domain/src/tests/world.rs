@@ -290,6 +290,17 @@ impl World {
         });
     }
 
+    pub(super) fn begin_suspension(&mut self, vm: &str) -> OperationId {
+        let suspension = SuspendVm {
+            operation: OperationId(self.id()),
+            vm: vm.into(),
+            mode: CaptureMode::Auto,
+            expires_at: self.now + 60_000,
+            boots_on_resume: false,
+        };
+        self.begun(suspension)
+    }
+
     /// Completes a capture.
     pub(super) fn ready(&mut self, operation: OperationId) {
         self.ok(SnapshotReady {

@@ -267,3 +267,11 @@ pub fn added_to(mut state: State) -> State {
     drain.unwrap().copies = DrainCopies::Pending;
     state
 }
+
+/// Uses the feature `durable-copies`.
+pub fn with_unsynced_holder(mut state: State) -> State {
+    let mut snapshot = Snapshot::clone(state.snapshots.values().next().unwrap());
+    snapshot.unsynced = Some(1);
+    state.snapshots.insert(snapshot.id, snapshot.into());
+    state
+}

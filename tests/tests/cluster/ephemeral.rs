@@ -81,20 +81,28 @@ fn a_node_that_leaves_moves_or_suspends_its_vms() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_node_that_leaves_names_what_it_cannot_save() -> anyhow::Result<()> {
+fn a_node_that_cannot_save_a_vm_stays_and_names_it() -> anyhow::Result<()> {
     let (cluster, _) = start()?;
     fp(
         &cluster,
         "vm create stuck --image minimal --node node2 --wait",
     )?;
     fp(&cluster, "vm stop --force stuck")?;
-    fp(&cluster, "node cordon node1")?;
-    fp(&cluster, "node cordon node3")?;
+    for node in ["node3", "node1"] {
+        fp(&cluster, &format!("node drain {node} --suspend --force"))?;
+    }
 
     cluster
         .node(1)
         .fp(&["node", "leave", "node2", "--within", "6s"])?
-        .refused(&["could not save stuck"])?;
+        .refused(&["could not save", "stuck", "node rm --force node2"])?;
+    assert_eq!(json(&cluster, "vm show stuck")?["node"], "node2");
+
+    // A node that is only cordoned takes the VM.
+    fp(&cluster, "node uncordon node1")?;
+    fp(&cluster, "node cordon node1")?;
+    fp(&cluster, "node leave node2")?;
+    assert_eq!(json(&cluster, "vm show stuck")?["node"], "node1");
     assert_eq!(items(&cluster, "node")?.len(), 2);
     Ok(())
 }

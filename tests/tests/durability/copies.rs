@@ -157,7 +157,7 @@ fn a_drain_takes_all_last_copies_along() -> anyhow::Result<()> {
 #[test]
 fn a_drain_says_why_copies_stay_and_keeps_trying() -> anyhow::Result<()> {
     let mut cluster = with_snapshot()?;
-    json(&cluster, "node cordon node2")?;
+    json(&cluster, "node drain node2 --force")?;
     let drain = cluster.node(1).fp(&["node", "drain", "node1", "--force"])?;
     drain.refused(&["only copy", "node2"])?;
     assert!(

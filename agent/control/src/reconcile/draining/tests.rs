@@ -153,14 +153,12 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
         |vms: &[u128]| -> Vec<Step> { vms.iter().map(|vm| Step::Suspend(VmId(*vm))).collect() };
     assert_eq!(steps(&state), suspends(&[1, 2]));
     let is_suspended = |vm: &mut Vm| {
-        vm.phase = domain::Phase::Suspended;
+        vm.phase = Phase::Suspended;
         vm.rests_from = Some(vm.power);
         vm.power = Power::Suspended;
     };
     state.vms.change(&VmId(1), is_suspended);
-    state
-        .vms
-        .change(&VmId(2), |vm| vm.phase = domain::Phase::Stopped);
+    state.vms.change(&VmId(2), |vm| vm.phase = Phase::Stopped);
     assert_eq!(steps(&state), suspends(&[3, 4]));
     state.vms.change(&VmId(4), |vm| {
         vm.power = Power::Paused;
@@ -258,4 +256,31 @@ fn a_node_that_leaves_suspends_what_it_cannot_move_in_time() {
         steps(&state, false),
         [Step::Move(VmId(3)), Step::Suspend(VmId(1))]
     );
+}
+
+#[test]
+fn a_node_that_leaves_never_gives_up_on_a_disk() {
+    let steps = |state: &State, time| {
+        let departure = Departure {
+            state,
+            node: NODE,
+            drain: state.nodes[&NODE].drain.as_ref().unwrap(),
+            deadline: 100_000,
+            time,
+            refused: &BTreeMap::new(),
+            now: Instant::now(),
+        };
+        departure.next(2, |_| false)
+    };
+    let vm = VmId(1);
+    let mut state = state(1);
+    state.vms.change(&vm, |vm| vm.phase = Phase::Pending);
+    assert_eq!(steps(&state, 70_000), [Step::Suspend(vm)]);
+    assert_eq!(steps(&state, 80_000), [Step::Stop(vm)]);
+
+    state.vms.change(&vm, |vm| vm.phase = Phase::Stopped);
+    for number in 1..=5 {
+        add_move(&mut state, number, 1, 11, true);
+    }
+    assert_eq!(steps(&state, 90_000), [Step::Move(vm)]);
 }
