@@ -85,9 +85,12 @@ impl<'a> Reset<'a> {
         Ok(())
     }
 
+    /// The guest may have ended since, with its host. Loading the snapshot again would discard what it wrote to its disk.
     fn was_done_by_earlier_agent(&self) -> bool {
         match self.job.services.vms.phase_of(self.vm.id) {
-            Some(VmPhase::Running { boot } | VmPhase::Paused { boot }) => boot >= self.boot,
+            Some(
+                VmPhase::Running { boot } | VmPhase::Paused { boot } | VmPhase::Ended { boot, .. },
+            ) => boot >= self.boot,
             _ => false,
         }
     }

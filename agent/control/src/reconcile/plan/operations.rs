@@ -70,10 +70,13 @@ fn must_be_completed(state: &State, operation: &Operation, observed: &Observed) 
     let recorded_boot = state.vms.get(&vm).map(|vm| vm.boot);
     match observed.vms.get(&vm).map(|status| &status.phase) {
         None => recorded_boot.is_some(),
-        Some(VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot }) => {
-            recorded_boot.is_some_and(|recorded_boot| *boot > recorded_boot)
-        }
-        Some(VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }) => false,
+        Some(
+            VmPhase::Booting { boot }
+            | VmPhase::Running { boot }
+            | VmPhase::Paused { boot }
+            | VmPhase::Ended { boot, .. },
+        ) => recorded_boot.is_some_and(|recorded_boot| *boot > recorded_boot),
+        Some(VmPhase::Unknown | VmPhase::Absent) => false,
     }
 }
 
