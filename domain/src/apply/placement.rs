@@ -73,10 +73,13 @@ impl State {
     }
 
     /// Like [`Self::without_load`], with a host of unlimited size beside each node. `None` without a scaling group, which
-    /// needs a valid reusable token to add hosts.
+    /// shows by a valid reusable token, or by a core that takes no VMs itself.
     pub fn scaled_up(&self, now: crate::Millis) -> Option<(Self, Vec<Candidate>)> {
         let mut tokens = self.tokens.values();
-        tokens.find(|token| token.is_ephemeral && token.expires_at > now)?;
+        let has_token = tokens.any(|token| token.is_ephemeral && token.expires_at > now);
+        if !has_token && self.nodes.values().any(|node| node.schedulable) {
+            return None;
+        }
 
         let (mut grown, mut candidates) = self.without_load();
         for (id, model) in (self.next_node..).zip(self.nodes.values()) {
