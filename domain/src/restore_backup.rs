@@ -24,6 +24,9 @@ const NUMBERS_LEFT_OUT: u64 = 1_000;
 /// their children would be ended although they may be running.
 const FORKS_WAIT: Millis = 24 * 3_600_000;
 
+/// For this long after a restore, a newer backup is sure to find its files. In milliseconds.
+const SECOND_CHANCE: Millis = 24 * 3_600_000;
+
 /// Allowance for clock differences between hosts, in milliseconds.
 const SKEW: Millis = 5_000;
 
@@ -111,11 +114,27 @@ impl State {
         Some(period)
     }
 
+    /// The only period whose files may be deleted soon after a restore, or `None` if there is no such limit. A snapshot
+    /// that the backup lacks can build on files of any age, and a wrong clock can have dated them in the future.
+    pub fn disposable_period(&self, now: Millis) -> Option<Forgotten> {
+        let from = self
+            .review
+            .restored_at
+            .filter(|at| now < at + SECOND_CHANCE)?;
+        Some(Forgotten {
+            from,
+            to: now + SKEW,
+        })
+    }
+
     /// Prepares a backup for hosts that have moved on. Nothing that it orders is carried out before they have confirmed it.
     pub fn restore_backup(&mut self, now: Millis, users: Users) {
         // An agent without the feature would act on the old state, so it must not be able to follow.
         self.version = self.version.max(THIRD);
-        self.features.insert(RESTORE_REVIEW.to_owned());
+        // Unconfirmed VMs do not fail over, so only a rescue saves them when a lost node is removed.
+        self.features
+            .extend([RESTORE_REVIEW, crate::features::RESCUES].map(str::to_owned));
+        self.review_mut().restored_at = Some(now);
         self.recover(now, users);
 
         let open = self

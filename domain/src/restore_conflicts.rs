@@ -56,6 +56,13 @@ impl State {
                 open.id
             ));
         }
+        // A node may evict all traces of a suspension that the bucket has.
+        if self.bucket.is_some() && self.vms.values().any(|vm| vm.power == Power::Suspended) {
+            conflicts.push(
+                "a VM that was resumed and suspended again may have its newer state only in the store, and would resume \
+                 from the older one: `fpagent store restore` has the newest state".to_owned(),
+            );
+        }
         conflicts.extend(restored.kept_beyond(&Actor::cluster(), Millis::MAX));
         conflicts
     }

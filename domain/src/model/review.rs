@@ -10,6 +10,8 @@ use crate::{
 /// What a restored state still doubts. Entries may outlive their objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Review {
+    /// When a backup was last restored. `None` after a mere recovery.
+    pub restored_at: Option<crate::Millis>,
     /// Numbers that nodes may have got in the forgotten period. They do not count as removed.
     pub skipped_nodes: BTreeSet<NodeId>,
     /// Nodes that have not reported what they have.
@@ -74,7 +76,7 @@ impl FoundVm {
 }
 
 layouts! {
-    struct Review { skipped_nodes, unreported, unconfirmed, gaps, duplicates, kept_vms, kept_snapshots }
+    struct Review { restored_at, skipped_nodes, unreported, unconfirmed, gaps, duplicates, kept_vms, kept_snapshots }
     struct Unconfirmed { boot, was_suspended, newest }
     enum VmGap { 0: Missing, 1: SuspendedSince }
     struct FoundVm { boot, condition }

@@ -32,6 +32,7 @@ pub fn state() -> (String, State) {
         newest: Some((1, FOUND)),
     };
     let review = Review {
+        restored_at: Some(7),
         skipped_nodes: [9].into(),
         unreported: [2].into(),
         unconfirmed: [(VmId(1), unconfirmed)].into(),

@@ -104,6 +104,13 @@ pub fn unreferenced(
     free
 }
 
+/// Limits the files of VMs and snapshots to those that date from `period`.
+pub fn keep_only(files: &mut FileSet, period: &Forgotten) {
+    for names in [&mut files.bases, &mut files.streams, &mut files.layers] {
+        names.retain(|name| is_forgotten(name, Some(period)));
+    }
+}
+
 /// True if a file's name derives from one of these operations. A name that is not an id is not one of our files, and is
 /// kept.
 fn belongs_to(name: &str, operations: &BTreeSet<OperationId>) -> bool {

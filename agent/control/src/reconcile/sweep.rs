@@ -16,7 +16,9 @@ use storage::{blobs::unhex, files::FileSet, pins::PinWatch, snapshots::Integrity
 use tokio::time::{Instant, sleep};
 
 use super::{
-    collect::{expected_copies, kept_blobs, layers_without_checksums, referenced, unreferenced},
+    collect::{
+        expected_copies, keep_only, kept_blobs, layers_without_checksums, referenced, unreferenced,
+    },
     suspended::remove_evicted_records,
     trim::{known_files, trim},
 };
@@ -88,6 +90,7 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
     let engine = Arc::clone(node.vms.engine());
     let here = node.cluster.here();
     let storage = Arc::clone(&node.storage);
+    let cluster = Arc::clone(&node.cluster);
     blocking(move || {
         let mut kept = pins.seen();
         // Nothing would verify these files after a restart of the host.
@@ -97,7 +100,10 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
             kept.add_content(content);
         }
 
-        let candidates = present.without(&kept);
+        let mut candidates = present.without(&kept);
+        if let Some(period) = state.disposable_period(cluster.now()) {
+            keep_only(&mut candidates, &period);
+        }
         let records = [earlier_records, records(&engine)?];
         let own_layers = layers_without_checksums(&state, here, &records[1]);
         storage.snapshots.accept(own_layers.paths())?;
