@@ -32,7 +32,7 @@ use tonic::{Request, Status};
 use trust::{audit, replacement::Known, token::JoinToken};
 use ulid::Ulid;
 
-use self::problems::problems;
+use self::problems::{problems, warnings};
 use super::{
     authority::{self, Authorities},
     call::{asked, deadline, request_key},
@@ -121,11 +121,7 @@ impl ClusterService for ClusterApi {
                 &status,
                 online.as_ref(),
             ),
-            warnings: if by.is_admin {
-                doctor::egress::warnings(&self.cluster, &state)
-            } else {
-                Vec::new()
-            },
+            warnings: warnings(&self.cluster, &state, &by),
             started_at: Some(node.settings.started_at.into()),
             state_digest: digest,
             memory: Some(

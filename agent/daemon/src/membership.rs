@@ -4,7 +4,12 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use common::{
-    cluster::{Cluster, clock::Clock, network::TlsNetwork, peers::Peers},
+    cluster::{
+        Cluster,
+        clock::{Clock, UnconfirmedHostTime},
+        network::TlsNetwork,
+        peers::Peers,
+    },
     options::RunOptions,
 };
 use domain::{ClusterId, Published};
@@ -31,6 +36,9 @@ pub(super) async fn open_cluster(
 ) -> anyhow::Result<(Arc<Cluster>, ServerTls)> {
     let certificate = OwnCertificate::new(&local)?;
     let clock = Arc::<Clock>::default();
+    certificate
+        .trusted
+        .set_second_clock(Arc::new(UnconfirmedHostTime(Arc::clone(&clock))));
     let client_tls = client::for_node(Arc::clone(&certificate), Arc::clone(&clock) as _)?;
     let peers = Arc::new(Peers::new(
         Box::new(TlsNetwork(client_tls)),

@@ -33,7 +33,7 @@ pub(crate) use self::certificate::spki_of;
 pub use self::{
     certificate::{
         certificate_pem, expiry, expiry_millis, fingerprint, key_hash, load_certificate,
-        load_certificates, save_certificate,
+        load_certificates, save_certificate, valid_from,
     },
     credentials::{Credentials, certificate_request},
     subject::{NODE_ROLE, Subject, User, subject_of, unit_of, user, user_of},
@@ -251,8 +251,8 @@ impl Authority {
         self.sign_node(id, name, &requested_key(request)?)
     }
 
-    /// Signs a new certificate for a node's existing key. It becomes valid no later than the node's current
-    /// certificate.
+    /// Signs a new certificate for a node's existing key. It is valid whenever the node's current certificate is, so a
+    /// renewal by a wrong clock does no harm.
     pub fn sign_node_again(
         &self,
         id: u64,
@@ -260,8 +260,13 @@ impl Authority {
         own: &Credentials,
     ) -> Result<CertificateDer<'static>, TrustError> {
         let mut params = self.node_params(id, name)?;
-        let begun = parse(&own.certificate)?.validity().not_before.to_datetime();
-        params.not_before = params.not_before.min(begun);
+        let current = parse(&own.certificate)?.validity().clone();
+        // A host without a clock starts in 1970, and peers cannot parse earlier dates.
+        params.not_before = params
+            .not_before
+            .min(current.not_before.to_datetime())
+            .max(OffsetDateTime::UNIX_EPOCH);
+        params.not_after = params.not_after.max(current.not_after.to_datetime());
         let key = own.key_pair()?;
         Ok(params.signed_by(&key, &self.issuer)?.der().clone())
     }

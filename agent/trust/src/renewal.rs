@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{
     TrustError,
-    authority::{Authority, Credentials, expiry},
+    authority::{Authority, Credentials, expiry, valid_from},
     identity::{DataDir, Identity, LocalNode},
 };
 
@@ -14,8 +14,8 @@ use super::{
 /// meanwhile.
 const AHEAD: Duration = Duration::from_secs(120 * 24 * 3600);
 
-/// Returns true if a node's certificate must be renewed: it expires soon or has expired, or another authority signed
-/// it.
+/// Returns true if a node's certificate must be renewed: it expires soon or has expired, is not valid yet, or another
+/// authority signed it.
 ///
 /// # Errors
 /// The certificate is malformed.
@@ -25,7 +25,8 @@ pub fn is_due(
     now: SystemTime,
 ) -> Result<bool, TrustError> {
     let is_near = expiry(&own.certificate)? <= now + AHEAD;
-    Ok(is_near || !authority.has_signed(&own.certificate)?)
+    let is_early = now < valid_from(&own.certificate)?;
+    Ok(is_near || is_early || !authority.has_signed(&own.certificate)?)
 }
 
 /// Signs a new certificate for a node, and saves it.
@@ -54,8 +55,8 @@ pub fn renew(
 /// # Errors
 /// See [`renew`].
 pub fn renew_before_start(data: &DataDir, node: &mut LocalNode) -> Result<(), TrustError> {
-    // The cluster's time is not known yet. If this host's clock is wrong, the new certificate still becomes valid no
-    // later than the old one.
+    // The cluster's time is not known yet. If this host's clock is wrong, the new certificate is still valid
+    // whenever the old one is.
     if is_due(&node.authority, &node.credentials, SystemTime::now())? {
         node.credentials = renew(data, &node.identity, &node.authority, &node.credentials)?;
     }
@@ -101,6 +102,15 @@ mod tests {
         assert_eq!(
             node.credentials.certificate, fresh,
             "the certificate does not expire soon"
+        );
+
+        assert!(
+            is_due(
+                &node.authority,
+                &node.credentials,
+                SystemTime::now() - AHEAD
+            )
+            .unwrap()
         );
 
         for end in [SystemTime::now() + AHEAD, SystemTime::now() - AHEAD] {

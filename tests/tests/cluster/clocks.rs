@@ -195,3 +195,43 @@ fn a_newcomer_avoids_a_node_with_a_wrong_clock() -> anyhow::Result<()> {
     ensure!(nodes.contains(&"node4".to_owned()), "{nodes:?}");
     Ok(())
 }
+
+fn set_all(cluster: &Cluster, days: i64) -> anyhow::Result<()> {
+    cluster.agents.iter().try_for_each(|agent| set(agent, days))
+}
+
+#[test]
+fn the_cluster_heals_when_all_clocks_are_corrected() -> anyhow::Result<()> {
+    let (mut leftovers, mut cluster) = cluster()?;
+    set_all(&cluster, -2)?;
+    for agent in &cluster.agents {
+        agent.wait_problem("authority is not valid before")?;
+    }
+
+    let leader = cluster.leader()?;
+    cluster.node_mut(leader).terminate()?;
+    set_all(&cluster, 0)?;
+    cluster.node_mut(leader).start()?;
+    leftovers.0.extend(cluster.node(leader).pid());
+    cluster.node_mut(leader).wait_answers()?;
+    cluster.agents.iter().try_for_each(Agent::wait_no_problem)
+}
+
+#[test]
+fn a_jump_of_all_clocks_ends_no_lifetime_early() -> anyhow::Result<()> {
+    let (_leftovers, cluster) = cluster()?;
+    let node = cluster.node(1);
+    cluster.import_minimal("")?;
+    for (name, ttl) in [("long", "2h"), ("short", "10s")] {
+        node.fp(&["vm", "create", name, "--image", "minimal", "--ttl", ttl])?
+            .success()?;
+    }
+
+    set_all(&cluster, 2)?;
+    node.wait_problem("has jumped ahead")?;
+    let left = wait_for("the short lifetime to end", TIMEOUT, || {
+        Ok(Some(names(&node.json(&["vm", "ls"])?, "name")).filter(|left| left.len() < 2))
+    })?;
+    assert_eq!(left, ["long"]);
+    Ok(())
+}

@@ -95,6 +95,15 @@ pub(super) fn problems(
     problems
 }
 
+/// Lists what works now, but needs attention.
+pub(super) fn warnings(cluster: &ClusterAccess, state: &State, by: &Actor) -> Vec<String> {
+    let mut warnings = Vec::from_iter(cluster.clock.jump_warning());
+    if by.is_admin {
+        warnings.extend(doctor::egress::warnings(cluster, state));
+    }
+    warnings
+}
+
 /// Describes the broken links, in one line for each node that cannot be called.
 fn broken_links(
     state: &State,

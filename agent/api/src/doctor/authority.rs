@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use common::cluster::Cluster;
 use domain::{ReplacementPhase, State};
-use trust::replacement;
+use trust::{authority::valid_from, replacement};
 
 /// Time before the authority's end at which a warning starts, milliseconds. Users' certificates must be reissued in
 /// that time, too.
@@ -29,6 +29,17 @@ pub fn problems(cluster: &Cluster, state: &State) -> Vec<String> {
     let is_open = known.is_some_and(domain::Replacement::is_open);
     if !is_open && let Some(ends) = ends {
         problems.extend(end_nears(ends, cluster.now()));
+    }
+    let now = SystemTime::UNIX_EPOCH + std::time::Duration::from_millis(cluster.now());
+    if !is_open
+        && let Ok(begins) = valid_from(cluster.authority().certificate())
+        && now < begins
+    {
+        problems.push(format!(
+            "the cluster's authority is not valid before {}, so other programs refuse its certificates: correct the \
+             voters' clocks, or replace it (fpagent authority replace) if a clock was ahead at its creation",
+            prost_types::Timestamp::from(begins)
+        ));
     }
     if let Some(replacement) = known.filter(|replacement| replacement.is_open()) {
         problems.push(under_way(replacement, state));

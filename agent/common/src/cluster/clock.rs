@@ -9,7 +9,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -24,6 +27,9 @@ use super::heartbeats::OFFLINE_AFTER;
 
 /// Maximum offset of a host's clock. A host with a larger offset logs a warning and signs no certificates.
 const TOLERANCE: Duration = Duration::from_secs(5);
+
+/// Lifetimes ignore a forward jump of the cluster time for this long, in which wrong clocks can be corrected.
+const JUMP_DOUBT: Duration = Duration::from_secs(3600);
 
 /// Converts milliseconds since 1970 to the API's form.
 pub fn timestamp(millis: Millis) -> Timestamp {
@@ -82,6 +88,23 @@ struct Inner {
     readings: Readings,
     /// True while the host's clock is known to be off: the warning was logged.
     is_reported: bool,
+    /// The uptime at which the voters' clocks last confirmed the cluster time.
+    confirmed_at: Option<Duration>,
+    jump: Option<Jump>,
+}
+
+/// A forward jump of the cluster time.
+#[derive(Debug, Clone, Copy)]
+struct Jump {
+    before: Base,
+    /// The uptime from which the jump counts.
+    doubted_until: Duration,
+}
+
+impl Inner {
+    fn doubted_jump(&self, now: Duration) -> Option<Jump> {
+        self.jump.filter(|jump| now < jump.doubted_until)
+    }
 }
 
 /// Cluster time as this node knows it.
@@ -119,6 +142,28 @@ impl Clock {
             Some(base) => shown(base, (self.uptime)()),
             None => of_host().max(self.past.load(Ordering::Relaxed)),
         }
+    }
+
+    /// The cluster time without recent forward jumps. Use it to decide that something is old enough to be deleted.
+    pub fn cautious_now(&self) -> Millis {
+        // Read the time first: a jump between the two steps is then already recorded.
+        let time = self.now();
+        let now = (self.uptime)();
+        let jump = self.inner.lock().doubted_jump(now);
+        jump.map_or(time, |jump| time.min(shown(jump.before, now)))
+    }
+
+    /// Describes the jump that [`Clock::cautious_now`] ignores, if there is one.
+    pub fn jump_warning(&self) -> Option<String> {
+        let now = (self.uptime)();
+        let jump = self.inner.lock().doubted_jump(now)?;
+        let ahead = (*self.base.borrow())?.saturating_sub(jump.before).max(0);
+        is_off(ahead).then(|| format!(
+            "the cluster's time has jumped ahead by {} s, which lifetimes ignore for another {} min: correct the \
+             voters' clocks if they are wrong, or else extend the lifetimes that must not end then",
+            ahead / 1000,
+            (jump.doubted_until - now).as_secs().div_ceil(60)
+        ))
     }
 
     /// Records that `time` has passed, because something is known to have happened then.
@@ -164,7 +209,7 @@ impl Clock {
         inner.readings.0.insert(node, (now, base(reading, now)));
         let before = *self.base.borrow();
         if let Some(median) = inner.readings.median(voters, now, before) {
-            self.set(median, Duration::ZERO);
+            self.set(&mut inner, median, Duration::ZERO);
         }
         drop(inner);
         self.watch();
@@ -174,12 +219,15 @@ impl Clock {
     /// Applies the leader's answer: the cluster time `reading` at some moment during `took`, the duration of the call.
     pub fn learn(&self, reading: Millis, took: Duration) {
         let middle = (self.uptime)().saturating_sub(took / 2);
-        self.set(base(reading, middle), took / 2);
+        self.set(&mut self.inner.lock(), base(reading, middle), took / 2);
         self.watch();
     }
 
     /// Sets the cluster time, unless the known time differs from `to` by no more than the uncertainty `uncertainty`.
-    fn set(&self, to: Base, uncertainty: Duration) {
+    fn set(&self, inner: &mut Inner, to: Base, uncertainty: Duration) {
+        let now = (self.uptime)();
+        inner.confirmed_at = Some(now);
+
         let uncertainty = uncertainty.as_millis() as u64 + 1;
         self.base.send_if_modified(|base| {
             let wrong = base.is_none_or(|base| base.abs_diff(to) > uncertainty);
@@ -191,6 +239,13 @@ impl Clock {
                         ahead_ms = to.saturating_sub(before),
                         "the cluster's time has jumped"
                     );
+                    if to > before {
+                        let earlier = inner.doubted_jump(now);
+                        inner.jump = Some(Jump {
+                            before: earlier.map_or(before, |jump| jump.before.min(before)),
+                            doubted_until: now + JUMP_DOUBT,
+                        });
+                    }
                 }
                 *base = Some(to);
             }
@@ -221,6 +276,20 @@ impl TimeProvider for Clock {
         Some(UnixTime::since_unix_epoch(Duration::from_millis(
             self.now(),
         )))
+    }
+}
+
+/// The host's clock, but only while no leader confirms the cluster time. Either of the two may be the wrong one then,
+/// and only a connection to the other nodes can tell.
+#[derive(Debug)]
+pub struct UnconfirmedHostTime(pub Arc<Clock>);
+
+impl TimeProvider for UnconfirmedHostTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        let confirmed_at = self.0.inner.lock().confirmed_at;
+        confirmed_at
+            .is_none_or(|at| (self.0.uptime)() >= at + OFFLINE_AFTER)
+            .then(|| UnixTime::since_unix_epoch(Duration::from_millis(of_host())))
     }
 }
 
@@ -335,5 +404,36 @@ mod tests {
         assert_eq!(*follower.base.borrow(), before);
         follower.learn(follower.now() + 100, Duration::from_millis(10));
         assert_ne!(*follower.base.borrow(), before);
+    }
+
+    #[test]
+    fn lifetimes_follow_a_jump_only_if_it_lasts() {
+        static UPTIME: AtomicU64 = AtomicU64::new(0);
+        let clock = Clock::new(|| Duration::from_millis(UPTIME.load(Ordering::Relaxed)));
+        let day = 86_400_000;
+        for time in [day, 3 * day, 5 * day, day] {
+            clock.learn(time, Duration::ZERO);
+            assert_eq!((clock.now(), clock.cautious_now()), (time, day));
+            assert_eq!(clock.jump_warning().is_some(), time != day);
+        }
+
+        clock.learn(2 * day, Duration::ZERO);
+        UPTIME.store(1000, Ordering::Relaxed);
+        assert_eq!(clock.cautious_now(), day + 1000);
+        UPTIME.store(JUMP_DOUBT.as_millis() as u64, Ordering::Relaxed);
+        assert_eq!(clock.cautious_now(), clock.now());
+        assert_eq!(clock.jump_warning(), None);
+    }
+
+    #[test]
+    fn the_hosts_clock_counts_only_without_a_leader() {
+        static UPTIME: AtomicU64 = AtomicU64::new(0);
+        let clock = Clock::new(|| Duration::from_secs(UPTIME.load(Ordering::Relaxed)));
+        let host = UnconfirmedHostTime(Arc::new(clock));
+        assert!(host.current_time().is_some());
+        host.0.learn(1, Duration::ZERO);
+        assert!(host.current_time().is_none());
+        UPTIME.store(OFFLINE_AFTER.as_secs(), Ordering::Relaxed);
+        assert!(host.current_time().is_some());
     }
 }

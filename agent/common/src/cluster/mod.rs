@@ -231,10 +231,15 @@ impl Cluster {
             self.until_ready_to_propose(deadline).await?;
         }
 
+        // These commands delete whatever has ended by the proposal's time.
+        let now = match command {
+            Command::Expire(_) | Command::ForgetNewcomers(_) => self.clock.cautious_now(),
+            _ => self.now(),
+        };
         let proposal = Proposal {
             request,
             by: by.clone(),
-            now: self.now(),
+            now,
             command,
         };
         let begun = Instant::now();

@@ -21,7 +21,7 @@ pub async fn forget_late(node: Arc<Node>) {
             () = next_tick(PAUSE) => {}
         }
         let leads = node.cluster.raft.status().leader == Some(node.cluster.here());
-        if leads && is_one_late(&node.cluster.state(), node.cluster.now()) {
+        if leads && is_one_late(&node.cluster.state(), node.cluster.clock.cautious_now()) {
             let deadline = Instant::now() + TIMEOUT;
             match node
                 .cluster

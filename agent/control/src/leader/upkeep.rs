@@ -21,13 +21,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Time limit for a proposal. The next check repeats what failed.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// For this long after the election of a leader nothing expires: without a leader, no lease
-/// could be renewed.
+/// For this long after an election or an outage nothing expires, because no lease could be renewed meanwhile.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Performs the timed tasks while this node is the leader. Runs until the agent ends.
 pub async fn run(node: Arc<Node>) {
     let mut leads_since = None;
+    let mut last_quorum = Instant::now();
+    let mut last_outage = Instant::now();
     loop {
         tokio::select! {
             () = node.cancel.cancelled() => return,
@@ -38,6 +39,12 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         let since = *leads_since.get_or_insert_with(Instant::now);
+        // A leader can outlast the loss of its majority. One bad check on a busy host is no outage.
+        if node.cluster.has_quorum() {
+            last_quorum = Instant::now();
+        } else if last_quorum.elapsed() >= 2 * PAUSE {
+            last_outage = Instant::now();
+        }
         // Callers wait for these, and a wrong guess about a node does no harm.
         let reassignments = started_elsewhere(&node, since).into_iter();
         join_all(reassignments.map(|command| propose(&node, command))).await;
@@ -46,7 +53,9 @@ pub async fn run(node: Arc<Node>) {
         }
 
         let state = node.cluster.state();
-        if !state.overdue(node.cluster.now()).is_empty() {
+        if last_outage.elapsed() >= GRACE
+            && !state.overdue(node.cluster.clock.cautious_now()).is_empty()
+        {
             propose(&node, Expire.into()).await;
         }
 

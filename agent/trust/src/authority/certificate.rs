@@ -25,6 +25,18 @@ pub fn expiry(certificate: &CertificateDer<'_>) -> Result<SystemTime, TrustError
     Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
 }
 
+/// Returns the time from which a certificate is valid.
+///
+/// # Errors
+/// `Malformed` if the certificate is invalid.
+pub fn valid_from(certificate: &CertificateDer<'_>) -> Result<SystemTime, TrustError> {
+    Ok(parse(certificate)?
+        .validity()
+        .not_before
+        .to_datetime()
+        .into())
+}
+
 /// Like [`expiry`], in milliseconds since the Unix epoch.
 ///
 /// # Errors

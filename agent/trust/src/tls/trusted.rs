@@ -12,6 +12,7 @@ use rustls::{
     },
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    time_provider::TimeProvider,
 };
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -76,7 +77,10 @@ impl Anchors {
 }
 
 /// The authorities that a node currently trusts.
-pub struct Trusted(RwLock<Arc<Anchors>>);
+pub struct Trusted {
+    anchors: RwLock<Arc<Anchors>>,
+    second_clock: RwLock<Option<Arc<dyn TimeProvider>>>,
+}
 
 impl fmt::Debug for Trusted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -90,18 +94,41 @@ impl Trusted {
     /// Trusts the node's own authority, and those of a known replacement.
     pub fn new(own: &CertificateDer<'_>, known: Option<Known>) -> Result<Arc<Self>, TrustError> {
         let anchors = Anchors::new(own, known)?;
-        Ok(Arc::new(Self(RwLock::new(Arc::new(anchors)))))
+        Ok(Arc::new(Self {
+            anchors: RwLock::new(Arc::new(anchors)),
+            second_clock: RwLock::default(),
+        }))
     }
 
     /// Updates the trusted authorities after a change of the replacement.
     pub fn set(&self, own: &CertificateDer<'_>, known: Known) -> Result<(), TrustError> {
         let anchors = Arc::new(Anchors::new(own, Some(known))?);
-        *self.0.write() = anchors;
+        *self.anchors.write() = anchors;
         Ok(())
     }
 
+    /// Also accepts certificates that are valid by `clock`, whenever it has a time.
+    pub fn set_second_clock(&self, clock: Arc<dyn TimeProvider>) {
+        *self.second_clock.write() = Some(clock);
+    }
+
+    fn by_either_clock<T>(
+        &self,
+        now: UnixTime,
+        verify: impl Fn(UnixTime) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        verify(now).or_else(|refusal| {
+            let second = self
+                .second_clock
+                .read()
+                .as_ref()
+                .and_then(|clock| clock.current_time());
+            second.and_then(|now| verify(now).ok()).ok_or(refusal)
+        })
+    }
+
     fn now(&self) -> Arc<Anchors> {
-        Arc::clone(&self.0.read())
+        Arc::clone(&self.anchors.read())
     }
 
     /// Returns the known replacement.
@@ -123,10 +150,10 @@ impl Trusted {
     ) -> Result<Shown, Error> {
         let anchors = self.now();
         let authority = first(&anchors.all, |anchor| {
-            anchor
-                .clients
-                .verify_client_cert(leaf, intermediates, now)
-                .map(|_| anchor.fingerprint)
+            self.by_either_clock(now, |now| {
+                anchor.clients.verify_client_cert(leaf, intermediates, now)
+            })
+            .map(|_| anchor.fingerprint)
         })?;
         let key = key_hash(leaf).ok_or_else(refused)?;
         Ok(Shown { authority, key })
@@ -181,13 +208,15 @@ impl ServerCertVerifier for TrustedServers {
         };
         let key = key_hash(end_entity).ok_or_else(refused)?;
         first(&anchors.all, |anchor| {
-            let verified = anchor.servers.verify_server_cert(
-                end_entity,
-                intermediates,
-                server_name,
-                ocsp_response,
-                now,
-            )?;
+            let verified = self.0.by_either_clock(now, |now| {
+                anchor.servers.verify_server_cert(
+                    end_entity,
+                    intermediates,
+                    server_name,
+                    ocsp_response,
+                    now,
+                )
+            })?;
             let authority = anchor.fingerprint;
             match anchors.standing(&Shown { authority, key }, node) {
                 Standing::Good => Ok(verified),

@@ -112,7 +112,7 @@ impl Upkeep {
         let has_expired = || {
             !bucket
                 .backups
-                .expired(cluster.now(), self.settings.keep_backups)
+                .expired(cluster.clock.cautious_now(), self.settings.keep_backups)
                 .is_empty()
         };
         waited >= self.interval() && (settled_at != index || self.is_listing_due() || has_expired())
@@ -198,7 +198,10 @@ impl Upkeep {
     async fn collect(&mut self, session: &Session<'_>) -> Result<bool, UpkeepError> {
         let backups = session.latest().await?.backups;
         session
-            .expire(backups.expired(session.cluster.now(), self.settings.keep_backups))
+            .expire(backups.expired(
+                session.cluster.clock.cautious_now(),
+                self.settings.keep_backups,
+            ))
             .await?;
 
         // Listing and deleting each get a part of the time until the next backup.
