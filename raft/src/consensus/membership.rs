@@ -57,6 +57,11 @@ fn next_step(now: &Situation) -> Option<Step> {
         return None;
     }
 
+    // A leader that has removed itself still seems to lead for a moment, but openraft takes no more changes from it.
+    if !now.voters.contains(&now.me) && !now.learners.contains(&now.me) {
+        return None;
+    }
+
     let newcomer = now
         .members
         .keys()
@@ -72,6 +77,10 @@ fn next_step(now: &Situation) -> Option<Step> {
 
     let mut removed = now.learners.clone();
     removed.retain(|id| !now.members.contains_key(id) && !now.parting.contains(id));
+    // openraft lets a leader without a vote lead until it is no member. The next leader adds it again.
+    if now.learners.contains(&now.me) && now.members.contains_key(&now.me) {
+        removed.insert(now.me);
+    }
     (!removed.is_empty()).then_some(Step::Remove(removed))
 }
 

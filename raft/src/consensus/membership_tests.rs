@@ -128,3 +128,21 @@ fn a_node_that_was_removed_is_told_before_it_is_left_alone() {
     let removed = situation([1], [2, 3], [1, 2]);
     assert_eq!(next_step(&removed), Some(Step::Remove(ids([3]))));
 }
+
+#[test]
+fn an_ephemeral_leader_passes_on_its_vote_and_steps_down() {
+    let step = |mut now: Situation| {
+        now.members.get_mut(&1).unwrap().cannot_vote = true;
+        next_step(&now)
+    };
+    assert_eq!(step(situation([1], [], [1])), None);
+    assert_eq!(step(situation([2], [], [1, 2])), None);
+    assert_eq!(
+        step(situation([1], [2], [1, 2])),
+        Some(Step::SetVoters(ids([2])))
+    );
+    assert_eq!(
+        step(situation([2], [1], [1, 2])),
+        Some(Step::Remove(ids([1])))
+    );
+}

@@ -72,13 +72,14 @@ pub(super) fn choose(now: &Situation) -> Ids {
 }
 
 fn candidates(now: &Situation) -> Ids {
-    let staying = now.voters.iter().filter(|id| now.members.contains_key(id));
-    let joining = now.ready.iter().filter(|id| {
+    // Even a voter may be unable to vote: a recovery can make an ephemeral node the only one.
+    let mut candidates = &now.voters | &now.ready;
+    candidates.retain(|id| {
         now.members
             .get(id)
             .is_some_and(|member| !member.cannot_vote)
     });
-    staying.chain(joining).copied().collect()
+    candidates
 }
 
 /// Selects `size` candidates, one after the other, each the best of the remaining ones. Returns `None` if there would

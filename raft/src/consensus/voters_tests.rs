@@ -121,7 +121,7 @@ fn any_situation() -> impl Strategy<Value = Situation> {
             if member > 0 {
                 let one = Member {
                     zone: zone.to_owned(),
-                    cannot_vote: expected && voter == 0,
+                    cannot_vote: expected && (voter == 0 || member == 1),
                 };
                 now.members.insert(id, one);
             }
@@ -187,14 +187,15 @@ proptest! {
         prop_assert!(chosen.len() <= 5 && chosen.len() <= now.members.len().max(1));
         let live = chosen.intersection(&now.live).count();
         prop_assert!(live * 2 > chosen.len(), "{:?} has no live majority", chosen);
-        let may = |id: &u64| now.members.contains_key(id)
+        let can_vote = |id: &u64| now.members.get(id).is_some_and(|one| !one.cannot_vote);
+        let may = |id: &u64| can_vote(id)
             && (now.voters.contains(id) || now.ready.contains(id));
         prop_assert!(chosen.iter().all(may), "{:?}", chosen);
-        if now.members.contains_key(&now.me) {
+        if can_vote(&now.me) {
             prop_assert!(chosen.contains(&now.me), "the leader must stay a voter");
         }
         // The number of voters decreases only if a voter had to leave.
-        let most = now.voters.iter().all(|id| now.members.contains_key(id))
+        let most = now.voters.iter().all(can_vote)
             && now.voters.len() <= wanted(&now.members);
         prop_assert!(!most || chosen.len() >= now.voters.len());
         // If nobody had to leave, a change must not reduce the number of covered zones.

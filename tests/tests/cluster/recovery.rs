@@ -513,3 +513,35 @@ fn a_restore_keeps_guests_that_were_resumed_or_moved_since() -> anyhow::Result<(
     run(&cluster, "vm start asleep")?;
     cluster.wait_vm(1, "asleep", "running").map(drop)
 }
+
+#[test]
+fn a_recovered_ephemeral_node_hands_over_to_a_permanent_one() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(1)?;
+    let token = cluster.node(1).json(&["token", "create", "--ephemeral"])?;
+    let agent = cluster.newcomer("node2")?;
+    Cluster::join(&agent, token["token"].as_str().context("no token")?)?.success()?;
+    cluster.start_joined(agent)?;
+    cluster.wait_online(2)?;
+    label(cluster.node(2), "before=yes")?.success()?;
+    cluster.agents.iter_mut().try_for_each(Agent::terminate)?;
+
+    let recovered = recover(cluster.node(2), &["--yes", "-o", "json"])?.json()?;
+    cluster.node_mut(2).start()?;
+    cluster.node_mut(2).wait_answers()?;
+    cluster
+        .node(2)
+        .wait_problem("depends on the ephemeral node")?;
+
+    let incarnation = recovered["incarnation"]
+        .as_str()
+        .context("no incarnation")?;
+    recover(cluster.node(1), &["--follow", incarnation, "--yes"])?.success()?;
+    cluster.node_mut(1).start()?;
+    wait_for("the permanent node to lead", TIMEOUT, || {
+        Ok((cluster.node(2).json(&["status"])?["leader"] == "node1").then_some(()))
+    })?;
+    label(cluster.node(2), "follows=yes")?.success()?;
+
+    cluster.node_mut(2).kill()?;
+    label(cluster.node(1), "alone=yes")?.success()
+}

@@ -70,6 +70,13 @@ pub(super) fn problems(
                 ),
             });
         }
+        if node.is_ephemeral && status.voters.contains(&node.id) {
+            problems.push(format!(
+                "the cluster depends on the ephemeral node {}, which votes since a recovery: let a permanent node \
+                 follow or join, and it takes over",
+                node.name
+            ));
+        }
         let capacity = node.capacity.iter().flat_map(|capacity| &capacity.problems);
         problems.extend(capacity.map(|problem| format!("node {}: {problem}", node.name)));
     }
