@@ -44,7 +44,7 @@ pub struct FetchImageRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchImageResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewLeaseRequest {
     /// Number of the calling node.
     #[prost(uint64, tag = "1")]
@@ -67,6 +67,9 @@ pub struct RenewLeaseRequest {
     /// Numbers of the living nodes to which the caller cannot connect.
     #[prost(uint64, repeated, tag = "7")]
     pub unreachable: ::prost::alloc::vec::Vec<u64>,
+    /// The caller's current problems.
+    #[prost(message, repeated, tag = "8")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
 }
 /// Resources that a node has free for new VMs, beyond its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -99,6 +102,19 @@ pub struct RenewLeaseResponse {
     /// Numbers of the nodes that get no work because of these links.
     #[prost(uint64, repeated, tag = "6")]
     pub avoided: ::prost::alloc::vec::Vec<u64>,
+    /// The current problems of all nodes.
+    #[prost(message, repeated, tag = "7")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
+}
+/// A problem that one node has found.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Finding {
+    /// Names the node, the problem and a remedy.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// True if nothing fails yet.
+    #[prost(bool, tag = "2")]
+    pub is_warning: bool,
 }
 /// One node cannot connect to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6909,7 +6909,7 @@ pub struct GetStatusResponse {
     /// Current problems, one sentence each with a remedy. Empty if there are none.
     #[prost(string, repeated, tag = "11")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Settings that are probably unsafe or unintended, each with a remedy. Only administrators receive them.
+    /// Certificates that expire soon, jumps of the time and, for administrators, unsafe settings. Each has a remedy.
     #[prost(string, repeated, tag = "18")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Time at which the answering agent started.

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use common::{
     cluster::{
         clock,
+        findings::Topic,
         heartbeats::HEARTBEAT_INTERVAL,
         links::{self, Link, LinkVerdict},
     },
@@ -76,6 +77,7 @@ impl Heartbeats {
             queued,
             needs_grant,
             unreachable,
+            findings,
         } = request.into_inner();
         self.cluster.links.report(node, unreachable);
         self.cluster.queue.reported.lock().insert(node, queued);
@@ -103,6 +105,7 @@ impl Heartbeats {
         let granted = self.vms.fence().answer(node, term);
         let LinkVerdict { broken, avoided } = self.cluster.links.verdict();
         Ok(RenewLeaseResponse {
+            findings: self.cluster.findings.exchange(node, findings),
             broken_links: broken
                 .into_iter()
                 .map(|Link { from, to }| BrokenLink { from, to })
@@ -144,6 +147,7 @@ impl Heartbeats {
     /// Sends heartbeats to the leader until the node stops.
     pub async fn send_heartbeats(self) {
         loop {
+            self.check_clock();
             if self.cluster.raft.status().leader == Some(self.cluster.here()) {
                 self.renew_as_leader();
             }
@@ -166,6 +170,15 @@ impl Heartbeats {
                 () = next_tick(pause) => {}
             }
         }
+    }
+
+    fn check_clock(&self) {
+        let problem = self
+            .cluster
+            .clock
+            .problem_of(&format!("node {}", self.host.name));
+        let problem = problem.map(|problem| format!("{problem}: synchronise it (NTP)"));
+        self.cluster.findings.set_problem(Topic::Clock, problem);
     }
 
     /// The other nodes that get this node's next heartbeat.
@@ -194,6 +207,9 @@ impl Heartbeats {
         links::judge(&self.cluster);
         let renewals = self.cluster.heartbeats.renew(here, self.host.room());
         self.cluster.heartbeats.learn(renewals);
+        let findings = &self.cluster.findings;
+        let own = findings.own();
+        findings.learn(findings.exchange(here, own.clone()), &own);
         self.cluster.hear_own_clock();
 
         let sent = fence::boottime();
@@ -219,7 +235,9 @@ impl Heartbeats {
         let Ok(mut client) = self.cluster.peers.client(other).await else {
             return;
         };
+        let own_findings = self.cluster.findings.own();
         let request = RenewLeaseRequest {
+            findings: own_findings.clone(),
             node: self.cluster.here(),
             address: self.cluster.identity.advertise.clone(),
             now_ms: clock::of_host(),
@@ -240,7 +258,9 @@ impl Heartbeats {
                     queued,
                     broken_links,
                     avoided,
+                    findings,
                 } = answer.into_inner();
+                self.cluster.findings.learn(findings, &own_findings);
                 self.cluster.links.learn(LinkVerdict {
                     broken: broken_links
                         .into_iter()

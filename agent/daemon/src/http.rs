@@ -6,7 +6,7 @@ use api::{
     access::{Access, Guarded},
     errors::ApiError,
 };
-use common::cluster::vault;
+use common::cluster::{findings::Topic, vault};
 use control::node::Node;
 use domain::{Millis, Published, State};
 use tokio::{sync::watch, time::Instant};
@@ -67,6 +67,21 @@ impl gateway::Agent for Backend {
 
     async fn create_token_secret(&self, deadline: Instant) -> Result<(), Status> {
         Ok(api::vault::ensure(&self.node, deadline).await?)
+    }
+
+    fn note_certificate(&self, expires_at: Millis) {
+        let what = format!(
+            "the certificate of node {}'s HTTP gateway",
+            self.node.host.name
+        );
+        let remedy = "replace the files of --http-cert and --http-key";
+        self.node.cluster.findings.set_expiry(
+            Topic::GatewayCertificate,
+            &what,
+            expires_at,
+            self.now(),
+            remedy,
+        );
     }
 
     fn refused(&self, from: SocketAddr, why: &str) {

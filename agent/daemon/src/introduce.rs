@@ -118,10 +118,15 @@ fn count_reportable(state: &State) -> usize {
 
 async fn report_capacity(node: &Node) {
     let mut reported: Option<Capacity> = None;
+    let mut reported_failures = Vec::new();
     loop {
         let reportable = count_reportable(&node.cluster.state());
-        let capacity = capacity(node);
+        let checks = api::doctor::check(node);
+        let capacity = capacity(node, api::doctor::problems(&checks));
+        // The texts contain figures that change all the time, so only the names are compared.
+        let failures = api::doctor::failed_names(&checks);
         if lacks_features(node, &node.cluster.state())
+            || failures != reported_failures
             || reported
                 .as_ref()
                 .is_none_or(|reported| !runs_the_same(reported, &capacity))
@@ -134,6 +139,7 @@ async fn report_capacity(node: &Node) {
             .into();
             node.cluster.report(command).await;
             reported = Some(capacity);
+            reported_failures = failures;
         }
 
         let outdated = node
@@ -150,8 +156,7 @@ async fn report_capacity(node: &Node) {
 }
 
 /// The host's current capabilities.
-fn capacity(node: &Node) -> Capacity {
-    let checks = api::doctor::check(node);
+fn capacity(node: &Node, problems: Vec<String>) -> Capacity {
     let fitness = node.host.fitness.now();
     let accelerators = fitness.accelerators().into_iter();
     let accelerators = accelerators.map(|accelerator| match accelerator {
@@ -176,6 +181,6 @@ fn capacity(node: &Node) -> Capacity {
         } else {
             CpuFeatures::default()
         },
-        problems: api::doctor::problems(&checks),
+        problems,
     }
 }

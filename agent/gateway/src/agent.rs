@@ -38,6 +38,8 @@ pub trait Agent: Send + Sync + 'static {
     fn token_secret(&self, state: &State) -> Option<[u8; 32]>;
     /// Gives the cluster a secret for tokens, unless it has one.
     async fn create_token_secret(&self, deadline: Instant) -> Result<(), Status>;
+    /// Reports when the gateway's certificate expires.
+    fn note_certificate(&self, expires_at: Millis);
     /// Records a refused request in the audit log.
     fn refused(&self, from: SocketAddr, why: &str);
 }

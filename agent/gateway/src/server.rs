@@ -71,12 +71,16 @@ pub fn start(
     let running = Running(Some(threads));
     let _inside = handle.enter();
 
+    let agent = Arc::new(agent);
+    let notified = Arc::clone(&agent);
     let files = options.http_cert.as_ref().zip(options.http_key.as_ref());
     let tls = files
-        .map(|(certificate, key)| tls::follow(certificate, key))
+        .map(|(certificate, key)| {
+            tls::follow(certificate, key, move |end| notified.note_certificate(end))
+        })
         .transpose()?;
     let listener = listen(address).map_err(|error| StartError::Listen(address, error))?;
-    let gateway = Arc::new(Gateway::new(options, Arc::new(agent))?);
+    let gateway = Arc::new(Gateway::new(options, agent)?);
 
     tracing::info!(%address, tls = tls.is_some(), "serving HTTP");
     tokio::spawn(Arc::clone(&gateway).tidy());

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use domain::Millis;
 use rustls::{
     ServerConfig,
     pki_types::{
@@ -16,6 +17,7 @@ use rustls::{
 };
 use tokio::{sync::watch, time::sleep};
 use tokio_rustls::TlsAcceptor;
+use trust::{TrustError, authority::expiry_millis};
 
 /// Interval at which the files are read. Unlike inotify, this also notices replaced links and folders.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -29,22 +31,32 @@ pub enum TlsError {
     Format(PathBuf, &'static str, pem::Error),
     #[error("--http-cert and --http-key are no valid pair: {0}")]
     Pair(#[from] rustls::Error),
+    #[error("cannot use {0}: {1}")]
+    Expiry(PathBuf, TrustError),
 }
 
-/// Loads a certificate and its key, and starts a task that follows their files.
-pub fn follow(certificate: &Path, key: &Path) -> Result<watch::Receiver<TlsAcceptor>, TlsError> {
+/// Loads a certificate and its key, and starts a task that follows their files. The task keeps calling `report` with the
+/// end of the certificate that is served.
+pub fn follow(
+    certificate: &Path,
+    key: &Path,
+    report: impl Fn(Millis) + Send + 'static,
+) -> Result<watch::Receiver<TlsAcceptor>, TlsError> {
     let files = [certificate.to_owned(), key.to_owned()];
     let mut known = contents(&files);
-    let (sender, current) = watch::channel(load(&files)?);
+    let (acceptor, mut expires_at) = load(&files)?;
+    let (sender, current) = watch::channel(acceptor);
 
     tokio::spawn(async move {
         loop {
+            report(expires_at);
             sleep(PAUSE).await;
             if std::mem::replace(&mut known, contents(&files)) == known {
                 continue;
             }
             match load(&files) {
-                Ok(acceptor) => {
+                Ok((acceptor, end)) => {
+                    expires_at = end;
                     sender.send_replace(acceptor);
                     tracing::info!("the HTTP gateway has a new certificate");
                 }
@@ -61,7 +73,7 @@ fn contents(files: &[PathBuf; 2]) -> [Option<Vec<u8>>; 2] {
     files.each_ref().map(|file| fs::read(file).ok())
 }
 
-fn load([certificate, key]: &[PathBuf; 2]) -> Result<TlsAcceptor, TlsError> {
+fn load([certificate, key]: &[PathBuf; 2]) -> Result<(TlsAcceptor, Millis), TlsError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text(certificate)?).collect();
     let chain = chain.and_then(|all| {
         Some(all)
@@ -70,6 +82,8 @@ fn load([certificate, key]: &[PathBuf; 2]) -> Result<TlsAcceptor, TlsError> {
     });
     let chain =
         chain.map_err(|error| TlsError::Format(certificate.clone(), "certificate", error))?;
+    let end =
+        expiry_millis(&chain[0]).map_err(|error| TlsError::Expiry(certificate.clone(), error))?;
     let private = PrivateKeyDer::from_pem_slice(&text(key)?)
         .map_err(|error| TlsError::Format(key.clone(), "unencrypted private key", error))?;
 
@@ -79,7 +93,7 @@ fn load([certificate, key]: &[PathBuf; 2]) -> Result<TlsAcceptor, TlsError> {
             .with_no_client_auth()
             .with_single_cert(chain, private)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config).into())
+    Ok((Arc::new(config).into(), end))
 }
 
 /// Reads a text file as UTF-8. It may have a byte order mark, also that of UTF-16.

@@ -235,3 +235,15 @@ fn a_jump_of_all_clocks_ends_no_lifetime_early() -> anyhow::Result<()> {
     assert_eq!(left, ["long"]);
     Ok(())
 }
+
+#[test]
+fn status_names_a_wrong_clock_while_it_lasts_and_a_certificate_before_its_end() -> anyhow::Result<()>
+{
+    let (_leftovers, cluster) = cluster()?;
+    set(cluster.node(2), 363)?;
+    cluster.node(3).wait_problem("node node2's clock")?;
+
+    set_all(&cluster, 363)?;
+    cluster.node(3).wait_problem("expires on")?;
+    cluster.node(3).wait_no_problem()
+}

@@ -86,6 +86,8 @@ pub(super) fn problems(
     });
     problems.extend(paused.map(|vm| format!("VM {} is paused: {}", vm.name_for(by), vm.reason)));
 
+    let findings = cluster.findings.all().into_iter();
+    problems.extend(findings.filter(|one| !one.is_warning).map(|one| one.text));
     problems.extend(doctor::authority::problems(cluster, &state));
     problems.extend(upgrade::upgrade_blockers(&state));
     problems.extend(host.density.problems());
@@ -105,6 +107,9 @@ pub(super) fn problems(
 /// Lists what works now, but needs attention.
 pub(super) fn warnings(cluster: &ClusterAccess, state: &State, by: &Actor) -> Vec<String> {
     let mut warnings = Vec::from_iter(cluster.clock.jump_warning());
+    let findings = cluster.findings.all().into_iter();
+    warnings.extend(findings.filter(|one| one.is_warning).map(|one| one.text));
+    warnings.extend(doctor::certificates::warnings(state, by, cluster.now()));
     if by.is_admin {
         warnings.extend(doctor::egress::warnings(cluster, state));
     }

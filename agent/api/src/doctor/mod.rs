@@ -1,6 +1,7 @@
 //! Checks the host: finds what a node needs or would benefit from, and says what to do.
 
 pub mod authority;
+pub mod certificates;
 pub mod confinement;
 pub mod devices;
 pub mod egress;
@@ -58,6 +59,14 @@ pub fn problems(node_checks: &[HostCheck]) -> Vec<String> {
         .filter(|check| check.result() == HostCheckResult::Failed)
         .map(|check| format!("{}: {}; {}", check.name, check.found, check.hint))
         .collect()
+}
+
+/// Returns the names of the failed checks.
+pub fn failed_names(checks: &[HostCheck]) -> Vec<String> {
+    let failed = checks
+        .iter()
+        .filter(|check| check.result() == HostCheckResult::Failed);
+    failed.map(|check| check.name.clone()).collect()
 }
 
 /// Looks for VMs that ran on this host but are missing in the cluster's state. This happens when an older state was

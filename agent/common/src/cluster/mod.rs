@@ -3,6 +3,7 @@
 
 mod bucket;
 pub mod clock;
+pub mod findings;
 pub mod heartbeats;
 pub mod links;
 pub mod network;
@@ -56,6 +57,8 @@ pub struct Cluster {
     pub heartbeats: HeartbeatLog,
     /// Which nodes cannot connect to each other.
     pub links: links::Links,
+    /// The problems that single nodes have found.
+    pub findings: findings::Findings,
     /// The requests that wait for room.
     pub queue: queue::RoomQueue,
     /// The connections to the other nodes.
@@ -90,6 +93,7 @@ impl Cluster {
             clock,
             heartbeats: HeartbeatLog::default(),
             links: links::Links::default(),
+            findings: findings::Findings::default(),
             queue: queue::RoomQueue::default(),
             peers,
             own,

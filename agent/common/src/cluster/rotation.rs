@@ -22,13 +22,13 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use trust::{
     TrustError,
-    authority::{Authority, Credentials, key_hash},
+    authority::{Authority, Credentials, expiry_millis, key_hash},
     identity::DataDir,
     renewal,
     replacement::Known,
 };
 
-use super::Cluster;
+use super::{Cluster, findings::Topic};
 
 /// Interval of checks without changes.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -104,6 +104,17 @@ impl Rotation {
                 }
                 self.last_error = message;
             }
+        }
+        if let Ok(end) = expiry_millis(&self.own.certificate) {
+            let what = format!("the certificate of node {}", self.cluster.identity.name);
+            // It would have been renewed long before, so the error says what to repair.
+            self.cluster.findings.set_expiry(
+                Topic::NodeCertificate,
+                &what,
+                end,
+                self.cluster.now(),
+                &self.last_error,
+            );
         }
         if self.cluster.raft.status().leader == Some(self.cluster.here()) {
             self.start_signing_if_ready(state).await;
