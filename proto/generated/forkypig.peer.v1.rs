@@ -70,6 +70,12 @@ pub struct RenewLeaseRequest {
     /// The caller's current problems.
     #[prost(message, repeated, tag = "8")]
     pub findings: ::prost::alloc::vec::Vec<Finding>,
+    /// Start of the calling agent, in milliseconds since 1970. Tells two agents with the same identity apart.
+    #[prost(uint64, tag = "9")]
+    pub started_at_ms: u64,
+    /// True if the caller knows that another agent is this node. Such a call is refused (ALREADY_EXISTS).
+    #[prost(bool, tag = "10")]
+    pub is_duplicate: bool,
 }
 /// Resources that a node has free for new VMs, beyond its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

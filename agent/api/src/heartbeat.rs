@@ -3,25 +3,31 @@
 //!
 //! A heartbeat also carries the node's address, clock and free resources. The answer carries those of the cluster.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use common::{
     cluster::{
         clock,
+        duplicates::{AgentRun, REMEDY},
         findings::Topic,
-        heartbeats::HEARTBEAT_INTERVAL,
+        heartbeats::{HEARTBEAT_INTERVAL, OFFLINE_AFTER},
         links::{self, Link, LinkVerdict},
     },
     host::Host,
 };
+use control::node::Settings;
 use domain::{MoveNode, NodeId};
 use futures::future::join_all;
 use helpers::fence::{self, Answered};
 use os::ticks::next_tick;
-use proto::peer::{BrokenLink, Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
+use proto::peer::{BrokenLink, Finding, Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 use trust::tls::server::PeerRole;
 use vms::Vms;
 
@@ -39,6 +45,7 @@ from_node! {
         cluster: ClusterAccess,
         host: Arc<Host>,
         vms: Arc<Vms>,
+        settings: Arc<Settings>,
         cancel: CancellationToken,
     }
 }
@@ -54,6 +61,7 @@ impl Heartbeats {
             let problem = format!("this certificate is not for node {sender}");
             return Err(ApiError::NotAllowed(problem).into());
         }
+        let duplicate = self.check_identity(request.get_ref()).await?;
         self.cluster.peers.moved(sender, &request.get_ref().address);
 
         let leader = self.cluster.raft.status().leader;
@@ -77,8 +85,10 @@ impl Heartbeats {
             queued,
             needs_grant,
             unreachable,
-            findings,
+            mut findings,
+            ..
         } = request.into_inner();
+        findings.extend(duplicate);
         self.cluster.links.report(node, unreachable);
         self.cluster.queue.reported.lock().insert(node, queued);
 
@@ -119,6 +129,40 @@ impl Heartbeats {
                 index: granted.index,
             }),
         })
+    }
+
+    /// Refuses an agent that claims a node which still runs at another address. Returns a finding if the caller is
+    /// accepted, but has a duplicate.
+    async fn check_identity(&self, request: &RenewLeaseRequest) -> Result<Option<Finding>, Status> {
+        let RenewLeaseRequest { node, address, .. } = request;
+        let cluster = &self.cluster;
+        let agent = AgentRun {
+            address: address.clone(),
+            started_at: request.started_at_ms,
+        };
+        let rival = cluster.duplicates.note_sender(*node, agent);
+
+        let is_taken = cluster
+            .peers
+            .address(*node)
+            .is_some_and(|known| known != *address)
+            && cluster
+                .heartbeats
+                .unheard_for(*node)
+                .is_some_and(|silence| silence < OFFLINE_AFTER)
+            && (rival.is_some() || cluster.peers.is_there(*node, HEARTBEAT_TIMEOUT / 2).await);
+        if is_taken || request.is_duplicate {
+            return Err(Status::already_exists("another agent runs as this node"));
+        }
+
+        Ok(rival.map(|rival| Finding {
+            text: format!(
+                "two agents run as node {}: the cluster uses the one at {address}, and the other advertises {rival}; \
+                 {REMEDY}",
+                cluster.state().node_name(*node)
+            ),
+            is_warning: false,
+        }))
     }
 
     /// The lengths of the nodes' queues that are not empty.
@@ -236,7 +280,10 @@ impl Heartbeats {
             return;
         };
         let own_findings = self.cluster.findings.own();
+        let started_at = self.settings.started_at.duration_since(UNIX_EPOCH);
         let request = RenewLeaseRequest {
+            started_at_ms: started_at.map_or(0, units::millis),
+            is_duplicate: self.cluster.duplicates.is_duplicate(),
             findings: own_findings.clone(),
             node: self.cluster.here(),
             address: self.cluster.identity.advertise.clone(),
@@ -260,6 +307,7 @@ impl Heartbeats {
                     avoided,
                     findings,
                 } = answer.into_inner();
+                self.cluster.duplicates.note_accepted();
                 self.cluster.findings.learn(findings, &own_findings);
                 self.cluster.links.learn(LinkVerdict {
                     broken: broken_links
@@ -281,6 +329,9 @@ impl Heartbeats {
                     Some((renewal.node, (age, renewal.room.map(convert::room))))
                 });
                 self.cluster.heartbeats.learn(renewals.collect());
+            }
+            Ok(Err(status)) if status.code() == Code::AlreadyExists => {
+                self.cluster.duplicates.note_refused()
             }
             Ok(Err(status)) => {
                 self.cluster.peers.note_refusal(other, &status);

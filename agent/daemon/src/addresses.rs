@@ -1,12 +1,40 @@
 //! The addresses of this node and of its peers that are set by options.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
 
 use anyhow::Context as _;
-use common::cluster::peers::Peers;
+use common::cluster::{duplicates::REMEDY, peers::Peers};
 use control::node::Node;
 use domain::State;
+use tokio::time::timeout;
 use trust::identity::{DataDir, Identity};
+
+/// How long the start waits for an answer from one of this node's own addresses.
+const DUPLICATE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Fails if another agent answers as this node, at its saved or its new address. Call it before this agent listens, and
+/// before the consensus starts: the copy of a leader would lead in the same term.
+pub(super) async fn refuse_duplicate(
+    peers: &Peers,
+    data: &DataDir,
+    identity: &Identity,
+) -> anyhow::Result<()> {
+    let mut addresses = BTreeSet::from([identity.advertise.clone()]);
+    addresses.extend(data.identity()?.map(|saved| saved.advertise));
+    for address in addresses {
+        let answer = timeout(DUPLICATE_TIMEOUT, peers.find_at(identity.node, &address)).await;
+        anyhow::ensure!(
+            !matches!(answer, Ok(Ok(()))),
+            "another agent already runs as node {} at {address}: {REMEDY}",
+            identity.name
+        );
+    }
+    Ok(())
+}
 
 /// Applies the addresses of other nodes from the option `--peer`.
 pub(super) fn apply_peer_addresses(

@@ -24,7 +24,10 @@ use trust::{
     },
 };
 
-use super::{addresses::apply_peer_addresses, threads::Threads};
+use super::{
+    addresses::{apply_peer_addresses, refuse_duplicate},
+    threads::Threads,
+};
 
 /// Starts the consensus. Also returns the TLS settings with which the node serves its peers and users.
 pub(super) async fn open_cluster(
@@ -46,6 +49,7 @@ pub(super) async fn open_cluster(
         threads.transfers.clone(),
     ));
 
+    refuse_duplicate(&peers, data, &local.identity).await?;
     let raft = open_state(options, data, &local.identity, &peers, &threads.calls).await?;
     peers.follow(raft.published());
     let state = Arc::clone(&raft.published().borrow().view);

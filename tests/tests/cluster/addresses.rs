@@ -205,3 +205,40 @@ fn the_only_copy_of_an_image_is_copied_before_its_node_leaves() -> anyhow::Resul
         .fp(&more)?
         .refused(&["3 nodes are to hold it, and only 2 can"])
 }
+
+#[test]
+fn a_second_agent_with_the_same_identity_is_refused() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(2)?;
+    cluster.node_mut(2).terminate()?;
+    let mut copies = [cluster.newcomer("moved")?, cluster.newcomer("clone")?];
+    for copy in &mut copies {
+        ensure!(
+            copy.command("cp")
+                .arg("-aT")
+                .args([&cluster.node(2).data, &copy.data])
+                .status()?
+                .success()
+        );
+        copy.set_options(&["--listen", &copy.listen.clone()]);
+    }
+    let [mut moved, mut clone] = copies;
+
+    // One copy alone is a move. The original does not know the new address, so only the cluster can refuse it.
+    moved.start()?;
+    let address = [moved.listen.clone()];
+    wait_known(&cluster, 1, &address)?;
+    cluster.node_mut(2).start()?;
+    cluster
+        .node(1)
+        .wait_problem("two agents run as node node2")?;
+    cluster.node(2).wait_problem("refuses this agent")?;
+    wait_known(&cluster, 1, &address)?;
+
+    clone.start()?;
+    let log = clone.wait_end()?;
+    ensure!(log.contains("already runs as node node2"), "{log}");
+
+    cluster.node_mut(2).terminate()?;
+    cluster.node(1).wait_no_problem()?;
+    moved.terminate()
+}

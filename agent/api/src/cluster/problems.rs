@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use common::{
-    cluster::links::{Link, LinkVerdict},
+    cluster::{
+        duplicates::REMEDY,
+        links::{Link, LinkVerdict},
+    },
     host::Host,
 };
 use control::leader::upgrade;
@@ -25,7 +28,12 @@ pub(super) fn problems(
 ) -> Vec<String> {
     let state = cluster.state();
     let mut problems = Vec::new();
-    if status.leader.is_none() || !status.quorum_ok {
+    if cluster.duplicates.is_duplicate() {
+        problems.push(format!(
+            "the cluster refuses this agent, because another one ran as node {} first: {REMEDY}",
+            host.name
+        ));
+    } else if status.leader.is_none() || !status.quorum_ok {
         problems.push(
             "no leader with a quorum: changes are refused; start the agents of most voters, or repair the network"
                 .to_owned(),

@@ -3,6 +3,7 @@
 
 mod bucket;
 pub mod clock;
+pub mod duplicates;
 pub mod findings;
 pub mod heartbeats;
 pub mod links;
@@ -59,6 +60,8 @@ pub struct Cluster {
     pub links: links::Links,
     /// The problems that single nodes have found.
     pub findings: findings::Findings,
+    /// Agents that use the same identity.
+    pub duplicates: duplicates::Duplicates,
     /// The requests that wait for room.
     pub queue: queue::RoomQueue,
     /// The connections to the other nodes.
@@ -94,6 +97,7 @@ impl Cluster {
             heartbeats: HeartbeatLog::default(),
             links: links::Links::default(),
             findings: findings::Findings::default(),
+            duplicates: duplicates::Duplicates::default(),
             queue: queue::RoomQueue::default(),
             peers,
             own,
@@ -194,6 +198,7 @@ impl Cluster {
         let state = self.state();
         self.heartbeats.forget_removed(&state);
         self.peers.forget_removed(&state);
+        self.duplicates.forget_removed(&state);
         self.queue
             .reported
             .lock()

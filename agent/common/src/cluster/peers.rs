@@ -286,7 +286,8 @@ impl Peers {
         replicated.or_else(|| self.members.get(&node).cloned())
     }
 
-    fn address(&self, node: NodeId) -> Option<String> {
+    /// The address at which this node calls `node`.
+    pub fn address(&self, node: NodeId) -> Option<String> {
         let known = self.known_address(node);
         let moved = self
             .moved
