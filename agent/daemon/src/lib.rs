@@ -40,7 +40,7 @@ use self::{
     addresses::save_addresses,
     assemble::{Assembled, Foundation, assemble, egress_settings},
     host::{end_strays, inspect_host, open_host, raise_priority, report_missing_privileges},
-    logging::start_logging,
+    logging::Log,
     membership::open_cluster,
     servers::Servers,
     tasks::Background,
@@ -52,11 +52,18 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a node until SIGTERM or SIGINT. Its VMs keep running.
 pub fn run(options: RunOptions) -> anyhow::Result<()> {
-    threads::run(|threads| Box::pin(run_until_signal(options, threads)))
+    let log = Log::start(options.log_format).context("cannot start the log")?;
+    let outcome = threads::run(|threads| Box::pin(run_until_signal(options, threads, &log)));
+    if !log.drain() && outcome.is_err() {
+        // The caller would hang while it prints the error, and nothing would restart the agent.
+        std::process::exit(1);
+    }
+    outcome
 }
 
-async fn run_until_signal(options: RunOptions, threads: Threads) -> anyhow::Result<()> {
-    start_logging(options.log_format);
+async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> anyhow::Result<()> {
+    // Log rotation and closed terminals send SIGHUP. Unlike an ignored signal, a handler is not inherited by children.
+    let _hangup = signal(SignalKind::hangup())?;
     options.gateway.check()?;
     anyhow::ensure!(
         rustix::process::geteuid().is_root(),
@@ -90,6 +97,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads) -> anyhow::Resu
         reported_by = removal::learned(&agent.node) => {
             Err(anyhow::anyhow!(removal::depart(&agent.node, &data, reported_by).await))
         }
+        never = log.report_losses(&agent.node.cluster) => match never {},
         reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
         ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),
         panic = agent.background.failed() => Err(anyhow::anyhow!("the agent ends because of a bug; VMs keep running: {panic}")),

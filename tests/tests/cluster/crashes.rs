@@ -268,3 +268,12 @@ fn a_snapshot_without_its_memory_file_is_failed() -> anyhow::Result<()> {
         .success()?;
     Ok(())
 }
+
+#[test]
+fn an_agent_survives_a_hangup() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let node = cluster.node(1);
+    let hangup = format!("kill -HUP {}", node.pid().unwrap());
+    assert!(node.command("sh").args(["-c", &hangup]).status()?.success());
+    node.fp(&["node", "ls"])?.success()
+}

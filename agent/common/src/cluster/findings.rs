@@ -20,6 +20,7 @@ const MAX_SHARED: usize = 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     Clock,
+    Log,
     NodeCertificate,
     GatewayCertificate,
 }
