@@ -15,7 +15,8 @@ use common::{
         duplicates::{AgentRun, REMEDY},
         findings::Topic,
         heartbeats::{HEARTBEAT_INTERVAL, OFFLINE_AFTER},
-        links::{self, Link, LinkVerdict},
+        link_checks,
+        links::{Link, LinkVerdict},
     },
     host::Host,
 };
@@ -248,7 +249,7 @@ impl Heartbeats {
     /// Records the leader's own heartbeat.
     fn renew_as_leader(&self) {
         let here = self.cluster.here();
-        links::judge(&self.cluster);
+        link_checks::judge(&self.cluster);
         let renewals = self.cluster.heartbeats.renew(here, self.host.room());
         self.cluster.heartbeats.learn(renewals);
         let findings = &self.cluster.findings;

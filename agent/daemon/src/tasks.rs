@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use api::parts::FromNode as _;
 use common::{
     blocking::blocking,
-    cluster::{links, rotation},
+    cluster::{link_checks, rotation},
     host::{density, devices},
 };
 use control::{
@@ -165,7 +165,7 @@ async fn reconcile_when_caught_up(node: Arc<Node>) {
 }
 
 fn probe_links(node: &Node) -> Task {
-    let probes = links::probe(Arc::clone(&node.cluster));
+    let probes = link_checks::probe(Arc::clone(&node.cluster));
     node.cancel
         .clone()
         .run_until_cancelled_owned(probes)

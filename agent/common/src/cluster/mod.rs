@@ -6,6 +6,7 @@ pub mod clock;
 pub mod duplicates;
 pub mod findings;
 pub mod heartbeats;
+pub mod link_checks;
 pub mod links;
 pub mod network;
 pub mod peers;
