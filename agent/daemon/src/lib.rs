@@ -85,8 +85,6 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
     // Signal handlers are installed early, so that a signal during the start also leads to an orderly shutdown.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // Tools send this to make daemons reload. Without a handler, it would kill the agent.
-    let _hangup = signal(SignalKind::hangup())?;
 
     let mut agent = Agent::start(&options, &data, local, &threads).await?;
     systemd::serving(&agent.node, &threads.calls);

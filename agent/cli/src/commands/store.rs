@@ -225,8 +225,7 @@ async fn follow_check(
     }
 }
 
-/// The next message of a stream that is not done yet.
-/// Returns `None` if a restart or an election has ended the stream.
+/// Returns the next message of a stream that is not done yet, or `None` if a restart or an election has ended the stream.
 async fn next<T>(answers: &mut Streaming<T>) -> Result<Option<T>, Failure> {
     match answers.message().await {
         Err(status)
