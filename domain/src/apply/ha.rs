@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{
     completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
-    preconditions, removal, rescue, reset, schedule, serving, trails,
+    preconditions, removal, reset, schedule, serving, trails,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
@@ -113,7 +113,7 @@ struct Point {
     node: NodeId,
 }
 
-/// Protected VMs of a node that have a process there, as far as the state knows, or had one until it began to leave.
+/// Protected VMs of a node that have a process there, as far as the state knows, or had one until a departure.
 fn lost_with(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
     state.vms.of(node).filter(|vm| {
         vm.ha == Ha::Restore
@@ -124,10 +124,15 @@ fn lost_with(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
     })
 }
 
-/// The power state that a VM would have if its node were not leaving.
+/// The power state that a VM would have without a departure. This also covers a VM that a departure has handed to a node
+/// which is lost before it resumes the VM. A node that rests for a reboot is expected to fall silent, and keeps its VMs.
 fn intended_power(state: &State, vm: &Vm) -> Power {
+    let is_rebooting = state
+        .nodes
+        .get(&vm.node)
+        .is_some_and(|node| node.drain.is_some() && !node.is_leaving());
     match (vm.power, vm.rests_from) {
-        (Power::Suspended, Some(power)) if rescue::is_departing(state, vm) => power,
+        (Power::Suspended, Some(power)) if state.has_feature(RESCUES) && !is_rebooting => power,
         (power, _) => power,
     }
 }

@@ -346,6 +346,7 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
         vm.next_start = None;
         vm.rests_from = None;
     });
+    serving::defer_retention(state, now, id);
     serving::follow_power(state, now, id);
 }
 

@@ -9,6 +9,7 @@ use super::{
     origin::Origin,
     placement::{self, PlacementRequest, SourceSnapshot},
     preconditions::{self, wrong_state},
+    rescue,
 };
 use crate::{
     Accelerator, Actor, Candidate, Constraints, Labels, Millis, NodeId, ObjectId, Placing, Power,
@@ -19,6 +20,7 @@ use crate::{
 /// or else the node with room that lacks the least.
 pub(super) fn choose_node(
     state: &State,
+    now: Millis,
     vm: &Arc<Vm>,
     snapshot: &Snapshot,
     boots_disk: bool,
@@ -36,6 +38,14 @@ pub(super) fn choose_node(
     }
 
     match place_anywhere(state, vm, snapshot, boots_disk, candidates) {
+        // The departure would have to save the VM again, and could never catch up with one that requests keep waking.
+        Err(_) if rescue::is_racing(state, now, vm) => place_anywhere(
+            &state.without_cordons(),
+            vm,
+            snapshot,
+            boots_disk,
+            candidates,
+        ),
         // The planner only estimates, and a cordon must not lock a VM in. The host has the last word.
         Err(_) if own.is_some() && !begins_emulation(state, vm, snapshot, boots_disk) => {
             Ok(vm.node)

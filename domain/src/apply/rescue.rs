@@ -2,8 +2,9 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
+use super::isolation::IsolationDemand;
 use crate::{
-    Candidate, Node, NodeId, Rejection, Snapshot, State, Usage, Vm, copies::could_run,
+    Candidate, Millis, Node, NodeId, Rejection, Snapshot, State, Usage, Vm, copies::could_run,
     features::RESCUES,
 };
 
@@ -29,13 +30,20 @@ pub(super) fn is_departing(state: &State, vm: &Vm) -> bool {
     state.has_feature(RESCUES) && node.is_some_and(|node| node.deadline().is_some())
 }
 
+/// True while a VM's node races against the deadline of its departure.
+pub(super) fn is_racing(state: &State, now: Millis, vm: &Vm) -> bool {
+    is_departing(state, vm) && state.nodes[&vm.node].deadline() > Some(now)
+}
+
+/// True if a VM's node has a drain of any kind.
+pub(super) fn is_drained(state: &State, vm: &Vm) -> bool {
+    let node = state.nodes.get(&vm.node);
+    state.has_feature(RESCUES) && node.is_some_and(|node| node.drain.is_some())
+}
+
 /// Checks the quota for the snapshot of a move or a suspension, unless the VM's node is being drained.
 pub(super) fn check_snapshot_quota(state: &State, vm: &Vm) -> Result<(), Rejection> {
-    let is_drained = state
-        .nodes
-        .get(&vm.node)
-        .is_some_and(|node| node.drain.is_some());
-    if is_drained && state.has_feature(RESCUES) {
+    if is_drained(state, vm) {
         return Ok(());
     }
     state.check_quota(&vm.ownership.owner, Usage::of_snapshot())
@@ -73,9 +81,11 @@ pub(super) fn shelters(state: &State, vm: &Vm, candidates: &[Candidate]) -> Vec<
         }
     }
 
+    let isolation = IsolationDemand::of_boot(state, &vm.ownership.owner, &vm.spec, false);
     nodes.sort_by_key(|&(node, free_mib)| {
         (
             free_mib == 0,
+            isolation.ineligible(node).is_some(),
             !could_run(state.version, node, None),
             !node.schedulable,
             Reverse(free_mib),

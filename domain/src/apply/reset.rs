@@ -64,7 +64,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
 
     let is_tentative = vm.power == Power::Suspended && !candidates.is_empty();
     let node = if is_tentative {
-        relocation::choose_node(state, &vm, &snapshot, boots_disk, candidates)?
+        relocation::choose_node(state, now, &vm, &snapshot, boots_disk, candidates)?
     } else {
         vm.node
     };
@@ -203,7 +203,7 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
         .and_then(|node| node.drain.as_ref());
     // A protected VM would run again after a power failure, so it must after a notice, too.
     let rests = drain.is_some_and(|drain| matches!(drain.how, DrainHow::Rest { .. }))
-        || vm.ha != Ha::Off && rescue::is_departing(state, &vm);
+        || vm.ha != Ha::Off && *by == Actor::cluster() && rescue::is_racing(state, now, &vm);
     state
         .vms
         .change(&vm.id, |vm| vm.rests_from = rests.then_some(vm.power));

@@ -53,7 +53,7 @@ pub(super) fn reassign(state: &mut State, now: Millis, command: &ReassignResume)
         .tentative
         .get_or_insert_default()
         .insert(command.from);
-    resume.node = match next_node(state, &vm, &resume, command) {
+    resume.node = match next_node(state, now, &vm, &resume, command) {
         Ok(Some(node)) => node,
         Err(refusal) if command.is_offline => {
             return fail(state, now, &resume, &refusal.to_string());
@@ -69,6 +69,7 @@ pub(super) fn reassign(state: &mut State, now: Millis, command: &ReassignResume)
 /// Returns `None` if there is nothing more to attempt.
 fn next_node(
     state: &State,
+    now: Millis,
     vm: &Arc<Vm>,
     resume: &Operation,
     command: &ReassignResume,
@@ -89,7 +90,7 @@ fn next_node(
     let mut candidates = command.candidates.clone();
     candidates.retain(|candidate| !failed.contains(&candidate.node));
 
-    relocation::choose_node(state, vm, snapshot, resume.boots_disk, &candidates).map(Some)
+    relocation::choose_node(state, now, vm, snapshot, resume.boots_disk, &candidates).map(Some)
 }
 
 fn fail(state: &mut State, now: Millis, resume: &Operation, reason: &str) -> Outcome {

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use super::{
     fields::{check_line, invalid},
     preconditions::wrong_state,
+    rescue,
 };
 use crate::{
     command::ServingChange,
+    features::RESCUES,
     ids::VmId,
     kind::ObjectKind,
     model::{Life, Millis, Power, Sandbox, Serving, State, Vm},
@@ -128,8 +130,28 @@ pub(super) fn change(
 
 /// Updates the lifetime of a sandbox's VM after its power state has changed.
 pub(super) fn follow_power(state: &mut State, now: Millis, id: VmId) {
-    if state.sandbox(id).is_some() {
-        state.vms.change(&id, |vm| set_life(vm, now));
+    if state.sandbox(id).is_none() {
+        return;
+    }
+
+    if rescue::is_drained(state, &state.vms[&id]) {
+        defer_retention(state, now, id);
+    }
+    state.vms.change(&id, |vm| set_life(vm, now));
+}
+
+/// Lets a sandbox that the cluster has interrupted count as paused only from its time-out. Its retention could otherwise
+/// delete it before the time that its user has asked for. Call this before [`follow_power`].
+pub(super) fn defer_retention(state: &mut State, now: Millis, id: VmId) {
+    if state.has_feature(RESCUES)
+        && state.sandbox(id).is_some()
+        && state.vms[&id].power != Power::Running
+    {
+        state.vms.change(&id, |vm| {
+            change_sandbox(vm, |sandbox| {
+                sandbox.paused_at.get_or_insert(sandbox.ends_at.max(now));
+            })
+        });
     }
 }
 

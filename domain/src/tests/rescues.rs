@@ -202,3 +202,82 @@ fn a_copy_counts_once_its_own_node_has_synced_it() {
     }
     assert!(world.state.is_dispensable(2, &[1, 2].into()));
 }
+
+#[test]
+fn a_departure_does_not_shorten_the_life_of_a_sandbox() {
+    let mut world = World::upgraded();
+    let mut command = CreateVm {
+        node: Some("n1".into()),
+        ..world.vm("a")
+    };
+    Arc::make_mut(&mut command.serving).sandbox = Some(Sandbox {
+        timeout: 3_600_000,
+        retention: Some(1_000),
+        ..Sandbox::default()
+    });
+    let id = world.run(command);
+    let ends_at = world.state.sandbox(id).unwrap().ends_at;
+
+    leave(&mut world);
+    world.suspended("a");
+    assert_eq!(world.find("a").life, Life::Until(ends_at + 1_000));
+}
+
+#[test]
+fn no_vm_resumes_on_a_node_that_races_against_its_deadline() {
+    let mut world = world(None);
+    world.ok(CordonNode {
+        node: "n2".into(),
+        schedulable: false,
+    });
+    leave(&mut world);
+    world.suspended("a");
+    let mut resume = world.reset_command("a", None);
+
+    resume.candidates = online([1]);
+    world.refused(resume.clone());
+    resume.candidates = online([1, 2]);
+    world.ok(resume);
+    assert_eq!(world.find("a").node, 2);
+}
+
+#[test]
+fn a_protected_vm_fails_over_from_a_lost_successor() {
+    let mut world = world(None);
+    world.by = Actor::cluster();
+    let id = world.find("a").id;
+    world.state.vms.change(&id, |vm| vm.ha = Ha::Restore);
+    leave(&mut world);
+    let snapshot = world.suspended(&id.to_string());
+    secure(&mut world, snapshot, 1);
+    world.ok(HoldSnapshot { snapshot, node: 2 });
+    let image = world.state.vms[&id].spec.image;
+    world.ok(ReportImage { image, node: 2 });
+
+    // The removal prefers a node without a cordon, and cannot know that it is offline.
+    let lost = world.join("n9");
+    world.report_capacity(lost, capacity());
+    for node in world
+        .state
+        .nodes
+        .values_mut()
+        .filter(|node| node.id != lost)
+    {
+        Arc::make_mut(node).schedulable = false;
+    }
+    world.ok(DeleteNode {
+        node: "n1".into(),
+        force: true,
+    });
+    assert_eq!(world.state.vms[&id].node, lost);
+
+    world.ok(RestoreVms {
+        node: lost,
+        silent_for: 0,
+        candidates: online([2]),
+    });
+    assert_eq!(
+        (world.state.vms[&id].node, world.state.vms[&id].power),
+        (2, Power::Running)
+    );
+}

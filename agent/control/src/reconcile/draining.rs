@@ -5,9 +5,10 @@
 use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, CaptureMode, Drain, DrainHow, Ha, Millis, MoveVm, Node as Member, NodeId, Operation,
-    OperationId, OperationKind, OperationState, Phase, Power, PowerAction, Rejection, ResetVm,
-    SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource, WakeNode,
+    Actor, Candidate, CaptureMode, Drain, DrainHow, Ha, Millis, MoveVm, Node as Member, NodeId,
+    Operation, OperationId, OperationKind, OperationState, Phase, Power, PowerAction, Rejection,
+    ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource, WakeNode,
+    features::RESCUES,
 };
 use os::{backoff::Backoff, files::if_there, sizing::Sizing};
 use qemu::layout::write_whole;
@@ -487,13 +488,25 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             paused: power == Power::Paused,
             expires_at,
             boots_disk: false,
-            candidates: Vec::new(),
+            candidates: hosts_for_resume(node, vm),
         }
         .into(),
         Step::Stay(vm, reason) => {
             let node = node.cluster.here();
             StayOnNode { node, vm, reason }.into()
         }
+    }
+}
+
+/// The removal of a node hands its protected VMs over without regard to room, so their resumes choose again. All other VMs
+/// resume where they are, which an empty list says.
+fn hosts_for_resume(node: &Node, vm: VmId) -> Vec<Candidate> {
+    let state = node.cluster.state();
+    let is_protected = state.vms.get(&vm).is_some_and(|vm| vm.ha != Ha::Off);
+    if is_protected && state.has_feature(RESCUES) {
+        node.candidates()
+    } else {
+        Vec::new()
     }
 }
 
