@@ -26,6 +26,8 @@ use super::{errors::VolumeError, relay, servers::Servers, slots::Slot};
 
 /// The pauses after a volume's failed moves. Each attempt may copy the whole volume, and interrupt its guests.
 const BACKOFF: Backoff = Backoff::from_secs(1, 600);
+/// The same pauses on a node that leaves by a deadline.
+const DEPARTURE_BACKOFF: Backoff = Backoff::from_secs(1, 4);
 /// The drain reports a volume after this many failures, and keeps trying.
 const TRIES: u32 = 3;
 /// How long the target may accept no data.
@@ -43,10 +45,26 @@ pub struct Drain {
 /// The failed moves of one volume.
 #[derive(Debug, Default)]
 struct Failures {
+    /// Includes the rounds in which no node could take the volume.
     count: u32,
+    /// The copies that were begun.
+    copies: u32,
     targets: BTreeSet<NodeId>,
     retry_at: Option<Instant>,
     problem: String,
+}
+
+impl Failures {
+    fn note(&mut self, volume: &Volume, error: &VolumeError) {
+        let problem = format!("volume {:?}: {error}", volume.name);
+        if problem != self.problem {
+            tracing::warn!(volume = %volume.id, name = volume.name, %error, "cannot move a volume");
+        }
+
+        metrics::volume("move-failed");
+        self.count += 1;
+        self.problem = problem;
+    }
 }
 
 impl Drain {
@@ -99,20 +117,41 @@ impl Drain {
     }
 
     async fn attempt(&self, volume: &Volume, failed: &mut Failures) {
-        match self.move_away(volume, &mut failed.targets).await {
-            Ok(target) => {
+        // Looking for a target costs nothing, so it needs no pause: a host may join at any moment.
+        let target = match self.choose_target(volume, &failed.targets) {
+            Ok(target) => target,
+            Err(error) => return failed.note(volume, &error),
+        };
+
+        failed.targets.insert(target);
+        match self.move_away(volume, target).await {
+            Ok(()) => {
                 tracing::info!(volume = %volume.id, name = volume.name, target, "moved a volume");
                 metrics::volume("moved");
                 *failed = Failures::default();
             }
             Err(error) => {
-                tracing::warn!(volume = %volume.id, name = volume.name, %error, "cannot move a volume");
-                metrics::volume("move-failed");
-                failed.retry_at = Some(Instant::now() + BACKOFF.pause(failed.count));
-                failed.count += 1;
-                failed.problem = format!("volume {:?}: {error}", volume.name);
+                let backoff = if self.has_time_left() {
+                    DEPARTURE_BACKOFF
+                } else {
+                    BACKOFF
+                };
+                failed.retry_at = Some(Instant::now() + backoff.pause(failed.copies));
+                failed.copies += 1;
+                failed.note(volume, &error);
             }
         }
+    }
+
+    /// True if this node leaves by a deadline that has not passed yet.
+    fn has_time_left(&self) -> bool {
+        let cluster = &self.servers.cluster;
+        let deadline = cluster
+            .state()
+            .nodes
+            .get(&cluster.here())
+            .and_then(|own| own.deadline());
+        deadline > Some(cluster.now())
     }
 
     async fn report(&self, since: Millis, problem: Option<String>) {
@@ -137,16 +176,8 @@ impl Drain {
         }
     }
 
-    /// Returns the volume's new node.
-    async fn move_away(
-        &self,
-        volume: &Volume,
-        tried: &mut BTreeSet<NodeId>,
-    ) -> Result<NodeId, VolumeError> {
+    async fn move_away(&self, volume: &Volume, target: NodeId) -> Result<(), VolumeError> {
         let servers = &*self.servers;
-        let target = self.choose_target(volume, tried)?;
-        tried.insert(target);
-
         let slot = servers.slots.get(volume.id);
         let _moving = slot.moving.lock().await;
         let turn = slot.turn.lock().await;
@@ -174,7 +205,7 @@ impl Drain {
             )
             .await?;
         failpoint::reached("volume.switched");
-        Ok(target)
+        Ok(())
     }
 
     /// Prefers a node that was not tried yet.
