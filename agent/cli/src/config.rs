@@ -253,8 +253,15 @@ fn argument(option: &clap::Arg, name: &str, value: &str) -> Result<Option<String
         };
     }
 
-    // Words such as `json` may be written `JSON`.
+    // An option that is true or false looks like a flag to its user.
     let words = option.get_possible_values();
+    let value = match value.to_ascii_lowercase().as_str() {
+        "on" if words.iter().any(|word| word.matches("true", false)) => "true",
+        "off" if words.iter().any(|word| word.matches("false", false)) => "false",
+        _ => value,
+    };
+
+    // Words such as `json` may be written `JSON`.
     let word = words.iter().find(|word| word.matches(value, true));
     let value = word.map_or(value, clap::builder::PossibleValue::get_name);
     Ok(Some(format!("--{name}={value}")))
@@ -343,10 +350,11 @@ mod tests {
 
     #[test]
     fn a_list_can_take_several_lines_and_a_flag_can_be_off() {
-        let text = "peer = a=h:1\npeer = b=h:2\ntemplates-on-all-nodes = off";
+        let text = "peer = a=h:1\npeer = b=h:2\ntemplates-on-all-nodes = off\nhttp-insecure = on";
         let options = complete(&line(""), text).unwrap();
         assert_eq!(options.peer.len(), 2);
         assert!(!options.templates_on_all_nodes);
+        assert!(options.gateway.http_insecure);
     }
 
     #[test]
@@ -372,6 +380,7 @@ mod tests {
             ("config = /x", "on the command line only"),
             ("reserve_memory = 1G", "joined by hyphens"),
             ("reserve-memory = 2048", "needs a unit"),
+            ("lost-after = 0s", "longer than 0s"),
             ("templates-on-all-nodes = 2", "on or off"),
             ("colour = red", "there is no option --colour"),
             ("timeout = 5s", "there is no option --timeout"),

@@ -83,6 +83,8 @@ enum OptionError {
     Size(#[from] units::ParseError),
     #[error("must be 1M at least")]
     RateTooLow,
+    #[error("must be longer than 0s")]
+    NoTime,
     #[error("needs a unit, as in 2G")]
     NoUnit,
     #[error("{0:?} is not NODE=HOST:PORT")]
@@ -109,6 +111,15 @@ fn parse_reserve(text: &str) -> Result<u64, OptionError> {
         return Err(OptionError::NoUnit);
     }
     Ok(parse_size(text)?)
+}
+
+/// Refuses 0, with which the cluster would give a node up at its first late heartbeat.
+fn parse_timeout(text: &str) -> Result<Duration, OptionError> {
+    let time = parse_duration(text)?;
+    if time.is_zero() {
+        return Err(OptionError::NoTime);
+    }
+    Ok(time)
 }
 
 fn system_call(text: &str) -> Result<String, OptionError> {
@@ -160,10 +171,10 @@ pub struct RunOptions {
     pub voter_away: Duration,
     /// Time without an answer from a node after which the requests that need it fail. Must be longer than an
     /// agent takes to restart.
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_timeout)]
     pub lost_after: Duration,
     /// Time without an answer after which an ephemeral node is removed, unless it holds the last copy of something.
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
     pub remove_dead_after: Duration,
     /// Time within which the agent of a newly joined host must start. The host has at least until its token expires.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration, hide = true)]
