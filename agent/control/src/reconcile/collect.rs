@@ -47,6 +47,10 @@ pub fn layers_without_checksums(
     for record in records.values() {
         own.layers.extend(record.layer_files().map(|layer| layer.0));
     }
+    // A VM that has not run since its disk was moved here has no record.
+    for vm in state.vms.of(node) {
+        own.add_layers(vm.disk.as_deref().unwrap_or_default());
+    }
 
     let mut with_checksums = FileSet::default();
     let held = state
