@@ -1,12 +1,15 @@
 //! Restores an older state: the copy of one node after the quorum was lost, or a backup. Later changes are missing from
 //! such a state, but may have taken effect on the nodes. Used offline, before a new Raft log exists.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use crate::{
-    Actor, BuildId, ChildResult, Command, DeleteNode, LeaseId, Life, LoseUploads, Node, Operation,
-    Proposal, Unconfirmed, Vm, VmSource,
-    apply::{add_node, apply, fail_operation, revoke},
+    Actor, BuildId, ChildResult, Command, DeleteNode, LeaseId, Life, Logged, LoseUploads, MapState,
+    Node, Operation, Proposal, Unconfirmed, Vm, VmSource,
+    apply::{add_node, apply, end_map, fail_operation, revoke},
     authority::Replacement,
     features::RESTORE_REVIEW,
     ids::{NodeId, OperationId},
@@ -56,13 +59,21 @@ impl Forgotten {
 }
 
 impl Unconfirmed {
-    pub(crate) fn of(vm: &Vm) -> Self {
+    fn of(vm: &Vm) -> Self {
         Self {
             boot: vm.boot,
             was_suspended: vm.power == crate::Power::Suspended,
+            logged: Logged::Unknown,
             newest: None,
         }
     }
+}
+
+/// True if a VM has the same data in both states. A suspended VM has all of it in its snapshot, wherever it is listed.
+fn is_unchanged(then: &Vm, now: &Vm) -> bool {
+    (then.boot, then.power, then.source) == (now.boot, now.power, now.source)
+        && (then.power == crate::Power::Suspended
+            || (then.node, &then.disk, &then.trail) == (now.node, &now.disk, &now.trail))
 }
 
 impl BucketSettings {
@@ -107,11 +118,18 @@ impl State {
         let mut period = self.forgotten.clone()?;
         if self.awaits_report(node)
             || !self.review.unconfirmed.is_empty()
-            || self.open_gaps().next().is_some()
+            || self
+                .open_gaps()
+                .any(|(_, gap)| gap != crate::VmGap::Unverified)
         {
             period.from = 0;
         }
         Some(period)
+    }
+
+    /// True while a newer backup is sure to find its files.
+    pub(crate) fn has_second_chance(&self, now: Millis) -> bool {
+        self.disposable_period(now).is_some()
     }
 
     /// The only period whose files may be deleted soon after a restore, or `None` if there is no such limit. A snapshot
@@ -148,6 +166,18 @@ impl State {
         for operation in &open {
             let reason = "it was open in a backup that was restored, so its outcome is unknown";
             let _never_refused = fail_operation(self, now, operation.id, reason, false);
+        }
+
+        // A driver would repeat the items that have ended since, with all their effects.
+        let running = self
+            .maps
+            .values()
+            .filter(|map| map.state == MapState::Running);
+        for id in Vec::from_iter(running.map(|map| map.id)) {
+            let reason =
+                "it was running in a backup that was restored, so its later results are unknown"
+                    .to_owned();
+            end_map(self, now, id, MapState::Failed { reason });
         }
 
         for node in self.nodes.values_mut().map(Arc::make_mut) {
@@ -221,18 +251,50 @@ impl State {
         }
     }
 
-    /// Adds the nodes of a `newer` state that have joined after the restored backup. One whose name is taken gets its
-    /// number appended.
-    pub fn admit_newer_nodes(&mut self, newer: &State) {
+    /// Tells a restored backup what the restoring node's own log knows: the newer nodes, and which VMs have changed.
+    pub fn compare_with_log(&mut self, newer: &State) {
+        self.admit_newer_nodes(newer);
+
+        let in_doubt = BTreeSet::from_iter(newer.open_gaps().map(|(vm, _)| vm.id));
+        let review = Arc::make_mut(&mut self.review);
+        for (id, unconfirmed) in &mut review.unconfirmed {
+            unconfirmed.logged = match newer.vms.get(id) {
+                // That log began with a restore, too.
+                Some(_) if in_doubt.contains(id) || newer.is_unconfirmed(*id) => Logged::Unknown,
+                Some(logged) if is_unchanged(&self.vms[id], logged) => Logged::Unchanged,
+                // The backup is newer than the log.
+                Some(logged) if logged.generation < self.vms[id].generation => Logged::Unknown,
+                None if newer.may_predate(&self.vms[id]) => Logged::Unknown,
+                _ => Logged::Changed,
+            };
+        }
+    }
+
+    /// True if this state may lack a VM because it is older than the VM, or has forgotten that time.
+    fn may_predate(&self, vm: &Vm) -> bool {
+        self.newest() < vm.created_at
+            || self
+                .forgotten
+                .as_ref()
+                .is_some_and(|period| period.contains(vm.id.0))
+    }
+
+    /// Returns `name`, or if another node has it, that name with the node's number.
+    pub fn free_node_name(&self, name: &str, node: NodeId) -> String {
+        if self.nodes.values().any(|other| other.name == name) {
+            format!("{name:.40}-{node}")
+        } else {
+            name.to_owned()
+        }
+    }
+
+    fn admit_newer_nodes(&mut self, newer: &State) {
         for node in newer.nodes.values().filter(|node| node.has_started()) {
             if self.nodes.contains_key(&node.id) || self.was_removed(node.id) {
                 continue;
             }
 
-            let mut name = node.name.clone();
-            if self.nodes.values().any(|other| other.name == name) {
-                name = format!("{name:.40}-{}", node.id);
-            }
+            let name = self.free_node_name(&node.name, node.id);
             let admitted = Node {
                 is_ephemeral: node.is_ephemeral,
                 schedulable: node.schedulable,

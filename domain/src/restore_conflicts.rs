@@ -3,15 +3,19 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    Actor, FoundCondition, FoundVm, Life, Millis, NodeId, OperationState, Owned as _, Power, State,
-    Unconfirmed, Vm, VmGap, VmId,
+    Actor, FoundCondition, FoundVm, Life, Logged, MapState, Millis, NodeId, OperationState,
+    Owned as _, State, Unconfirmed, Vm, VmGap, VmId,
 };
+
+/// Maximum number of VMs that one line names.
+const LISTED: usize = 10;
 
 const SUSPENDED_SINCE: &str = "was suspended after the backup, and counts as stopped: restore a newer backup to resume it, \
     or boot its current disk with `fpagent vm start`";
+const UNVERIFIED: &str = "may have newer suspensions, which only a newer backup has: restore that within a day if there is one";
 
 impl State {
-    /// The conflicts of this backup with what `node` has.
+    /// The conflicts of this newly restored state with what `node` has.
     pub fn conflicts_with_host(
         &self,
         node: NodeId,
@@ -19,7 +23,12 @@ impl State {
     ) -> Vec<String> {
         let mut conflicts = Vec::new();
         for vm in self.vms.values() {
-            if let Some(conflict) = conflict_of(vm, node, found.get(&vm.id).copied()) {
+            if let Some(conflict) = conflict_of(
+                vm,
+                self.review.unconfirmed[&vm.id],
+                node,
+                found.get(&vm.id).copied(),
+            ) {
                 conflicts.push(format!("VM {} {conflict}", vm.name_for(&Actor::cluster())));
             }
         }
@@ -56,12 +65,23 @@ impl State {
                 open.id
             ));
         }
-        // A node may evict all traces of a suspension that the bucket has.
-        if self.bucket.is_some() && self.vms.values().any(|vm| vm.power == Power::Suspended) {
-            conflicts.push(
-                "a VM that was resumed and suspended again may have its newer state only in the store, and would resume \
-                 from the older one: `fpagent store restore` has the newest state".to_owned(),
-            );
+        for map in self
+            .maps
+            .values()
+            .filter(|map| map.state == MapState::Running)
+        {
+            conflicts.push(format!(
+                "map {} was running, and counts as failed: repeat the items that you still need",
+                map.name.clone().unwrap_or_else(|| map.id.to_string())
+            ));
+        }
+
+        let unconfirmed = restored.review.unconfirmed.values();
+        let unverified = unconfirmed
+            .filter(|vm| vm.was_suspended && vm.logged == Logged::Unknown)
+            .count();
+        if unverified > 0 {
+            conflicts.push(format!("{unverified} of the suspended VMs {UNVERIFIED}"));
         }
         conflicts.extend(restored.kept_beyond(&Actor::cluster(), Millis::MAX));
         conflicts
@@ -81,18 +101,28 @@ impl State {
             ));
         }
 
+        let mut unverified = Vec::new();
         for (vm, gap) in self
             .open_gaps()
             .filter(|(vm, _)| vm.ownership.is_seen_by(by))
         {
-            let conflict = match gap {
-                VmGap::SuspendedSince => SUSPENDED_SINCE,
-                VmGap::Missing => {
-                    "was found on no node after the restore: if it was moved since the backup, restore a newer one; \
-                     otherwise start or delete it"
-                }
-            };
-            conflicts.push(format!("VM {} {conflict}", vm.name_for(by)));
+            let name = vm.name_for(by);
+            match gap {
+                VmGap::SuspendedSince => conflicts.push(format!("VM {name} {SUSPENDED_SINCE}")),
+                VmGap::Missing => conflicts.push(format!(
+                    "the latest state of VM {name} was found on no node after the restore: restore a newer backup, unless \
+                     the VM was deleted since; or continue it from what the backup has"
+                )),
+                VmGap::Unverified => unverified.push(name),
+            }
+        }
+        if !unverified.is_empty() && self.has_second_chance(now) {
+            let count = unverified.len();
+            unverified.truncate(LISTED);
+            conflicts.push(format!(
+                "{count} of the suspended VMs, such as {}, {UNVERIFIED}",
+                unverified.join(", ")
+            ));
         }
 
         for (id, node) in &self.review.duplicates {
@@ -134,15 +164,28 @@ impl State {
     }
 }
 
-fn conflict_of(vm: &Vm, node: NodeId, found: Option<FoundVm>) -> Option<&'static str> {
+fn conflict_of(
+    vm: &Vm,
+    unconfirmed: Unconfirmed,
+    node: NodeId,
+    found: Option<FoundVm>,
+) -> Option<&'static str> {
+    let found = found.filter(|found| !unconfirmed.was_suspended || !unconfirmed.covers(*found));
     let Some(found) = found else {
-        return (vm.node == node && vm.power != Power::Suspended)
-            .then_some("is not on this host: let the node that has it follow, or delete it");
+        return if unconfirmed.was_suspended {
+            (unconfirmed.logged == Logged::Changed).then_some(
+                "was resumed or deleted after the backup: unless another node has it, only a newer backup has its latest state",
+            )
+        } else {
+            (vm.node == node && !unconfirmed.needs_no_record(vm)).then_some(
+                "is not on this host: let the node that has it follow, or restore a newer backup",
+            )
+        };
     };
 
     let is_same_boot = found.boot == vm.boot;
     let is_still_stopped = is_same_boot && !vm.counts_as_running() && !found.is_live();
-    if Unconfirmed::of(vm).covers(found) || (is_still_stopped && vm.node == node) {
+    if unconfirmed.covers(found) || (is_still_stopped && vm.node == node) {
         None
     } else if found.condition == FoundCondition::Suspended {
         Some(SUSPENDED_SINCE)

@@ -123,9 +123,13 @@ impl Waker {
     }
 }
 
-/// Returns the owner of a suspended VM, unless the VM rests because its node is drained, or was paused without memory.
+/// Returns the owner of a suspended VM, unless the VM rests because its node is drained, was paused without memory, or has
+/// a newer state than a restored backup.
 fn owner_of_sleeper(state: &State, id: VmId) -> Option<Actor> {
     let vm = state.vms.get(&id)?;
-    (vm.power == Power::Suspended && vm.rests_from.is_none() && !vm.serving.boots_on_resume())
-        .then(|| Actor::user(&vm.ownership.owner))
+    (vm.power == Power::Suspended
+        && vm.rests_from.is_none()
+        && !vm.serving.boots_on_resume()
+        && state.blocking_gap(vm).is_none())
+    .then(|| Actor::user(&vm.ownership.owner))
 }

@@ -5,16 +5,20 @@
 //! The file format is: `MAGIC`, a version byte, three parts with their lengths (the description, the state, and the
 //! private key, which may be empty), and a SHA-256 of everything before.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, io};
 
 use domain::{
-    self, ClusterId, FoundCondition, FoundVm, Millis, Published, State, Violation, VmId,
+    self, ClusterId, FoundCondition, FoundHardware, FoundVm, Millis, Published, State, Violation,
+    VmId,
     codec::{self, CodecError},
 };
 use os::files::if_there;
 use qemu::{
+    disk::format::layer_virtual_bytes,
     exits::Cause,
+    hardware::Device,
     layout::Layout,
+    memory_slots::SLOT_BYTES,
     names::VmName,
     record::{RecordError, Stage, VmRecord},
 };
@@ -212,6 +216,9 @@ fn cut_off(bytes: &[u8], expected: u64) -> BackupError {
     }
 }
 
+/// The directory below the data directory that has one entry for each local volume, named by its id.
+pub const VOLUMES_FOLDER: &str = "volumes";
+
 /// The VMs that have run on a host according to their records, for the comparison with a backup. A record does not show
 /// whether its process is paused or frozen, or has ended while no agent ran.
 pub fn recorded_vms(layout: &Layout) -> Result<BTreeMap<VmId, FoundVm>, RecordError> {
@@ -227,18 +234,44 @@ pub fn recorded_vms(layout: &Layout) -> Result<BTreeMap<VmId, FoundVm>, RecordEr
         let was_stopped = record
             .exits
             .last
+            .as_ref()
             .is_some_and(|end| end.cause == Cause::Stopped);
-        let condition = match (record.stage, record.stays_paused) {
+        let condition = match (&record.stage, record.stays_paused) {
             (Stage::Running, true) => FoundCondition::Held,
             (Stage::Running, false) => FoundCondition::Running,
             (Stage::Ended, true) => FoundCondition::Suspended,
             (Stage::Ended, false) if was_stopped => FoundCondition::Stopped,
             (Stage::Ended | Stage::Preparing, _) => FoundCondition::Ended,
         };
-        let boot = record.boot;
-        vms.insert(id, FoundVm { boot, condition });
+        let found = FoundVm {
+            boot: record.boot,
+            condition,
+            hardware: hardware_of(layout, &record)?,
+        };
+        vms.insert(id, found);
     }
     Ok(vms)
+}
+
+fn hardware_of(layout: &Layout, record: &VmRecord) -> io::Result<FoundHardware> {
+    const { assert!(FoundHardware::SLOT_BYTES == SLOT_BYTES) };
+    let has_maxima = record.hardware.devices.contains(&Device::MemorySlots);
+    // Such hardware has one slot more than its guest can use.
+    let reserved_bytes = if has_maxima { SLOT_BYTES } else { 0 };
+
+    // The disk can grow while the guest runs, which changes only its top layer.
+    let mut disk_bytes = 0;
+    for layer in record.layers.iter().chain(&record.next_layer) {
+        disk_bytes = layer_virtual_bytes(&layout.layer(layer))?
+            .map_or(disk_bytes, |bytes| bytes.max(disk_bytes));
+    }
+
+    Ok(FoundHardware {
+        cpus: record.hardware.cpus,
+        memory_bytes: record.hardware.memory_bytes - reserved_bytes,
+        has_maxima,
+        disk_bytes,
+    })
 }
 
 #[cfg(test)]

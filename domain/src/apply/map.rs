@@ -382,7 +382,7 @@ pub(super) fn delete(
 }
 
 /// Ends a map and deletes everything made for it.
-fn end(state: &mut State, now: Millis, id: MapId, how: MapState) {
+pub(crate) fn end(state: &mut State, now: Millis, id: MapId, how: MapState) {
     let Some(map) = state.maps.get(&id).map(Arc::clone) else {
         return;
     };

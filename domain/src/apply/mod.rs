@@ -84,6 +84,7 @@ pub use boot_disk::places_of_boots;
 pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub use devices::find_device;
 pub use fork::{memory_of_children, places_of_fork};
+pub(super) use map::end as end_map;
 pub(super) use membership::add_node;
 pub(super) use operation::fail_operation;
 pub use placement::PlacementRequest;

@@ -1,19 +1,23 @@
 //! Corrects a restored state by what the hosts have.
 //!
 //! After the backup, any VM may have been started, suspended or moved. So the restore marks all VMs as *unconfirmed*, and
-//! no node acts before it has sent [`ReportHost`]. A VM takes the node, boot and power of the newest report. A live guest
-//! confirms its VM at once. Anything else may be what a VM left behind when it continued elsewhere, so those VMs wait
-//! until every node has reported or is removed.
+//! no node acts before it has sent [`ReportHost`]. A VM takes the node, boot, power and hardware of the newest report. A
+//! live guest confirms its VM at once. Anything else may be what a VM left behind when it continued elsewhere, so those VMs
+//! wait until every node has reported or is removed.
+//!
+//! A VM whose newest state is still unknown then has a [`VmGap`]. Only a user's explicit start or resume continues it,
+//! because that gives up what a newer backup could bring back.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{completion::forget_stay, image, moving, relocation, removal, serving};
+use super::{completion::forget_stay, image, moving, relocation, removal, serving, size, trails};
 use crate::{
-    FoundCondition, FoundVm, Millis, NodeId, ObjectId, Outcome, Phase, Power, ReportHost, Response,
-    Review, State, Unconfirmed, Vm, VmGap, VmId,
+    FoundCondition, FoundHardware, FoundVm, Logged, Millis, NodeId, ObjectId, Outcome, Phase,
+    Power, ReportHost, Response, Review, Size, State, Step, Unconfirmed, Vm, VmGap, VmId,
 };
 
 const MISSING: &str = "nothing of it is left on the nodes that have followed the restored backup: see `fpagent status`";
+const LOST_STEPS: &str = "(all steps after the restored backup)";
 
 /// Never refused. A node repeats its report when a duplicate is gone.
 pub(super) fn report(state: &mut State, now: Millis, report: &ReportHost) -> Outcome {
@@ -70,6 +74,11 @@ fn drop_replaced_suspensions(state: &mut State, now: Millis, report: &ReportHost
 }
 
 impl Unconfirmed {
+    /// True for a VM that has not run since its disk was moved. Its node has only the files of that disk.
+    pub(crate) fn needs_no_record(self, vm: &Vm) -> bool {
+        self.logged == Logged::Unchanged && vm.disk.is_some()
+    }
+
     /// True if a host has nothing that the backup lacks: an earlier boot, or what the known suspension left.
     pub(crate) fn covers(self, found: FoundVm) -> bool {
         found.boot < self.boot
@@ -103,6 +112,9 @@ fn compare(
     }
 
     adopt(state, now, vm, node, found);
+    if unconfirmed.logged != Logged::Unchanged {
+        note_lost_steps(state, now, vm);
+    }
     if found.is_live() {
         state.review_mut().unconfirmed.remove(&vm.id);
     }
@@ -111,6 +123,25 @@ fn compare(
     {
         set_aside(state, now, &vm, other, earlier);
     }
+}
+
+/// Without this step, one undo would silently take back all steps since the backup, and the backup's last one.
+fn note_lost_steps(state: &mut State, now: Millis, vm: &Vm) {
+    if !vm.spec.checkpoints.is_on() {
+        return;
+    }
+
+    trails::change(state, vm.id, |trail| {
+        // A redo would return to a state from before the backup.
+        trail.undone = None;
+        if trail
+            .gaps
+            .first()
+            .is_none_or(|gap| gap.step.command != LOST_STEPS)
+        {
+            trail.add_gap(Step::new(LOST_STEPS, None, now), "the backup lacks it");
+        }
+    });
 }
 
 /// Deals with what `node` has of a VM that lives elsewhere. It is deleted only if the VM has continued after it.
@@ -150,6 +181,7 @@ fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, found: Foun
 
     let (power, phase) = power_of(vm, node, found);
     state.vms.change(&vm.id, |vm| {
+        adopt_hardware(vm, found);
         vm.generation = (vm.generation + 1).max(found.boot);
         vm.boot = found.boot;
         vm.reported_boot = found.boot;
@@ -160,6 +192,7 @@ fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, found: Foun
         vm.next_start = None;
         vm.rests_from = None;
     });
+    serving::defer_retention(state, now, vm.id);
     serving::follow_power(state, now, vm.id);
 
     // A VM that a user has stopped while it was suspended has no memory to lose.
@@ -169,6 +202,42 @@ fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, found: Foun
         gaps.remove(&vm.id);
     } else if !was_stopped {
         gaps.insert(vm.id, (found.boot, VmGap::SuspendedSince));
+    }
+}
+
+/// The next capture, move or boot takes its sizes from the specification. With outdated ones, a snapshot could not be
+/// loaded, and a new layer would cut off the end of the disk.
+fn adopt_hardware(vm: &mut Vm, found: FoundVm) {
+    let FoundHardware {
+        cpus,
+        memory_bytes,
+        has_maxima,
+        disk_bytes,
+    } = found.hardware;
+    vm.spec.disk_bytes = vm.spec.disk_bytes.max(disk_bytes.min(size::MAX_DISK));
+
+    // Within a boot, the hardware is fixed, and only the backup knows of a change that awaits the next one.
+    if found.boot <= vm.boot || found.hardware.fits(&vm.spec) {
+        return;
+    }
+    let whole = Size { cpus, memory_bytes };
+    vm.spec.set_size(whole);
+    vm.spec.maxima = has_maxima.then_some(whole);
+    vm.boots();
+}
+
+impl FoundHardware {
+    /// Hardware with maxima has its memory in slots of this size.
+    pub const SLOT_BYTES: u64 = 128 << 20;
+
+    /// True if `spec` gives a guest these CPUs and this memory.
+    fn fits(self, spec: &crate::VmSpec) -> bool {
+        let memory_bytes = match spec.maxima {
+            Some(maxima) => maxima.memory_bytes.next_multiple_of(Self::SLOT_BYTES),
+            None => spec.memory_bytes,
+        };
+        (self.cpus, self.memory_bytes, self.has_maxima)
+            == (spec.max_cpus(), memory_bytes, spec.maxima.is_some())
     }
 }
 
@@ -195,23 +264,20 @@ pub(super) fn conclude(state: &mut State) {
     }
 
     for (id, unconfirmed) in std::mem::take(&mut state.review_mut().unconfirmed) {
-        // A suspended VM needs only its snapshot, as does one that the removal of its node has restored.
-        let is_missing = state.vms.get(&id).is_some_and(|vm| {
-            unconfirmed.newest.is_none()
-                && vm.boot == unconfirmed.boot
-                && (vm.power != Power::Suspended
-                    || state.own_source(vm).is_some_and(|source| source.is_lost()))
-                && vm.phase != Phase::Failed
-        });
-        if !is_missing {
+        let Some(gap) = state
+            .vms
+            .get(&id)
+            .and_then(|vm| gap_of(state, vm, unconfirmed))
+        else {
+            continue;
+        };
+        state.review_mut().gaps.insert(id, (unconfirmed.boot, gap));
+        if gap == VmGap::Unverified {
             continue;
         }
 
-        state
-            .review_mut()
-            .gaps
-            .insert(id, (unconfirmed.boot, VmGap::Missing));
         state.vms.change(&id, |vm| {
+            vm.rests_from = None;
             // This includes a VM that had yet to start: it may run on a node that the state lacks.
             if vm.counts_as_running() {
                 vm.phase = Phase::Failed;
@@ -220,6 +286,28 @@ pub(super) fn conclude(state: &mut State) {
                 MISSING.clone_into(&mut vm.reason);
             }
         });
+    }
+}
+
+/// Judges a VM of which all nodes have said what they have.
+fn gap_of(state: &State, vm: &Vm, unconfirmed: Unconfirmed) -> Option<VmGap> {
+    // A host has had a newer state, or the removal of the VM's node has restored it.
+    if vm.boot != unconfirmed.boot || vm.phase == Phase::Failed {
+        return None;
+    }
+
+    let has_record = unconfirmed.newest.is_some();
+    if vm.power != Power::Suspended {
+        return (!has_record && !unconfirmed.needs_no_record(vm)).then_some(VmGap::Missing);
+    }
+
+    let is_lost = state.own_source(vm).is_some_and(|source| source.is_lost());
+    match unconfirmed.logged {
+        Logged::Changed if unconfirmed.was_suspended => Some(VmGap::Missing),
+        _ if has_record => None,
+        _ if is_lost => Some(VmGap::Missing),
+        Logged::Unknown if unconfirmed.was_suspended => Some(VmGap::Unverified),
+        _ => None,
     }
 }
 
@@ -253,6 +341,12 @@ impl State {
             .iter()
             .filter_map(|id| self.nodes.get(id));
         members.map(|node| node.name.clone()).collect()
+    }
+
+    /// Why a VM must not continue by itself, as on a request for one of its ports. `None` if it may.
+    pub fn blocking_gap(&self, vm: &Vm) -> Option<VmGap> {
+        let &(boot, gap) = self.review.gaps.get(&vm.id)?;
+        (boot == vm.boot && gap != VmGap::Unverified).then_some(gap)
     }
 
     /// The gaps of the VMs that were neither started nor deleted since.

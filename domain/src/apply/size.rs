@@ -14,7 +14,7 @@ const MIN_MEMORY: u64 = 32 << 20;
 /// Maximum number of virtual processors.
 pub(super) const MAX_CPUS: u32 = 255;
 /// Largest size to which a disk can grow, in bytes. A size that QEMU refuses would prevent all later boots.
-const MAX_DISK: u64 = 64 << 40;
+pub(super) const MAX_DISK: u64 = 64 << 40;
 
 /// Refuses a size that no VM can have, or that does not go with the maxima.
 pub(super) fn check(size: Size, maxima: Option<Size>) -> Result<(), Rejection> {

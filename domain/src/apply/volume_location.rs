@@ -197,7 +197,10 @@ pub(super) fn finish_move(state: &mut State, command: &MoveVolume) -> Outcome {
         // A repeated command: the first one took effect. The node must not take the answer for a refusal.
         return Ok(Response::Volume(id));
     }
-    if volume.location != (VolumeLocation::Node { node: from, moves }) {
+    // A restored backup may place a volume on a node that has handed it over since, and that is then removed.
+    let is_found = volume.location == VolumeLocation::Lost { node: from }
+        && state.review.restored_at.is_some();
+    if volume.location != (VolumeLocation::Node { node: from, moves }) && !is_found {
         return Err(Rejection::WrongState {
             kind: ObjectKind::Volume,
             name: volume.name.clone(),

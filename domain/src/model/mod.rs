@@ -52,7 +52,9 @@ pub use template::*;
 pub use vm::*;
 pub use volume::*;
 
-pub use self::review::{FoundCondition, FoundVm, Review, Unconfirmed, VmGap};
+pub use self::review::{
+    FoundCondition, FoundHardware, FoundVm, Logged, Review, Unconfirmed, VmGap,
+};
 pub use self::state::{Forgotten, ObjectId, State, Tombstone};
 use crate::layout::layouts;
 

@@ -33,7 +33,19 @@ pub struct Review {
 pub struct Unconfirmed {
     pub boot: u64,
     pub was_suspended: bool,
+    pub logged: Logged,
     pub newest: Option<(NodeId, FoundVm)>,
+}
+
+/// What the restoring node's own log knew of a VM. This matters for a VM without a process: after a move or an eviction, no
+/// host has a record of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Logged {
+    /// There was no readable log.
+    Unknown,
+    Unchanged,
+    /// The VM has run, moved its disk or been deleted since the backup.
+    Changed,
 }
 
 /// Why the cluster cannot continue a VM.
@@ -43,6 +55,8 @@ pub enum VmGap {
     Missing,
     /// The VM was suspended into a snapshot that the state lacks.
     SuspendedSince,
+    /// The backup has the VM's suspension, but nothing shows whether that is the latest one.
+    Unverified,
 }
 
 /// What a host has of a VM. Of two hosts, the one with the greater value has the newer state.
@@ -50,6 +64,18 @@ pub enum VmGap {
 pub struct FoundVm {
     pub boot: u64,
     pub condition: FoundCondition,
+    pub hardware: FoundHardware,
+}
+
+/// The virtual hardware of a [`FoundVm`] in its last boot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FoundHardware {
+    pub cpus: u32,
+    pub memory_bytes: u64,
+    /// True if the CPUs and the memory are maxima, which the guest may not use fully.
+    pub has_maxima: bool,
+    /// 0 if the VM has no disk of its own.
+    pub disk_bytes: u64,
 }
 
 /// The condition of a [`FoundVm`].
@@ -77,8 +103,10 @@ impl FoundVm {
 
 layouts! {
     struct Review { restored_at, skipped_nodes, unreported, unconfirmed, gaps, duplicates, kept_vms, kept_snapshots }
-    struct Unconfirmed { boot, was_suspended, newest }
-    enum VmGap { 0: Missing, 1: SuspendedSince }
-    struct FoundVm { boot, condition }
+    struct Unconfirmed { boot, was_suspended, logged, newest }
+    enum Logged { 0: Unknown, 1: Unchanged, 2: Changed }
+    enum VmGap { 0: Missing, 1: SuspendedSince, 2: Unverified }
+    struct FoundVm { boot, condition, hardware }
+    struct FoundHardware { cpus, memory_bytes, has_maxima, disk_bytes }
     enum FoundCondition { 0: Held, 1: Suspended, 2: Ended, 3: Stopped, 4: Frozen, 5: Paused, 6: Running }
 }

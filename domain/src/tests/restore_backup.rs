@@ -120,10 +120,40 @@ fn restore(world: &mut World) {
     assert_eq!(codec::decode_state(&stored).unwrap(), world.state);
 }
 
+/// Restores `backup` on a node whose log has the world's present state.
+fn restore_beside_log(world: &mut World, backup: State) {
+    let log = std::mem::replace(&mut world.state, backup);
+    restore(world);
+    world.state.compare_with_log(&log);
+}
+
+fn hardware_of(spec: &VmSpec) -> FoundHardware {
+    FoundHardware {
+        cpus: spec.cpus,
+        memory_bytes: spec.memory_bytes,
+        has_maxima: false,
+        disk_bytes: spec.disk_bytes,
+    }
+}
+
+fn follow_with_nothing(world: &mut World) {
+    for node in Vec::from_iter(world.state.nodes.keys().copied()) {
+        follow(world, node, &[]);
+    }
+}
+
 fn follow(world: &mut World, node: NodeId, vms: &[(VmId, u64, FoundCondition)]) {
-    let vms = vms
-        .iter()
-        .map(|&(id, boot, condition)| (id, FoundVm { boot, condition }));
+    let hardware = hardware_of(&world.find("a").spec);
+    let vms = vms.iter().map(|&(id, boot, condition)| {
+        (
+            id,
+            FoundVm {
+                boot,
+                condition,
+                hardware,
+            },
+        )
+    });
     world.ok(ReportHost {
         node,
         vms: vms.collect(),
@@ -155,11 +185,12 @@ fn a_vm_that_was_resumed_since_keeps_running() {
     let found = FoundVm {
         boot: 2,
         condition: FoundCondition::Running,
+        hardware: hardware_of(&world.find("a").spec),
     };
+    restore(&mut world);
     let dry_run = world.state.conflicts_with_host(1, &[(id, found)].into());
     assert!(dry_run[0].contains("was resumed"), "{dry_run:?}");
 
-    restore(&mut world);
     follow(&mut world, 1, &[(id, 2, FoundCondition::Running)]);
     assert_eq!(
         (world.find("a").power, world.find("a").boot),
@@ -294,7 +325,7 @@ fn a_newer_node_counts_as_removed_only_after_its_removal() {
     restore(&mut world);
     assert!(!world.state.was_removed(node));
 
-    world.state.admit_newer_nodes(&newer);
+    world.state.compare_with_log(&newer);
     assert!(world.state.awaits_report(node));
     world.ok(DeleteNode {
         node: "n3".into(),
@@ -321,4 +352,135 @@ fn a_suspension_is_found_after_a_drain_and_missed_after_its_replacement() {
         assert_eq!(world.state.snapshots[&source].is_lost(), is_replaced);
         assert_eq!(conflicts(&world).contains("found on no node"), is_replaced);
     }
+}
+
+#[test]
+fn a_vm_keeps_the_sizes_that_it_got_since() {
+    for (boot, cpus) in [(1, None), (2, Some(7))] {
+        let (mut world, id) = with_vm();
+        let before = world.find("a").spec.clone();
+        restore(&mut world);
+
+        let hardware = FoundHardware {
+            cpus: 7,
+            disk_bytes: 4 * before.disk_bytes,
+            ..hardware_of(&before)
+        };
+        let found = FoundVm {
+            boot,
+            condition: FoundCondition::Stopped,
+            hardware,
+        };
+        world.ok(ReportHost {
+            node: 1,
+            vms: [(id, found)].into(),
+            ..Default::default()
+        });
+
+        // Within its boot, the backup's CPUs are a change that awaits the next one.
+        let spec = world.find("a").spec.clone();
+        assert_eq!(
+            (spec.cpus, spec.disk_bytes),
+            (cpus.unwrap_or(before.cpus), hardware.disk_bytes)
+        );
+    }
+}
+
+#[test]
+fn a_suspension_without_a_record_is_current_only_if_the_log_says_so() {
+    for (logged, conflict) in [
+        (Logged::Unchanged, ""),
+        (Logged::Changed, "was found on no node"),
+        (Logged::Unknown, "may have newer"),
+    ] {
+        let (mut world, _) = with_vm();
+        suspend(&mut world);
+        let backup = world.state.clone();
+        if logged == Logged::Changed {
+            world.resumed("a");
+            suspend(&mut world);
+        }
+
+        if logged == Logged::Unknown {
+            restore(&mut world);
+        } else {
+            restore_beside_log(&mut world, backup);
+        }
+        let snapshots = Vec::from_iter(world.state.snapshots.keys().copied());
+        world.ok(ReportHost {
+            node: 1,
+            snapshots,
+            ..Default::default()
+        });
+        follow_with_nothing(&mut world);
+
+        let listed = conflicts(&world);
+        assert!(
+            listed.contains(conflict) && listed.is_empty() == conflict.is_empty(),
+            "{logged:?}: {listed}"
+        );
+        assert_eq!(
+            world.state.blocking_gap(&world.find("a")).is_some(),
+            logged == Logged::Changed
+        );
+    }
+}
+
+#[test]
+fn a_disk_that_was_moved_before_the_backup_is_not_missing() {
+    let (mut world, id) = with_vm();
+    world.power("a", PowerAction::Stop).unwrap();
+    world.report(id, Phase::Stopped);
+    world.state.vms.change(&id, |vm| vm.disk = Some(Vec::new()));
+
+    let backup = world.state.clone();
+    restore_beside_log(&mut world, backup);
+    assert!(world.state.conflicts_with_host(1, &[].into()).is_empty());
+    follow_with_nothing(&mut world);
+    assert_eq!(conflicts(&world), "");
+}
+
+#[test]
+fn the_steps_since_the_backup_are_one_line_of_the_log() {
+    let (mut world, id) = with_vm();
+    world.state.vms.change(&id, |vm| {
+        vm.spec.checkpoints = CheckpointLimits {
+            count: 3,
+            bytes: MIB,
+        }
+    });
+    restore(&mut world);
+    follow(&mut world, 1, &[(id, 1, FoundCondition::Running)]);
+
+    let trail = world.find("a").trail.clone().unwrap();
+    assert_eq!(trail.steps(), 1);
+    assert!(
+        trail.gaps[0]
+            .step
+            .command
+            .contains("after the restored backup")
+    );
+}
+
+#[test]
+fn a_running_map_does_not_run_again() {
+    let (mut world, _) = with_vm();
+    let command = world.map_of(ForkSource::Vm("a".into()));
+    world.ok(command);
+    let backup = world.state.clone();
+    restore(&mut world);
+
+    assert!(
+        world
+            .state
+            .maps
+            .values()
+            .all(|map| matches!(map.state, MapState::Failed { .. }))
+    );
+    assert!(
+        backup
+            .conflicts_with_restored(&world.state)
+            .iter()
+            .any(|line| line.starts_with("map "))
+    );
 }

@@ -10,7 +10,7 @@ fn set(vm: &str, change: ServingChange) -> SetServing {
 }
 
 impl World {
-    fn resumed(&mut self, vm: &str) {
+    pub(super) fn resumed(&mut self, vm: &str) {
         let command = self.reset_command(vm, None);
         let operation = self.begun(command);
         self.children(operation, &[(0, "")]);

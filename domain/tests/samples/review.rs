@@ -7,6 +7,12 @@ use domain::{features::RESTORE_REVIEW, *};
 const FOUND: FoundVm = FoundVm {
     boot: 3,
     condition: FoundCondition::Frozen,
+    hardware: FoundHardware {
+        cpus: 2,
+        memory_bytes: 6,
+        has_maxima: true,
+        disk_bytes: 8,
+    },
 };
 
 pub fn proposal() -> (String, Proposal) {
@@ -29,6 +35,7 @@ pub fn state() -> (String, State) {
     let unconfirmed = Unconfirmed {
         boot: 2,
         was_suspended: true,
+        logged: Logged::Changed,
         newest: Some((1, FOUND)),
     };
     let review = Review {

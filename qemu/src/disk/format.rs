@@ -2,7 +2,11 @@
 //!
 //! The command line uses this module before an upload, the agent after it.
 
-use std::io::{self, Read, Seek, SeekFrom};
+use std::{
+    fs::File,
+    io::{self, Read, Seek, SeekFrom},
+    path::Path,
+};
 
 use os::compression::Compression;
 
@@ -222,6 +226,21 @@ pub fn qcow2_virtual_bytes(file: &mut (impl Read + Seek)) -> io::Result<u64> {
     file.seek(SeekFrom::Start(24))?;
     file.read_exact(&mut size)?;
     Ok(u64::from_be_bytes(size))
+}
+
+/// Like [`qcow2_virtual_bytes`], for a layer of a VM's disk. Returns `None` if the file is gone or has no header, as after
+/// a power failure.
+pub fn layer_virtual_bytes(path: &Path) -> io::Result<Option<u64>> {
+    let Some(file) = os::files::if_there(File::open(path))? else {
+        return Ok(None);
+    };
+
+    let mut header = Vec::new();
+    file.take(32).read_to_end(&mut header)?;
+    if header.len() < 32 || !header.starts_with(&complete::QCOW2_MAGIC) {
+        return Ok(None);
+    }
+    qcow2_virtual_bytes(&mut io::Cursor::new(header)).map(Some)
 }
 
 /// Returns whether a file begins with text in UTF-8.

@@ -178,7 +178,7 @@ fn restore(world: &mut World, backup: &State) -> anyhow::Result<()> {
     let mut state = backup.clone();
     state.restore_backup(time::wall_clock().as_millis() as u64, Users::Revoke);
     state.inherit_bucket(Ulid::new().random());
-    state.admit_newer_nodes(&newest);
+    state.compare_with_log(&newest);
 
     let incarnation = Ulid::new();
     for host in world.hosts.values_mut().filter(|host| !host.is_gone) {

@@ -191,8 +191,9 @@ impl StoppedNode {
         let restored = self.restored_state(backup, Users::Keep)?;
         let found = recorded_vms(&Layout::at(self.data.root()))?;
 
-        let mut conflicts = backup.state.conflicts_with_host(self.identity.node, &found);
+        let mut conflicts = restored.conflicts_with_host(self.identity.node, &found);
         conflicts.extend(backup.state.conflicts_with_restored(&restored));
+        conflicts.extend(self.newer_volumes(&backup.state));
         if self.inspect().is_err() {
             conflicts.push(
                 "this node has no readable log, so nodes that joined after the backup cannot follow, and their VMs \
@@ -201,6 +202,22 @@ impl StoppedNode {
             );
         }
         Ok(conflicts)
+    }
+
+    /// The conflicts with the volumes that this host has, although `backup` places them elsewhere.
+    fn newer_volumes(&self, backup: &State) -> Vec<String> {
+        let folders = self.data.root().join(common::backup::VOLUMES_FOLDER);
+        let elsewhere = backup
+            .volumes
+            .values()
+            .filter(|volume| volume.node().is_some_and(|node| node != self.identity.node));
+        elsewhere
+            .filter(|volume| folders.join(volume.id.to_string()).exists())
+            .map(|volume| format!(
+                "volume {} has come to this host after the backup: it is usable once its former node has followed or is removed",
+                volume.name
+            ))
+            .collect()
     }
 
     fn restored_state(&self, backup: &Backup, users: Users) -> Result<State, RecoveryError> {
@@ -221,15 +238,15 @@ impl StoppedNode {
         state.inherit_bucket(Ulid::new().random());
         state.put_replacement(now, known.map(|known| known.replacement));
         let me = self.identity.node;
-        let name = &self.identity.name;
         if !state.nodes.contains_key(&me) {
+            let name = &state.free_node_name(&self.identity.name, me);
             state
                 .admit(now, Some(me), name, &self.identity.advertise)
                 .map_err(RecoveryError::Refused)?;
         }
         // A lost log is a usual reason for a restore. `conflicts` reports it.
         if let Ok(stored) = self.inspect() {
-            state.admit_newer_nodes(&stored.app);
+            state.compare_with_log(&stored.app);
         }
         Ok(state)
     }

@@ -103,6 +103,10 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
         let mut candidates = present.without(&kept);
         if let Some(period) = state.disposable_period(cluster.now()) {
             keep_only(&mut candidates, &period);
+            // The name of an image's file says nothing about its age.
+            candidates
+                .images
+                .retain(|name| is_of(&period, &engine.layout.image(name)));
         }
         let records = [earlier_records, records(&engine)?];
         let own_layers = layers_without_checksums(&state, here, &records[1]);

@@ -1,6 +1,6 @@
 //! Changes, pauses, resumes and ends sandboxes.
 
-use domain::{Power, State, Vm, VmId, VmSource, features::BOOT_DISK};
+use domain::{Power, State, Vm, VmGap, VmId, VmSource, features::BOOT_DISK};
 use guest::sandbox::What;
 use hyper::StatusCode;
 use proto::v1::{
@@ -110,6 +110,12 @@ pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answ
         ));
     }
 
+    check_gap(
+        &team.caller.agent.state(),
+        &sandbox.vm,
+        options.memory == Some(false),
+    )?;
+
     // The size comes first where possible: a refusal then changes nothing, and the resume finds a node with room.
     let size = size::difference(&sandbox.vm.spec, options.cpu_count, options.memory_size);
     if sandbox.is_paused() && !size::needs_resume(&sandbox.vm, size) {
@@ -130,6 +136,17 @@ pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answ
     };
     let access = team.hand_over(&team.find(id).await?).await?;
     Ok(answer::json(status, &access))
+}
+
+/// Refuses to give up the state that a sandbox has reached after a restored backup. A client may give up only the memory.
+fn check_gap(state: &State, vm: &Vm, drops_memory: bool) -> Result<(), Status> {
+    match state.blocking_gap(vm) {
+        None => Ok(()),
+        Some(VmGap::SuspendedSince) if drops_memory => Ok(()),
+        Some(_) => Err(Status::failed_precondition(
+            "the cluster was restored from a backup that lacks this sandbox's latest state: `fpagent status` says how to settle that",
+        )),
+    }
 }
 
 async fn resume(team: &Team, sandbox: &Sandbox, drops_memory: bool) -> Result<(), Status> {

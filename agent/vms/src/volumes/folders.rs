@@ -24,7 +24,7 @@ use rustix::fs::{StatVfsMountFlags, getxattr, statvfs};
 use super::{errors::VolumeError, shared::SharedFolder, trash::Trash};
 
 /// The folder of volumes in the data directory.
-pub const FOLDER: &str = "volumes";
+pub const FOLDER: &str = common::backup::VOLUMES_FOLDER;
 const ARRIVING: &str = "arriving";
 
 /// Held by the thread that checks a host folder, so that a folder that hangs takes only one thread.

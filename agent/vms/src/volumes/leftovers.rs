@@ -3,7 +3,7 @@
 
 use std::{io, time::Duration};
 
-use domain::{MoveVolume, ObjectId, Purged, Volume, VolumeLocation};
+use domain::{MoveVolume, NodeId, ObjectId, Purged, Volume, VolumeLocation};
 use os::failpoint;
 use proto::peer::VolumeVersion;
 use tokio::{fs::try_exists, time::timeout};
@@ -77,13 +77,21 @@ pub(super) async fn settle_old_copy(
     slot: &Slot,
     volume: &Volume,
 ) -> Result<(), VolumeError> {
-    let VolumeLocation::Node { node, moves } = volume.location else {
-        return Ok(());
-    };
     let folder = servers.folders.of(slot.id);
     if !try_exists(&folder).await? {
         return Ok(());
     }
+
+    let is_restored = servers.cluster.state().review.restored_at.is_some();
+    let (node, moves) = match volume.location {
+        VolumeLocation::Node { node, moves } => (node, moves),
+        VolumeLocation::Lost { node }
+            if is_restored && !is_exported(servers, slot, volume).await? =>
+        {
+            return repeat_move(servers, slot, node, 0).await;
+        }
+        _ => return Ok(()),
+    };
 
     let cluster = &servers.cluster;
     let mut peer = cluster.peers.volume_client(node)?;
@@ -102,25 +110,28 @@ pub(super) async fn settle_old_copy(
             failpoint::reached("volume.confirmed");
             folders::delete(&servers.folders.local, folder).await?;
         }
-        (false, false) => {
-            tracing::warn!(volume = %slot.id, "the restored state lacks the move of a volume to this node; repeating it");
-            servers
-                .propose(
-                    MoveVolume {
-                        volume: slot.id,
-                        from: node,
-                        to: cluster.here(),
-                        moves,
-                    }
-                    .into(),
-                )
-                .await?;
-        }
+        (false, false) => repeat_move(servers, slot, node, moves).await?,
         _ => {
             tracing::warn!(volume = %slot.id, "keeping a copy of another node's volume; see `fpagent doctor`")
         }
     }
     Ok(())
+}
+
+async fn repeat_move(
+    servers: &Servers,
+    slot: &Slot,
+    from: NodeId,
+    moves: u64,
+) -> Result<(), VolumeError> {
+    tracing::warn!(volume = %slot.id, "the restored state lacks the move of a volume to this node; repeating it");
+    let command = MoveVolume {
+        volume: slot.id,
+        from,
+        to: servers.cluster.here(),
+        moves,
+    };
+    servers.propose(command.into()).await
 }
 
 /// True if no guest has used this node's copy since it was sent to another node.
