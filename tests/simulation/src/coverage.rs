@@ -1,7 +1,9 @@
 //! Counts the checks and the rare events of a run. A check that never applies passes, too, so CI fails unless its runs
 //! reach every mark.
 
-use domain::{OperationKind, Power, State};
+use std::sync::Arc;
+
+use domain::{OperationKind, Phase, Power, State, Vm};
 
 use crate::runtime::trace;
 
@@ -41,10 +43,13 @@ marks! {
     Checkpoint: "checkpoints",
     Crash: "crashes at failpoints",
     DeadNode: "removed dead nodes",
+    DeletedInOperation: "VMs deleted during an operation",
     Departure: "departures",
     DiskBoot: "boots from a used disk",
     Eviction: "evictions",
+    EvictionOfPromise: "dry evictions of promised copies",
     Expiry: "expired VMs",
+    ExpiryInUse: "dry expiries of snapshots in use",
     Failover: "failovers",
     FailoverChoice: "failovers with several snapshots",
     Fault: "faults",
@@ -55,6 +60,7 @@ marks! {
     QuotaRescue: "rescues beyond a quota",
     ReassignedChild: "reassigned children",
     ReassignedResume: "reassigned resumes",
+    RemovalWithCopies: "dry removals of nodes whose guests have older copies",
     RescueSuspension: "suspensions in a departure",
     Reset: "resets and undos",
     Restore: "restored backups",
@@ -82,6 +88,8 @@ impl Mark {
 /// Counts the rare events that no check looks for.
 pub fn count_events(before: &State, state: &State) {
     for (_, then, now) in state.vms.all().differences(before.vms.all()) {
+        let is_busy = |vm: &Arc<Vm>| vm.phase == Phase::Pending || before.has_operation(vm.id);
+        Mark::DeletedInOperation.count_if(now.is_none() && then.is_some_and(is_busy));
         let Some((then, now)) = then.zip(now) else {
             continue;
         };

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use domain::{Ha, NodeId, OperationState, Phase, Power, Vm};
+use domain::{Ha, NodeId, OperationState, Phase, Power, Vm, VmId};
 use futures::FutureExt as _;
 use proto::v1::{self, PowerAction, keep::HowLong, undo_request::Target};
 
@@ -27,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub enum Scenario {
     Crashes,
+    Deletions,
     Departure,
     EarlyCopy,
     Failover,
@@ -37,6 +38,7 @@ pub enum Scenario {
     OneWayLinks,
     Reassignment,
     Restore,
+    SecondCopies,
 }
 
 impl Scenario {
@@ -44,6 +46,7 @@ impl Scenario {
         use Mark::*;
         match self {
             Self::Crashes => &[Crash, DiskBoot],
+            Self::Deletions => &[DeletedInOperation],
             Self::Departure => &[Departure, Quota, QuotaRescue, RescueSuspension, SplitGroup],
             Self::EarlyCopy => &[UnsyncedHolder, Eviction],
             Self::Failover => &[FailoverChoice],
@@ -54,6 +57,7 @@ impl Scenario {
             Self::OneWayLinks => &[OneWayLink],
             Self::Reassignment => &[ReassignedChild, ReassignedResume],
             Self::Restore => &[Restore],
+            Self::SecondCopies => &[EvictionOfPromise, ExpiryInUse, RemovalWithCopies],
         }
     }
 
@@ -64,6 +68,7 @@ impl Scenario {
 
         let steer = match self {
             Self::Crashes => crashes,
+            Self::Deletions => deletions,
             Self::Departure => departure,
             Self::EarlyCopy => early_copy,
             Self::Failover => failover,
@@ -74,6 +79,7 @@ impl Scenario {
             Self::OneWayLinks => one_way_links,
             Self::Reassignment => reassignment,
             Self::Restore => restore,
+            Self::SecondCopies => second_copies,
         };
         steer(&mut world)?;
         operator::revive(&mut world)?;
@@ -124,6 +130,38 @@ fn crashes(world: &mut World) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Deletes VMs at many moments of their forks, resumes and moves, on a node with a slow disk.
+fn deletions(world: &mut World) -> anyhow::Result<()> {
+    let parent = create(world, 1)?;
+    let template = snapshot(world, &parent, 4)?;
+    let fork_to = |node| v1::ForkRequest {
+        node: name(node),
+        ..workload::forks(template.clone(), 1)
+    };
+
+    for delay in (0..8).map(|step| Duration::from_millis(step * 20)) {
+        let suspended = world.demand(fork_to(SPOT))?;
+        world.demand(workload::suspension(suspended.clone()))?;
+        let elsewhere = world.demand(fork_to(1))?;
+        world.wait_for_rest()?;
+
+        begin(world, fork_to(SPOT).into());
+        begin(world, workload::power(suspended, PowerAction::Resume));
+        begin(world, workload::moving(elsewhere, name(SPOT)));
+        world.run_for(delay)?;
+        during(world, Kind::StalledDisk, SPOT, |world| {
+            for vm in world.state().vms.all().keys().map(VmId::to_string) {
+                if vm != parent {
+                    begin(world, workload::deletion(vm));
+                }
+            }
+            world.run_for(SECOND / 2)
+        })?;
+        world.wait_for_rest()?;
+    }
+    scenario::delete_everything(world)
 }
 
 /// A node with every kind of VM leaves a cordoned cluster with full quotas, whose leader restarts meanwhile.
@@ -210,11 +248,7 @@ fn failover(world: &mut World) -> anyhow::Result<()> {
 fn forced_removal(world: &mut World) -> anyhow::Result<()> {
     let vms = populate(world)?;
     let saved = snapshot(world, &vms.running, 2)?;
-    world.demand(v1::ResetVmRequest {
-        vm: vms.running.clone(),
-        snapshot: saved,
-        ..Default::default()
-    })?;
+    world.demand(workload::resetting(vms.running.clone(), saved))?;
     world.demand(workload::forced_removal(name(SPOT)))?;
     world.run_until("the end of its agent", TIMEOUT, |world| {
         Ok(world.hosts[&SPOT].is_gone)
@@ -420,6 +454,28 @@ fn restore(world: &mut World) -> anyhow::Result<()> {
     world.demand(workload::moving(vms.protected, name(newer)))?;
     world.demand(workload::suspension(vms.running))?;
     operator::restore_and_return(world, &backup)
+}
+
+/// A VM goes through all its states while its saved ones have second copies. The dry runs judge each step.
+fn second_copies(world: &mut World) -> anyhow::Result<()> {
+    world.demand(workload::copy_everything())?;
+    let vm = create(world, SPOT)?;
+    let saved = snapshot(world, &vm, 0)?;
+    for request in [
+        workload::suspension(vm.clone()),
+        workload::power(vm.clone(), PowerAction::Resume),
+        workload::resetting(vm.clone(), saved).into(),
+        workload::power(vm.clone(), PowerAction::Stop),
+        workload::moving(vm.clone(), name(1)),
+    ] {
+        world.demand(request)?;
+        world.wait_for_rest()?;
+    }
+
+    // The disk has no record on its new node, which must still trust it after a reboot.
+    during(world, Kind::PowerFailure, 1, |_| Ok(()))?;
+    world.wait_for_health()?;
+    world.demand(workload::moving(vm, name(2))).map(drop)
 }
 
 struct Population {

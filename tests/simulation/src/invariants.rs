@@ -177,6 +177,24 @@ fn check_holders(snapshot: &Snapshot, hosts: &Hosts) {
     }
 }
 
+/// True for a snapshot that a user would miss: one with a name, or the state of a suspended VM.
+fn is_saved_work(state: &State, snapshot: &Snapshot) -> bool {
+    let is_suspension = state.vms.get(&snapshot.vm.vm).is_some_and(|vm| {
+        vm.power == Power::Suspended && vm.source.snapshot() == Some(snapshot.id)
+    });
+    is_suspension || snapshot.name.is_some()
+}
+
+/// How many nodes must have a snapshot, by the manual. 0 if nothing was promised.
+pub fn promised_copies(state: &State, snapshot: &Snapshot) -> usize {
+    let wants_second = state.second_copies == SecondCopies::All && is_saved_work(state, snapshot);
+    match snapshot.replicas {
+        0 if wants_second && !snapshot.is_in_bucket => 2,
+        1 if snapshot.is_in_bucket => 0,
+        replicas => replicas as usize,
+    }
+}
+
 /// Describes a sync or a copy that a snapshot was promised, and lacks.
 fn missing_copy(state: &State, snapshot: &Snapshot) -> Option<String> {
     let image = state.images.get(&snapshot.spec.image)?;
@@ -184,30 +202,27 @@ fn missing_copy(state: &State, snapshot: &Snapshot) -> Option<String> {
         return None;
     }
 
-    let is_suspension = state.vms.get(&snapshot.vm.vm).is_some_and(|vm| {
-        vm.power == Power::Suspended && vm.source.snapshot() == Some(snapshot.id)
-    });
-    let is_saved_work = is_suspension || snapshot.name.is_some();
-    let promised = match snapshot.replicas {
-        0 if is_saved_work
-            && state.second_copies == SecondCopies::All
-            && !snapshot.is_in_bucket =>
-        {
-            2
-        }
-        1 if snapshot.is_in_bucket => 0,
-        replicas => replicas as usize,
-    };
     let possible = state
         .nodes
         .values()
         .filter(|node| node.drain.is_none())
         .count();
+    let expected = promised_copies(state, snapshot)
+        .min(possible)
+        .max(snapshot.nodes.len());
+    let lacks_copy = snapshot.durable_nodes().count() < expected;
+    let lacks_upload =
+        is_saved_work(state, snapshot) && state.bucket.is_some() && !snapshot.is_in_bucket;
+    if !lacks_copy && !lacks_upload {
+        return None;
+    }
 
-    let lacks_copy =
-        snapshot.durable_nodes().count() < promised.min(possible).max(snapshot.nodes.len());
-    let lacks_upload = is_saved_work && state.bucket.is_some() && !snapshot.is_in_bucket;
-    (lacks_copy || lacks_upload).then(|| { let Snapshot { id, nodes, copies, .. } = snapshot; format!("snapshot {id} lacks a sync, a copy or its upload: it is on {nodes:?}, and meant for {copies:?}") })
+    let Snapshot {
+        id, nodes, copies, ..
+    } = snapshot;
+    Some(format!(
+        "snapshot {id} lacks a sync, a copy or its upload: it is on {nodes:?}, and meant for {copies:?}"
+    ))
 }
 
 /// True if a VM should have been deleted by now.

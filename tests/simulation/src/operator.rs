@@ -91,6 +91,8 @@ pub fn depart(world: &mut World, node: NodeId) -> anyhow::Result<()> {
 pub fn revive(world: &mut World) -> anyhow::Result<()> {
     event!("reviving all VMs");
     tidy_up(world)?;
+    // A disk that nothing holds on to must have time to vanish.
+    world.run_for(Duration::from_millis(200))?;
     send_all(world, |world| reunion(&world.state()))?;
     send_all(world, |world| {
         let state = world.state();

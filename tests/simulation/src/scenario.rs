@@ -39,6 +39,7 @@ pub fn run(span: Duration) -> anyhow::Result<World> {
     liveness::check(&mut world, lost_after)?;
 
     world.wait_for_health()?;
+    world.oracle.note_rest();
     operator::delete_ruins(&mut world)?;
     let restores = chance::one_in(3);
     if restores {
@@ -104,6 +105,9 @@ fn stress(world: &mut World, span: Duration) -> anyhow::Result<Arc<State>> {
                 chance::pick(state.vms.values().filter(|vm| vm.spec.checkpoints.is_on()))
             {
                 world.end_step(vm);
+            }
+            if chance::one_in(4) {
+                world.collect_garbage();
             }
         }
         if time::now() < backup_time {

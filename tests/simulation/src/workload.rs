@@ -309,13 +309,19 @@ fn reset(state: &State) -> Option<Request> {
     let snapshot = chance::pick(snapshots.filter(|snapshot| snapshot.lineage == vm.lineage))?;
 
     let request = v1::ResetVmRequest {
-        vm: vm.id.to_string(),
-        snapshot: format!("@{}", snapshot.id),
         paused: chance::one_in(6),
-        request_id: request_id(),
-        ..Default::default()
+        ..resetting(vm.id.to_string(), format!("@{}", snapshot.id))
     };
     Some(request.into())
+}
+
+pub fn resetting(vm: String, snapshot: String) -> v1::ResetVmRequest {
+    v1::ResetVmRequest {
+        vm,
+        snapshot,
+        request_id: request_id(),
+        ..Default::default()
+    }
 }
 
 fn move_vm(state: &State) -> Option<Request> {

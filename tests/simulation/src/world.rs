@@ -185,6 +185,9 @@ impl World {
 
         self.oracle.observe(&state, &self.hosts);
         coverage::count_events(&before, &state);
+        if self.size == Size::Small {
+            self.oracle.try_requests();
+        }
         if self.size != Size::Large {
             let changed = state.snapshots.differences(&before.snapshots);
             for snapshot in changed.filter_map(|(_, _, now)| now) {
@@ -268,10 +271,20 @@ impl World {
         })?;
 
         Mark::Rest.count();
+        self.collect_garbage();
         for snapshot in self.state().snapshots.values() {
             invariants::check_durability(snapshot, &self.hosts);
         }
         self.run_for(time::TICK)
+    }
+
+    /// Lets all nodes look for unused files now. That is safe at any moment, but most runs end before the regular search.
+    pub fn collect_garbage(&self) {
+        for host in self.hosts.values() {
+            if let Some(node) = host.node().cloned() {
+                host.spawn(async move { node.storage.left_over.notify_one() });
+            }
+        }
     }
 
     /// Sends a request that must succeed. Returns the id of what it has created.

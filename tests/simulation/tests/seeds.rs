@@ -65,6 +65,7 @@ macro_rules! scenarios {
 mod directed {
     scenarios!(
         crashes,
+        deletions,
         departure,
         early_copy,
         failover,
@@ -74,7 +75,8 @@ mod directed {
         missed_deadline,
         one_way_links,
         reassignment,
-        restore
+        restore,
+        second_copies
     );
 }
 

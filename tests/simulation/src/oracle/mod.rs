@@ -3,6 +3,7 @@
 mod changes;
 mod consent;
 mod contents;
+mod dry_runs;
 mod guests;
 mod limits;
 mod losses;
@@ -107,6 +108,16 @@ impl Oracle {
             .and_then(|()| transition.check())
             .and_then(|()| limits::check(&before, state));
         verdict.unwrap_or_else(trace::violate);
+    }
+
+    /// Judges what the newest state would accept.
+    pub fn try_requests(&self) {
+        dry_runs::check(&self.state()).unwrap_or_else(trace::violate);
+    }
+
+    /// Call this when no request can be under way any more. Changes of all VMs are then judged again.
+    pub fn note_rest(&self) {
+        self.0.lock().uncertain.clear();
     }
 
     /// Takes what has happened to a guest. While `is_restoring`, the cluster acts on a backup, and may end no guest.
