@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use domain::{Ha, NodeId, OperationState, Phase, Power, Vm, VmId};
+use domain::{Ha, NodeId, OperationState, Phase, Power, Vm};
 use futures::FutureExt as _;
 use proto::v1::{self, PowerAction, keep::HowLong, undo_request::Target};
 
@@ -132,29 +132,45 @@ fn crashes(world: &mut World) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deletes VMs at many moments of their forks, resumes and moves, on a node with a slow disk.
+/// Deletes VMs at many moments of their forks, resumes and moves, while the source or the target is slow.
 fn deletions(world: &mut World) -> anyhow::Result<()> {
-    let parent = create(world, 1)?;
+    let parent = create(world, 2)?;
     let template = snapshot(world, &parent, 4)?;
     let fork_to = |node| v1::ForkRequest {
         node: name(node),
         ..workload::forks(template.clone(), 1)
     };
 
-    for delay in (0..8).map(|step| Duration::from_millis(step * 20)) {
+    let faults = [(Kind::Hang, 2), (Kind::StalledDisk, SPOT)]
+        .into_iter()
+        .cycle();
+    for (step, (kind, node)) in (0..8).zip(faults) {
         let suspended = world.demand(fork_to(SPOT))?;
         world.demand(workload::suspension(suspended.clone()))?;
         let elsewhere = world.demand(fork_to(1))?;
         world.wait_for_rest()?;
 
-        begin(world, fork_to(SPOT).into());
+        let siblings = v1::ForkRequest {
+            node: name(SPOT),
+            ..workload::forks(parent.clone(), 2)
+        };
+        begin(world, siblings.into());
+        let boots = v1::ForkRequest {
+            boot_disk: true,
+            count: 2,
+            ..fork_to(SPOT)
+        };
+        begin(world, boots.into());
         begin(world, workload::power(suspended, PowerAction::Resume));
         begin(world, workload::moving(elsewhere, name(SPOT)));
-        world.run_for(delay)?;
-        during(world, Kind::StalledDisk, SPOT, |world| {
-            for vm in world.state().vms.all().keys().map(VmId::to_string) {
-                if vm != parent {
-                    begin(world, workload::deletion(vm));
+        world.run_for(Duration::from_millis(step * 15))?;
+        during(world, kind, node, |world| {
+            world.run_for(SECOND / 20)?;
+
+            // One child stays, so that its fork goes on.
+            for vm in world.state().vms.values() {
+                if vm.id.to_string() != parent && !vm.name.ends_with("-2") {
+                    begin(world, workload::deletion(vm.id.to_string()));
                 }
             }
             world.run_for(SECOND / 2)

@@ -34,6 +34,8 @@ impl Contents {
                 self.note_capture(call, &snapshot.vm, id);
                 Ok(())
             }
+            // Such a child has only its source's disk, which `guests` checks.
+            (Request::Fork(fork), _) if fork.boot_disk => Ok(()),
             (Request::Fork(fork), Answer::Forked(response)) => {
                 if fork.source.starts_with('@') {
                     return self.check_children(&fork.source, response);

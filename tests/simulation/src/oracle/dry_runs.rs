@@ -55,7 +55,18 @@ fn remove_node(state: &State, node: NodeId) -> Verdict {
         return Ok(());
     };
 
-    for vm in state.vms.values() {
+    // A removal can fail a fork, whose client then gets no children.
+    let is_open = |id| {
+        state
+            .operations
+            .get(&id)
+            .is_some_and(|fork| fork.state == OperationState::Open)
+    };
+    for vm in state
+        .vms
+        .values()
+        .filter(|vm| !vm.operation.is_some_and(is_open))
+    {
         let kept = next.vms.get(&vm.id);
         if kept.is_none_or(|kept| (kept.power, kept.source) != (vm.power, vm.source)) {
             return Err(format!("would lose work of {}", vm.id));
