@@ -47,6 +47,7 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
         actions: Vec::new(),
         reports: Vec::new(),
         claims: Vec::new(),
+        captured: with_unreported_capture(state, node),
         missing_images: BTreeSet::new(),
         missing_snapshots: BTreeSet::new(),
         awaited_snapshots: BTreeSet::new(),
@@ -76,6 +77,8 @@ struct Planner<'a> {
     actions: Vec<Action>,
     reports: Vec<VmReport>,
     claims: Vec<VmId>,
+    /// The VMs whose records must stay as they are: see [`with_unreported_capture`].
+    captured: BTreeSet<VmId>,
     missing_images: BTreeSet<ImageId>,
     /// Needed snapshots that only other nodes have.
     missing_snapshots: BTreeSet<SnapshotId>,
@@ -120,6 +123,7 @@ impl Planner<'_> {
 
         match action {
             Action::Boot { .. } if vm.tentative.is_some() => self.claims.push(vm.id),
+            Action::Boot { .. } if self.captured.contains(&vm.id) => {}
             Action::Boot { .. } if self.state.lacks_devices(vm) => {}
             // An outdated state may name devices that another VM or the host has by now.
             Action::Boot { .. } if vm.spec.has_devices() && !self.observed.caught_up => {}
@@ -153,10 +157,9 @@ impl Planner<'_> {
     /// Destroys only VMs with a tombstone: a VM that the state does not contain may be newer than a restored state.
     fn destroy_deleted_vms(&mut self) {
         let tombstones = &self.state.tombstones;
-        let captured = with_unreported_capture(self.state, self.node);
         for (id, status) in &self.observed.vms {
             let is_unidentified = status.phase == VmPhase::Unknown && !status.is_unresponsive();
-            if status.busy || is_unidentified || captured.contains(id) {
+            if status.busy || is_unidentified || self.captured.contains(id) {
                 continue;
             }
             let has_left =

@@ -35,7 +35,7 @@ pub(super) fn belongs_to_fork(state: &State, vm: &Vm) -> bool {
 }
 
 /// Returns the VMs whose capture may still reach the state. Until then, only a VM's record refers to the older layers
-/// that the snapshot shares with it, so the record must outlive the VM's deletion.
+/// that the snapshot shares with it, so neither the VM's deletion nor its next boot may replace the record.
 pub(super) fn with_unreported_capture(state: &State, node: NodeId) -> BTreeSet<VmId> {
     let open = state.operations.values().filter(|operation| {
         operation.node == node

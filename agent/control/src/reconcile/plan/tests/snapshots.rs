@@ -296,6 +296,35 @@ fn a_deleted_vm_stays_until_its_capture_is_reported() {
 }
 
 #[test]
+fn a_vm_boots_again_only_once_its_capture_is_reported() {
+    let id = OperationId(1 << 20);
+    let (mut state, mut observed) = (State::new(), idle_node());
+    let restarted = vm(1, Power::Running, Phase::Pending, 2, 1, VmSource::Image);
+    observed.images.insert(restarted.spec.image);
+    state.vms.insert(restarted.id, Arc::new(restarted));
+    state.operations.insert(id, Arc::new(operation(id, 100)));
+    observed.operations.insert(id);
+
+    let reported = snapshot(id.snapshot().0, on_disk());
+    let unreported = Snapshot {
+        content: None,
+        ..reported.clone()
+    };
+    for (snapshot, boots) in [(unreported, false), (reported, true)] {
+        state.snapshots.insert(id.snapshot(), Arc::new(snapshot));
+        let actions = plan(&state, NODE, 50, &observed);
+        assert_eq!(
+            actions.contains(&Action::Boot {
+                vm: VmId(1),
+                boot: 2
+            }),
+            boots,
+            "{actions:?}"
+        );
+    }
+}
+
+#[test]
 fn a_node_trims_only_files_of_which_it_knows_all_uses() {
     let layered = |id, files: &[u128], node| {
         let mut snapshot = snapshot(id, on_disk());
