@@ -1,7 +1,14 @@
 //! What must hold after every step, and what must hold once the faults have ended. The models of guests check more: see
 //! `Processes::run` and `Machine`.
 
-use std::{collections::BTreeMap, fs, io::IoSlice, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    io::IoSlice,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use domain::{
     Life, NodeId, OperationState, Phase, Power, Published, SecondCopies, Snapshot, State, Vm, VmId,
@@ -257,7 +264,9 @@ pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
     }
 
     let mut running = BTreeMap::<VmId, NodeId>::new();
+    let mut with_process = BTreeSet::new();
     processes.for_each(|_, process| {
+        with_process.extend(id_of(process));
         if process.executes() {
             running.extend(id_of(process).map(|id| (id, process.host)));
         }
@@ -270,9 +279,10 @@ pub fn unfinished_work(state: &State, processes: &Processes) -> Option<String> {
         let runs = running.contains_key(&vm.id);
         let is_settled = match (vm.phase, vm.power) {
             (Phase::Running, Power::Running) => runs,
-            (Phase::Paused, Power::Paused)
-            | (Phase::Suspended, Power::Suspended)
-            | (Phase::Stopped | Phase::Failed, _) => !runs,
+            (Phase::Paused, Power::Paused) => !runs,
+            (Phase::Suspended, Power::Suspended) | (Phase::Stopped | Phase::Failed, _) => {
+                !with_process.contains(&vm.id)
+            }
             // Its restart policy keeps trying.
             (Phase::Restarting, _) => state
                 .images

@@ -79,7 +79,14 @@ impl<'a> Fork<'a> {
 
         // Running children would slow down those that still load, so all start in one batch, unless some stall.
         loop {
-            let batch = self.load(&mut loading).await?;
+            let batch = match self.load(&mut loading).await {
+                Ok(batch) => batch,
+                Err(problem) => {
+                    // The children fail, but stay. A move would take a loaded process for their guest, and let it run.
+                    loading.abandon(self.job).await;
+                    return Err(problem);
+                }
+            };
             let results = self.start(batch, &mut snapshot).await;
             if loading.is_complete() {
                 return self.report(snapshot.protection, results).await;

@@ -172,6 +172,11 @@ impl Processes {
 
         let name = process.name.clone();
         event!("node{} runs {name}", process.host);
+        if process.boot.is_none() {
+            trace::violate(format!(
+                "{name} runs in a process that has not become the VM"
+            ));
+        }
         if let Err(problem) = guest.check_memory() {
             trace::violate(format!("{name} runs with damaged memory: {problem}"));
         }

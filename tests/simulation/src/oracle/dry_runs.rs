@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use domain::{
     Actor, Candidate, Command, DeleteNode, Evict, Eviction, EvictionGround, Expire, Holding, Life,
-    NodeId, OperationId, OperationState, Power, PowerAction, Proposal, ResetVm, SetPower, State,
-    Vm,
+    NodeId, OperationId, OperationKind, OperationState, Power, PowerAction, Proposal, ResetVm,
+    SetPower, State, Vm,
 };
 
 use super::{Verdict, limits};
@@ -147,7 +147,7 @@ fn run(state: &State, vm: &Vm) -> Verdict {
     attempt(state, command).map_or(Ok(()), |next| limits::check(state, &next))
 }
 
-/// The end of a snapshot's lifetime takes nothing from a VM or an open operation.
+/// The end of a snapshot's lifetime takes nothing from a VM or an open reset.
 fn expire_snapshots(state: &State) -> Verdict {
     let mut mortal = state.clone();
     for snapshot in state.snapshots.values().filter(|one| one.name.is_some()) {
@@ -163,7 +163,7 @@ fn expire_snapshots(state: &State) -> Verdict {
     let open = next
         .operations
         .values()
-        .filter(|one| one.state == OperationState::Open);
+        .filter(|one| one.state == OperationState::Open && one.kind == OperationKind::Reset);
     let sources = next.vms.values().filter_map(|vm| vm.source.snapshot());
     for id in open.map(|one| one.snapshot).chain(sources) {
         let Some(needed) = state.snapshots.get(&id) else {
