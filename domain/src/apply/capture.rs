@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{
     command::CreateSnapshot,
-    features::{HISTORY, SECOND_COPIES},
-    ids::{OperationId, SnapshotId},
+    features::{HISTORY, RESCUES, SECOND_COPIES},
+    ids::{OperationId, SnapshotId, VmId},
     kind::ObjectKind,
-    model::{Life, Millis, Snapshot, State, Vm},
+    model::{Ha, Life, Millis, Snapshot, State, Vm},
     names,
     owners::{Actor, Captured, Ownership},
     quotas::Usage,
@@ -98,6 +98,10 @@ pub(super) fn add_snapshot(
     owner: &str,
     name: Option<String>,
 ) {
+    if (vm.schedule.is_some() || vm.ha != Ha::Off) && state.has_feature(RESCUES) {
+        date_before(state, vm.id, now);
+    }
+
     let snapshot = Snapshot {
         id: operation.snapshot(),
         name,
@@ -131,6 +135,25 @@ pub(super) fn add_snapshot(
         created_at: now,
     };
     state.snapshots.insert(snapshot.id, Arc::new(snapshot));
+}
+
+/// Corrects the times of a VM's snapshots that a wrong clock has put after `now`, and keeps their order. A schedule and a
+/// failover would otherwise take them for the newest ones.
+fn date_before(state: &mut State, vm: VmId, now: Millis) {
+    let own = state.snapshots.values().filter(|one| one.vm.vm == vm);
+    let mut times = Vec::from_iter(own.map(|one| (one.created_at, one.id)));
+    times.sort_unstable();
+
+    let mut next = now;
+    for (created_at, id) in times.into_iter().rev() {
+        if created_at < next {
+            break;
+        }
+        next = next.saturating_sub(1);
+        if let Some(snapshot) = state.snapshots.get_mut(&id) {
+            Arc::make_mut(snapshot).created_at = next;
+        }
+    }
 }
 
 /// Refuses a snapshot name that is invalid or taken by another snapshot of the owner. `own` is the snapshot to be

@@ -73,7 +73,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     let cluster = Actor::cluster();
     let vm = Arc::clone(names::vm(state, &cluster, &vm.to_string())?);
     let schedule = match vm.schedule {
-        Some(schedule) if vm.next_snapshot <= now => schedule,
+        Some(schedule) if is_due(state, &vm, now) => schedule,
         _ => return Err(preconditions::wrong_state(&vm, Problem::NoSnapshotDue)),
     };
     if vm.node != *node {
@@ -106,6 +106,14 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         vm.next_snapshot = now.saturating_add(schedule.every);
     });
     outcome
+}
+
+/// A snapshot that is due more than two intervals from now was planned by a clock that has been corrected since.
+fn is_due(state: &State, vm: &Vm, now: Millis) -> bool {
+    vm.schedule.is_some_and(|schedule| {
+        let is_too_far = vm.next_snapshot > now.saturating_add(schedule.every.saturating_mul(2));
+        vm.next_snapshot <= now || is_too_far && state.has_feature(RESCUES)
+    })
 }
 
 /// Makes room for the next scheduled snapshot when the quota is full. The newest one stays, and so does the newest one
@@ -160,7 +168,12 @@ pub(super) fn forget(state: &mut State, now: Millis, vm: VmId) {
 fn scheduled(state: &State, vm: VmId) -> Vec<Arc<Snapshot>> {
     let all = state.snapshots.managed();
     let all = all.filter(|one| one.is_scheduled && one.vm.vm == vm);
-    all.cloned().collect()
+    let mut all = Vec::from_iter(all.cloned());
+    // An id has the time of the clock that made it, which nothing corrects.
+    if state.has_feature(RESCUES) {
+        all.sort_by_key(|one| one.created_at);
+    }
+    all
 }
 
 fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
@@ -198,8 +211,7 @@ impl State {
             .vms
             .active_of(node)
             .filter(|vm| {
-                vm.schedule.is_some()
-                    && vm.next_snapshot <= now
+                is_due(self, vm, now)
                     && vm.phase == Phase::Running
                     && !excluded.contains(&vm.id)
                     && !busy.iter().any(|(id, _)| *id == vm.id)

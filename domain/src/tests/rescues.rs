@@ -281,3 +281,46 @@ fn a_protected_vm_fails_over_from_a_lost_successor() {
         (2, Power::Running)
     );
 }
+
+#[test]
+fn a_clock_that_was_ahead_stops_no_schedule_and_misleads_no_failover() {
+    let mut world = world(None);
+    let id = world.find("a").id;
+    let schedule = Schedule {
+        every: 10_000,
+        keep: 1,
+        replicas: 1,
+    };
+    world
+        .state
+        .vms
+        .change(&id, |vm| vm.schedule = Some(schedule));
+
+    let right = world.now;
+    let mut taken = Vec::new();
+    for now in [right + 86_400_000, right + 20_000] {
+        world.now = now;
+        assert_eq!(world.state.snapshots_due(1, now, 1, &[].into()), [id]);
+        let command = TakeScheduled {
+            operation: OperationId(world.id()),
+            vm: id,
+            node: 1,
+            candidates: online([1]),
+            expires_at: u64::MAX,
+        };
+        let operation = world.begun(command);
+        taken.push(operation.snapshot());
+        if taken.len() == 2 {
+            assert!(
+                world.state.snapshots[&taken[0]].created_at
+                    < world.state.snapshots[&taken[1]].created_at
+            );
+        }
+        world.ready(operation);
+        secure(&mut world, operation.snapshot(), 1);
+    }
+    assert_eq!(
+        Vec::from_iter(world.state.snapshots.keys().copied()),
+        [taken[1]]
+    );
+}

@@ -121,7 +121,7 @@ async fn sleep_if_due(node: &Arc<Node>, vm: &Arc<Vm>, idle: Millis) -> bool {
     let turn = is_idle
         .then(|| node.activity.turn_if_unused(vm.id))
         .flatten();
-    let has_timed_out = pauses_at(vm).is_some_and(|end| end <= node.cluster.now())
+    let has_timed_out = pauses_at(vm).is_some_and(|end| end <= node.cluster.clock.cautious_now())
         && !node.cluster.state().review.kept_vms.contains(&vm.id);
     if turn.is_none() && !has_timed_out {
         return false;
