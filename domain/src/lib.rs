@@ -45,6 +45,7 @@ mod resized;
 mod response;
 mod restore_backup;
 mod restore_conflicts;
+mod restore_log;
 mod retention;
 mod shared_map;
 mod sizes;

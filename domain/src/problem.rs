@@ -255,6 +255,12 @@ problems! {
     274: Unconfirmed { nodes: Vec<String> } =>
         "may have changed since the restored backup: it waits until these nodes have followed or are removed: {}",
         nodes.join(", ");
+    275: MemoryNotInBackup =>
+        "was suspended after the restored backup, and only its node has its memory: restore a newer backup, or give the \
+         memory up with `fpagent vm start`";
+    276: LayersNotInBackup =>
+        "has other layers than in the restored backup: restore a newer backup, or restart it with the backup's layers";
+    277: NotInBackup { kind: ObjectKind, id: String } => "{kind} {id}, which the restored backup lacks";
     109: BeingCapturedByOther => "is being captured by another owner: wait for its end";
     110: DiskShrinks { bytes: u64 } => "cannot shrink: give the new total size, at least {}", size(*bytes);
     111: BadDiskSize { sector: u64, max: u64 } => "must be a multiple of {sector} bytes, and at most {}", size(*max);

@@ -1,14 +1,11 @@
 //! Restores an older state: the copy of one node after the quorum was lost, or a backup. Later changes are missing from
 //! such a state, but may have taken effect on the nodes. Used offline, before a new Raft log exists.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     Actor, BuildId, ChildResult, Command, DeleteNode, LeaseId, Life, Logged, LoseUploads, MapState,
-    Node, Operation, Proposal, Unconfirmed, Vm, VmSource,
+    Operation, Proposal, Unconfirmed, Vm, VmSource,
     apply::{add_node, apply, end_map, fail_operation, revoke},
     authority::Replacement,
     features::RESTORE_REVIEW,
@@ -59,7 +56,7 @@ impl Forgotten {
 }
 
 impl Unconfirmed {
-    fn of(vm: &Vm) -> Self {
+    pub(crate) fn of(vm: &Vm) -> Self {
         Self {
             boot: vm.boot,
             was_suspended: vm.power == crate::Power::Suspended,
@@ -67,13 +64,6 @@ impl Unconfirmed {
             newest: None,
         }
     }
-}
-
-/// True if a VM has the same data in both states. A suspended VM has all of it in its snapshot, wherever it is listed.
-fn is_unchanged(then: &Vm, now: &Vm) -> bool {
-    (then.boot, then.power, then.source) == (now.boot, now.power, now.source)
-        && (then.power == crate::Power::Suspended
-            || (then.node, &then.disk, &then.trail) == (now.node, &now.disk, &now.trail))
 }
 
 impl BucketSettings {
@@ -128,7 +118,7 @@ impl State {
     }
 
     /// True while a newer backup is sure to find its files.
-    pub(crate) fn has_second_chance(&self, now: Millis) -> bool {
+    pub fn has_second_chance(&self, now: Millis) -> bool {
         self.disposable_period(now).is_some()
     }
 
@@ -251,63 +241,7 @@ impl State {
         }
     }
 
-    /// Tells a restored backup what the restoring node's own log knows: the newer nodes, and which VMs have changed.
-    pub fn compare_with_log(&mut self, newer: &State) {
-        self.admit_newer_nodes(newer);
-
-        let in_doubt = BTreeSet::from_iter(newer.open_gaps().map(|(vm, _)| vm.id));
-        let review = Arc::make_mut(&mut self.review);
-        for (id, unconfirmed) in &mut review.unconfirmed {
-            unconfirmed.logged = match newer.vms.get(id) {
-                // That log began with a restore, too.
-                Some(_) if in_doubt.contains(id) || newer.is_unconfirmed(*id) => Logged::Unknown,
-                Some(logged) if is_unchanged(&self.vms[id], logged) => Logged::Unchanged,
-                // The backup is newer than the log.
-                Some(logged) if logged.generation < self.vms[id].generation => Logged::Unknown,
-                None if newer.may_predate(&self.vms[id]) => Logged::Unknown,
-                _ => Logged::Changed,
-            };
-        }
-    }
-
-    /// True if this state may lack a VM because it is older than the VM, or has forgotten that time.
-    fn may_predate(&self, vm: &Vm) -> bool {
-        self.newest() < vm.created_at
-            || self
-                .forgotten
-                .as_ref()
-                .is_some_and(|period| period.contains(vm.id.0))
-    }
-
-    /// Returns `name`, or if another node has it, that name with the node's number.
-    pub fn free_node_name(&self, name: &str, node: NodeId) -> String {
-        if self.nodes.values().any(|other| other.name == name) {
-            format!("{name:.40}-{node}")
-        } else {
-            name.to_owned()
-        }
-    }
-
-    fn admit_newer_nodes(&mut self, newer: &State) {
-        for node in newer.nodes.values().filter(|node| node.has_started()) {
-            if self.nodes.contains_key(&node.id) || self.was_removed(node.id) {
-                continue;
-            }
-
-            let name = self.free_node_name(&node.name, node.id);
-            let admitted = Node {
-                is_ephemeral: node.is_ephemeral,
-                schedulable: node.schedulable,
-                labels: node.labels.clone(),
-                ..Node::new(node.id, &name, &node.address, node.created_at)
-            };
-            self.nodes.insert(node.id, Arc::new(admitted));
-            self.next_node = self.next_node.max(node.id + 1);
-            self.await_report(node.id);
-        }
-    }
-
-    fn await_report(&mut self, node: NodeId) {
+    pub(crate) fn await_report(&mut self, node: NodeId) {
         let review = self.review_mut();
         review.skipped_nodes.remove(&node);
         review.unreported.insert(node);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Actor, FoundCondition, FoundVm, Life, Logged, MapState, Millis, NodeId, OperationState,
-    Owned as _, State, Unconfirmed, Vm, VmGap, VmId,
+    Owned as _, Problem, State, Unconfirmed, Vm, VmGap, VmId,
 };
 
 /// Maximum number of VMs that one line names.
@@ -30,6 +30,16 @@ impl State {
                 found.get(&vm.id).copied(),
             ) {
                 conflicts.push(format!("VM {} {conflict}", vm.name_for(&Actor::cluster())));
+            }
+            if found
+                .get(&vm.id)
+                .is_some_and(|found| found.hardware.has_other_layers)
+            {
+                conflicts.push(format!(
+                    "VM {} {}",
+                    vm.name_for(&Actor::cluster()),
+                    Problem::LayersNotInBackup
+                ));
             }
         }
         for id in found.keys().filter(|id| !self.vms.contains_key(id)) {
@@ -76,6 +86,20 @@ impl State {
             ));
         }
 
+        for snapshot in restored.snapshots.values() {
+            if let Some(name) = &snapshot.name
+                && self
+                    .snapshots
+                    .get(&snapshot.id)
+                    .is_some_and(|before| before.name.is_none())
+            {
+                conflicts.push(format!(
+                    "snapshot {} may have been named after the backup, and is kept as {name}: delete it if it is not needed",
+                    snapshot.id
+                ));
+            }
+        }
+
         let unconfirmed = restored.review.unconfirmed.values();
         let unverified = unconfirmed
             .filter(|vm| vm.was_suspended && vm.logged == Logged::Unknown)
@@ -113,6 +137,8 @@ impl State {
                     "the latest state of VM {name} was found on no node after the restore: restore a newer backup, unless \
                      the VM was deleted since; or continue it from what the backup has"
                 )),
+                VmGap::OtherLayers if vm.may_run() => conflicts.push(format!("VM {name} {}", Problem::LayersNotInBackup)),
+                VmGap::OtherLayers => {}
                 VmGap::Unverified => unverified.push(name),
             }
         }
@@ -133,6 +159,17 @@ impl State {
                     vm.name_for(by),
                     self.node_name(vm.node),
                     other.name
+                ));
+            }
+        }
+
+        for node in self.nodes.values().filter(|_| by.is_admin) {
+            let count = self.unknown_on(node.id).count();
+            if count > 0 {
+                conflicts.push(format!(
+                    "node {} has VMs or volumes that the restored backup lacks ({count}), so it cannot leave: restore a \
+                     newer backup, or delete them as `fpagent doctor` on that node says",
+                    node.name
                 ));
             }
         }

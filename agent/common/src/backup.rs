@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fs, io};
 
 use domain::{
     self, ClusterId, FoundCondition, FoundHardware, FoundVm, Millis, Published, State, Violation,
-    VmId,
+    Vm, VmId,
     codec::{self, CodecError},
 };
 use os::files::if_there;
@@ -17,7 +17,9 @@ use qemu::{
     disk::format::layer_virtual_bytes,
     exits::Cause,
     hardware::Device,
+    layer_disk::AppLayerDisk,
     layout::Layout,
+    machine::has_layer_disk,
     memory_slots::SLOT_BYTES,
     names::VmName,
     record::{RecordError, Stage, VmRecord},
@@ -221,12 +223,16 @@ pub const VOLUMES_FOLDER: &str = "volumes";
 
 /// The VMs that have run on a host according to their records, for the comparison with a backup. A record does not show
 /// whether its process is paused or frozen, or has ended while no agent ran.
-pub fn recorded_vms(layout: &Layout) -> Result<BTreeMap<VmId, FoundVm>, RecordError> {
+pub fn recorded_vms(
+    layout: &Layout,
+    state: &State,
+) -> Result<BTreeMap<VmId, FoundVm>, RecordError> {
     let mut vms = BTreeMap::new();
     for entry in if_there(fs::read_dir(layout.vms()))?.into_iter().flatten() {
         let name = entry?.file_name().to_string_lossy().into_owned();
         let Ok(id) = name.parse() else { continue };
-        let record = VmRecord::load(&layout.vm(&VmName(name)))?;
+        let directory = layout.vm(&VmName(name));
+        let record = VmRecord::load(&directory)?;
         let Some(record) = record.filter(|record| record.has_run) else {
             continue;
         };
@@ -243,14 +249,31 @@ pub fn recorded_vms(layout: &Layout) -> Result<BTreeMap<VmId, FoundVm>, RecordEr
             (Stage::Ended, false) if was_stopped => FoundCondition::Stopped,
             (Stage::Ended | Stage::Preparing, _) => FoundCondition::Ended,
         };
+        let mut hardware = hardware_of(layout, &record)?;
+        if let (Some(vm), Stage::Running) = (state.vms.get(&id), &record.stage) {
+            hardware.has_other_layers = !has_layer_disk(&directory, &layer_files(state, vm))?;
+        }
+
         let found = FoundVm {
             boot: record.boot,
             condition,
-            hardware: hardware_of(layout, &record)?,
+            hardware,
         };
         vms.insert(id, found);
     }
     Ok(vms)
+}
+
+/// The files that the state puts into the slots of a VM's layer disk.
+fn layer_files(state: &State, vm: &Vm) -> AppLayerDisk {
+    let file = |layer| {
+        let sha256 = state.images.get(layer)?.disk.as_ref()?.blob.sha256;
+        Some(sha256.map(|byte| format!("{byte:02x}")).concat())
+    };
+    let slots = vm.spec.attachments.layers.slots.iter();
+    slots
+        .filter_map(|(slot, layer)| Some((*slot, file(layer)?)))
+        .collect()
 }
 
 fn hardware_of(layout: &Layout, record: &VmRecord) -> io::Result<FoundHardware> {
@@ -271,6 +294,7 @@ fn hardware_of(layout: &Layout, record: &VmRecord) -> io::Result<FoundHardware> 
         memory_bytes: record.hardware.memory_bytes - reserved_bytes,
         has_maxima,
         disk_bytes,
+        has_other_layers: false,
     })
 }
 

@@ -209,7 +209,7 @@ fn note_moved(vm: &mut Vm, operation: &Operation, result: &ChildResult) {
 }
 
 /// Removes a VM from the node's list of VMs that could not be moved.
-pub(super) fn forget_stay(state: &mut State, node: NodeId, vm: VmId) {
+pub(crate) fn forget_stay(state: &mut State, node: NodeId, vm: VmId) {
     if let Some(node) = state.nodes.get_mut(&node)
         && node
             .drain

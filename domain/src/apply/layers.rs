@@ -119,6 +119,7 @@ pub(super) fn set(state: &mut State, by: &Actor, vm: &str, requests: &[MountRequ
     vm.check_ruled_by(by)?;
     // The snapshot of an open operation must list all layers that its guest may use.
     preconditions::check_free(state, vm)?;
+    preconditions::check_whole(state, vm)?;
     preconditions::check_not_captured(state, vm, by)?;
     check_running_or_stopped(vm)?;
 

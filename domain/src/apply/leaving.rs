@@ -17,7 +17,7 @@ use crate::{
     kind::ObjectKind,
     model::{
         Ha, Image, LostVm, Millis, Node, ObjectId, OperationState, Phase, Power, RemovedNode,
-        Restored, Snapshot, State, Vm, VmSource,
+        Restored, Snapshot, State, Unknown, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -107,8 +107,16 @@ impl State {
     }
 }
 
+fn describe_unknown(object: Unknown) -> Problem {
+    let (kind, id) = match object {
+        Unknown::Vm(id) => (ObjectKind::Vm, id.to_string()),
+        Unknown::Volume(id) => (ObjectKind::Volume, id.to_string()),
+    };
+    Problem::NotInBackup { kind, id }
+}
+
 /// Objects that would be lost with a node, each with its kind: its VMs, unless they are suspended and have a copy, and
-/// the snapshots, images and volumes that only this node holds.
+/// the snapshots, images and volumes that only this node holds. After a restore, this includes what the state lacks.
 fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
     let vms = state.vms.of(node);
     let vms =
@@ -124,6 +132,7 @@ fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
                 .volumes_on(node)
                 .map(|volume| removal::dependent(volume, by)),
         )
+        .chain(state.unknown_on(node).map(describe_unknown))
         .collect()
 }
 

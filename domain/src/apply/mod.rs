@@ -19,6 +19,7 @@ mod expiry;
 mod fields;
 mod fork;
 mod group;
+mod group_places;
 mod guest_paths;
 mod ha;
 mod image;
@@ -82,6 +83,7 @@ use crate::{
 pub(super) use authority::revoke;
 pub use boot_disk::places_of_boots;
 pub use build::{BUILD_LEASE, UPLOAD_TIME};
+pub(super) use completion::forget_stay;
 pub use devices::find_device;
 pub use fork::{memory_of_children, places_of_fork};
 pub(super) use map::end as end_map;
@@ -89,6 +91,7 @@ pub(super) use membership::add_node;
 pub(super) use operation::fail_operation;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
+pub(super) use review::note_lost_steps;
 
 /// Maximum length of a request id.
 const MAX_REQUEST_ID: usize = 64;

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     capture,
     completion::forget_stay,
-    fork, group,
+    fork, group_places,
     new_operation::{self, NewOperation},
     operation,
     placement::{self, PlacementRequest},
@@ -40,8 +40,9 @@ pub(super) fn begin(state: &mut State, by: &Actor, now: Millis, command: &MoveVm
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
-    group::check_movable(state, &vm)?;
+    group_places::check_movable(state, &vm)?;
     preconditions::check_free(state, &vm)?;
+    preconditions::check_whole(state, &vm)?;
     preconditions::check_not_captured(state, &vm, by)?;
     check_made(state, &vm)?;
     let rests = rests(&vm)?;
@@ -92,7 +93,7 @@ fn rests(vm: &Vm) -> Result<bool, Rejection> {
 /// Chooses the destination of a VM without a process. A member of a group follows the others.
 fn place_files(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Result<NodeId, Rejection> {
     let shelters = rescue::shelters(state, vm, candidates);
-    let of_group = group::nodes_of(state, vm);
+    let of_group = group_places::nodes_of(state, vm);
     if let Some(node) = shelters.iter().find(|node| of_group.contains(node)) {
         return Ok(*node);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     ids::{OperationId, VmId},
     kind::ObjectKind,
-    model::{Operation, OperationKind, OperationState, Phase, Power, Snapshot, State, Vm},
+    model::{Operation, OperationKind, OperationState, Phase, Power, Snapshot, State, Vm, VmGap},
     owners::{Actor, Owned as _},
     problem::Problem,
     response::Rejection,
@@ -29,6 +29,17 @@ pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
             };
             Err(wrong_state(vm, problem))
         }
+    }
+}
+
+/// Refuses to capture or move a VM, or to change its layers, if that would lose what a restored backup lacks of it.
+pub(super) fn check_whole(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    match state.gap(vm) {
+        Some(VmGap::SuspendedSince) => Err(wrong_state(vm, Problem::MemoryNotInBackup)),
+        Some(VmGap::OtherLayers) if vm.may_run() => {
+            Err(wrong_state(vm, Problem::LayersNotInBackup))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -112,6 +123,7 @@ pub(super) fn wrong_snapshot_state(snapshot: &Snapshot, problem: Problem) -> Rej
 /// Refuses a VM that is not running, or that is being reset, suspended, resumed or moved.
 pub(super) fn check_capturable(state: &State, vm: &Vm) -> Result<(), Rejection> {
     check_free(state, vm)?;
+    check_whole(state, vm)?;
     let problem = match (vm.power, vm.phase) {
         (Power::Suspended, _) | (_, Phase::Suspended) => Problem::Suspended,
         (Power::Stopped { .. }, _) => Problem::StoppedNotCapturable,

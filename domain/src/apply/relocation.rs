@@ -3,7 +3,7 @@
 use std::{slice, sync::Arc};
 
 use super::{
-    group,
+    group_places,
     isolation::IsolationDemand,
     moving,
     origin::Origin,
@@ -144,7 +144,7 @@ pub(super) fn successor(state: &State, vm: &Arc<Vm>) -> Option<NodeId> {
         .own_source(vm)
         .or_else(|| state.restore_point(vm))?
         .nodes;
-    let of_group = group::nodes_of(state, vm);
+    let of_group = group_places::nodes_of(state, vm);
     // A VM that is stopped and started boots on the node that lists it.
     let isolation = IsolationDemand::of_boot(state, &vm.ownership.owner, &vm.spec, false);
 

@@ -9,7 +9,7 @@ use super::{
     completion::{is_resume, spec_after},
     devices,
     fields::invalid,
-    group, isolation, layers,
+    group_places, isolation, layers,
     new_operation::{self, NewOperation, Target},
     preconditions::{self, check_free, check_not_captured, open_of, wrong_state},
     relocation, rescue,
@@ -45,7 +45,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     check_free(state, &vm)?;
-    group::check_together(state, &vm)?;
+    group_places::check_together(state, &vm)?;
 
     let snapshot = target_snapshot(state, by, &vm, command)?;
     check_held(state, &vm, &snapshot)?;

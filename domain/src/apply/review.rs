@@ -13,15 +13,16 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{completion::forget_stay, image, moving, relocation, removal, serving, size, trails};
 use crate::{
     FoundCondition, FoundHardware, FoundVm, Logged, Millis, NodeId, ObjectId, Outcome, Phase,
-    Power, ReportHost, Response, Review, Size, State, Step, Unconfirmed, Vm, VmGap, VmId,
+    Power, ReportHost, Response, Review, Size, State, Step, Unconfirmed, Unknown, Vm, VmGap, VmId,
 };
 
 const MISSING: &str = "nothing of it is left on the nodes that have followed the restored backup: see `fpagent status`";
 const LOST_STEPS: &str = "(all steps after the restored backup)";
 
-/// Never refused. A node repeats its report when a duplicate is gone.
+/// Never refused. A node repeats its report when a duplicate or an unknown object is gone.
 pub(super) fn report(state: &mut State, now: Millis, report: &ReportHost) -> Outcome {
     let node = report.node;
+    note_unknown(state, report);
     let review = state.review_mut();
     review
         .duplicates
@@ -56,6 +57,28 @@ pub(super) fn report(state: &mut State, now: Millis, report: &ReportHost) -> Out
         }
     }
     Ok(Response::Done)
+}
+
+/// Records the objects that were created after the backup, which a departure could not save.
+fn note_unknown(state: &mut State, report: &ReportHost) {
+    let is_deleted = |object| state.tombstones.contains_key(&object);
+    let vms = report
+        .vms
+        .keys()
+        .filter(|id| !state.vms.contains_key(id) && !is_deleted(ObjectId::Vm(**id)));
+    let volumes = report
+        .volumes
+        .iter()
+        .filter(|id| !state.volumes.contains_key(id) && !is_deleted(ObjectId::Volume(**id)));
+    let found = Vec::from_iter(
+        vms.copied()
+            .map(Unknown::Vm)
+            .chain(volumes.copied().map(Unknown::Volume)),
+    );
+
+    let unknown = &mut state.review_mut().unknown;
+    unknown.retain(|(node, _)| *node != report.node);
+    unknown.extend(found.into_iter().map(|object| (report.node, object)));
 }
 
 /// Records which suspensions of the backup a node no longer has, so that [`conclude`] knows of them.
@@ -126,7 +149,7 @@ fn compare(
 }
 
 /// Without this step, one undo would silently take back all steps since the backup, and the backup's last one.
-fn note_lost_steps(state: &mut State, now: Millis, vm: &Vm) {
+pub(crate) fn note_lost_steps(state: &mut State, now: Millis, vm: &Vm) {
     if !vm.spec.checkpoints.is_on() {
         return;
     }
@@ -198,7 +221,9 @@ fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, found: Foun
     // A VM that a user has stopped while it was suspended has no memory to lose.
     let was_stopped = vm.boot == found.boot && matches!(vm.power, Power::Stopped { .. });
     let gaps = &mut state.review_mut().gaps;
-    if found.condition != FoundCondition::Suspended {
+    if found.hardware.has_other_layers {
+        gaps.insert(vm.id, (found.boot, VmGap::OtherLayers));
+    } else if found.condition != FoundCondition::Suspended {
         gaps.remove(&vm.id);
     } else if !was_stopped {
         gaps.insert(vm.id, (found.boot, VmGap::SuspendedSince));
@@ -213,6 +238,7 @@ fn adopt_hardware(vm: &mut Vm, found: FoundVm) {
         memory_bytes,
         has_maxima,
         disk_bytes,
+        ..
     } = found.hardware;
     vm.spec.disk_bytes = vm.spec.disk_bytes.max(disk_bytes.min(size::MAX_DISK));
 
@@ -343,10 +369,22 @@ impl State {
         members.map(|node| node.name.clone()).collect()
     }
 
+    /// The gap of a VM, unless it was started since.
+    pub fn gap(&self, vm: &Vm) -> Option<VmGap> {
+        let &(boot, gap) = self.review.gaps.get(&vm.id)?;
+        (boot == vm.boot).then_some(gap)
+    }
+
     /// Why a VM must not continue by itself, as on a request for one of its ports. `None` if it may.
     pub fn blocking_gap(&self, vm: &Vm) -> Option<VmGap> {
-        let &(boot, gap) = self.review.gaps.get(&vm.id)?;
-        (boot == vm.boot && gap != VmGap::Unverified).then_some(gap)
+        self.gap(vm)
+            .filter(|gap| matches!(gap, VmGap::Missing | VmGap::SuspendedSince))
+    }
+
+    /// The VMs and volumes of `node` that the state lacks.
+    pub fn unknown_on(&self, node: NodeId) -> impl Iterator<Item = Unknown> {
+        let unknown = self.review.unknown.iter();
+        unknown.filter_map(move |(holder, object)| (*holder == node).then_some(*object))
     }
 
     /// The gaps of the VMs that were neither started nor deleted since.

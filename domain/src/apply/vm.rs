@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     completion::{self, forget_stay},
-    devices, group, preconditions, removal, schedule as schedules, serving, thinning,
+    devices, group_places, preconditions, removal, schedule as schedules, serving, thinning,
 };
 use crate::{
     command::{PowerAction, VmReport},
@@ -37,7 +37,7 @@ pub(super) fn set_power(
         state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
     }
     if boots {
-        group::check_together(state, &vm)?;
+        group_places::check_together(state, &vm)?;
         devices::check_free(state, &vm)?;
     }
 

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::{FoundVm, ImageId, NodeId, SnapshotId, VmId, layout::layouts};
+use crate::{FoundVm, ImageId, NodeId, SnapshotId, VmId, VolumeId, layout::layouts};
 
-/// Everything that a node has of the objects in the state, wherever the state places them.
+/// All VMs and volumes of a node, and the snapshots and images of the state that it has, wherever the state places them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReportHost {
     pub node: NodeId,
     pub vms: BTreeMap<VmId, FoundVm>,
     pub snapshots: Vec<SnapshotId>,
     pub images: Vec<ImageId>,
+    pub volumes: Vec<VolumeId>,
 }
 
 layouts! {
-    struct ReportHost { node, vms, snapshots, images }
+    struct ReportHost { node, vms, snapshots, images, volumes }
 }

@@ -53,7 +53,7 @@ pub use vm::*;
 pub use volume::*;
 
 pub use self::review::{
-    FoundCondition, FoundHardware, FoundVm, Logged, Review, Unconfirmed, VmGap,
+    FoundCondition, FoundHardware, FoundVm, Logged, Review, Unconfirmed, Unknown, VmGap,
 };
 pub use self::state::{Forgotten, ObjectId, State, Tombstone};
 use crate::layout::layouts;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    ids::{NodeId, SnapshotId, VmId},
+    ids::{NodeId, SnapshotId, VmId, VolumeId},
     layout::layouts,
 };
 
@@ -22,10 +22,19 @@ pub struct Review {
     pub gaps: BTreeMap<VmId, (u64, VmGap)>,
     /// Second copies of VMs that are not known to be obsolete.
     pub duplicates: BTreeSet<(VmId, NodeId)>,
+    /// The VMs and volumes that a node has and the state lacks. They keep the node from being removed without force.
+    pub unknown: BTreeSet<(NodeId, Unknown)>,
     /// VMs that do not expire until a user sets their lifetime again.
     pub kept_vms: BTreeSet<VmId>,
     /// Likewise for snapshots.
     pub kept_snapshots: BTreeSet<SnapshotId>,
+}
+
+/// Something that was created after the backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unknown {
+    Vm(VmId),
+    Volume(VolumeId),
 }
 
 /// A VM as the backup had it, and the newest report of it so far.
@@ -57,6 +66,8 @@ pub enum VmGap {
     SuspendedSince,
     /// The backup has the VM's suspension, but nothing shows whether that is the latest one.
     Unverified,
+    /// The guest has other application layers than the state. A new process would get the state's, under its mounts.
+    OtherLayers,
 }
 
 /// What a host has of a VM. Of two hosts, the one with the greater value has the newer state.
@@ -76,6 +87,8 @@ pub struct FoundHardware {
     pub has_maxima: bool,
     /// 0 if the VM has no disk of its own.
     pub disk_bytes: u64,
+    /// True if its process has other application layers than the state names.
+    pub has_other_layers: bool,
 }
 
 /// The condition of a [`FoundVm`].
@@ -102,11 +115,12 @@ impl FoundVm {
 }
 
 layouts! {
-    struct Review { restored_at, skipped_nodes, unreported, unconfirmed, gaps, duplicates, kept_vms, kept_snapshots }
+    struct Review { restored_at, skipped_nodes, unreported, unconfirmed, gaps, duplicates, unknown, kept_vms, kept_snapshots }
     struct Unconfirmed { boot, was_suspended, logged, newest }
+    enum Unknown { 0: Vm(id), 1: Volume(id) }
     enum Logged { 0: Unknown, 1: Unchanged, 2: Changed }
-    enum VmGap { 0: Missing, 1: SuspendedSince, 2: Unverified }
+    enum VmGap { 0: Missing, 1: SuspendedSince, 2: Unverified, 3: OtherLayers }
     struct FoundVm { boot, condition, hardware }
-    struct FoundHardware { cpus, memory_bytes, has_maxima, disk_bytes }
+    struct FoundHardware { cpus, memory_bytes, has_maxima, disk_bytes, has_other_layers }
     enum FoundCondition { 0: Held, 1: Suspended, 2: Ended, 3: Stopped, 4: Frozen, 5: Paused, 6: Running }
 }

@@ -133,6 +133,7 @@ fn hardware_of(spec: &VmSpec) -> FoundHardware {
         memory_bytes: spec.memory_bytes,
         has_maxima: false,
         disk_bytes: spec.disk_bytes,
+        has_other_layers: false,
     }
 }
 
@@ -482,5 +483,121 @@ fn a_running_map_does_not_run_again() {
             .conflicts_with_restored(&world.state)
             .iter()
             .any(|line| line.starts_with("map "))
+    );
+}
+
+#[test]
+fn a_node_with_a_newer_vm_stays_until_that_is_gone() {
+    let (mut world, _) = with_vm();
+    restore(&mut world);
+    follow(&mut world, 2, &[(VmId(77), 1, FoundCondition::Running)]);
+    follow(&mut world, 1, &[]);
+
+    let removal = DeleteNode {
+        node: "n2".into(),
+        force: false,
+    };
+    world.refused_with(removal.clone(), "which the restored backup lacks");
+    assert!(conflicts(&world).contains("node n2 has VMs or volumes"));
+
+    follow(&mut world, 2, &[]);
+    world.ok(removal);
+}
+
+#[test]
+fn a_vm_is_not_moved_without_what_the_backup_lacks() {
+    for (condition, has_other_layers, refusal) in [
+        (
+            FoundCondition::Suspended,
+            false,
+            "only its node has its memory",
+        ),
+        (FoundCondition::Running, true, "has other layers"),
+    ] {
+        let (mut world, id) = with_vm();
+        restore(&mut world);
+        let hardware = FoundHardware {
+            has_other_layers,
+            ..hardware_of(&world.find("a").spec)
+        };
+        let vms = [(
+            id,
+            FoundVm {
+                boot: 1,
+                condition,
+                hardware,
+            },
+        )]
+        .into();
+        world.ok(ReportHost {
+            node: 1,
+            vms,
+            ..Default::default()
+        });
+        follow_with_nothing(&mut world);
+
+        let command = MoveVm {
+            operation: OperationId(world.id()),
+            vm: "a".into(),
+            node: None,
+            candidates: online([1, 2]),
+            expires_at: 3 * HOUR,
+        };
+        world.refused_with(command, refusal);
+        assert!(conflicts(&world).starts_with("VM a "));
+    }
+}
+
+#[test]
+fn a_disk_that_was_moved_since_is_found_by_the_log() {
+    let (mut world, id) = with_vm();
+    let backup = world.state.clone();
+    world.power("a", PowerAction::Stop).unwrap();
+    world.report(id, Phase::Stopped);
+    let command = MoveVm {
+        operation: OperationId(world.id()),
+        vm: "a".into(),
+        node: None,
+        candidates: online([1, 2]),
+        expires_at: HOUR,
+    };
+    let operation = world.begun(command);
+    world.ok(Arrive {
+        operation,
+        node: 2,
+        content: None,
+        disk: Some(Vec::new()),
+    });
+
+    restore_beside_log(&mut world, backup);
+    follow_with_nothing(&mut world);
+    assert_eq!(
+        (world.find("a").node, world.find("a").phase),
+        (2, Phase::Stopped)
+    );
+    assert_eq!(conflicts(&world), "");
+}
+
+#[test]
+fn a_snapshot_keeps_the_name_that_it_got_since() {
+    let (mut world, _) = with_vm();
+    suspend(&mut world);
+    let snapshot = world.find("a").source.snapshot().unwrap();
+    let backup = world.state.clone();
+    world.ok(TagSnapshot {
+        snapshot: snapshot.to_string(),
+        name: "gold".into(),
+    });
+
+    restore_beside_log(&mut world, backup.clone());
+    assert_eq!(
+        world.state.snapshots[&snapshot].name.as_deref(),
+        Some("gold")
+    );
+    assert!(
+        backup
+            .conflicts_with_restored(&world.state)
+            .iter()
+            .any(|line| line.contains("is kept as gold"))
     );
 }

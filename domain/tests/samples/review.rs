@@ -12,6 +12,7 @@ const FOUND: FoundVm = FoundVm {
         memory_bytes: 6,
         has_maxima: true,
         disk_bytes: 8,
+        has_other_layers: true,
     },
 };
 
@@ -21,6 +22,7 @@ pub fn proposal() -> (String, Proposal) {
         vms: [(VmId(1), FOUND)].into(),
         snapshots: vec![SnapshotId(4)],
         images: vec![ImageId(5)],
+        volumes: vec![VolumeId(6)],
     };
     let proposal = Proposal {
         request: None,
@@ -45,6 +47,7 @@ pub fn state() -> (String, State) {
         unconfirmed: [(VmId(1), unconfirmed)].into(),
         gaps: [(VmId(2), (4, VmGap::SuspendedSince))].into(),
         duplicates: [(VmId(3), 1)].into(),
+        unknown: [(2, Unknown::Vm(VmId(6)))].into(),
         kept_vms: [VmId(4)].into(),
         kept_snapshots: [SnapshotId(5)].into(),
     };

@@ -1,11 +1,12 @@
 //! Changes the files behind a machine's [layer disk](crate::layer_disk).
 
 use std::{
-    fs::{File, Permissions},
+    fs::{self, File, Permissions},
     io,
     os::unix::fs::{PermissionsExt as _, fchown},
 };
 
+use os::files::if_there;
 use serde_json::json;
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
 use crate::{
     hardware::Device,
     layer_disk::{self, AppLayerDisk, EMPTY, ID, WINDOW_BYTES},
-    layout::{LAYER_DISK, share, write_whole},
+    layout::{LAYER_DISK, VmDir, share, write_whole},
     loan::{Loan, Mode},
     qmp::{BlockdevAdd, BlockdevDel},
 };
@@ -114,6 +115,16 @@ fn create_window(vm: &Instance) -> io::Result<()> {
     window.set_len(WINDOW_BYTES)?;
     window.set_permissions(Permissions::from_mode(0o600))?;
     fchown(window, vm.record.user.map(|(uid, _)| uid), None)
+}
+
+/// True if the latest process in `directory` has got exactly these files.
+pub fn has_layer_disk(directory: &VmDir, files: &AppLayerDisk) -> io::Result<bool> {
+    Ok(
+        match if_there(fs::read_to_string(directory.path().join(LAYER_DISK)))? {
+            Some(descriptor) => descriptor == layer_disk::descriptor(files),
+            None => files.is_empty(),
+        },
+    )
 }
 
 fn write_descriptor(vm: &Instance, files: &AppLayerDisk) -> io::Result<()> {

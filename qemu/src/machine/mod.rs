@@ -84,6 +84,7 @@ pub use self::{
     errors::{LoadProblem, MachineError, NotReady},
     instance::{DiskRates, GuestState, refused_calls},
     launch::{Launch, StartPriority},
+    layer_disk::has_layer_disk,
     rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
     screen::Delivery,

@@ -164,6 +164,7 @@ fn on_new_node(
 
     let mut restored = backup.state.clone();
     restored.restore_backup(clock::of_host(), users);
+    restored.do_without_log();
     let conflicts = backup.state.conflicts_with_restored(&restored);
 
     data.check(None, &new.name)?;

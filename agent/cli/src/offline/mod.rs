@@ -189,7 +189,7 @@ impl StoppedNode {
     /// Lists where a backup disagrees with this host. Changes nothing.
     pub fn conflicts(&self, backup: &Backup) -> Result<Vec<String>, RecoveryError> {
         let restored = self.restored_state(backup, Users::Keep)?;
-        let found = recorded_vms(&Layout::at(self.data.root()))?;
+        let found = recorded_vms(&Layout::at(self.data.root()), &restored)?;
 
         let mut conflicts = restored.conflicts_with_host(self.identity.node, &found);
         conflicts.extend(backup.state.conflicts_with_restored(&restored));
@@ -245,8 +245,9 @@ impl StoppedNode {
                 .map_err(RecoveryError::Refused)?;
         }
         // A lost log is a usual reason for a restore. `conflicts` reports it.
-        if let Ok(stored) = self.inspect() {
-            state.compare_with_log(&stored.app);
+        match self.inspect() {
+            Ok(stored) => state.compare_with_log(&stored.app),
+            Err(_) => state.do_without_log(),
         }
         Ok(state)
     }
@@ -376,6 +377,9 @@ pub fn restore_new(
     let now = clock::of_host();
     let mut state = backup.state.clone();
     state.restore_backup(now, users);
+    if !new.replaces_others {
+        state.do_without_log();
+    }
     let replacement = known.as_ref().map(|known| Arc::clone(&known.replacement));
     state.put_replacement(now, replacement);
     let node = new.add_to(&mut state, now)?;

@@ -44,8 +44,8 @@ pub(super) async fn remove(node: &Node, since: Instant) {
     );
     let Some(id) = dead
         .into_iter()
-        // A restored state does not know what such a node has.
-        .filter(|id| !state.awaits_report(*id))
+        // A restored state does not know what such a node has, nor which newer snapshots and images any node has.
+        .filter(|id| !state.awaits_report(*id) && !state.has_second_chance(cluster.now()))
         .find(|id| state.is_dispensable(*id, &online))
     else {
         return;

@@ -1,21 +1,23 @@
 //! Tells a restored or recovered cluster what this node has. The reconciler plans nothing before that.
 
-use std::sync::Arc;
+use std::{fs, sync::Arc};
 
-use common::backup::recorded_vms;
-use domain::{FoundCondition, ReportHost, State};
+use common::backup::{VOLUMES_FOLDER, recorded_vms};
+use domain::{FoundCondition, ReportHost, State, Unknown, VolumeId};
+use os::files::if_there;
 use qemu::record::RecordError;
 use storage::snapshots::files_of;
 use vms::status::VmPhase;
 
 use crate::node::Node;
 
-/// Sends the report if the state awaits it, or lists a duplicate here that is gone. The next round repeats a failed one.
+/// Sends the report if the state awaits it, or lists a duplicate or an unknown object here that is gone. The next round repeats a failed one.
 pub(super) fn report_if_due(node: &Arc<Node>, state: &State) {
     let here = node.cluster.here();
     let mut duplicates = state.review.duplicates.iter();
     let is_due = state.awaits_report(here)
-        || duplicates.any(|(vm, holder)| *holder == here && node.vms.get(*vm).is_none());
+        || duplicates.any(|(vm, holder)| *holder == here && node.vms.get(*vm).is_none())
+        || state.unknown_on(here).any(|object| is_gone(node, object));
     if !is_due {
         return;
     }
@@ -29,9 +31,21 @@ pub(super) fn report_if_due(node: &Arc<Node>, state: &State) {
     }
 }
 
+fn is_gone(node: &Node, object: Unknown) -> bool {
+    let layout = &node.vms.engine().layout;
+    match object {
+        Unknown::Vm(id) => !layout.vm(&vms::vm_name(id)).record().exists(),
+        Unknown::Volume(id) => !layout
+            .root()
+            .join(VOLUMES_FOLDER)
+            .join(id.to_string())
+            .exists(),
+    }
+}
+
 fn inspect(node: &Node, state: &State) -> Result<ReportHost, RecordError> {
     let layout = &node.vms.engine().layout;
-    let mut vms = recorded_vms(layout)?;
+    let mut vms = recorded_vms(layout, state)?;
     for (id, found) in &mut vms {
         if found.condition != FoundCondition::Running {
             continue;
@@ -60,11 +74,20 @@ fn inspect(node: &Node, state: &State) -> Result<ReportHost, RecordError> {
         }
     }
 
+    let mut volumes = Vec::new();
+    for entry in if_there(fs::read_dir(layout.root().join(VOLUMES_FOLDER)))?
+        .into_iter()
+        .flatten()
+    {
+        volumes.extend(entry?.file_name().to_string_lossy().parse::<VolumeId>());
+    }
+
     let images = state.images.values().map(|image| image.id);
     Ok(ReportHost {
         node: node.cluster.here(),
         vms,
         snapshots,
+        volumes,
         images: images
             .filter(|id| node.storage.has_image(state, *id))
             .collect(),

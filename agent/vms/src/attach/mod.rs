@@ -37,7 +37,9 @@ struct Work {
 impl Work {
     fn of(state: &State, vm: &Vm) -> Option<Self> {
         let layers = &vm.spec.attachments.layers;
-        let is_open = layers.is_changing || layers.replaced().next().is_some();
+        // After a restore, the state's slots may not be those under the guest's mounts.
+        let is_current = !state.is_unconfirmed(vm.id) && state.gap(vm).is_none();
+        let is_open = is_current && (layers.is_changing || layers.replaced().next().is_some());
         if !(is_open || vm.spec.has_devices()) || vm.is_going_back || vm.reported_boot != vm.boot {
             return None;
         }

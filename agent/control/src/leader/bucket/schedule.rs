@@ -196,6 +196,15 @@ impl Upkeep {
     }
 
     async fn collect(&mut self, session: &Session<'_>) -> Result<bool, UpkeepError> {
+        // No backup in the store names the latest uploads, which a newer backup from elsewhere may need.
+        let cluster = session.cluster;
+        if cluster
+            .state()
+            .has_second_chance(cluster.clock.cautious_now())
+        {
+            return Ok(true);
+        }
+
         let backups = session.latest().await?.backups;
         session
             .expire(backups.expired(
