@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    Actor, FoundCondition, FoundVm, Life, Logged, MapState, Millis, NodeId, OperationState,
-    Owned as _, Problem, State, Unconfirmed, Vm, VmGap, VmId,
+    Actor, FoundCondition, FoundVm, Life, Logged, MapState, Millis, NodeId, ObjectId,
+    OperationState, Owned as _, Problem, State, Unconfirmed, Vm, VmGap, VmId,
 };
 
 /// Maximum number of VMs that one line names.
@@ -42,7 +42,10 @@ impl State {
                 ));
             }
         }
-        for id in found.keys().filter(|id| !self.vms.contains_key(id)) {
+        let is_known = |id: &VmId| {
+            self.vms.contains_key(id) || self.tombstones.contains_key(&ObjectId::Vm(*id))
+        };
+        for id in found.keys().filter(|id| !is_known(id)) {
             conflicts.push(format!(
                 "VM {id} is on this host, but not in the backup: restore a newer backup to manage it"
             ));
@@ -94,7 +97,7 @@ impl State {
                     .is_some_and(|before| before.name.is_none())
             {
                 conflicts.push(format!(
-                    "snapshot {} may have been named after the backup, and is kept as {name}: delete it if it is not needed",
+                    "snapshot {} may have got a name or a lifetime after the backup, and is kept as {name}: delete it if it is not needed",
                     snapshot.id
                 ));
             }

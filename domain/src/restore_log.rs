@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    Logged, Node, NodeId, Phase, Power, SnapshotId, State, Unconfirmed, Vm,
+    Life, Logged, Node, NodeId, Phase, Power, Snapshot, SnapshotId, State, Unconfirmed, Vm,
     apply::{forget_stay, note_lost_steps},
 };
 
@@ -31,7 +31,7 @@ impl State {
         }
     }
 
-    /// Takes the place of [`Self::compare_with_log`] where there is no log. Any scheduled snapshot may have got a name
+    /// Takes the place of [`Self::compare_with_log`] where the log is lost, or older than the backup. Any scheduled snapshot may have got a name
     /// since, so none is left to its schedule.
     pub fn do_without_log(&mut self) {
         let scheduled = self
@@ -43,11 +43,12 @@ impl State {
         }
     }
 
-    /// Without its name, a snapshot would be pruned, thinned out or replaced.
+    /// Keeps the snapshots that have got a name, a tag or a lifetime since. They would be pruned, thinned out or replaced.
     fn keep_newer_names(&mut self, newer: &State) {
-        for logged in newer.snapshots.values().filter(|one| one.name.is_some()) {
+        let is_kept = |snapshot: &Snapshot| snapshot.is_named() || snapshot.life != Life::Unbounded;
+        for logged in newer.snapshots.values().filter(|one| is_kept(one)) {
             let own = self.snapshots.get(&logged.id);
-            if own.is_some_and(|own| own.name.is_none() && own.content.is_some()) {
+            if own.is_some_and(|own| !is_kept(own) && own.content.is_some()) {
                 self.keep_named(logged.id, logged.name.as_deref());
             }
         }
@@ -133,7 +134,8 @@ impl State {
         }
     }
 
-    fn admit_newer_nodes(&mut self, newer: &State) {
+    /// Adds the nodes of a `newer` state that have joined after the restored backup.
+    pub fn admit_newer_nodes(&mut self, newer: &State) {
         for node in newer.nodes.values().filter(|node| node.has_started()) {
             if self.nodes.contains_key(&node.id) || self.was_removed(node.id) {
                 continue;

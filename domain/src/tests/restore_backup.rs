@@ -601,3 +601,15 @@ fn a_snapshot_keeps_the_name_that_it_got_since() {
             .any(|line| line.contains("is kept as gold"))
     );
 }
+
+#[test]
+fn a_snapshot_that_got_a_lifetime_since_is_kept() {
+    let (mut world, _) = with_vm();
+    suspend(&mut world);
+    let snapshot = world.find("a").source.snapshot().unwrap();
+    let backup = world.state.clone();
+    Arc::make_mut(world.state.snapshots.get_mut(&snapshot).unwrap()).life = Life::Until(9 * HOUR);
+
+    restore_beside_log(&mut world, backup);
+    assert!(world.state.snapshots[&snapshot].is_named());
+}

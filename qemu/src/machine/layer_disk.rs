@@ -6,7 +6,7 @@ use std::{
     os::unix::fs::{PermissionsExt as _, fchown},
 };
 
-use os::files::if_there;
+use os::files::{if_there, remove_if_there};
 use serde_json::json;
 
 use super::{
@@ -43,10 +43,20 @@ impl AppLayerFiles {
 
     /// Does nothing in a machine from an older agent, which has no layer disk. Its guest reports that.
     pub async fn set(&mut self, vm: &Instance, files: &AppLayerDisk) -> Result<(), MachineError> {
-        if self.current.as_ref() == Some(files) || !vm.has_device(Device::AppLayerDisk) {
-            return Ok(());
+        if self.current.as_ref() != Some(files) && vm.has_device(Device::AppLayerDisk) {
+            self.switch(vm, files).await?;
         }
 
+        // A descriptor that is left from earlier layers, or from an earlier process, would mislead `has_layer_disk`.
+        if files.is_empty() && !self.has_window {
+            remove_if_there(&vm.dir.path().join(LAYER_DISK)).map_err(system(
+                "cannot remove the description of the disk for layers",
+            ))?;
+        }
+        Ok(())
+    }
+
+    async fn switch(&mut self, vm: &Instance, files: &AppLayerDisk) -> Result<(), MachineError> {
         let old = match self.current.take() {
             Some(current) if current.is_empty() && !self.has_window => None,
             _ => remove_unused_nodes(vm).await?,

@@ -194,10 +194,13 @@ impl StoppedNode {
         let mut conflicts = restored.conflicts_with_host(self.identity.node, &found);
         conflicts.extend(backup.state.conflicts_with_restored(&restored));
         conflicts.extend(self.newer_volumes(&backup.state));
-        if self.inspect().is_err() {
+        if !self
+            .inspect()
+            .is_ok_and(|stored| stored.last.index >= backup.about.index)
+        {
             conflicts.push(
-                "this node has no readable log, so nodes that joined after the backup cannot follow, and their VMs \
-                 stay unknown: if there are any, restore on a node that has its log"
+                "this node has no readable log that is as new as the backup, so nodes that it does not know cannot follow, \
+                 and their VMs stay unknown: if another node has a newer log, restore there"
                     .to_owned(),
             );
         }
@@ -246,7 +249,13 @@ impl StoppedNode {
         }
         // A lost log is a usual reason for a restore. `conflicts` reports it.
         match self.inspect() {
-            Ok(stored) => state.compare_with_log(&stored.app),
+            Ok(stored) if stored.last.index >= backup.about.index => {
+                state.compare_with_log(&stored.app)
+            }
+            Ok(stored) => {
+                state.admit_newer_nodes(&stored.app);
+                state.do_without_log();
+            }
             Err(_) => state.do_without_log(),
         }
         Ok(state)
