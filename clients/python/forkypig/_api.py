@@ -163,7 +163,8 @@ async def call(
 ) -> Answer:
     """Makes a call, and repeats it while the cluster is unavailable. Its request id makes a change happen only once.
 
-    An interrupted call uses all of its `timeout`. One that fails from its start ends sooner, but not before `retry_for`.
+    An interrupted call uses all of its `timeout`. One that fails from its start ends sooner, but not before
+    `retry_for`.
     """
     if hasattr(request, "request_id"):
         request.request_id = uuid.uuid4().hex
