@@ -197,15 +197,23 @@ fn an_older_state_uploads_what_is_gone_and_keeps_newer_backups() -> anyhow::Resu
     fpagent::run(None, &["restore", &file, "--data-dir", &data, "--yes"])?.success()?;
     start_again(&mut cluster)?;
 
-    wait_deleted(&remains)?;
-    sync(&cluster)?;
-    json(&cluster, "store check --read-data")?;
+    wait_for("the store to be taken over", TIMEOUT, || {
+        Ok((fs::read(store.path.join("owner"))? != owner).then_some(()))
+    })?;
+    wait_for("the missing upload to be repeated", TIMEOUT, || {
+        let checked = sync(&cluster).and_then(|_| json(&cluster, "store check --read-data"));
+        Ok(checked.ok())
+    })?;
     assert_eq!(json(&cluster, "store show")?["files"], 1);
-    assert!(new.exists(), "a newer backup needs it");
-    assert_ne!(fs::read(store.path.join("owner"))?, owner);
 
+    // For a day after a restore, the collector deletes nothing. Each new image causes a round of upkeep.
     bucket.set(&cluster, &HASTY)?;
-    wait_deleted(&new)
+    for name in ["first", "second", "third"] {
+        store.add_image(&cluster, name)?;
+    }
+    assert!(new.exists(), "a newer backup needs it");
+    assert!(remains.exists());
+    Ok(())
 }
 
 #[test]
