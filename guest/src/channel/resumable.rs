@@ -12,6 +12,7 @@ use std::{
     future::poll_fn,
     sync::{Mutex, MutexGuard, PoisonError},
     task::{Poll, Waker},
+    time::Duration,
 };
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -32,12 +33,26 @@ const ACKNOWLEDGE_EVERY: u64 = 128 << 10;
 /// The most that a carrier gets at once, in bytes.
 const PIECE: usize = 63 << 10;
 
+/// How long after its beginning the host repeats a request that the guest has not answered.
+pub const LATE_ATTEMPTS: Duration = Duration::from_secs(120);
+
 /// Says which stream a carrier is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
     pub key: u128,
-    /// True if the guest has answered before. If it no longer knows the key, it must not begin the request again.
-    pub is_known: bool,
+    pub attempt: Attempt,
+}
+
+/// Tells a guest that does not know a ticket's key whether it may begin the request. No request may run twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// The guest has not answered yet, and cannot have given the stream up. It begins the request.
+    Early = 0,
+    /// The guest has answered before, so the request has ended.
+    Known = 1,
+    /// The guest has not answered yet, but may have begun the request and given it up. It remembers such a key for
+    /// [`LATE_ATTEMPTS`]. An older guest does not, and takes this value for `Known`.
+    Late = 2,
 }
 
 impl Ticket {
@@ -47,7 +62,11 @@ impl Ticket {
     pub fn take(bytes: &mut BytesMut) -> Option<Self> {
         (bytes.len() >= Self::BYTES).then(|| Self {
             key: bytes.get_u128_le(),
-            is_known: bytes.get_u8() != 0,
+            attempt: match bytes.get_u8() {
+                0 => Attempt::Early,
+                2 => Attempt::Late,
+                _ => Attempt::Known,
+            },
         })
     }
 }
@@ -112,16 +131,16 @@ impl Resumable {
         self.state().is_finished
     }
 
-    /// Switches to a new carrier.
-    pub fn begin_carrier(&self, key: u128) {
+    /// Switches to a new carrier. Only the host sends the ticket.
+    pub fn begin_carrier(&self, ticket: Ticket) {
         let state = &mut *self.state();
         state.position = None;
         state.early.clear();
 
         state.opening.clear();
         if self.side == Side::Host {
-            state.opening.put_u128_le(key);
-            state.opening.put_u8(state.has_heard.into());
+            state.opening.put_u128_le(ticket.key);
+            state.opening.put_u8(ticket.attempt as u8);
         }
         state.opening.put_u64_le(state.sent.rewind());
     }

@@ -9,7 +9,7 @@ use guest::channel::{
     link::Stream,
     message::{Request, request::What},
     mux::{Broken, Side},
-    resumable::Resumable,
+    resumable::{Attempt, LATE_ATTEMPTS, Resumable, Ticket},
 };
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
@@ -35,8 +35,8 @@ use proto::rpc::Answers;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stream waits for its next carrier. The guest waits as long for an agent.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long an unanswered request is repeated. After 30 s the guest may have forgotten that it has begun it.
-const REPEAT_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a repeated request counts as [`Attempt::Early`]. The guest gives a stream up after 30 s without a carrier.
+const EARLY_ATTEMPTS: Duration = Duration::from_secs(25);
 /// How long the guest may take to learn that the stream has ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -125,7 +125,7 @@ impl Driver {
     /// Returns why the stream has ended.
     async fn carry(&self, mut carrier: Carrier) -> String {
         loop {
-            self.resumable.begin_carrier(self.key);
+            self.resumable.begin_carrier(self.ticket());
             let node = carrier.node;
             let end = tokio::select! {
                 end = carrier.run(&self.resumable) => end,
@@ -143,11 +143,25 @@ impl Driver {
         }
     }
 
+    fn ticket(&self) -> Ticket {
+        let attempt = if self.resumable.has_heard() {
+            Attempt::Known
+        } else if self.begun.elapsed() < EARLY_ATTEMPTS {
+            Attempt::Early
+        } else {
+            Attempt::Late
+        };
+        Ticket {
+            key: self.key,
+            attempt,
+        }
+    }
+
     async fn reconnect(&self) -> Result<Carrier, String> {
         let deadline = if self.resumable.has_heard() {
             Instant::now() + RESUME_TIMEOUT
         } else {
-            self.begun + REPEAT_TIMEOUT
+            self.begun + LATE_ATTEMPTS
         };
 
         let mut problem = GuestUnreachable::Silent.to_string();

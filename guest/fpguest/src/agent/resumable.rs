@@ -9,15 +9,16 @@ use bytes::{Bytes, BytesMut};
 use fp_guest::channel::{
     link::Stream,
     mux::{Broken, Side},
-    resumable::{Resumable, Ticket},
+    resumable::{Attempt, LATE_ATTEMPTS, Resumable, Ticket},
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::sleep};
 
 const LANE: u8 = 0;
+const ENDED: &str = "the request has ended in the guest";
 
 type ByKey = BTreeMap<u128, mpsc::UnboundedSender<Carrier>>;
 
-/// The streams that can get another carrier.
+/// The streams that can get another carrier. The channel of a stream that was given up is closed.
 #[derive(Debug, Default)]
 pub struct Resumables(Mutex<ByKey>);
 
@@ -37,12 +38,15 @@ impl Resumables {
         let Some(carrier) = Carrier::accept(stream).await else {
             return;
         };
-        let Ticket { key, is_known } = carrier.ticket;
+        let Ticket { key, attempt } = carrier.ticket;
         if let Some(waiting) = self.by_key().get(&key) {
-            return drop(waiting.send(carrier));
+            if let Err(refused) = waiting.send(carrier) {
+                refused.0.stream.fail(ENDED);
+            }
+            return;
         }
-        if is_known {
-            return carrier.stream.fail("the request has ended in the guest");
+        if attempt == Attempt::Known {
+            return carrier.stream.fail(ENDED);
         }
 
         let (sender, later) = mpsc::unbounded_channel();
@@ -52,9 +56,14 @@ impl Resumables {
             Broken::Forked => Broken::Forked,
             _ => Broken::Lost("the caller's node has not returned".to_owned()),
         };
-
-        self.by_key().remove(&key);
         resumable.link().lose(&reason);
+
+        // A host that has heard nothing may still repeat the request, which must not run twice.
+        if !resumable.is_finished() {
+            drop(resumable);
+            sleep(LATE_ATTEMPTS).await;
+        }
+        self.by_key().remove(&key);
     }
 }
 
@@ -108,7 +117,7 @@ impl Carrier {
     }
 
     async fn run(self, resumable: &Resumable, begin: impl Fn(Stream, Bytes)) -> Broken {
-        resumable.begin_carrier(self.ticket.key);
+        resumable.begin_carrier(self.ticket);
         let sending = async {
             loop {
                 if let Err(broken) = self.stream.send(LANE, resumable.next_bytes().await).await {
@@ -146,3 +155,6 @@ impl Carrier {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

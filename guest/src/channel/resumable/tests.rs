@@ -67,15 +67,17 @@ impl Party {
 }
 
 fn replace_carrier(host: &mut Party, guest: &mut Party) {
+    let attempt = if host.end.has_heard() {
+        Attempt::Known
+    } else {
+        Attempt::Late
+    };
+    let ticket = Ticket { key: KEY, attempt };
     for party in [&mut *host, guest] {
         party.in_flight.clear();
-        party.end.begin_carrier(KEY);
+        party.end.begin_carrier(ticket);
     }
     host.work();
-    let ticket = Ticket {
-        key: KEY,
-        is_known: host.end.has_heard(),
-    };
     assert_eq!(Ticket::take(&mut host.in_flight), Some(ticket));
 }
 
