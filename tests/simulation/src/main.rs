@@ -18,6 +18,7 @@ mod scale;
 mod scenario;
 mod search;
 mod sender;
+mod steps;
 mod workload;
 mod world;
 
@@ -46,7 +47,8 @@ use self::{
   simulation 1000 --search 1h
   simulation 1 --scenario departure
   simulation 1 --grow 100
-  simulation 1 --nodes 100 --sandboxes 50000 --span 10s")]
+  simulation 1 --nodes 100 --sandboxes 50000 --span 10s
+  simulation 1 --steps-among 1000")]
 struct Options {
     /// Decides all that happens in the run
     seed: u64,
@@ -68,6 +70,9 @@ struct Options {
     /// Steer towards a rare event instead
     #[arg(long, conflicts_with_all = ["nodes", "span", "grow", "contract"])]
     scenario: Option<Scenario>,
+    /// Measure a step of a lone VM instead, and one among this many VMs with 256 checkpoints each
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..=1000), conflicts_with_all = ["search", "nodes", "grow", "contract", "scenario"])]
+    steps_among: Option<u32>,
     /// The number of sandboxes in the measured cluster
     #[arg(long, value_name = "N", default_value_t = 1000, requires = "nodes")]
     sandboxes: u32,
@@ -93,6 +98,7 @@ impl Options {
         }
 
         let mut arguments = vec![format!("--span={}ms", self.span.as_millis())];
+        arguments.extend(self.steps_among.map(|vms| format!("--steps-among={vms}")));
         if let Some(nodes) = self.nodes {
             arguments.extend([
                 format!("--nodes={nodes}"),
@@ -113,9 +119,10 @@ fn main() -> anyhow::Result<ExitCode> {
     let program = env::current_exe()?;
     begin(&options)?;
     let seed = options.seed;
-    let outcome = match (options.nodes, options.grow) {
-        (_, Some(nodes)) => growth::run(nodes),
-        (Some(nodes), _) => scale::run(nodes, options.sandboxes, options.span),
+    let outcome = match (options.nodes, options.grow, options.steps_among) {
+        (_, _, Some(vms)) => steps::run(vms, options.span),
+        (_, Some(nodes), _) => growth::run(nodes),
+        (Some(nodes), ..) => scale::run(nodes, options.sandboxes, options.span),
         _ if options.contract => rig::run(),
         _ => options
             .scenario
