@@ -1,5 +1,6 @@
 //! An ordered map whose copies share unchanged parts. The state is copied before each change, because readers keep
-//! their copy. A copy costs one pointer for each chunk; a later change copies one chunk.
+//! their copy. Entries are in chunks, and chunks are in groups. A copy costs one pointer for each group; a later change
+//! copies one chunk, and the pointers of one group.
 //!
 //! `imbl::OrdMap` could do the same. It is not used, for three reasons:
 //!
@@ -20,24 +21,28 @@ use std::{
 
 use crate::layout::{LayoutError, Reader, Stored, Writer};
 
-/// Maximum entries in a chunk. Of two neighbouring chunks, at least one holds more than a quarter of this.
+/// Maximum entries in a chunk.
 const CHUNK: usize = 128;
+/// Maximum chunks in a group. In tests, small maps have several groups.
+const GROUP: usize = if cfg!(test) { 4 } else { 64 };
 
-/// Entries ordered by key.
+/// Entries ordered by key; never empty.
 type Chunk<K, V> = Vec<(K, V)>;
+/// Chunks ordered by key; never empty.
+type Group<K, V> = Vec<Arc<Chunk<K, V>>>;
 
 /// An ordered map with cheap copies.
 #[derive(Clone)]
 pub struct SharedMap<K, V> {
-    /// Ordered by key; never empty.
-    chunks: Vec<Arc<Chunk<K, V>>>,
+    /// Ordered by key.
+    groups: Vec<Arc<Group<K, V>>>,
     len: usize,
 }
 
 impl<K, V> Default for SharedMap<K, V> {
     fn default() -> Self {
         Self {
-            chunks: Vec::new(),
+            groups: Vec::new(),
             len: 0,
         }
     }
@@ -58,7 +63,8 @@ impl<K, V> SharedMap<K, V> {
     pub fn iter(&self) -> Iter<'_, K, V> {
         Iter {
             entries: [].iter(),
-            chunks: self.chunks.iter(),
+            chunks: [].iter(),
+            groups: self.groups.iter(),
         }
     }
 
@@ -76,36 +82,53 @@ impl<K, V> SharedMap<K, V> {
 impl<K, V> SharedMap<K, V> {
     /// The entry with the largest key.
     pub fn last(&self) -> Option<(&K, &V)> {
-        let (key, value) = self.chunks.last()?.last()?;
+        let (key, value) = self.groups.last()?.last()?.last()?;
         Some((key, value))
     }
 }
 
 impl<K: Ord, V: PartialEq> SharedMap<K, V> {
     /// Iterates over the differences to `other`, ordered by key. Each item is the key, the value in `other` and the
-    /// value in `self`. Chunks that both maps share are skipped without reading their entries.
+    /// value in `self`. Groups and chunks that both maps share are skipped without reading their entries.
     pub fn differences<'a>(&'a self, other: &'a Self) -> Differences<'a, K, V> {
         Differences {
-            before: Cursor::at_the_beginning(&other.chunks),
-            after: Cursor::at_the_beginning(&self.chunks),
+            before: Cursor::at_the_beginning(&other.groups),
+            after: Cursor::at_the_beginning(&self.groups),
         }
     }
 }
 
+/// Where a key is, or would be inserted.
+#[derive(Default)]
+struct Position {
+    group: usize,
+    chunk: usize,
+    entry: usize,
+    exists: bool,
+}
+
 impl<K: Ord, V> SharedMap<K, V> {
-    /// Finds the chunk that holds `key` or would hold it. The second value is the key's index in the chunk, or as `Err`
-    /// the index where it would be inserted.
-    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
+    /// Finds a key. A key beyond all others belongs at the end of the last chunk.
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Position
     where
         K: Borrow<Q>,
     {
-        let chunk = self
-            .chunks
-            .partition_point(|chunk| chunk.last().is_some_and(|(last, _)| last.borrow() < key));
-        let place = self.chunks.get(chunk).map_or(Err(0), |entries| {
-            entries.binary_search_by(|(known, _)| known.borrow().cmp(key))
-        });
-        (chunk, place)
+        let Some((_, earlier_groups)) = self.groups.split_last() else {
+            return Position::default();
+        };
+        let is_before = |chunk: &Arc<Chunk<K, V>>| chunk[chunk.len() - 1].0.borrow() < key;
+
+        let group = earlier_groups.partition_point(|group| is_before(&group[group.len() - 1]));
+        let chunks = &self.groups[group];
+        let chunk = chunks[..chunks.len() - 1].partition_point(is_before);
+        let found = chunks[chunk].binary_search_by(|(known, _)| known.borrow().cmp(key));
+        let (Ok(entry) | Err(entry)) = found;
+        Position {
+            group,
+            chunk,
+            entry,
+            exists: found.is_ok(),
+        }
     }
 
     /// Returns the value of a key.
@@ -113,8 +136,9 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (chunk, place) = self.find(key);
-        place.ok().map(|place| &self.chunks[chunk][place].1)
+        let at = self.find(key);
+        at.exists
+            .then(|| &self.groups[at.group][at.chunk][at.entry].1)
     }
 
     /// True if the key exists.
@@ -122,27 +146,34 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.find(key).1.is_ok()
+        self.find(key).exists
     }
 
     /// Entries with keys in a range.
     pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl Iterator<Item = (&K, &V)> {
-        let (chunk, place) = match range.start_bound() {
-            Bound::Unbounded => (0, 0),
-            Bound::Included(key) => match self.find(key) {
-                (chunk, Ok(place) | Err(place)) => (chunk, place),
-            },
-            Bound::Excluded(key) => match self.find(key) {
-                (chunk, Ok(place)) => (chunk, place + 1),
-                (chunk, Err(place)) => (chunk, place),
-            },
+        let mut at = match range.start_bound() {
+            Bound::Unbounded => Position::default(),
+            Bound::Included(key) | Bound::Excluded(key) => self.find(key),
         };
-        let mut chunks = self.chunks[chunk..].iter();
-        let entries = match chunks.next() {
-            Some(first) => first[place..].iter(),
-            None => [].iter(),
-        };
-        Iter { entries, chunks }.take_while(move |&(key, _)| match range.end_bound() {
+        if at.exists && matches!(range.start_bound(), Bound::Excluded(_)) {
+            at.entry += 1;
+        }
+
+        let mut groups = self.groups[at.group..].iter();
+        let mut chunks = groups
+            .next()
+            .map_or(&[][..], |first| &first[at.chunk..])
+            .iter();
+        let entries = chunks
+            .next()
+            .map_or(&[][..], |first| &first[at.entry..])
+            .iter();
+        Iter {
+            entries,
+            chunks,
+            groups,
+        }
+        .take_while(move |&(key, _)| match range.end_bound() {
             Bound::Unbounded => true,
             Bound::Included(end) => key <= end,
             Bound::Excluded(end) => key < end,
@@ -156,39 +187,29 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (chunk, place) = self.find(key);
-        let place = place.ok()?;
-        Some(&mut Arc::make_mut(&mut self.chunks[chunk])[place].1)
+        let at = Some(self.find(key)).filter(|at| at.exists)?;
+        let chunks = Arc::make_mut(&mut self.groups[at.group]);
+        Some(&mut Arc::make_mut(&mut chunks[at.chunk])[at.entry].1)
     }
 
     /// Inserts an entry. Returns the previous value of the key.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (mut chunk, place) = self.find(&key);
-        let mut place = match place {
-            Ok(place) => {
-                let entry = &mut Arc::make_mut(&mut self.chunks[chunk])[place];
-                return Some(std::mem::replace(&mut entry.1, value));
-            }
-            Err(place) => place,
-        };
+        let at = self.find(&key);
+        if self.groups.is_empty() {
+            self.groups.push(Arc::new(vec![Arc::default()]));
+        }
+
+        let chunks = Arc::make_mut(&mut self.groups[at.group]);
+        let entries = Arc::make_mut(&mut chunks[at.chunk]);
+        if at.exists {
+            return Some(std::mem::replace(&mut entries[at.entry].1, value));
+        }
+        let is_largest = at.entry == entries.len();
+        entries.insert(at.entry, (key, value));
         self.len += 1;
-        if chunk == self.chunks.len() {
-            // New ids are larger than all others. Appending to the last chunk, without splitting it, keeps chunks full.
-            match self.chunks.last_mut().filter(|last| last.len() < CHUNK) {
-                Some(last) => Arc::make_mut(last).push((key, value)),
-                None => self.chunks.push(Arc::new(vec![(key, value)])),
-            }
-            return None;
-        }
-        if self.chunks[chunk].len() == CHUNK {
-            let rest = Arc::make_mut(&mut self.chunks[chunk]).split_off(CHUNK / 2);
-            self.chunks.insert(chunk + 1, Arc::new(rest));
-            if place > CHUNK / 2 {
-                chunk += 1;
-                place -= CHUNK / 2;
-            }
-        }
-        Arc::make_mut(&mut self.chunks[chunk]).insert(place, (key, value));
+
+        split_if_large(chunks, at.chunk, CHUNK, is_largest);
+        split_if_large(&mut self.groups, at.group, GROUP, is_largest);
         None
     }
 
@@ -197,26 +218,46 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (chunk, place) = self.find(key);
-        let place = place.ok()?;
-        let (_, value) = Arc::make_mut(&mut self.chunks[chunk]).remove(place);
+        let at = Some(self.find(key)).filter(|at| at.exists)?;
+        let chunks = Arc::make_mut(&mut self.groups[at.group]);
+        let (_, value) = Arc::make_mut(&mut chunks[at.chunk]).remove(at.entry);
         self.len -= 1;
-        if self.chunks[chunk].is_empty() {
-            self.chunks.remove(chunk);
-        } else {
-            self.join_if_small(chunk);
-            self.join_if_small(chunk.saturating_sub(1));
-        }
+
+        join_if_small(chunks, at.chunk, CHUNK);
+        join_if_small(&mut self.groups, at.group, GROUP);
         Some(value)
     }
+}
 
-    /// Merges a chunk with the next one if both are small.
-    fn join_if_small(&mut self, chunk: usize) {
-        if let Some([first, second]) = self.chunks.get_mut(chunk..chunk + 2)
-            && first.len() + second.len() <= CHUNK / 2
+/// Splits the chunk or group at `index` if it has more than `max` items.
+fn split_if_large<T: Clone>(
+    all: &mut Vec<Arc<Vec<T>>>,
+    index: usize,
+    max: usize,
+    was_appended: bool,
+) {
+    if all[index].len() > max {
+        // New ids are larger than all others. Splitting off only the new item keeps their chunks full.
+        let kept = if was_appended { max } else { max / 2 };
+        let first = Arc::make_mut(&mut all[index]);
+        let rest = first.split_off(kept);
+        first.shrink_to(max);
+        all.insert(index + 1, Arc::new(rest));
+    }
+}
+
+/// Removes the chunk or group at `index` if it is empty, and merges it with a neighbour if both are small.
+fn join_if_small<T: Clone>(all: &mut Vec<Arc<Vec<T>>>, index: usize, max: usize) {
+    if all[index].is_empty() {
+        all.remove(index);
+    }
+
+    for index in [index, index.saturating_sub(1)] {
+        if let Some([first, second]) = all.get_mut(index..index + 2)
+            && first.len() + second.len() <= max / 2
         {
             Arc::make_mut(first).extend(second.iter().cloned());
-            self.chunks.remove(chunk + 1);
+            all.remove(index + 1);
         }
     }
 }
@@ -226,8 +267,10 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 pub struct Iter<'a, K, V> {
     /// Remaining entries of the current chunk.
     entries: slice::Iter<'a, (K, V)>,
-    /// Chunks after the current one.
+    /// Remaining chunks of the current group.
     chunks: slice::Iter<'a, Arc<Chunk<K, V>>>,
+    /// Groups after the current one.
+    groups: slice::Iter<'a, Arc<Group<K, V>>>,
 }
 
 impl<'a, K, V> Iterator for Iter<'a, K, V> {
@@ -238,7 +281,10 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
             if let Some((key, value)) = self.entries.next() {
                 return Some((key, value));
             }
-            self.entries = self.chunks.next()?.iter();
+            match self.chunks.next() {
+                Some(chunk) => self.entries = chunk.iter(),
+                None => self.chunks = self.groups.next()?.iter(),
+            }
         }
     }
 }
@@ -246,33 +292,59 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
 /// A position in a map.
 #[derive(Debug)]
 struct Cursor<'a, K, V> {
-    chunks: &'a [Arc<Chunk<K, V>>],
-    place: usize,
+    groups: &'a [Arc<Group<K, V>>],
+    chunk: usize,
+    entry: usize,
 }
 
 impl<'a, K, V> Cursor<'a, K, V> {
-    fn at_the_beginning(chunks: &'a [Arc<Chunk<K, V>>]) -> Self {
-        Self { chunks, place: 0 }
+    fn at_the_beginning(groups: &'a [Arc<Group<K, V>>]) -> Self {
+        Self {
+            groups,
+            chunk: 0,
+            entry: 0,
+        }
     }
 
     fn entry(&self) -> Option<&'a (K, V)> {
-        self.chunks.first().map(|chunk| &chunk[self.place])
+        Some(&self.groups.first()?[self.chunk][self.entry])
     }
 
     fn advance(&mut self) {
-        self.place += 1;
-        if self
-            .chunks
-            .first()
-            .is_some_and(|chunk| self.place == chunk.len())
-        {
+        self.entry += 1;
+        if self.entry == self.groups[0][self.chunk].len() {
             self.pass_chunk();
         }
     }
 
     fn pass_chunk(&mut self) {
-        self.chunks = self.chunks.get(1..).unwrap_or_default();
-        self.place = 0;
+        self.entry = 0;
+        self.chunk += 1;
+        if self.chunk == self.groups[0].len() {
+            self.pass_group();
+        }
+    }
+
+    fn pass_group(&mut self) {
+        *self = Self::at_the_beginning(&self.groups[1..]);
+    }
+
+    /// Moves both cursors past the groups and chunks that their maps share.
+    fn pass_shared(&mut self, other: &mut Self) {
+        while self.entry == 0
+            && other.entry == 0
+            && let Some((own, theirs)) = self.groups.first().zip(other.groups.first())
+        {
+            if self.chunk == other.chunk && Arc::ptr_eq(own, theirs) {
+                self.pass_group();
+                other.pass_group();
+            } else if Arc::ptr_eq(&own[self.chunk], &theirs[other.chunk]) {
+                self.pass_chunk();
+                other.pass_chunk();
+            } else {
+                return;
+            }
+        }
     }
 }
 
@@ -289,17 +361,7 @@ impl<'a, K: Ord, V: PartialEq> Iterator for Differences<'a, K, V> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let Self { before, after } = self;
-            if let (0, 0, Some(one), Some(other)) = (
-                before.place,
-                after.place,
-                before.chunks.first(),
-                after.chunks.first(),
-            ) && Arc::ptr_eq(one, other)
-            {
-                before.pass_chunk();
-                after.pass_chunk();
-                continue;
-            }
+            before.pass_shared(after);
 
             let old = before.entry();
             let new = after.entry();
@@ -400,7 +462,7 @@ mod tests {
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let key = 0..600_u16;
+        let key = 0..1500_u16;
         prop_oneof![
             4 => (key.clone(), any::<u8>()).prop_map(|(key, value)| Step::Insert(key, value)),
             3 => key.clone().prop_map(Step::Remove),
@@ -412,17 +474,24 @@ mod tests {
     fn check(map: &SharedMap<u16, u8>, model: &BTreeMap<u16, u8>) {
         assert!(map.iter().eq(model.iter()));
         assert_eq!(map.len(), model.len());
-        assert!(map.chunks.iter().all(|chunk| !chunk.is_empty()));
-        let small = |pair: &[Arc<Chunk<u16, u8>>]| pair[0].len() + pair[1].len() <= CHUNK / 2;
-        assert!(!map.chunks.windows(2).any(small), "chunks are not too many");
+        assert!(
+            map.groups
+                .iter()
+                .all(|group| (1..=GROUP).contains(&group.len()))
+        );
+        assert!(chunks(map).all(|chunk| (1..=CHUNK).contains(&chunk.len())));
+    }
+
+    fn chunks<K, V>(map: &SharedMap<K, V>) -> impl Iterator<Item = &Arc<Chunk<K, V>>> {
+        map.groups.iter().flat_map(|group| group.iter())
     }
 
     proptest! {
         #[test]
         fn it_is_a_map_and_its_copies_stay_as_they_were(
-            filled in 0..600_u16,
+            filled in 0..1500_u16,
             steps in vec(step(), 0..800),
-            range in (0..650_u16, 0..650_u16),
+            range in (0..1550_u16, 0..1550_u16),
         ) {
             let mut map: SharedMap<u16, u8> = (0..filled).map(|key| (key, 0)).collect();
             let mut model: BTreeMap<u16, u8> = (0..filled).map(|key| (key, 0)).collect();
@@ -477,7 +546,7 @@ mod tests {
                 }
                 Step::Copy => {}
             };
-            for key in (0..600).step_by(3) {
+            for key in (0..1500).step_by(2) {
                 map.insert(key, 0);
             }
             first.into_iter().for_each(|step| carry_out(&mut map, step));
@@ -494,15 +563,38 @@ mod tests {
     }
 
     #[test]
-    fn a_change_copies_one_chunk() {
+    fn a_change_copies_one_chunk_and_one_group() {
         let before: SharedMap<u32, u32> = (0..10_000).map(|key| (key, key)).collect();
         let mut after = before.clone();
         after.insert(5_000, 0);
-        let shared = iter::zip(&before.chunks, &after.chunks);
-        let copied = shared
-            .filter(|(one, other)| !Arc::ptr_eq(one, other))
-            .count();
-        assert_eq!(copied, 1);
-        assert_eq!(before.chunks.len(), 10_000_usize.div_ceil(CHUNK));
+
+        let chunk_pairs = iter::zip(chunks(&before), chunks(&after));
+        assert_eq!(
+            chunk_pairs
+                .filter(|(one, other)| !Arc::ptr_eq(one, other))
+                .count(),
+            1
+        );
+        let group_pairs = iter::zip(&before.groups, &after.groups);
+        assert_eq!(
+            group_pairs
+                .filter(|(one, other)| !Arc::ptr_eq(one, other))
+                .count(),
+            1
+        );
+        assert_eq!(before.groups.len(), 10_000_usize.div_ceil(CHUNK * GROUP));
+    }
+
+    #[test]
+    fn a_map_that_shrinks_gives_up_its_chunks_and_groups() {
+        let before: SharedMap<u32, u32> = (0..10_000).map(|key| (key, key)).collect();
+        let mut after = before.clone();
+        for key in (0..10_000).filter(|key| key % 500 != 0) {
+            after.remove(&key);
+        }
+
+        assert!(after.keys().copied().eq((0..10_000).step_by(500)));
+        assert!(chunks(&after).count() <= GROUP);
+        assert_eq!(after.differences(&before).count(), 10_000 - 20);
     }
 }
