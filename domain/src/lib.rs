@@ -49,6 +49,7 @@ mod restore_log;
 mod retention;
 mod shared_map;
 mod sizes;
+mod snapshot_usage;
 mod snapshots;
 mod space;
 mod upgrades;

@@ -1,5 +1,5 @@
 //! Usage and quotas of owners. Usage is counted with each change, so that reading it takes the same time for any number
-//! of objects. The exception is the disk space of snapshots, images and volumes, which is computed when it is needed.
+//! of objects. The exception is the disk space of images and volumes, which is computed when it is needed.
 
 use crate::{
     layout::layouts,

@@ -1,6 +1,6 @@
 //! The snapshots of the state, with indexes. Each suspended VM has a snapshot, so commands must not search them all.
 
-use std::{collections::BTreeSet, ops::Deref, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, ops::Deref, sync::Arc};
 
 use crate::{
     ids::{SnapshotId, VmId},
@@ -8,6 +8,7 @@ use crate::{
     model::{Life, Safety, Snapshot},
     owned_map::OwnedMap,
     shared_map::{Iter, SharedMap},
+    snapshot_usage::SnapshotUsage,
 };
 
 const FIRST_ID: SnapshotId = SnapshotId(0);
@@ -23,8 +24,10 @@ pub struct Snapshots {
     children: SharedMap<(SnapshotId, SnapshotId), ()>,
     /// Index by the captured VM, which never changes.
     captures: SharedMap<(VmId, SnapshotId), ()>,
-    /// Snapshots that [`Self::get_mut`] has returned since the last [`Self::reindex`].
-    changed: BTreeSet<SnapshotId>,
+    /// Counts those of `changed` as they were before.
+    usage: SnapshotUsage,
+    /// Snapshots that [`Self::get_mut`] has returned since the last [`Self::reindex`], as they were before.
+    changed: BTreeMap<SnapshotId, Arc<Snapshot>>,
 }
 
 fn is_managed(snapshot: &Snapshot) -> bool {
@@ -66,8 +69,17 @@ impl Snapshots {
             .is_some()
             || self
                 .changed
-                .iter()
+                .keys()
                 .any(|id| self.all[id].parent == Some(parent))
+    }
+
+    /// The present totals.
+    pub(crate) fn usage(&self) -> Cow<'_, SnapshotUsage> {
+        let mut usage = Cow::Borrowed(&self.usage);
+        for (id, counted) in &self.changed {
+            usage.to_mut().replace(Some(counted), Some(&self.all[id]));
+        }
+        usage
     }
 
     /// Returns a snapshot for changes. The change must not alter the owner or the captured VM.
@@ -77,7 +89,9 @@ impl Snapshots {
             self.children.remove(&(parent, *id));
         }
         self.managed.insert(*id, ());
-        self.changed.insert(*id);
+        self.changed
+            .entry(*id)
+            .or_insert_with(|| Arc::clone(snapshot));
         Some(snapshot)
     }
 
@@ -85,6 +99,7 @@ impl Snapshots {
     pub fn insert(&mut self, id: SnapshotId, snapshot: Arc<Snapshot>) {
         self.remove(&id);
         self.captures.insert((snapshot.vm.vm, id), ());
+        self.usage.replace(None, Some(&snapshot));
         self.all.insert(id, snapshot);
         self.index(id);
     }
@@ -97,13 +112,16 @@ impl Snapshots {
         }
         self.captures.remove(&(snapshot.vm.vm, *id));
         self.managed.remove(id);
-        self.changed.remove(id);
+        let counted = self.changed.remove(id);
+        self.usage
+            .replace(counted.as_deref().or(Some(&snapshot)), None);
         Some(snapshot)
     }
 
     /// Indexes the changed snapshots. This affects only the speed of queries, never their results.
     pub(crate) fn reindex(&mut self) {
-        while let Some(id) = self.changed.pop_first() {
+        while let Some((id, counted)) = self.changed.pop_first() {
+            self.usage.replace(Some(&counted), Some(&self.all[&id]));
             self.index(id);
         }
     }
@@ -132,6 +150,7 @@ impl Snapshots {
             && own.managed == rebuilt.managed
             && own.children == rebuilt.children
             && own.captures == rebuilt.captures
+            && own.usage == rebuilt.usage
     }
 }
 

@@ -68,16 +68,6 @@ impl Content {
     }
 }
 
-impl Snapshot {
-    /// The content, if any node holds its files.
-    fn stored(&self) -> Option<&Content> {
-        if self.is_lost() {
-            return None;
-        }
-        self.content.as_ref()
-    }
-}
-
 /// What snapshots and VMs need of one file.
 #[derive(Debug, Default)]
 struct Demand {
@@ -159,14 +149,9 @@ impl SnapshotSpace {
 }
 
 impl State {
-    /// Bytes that an owner's snapshots take together. Visits all snapshots, unless the owner has none.
+    /// Bytes that an owner's snapshots take together.
     pub fn snapshot_bytes_of(&self, owner: &str) -> u64 {
-        if self.snapshots.count_of(owner) == 0 {
-            return 0;
-        }
-        let all = self.snapshots.values();
-        let own = all.filter(|snapshot| snapshot.ownership.owner == owner);
-        bytes_of(own.map(|snapshot| &**snapshot))
+        self.snapshots.usage().bytes_of(owner)
     }
 }
 

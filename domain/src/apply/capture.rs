@@ -140,7 +140,7 @@ pub(super) fn add_snapshot(
 /// Corrects the times of a VM's snapshots that a wrong clock has put after `now`, and keeps their order. A schedule and a
 /// failover would otherwise take them for the newest ones.
 fn date_before(state: &mut State, vm: VmId, now: Millis) {
-    let own = state.snapshots.values().filter(|one| one.vm.vm == vm);
+    let own = state.snapshots.captured_from(vm);
     let mut times = Vec::from_iter(own.map(|one| (one.created_at, one.id)));
     times.sort_unstable();
 

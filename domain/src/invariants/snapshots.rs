@@ -9,6 +9,7 @@ use super::{
 use crate::{
     ids::SnapshotId,
     model::{OperationState, Snapshot, State},
+    space::bytes_of,
 };
 
 pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
@@ -23,6 +24,16 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
         "snapshots",
         "counts for each owner are correct",
     )?;
+
+    for owner in state.snapshots.owners() {
+        let all = state.snapshots.values().map(|one| &**one);
+        let bytes = bytes_of(all.filter(|one| one.ownership.owner == owner));
+        require(
+            state.snapshot_bytes_of(owner) == bytes,
+            owner,
+            "the total of an owner's snapshot space is correct",
+        )?;
+    }
 
     let used = used_snapshots(state);
     let mut references = BTreeSet::new();

@@ -105,6 +105,11 @@ impl Snapshot {
         self.nodes.is_empty() && !self.is_in_bucket
     }
 
+    /// The content, if a node or the bucket holds its files.
+    pub(crate) fn stored(&self) -> Option<&Content> {
+        self.content.as_ref().filter(|_| !self.is_lost())
+    }
+
     /// True for a checkpoint that its VM keeps.
     pub fn is_kept_checkpoint(&self) -> bool {
         self.checkpoint
