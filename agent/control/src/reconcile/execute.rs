@@ -36,6 +36,10 @@ const REPORT_PAUSE: Duration = Duration::from_millis(250);
 const MANY_VMS: usize = 250;
 /// The pause between two searches then grows by this time for each VM.
 const SWEEP_PAUSE_PER_VM: Duration = Duration::from_millis(10);
+/// With this many snapshots in the cluster, a deletion does not wait for a search either.
+const MANY_SNAPSHOTS: usize = 2_500;
+/// Each snapshot adds this pause after a search. Every copy that arrives asks for one, and so do thinned checkpoints.
+pub(super) const SWEEP_PAUSE_PER_SNAPSHOT: Duration = Duration::from_micros(200);
 
 /// Starts to carry out an action.
 pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
@@ -317,17 +321,19 @@ fn restore_command(
     })
 }
 
-/// The shortest time between two searches for unused files. A search reads the records of all VMs, so a node with many
-/// VMs collects their deletions, unless its disk is filling up.
+/// The shortest time between two searches for unused files. A search reads the records of the node's VMs, and visits
+/// all snapshots. With many of either, a node collects the deletions, unless its disk is filling up.
 pub(super) fn sweep_interval(node: &Node) -> Duration {
-    let vms = node.cluster.state().vms.count_of(node.cluster.here());
-    if vms < MANY_VMS {
+    let state = node.cluster.state();
+    let vms = state.vms.count_of(node.cluster.here());
+    let snapshots = state.snapshots.len();
+    if vms < MANY_VMS && snapshots < MANY_SNAPSHOTS {
         return Duration::ZERO;
     }
 
     match qemu::host::disk_space(node.vms.engine().layout.root()) {
         Ok(space) if space.free > node.host.reserves.disk + space.total / 10 => {
-            SWEEP_PAUSE_PER_VM * vms as u32
+            (SWEEP_PAUSE_PER_VM * vms as u32).max(SWEEP_PAUSE_PER_SNAPSHOT * snapshots as u32)
         }
         Ok(_) | Err(_) => Duration::ZERO,
     }

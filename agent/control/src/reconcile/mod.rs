@@ -46,8 +46,6 @@ const SWEEPS: Backoff = Backoff::from_secs(2, 60);
 
 /// Each image adds this pause after a search, so that searches take a fixed small share of a processor.
 const SWEEP_PAUSE_PER_IMAGE: Duration = Duration::from_millis(1);
-/// Likewise for each snapshot. Every copy that arrives asks for a search.
-const SWEEP_PAUSE_PER_SNAPSHOT: Duration = Duration::from_micros(200);
 
 /// Removes unused files after notifications, and from time to time. Runs until the agent ends.
 pub async fn sweep_periodically(node: Arc<Node>) {
@@ -67,7 +65,7 @@ pub async fn sweep_periodically(node: Arc<Node>) {
         let snapshots = node.cluster.state().snapshots.len() as u32;
         node.cancel
             .run_until_cancelled(sleep(
-                SWEEP_PAUSE_PER_IMAGE * images + SWEEP_PAUSE_PER_SNAPSHOT * snapshots,
+                SWEEP_PAUSE_PER_IMAGE * images + execute::SWEEP_PAUSE_PER_SNAPSHOT * snapshots,
             ))
             .await;
         while swept.elapsed() < execute::sweep_interval(&node) {

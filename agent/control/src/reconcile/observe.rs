@@ -23,6 +23,8 @@ use crate::node::Node;
 const FULL_ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// Each VM and snapshot of the node adds this time, so that full rounds take a fixed small share of a processor.
 const PAUSE_PER_OBJECT: Duration = Duration::from_millis(3);
+/// A full round also looks at all snapshots of the cluster, each of which adds this time.
+const PAUSE_PER_SNAPSHOT: Duration = Duration::from_micros(50);
 /// Linux writes dirty pages within about half a minute. An earlier agent's older snapshots therefore need no sync.
 const WRITE_BACK: Millis = 60_000;
 
@@ -84,8 +86,10 @@ impl Observer {
         self.unusable = unusable.map(|(id, _)| *id).collect();
         if observed.scope == Scope::All && observed.caught_up {
             let objects = observed.vms.len() + observed.snapshots.len();
-            self.next_full_round =
-                Instant::now() + FULL_ROUND_PAUSE + PAUSE_PER_OBJECT * objects as u32;
+            self.next_full_round = Instant::now()
+                + FULL_ROUND_PAUSE
+                + PAUSE_PER_OBJECT * objects as u32
+                + PAUSE_PER_SNAPSHOT * state.snapshots.len() as u32;
         }
         (state, observed)
     }
