@@ -148,6 +148,9 @@ pub const DURABLE_COPIES: &str = "durable-copies";
 pub const RESCUES: &str = "rescues";
 inventory::submit!(Feature(RESCUES));
 
+/// Checkpoints are thinned for a full quota, a full disk, and the size of the state. Imports keep commands apart from messages.
+pub const YIELDING_CHECKPOINTS: &str = "yielding-checkpoints";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -1,6 +1,10 @@
-//! Limits for the share of the replicated state that maps may occupy.
+//! Limits for the share of the replicated state that maps and checkpoints may occupy.
 
 use crate::model::{Map, MapJob};
+
+/// Maximum number of checkpoints that all VMs keep together. Beyond it, those of the VMs with the most are thinned.
+/// The unit tests exceed a lower one.
+pub const MAX_CHECKPOINTS: i64 = if cfg!(test) { 100 } else { 1 << 18 };
 
 /// Maximum number of items of a map.
 pub const MAP_ITEMS: u32 = 10_000;

@@ -152,6 +152,7 @@ impl Command {
             | Self::PutSecret(_)
             | Self::DeleteSecret(_)
             | Self::Evict(_)
+            | Self::ThinCheckpoints(_)
             | Self::SetQuota(_)
             | Self::SetBucket(_)
             | Self::UnsetBucket(_)

@@ -298,6 +298,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::failure_causes::proposals());
     all.extend(samples::elastic::proposals());
     all.extend(samples::checkpoints::proposals());
+    all.extend(samples::yielding::proposals());
     all
 }
 
@@ -306,7 +307,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 16] {
+fn third_states() -> [(String, State); 17] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -363,6 +364,10 @@ fn third_states() -> [(String, State); 16] {
             samples::gateway::with_kept_tokens(full.clone()),
         ),
         samples::review::state(),
+        (
+            features::YIELDING_CHECKPOINTS.to_owned(),
+            samples::yielding::added_to(full.clone()),
+        ),
         (
             features::DURABLE_COPIES.to_owned(),
             samples::durability::with_unsynced_holder(full.clone()),

@@ -198,6 +198,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::SecureSnapshot(_)
         | Command::CreateVault(_)
         | Command::Evict(_)
+        | Command::ThinCheckpoints(_)
         | Command::BeginUploads(_)
         | Command::FinishUploads(_)
         | Command::AbandonUploads(_)

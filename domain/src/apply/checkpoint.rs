@@ -6,7 +6,7 @@ use super::{
     capture,
     fields::invalid,
     new_operation::{self, NewOperation},
-    operation, preconditions, thinning, trails,
+    operation, preconditions, thinning, trails, yielding,
 };
 use crate::{
     command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints},
@@ -74,9 +74,16 @@ pub(super) fn record(state: &mut State, now: Millis, command: &RecordSteps) -> O
         return Ok(Response::Done);
     }
 
+    let is_leaving = is_node_leaving(state, now, vm);
+    let is_wanted = command.obstacle.is_none() && !is_leaving;
     let refusal = match check(state, vm, operation) {
+        Err(Rejection::OverQuota { .. })
+            if is_wanted && yielding::make_room_for_step(state, now, id) =>
+        {
+            None
+        }
         Err(refusal) => Some(reason_for(&refusal)),
-        Ok(()) => is_node_leaving(state, now, vm).then_some(LEAVING),
+        Ok(()) => is_leaving.then_some(LEAVING),
     };
     let obstacle = command.obstacle.clone().or(refusal.map(str::to_owned));
     for step in earlier {
@@ -107,7 +114,13 @@ pub(super) fn save_before_undo(
     preconditions::check_not_captured(state, vm, by)?;
 
     let id = vm.id;
-    begin(state, now, operation, id, None, command.expires_at)
+    let started = begin(state, now, operation, id, None, command.expires_at);
+    if let Some(saved) = state.snapshots.get_mut(&operation.snapshot())
+        && let Some(checkpoint) = &mut Arc::make_mut(saved).checkpoint
+    {
+        checkpoint.undo_target = command.target;
+    }
+    started
 }
 
 /// A node that leaves needs its remaining time for saving VMs.
@@ -172,6 +185,7 @@ fn begin(
         snapshot.checkpoint = Some(Checkpoint {
             step,
             is_kept: true,
+            undo_target: None,
         });
     }
     started

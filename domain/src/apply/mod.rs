@@ -66,6 +66,7 @@ mod vm;
 mod volume;
 mod volume_location;
 mod volume_mounts;
+mod yielding;
 
 use self::fields::invalid;
 use crate::{
@@ -141,7 +142,9 @@ fn is_request_id(id: &str) -> bool {
 /// Carries out a command and records its events.
 fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     let before = Before::of(state);
-    let outcome = carry_out(state, by, now, command);
+    let outcome = yielding::with_room(state, by, now, command, |state| {
+        carry_out(state, by, now, command)
+    });
     state.snapshots.reindex();
     // A refusal changes nothing, so it has no events.
     if outcome.is_ok() {
@@ -237,6 +240,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetCheckpoints(c) => checkpoint::set(state, by, now, c),
         Command::RecordSteps(c) => checkpoint::record(state, now, c),
         Command::SaveBeforeUndo(c) => checkpoint::save_before_undo(state, by, now, c),
+        Command::ThinCheckpoints(c) => yielding::free_disk(state, now, c),
         Command::PlaceCopies(c) => replicas::place(state, &c.candidates, &c.lost),
         Command::DeleteSnapshot(c) => removal::delete_snapshot(state, by, now, &c.snapshot),
         Command::LostSnapshot(c) => {

@@ -185,7 +185,7 @@ impl State {
     }
 }
 
-fn has_dependents(state: &State, id: SnapshotId) -> bool {
+pub(super) fn has_dependents(state: &State, id: SnapshotId) -> bool {
     state.vms.made_from(id).next().is_some()
         || state.snapshots.has_children(id)
         || resets_to(state, id).next().is_some()

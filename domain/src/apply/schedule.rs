@@ -7,7 +7,7 @@ use super::{
     fields::invalid,
     new_operation::{self, NewOperation},
     preconditions::{self, check_capturable},
-    removal, replicas, trails,
+    removal, replicas, trails, yielding,
 };
 use crate::{
     command::{Candidate, TakeScheduled},
@@ -17,7 +17,6 @@ use crate::{
     names,
     owners::Actor,
     problem::Problem,
-    quotas::Usage,
     response::{Outcome, Rejection},
 };
 
@@ -81,7 +80,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     }
     preconditions::check_not_captured(state, &vm, &cluster)?;
     check_capturable(state, &vm)?;
-    match state.check_quota(&vm.ownership.owner, Usage::of_snapshot()) {
+    match yielding::make_room_for_snapshot(state, now, &vm.ownership.owner) {
         Err(_) if state.has_feature(RESCUES) => release_oldest(state, now, vm.id),
         checked => checked?,
     }

@@ -2,7 +2,7 @@
 
 use super::ObjectName;
 use crate::{
-    ids::{OperationId, VmId},
+    ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
     model::{CheckpointLimits, Millis, Step},
 };
@@ -34,10 +34,20 @@ pub struct SaveBeforeUndo {
     pub operation: OperationId,
     pub vm: String,
     pub expires_at: Millis,
+    /// The snapshot to which the undo returns. It is not thinned until then.
+    pub target: Option<SnapshotId>,
+}
+
+/// Thins the checkpoints on a node until about `bytes` of its disk become free.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ThinCheckpoints {
+    pub node: NodeId,
+    pub bytes: u64,
 }
 
 layouts! {
     struct SetCheckpoints { object, limits }
     struct RecordSteps { operation, vm, boot, steps, obstacle, expires_at }
-    struct SaveBeforeUndo { operation, vm, expires_at }
+    struct SaveBeforeUndo { operation, vm, expires_at; 1: target in "yielding-checkpoints" }
+    struct ThinCheckpoints { node, bytes }
 }

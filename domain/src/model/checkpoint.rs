@@ -64,6 +64,8 @@ pub struct Checkpoint {
     pub step: Option<Step>,
     /// True while the VM keeps the checkpoint. Afterwards only a name, a lifetime or a dependent does.
     pub is_kept: bool,
+    /// The target of the undo that has saved this state.
+    pub undo_target: Option<SnapshotId>,
 }
 
 /// A step without a checkpoint.
@@ -122,7 +124,7 @@ impl Trail {
 layouts! {
     struct CheckpointLimits { count, bytes }
     struct Step { command, exit_code, ended_at }
-    struct Checkpoint { step, is_kept }
+    struct Checkpoint { step, is_kept; 1: undo_target in "yielding-checkpoints" }
     struct Gap { step, reason }
     struct Trail { previous, gaps, unlisted, undone }
 }

@@ -71,6 +71,7 @@ impl World {
             operation,
             vm: "work".into(),
             expires_at: 0,
+            target: Some(target),
         });
         self.ready(operation);
         self.set_work_back(Some(target));
@@ -158,7 +159,7 @@ fn old_checkpoints_are_thinned_out_in_proportion_to_their_age() {
 }
 
 #[test]
-fn checkpoints_stay_within_their_bytes_and_leave_room_in_the_quota() {
+fn checkpoints_stay_within_their_bytes_and_the_quota() {
     let mut world = world(100);
     let limits = CheckpointLimits {
         count: 100,
@@ -183,7 +184,7 @@ fn checkpoints_stay_within_their_bytes_and_leave_room_in_the_quota() {
         let vm = world.find("work").id;
         world.step(name);
         assert!(
-            world.state.used_by("ann").snapshots < 10
+            world.state.used_by("ann").snapshots <= 10
                 && world.state.checkpoint_bytes(vm) <= limits.bytes
         );
         world.ok(TagSnapshot {

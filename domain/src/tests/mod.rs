@@ -50,6 +50,7 @@ mod vms;
 mod volume_mounts;
 mod volumes;
 mod world;
+mod yielding;
 
 use std::sync::Arc;
 

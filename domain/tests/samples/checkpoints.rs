@@ -22,6 +22,7 @@ pub fn proposals() -> [(String, Proposal); 3] {
         operation: OperationId(0x400),
         vm: "work".to_owned(),
         expires_at: 9,
+        target: None,
     };
 
     [

@@ -19,6 +19,7 @@ pub mod resources;
 pub mod review;
 mod states;
 pub mod templates;
+pub mod yielding;
 
 use domain::*;
 

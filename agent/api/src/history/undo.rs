@@ -64,7 +64,10 @@ impl Undoer {
 
         let mut saved = String::new();
         if !request.discard {
-            saved = self.save(by, vm, save_key, deadline).await?.to_string();
+            saved = self
+                .save(by, vm, target, save_key, deadline)
+                .await?
+                .to_string();
         }
 
         let reset = ResetVmRequest {
@@ -133,6 +136,7 @@ impl Undoer {
         &self,
         by: &Actor,
         vm: &Vm,
+        target: SnapshotId,
         key: RequestKey,
         deadline: Instant,
     ) -> Result<SnapshotId, ApiError> {
@@ -140,6 +144,11 @@ impl Undoer {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: vm.id.to_string(),
             expires_at: self.coordinator.expiry(),
+            target: self
+                .cluster
+                .state()
+                .has_feature(domain::features::YIELDING_CHECKPOINTS)
+                .then_some(target),
         };
         Ok(self
             .coordinator
