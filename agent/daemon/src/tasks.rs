@@ -87,6 +87,7 @@ impl Background {
                 reconcile_when_caught_up(Arc::clone(node)).boxed(),
                 holdings::run(Arc::clone(node)).boxed(),
                 eviction::run(Arc::clone(node)).boxed(),
+                reconcile::yielding::run(Arc::clone(node)).boxed(),
                 refill_pool(node),
                 draining::run(Arc::clone(node)).boxed(),
                 schedules::run(Arc::clone(node)).boxed(),

@@ -12,6 +12,7 @@ pub mod lineages;
 pub mod names;
 mod pieces;
 pub mod pins;
+pub mod room;
 pub mod snapshots;
 mod stamp;
 mod sums;
@@ -36,6 +37,7 @@ use self::{
     damaged::DamagedFiles,
     lineages::FileUsers,
     pins::{FilePin, Pins},
+    room::RoomRequests,
     snapshots::LocalSnapshots,
     sums::KnownSums,
     transfer::Transfers,
@@ -65,6 +67,7 @@ pub struct Storage {
     collecting: AtomicBool,
     /// Notified when there may be files that nothing refers to.
     pub left_over: Notify,
+    pub room_requests: RoomRequests,
     /// Wakes the reconciler.
     wake: Arc<Notify>,
     cancel: CancellationToken,
@@ -95,6 +98,7 @@ impl Storage {
             damaged: DamagedFiles::default(),
             collecting: AtomicBool::new(false),
             left_over: Notify::new(),
+            room_requests: RoomRequests::new(),
             wake,
             cancel,
             tasks,

@@ -1,6 +1,6 @@
 //! Checkpoints, `undo`, `bisect` and `exec --in-fork`.
 
-use std::thread;
+use std::{fs, thread};
 
 use harness::{
     cluster::{Cluster, TIMEOUT},
@@ -9,6 +9,7 @@ use harness::{
     guests::{boot, shell},
     image::Image,
     screens::boot_painter,
+    small_disk::SmallDisk,
     soundness::items,
     users::Users,
     wait_for,
@@ -251,6 +252,35 @@ fn commands_stay_hidden_from_viewers_other_owners_and_exports() -> anyhow::Resul
             name == "full"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn checkpoints_yield_their_disk_space() -> anyhow::Result<()> {
+    const MIB: u64 = 1 << 20;
+    let disk = SmallDisk::in_memory(1024 * MIB)?;
+    let cluster = with_work(Cluster::start_in(1, disk.folder()?)?)?;
+    let leave_free = |name: &str, bytes: u64| -> anyhow::Result<()> {
+        let filler = vec![1; (disk.free()? - bytes) as usize];
+        Ok(fs::write(disk.path().join(name), filler)?)
+    };
+    peek(&cluster, "mount -t tmpfs none /mnt")?;
+    let write = "cd /mnt; head -c 1048576 /dev/urandom >seed; cat $(yes seed | head -64) >noise";
+    for _ in 0..7 {
+        ok(&cluster, &format!("exec work -- {write}"))?;
+    }
+
+    // That is enough headroom, but too little for this capture beside the reserve of 32 MiB.
+    peek(&cluster, write)?;
+    leave_free("first", 90 * MIB)?;
+    ok(&cluster, "snapshot create work mine")?;
+
+    leave_free("second", 16 * MIB)?;
+    wait_for("free space", TIMEOUT, || {
+        Ok((disk.free()? > 64 * MIB).then_some(()))
+    })?;
+    ok(&cluster, "fork work~1")?;
+    drop(cluster);
     Ok(())
 }
 

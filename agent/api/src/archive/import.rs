@@ -135,7 +135,7 @@ impl SnapshotImporter {
             node: self.cluster.here(),
             blobs,
         };
-        let keys = self.admit(&by, &draft, &manifest, first.disk_only)?;
+        let keys = self.admit(&by, &draft, &manifest, first.disk_only).await?;
 
         let similar = self.similar_files(&by, &keys, manifest.since).await;
         let layout = self.host.engine.layout.clone();
@@ -196,7 +196,7 @@ impl SnapshotImporter {
     }
 
     /// Refuses what would be refused at the end. Returns the files to collect.
-    fn admit(
+    async fn admit(
         &self,
         by: &Actor,
         draft: &Draft,
@@ -216,7 +216,7 @@ impl SnapshotImporter {
 
         keys.retain(|key| !draft.blobs.contains_key(key));
         let is_stacked = is_disk_only && self.image_files.can_stack(manifest);
-        self.check_disk_space(manifest, &keys, is_stacked)?;
+        self.check_disk_space(manifest, &keys, is_stacked).await?;
         Ok(keys)
     }
 
@@ -261,7 +261,7 @@ impl SnapshotImporter {
         self.cluster.try_out(by, None, command.into()).map(drop)
     }
 
-    fn check_disk_space(
+    async fn check_disk_space(
         &self,
         manifest: &Manifest,
         keys: &BTreeSet<Key>,
@@ -277,6 +277,7 @@ impl SnapshotImporter {
             }
         });
         let needed: u64 = sizes.sum();
+        self.storage.make_room(needed).await;
 
         let free = self
             .host

@@ -192,7 +192,7 @@ impl<'a> DiskBoot<'a> {
             return Ok(None);
         };
         launch::hardware_of(job.state, first, &host.fitness.now())?;
-        host.admit(self.need(&new))?;
+        job.services.storage.admit(self.need(&new)).await?;
 
         job.enter(Phase::Transfer);
         // These futures are so large that their copies in each caller would overflow the stack of a debug build.

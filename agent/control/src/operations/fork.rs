@@ -58,7 +58,7 @@ enum SnapshotProtection {
 impl<'a> Fork<'a> {
     /// Each step is named after its [`Phase`].
     pub async fn run(mut self) -> Result<(), OperationError> {
-        self.job.admit()?;
+        self.job.admit().await?;
 
         let mut snapshot = match self.source() {
             Source::LocalVm => self.capture().await?,

@@ -62,7 +62,7 @@ impl<'a> GroupFork<'a> {
     /// Each step is named after its [`Phase`].
     pub async fn run(mut self) -> Result<(), OperationError> {
         failpoint::reached("group.begun");
-        self.admit()?;
+        self.admit().await?;
 
         let (contents, copies) = match self.existing_snapshots() {
             Some(contents) => {
@@ -86,13 +86,13 @@ impl<'a> GroupFork<'a> {
     }
 
     /// Checks that this host has room for all members' operations together.
-    fn admit(&self) -> Result<(), OperationError> {
+    async fn admit(&self) -> Result<(), OperationError> {
         let mut total = Need::default();
         for need in self.jobs.iter().map(Job::need) {
             total.memory += need.memory;
             total.disk += need.disk;
         }
-        Ok(self.services.host.admit(total)?)
+        Ok(self.services.storage.admit(total).await?)
     }
 
     fn existing_snapshots(&self) -> Option<Vec<Content>> {

@@ -164,8 +164,8 @@ impl<'a> Job<'a> {
     }
 
     /// Checks that this host has room for the operation.
-    pub fn admit(&self) -> Result<(), OperationError> {
-        Ok(self.services.host.admit(self.need())?)
+    pub async fn admit(&self) -> Result<(), OperationError> {
+        Ok(self.services.storage.admit(self.need()).await?)
     }
 
     /// Fetches the missing files of the snapshot and of its image.

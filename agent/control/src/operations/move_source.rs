@@ -109,7 +109,7 @@ impl<'a> MoveSource<'a> {
         }
 
         self.check_not_interrupted()?;
-        job.admit()?;
+        job.admit().await?;
 
         let round = self.send_rounds(&mut priority).await?;
 

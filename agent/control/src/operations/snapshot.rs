@@ -7,7 +7,7 @@ use vms::errors::OperationError;
 use super::{capture::capture_and_resume, job::Job, phases::Phase, prepare::Prepared};
 
 pub(super) async fn run(job: &Job<'_>, prepared: &mut Prepared) -> Result<(), OperationError> {
-    job.admit()?;
+    job.admit().await?;
     let content = capture_and_resume(job, prepared).await?;
     job.check_cancelled()?;
 

@@ -71,7 +71,7 @@ impl Suspend<'_> {
         {
             return Err(OperationError::NotResumable(problem));
         }
-        job.admit()?;
+        job.admit().await?;
 
         let content = capture(job, self.prepared, AfterCapture::StayPaused, None).await?;
         failpoint::reached("suspend.captured");

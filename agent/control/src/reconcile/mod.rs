@@ -18,6 +18,7 @@ pub mod survey;
 mod suspended;
 mod sweep;
 mod trim;
+pub mod yielding;
 
 use std::{
     sync::Arc,

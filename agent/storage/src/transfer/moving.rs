@@ -83,10 +83,11 @@ impl Storage {
         let reserved = self.reserve_lineage(&state, lineage)?;
 
         if let Some(content) = moved.content() {
-            self.host.admit(Need {
+            self.admit(Need {
                 memory: 0,
                 disk: self.missing_memory(content) + content.layer_bytes,
-            })?;
+            })
+            .await?;
         }
         self.ensure_files(moved.files(), &reserved, Sources::Node(from), &pin, None)
             .await?;

@@ -142,10 +142,11 @@ impl Storage {
         let lineage = snapshot.ok_or(StorageError::SnapshotGone)?.lineage;
         let reserved = self.reserve_lineage(&state, lineage)?;
         let missing_bytes = self.missing_memory(content);
-        self.host.admit(Need {
+        self.admit(Need {
             memory: 0,
             disk: missing_bytes,
-        })?;
+        })
+        .await?;
 
         if until == Until::Usable && missing_bytes - content.stream_bytes >= EARLY {
             pin.hold = Some(self.transfers.quiet.hold());
