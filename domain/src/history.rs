@@ -196,6 +196,7 @@ impl HistoryStep {
             note,
             created_at: snapshot.created_at,
             added_bytes: added.unwrap_or_default(),
+            command: String::new(),
         }
     }
 }

@@ -181,6 +181,9 @@ pub struct Step {
     pub name: String,
     pub author: String,
     pub message: String,
+    /// The command line of a checkpoint, or empty. Absent in the archives of versions up to 0.6.0, which put it in `message`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
     pub time_ms: u64,
     pub added_bytes: u64,
 }

@@ -184,9 +184,11 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
         .cpu_features
         .names()
         .try_for_each(|name| check_line("cpuFeatures", name))?;
-    history
-        .iter()
-        .try_for_each(|step| check_line("history", &step.name).and(check_note(&step.note)))?;
+    for step in history {
+        check_line("history", &step.name)?;
+        check_note(&step.note)?;
+        check_line("history", &step.command)?;
+    }
 
     if command.member.is_some_and(|number| number > MAX_MEMBERS) {
         return Err(invalid(

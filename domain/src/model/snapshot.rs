@@ -84,6 +84,8 @@ pub struct HistoryStep {
     pub note: Note,
     pub created_at: Millis,
     pub added_bytes: u64,
+    /// The command of an imported checkpoint. It can contain secrets, and is as private as [`Step::command`].
+    pub command: String,
 }
 
 impl Snapshot {
@@ -347,7 +349,7 @@ layouts! {
         7: trail in "checkpoints", 8: checkpoint in "checkpoints", 9: unsynced in "durable-copies",
     }
     struct Note { author, message }
-    struct HistoryStep { name, note, created_at, added_bytes }
+    struct HistoryStep { name, note, created_at, added_bytes; 1: command in "yielding-checkpoints" }
     struct Content {
         base, stream, layers, accelerator, cpu_model, processor, qemu_version, machine, devices, agent, base_bytes,
         stream_bytes, stream_checksum, layer_bytes, safety, report;

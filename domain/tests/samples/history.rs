@@ -17,6 +17,7 @@ fn steps() -> Vec<HistoryStep> {
         note: note(),
         created_at: 1,
         added_bytes: 2,
+        command: String::new(),
     }]
 }
 

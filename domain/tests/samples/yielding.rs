@@ -36,5 +36,12 @@ pub fn added_to(mut state: State) -> State {
         is_kept: false,
         undo_target: Some(SnapshotId(0x51)),
     });
+    snapshot.imported = Arc::new(vec![HistoryStep {
+        name: String::new(),
+        note: Note::default(),
+        created_at: 1,
+        added_bytes: 2,
+        command: "make test".to_owned(),
+    }]);
     state
 }

@@ -252,6 +252,23 @@ fn commands_stay_hidden_from_viewers_other_owners_and_exports() -> anyhow::Resul
             name == "full"
         );
     }
+
+    ok(&cluster, "share snapshot full --with bob")?;
+    for user in ["vic", "bob"] {
+        let log = users
+            .json(cluster.node(1), user, &["log", "@admin/full"])?
+            .to_string();
+        assert!(!log.contains("sesame"), "{log}");
+    }
+    for (name, option) in [("plain2", ""), ("full2", " --with-commands")] {
+        let file = cluster.folder().join(name).display().to_string();
+        ok(&cluster, &format!("snapshot export full {file}{option}"))?;
+        ok(&cluster, &format!("snapshot import {file} --name {name}"))?;
+        assert_eq!(
+            ok(&cluster, &format!("log @{name}"))?.contains("sesame"),
+            name == "full2"
+        );
+    }
     Ok(())
 }
 

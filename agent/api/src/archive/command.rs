@@ -118,7 +118,12 @@ impl Draft {
                 author: self.author.clone(),
                 message: "imported".to_owned(),
             },
-            history: manifest.history.iter().cloned().map(history_step).collect(),
+            history: manifest
+                .history
+                .iter()
+                .cloned()
+                .map(|step| history_step(step, state))
+                .collect(),
             node: self.node,
         }
     }
@@ -249,7 +254,15 @@ fn vm_spec(manifest: &Manifest, image: ImageId, accelerator: Accelerator) -> VmS
     }
 }
 
-fn history_step(step: manifest::Step) -> HistoryStep {
+fn history_step(mut step: manifest::Step, state: &State) -> HistoryStep {
+    // An older archive does not say which messages are commands. Checkpoints have no names, unless they were tagged.
+    if step.command.is_none()
+        && step.name.is_empty()
+        && state.has_feature(domain::features::YIELDING_CHECKPOINTS)
+    {
+        step.command = Some(std::mem::take(&mut step.message));
+    }
+
     HistoryStep {
         name: step.name,
         note: Note {
@@ -258,6 +271,7 @@ fn history_step(step: manifest::Step) -> HistoryStep {
         },
         created_at: step.time_ms.min(LATEST_TIME),
         added_bytes: step.added_bytes,
+        command: step.command.unwrap_or_default(),
     }
 }
 
@@ -309,5 +323,28 @@ fn content(manifest: &Manifest) -> Content {
         safety: Safety::Memory,
         report: Default::default(),
         files,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unnamed_steps_of_older_archives_have_commands_as_their_messages() {
+        let mut state = State::new();
+        state.features = domain::features::supported().clone();
+
+        for (fields, message, command) in [
+            (r#""name": """#, "", "text"),
+            (r#""name": "release""#, "text", ""),
+            (r#""name": "", "command": """#, "text", ""),
+        ] {
+            let json = format!(
+                r#"{{{fields}, "author": "ann", "message": "text", "timeMs": 1, "addedBytes": 2}}"#
+            );
+            let step = history_step(serde_json::from_str(&json).unwrap(), &state);
+            assert_eq!((&*step.note.message, &*step.command), (message, command));
+        }
     }
 }

@@ -259,16 +259,24 @@ fn failed(error: impl Error) -> ApiError {
 fn history(state: &State, by: &Actor, snapshot: &Snapshot, with_commands: bool) -> Vec<Step> {
     let mut steps = Vec::new();
     for (back, ancestor) in Line::of_snapshot(state, by, snapshot.id).snapshots() {
+        let shows_commands = with_commands && by.sees(&ancestor.vm.owner);
         let mut step = HistoryStep::of(ancestor);
         match ancestor.step() {
-            Some(own) if with_commands && by.sees(&ancestor.vm.owner) => {
-                step.note.message.clone_from(&own.command)
-            }
+            Some(own) if shows_commands => step.command.clone_from(&own.command),
             Some(_) if back > 0 && !ancestor.is_named() => continue,
             _ => {}
         }
         steps.push(step);
-        steps.extend_from_slice(&ancestor.imported);
+
+        for mut step in ancestor.imported.iter().cloned() {
+            if !shows_commands && !step.command.is_empty() {
+                if step.name.is_empty() {
+                    continue;
+                }
+                step.command.clear();
+            }
+            steps.push(step);
+        }
     }
 
     steps
@@ -278,6 +286,7 @@ fn history(state: &State, by: &Actor, snapshot: &Snapshot, with_commands: bool) 
             name: step.name,
             author: step.note.author,
             message: step.note.message,
+            command: Some(step.command),
             time_ms: step.created_at,
             added_bytes: step.added_bytes,
         })

@@ -81,7 +81,18 @@ fn with_command(message: v1::HistoryStep, step: &Step) -> v1::HistoryStep {
     }
 }
 
-pub fn step(step: HistoryStep) -> v1::HistoryStep {
+/// The history that an imported snapshot claims. Only its owner gets the commands.
+pub fn imported(by: &Actor, snapshot: &Snapshot) -> impl Iterator<Item = v1::HistoryStep> {
+    snapshot.imported.iter().map(|claimed| {
+        let mut message = step(claimed.clone());
+        if by.sees(&snapshot.vm.owner) {
+            message.command.clone_from(&claimed.command);
+        }
+        message
+    })
+}
+
+fn step(step: HistoryStep) -> v1::HistoryStep {
     v1::HistoryStep {
         name: step.name,
         author: step.note.author,

@@ -105,13 +105,7 @@ impl<'a> Side<'a> {
                 steps.push(convert::history::entry(state, by, Entry::Snapshot(later)));
             }
             steps.push(step);
-            steps.extend(
-                snapshot
-                    .imported
-                    .iter()
-                    .cloned()
-                    .map(convert::history::step),
-            );
+            steps.extend(convert::history::imported(by, snapshot));
         }
         steps
     }
