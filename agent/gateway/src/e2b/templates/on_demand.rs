@@ -113,7 +113,7 @@ async fn join_or_start(
         Some(build) if !build.has_ended() || has_just_failed(build, team.caller.agent.now()) => {
             return Ok(build.id);
         }
-        _ => create(team, name, latest).await?,
+        _ => create(team, state, name, latest).await?,
     };
 
     let request = StartBuildRequest {
@@ -137,16 +137,38 @@ fn has_just_failed(build: &Build, now: Millis) -> bool {
             .is_some_and(|ended| now < ended + FAILURE_TIME)
 }
 
-/// All gateways that have seen the same `previous` build derive the same request id, and so get the same new build.
-async fn create(team: &Team, name: &str, previous: Option<&Arc<Build>>) -> Result<BuildId, Status> {
-    let previous = previous.map_or(BuildId(0), |build| build.id);
+async fn create(
+    team: &Team,
+    state: &State,
+    name: &str,
+    previous: Option<&Arc<Build>>,
+) -> Result<BuildId, Status> {
     let request = CreateBuildRequest {
         template: name.to_owned(),
-        request_id: format!("{}-{previous}", hash(name)),
+        request_id: request_id(state, &team.caller.user.owner, name, previous),
         ..Default::default()
     };
     let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
     build.id.parse().map_err(invalid)
+}
+
+/// All gateways that have seen the same `previous` build derive the same request id, and so get the same new build.
+///
+/// An id that `state` already knows has led to no later build: it was refused, or the record of its build is gone. The cluster
+/// would repeat that answer, so the next id takes its place.
+fn request_id(state: &State, owner: &str, name: &str, previous: Option<&Arc<Build>>) -> String {
+    let first = format!(
+        "{}-{}",
+        hash(name),
+        previous.map_or(BuildId(0), |build| build.id)
+    );
+    let mut id = first.clone();
+    let mut attempt = 0;
+    while state.requests.get(owner, &id).is_some() {
+        attempt += 1;
+        id = format!("{first}-{attempt}");
+    }
+    id
 }
 
 /// The images of a data set differ at the ends of their names.
@@ -193,6 +215,31 @@ mod tests {
             image("base", &[("image", "debian"), ("size", "md")]).unwrap(),
             "debian"
         );
+    }
+
+    #[test]
+    fn a_refused_request_id_is_not_used_again() {
+        let mut state = State::new();
+        for _ in 0..3 {
+            let id = request_id(&state, "ann", "image", None);
+            assert_eq!(id, request_id(&state, "ann", "image", None));
+            assert!(state.requests.get("ann", &id).is_none());
+
+            let refused = domain::Proposal {
+                request: Some(domain::RequestKey {
+                    id: id.clone(),
+                    body: [0; 32],
+                }),
+                by: domain::Actor::user("ann"),
+                now: 1,
+                command: domain::DeleteSnapshot {
+                    snapshot: "missing".into(),
+                }
+                .into(),
+            };
+            domain::apply(&mut state, &refused).unwrap_err();
+            assert!(state.requests.get("ann", &id).is_some());
+        }
     }
 
     #[test]
