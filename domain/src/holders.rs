@@ -94,18 +94,20 @@ pub(crate) struct HolderIndex(SharedMap<(HeldFile, NodeId), u32>);
 impl HolderIndex {
     pub(crate) fn add(&mut self, object: &impl Held) {
         for key in object.held_files() {
-            let count = self.0.get(&key).copied().unwrap_or_default();
-            self.0.insert(key, count + 1);
+            match self.0.get_mut(&key) {
+                Some(count) => *count += 1,
+                None => drop(self.0.insert(key, 1)),
+            }
         }
     }
 
     /// `object` must be as it was added.
     pub(crate) fn subtract(&mut self, object: &impl Held) {
         for key in object.held_files() {
-            match self.0.get(&key).copied() {
-                Some(count @ 2..) => self.0.insert(key, count - 1),
-                _ => self.0.remove(&key),
-            };
+            match self.0.get_mut(&key) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => drop(self.0.remove(&key)),
+            }
         }
     }
 

@@ -65,9 +65,7 @@ impl SnapshotUsage {
         if let Some(content) = snapshot.stored() {
             usage.bytes += i128::from(sign) * i128::from(content.stream_bytes);
             for (file, bytes) in content.sized_files() {
-                usage.bytes -= usage.largest_part(file);
-                add(&mut usage.parts, (file, Reverse(bytes)), sign);
-                usage.bytes += usage.largest_part(file);
+                usage.count_part(file, bytes, sign);
             }
         }
 
@@ -78,6 +76,21 @@ impl SnapshotUsage {
 }
 
 impl OwnerUsage {
+    fn count_part(&mut self, file: HeldFile, bytes: u64, sign: i64) {
+        let part = (file, Reverse(bytes));
+        // Neighbouring checkpoints need mostly the same parts, so the largest one rarely changes.
+        if let Some(count) = self.parts.get_mut(&part)
+            && *count + sign > 0
+        {
+            *count += sign;
+            return;
+        }
+
+        self.bytes -= self.largest_part(file);
+        add(&mut self.parts, part, sign);
+        self.bytes += self.largest_part(file);
+    }
+
     fn largest_part(&self, file: HeldFile) -> i128 {
         let mut parts = self
             .parts
