@@ -51,7 +51,6 @@ pub fn run(vms: u32, span: Duration) -> anyhow::Result<World> {
     for _ in 1..vms {
         add_copy(&mut state, &sample, &checkpoint, absent)?;
     }
-    limit_space(&mut state, &sample);
     substitute(&mut world, state, crowded)?;
     let among = measure(&mut world, &format!("one of {vms} VMs"), crowded, span)?;
 
@@ -104,10 +103,10 @@ fn take_step(world: &mut World, vm: VmId) -> anyhow::Result<()> {
     })
 }
 
-/// Gives the VM's owner a quota that is never reached. It differs each time, so that the oracle does not judge the copies.
+/// Gives the VM's owner a quota that is never reached.
 fn limit_space(state: &mut State, vm: &Vm) {
     let quota = Quota {
-        snapshot_bytes: Some(u64::MAX - state.vms.len() as u64),
+        snapshot_bytes: Some(u64::MAX),
         ..Quota::default()
     };
     state.quotas.insert(vm.ownership.owner.clone(), quota);

@@ -46,6 +46,7 @@ pub fn check(before: &State, state: &State) -> Verdict {
         if let (None, Some(new)) = (then, now)
             && let owner = &new.ownership.owner
             && let Some(quota) = lasting_quota(before, state, owner)
+            && quota.snapshots.is_some()
         {
             // Rescues in the same batch do not count.
             let older = state.snapshots.values().filter(|one| {
