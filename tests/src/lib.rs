@@ -9,6 +9,7 @@
 pub mod archives;
 pub mod buckets;
 pub mod channels;
+pub mod clocks;
 pub mod cluster;
 pub mod containers;
 pub mod copies;

@@ -1,80 +1,23 @@
 //! Hosts whose clocks jump. Cluster time is the median of the voters' clocks, so nothing expires or is deleted too
-//! early. The library libfaketime reads each agent's time from a file.
-
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+//! early.
 
 use anyhow::{Context as _, ensure};
 use harness::{
+    clocks::{Leftovers, restart_with_clock, set},
     cluster::{Agent, Cluster, TIMEOUT},
     fpagent, wait_for,
 };
 use serde_json::Value;
 
-/// The variant for programs with threads. The other variant returns wrong times while its file changes.
-const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-
 /// Days that a clock jumps: longer than any lifetime in the cluster.
 const DAYS: i64 = 800;
 
-fn clock_of(agent: &Agent) -> PathBuf {
-    agent.data.with_extension("clock")
-}
-
-/// Sets an agent's clock `days` ahead.
-fn set(agent: &Agent, days: i64) -> anyhow::Result<()> {
-    // Replace the file in one step, because the agent may read it at any moment.
-    let (file, new) = (clock_of(agent), agent.data.with_extension("clock.new"));
-    fs::write(&new, format!("{days:+}d\n"))?;
-    fs::rename(&new, &file).with_context(|| file.display().to_string())
-}
-
-/// Ids of processes that used the library. It leaves shared memory of each, although that is disabled. Removed when
-/// dropped.
-#[derive(Default)]
-struct Leftovers(Vec<u32>);
-
-impl Drop for Leftovers {
-    fn drop(&mut self) {
-        for pid in &self.0 {
-            for name in [
-                format!("faketime_shm_{pid}"),
-                format!("sem.faketime_sem_{pid}"),
-            ] {
-                // Not every version of the library leaves both files.
-                drop(fs::remove_file(Path::new("/dev/shm").join(name)));
-            }
-        }
-    }
-}
-
 /// Starts three agents with clocks that the test can set.
 fn cluster() -> anyhow::Result<(Leftovers, Cluster)> {
-    ensure!(
-        fs::exists(LIBRARY)?,
-        "{LIBRARY} is not there: deploy/deps.sh --test installs it"
-    );
     let mut leftovers = Leftovers::default();
     let mut cluster = Cluster::with_image(3)?;
-    for number in 1..=3 {
-        let agent = cluster.node_mut(number);
-        set(agent, 0)?;
-        let file = clock_of(agent).display().to_string();
-        agent.terminate()?;
-        for (name, value) in [
-            ("LD_PRELOAD", LIBRARY),
-            ("FAKETIME_TIMESTAMP_FILE", &file),
-            ("FAKETIME_NO_CACHE", "1"),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-            ("FAKETIME_DISABLE_SHM", "1"),
-        ] {
-            agent.set_variable(name, value);
-        }
-        agent.start()?;
-        leftovers.0.extend(agent.pid());
-        agent.wait_answers()?;
+    for agent in &mut cluster.agents {
+        restart_with_clock(agent, 0, &mut leftovers)?;
     }
     cluster.wait_online(3)?;
     Ok((leftovers, cluster))

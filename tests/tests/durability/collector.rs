@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::Context as _;
 use harness::{
     buckets::{TestBucket, sync},
+    clocks::{Leftovers, restart_with_clock},
     cluster::{Cluster, TIMEOUT},
     failpoints,
     fpagent::{self, with_failpoints},
@@ -241,7 +242,27 @@ fn a_recovered_node_takes_the_store_over() -> anyhow::Result<()> {
 }
 
 #[test]
-fn deleting_everything_empties_s3_after_a_rebuild() -> anyhow::Result<()> {
+fn deletion_resumes_a_day_after_a_rebuild() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let old = Cluster::with_minimal(1)?;
+    let store = StoreFolder::set(&bucket, &old, &HASTY)?;
+    sync(&old)?;
+    drop(old);
+
+    // The first request comes before the new cluster has taken the store over.
+    let mut leftovers = Leftovers::default();
+    let mut cluster = bucket.rebuild(1, &["--yes"])?;
+    sync(&cluster)?;
+    json(&cluster, "image rm minimal")?;
+    sync(&cluster)?;
+    assert!(!store.entries("files")?.is_empty());
+
+    restart_with_clock(cluster.node_mut(1), 2, &mut leftovers)?;
+    store.wait_only(&[])
+}
+
+#[test]
+fn a_rebuild_from_s3_passes_the_check_and_writes_its_own_backups() -> anyhow::Result<()> {
     let bucket = TestBucket::seaweed()?;
     let old = Cluster::with_minimal(1)?;
     bucket.set(&old, &HASTY)?;
@@ -251,14 +272,11 @@ fn deleting_everything_empties_s3_after_a_rebuild() -> anyhow::Result<()> {
     let cluster = bucket.rebuild(1, &["--yes"])?;
     json(&cluster, "store check --read-data")?;
     json(&cluster, "image rm minimal")?;
-    wait_for("only the owner and one backup to be left", TIMEOUT, || {
-        let objects = bucket.objects()?;
-        Ok((objects.len() == 2
-            && !objects
-                .iter()
-                .any(|object| object.name.starts_with("files")))
-        .then_some(()))
-    })
+    sync(&cluster)?;
+
+    let trial = bucket.rebuild(1, &["--trial"])?;
+    assert_eq!(json(&trial, "image ls")?["items"], serde_json::json!([]));
+    Ok(())
 }
 
 #[test]

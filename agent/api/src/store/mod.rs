@@ -87,9 +87,22 @@ impl StoreService for StoreApi {
     ) -> Result<Answers<StoreSync>, Status> {
         let state = self.cluster.read(deadline(&request)).await?;
         let objects = self.cluster.bucket().map_err(ApiError::from)?;
-        in_time(objects.check_owner())
-            .await
-            .map_err(ApiError::from)?;
+
+        // After a restore, the store belongs to the former cluster until the leader has adopted it.
+        let mut checked = in_time(objects.check_owner()).await;
+        if checked == Err(bucket::BucketError::TakenOver) {
+            let adopted = self.cluster.wait_for(deadline(&request), |state| {
+                let bucket = state.bucket.as_ref();
+                bucket
+                    .is_none_or(|bucket| {
+                        bucket.backups.is_adopted || !bucket.backups.problem.is_empty()
+                    })
+                    .then_some(())
+            });
+            let _else_it_is_refused = adopted.await;
+            checked = in_time(objects.check_owner()).await;
+        }
+        checked.map_err(ApiError::from)?;
 
         let syncer = self.syncer.clone();
         let (progress, latest) = watch::channel(StoreSync::default());
