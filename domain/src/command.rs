@@ -184,6 +184,7 @@ commands! {
     126: RecordSteps in "checkpoints",
     127: SaveBeforeUndo in "checkpoints",
     128: ReportHost in "restore-review",
+    129: BeginStep in "running-steps",
     130: ThinCheckpoints in "yielding-checkpoints",
 }
 

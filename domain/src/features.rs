@@ -148,6 +148,10 @@ pub const DURABLE_COPIES: &str = "durable-copies";
 pub const RESCUES: &str = "rescues";
 inventory::submit!(Feature(RESCUES));
 
+/// A step is in the state from its beginning. An undo keeps the VM's disk size and layers, and the snapshots that the
+/// cluster takes for itself are not steps.
+pub const RUNNING_STEPS: &str = "running-steps";
+
 /// Checkpoints are thinned for a full quota, a full disk, and the size of the state. Imports keep commands apart from messages.
 pub const YIELDING_CHECKPOINTS: &str = "yielding-checkpoints";
 

@@ -1,13 +1,15 @@
 //! The line of snapshots and steps that led to a VM or a snapshot.
 //!
 //! Where there is a [`Trail`], the line follows it. Elsewhere it has the earlier captures of the same VM, and then the
-//! snapshot that this VM came from.
+//! snapshot that this VM came from. It leaves out the captures that the cluster has made for itself, except the one
+//! from which a VM was forked.
 
 use std::collections::BTreeSet;
 
 use crate::{
+    features::RUNNING_STEPS,
     ids::{SnapshotId, VmId},
-    model::{Gap, HistoryStep, Snapshot, State, Trail, Vm, VmSource},
+    model::{Gap, HistoryStep, Life, RunningStep, Snapshot, State, Trail, Vm, VmSource},
     owners::Actor,
 };
 
@@ -15,11 +17,16 @@ use crate::{
 pub const MAX_IMPORTED_STEPS: usize = 32;
 /// The reason for a gap whose checkpoint was deleted.
 pub const THINNED: &str = "thinned out";
+/// The reason why a running step has no checkpoint.
+pub const RUNNING: &str = "it is still running";
 
 #[derive(Debug, Clone, Copy)]
 pub enum Entry<'a> {
     Snapshot(&'a Snapshot),
     Gap(&'a Gap),
+    /// A step that has begun since the last line. Other running steps have no number, which would change the meaning of
+    /// `VM~0` for as long as a server or a terminal runs.
+    Running(&'a RunningStep),
     /// This many steps, of which nothing is left.
     Unlisted(u32),
 }
@@ -39,16 +46,24 @@ impl<'a> Line<'a> {
         if let Some(trail) = &vm.trail
             && by.sees(&vm.ownership.owner)
         {
+            for step in trail
+                .running
+                .iter()
+                .rev()
+                .filter(|step| !step.is_overlapped)
+            {
+                line.add(Entry::Running(step), 1);
+            }
             line.add_gaps(trail);
         }
-        line.follow(state, by, latest(state, vm));
+        line.follow(state, by, latest(state, vm), None);
         line
     }
 
     /// A snapshot and the history before it.
     pub fn of_snapshot(state: &'a State, by: &Actor, snapshot: SnapshotId) -> Self {
         let mut line = Self::default();
-        line.follow(state, by, Some(snapshot));
+        line.follow(state, by, Some(snapshot), None);
         line
     }
 
@@ -56,7 +71,7 @@ impl<'a> Line<'a> {
     pub fn snapshots(&self) -> impl Iterator<Item = (u32, &'a Snapshot)> {
         self.entries.iter().filter_map(|(back, entry)| match entry {
             Entry::Snapshot(snapshot) => Some((*back, *snapshot)),
-            Entry::Gap(_) | Entry::Unlisted(_) => None,
+            Entry::Gap(_) | Entry::Running(_) | Entry::Unlisted(_) => None,
         })
     }
 
@@ -76,21 +91,40 @@ impl<'a> Line<'a> {
             .collect()
     }
 
-    fn follow(&mut self, state: &'a State, by: &Actor, mut next: Option<SnapshotId>) {
+    /// Adds `next` and all before it. `inferred_for` is the VM whose past `next` is, unless a trail has named that snapshot.
+    fn follow(
+        &mut self,
+        state: &'a State,
+        by: &Actor,
+        mut next: Option<SnapshotId>,
+        mut inferred_for: Option<VmId>,
+    ) {
+        let hides_internal = state.has_feature(RUNNING_STEPS);
+        let is_step = |one: &Snapshot, inferred_for| {
+            !(hides_internal && is_internal(one) && inferred_for == Some(one.vm.vm))
+        };
+
         while let Some(snapshot) = next.and_then(|id| state.snapshots.get(&id)) {
             if let Some(trail) = &snapshot.trail {
-                self.add_snapshot(by, snapshot);
+                if is_step(snapshot, inferred_for) {
+                    self.add_snapshot(by, snapshot);
+                }
                 if by.sees(&snapshot.vm.owner) {
                     self.add_gaps(trail);
                 }
                 next = trail.previous;
+                inferred_for = None;
             } else {
                 let own = captures(state, snapshot.vm.vm, snapshot.parent, snapshot.boot);
                 let own: Vec<_> = own.take_while(|one| one.id <= snapshot.id).collect();
                 for earlier in own.into_iter().rev() {
-                    self.add_snapshot(by, earlier);
+                    if is_step(earlier, inferred_for) {
+                        self.add_snapshot(by, earlier);
+                    }
+                    inferred_for = Some(snapshot.vm.vm);
                 }
                 next = snapshot.parent;
+                inferred_for = Some(snapshot.vm.vm);
             }
         }
     }
@@ -131,7 +165,28 @@ pub(crate) fn latest(state: &State, vm: &Vm) -> Option<SnapshotId> {
     }
     let origin = vm.source.snapshot();
     let newest = captures(state, vm.id, origin, Some(vm.boot)).last();
-    newest.map(|one| one.id).or(origin)
+    last_step(state, vm.id, newest.map(|one| one.id).or(origin))
+}
+
+/// The newest of `snapshot` and those before it that counts as a step of `vm`.
+fn last_step(state: &State, vm: VmId, snapshot: Option<SnapshotId>) -> Option<SnapshotId> {
+    let found = snapshot.and_then(|id| state.snapshots.get(&id));
+    if !state.has_feature(RUNNING_STEPS) || found.is_none_or(|one| !is_internal(one)) {
+        return snapshot;
+    }
+
+    let mut line = Line::default();
+    line.follow(state, &Actor::cluster(), snapshot, Some(vm));
+    line.snapshots().next().map(|(_, one)| one.id)
+}
+
+/// True for a snapshot that no user has asked for: that of a suspension, a move or a fork.
+fn is_internal(snapshot: &Snapshot) -> bool {
+    !snapshot.is_named()
+        && !snapshot.is_scheduled
+        && snapshot.checkpoint.is_none()
+        && snapshot.life == Life::Unbounded
+        && snapshot.note.message.is_empty()
 }
 
 /// The trail of a snapshot. For one without a trail, this leads to the same snapshot as [`Line`] does.
@@ -139,7 +194,8 @@ pub(crate) fn trail_of(state: &State, snapshot: &Snapshot) -> Trail {
     snapshot.trail.as_deref().cloned().unwrap_or_else(|| {
         let own = captures(state, snapshot.vm.vm, snapshot.parent, snapshot.boot);
         let earlier = own.take_while(|one| one.id < snapshot.id).last();
-        Trail::to(earlier.map(|one| one.id).or(snapshot.parent))
+        let before = earlier.map(|one| one.id).or(snapshot.parent);
+        Trail::to(last_step(state, snapshot.vm.vm, before))
     })
 }
 

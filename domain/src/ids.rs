@@ -61,6 +61,8 @@ ulid_types! {
     SnapshotId,
     /// An operation. Always a multiple of [`DERIVED_IDS`].
     OperationId,
+    /// A step of a VM, while it runs.
+    StepId,
     /// A join token.
     TokenId,
     /// A client's lease.

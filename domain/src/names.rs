@@ -11,8 +11,8 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
 use crate::{
-    features::{CHECKPOINTS, NODE_IDS, TEMPLATES},
-    history::{Entry, Line, THINNED, split_steps},
+    features::{CHECKPOINTS, NODE_IDS, RUNNING_STEPS, TEMPLATES},
+    history::{Entry, Line, RUNNING, THINNED, split_steps},
     ids::{
         BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId,
         VmId, VolumeId,
@@ -137,10 +137,18 @@ pub fn snapshot<'a>(
     by: &Actor,
     text: &str,
 ) -> Result<&'a Arc<Snapshot>, Rejection> {
+    let (of, name) = split_snapshot(state, text);
+    snapshot_of(state, by, name, of)
+}
+
+/// Splits `VM@SNAPSHOT`, `@SNAPSHOT` or `SNAPSHOT` for [`snapshot_of`]. `@SNAPSHOT~N` keeps its `@`, because a VM may have
+/// the same name.
+pub fn split_snapshot<'a>(state: &State, text: &'a str) -> (Option<&'a str>, &'a str) {
     match text.split_once('@') {
-        Some(("", snapshot)) => snapshot_of(state, by, snapshot, None),
-        Some((vm, snapshot)) => snapshot_of(state, by, snapshot, Some(vm)),
-        None => snapshot_of(state, by, text, None),
+        None => (None, text),
+        Some(("", name)) if name.contains('~') && state.has_feature(RUNNING_STEPS) => (None, text),
+        Some(("", name)) => (None, name),
+        Some((vm, name)) => (Some(vm), name),
     }
 }
 
@@ -198,7 +206,12 @@ fn steps_before<'a>(
     of: Option<&str>,
     back: u32,
 ) -> Result<&'a Arc<Snapshot>, Rejection> {
-    let line = match (vm(state, by, source), snapshot_of(state, by, source, of)) {
+    let marked = source
+        .strip_prefix('@')
+        .filter(|_| state.has_feature(RUNNING_STEPS));
+    let snapshot = snapshot_of(state, by, marked.unwrap_or(source), of);
+    let line = match (vm(state, by, source), snapshot) {
+        (_, snapshot) if marked.is_some() => Line::of_snapshot(state, by, snapshot?.id),
         (Ok(vm), _) if of.is_none() => Line::of_vm(state, by, vm),
         (Err(missing), Err(_)) if of.is_none() => return Err(missing),
         (_, snapshot) => Line::of_snapshot(state, by, snapshot?.id),
@@ -207,6 +220,7 @@ fn steps_before<'a>(
     let reason = match line.entries.iter().find(|(number, _)| *number == back) {
         Some((_, Entry::Snapshot(found))) => return Ok(&state.snapshots[&found.id]),
         Some((_, Entry::Gap(gap))) => &gap.reason,
+        Some((_, Entry::Running(_))) => RUNNING,
         Some((_, Entry::Unlisted(_))) | None => THINNED,
     };
 

@@ -250,6 +250,9 @@ problems! {
     270: BeingCheckpointed { operation: OperationId } => "gets a checkpoint by operation {operation}: try again soon";
     271: StepWithoutCheckpoint { reason: String, earlier: String } =>
         "has no checkpoint ({reason}): the next earlier one is {earlier}";
+    291: Inseparable { steps: String, advice: String } => "has steps that cannot be undone separately: {steps}; {advice}";
+    292: ChangedDuringUndo => "has begun another step during the undo, so nothing was undone: see `fpagent log`, and try again";
+    293: TooManySteps { max: usize } => "already runs {max} steps";
     272: BeforeHistory { oldest: String } => "is before the oldest snapshot, which is {oldest}";
     273: NoHistory => "has no snapshots to go back to: see `fpagent checkpoints --help`";
     274: Unconfirmed { nodes: Vec<String> } =>

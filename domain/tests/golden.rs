@@ -298,6 +298,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::failure_causes::proposals());
     all.extend(samples::elastic::proposals());
     all.extend(samples::checkpoints::proposals());
+    all.extend(samples::checkpoints::running_step_proposals());
     all.extend(samples::yielding::proposals());
     all
 }

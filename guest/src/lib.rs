@@ -11,4 +11,5 @@ pub mod ports;
 pub mod sandbox;
 pub mod starter;
 pub mod steps;
+pub mod temporary;
 pub mod volume;

@@ -1,9 +1,9 @@
 //! Describes requests to a guest as steps in its VM's history.
 
-use crate::sandbox::{Start, What};
+use crate::sandbox::{Selector, Start, What};
 
 /// A command with this variable is described by its value. If that is empty, the command is not a step.
-const LABEL: &str = "FORKYPIG_STEP";
+pub const LABEL: &str = "FORKYPIG_STEP";
 
 /// Describes a program, whose `env` has the form `NAME=VALUE`. Empty if it is not a step.
 pub fn of_program(argv: &[impl AsRef<[u8]>], env: &[impl AsRef<[u8]>]) -> String {
@@ -69,7 +69,29 @@ pub fn of_sandbox_call(what: &What) -> String {
             destination,
         } => format!("(rename) {source} {destination}"),
         What::SetEnvironment(_) => "(environment)".to_owned(),
+        What::SendSignal { process, signal } => {
+            format!(
+                "(kill) {} {}",
+                signal.trim_start_matches("SIGNAL_"),
+                process_name(process)
+            )
+        }
+        What::Input { process } | What::CloseStdin { process } => {
+            format!("(input) {}", process_name(process))
+        }
         _ => String::new(),
+    }
+}
+
+/// True for a call that belongs to the step of its command, while that is running.
+pub fn joins_command(what: &What) -> bool {
+    matches!(what, What::Input { .. } | What::CloseStdin { .. })
+}
+
+fn process_name(process: &Selector) -> String {
+    match process {
+        Selector::Pid(pid) => format!("process {pid}"),
+        Selector::Tag(tag) => format!("process {tag:?}"),
     }
 }
 

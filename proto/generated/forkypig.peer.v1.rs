@@ -576,7 +576,21 @@ pub struct EndStepRequest {
     /// The cluster's time at the end of the step.
     #[prost(uint64, tag = "5")]
     pub ended_at_ms: u64,
+    /// Id of the step. Empty from an older agent.
+    #[prost(string, tag = "6")]
+    pub id: ::prost::alloc::string::String,
+    /// How the step has ended.
+    #[prost(enumeration = "StepEnding", tag = "7")]
+    pub ending: i32,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitCallRequest {
+    /// Id of the step.
+    #[prost(string, tag = "1")]
+    pub step: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitCallResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndStepResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -590,6 +604,43 @@ pub struct AwaitCheckpointsResponse {
     /// The VM's current boot. The caller's state may be from before a reset.
     #[prost(uint64, tag = "1")]
     pub boot: u64,
+}
+/// What a call knows about the end of its step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StepEnding {
+    /// The step has ended, and the state may not have it as running.
+    Unspecified = 0,
+    /// The step has ended, and the state has it as running.
+    Announced = 1,
+    /// The request has not reached the guest.
+    Withdrawn = 2,
+    /// The call has broken off, and the guest is about to end the step.
+    Killed = 3,
+}
+impl StepEnding {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STEP_ENDING_UNSPECIFIED",
+            Self::Announced => "STEP_ENDING_ANNOUNCED",
+            Self::Withdrawn => "STEP_ENDING_WITHDRAWN",
+            Self::Killed => "STEP_ENDING_KILLED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STEP_ENDING_UNSPECIFIED" => Some(Self::Unspecified),
+            "STEP_ENDING_ANNOUNCED" => Some(Self::Announced),
+            "STEP_ENDING_WITHDRAWN" => Some(Self::Withdrawn),
+            "STEP_ENDING_KILLED" => Some(Self::Killed),
+            _ => None,
+        }
+    }
 }
 crate::rpc::codec::payload!(RenewLeaseRequest);
 crate::rpc::codec::payload!(RenewLeaseResponse);
@@ -627,6 +678,8 @@ crate::rpc::codec::payload!(EndStepRequest);
 crate::rpc::codec::payload!(EndStepResponse);
 crate::rpc::codec::payload!(AwaitCheckpointsRequest);
 crate::rpc::codec::payload!(AwaitCheckpointsResponse);
+crate::rpc::codec::payload!(AwaitCallRequest);
+crate::rpc::codec::payload!(AwaitCallResponse);
 pub mod peer_service_client {
     crate::rpc::client::client!(PeerServiceClient);
 
@@ -956,6 +1009,18 @@ pub mod peer_service_client {
                     .map(|message| crate::rpc::client::one(Box::new(message))),
             )
         }
+        /// Waits until this node has no call for a step.
+        pub fn await_call(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AwaitCallRequest>,
+        ) -> crate::rpc::Reply<'_, super::AwaitCallResponse> {
+            self.0.call_for_message(
+                "/forkypig.peer.v1.PeerService/AwaitCall",
+                request
+                    .into_request()
+                    .map(|message| crate::rpc::client::one(Box::new(message))),
+            )
+        }
         /// ScreenService.WatchScreen for a VM of this node. The VM is named by its id.
         pub fn watch_screen(
             &mut self,
@@ -1218,6 +1283,11 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::AwaitCheckpointsRequest>,
         ) -> impl Future<Output = Result<super::AwaitCheckpointsResponse, tonic::Status>> + Send;
+        /// Waits until this node has no call for a step.
+        fn await_call(
+            &self,
+            request: tonic::Request<super::AwaitCallRequest>,
+        ) -> impl Future<Output = Result<super::AwaitCallResponse, tonic::Status>> + Send;
         /// ScreenService.WatchScreen for a VM of this node. The VM is named by its id.
         fn watch_screen(
             &self,
@@ -1488,6 +1558,14 @@ pub mod peer_service_server {
                     Box::pin(async move {
                         let answer =
                             T::await_checkpoints(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.peer.v1.PeerService/AwaitCall" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::await_call(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))

@@ -9093,6 +9093,9 @@ pub struct ForwardStart {
     /// Describes a call of the sandbox service that changes the guest. The call then counts as a step for checkpoints.
     #[prost(string, tag = "6")]
     pub step: ::prost::alloc::string::String,
+    /// The call only feeds a command. It is a step of its own only if no step of the VM is running.
+    #[prost(bool, tag = "7")]
+    pub joins_running_step: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardResponse {
@@ -9552,7 +9555,8 @@ pub struct HistoryStep {
     /// Bytes of memory and disk that the snapshot added.
     #[prost(uint64, tag = "7")]
     pub added_bytes: u64,
-    /// The N of `SOURCE~N`. Not set for imported steps, and for snapshots that were taken between two checkpoints.
+    /// The N of `SOURCE~N`. Not set for imported steps, for snapshots that were taken between two checkpoints, and for a
+    /// running command that began before the newest finished step ended.
     #[prost(uint32, optional, tag = "8")]
     pub back: ::core::option::Option<u32>,
     /// `SOURCE~N` itself.
@@ -9567,6 +9571,9 @@ pub struct HistoryStep {
     /// Why the step has no usable checkpoint.
     #[prost(string, tag = "12")]
     pub gap: ::prost::alloc::string::String,
+    /// The commands that were running at the snapshot. It has a part of their changes. Shown to the same users as `command`.
+    #[prost(string, repeated, tag = "13")]
+    pub overlapping: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiffRequest {
@@ -9594,16 +9601,17 @@ pub struct DiffResponse {
 #[serde(rename_all = "camelCase")]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Difference {
-    /// What differs: `file`, `folder`, `link`, `special`, `program` or `port`.
+    /// What differs: `file`, `folder`, `link`, `special`, `program` or `port`. If the changes of one step were asked for and
+    /// cannot be separated from others, the first entries have the kind `step` and name these commands.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// `added`, `changed` or `removed`.
+    /// `added`, `changed` or `removed`. For a step, `included` or `partial`.
     #[prost(string, tag = "2")]
     pub change: ::prost::alloc::string::String,
     /// The path, the command line, or the port as in `80/tcp`.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// Changes of type, mode and owner, for people.
+    /// Changes of type, mode, owner and extended attributes, for people.
     #[prost(string, tag = "4")]
     pub detail: ::prost::alloc::string::String,
     /// The hunks of a unified diff, or a line that says why there are none.
@@ -9633,6 +9641,9 @@ pub struct UndoRequest {
     /// Makes the call safe to repeat.
     #[prost(string, tag = "6")]
     pub request_id: ::prost::alloc::string::String,
+    /// Accept a target at which commands were running, such as a server or a terminal. They continue from there.
+    #[prost(bool, tag = "7")]
+    pub keep_running: bool,
     /// Where to go. The default is one step back, or the latest snapshot of a VM without checkpoints.
     #[prost(oneof = "undo_request::Target", tags = "2, 3, 4")]
     pub target: ::core::option::Option<undo_request::Target>,
@@ -9710,7 +9721,8 @@ pub struct BisectResponse {
     /// The last step before it in which the test passes.
     #[prost(message, optional, tag = "3")]
     pub last_good: ::core::option::Option<HistoryStep>,
-    /// The steps between the two, newest first. They could not be tested, so any of them may be the cause.
+    /// The steps between the two, newest first. They could not be tested, so any of them may be the cause. The same holds
+    /// for the commands that were running during the first bad step, which come first and have no reference.
     #[prost(message, repeated, tag = "4")]
     pub untested: ::prost::alloc::vec::Vec<HistoryStep>,
 }

@@ -163,15 +163,6 @@ pub(super) fn unexpected(response: Response) -> ApiError {
     ApiError::Internal(format!("unexpected response of the state: {response:?}"))
 }
 
-/// Splits `VM@NAME`, `@NAME` or `NAME`.
-pub(super) fn vm_and_name(text: &str) -> (Option<&str>, &str) {
-    match text.split_once('@') {
-        None => (None, text),
-        Some(("", name)) => (None, name),
-        Some((vm, name)) => (Some(vm), name),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -110,6 +110,10 @@ impl ClusterAccess {
             self.settle_name(by, snapshot, deadline).await?;
         }
 
+        if let Command::CreateSnapshot(create) = &command {
+            self.settle_running_steps(by, &create.vm, deadline).await?;
+        }
+
         let moved_by = deadline.min(Instant::now() + MOVE_TIMEOUT);
         loop {
             let outcome = self
@@ -205,6 +209,19 @@ impl ClusterAccess {
     ) -> Result<(), ApiError> {
         if split_steps(snapshot).is_some() {
             Box::pin(self.read_history(by, snapshot, deadline)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the steps of a VM that have ended no longer count as running, which a snapshot would record.
+    async fn settle_running_steps(
+        &self,
+        by: &Actor,
+        vm: &str,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        if names::vm(&self.state(), by, vm).is_ok_and(|vm| vm.spec.checkpoints.is_on()) {
+            Box::pin(self.read_history(by, vm, deadline)).await?;
         }
         Ok(())
     }

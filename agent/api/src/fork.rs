@@ -47,21 +47,16 @@ use crate::{
 };
 
 /// Parses `VM`, `VM~N`, `VM@SNAPSHOT` or `@SNAPSHOT`.
-pub(super) fn fork_source(text: &str) -> Result<ForkSource, ApiError> {
+pub(super) fn fork_source(state: &State, text: &str) -> Result<ForkSource, ApiError> {
     let problem = match text.split_once('@') {
         None if text.is_empty() => "name the source of the fork: VM, VM@SNAPSHOT or @SNAPSHOT",
         Some((_, "")) => "the name of the snapshot is missing after the @",
-        None if text.contains('~') => {
-            return Ok(ForkSource::Snapshot {
-                snapshot: text.to_owned(),
-                vm: None,
-            });
-        }
-        None => return Ok(ForkSource::Vm(text.to_owned())),
-        Some((vm, snapshot)) => {
+        None if !text.contains('~') => return Ok(ForkSource::Vm(text.to_owned())),
+        _ => {
+            let (vm, snapshot) = names::split_snapshot(state, text);
             return Ok(ForkSource::Snapshot {
                 snapshot: snapshot.to_owned(),
-                vm: (!vm.is_empty()).then(|| vm.to_owned()),
+                vm: vm.map(str::to_owned),
             });
         }
     };
@@ -285,7 +280,7 @@ impl Forker {
         deadline: Instant,
     ) -> Result<Fork, ApiError> {
         has_room(&self.host)?;
-        let source = fork_source(&request.source)?;
+        let source = fork_source(&self.cluster.state(), &request.source)?;
         let lifetime = lifetime(&self.cluster, request.keep.as_ref())?;
         let constraints = convert::constraints(request.constraints.clone());
         let placing = placing(request, &constraints)?;
@@ -631,7 +626,7 @@ mod tests {
 
     #[test]
     fn what_is_forked_is_read() {
-        let source = |text: &str| fork_source(text).ok();
+        let source = |text: &str| fork_source(&State::default(), text).ok();
         assert_eq!(source("web"), Some(ForkSource::Vm("web".into())));
         let snapshot = |name: &str, vm: Option<&str>| {
             Some(ForkSource::Snapshot {

@@ -11,15 +11,15 @@ mod forward;
 pub(super) mod resize;
 mod resumable;
 
-use domain::Actor;
+use domain::{Actor, StepId};
 use futures::StreamExt as _;
-use guest::channel::message::{Sandbox, request::What};
+use guest::channel::message::{self, Sandbox, request::What};
 use proto::{
     rpc::Answers,
     v1::{
-        CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, ExecRequest, ExecResponse,
-        ForwardRequest, ForwardResponse, copy_in_request, copy_out_request, forward_request,
-        guest_service_server::GuestService,
+        CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse, ExecRequest,
+        ExecResponse, ForwardRequest, ForwardResponse, ForwardStart, copy_in_request,
+        copy_out_request, forward_request, guest_service_server::GuestService,
     },
 };
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ use super::{
     carry::{carry, find_vm, first, while_seen},
     cluster_access::{ClusterAccess, Found},
 };
-use crate::steps::{OnDisconnect, Steps, ends, until_end};
+use crate::steps::{self, Steps, ends, opened, until_end};
 use crate::{errors::ApiError, parts::from_node};
 
 from_node! {
@@ -56,42 +56,18 @@ impl GuestService for GuestApi {
         let key = start.key();
         let found = self.find_awake(&by, start.vm(), deadline).await?;
 
-        let step = self.steps.begin(found.vm, || start.step()).await;
-
-        let answers = if let Some((what, limit)) = start.without_key()
-            && let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await?
-        {
-            let call = exec::Call {
-                stream,
-                has_key: false,
-            };
-            exec::serve(&self.guests, &found, call, inputs.boxed(), limit)
-        } else if found.node == self.cluster.here() {
-            exec::open(
-                &self.guests,
-                &found,
-                start,
-                inputs,
-                exec::Caller::Client,
-                deadline,
-            )
-            .await?
-        } else {
-            let mut client = self.cluster.stream_client(&found).await?;
-            let first = start.for_node(found.vm.to_string());
-            let inputs = exec::with_input_end(inputs);
-            let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-                Box::pin(async move { client.exec(inputs).await })
-            });
-            carried.await?
+        let id = start.step_id();
+        let mut step = match &start {
+            exec::First::Start(_) => self.steps.begin(found.vm, id, || start.step()).await?,
+            exec::First::Continue(_) => self.steps.resume(found.vm, id, start.step()).await?,
+        };
+        let call = ends::ExecCall {
+            outlives_call: !key.is_empty() && !start.aborts(),
         };
 
-        let on_disconnect = if key.is_empty() {
-            OnDisconnect::End
-        } else {
-            OnDisconnect::MayContinue
-        };
-        let answers = until_end(step, on_disconnect, answers, ends::of_exec);
+        let answers = self.open_exec(&found, start, id, inputs, deadline).await;
+        let answers = opened(&mut step, answers).await?;
+        let answers = until_end(step, answers, call);
         let answers = unless_barred(&self.guests, &by, user, &found, key, answers);
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
@@ -105,37 +81,24 @@ impl GuestService for GuestApi {
         let mut start = forward::start(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
-        let step = self.steps.begin(found.vm, || start.step.clone()).await;
+        let state = self.cluster.state();
+        let has_running_step = state
+            .vms
+            .get(&found.vm)
+            .is_some_and(|vm| !vm.running_steps().is_empty());
+        if start.joins_running_step && has_running_step {
+            start.step.clear();
+        }
+        drop(state);
+        let mut step = self
+            .steps
+            .begin(found.vm, steps::new_id(), || start.step.clone())
+            .await?;
 
-        let what = What::Sandbox(Sandbox {});
-        let answers = if start.sandbox
-            && let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await?
-        {
-            forward::serve(
-                &self.guests,
-                &found,
-                stream,
-                inputs.boxed(),
-                Default::default(),
-            )
-        } else if found.node == self.cluster.here() {
-            forward::open(&self.guests, &found, start, inputs, deadline).await?
-        } else {
-            start.vm = found.vm.to_string();
-            let mut client = self.cluster.stream_client(&found).await?;
-            let first = ForwardRequest {
-                part: Some(forward_request::Part::Start(start)),
-            };
-            let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-                Box::pin(async move { client.forward(inputs).await })
-            });
-            carried.await?
-        };
-
-        let mut call = ends::SandboxCall::default();
-        let answers = until_end(step, OnDisconnect::End, answers, move |answer| {
-            call.find_end(answer)
-        });
+        let id = step.as_ref().map(|step| step.id);
+        let answers = self.open_forward(&found, start, id, inputs, deadline).await;
+        let answers = opened(&mut step, answers).await?;
+        let answers = until_end(step, answers, ends::SandboxCall::default());
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
 
@@ -145,31 +108,16 @@ impl GuestService for GuestApi {
     ) -> Result<Answers<CopyInResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
-        let mut start = copy::start_in(first(&mut inputs).await?)?;
+        let start = copy::start_in(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
-        let what = copy::request_in(&start)?;
         let command = || format!("(upload) {}", String::from_utf8_lossy(&start.path));
-        let step = self.steps.begin(found.vm, command).await;
+        let mut step = self.steps.begin(found.vm, steps::new_id(), command).await?;
 
-        let answers =
-            if let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await? {
-                copy::serve_in(&self.guests, &found, stream, inputs)
-            } else if found.node == self.cluster.here() {
-                copy::open_in(&self.guests, &found, start, inputs, deadline).await?
-            } else {
-                start.vm = found.vm.to_string();
-                let mut client = self.cluster.stream_client(&found).await?;
-                let first = CopyInRequest {
-                    part: Some(copy_in_request::Part::Start(start)),
-                };
-                let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-                    Box::pin(async move { client.copy_in(inputs).await })
-                });
-                carried.await?
-            };
-
-        let answers = until_end(step, OnDisconnect::End, answers, ends::of_copy);
+        let id = step.as_ref().map(|step| step.id);
+        let answers = self.open_copy_in(&found, start, id, inputs, deadline).await;
+        let answers = opened(&mut step, answers).await?;
+        let answers = until_end(step, answers, ends::Upload);
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
 
@@ -182,8 +130,8 @@ impl GuestService for GuestApi {
         let mut start = copy::start_out(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
-        let what = copy::request_out(&start);
-        if let Some(stream) = resumable::open(&self.guests, &found, what, deadline).await? {
+        let request = copy::request_out(&start).into();
+        if let Some(stream) = resumable::open(&self.guests, &found, request, deadline).await? {
             let answers = copy::serve_out(&self.guests, &found, stream, inputs);
             return Ok(while_seen(&self.cluster, &by, found.vm, answers));
         }
@@ -205,7 +153,120 @@ impl GuestService for GuestApi {
     }
 }
 
+/// A request to a guest, which can say later when `step` has ended.
+fn request_of(what: What, step: Option<StepId>) -> message::Request {
+    message::Request {
+        what: Some(what),
+        step: step.map(|id| id.to_string()).unwrap_or_default(),
+    }
+}
+
 impl GuestApi {
+    /// Starts or continues a program in a VM on any node.
+    async fn open_exec(
+        &self,
+        found: &Found,
+        start: exec::First,
+        step: StepId,
+        inputs: Streaming<ExecRequest>,
+        deadline: Instant,
+    ) -> Result<Answers<ExecResponse>, Status> {
+        if let Some((what, limit)) = start.without_key()
+            && let Some(stream) =
+                resumable::open(&self.guests, found, request_of(what, Some(step)), deadline).await?
+        {
+            let call = exec::Call {
+                stream,
+                has_key: false,
+            };
+            return Ok(exec::serve(
+                &self.guests,
+                found,
+                call,
+                inputs.boxed(),
+                limit,
+            ));
+        }
+        if found.node == self.cluster.here() {
+            let caller = exec::Caller::Client;
+            return Ok(
+                exec::open(&self.guests, found, start, step, inputs, caller, deadline).await?,
+            );
+        }
+
+        let mut client = self.cluster.stream_client(found).await?;
+        let first = start.for_node(found.vm.to_string());
+        let inputs = exec::with_input_end(inputs);
+        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+            Box::pin(async move { client.exec(inputs).await })
+        });
+        carried.await
+    }
+
+    /// Connects to a port or the sandbox service of a VM on any node.
+    async fn open_forward(
+        &self,
+        found: &Found,
+        mut start: ForwardStart,
+        step: Option<StepId>,
+        inputs: Streaming<ForwardRequest>,
+        deadline: Instant,
+    ) -> Result<Answers<ForwardResponse>, Status> {
+        let request = request_of(What::Sandbox(Sandbox {}), step);
+        if start.sandbox
+            && let Some(stream) = resumable::open(&self.guests, found, request, deadline).await?
+        {
+            return Ok(forward::serve(
+                &self.guests,
+                found,
+                stream,
+                inputs.boxed(),
+                Default::default(),
+            ));
+        }
+        if found.node == self.cluster.here() {
+            return Ok(forward::open(&self.guests, found, start, step, inputs, deadline).await?);
+        }
+
+        start.vm = found.vm.to_string();
+        let mut client = self.cluster.stream_client(found).await?;
+        let first = ForwardRequest {
+            part: Some(forward_request::Part::Start(start)),
+        };
+        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+            Box::pin(async move { client.forward(inputs).await })
+        });
+        carried.await
+    }
+
+    /// Begins to copy files into a VM on any node.
+    async fn open_copy_in(
+        &self,
+        found: &Found,
+        mut start: CopyInStart,
+        step: Option<StepId>,
+        inputs: Streaming<CopyInRequest>,
+        deadline: Instant,
+    ) -> Result<Answers<CopyInResponse>, Status> {
+        let request = request_of(copy::request_in(&start)?, step);
+        if let Some(stream) = resumable::open(&self.guests, found, request, deadline).await? {
+            return Ok(copy::serve_in(&self.guests, found, stream, inputs));
+        }
+        if found.node == self.cluster.here() {
+            return Ok(copy::open_in(&self.guests, found, start, step, inputs, deadline).await?);
+        }
+
+        start.vm = found.vm.to_string();
+        let mut client = self.cluster.stream_client(found).await?;
+        let first = CopyInRequest {
+            part: Some(copy_in_request::Part::Start(start)),
+        };
+        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
+            Box::pin(async move { client.copy_in(inputs).await })
+        });
+        carried.await
+    }
+
     /// Finds the VM of a call. Wakes it first if it sleeps, because that decides on its node.
     async fn find_awake(&self, by: &Actor, vm: &str, deadline: Instant) -> Result<Found, ApiError> {
         let found = find_vm(&self.cluster, by, vm, deadline).await?;
@@ -224,16 +285,17 @@ impl GuestApi {
         let mut inputs = request.into_inner();
         let start = exec::First::new(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(start.vm())?;
-        let answers = exec::open(
-            &self.guests,
-            &found,
-            start,
-            inputs,
-            exec::Caller::Node,
-            deadline,
-        )
-        .await?;
-        Ok(answers)
+
+        let step = start.step_id();
+        let call = self.steps.attend(step);
+        let caller = exec::Caller::Node;
+        let answers =
+            exec::open(&self.guests, &found, start, step, inputs, caller, deadline).await?;
+        let answers = answers.inspect(move |_| {
+            // The stream owns this closure, and so keeps `call` alive.
+            let _guard = &call;
+        });
+        Ok(answers.boxed())
     }
 
     /// Handles `PeerService.Forward`.
@@ -245,7 +307,7 @@ impl GuestApi {
         let mut inputs = request.into_inner();
         let start = forward::start(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(&start.vm)?;
-        let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
+        let answers = forward::open(&self.guests, &found, start, None, inputs, deadline).await?;
         Ok(answers)
     }
 
@@ -275,7 +337,7 @@ impl GuestApi {
         let mut inputs = request.into_inner();
         let start = copy::start_in(first(&mut inputs).await?)?;
         let found = self.guests.own_vm(&start.vm)?;
-        let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
+        let answers = copy::open_in(&self.guests, &found, start, None, inputs, deadline).await?;
         Ok(answers)
     }
 

@@ -1,6 +1,7 @@
 //! The history of VMs and snapshots: shows, compares, bisects and undoes its steps.
 
 mod side;
+mod target;
 mod undo;
 
 use std::{sync::Arc, time::Duration};
@@ -63,7 +64,10 @@ impl HistoryService for HistoryApi {
         // A viewer cannot look into the VM, and must not learn secrets from its commands either.
         let mut steps = side.all_steps();
         if matches!(caller(&request)?, PeerRole::User(user) if user.role == Role::Viewer) {
-            steps.iter_mut().for_each(|step| step.command.clear());
+            for step in &mut steps {
+                step.command.clear();
+                step.overlapping.clear();
+            }
         }
 
         let image = state
@@ -95,7 +99,9 @@ impl HistoryService for HistoryApi {
             .read_history(&by, &request.after, deadline)
             .await?;
         let after = Side::find(&state, &by, &request.after)?;
+        let mut other_steps = Vec::new();
         if request.before.is_empty() {
+            other_steps = after.inseparable_steps();
             let origin = after.origin().ok_or_else(|| {
                 invalid(
                     "before",
@@ -123,7 +129,8 @@ impl HistoryService for HistoryApi {
             results,
         };
 
-        let parts = ReceiverStream::new(differences)
+        let parts = stream::iter(other_steps)
+            .chain(ReceiverStream::new(differences))
             .ready_chunks(batch)
             .map(|differences| DiffResponse { differences });
         let parts = parts.chain(stream::iter([DiffResponse::default()]));
@@ -160,6 +167,7 @@ impl HistoryService for HistoryApi {
         // A VM that has never had a step gets this checkpoint before its first one.
         if let Some(vm) = vm
             && vm.trail.is_some()
+            && vm.phase == domain::Phase::Running
             && !vm.spec.checkpoints.is_on()
             && limits.is_on()
         {
@@ -220,6 +228,7 @@ impl HistoryService for HistoryApi {
         let bisection = Bisection {
             request,
             steps,
+            is_sandbox: side.is_sandbox(),
             results,
         };
         Ok(

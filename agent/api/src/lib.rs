@@ -71,7 +71,9 @@ mod volume_node;
 mod wait;
 mod wake;
 
-pub use self::{guest::asked::GuestRequests, heartbeat::Heartbeats};
+pub use self::{
+    guest::asked::GuestRequests, heartbeat::Heartbeats, steps::unattended::UnattendedSteps,
+};
 
 use std::sync::Arc;
 

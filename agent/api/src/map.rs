@@ -56,7 +56,7 @@ impl MapService for MapApi {
         let request = request.into_inner();
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
-        let source = fork_source(&request.source)?;
+        let source = fork_source(&self.cluster.state(), &request.source)?;
         let egress =
             super::vault::policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
 

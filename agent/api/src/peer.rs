@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use control::operations::{ExpectedChildren, Operations, Parent};
-use domain::{Actor, MAX_CHILDREN, Step, VmId};
+use domain::{Actor, MAX_CHILDREN, VmId};
 use futures::StreamExt as _;
 use os::failpoint;
 use proto::{
     peer::{
-        AwaitCheckpointsRequest, AwaitCheckpointsResponse, Copies, DescribeFileRequest,
-        DescribeFileResponse, EndStepRequest, EndStepResponse, EnforceEgressRequest,
-        EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse, FetchImageRequest,
-        FetchImageResponse, GrowDiskRequest, GrowDiskResponse, HandSecretsRequest,
-        HandSecretsResponse, MeasureSpaceRequest, ObserveRequest, ObserveResponse,
-        PrepareForkRequest, PrepareForkResponse, PruneNodeRequest, PruneNodeResponse,
-        ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest, ReadFileResponse,
-        ReadJournalRequest, ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse,
-        RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
-        peer_service_server::PeerService,
+        AwaitCallRequest, AwaitCallResponse, AwaitCheckpointsRequest, AwaitCheckpointsResponse,
+        Copies, DescribeFileRequest, DescribeFileResponse, EndStepRequest, EndStepResponse,
+        EnforceEgressRequest, EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse,
+        FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse,
+        HandSecretsRequest, HandSecretsResponse, MeasureSpaceRequest, ObserveRequest,
+        ObserveResponse, PrepareForkRequest, PrepareForkResponse, PruneNodeRequest,
+        PruneNodeResponse, ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest,
+        ReadFileResponse, ReadJournalRequest, ReadJournalResponse, ReceiveVmRequest,
+        ReceiveVmResponse, RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest,
+        WaitGuestResponse, peer_service_server::PeerService,
     },
     rpc::Answers,
     v1::{
@@ -51,7 +51,7 @@ use super::{
     space::SpaceApi,
     wait::{self, Waiter},
 };
-use crate::steps::recorder::Recorder;
+use crate::steps::Steps;
 use crate::{convert, errors::ApiError, parts::from_node};
 
 from_node! {
@@ -65,7 +65,7 @@ from_node! {
         waiter: Waiter,
         guests: Guests,
         resizer: Resizer,
-        recorder: Recorder,
+        steps: Steps,
         egress: EgressNode,
         builds: BuildNode,
         replicator: Replicator,
@@ -141,9 +141,18 @@ impl PeerService for PeerApi {
     async fn end_step(&self, request: Request<EndStepRequest>) -> Result<EndStepResponse, Status> {
         let request = request.into_inner();
         let vm = self.guests.own_vm(&request.vm)?.vm;
-        let step = Step::new(&request.command, request.exit_code, request.ended_at_ms);
-        self.recorder.push(vm, request.boot, step);
+        self.steps.queue_here(vm, &request);
         Ok(EndStepResponse {})
+    }
+
+    async fn await_call(
+        &self,
+        request: Request<AwaitCallRequest>,
+    ) -> Result<AwaitCallResponse, Status> {
+        let step = request.get_ref().step.parse();
+        let step = step.map_err(|_| Status::invalid_argument("a step's id is not a ULID"))?;
+        self.steps.await_call(step).await;
+        Ok(AwaitCallResponse {})
     }
 
     async fn await_checkpoints(
@@ -195,7 +204,10 @@ impl PeerService for PeerApi {
         request: Request<HandSecretsRequest>,
     ) -> Result<HandSecretsResponse, Status> {
         let request = request.into_inner();
-        let operation = request.operation.parse().map_err(|_| malformed_id())?;
+        let operation = request
+            .operation
+            .parse::<domain::OperationId>()
+            .map_err(|_| malformed_id())?;
         if let Some(secrets) = secrets::take(request.secrets).map_err(ApiError::from)? {
             self.vms.secrets.put(operation, secrets);
         }

@@ -27,7 +27,7 @@ use super::{
     cluster_access::{ClusterAccess, Found},
     guest::access::Guests,
 };
-use crate::steps::Steps;
+use crate::steps::{self, Ending, Steps};
 use crate::{errors::ApiError, parts::from_node};
 
 /// Limit for a screenshot from another node, bytes. Noise does not compress.
@@ -75,31 +75,27 @@ impl ScreenService for ScreenApi {
         request: Request<SendInputRequest>,
     ) -> Result<SendInputResponse, Status> {
         let (by, deadline) = asked(&request)?;
-        let mut request = request.into_inner();
+        let request = request.into_inner();
         let found = self
             .find(&by, &request.vm, Right::Control, deadline)
             .await?;
-        let step = self
-            .steps
-            .begin(found.vm, || input::describe(&request))
-            .await;
+        let command = || input::describe(&request);
+        let step = self.steps.begin(found.vm, steps::new_id(), command).await?;
 
-        let answer = if found.node == self.cluster.here() {
-            let screen = self.own_screen(&found)?;
-            input::send(&self.guests, screen, &found, request, deadline).await?
-        } else {
-            request.vm = found.vm.to_string();
-            let mut client = self.cluster.stream_client(&found).await?;
-            let answer = client.send_input(until(deadline, request)).await;
-            answer
-                .map_err(|status| self.cut(status, &found))?
-                .into_inner()
-        };
-
+        let answer = self.send_input_anywhere(&found, request, deadline).await;
         if let Some(step) = step {
-            step.end(None).await;
+            // After other failures, a part of the input may have arrived.
+            let is_refused = answer
+                .as_ref()
+                .is_err_and(|status| status.code() == tonic::Code::InvalidArgument);
+            step.end(if is_refused {
+                Ending::Withdrawn
+            } else {
+                Ending::Exited(None)
+            })
+            .await;
         }
-        Ok(answer)
+        answer
     }
 
     async fn watch_screen(
@@ -118,6 +114,25 @@ impl ScreenService for ScreenApi {
 }
 
 impl ScreenApi {
+    async fn send_input_anywhere(
+        &self,
+        found: &Found,
+        mut request: SendInputRequest,
+        deadline: Instant,
+    ) -> Result<SendInputResponse, Status> {
+        if found.node == self.cluster.here() {
+            let screen = self.own_screen(found)?;
+            return Ok(input::send(&self.guests, screen, found, request, deadline).await?);
+        }
+
+        request.vm = found.vm.to_string();
+        let mut client = self.cluster.stream_client(found).await?;
+        let answer = client.send_input(until(deadline, request)).await;
+        Ok(answer
+            .map_err(|status| self.cut(status, found))?
+            .into_inner())
+    }
+
     async fn vnc(
         &self,
         request: Request<Streaming<VncRequest>>,

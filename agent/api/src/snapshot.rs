@@ -24,7 +24,7 @@ use trust::audit;
 use ulid::Ulid;
 
 use super::{
-    call::{asked, author, for_owner, request_key, unexpected, vm_and_name},
+    call::{asked, author, for_owner, request_key, unexpected},
     cluster_access::ClusterAccess,
     completion::wait_until_purged,
     coordinator::Coordinator,
@@ -150,7 +150,7 @@ impl SnapshotService for SnapshotApi {
         let text = request.into_inner().snapshot;
         audit::about(|| format!("snapshot {text}"));
         let state = self.cluster.read_history(&by, &text, deadline).await?;
-        let (vm, name) = vm_and_name(&text);
+        let (vm, name) = names::split_snapshot(&state, &text);
         let id = names::snapshot_of(&state, &by, name, vm)
             .map_err(ApiError::from)?
             .id;
@@ -164,7 +164,7 @@ impl SnapshotService for SnapshotApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let (vm, name) = vm_and_name(&request.snapshot);
+        let (vm, name) = names::split_snapshot(&self.cluster.state(), &request.snapshot);
         let command = WarmSnapshot {
             snapshot: name.to_owned(),
             vm: vm.map(str::to_owned),
@@ -192,7 +192,7 @@ impl SnapshotService for SnapshotApi {
             .into());
         }
 
-        let (vm, name) = vm_and_name(&request.snapshot);
+        let (vm, name) = names::split_snapshot(&self.cluster.state(), &request.snapshot);
         self.cluster.await_heartbeats(deadline).await?;
         let command = ReplicateSnapshot {
             snapshot: name.to_owned(),

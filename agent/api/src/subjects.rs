@@ -191,6 +191,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::HoldSnapshot(_)
         | Command::PlaceCopies(_)
         | Command::TakeScheduled(_)
+        | Command::BeginStep(_)
         | Command::RecordSteps(_)
         | Command::WakeNode(_)
         | Command::GuardVms(_)

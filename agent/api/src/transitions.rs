@@ -16,7 +16,7 @@ use trust::audit;
 use ulid::Ulid;
 
 use super::{
-    call::{request_key, vm_and_name},
+    call::request_key,
     cluster_access::ClusterAccess,
     coordinator::Coordinator,
     disk_space::has_room,
@@ -44,7 +44,7 @@ impl Transitions {
         deadline: Instant,
     ) -> Result<ResetVmResponse, ApiError> {
         let key = request_key(&request, |request| &mut request.request_id);
-        self.reset_with_key(by, key, request, deadline).await
+        self.reset_with_key(by, key, request, None, deadline).await
     }
 
     /// Like [`Self::reset`], as a part of the request that has `key`.
@@ -53,6 +53,7 @@ impl Transitions {
         by: &Actor,
         key: domain::RequestKey,
         request: ResetVmRequest,
+        undo: Option<domain::Undo>,
         deadline: Instant,
     ) -> Result<ResetVmResponse, ApiError> {
         if request.snapshot.is_empty() {
@@ -66,11 +67,12 @@ impl Transitions {
             .settle_name(by, &request.snapshot, deadline)
             .await?;
         self.cluster.await_heartbeats(deadline).await?;
-        let (of, name) = vm_and_name(&request.snapshot);
+        let (of, name) = names::split_snapshot(&self.cluster.state(), &request.snapshot);
         let to = Some((name.to_owned(), of.map(str::to_owned)));
         let command = ResetVm {
             to,
             paused: request.paused,
+            undo,
             ..self.resume_command(&request.vm, request.boot_disk, &self.candidates())
         };
         let source = names::snapshot_of(&self.cluster.state(), by, name, of)
@@ -184,6 +186,7 @@ impl Transitions {
             boots_disk,
             expires_at: self.coordinator.expiry(),
             candidates,
+            undo: None,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub use guest::temporary::Purpose;
 use proto::v1::{CheckpointPolicy, EgressPolicy, EgressScope, ForkRequest};
 use ulid::Ulid;
 
@@ -32,8 +33,14 @@ pub async fn with_lease<T>(
     outcome.and_then(|value| ended.map(|()| value))
 }
 
-/// A request for one fork of `source`, whose name begins with `purpose`.
-pub fn request(purpose: &str, source: &str, effects: Effects, lease: &Lease<'_>) -> ForkRequest {
+/// A request for one fork of `source`, whose name begins with `prefix`.
+pub fn request(
+    prefix: &str,
+    purpose: Purpose,
+    source: &str,
+    effects: Effects,
+    lease: &Lease<'_>,
+) -> ForkRequest {
     let request_id = Ulid::new().to_string();
     let no_egress = EgressPolicy {
         scope: EgressScope::None.into(),
@@ -42,11 +49,12 @@ pub fn request(purpose: &str, source: &str, effects: Effects, lease: &Lease<'_>)
     ForkRequest {
         source: source.to_owned(),
         count: 1,
-        name: format!("{purpose}-{request_id}").to_lowercase(),
+        name: format!("{prefix}-{request_id}").to_lowercase(),
         keep: Some(lease.keeps()),
         egress: (!effects.network).then_some(no_egress),
         read_only_volumes: !effects.writable_volumes,
         checkpoints: Some(CheckpointPolicy::default()),
+        settings: [purpose.setting()].into(),
         request_id,
         ..Default::default()
     }

@@ -129,6 +129,7 @@ impl Background {
                     .run(Arc::clone(&node.cluster), node.cancel.clone())
                     .boxed(),
                 api::GuestRequests::from_node(node).run(requests).boxed(),
+                api::UnattendedSteps::from_node(node).run().boxed(),
             ],
         );
 

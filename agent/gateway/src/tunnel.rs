@@ -42,6 +42,7 @@ pub enum End {
     /// `step` describes a call that changes the guest, and is empty for others.
     Sandbox {
         step: String,
+        joins_running_step: bool,
     },
 }
 
@@ -103,7 +104,11 @@ impl Tunnel {
         };
         match end {
             End::Port(port) => start.port = (*port).into(),
-            End::Sandbox { step } => {
+            End::Sandbox {
+                step,
+                joins_running_step,
+            } => {
+                start.joins_running_step = *joins_running_step;
                 start.sandbox = true;
                 start.step.clone_from(step);
             }

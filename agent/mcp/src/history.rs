@@ -57,6 +57,9 @@ pub(crate) struct Undo {
     /// Do not save the present state. Needed if the VM has crashed or shut down.
     #[serde(default)]
     discard: bool,
+    /// Go back although commands were running then, such as a server. They continue from there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    keep_running: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -154,6 +157,7 @@ pub(crate) async fn dry_run(api: &Api, args: DryRun) -> Result<Value, Error> {
         "egress": (!program.network).then(|| json!({"scope": "EGRESS_SCOPE_NONE"})),
         "readOnlyVolumes": !program.writable_volumes,
         "checkpoints": {"enabled": false},
+        "settings": {"forkypig.temporary": "test"},
     });
     let forked = api.call("VmService/Fork", request).await?;
     let fork = &forked["children"][0];

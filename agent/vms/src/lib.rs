@@ -259,13 +259,26 @@ impl Vms {
         }
     }
 
+    /// Asks a guest for its secrets, and keeps them for its next identity. If that fails, the next guest reports their loss.
+    pub async fn borrow_secrets(&self, vm: VmId) {
+        if let Some(handle) = self.get(vm)
+            && let Some(secrets) = secrets::of_guest(handle.guest()).await
+        {
+            self.secrets.put(vm, secrets);
+        }
+    }
+
     /// Sends a VM's guest its identity for this boot, if the VM runs here.
     pub fn introduce(&self, state: &State, vm: &Vm, boot: u64) {
         let Some(handle) = self.get(vm.id) else {
             return;
         };
         let operation = if vm.has_secrets { vm.operation } else { None };
-        let secrets = operation.and_then(|operation| self.secrets.get(operation));
+        let secrets = operation.and_then(|operation| {
+            self.secrets
+                .get(operation)
+                .or_else(|| self.secrets.get(vm.id))
+        });
         let image = state.images.get(&vm.spec.image);
         let agent = image.map(|image| image.guest_agent);
 

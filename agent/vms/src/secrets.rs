@@ -1,20 +1,25 @@
 //! Secrets for the guests of forks. They exist only in the memory of the nodes that carry out a fork. The node that
 //! takes the request hands the secrets over before it proposes the fork; the nodes that create children pass them to
-//! the guests.
+//! the guests. Afterwards a guest keeps its own, and lends them to its node for a reset.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use domain::{OperationId, names};
+use domain::{OperationId, VmId, names};
+use guest::channel::message::{GetSecrets, GuestSecrets, request::What};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 use zeroize::Zeroizing;
 
+use crate::guest::Guest;
+
 /// How long secrets are kept after they were last handed over.
 const KEPT: Duration = Duration::from_secs(10 * 60);
+/// How long a reset waits for the secrets of a guest, which may hang.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of secrets of a fork.
 const MOST: usize = 64;
 /// Maximum length of one secret, in bytes.
@@ -86,10 +91,46 @@ pub fn message(secrets: &ForkSecrets) -> BTreeMap<String, Bytes> {
         .collect()
 }
 
-/// The secrets that this node keeps for forks.
+/// Asks a guest for its secrets. `None` if it has none, is older, or does not answer.
+pub(crate) async fn of_guest(guest: &Guest) -> Option<Arc<ForkSecrets>> {
+    let stream = guest.open(What::Secrets(GetSecrets {})).ok()?;
+    let answer = timeout(GUEST_TIMEOUT, stream.hear::<GuestSecrets>())
+        .await
+        .ok()?
+        .ok()??;
+    take(
+        answer
+            .secrets
+            .into_iter()
+            .map(|(key, value)| (key, value.into()))
+            .collect(),
+    )
+    .ok()?
+}
+
+/// Who gets a set of secrets. What a guest has lent must never reach its siblings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Recipient {
+    Children(OperationId),
+    Vm(VmId),
+}
+
+impl From<OperationId> for Recipient {
+    fn from(fork: OperationId) -> Self {
+        Self::Children(fork)
+    }
+}
+
+impl From<VmId> for Recipient {
+    fn from(vm: VmId) -> Self {
+        Self::Vm(vm)
+    }
+}
+
+/// The secrets that this node keeps for forks and resets.
 #[derive(Default)]
 pub struct Secrets {
-    kept: Mutex<BTreeMap<OperationId, StoredSecrets>>,
+    kept: Mutex<BTreeMap<Recipient, StoredSecrets>>,
     /// Notified when secrets were added.
     more: Notify,
 }
@@ -108,22 +149,22 @@ impl fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    /// Keeps an operation's secrets for ten minutes. A repeated call extends the time but keeps the first values, so
+    /// Keeps secrets for ten minutes. A repeated call extends the time but keeps the first values, so
     /// that all children get the same secrets.
-    pub fn put(&self, operation: OperationId, secrets: Arc<ForkSecrets>) {
+    pub fn put(&self, recipient: impl Into<Recipient>, secrets: Arc<ForkSecrets>) {
         let until = Instant::now() + KEPT;
         self.kept
             .lock()
-            .entry(operation)
+            .entry(recipient.into())
             .and_modify(|kept| kept.until = until)
             .or_insert(StoredSecrets { secrets, until });
         self.more.notify_one();
     }
 
-    /// Returns an operation's secrets, or `None` if there are none or they have expired.
-    pub fn get(&self, operation: OperationId) -> Option<Arc<ForkSecrets>> {
+    /// Returns a recipient's secrets, or `None` if there are none or they have expired.
+    pub fn get(&self, recipient: impl Into<Recipient>) -> Option<Arc<ForkSecrets>> {
         let kept = self.kept.lock();
-        let found = kept.get(&operation)?;
+        let found = kept.get(&recipient.into())?;
         (found.until > Instant::now()).then(|| Arc::clone(&found.secrets))
     }
 

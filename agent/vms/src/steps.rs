@@ -1,12 +1,12 @@
 //! The steps whose checkpoints are not complete yet. Each VM has one checkpoint under way; steps that end meanwhile share
-//! the next one.
+//! the next one. Also knows for which steps this node has a call.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use domain::{Step, VmId};
+use domain::{StepEnd, StepId, VmId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::handle::VmHandle;
 
@@ -14,9 +14,53 @@ use crate::handle::VmHandle;
 const MARK_BURST: u32 = 10;
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Has an entry for each VM whose steps a task is recording.
 #[derive(Debug, Default)]
-pub struct StepQueues(Mutex<BTreeMap<VmId, Queue>>);
+pub struct StepQueues {
+    /// Has an entry for each VM whose steps a task is recording.
+    queues: Mutex<BTreeMap<VmId, Queue>>,
+    /// The steps that are being killed. The VM's next step waits for them, so that it does not overlap with them.
+    pub dying: Holds<VmId>,
+    /// The calls that attend to steps.
+    pub calls: Holds<StepId>,
+}
+
+/// Activities that others can wait for, by a key.
+#[derive(Debug)]
+pub struct Holds<K>(Mutex<Vec<(K, CancellationToken)>>);
+
+impl<K> Default for Holds<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: PartialEq> Holds<K> {
+    /// Begins an activity, which lasts until the result is dropped.
+    pub fn hold(&self, key: K) -> DropGuard {
+        let ended = CancellationToken::new();
+        let mut all = self.0.lock();
+        all.retain(|(_, ended)| !ended.is_cancelled());
+        all.push((key, ended.clone()));
+        ended.drop_guard()
+    }
+
+    /// Waits for the activities that have begun so far. Returns false if there were none.
+    pub async fn wait(&self, key: K) -> bool {
+        let is_open =
+            |(other, ended): &&(K, CancellationToken)| *other == key && !ended.is_cancelled();
+        let open = Vec::from_iter(
+            self.0
+                .lock()
+                .iter()
+                .filter(is_open)
+                .map(|(_, ended)| ended.clone()),
+        );
+        for ended in &open {
+            ended.cancelled().await;
+        }
+        !open.is_empty()
+    }
+}
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -29,7 +73,7 @@ struct Queue {
 #[derive(Debug, Default)]
 pub struct Batch {
     pub boot: u64,
-    pub steps: Vec<Step>,
+    pub steps: Vec<StepEnd>,
     done: CancellationToken,
 }
 
@@ -41,8 +85,8 @@ impl Drop for Batch {
 
 impl StepQueues {
     /// Queues a step. Returns true if the caller must call [`Self::pop`] until that returns `None`.
-    pub fn push(&self, vm: VmId, boot: u64, step: Step) -> bool {
-        let mut queues = self.0.lock();
+    pub fn push(&self, vm: VmId, boot: u64, step: StepEnd) -> bool {
+        let mut queues = self.queues.lock();
         let was_idle = !queues.contains_key(&vm);
         let queue = queues.entry(vm).or_default();
         let batch = queue.waiting.get_or_insert_default();
@@ -60,7 +104,7 @@ impl StepQueues {
     }
 
     pub fn pop(&self, vm: VmId) -> Option<Batch> {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         let batch = queues.get_mut(&vm)?.waiting.take();
         if batch.is_none() {
             queues.remove(&vm);
@@ -68,9 +112,10 @@ impl StepQueues {
         batch
     }
 
-    /// Waits for the steps that have been queued so far.
+    /// Waits for the steps that have been queued or killed so far.
     pub async fn wait(&self, vm: VmId) {
-        let done = self.0.lock().get(&vm).map(|queue| queue.done.clone());
+        self.dying.wait(vm).await;
+        let done = self.queues.lock().get(&vm).map(|queue| queue.done.clone());
         if let Some(done) = done {
             done.cancelled().await;
         }

@@ -274,6 +274,7 @@ class Source(Object):
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=1, keep=_keep(ttl), checkpoints=_checkpoints(False),
             egress=_egress.message(None if network else Egress("none")), read_only_volumes=not writable_volumes,
+            settings={"forkypig.temporary": "test"},
         )
         return (await self._fork(request))[0]
 
@@ -409,8 +410,9 @@ class Vm(Source):
         argv = _argv(command)
         variables = [f"{name}={value}".encode() for name, value in (env or {}).items()]
         if service:
+            step = (env or {}).get(_STEP, command if isinstance(command, str) else " ".join(command))
             argv = [*_argv([SERVICES, "execute", service, user, cwd]), *variables, b"--", *argv]
-            variables, user, cwd = [], "", ""
+            variables, user, cwd = [f"{_STEP}={step:.1000}".encode()], "", ""
 
         start = guest_pb2.ExecStart(
             vm=self.id, argv=argv, env=variables, cwd=cwd.encode(), user=user, timeout_ms=_ms(timeout),
@@ -487,12 +489,17 @@ class Vm(Source):
         to = snapshot if isinstance(snapshot, str) else snapshot.id
         await call(self._api.vms.ResetVm, vm_pb2.ResetVmRequest(vm=self.id, snapshot=to, boot_disk=boot_disk))
 
-    async def undo(self, steps: int | None = None, *, discard: bool = False) -> history_pb2.UndoResponse:
+    async def undo(
+        self, steps: int | None = None, *, discard: bool = False, keep_running: bool = False,
+    ) -> history_pb2.UndoResponse:
         """Takes back the last step, or several: files, processes and memory. The result's `warnings` say what stays.
 
         The present state is saved for `redo`. A VM that does not run needs `discard`, which leaves that out.
+        Steps that ran at the same time can only be undone together. With `keep_running`, the commands that were running
+        at the target continue from there instead, as a server should.
         """
-        return await call(self._api.history.Undo, history_pb2.UndoRequest(vm=self.id, steps=steps, discard=discard))
+        request = history_pb2.UndoRequest(vm=self.id, steps=steps, discard=discard, keep_running=keep_running)
+        return await call(self._api.history.Undo, request)
 
     async def redo(self) -> history_pb2.UndoResponse:
         """Returns to the state that the last `undo` has left."""

@@ -6,11 +6,11 @@ use super::{
     capture,
     fields::invalid,
     new_operation::{self, NewOperation},
-    operation, preconditions, thinning, trails, yielding,
+    operation, preconditions, running_steps, thinning, trails, yielding,
 };
 use crate::{
-    command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints},
-    features::RESCUES,
+    command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints, StepEnd},
+    features::{RESCUES, RUNNING_STEPS},
     history::{Entry, Line},
     ids::{OperationId, VmId},
     model::{CaptureMode, Checkpoint, Millis, State, Step, Vm},
@@ -33,6 +33,10 @@ pub(super) fn set(state: &mut State, by: &Actor, now: Millis, command: &SetCheck
             let vm = names::vm(state, by, name)?;
             vm.check_ruled_by(by)?;
             let id = vm.id;
+            let is_turned_on = limits.is_on() && !vm.spec.checkpoints.is_on();
+            if is_turned_on && vm.trail.is_some() && state.has_feature(RUNNING_STEPS) {
+                trails::change(state, id, |trail| trail.lacks_start = true);
+            }
             state.vms.change(&id, |vm| vm.spec.checkpoints = limits);
             if limits.is_on() {
                 thinning::thin(state, now, id);
@@ -60,20 +64,21 @@ pub(super) fn record(state: &mut State, now: Millis, command: &RecordSteps) -> O
         expires_at,
         ..
     } = *command;
-    let vm = state.vms.get(&id).filter(|vm| vm.boot == command.boot);
-    let Some((vm, (last, earlier))) = vm.zip(command.steps.split_last()) else {
+    if state.vms.get(&id).is_none_or(|vm| vm.boot != command.boot) {
         return Ok(Response::Done);
-    };
+    }
 
-    if has_step(state, vm, last) {
+    let steps = take_new_steps(state, command);
+    let Some((last, earlier)) = steps.split_last() else {
         if let Some(reason) = &command.obstacle
             && state.is_checkpoint(operation)
         {
             operation::fail_operation(state, now, operation, reason, false)?;
         }
         return Ok(Response::Done);
-    }
+    };
 
+    let vm = &state.vms[&id];
     let is_leaving = is_node_leaving(state, now, vm);
     let is_wanted = command.obstacle.is_none() && !is_leaving;
     let refusal = match check(state, vm, operation) {
@@ -99,6 +104,36 @@ pub(super) fn record(state: &mut State, now: Millis, command: &RecordSteps) -> O
         .vms
         .change(&id, |vm| trails::lead_to(vm, operation.snapshot()));
     Ok(Response::Done)
+}
+
+/// Returns the command's steps that the history lacks, and takes them off the list of running steps.
+fn take_new_steps(state: &mut State, command: &RecordSteps) -> Vec<Step> {
+    let vm = &state.vms[&command.vm];
+    let mut steps = command.steps.clone();
+    if steps.last().is_some_and(|last| has_step(state, vm, last)) {
+        steps.clear();
+    }
+
+    let is_new = |end: &&StepEnd| match end {
+        StepEnd::Unannounced { step, .. } => !has_step(state, vm, step),
+        StepEnd::Announced { id, .. } | StepEnd::Withdrawn { id } => vm.running_step(*id).is_some(),
+    };
+    let ends = Vec::from_iter(command.ends.iter().filter(is_new));
+    if steps.is_empty() && ends.is_empty() {
+        return steps;
+    }
+
+    trails::change(state, command.vm, |trail| {
+        steps.extend(ends.iter().filter_map(|end| running_steps::end(trail, end)));
+        if !steps.is_empty() {
+            trail.lacks_start = false;
+            trail
+                .running
+                .iter_mut()
+                .for_each(|step| step.is_overlapped = true);
+        }
+    });
+    steps
 }
 
 pub(super) fn save_before_undo(
@@ -134,7 +169,7 @@ fn has_step(state: &State, vm: &Vm, step: &Step) -> bool {
     line.entries.iter().any(|(_, entry)| match entry {
         Entry::Snapshot(snapshot) => snapshot.step() == Some(step),
         Entry::Gap(gap) => gap.step == *step,
-        Entry::Unlisted(_) => false,
+        Entry::Running(_) | Entry::Unlisted(_) => false,
     })
 }
 

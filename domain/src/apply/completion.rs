@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use super::{removal, serving, suspensions, thinning, trails};
 use crate::{
-    features::{EGRESS, RESUME_ANYWHERE},
+    features::{EGRESS, RESUME_ANYWHERE, RUNNING_STEPS},
     ids::{NodeId, OperationId, SnapshotId, VmId},
-    model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Vm, VmSource, VmSpec},
+    model::{
+        ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Undo, Vm, VmSource, VmSpec,
+    },
     version::SECOND,
 };
 
@@ -21,10 +23,10 @@ pub(super) fn was_captured(state: &mut State, now: Millis, id: SnapshotId) {
     };
     let vm = snapshot.vm.vm;
 
+    // For the state that an undo leaves, thinning waits for the reset, whose target it could delete.
     if snapshot.step().is_some() {
         thinning::thin(state, now, vm);
-    } else {
-        // Thinning waits for the end of the undo, whose target it could delete.
+    } else if !state.has_feature(RUNNING_STEPS) {
         trails::change(state, vm, |trail| trail.undone = Some(id));
     }
 
@@ -55,10 +57,13 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         if vm.power != Power::Suspended || vm.source != VmSource::Snapshot(snapshot.id) {
             trails::go_back(vm, &snapshot);
         }
+        if let Some(undo) = operation.undo {
+            trails::note_undo(vm, undo);
+        }
         vm.resumes += u64::from(vm.spec.has_volumes() && is_resume(vm, &operation) && !failed);
         let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
-        if let Some(mut spec) = spec_after(vm, &snapshot) {
+        if let Some(mut spec) = spec_after(vm, &snapshot, operation.undo) {
             if keeps_egress {
                 spec.set_egress_policy(vm.spec.egress_policy());
             }
@@ -223,12 +228,17 @@ pub(crate) fn forget_stay(state: &mut State, node: NodeId, vm: VmId) {
 
 /// The specification of a VM after a reset. The VM keeps its devices. A snapshot of its own brings back the layers of
 /// that time; with another VM's snapshot it keeps its layers. `None` if these are too many.
-pub(super) fn spec_after(vm: &Vm, snapshot: &Snapshot) -> Option<VmSpec> {
+///
+/// An undo takes back only steps, so the VM also keeps its layers and the size of its disk.
+pub(super) fn spec_after(vm: &Vm, snapshot: &Snapshot, undo: Option<Undo>) -> Option<VmSpec> {
     let own = &vm.spec.attachments;
     let mut spec = with_settings_of(vm, snapshot);
     spec.attachments.devices = own.devices.clone();
-    if snapshot.vm.vm != vm.id {
+    if snapshot.vm.vm != vm.id || undo.is_some() {
         spec.attachments.layers = spec.attachments.layers.with(own.layers.mounts.clone())?;
+    }
+    if undo.is_some() {
+        spec.disk_bytes = vm.spec.disk_bytes;
     }
     Some(spec)
 }

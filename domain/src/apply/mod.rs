@@ -51,6 +51,7 @@ mod resize;
 mod resized;
 mod resume;
 mod review;
+mod running_steps;
 mod schedule;
 mod secrets;
 mod serving;
@@ -238,6 +239,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::RestoreVms(c) => ha::restore(state, now, c.node, c.silent_for, &c.candidates),
         Command::TakeScheduled(c) => schedule::take(state, now, c),
         Command::SetCheckpoints(c) => checkpoint::set(state, by, now, c),
+        Command::BeginStep(c) => running_steps::begin(state, c),
         Command::RecordSteps(c) => checkpoint::record(state, now, c),
         Command::SaveBeforeUndo(c) => checkpoint::save_before_undo(state, by, now, c),
         Command::ThinCheckpoints(c) => yielding::free_disk(state, now, c),

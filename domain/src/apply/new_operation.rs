@@ -99,6 +99,7 @@ pub(super) fn begin(
         cancel_requested: false,
         tentative: None,
         group: new.group,
+        undo: None,
     };
     state.operations.insert(id, Arc::new(operation));
     Ok(Response::Operation(id))

@@ -21,7 +21,7 @@ use crate::{
     kind::ObjectKind,
     model::{
         AppLayers, CaptureMode, DrainHow, Ha, Millis, OperationKind, Phase, Power, Snapshot, State,
-        Vm, VmSource, VmSpec,
+        Undo, Vm, VmSource, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
@@ -53,6 +53,9 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
         return Err(wrong_state(&vm, Problem::Pending));
     }
     check_not_captured(state, &vm, by)?;
+    if let Some(undo) = command.undo {
+        check_undo(state, &vm, undo)?;
+    }
     if !candidates.is_empty() {
         check_reachable(state, &vm, &snapshot, candidates)?;
     }
@@ -71,7 +74,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     if node == vm.node {
         devices::check_free(state, &vm)?;
     }
-    spec_after(&vm, &snapshot).ok_or_else(layers::too_many)?;
+    spec_after(&vm, &snapshot, command.undo).ok_or_else(layers::too_many)?;
     rescue::check_running_quota(state, &vm)?;
 
     let new = NewOperation {
@@ -95,10 +98,25 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     if boots_disk {
         boot_disk::mark(state, *operation);
     }
-    if is_tentative && let Some(operation) = state.operations.get_mut(operation) {
-        Arc::make_mut(operation).tentative = Some(BTreeSet::new());
+    if let Some(operation) = state.operations.get_mut(operation).map(Arc::make_mut) {
+        operation.undo = command.undo;
+        if is_tentative {
+            operation.tentative = Some(BTreeSet::new());
+        }
     }
     outcome
+}
+
+/// Refuses an undo that would lose a step: one that began after the target was chosen, or all that a redo should restore.
+fn check_undo(state: &State, vm: &Vm, undo: Undo) -> Result<(), Rejection> {
+    let steps_begun = vm.trail.as_ref().map_or(0, |trail| trail.steps_begun);
+    let has_lost_saved = undo
+        .saved
+        .is_some_and(|saved| !state.snapshots.contains_key(&saved));
+    if steps_begun != undo.steps_begun || has_lost_saved {
+        return Err(wrong_state(vm, Problem::ChangedDuringUndo));
+    }
+    Ok(())
 }
 
 /// The snapshot that the command names, or else the one that holds the suspended VM.
@@ -167,7 +185,7 @@ impl State {
     /// The specification that a VM will have after its open reset, if it has one.
     pub fn spec_after_reset(&self, vm: &Vm) -> Option<VmSpec> {
         let reset = open_of(self, vm.id, |kind| kind == OperationKind::Reset)?;
-        spec_after(vm, self.snapshots.get(&reset.snapshot)?)
+        spec_after(vm, self.snapshots.get(&reset.snapshot)?, reset.undo)
     }
 }
 

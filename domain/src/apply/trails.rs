@@ -3,18 +3,32 @@
 use std::sync::Arc;
 
 use crate::{
+    features::RUNNING_STEPS,
     history::{self, THINNED},
     ids::{SnapshotId, VmId},
-    model::{Snapshot, State, Trail, Vm},
+    model::{Snapshot, State, Trail, Undo, Vm},
 };
 
 /// Changes a VM's trail. A VM without one first gets one that leads to its latest snapshot.
 pub(super) fn change(state: &mut State, id: VmId, change: impl FnOnce(&mut Trail)) {
-    let latest = state.vms.get(&id).and_then(|vm| history::latest(state, vm));
-    state.vms.change(&id, |vm| {
-        let trail = vm.trail.get_or_insert_with(|| Trail::to(latest).into());
-        change(Arc::make_mut(trail));
+    let Some(vm) = state.vms.get(&id) else { return };
+    let mut trail = vm.trail.clone().unwrap_or_else(|| {
+        Arc::new(Trail {
+            lacks_start: vm.spec.checkpoints.is_on() && state.has_feature(RUNNING_STEPS),
+            ..Trail::to(history::latest(state, vm))
+        })
     });
+    change(Arc::make_mut(&mut trail));
+    state.vms.change(&id, |vm| vm.trail = Some(trail));
+}
+
+/// The trail of a snapshot that is taken of `vm` now.
+pub(super) fn of_capture(vm: &Vm) -> Option<Arc<Trail>> {
+    let mut trail = vm.trail.clone()?;
+    if !trail.running.is_empty() {
+        Arc::make_mut(&mut trail).shorten_running();
+    }
+    Some(trail)
 }
 
 /// Makes `snapshot` the latest in the history of a VM that has a trail.
@@ -22,6 +36,8 @@ pub(super) fn lead_to(vm: &mut Vm, snapshot: SnapshotId) {
     if let Some(trail) = &mut vm.trail {
         *trail = Arc::new(Trail {
             undone: trail.undone,
+            running: trail.running.clone(),
+            steps_begun: trail.steps_begun,
             ..Trail::to(Some(snapshot))
         });
     }
@@ -29,19 +45,46 @@ pub(super) fn lead_to(vm: &mut Vm, snapshot: SnapshotId) {
 
 /// Records a snapshot that a user or a schedule takes. While checkpoints are off, these count as the VM's steps.
 pub(super) fn note_snapshot(state: &mut State, vm: &Vm, snapshot: SnapshotId) {
-    if vm.trail.is_some() && !vm.spec.checkpoints.is_on() {
+    if vm.spec.checkpoints.is_on() {
+        return;
+    }
+
+    // Without a trail, the snapshot would leave the history at the VM's next boot, move or resume.
+    if state.has_feature(RUNNING_STEPS) {
+        change(state, vm.id, |_| {});
+    }
+    if state.vms.get(&vm.id).is_some_and(|vm| vm.trail.is_some()) {
         state.vms.change(&vm.id, |vm| lead_to(vm, snapshot));
     }
 }
 
 /// Records that a VM was set back to `snapshot`.
 pub(super) fn go_back(vm: &mut Vm, snapshot: &Snapshot) {
-    let is_redo =
-        snapshot.vm.vm == vm.id && snapshot.checkpoint.is_some() && snapshot.step().is_none();
-    if is_redo {
+    let is_own = snapshot.vm.vm == vm.id;
+    if is_own && snapshot.checkpoint.is_some() && snapshot.step().is_none() {
+        // The state that an undo has left is no step itself.
         vm.trail.clone_from(&snapshot.trail);
-    } else {
-        lead_to(vm, snapshot.id);
+        return;
+    }
+
+    // The programs that ran in the snapshot continue, and no others. Those of another VM were not steps of this one.
+    lead_to(vm, snapshot.id);
+    if let Some(trail) = vm.trail.as_mut().map(Arc::make_mut) {
+        let then = snapshot.trail.as_ref().filter(|_| is_own);
+        trail.running = then.map(|then| then.running.clone()).unwrap_or_default();
+        trail
+            .running
+            .iter_mut()
+            .for_each(|step| step.is_overlapped = true);
+    }
+}
+
+/// Sets the target of the next redo. After a redo, that is what the undo before has left.
+pub(super) fn note_undo(vm: &mut Vm, undo: Undo) {
+    if let Some(trail) = &mut vm.trail
+        && !undo.is_redo
+    {
+        Arc::make_mut(trail).undone = undo.saved;
     }
 }
 

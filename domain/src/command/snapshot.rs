@@ -61,6 +61,7 @@ pub struct ResetVm {
     pub candidates: Vec<Candidate>,
     /// Whether the VM boots the snapshot's disk in place of loading its memory.
     pub boots_disk: bool,
+    pub undo: Option<crate::model::Undo>,
 }
 
 /// Starts to capture a VM to disk and to end its process.
@@ -322,6 +323,7 @@ layouts! {
         operation, vm, to, paused, expires_at;
         1: candidates in "resume-anywhere",
         2: boots_disk in "boot-disk",
+        3: undo in "running-steps",
     }
     struct SuspendVm { operation, vm, mode, expires_at; 1: boots_on_resume in "boot-disk" }
     struct MoveVm { operation, vm, node, candidates, expires_at }

@@ -1,12 +1,19 @@
 //! Checkpoints: the snapshots that a VM gets after each step, and the links that put them in order.
 
 use super::values::Millis;
-use crate::{ids::SnapshotId, layout::layouts};
+use crate::{
+    ids::{NodeId, SnapshotId, StepId},
+    layout::layouts,
+};
 
 /// Number of characters that are stored of a command, or of the reason for a gap.
 const MAX_TEXT: usize = 200;
 /// Number of steps between two snapshots that keep their description.
 const MAX_GAPS: usize = 8;
+/// Number of running steps that a VM may have. A guest takes fewer calls at once.
+pub const MAX_RUNNING_STEPS: usize = 4096;
+/// Number of running steps that a snapshot remembers. One is enough to show that it is not between two steps.
+const MAX_CAPTURED_STEPS: usize = 8;
 
 /// Bounds a VM's checkpoints. The default turns them off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,6 +52,44 @@ impl Step {
             ended_at,
         }
     }
+}
+
+/// A step that has begun, and whose end is not recorded yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunningStep {
+    pub id: StepId,
+    /// See [`Step::command`].
+    pub command: String,
+    pub began_at: Millis,
+    /// The node whose call has begun the step.
+    pub node: NodeId,
+    /// True once a checkpoint or a gap was recorded during the step.
+    pub is_overlapped: bool,
+    /// True once the step's program has marked a step itself. Its marks divide it, so it overlaps with none of them.
+    pub has_marked: bool,
+}
+
+impl RunningStep {
+    pub fn new(id: StepId, command: &str, began_at: Millis, node: NodeId) -> Self {
+        Self {
+            id,
+            command: short_line(command),
+            began_at,
+            node,
+            is_overlapped: false,
+            has_marked: false,
+        }
+    }
+}
+
+/// What makes a reset an undo.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Undo {
+    /// The state that the VM leaves. `None` if the user discards it.
+    pub saved: Option<SnapshotId>,
+    pub is_redo: bool,
+    /// [`Trail::steps_begun`] when the target was chosen. The undo must not take back a later step unnoticed.
+    pub steps_begun: u64,
 }
 
 fn short_line(text: &str) -> String {
@@ -86,6 +131,12 @@ pub struct Trail {
     pub unlisted: u32,
     /// The state that the latest undo has left. It may have been deleted.
     pub undone: Option<SnapshotId>,
+    /// Oldest first. In a snapshot's trail, these are the steps of which it has a part.
+    pub running: Vec<RunningStep>,
+    /// The number of steps that have ever been in `running`.
+    pub steps_begun: u64,
+    /// True if the VM may have changed without steps. The next step then needs a checkpoint before it.
+    pub lacks_start: bool,
 }
 
 impl Trail {
@@ -99,6 +150,14 @@ impl Trail {
     /// The number of steps since `previous`.
     pub fn steps(&self) -> u32 {
         self.unlisted.saturating_add(self.gaps.len() as u32)
+    }
+
+    /// Bounds the running steps in the trail of a snapshot.
+    pub(crate) fn shorten_running(&mut self) {
+        if self.running.len() > MAX_CAPTURED_STEPS {
+            self.running.sort_by_key(|step| step.has_marked);
+            self.running.truncate(MAX_CAPTURED_STEPS);
+        }
     }
 
     pub(crate) fn add_gap(&mut self, step: Step, reason: &str) {
@@ -126,5 +185,10 @@ layouts! {
     struct Step { command, exit_code, ended_at }
     struct Checkpoint { step, is_kept; 1: undo_target in "yielding-checkpoints" }
     struct Gap { step, reason }
-    struct Trail { previous, gaps, unlisted, undone }
+    struct Trail {
+        previous, gaps, unlisted, undone;
+        1: running in "running-steps", 2: steps_begun in "running-steps", 3: lacks_start in "running-steps",
+    }
+    struct RunningStep { id, command, began_at, node, is_overlapped, has_marked }
+    struct Undo { saved, is_redo, steps_begun }
 }

@@ -99,6 +99,8 @@ pub struct Operation {
     pub tentative: Option<BTreeSet<NodeId>>,
     /// Whether a fork or a reset boots the snapshot's disk in place of loading its memory.
     pub boots_disk: bool,
+    /// Set for the reset of an undo or a redo.
+    pub undo: Option<super::Undo>,
 }
 
 impl Operation {
@@ -139,6 +141,7 @@ layouts! {
         cancel_requested, group;
         1: tentative in "resume-anywhere",
         2: boots_disk in "boot-disk",
+        3: undo in "running-steps",
     }
     struct ChildResult { running_us, ready_us, error, lost_process, failed_steps; 1: cause in "failure-causes" }
 }

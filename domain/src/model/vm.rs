@@ -317,6 +317,14 @@ impl InGroup {
 }
 
 impl Vm {
+    pub fn running_steps(&self) -> &[super::RunningStep] {
+        self.trail.as_ref().map_or(&[], |trail| &trail.running)
+    }
+
+    pub fn running_step(&self, id: crate::StepId) -> Option<&super::RunningStep> {
+        self.running_steps().iter().find(|step| step.id == id)
+    }
+
     /// Creates a VM that shall run and has not been reported yet.
     pub fn new(
         id: VmId,

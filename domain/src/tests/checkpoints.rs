@@ -6,7 +6,7 @@ use super::*;
 use crate::history::{Entry, Line};
 
 /// The VM `work`, a fork of `@dev` that keeps `count` checkpoints.
-fn world(count: u32) -> World {
+pub(super) fn world(count: u32) -> World {
     let mut world = World::upgraded();
     world.running("seed");
     world.publish_snapshot("seed", "dev");
@@ -31,6 +31,7 @@ impl World {
             vm: vm.id,
             boot: vm.boot,
             steps: vec![Step::new(command, Some(0), self.now)],
+            ends: Vec::new(),
             obstacle: None,
             expires_at: self.now + 60_000,
         };
@@ -38,7 +39,7 @@ impl World {
         record
     }
 
-    fn step(&mut self, command: &str) -> SnapshotId {
+    pub(super) fn step(&mut self, command: &str) -> SnapshotId {
         let operation = self.begin_step(command).operation;
         self.ready(operation);
         operation.snapshot()
@@ -52,20 +53,22 @@ impl World {
         });
     }
 
-    fn set_work_back(&mut self, to: Option<SnapshotId>) {
-        let operation = OperationId(self.id());
-        self.carry_out(ResetVm {
-            operation,
+    pub(super) fn work_reset(&mut self, to: Option<SnapshotId>, undo: Option<Undo>) -> ResetVm {
+        ResetVm {
+            operation: OperationId(self.id()),
             vm: "work".into(),
             to: to.map(|id| (id.to_string(), None)),
             paused: false,
             expires_at: 0,
             candidates: Vec::new(),
             boots_disk: false,
-        });
+            undo,
+        }
     }
 
-    fn undo_to(&mut self, target: SnapshotId) {
+    /// Saves the state of `work`, and returns the reset that completes the undo.
+    pub(super) fn begin_undo(&mut self, target: SnapshotId) -> ResetVm {
+        let trail = self.find("work").trail.clone().unwrap_or_default();
         let operation = OperationId(self.id());
         self.ok(SaveBeforeUndo {
             operation,
@@ -74,10 +77,21 @@ impl World {
             target: Some(target),
         });
         self.ready(operation);
-        self.set_work_back(Some(target));
+
+        let undo = Undo {
+            saved: Some(operation.snapshot()),
+            is_redo: trail.undone == Some(target),
+            steps_begun: trail.steps_begun,
+        };
+        self.work_reset(Some(target), Some(undo))
     }
 
-    fn sleep_and_wake(&mut self) {
+    pub(super) fn undo_to(&mut self, target: SnapshotId) {
+        let reset = self.begin_undo(target);
+        self.carry_out(reset);
+    }
+
+    pub(super) fn sleep_and_wake(&mut self) {
         let operation = OperationId(self.id());
         self.ok(SuspendVm {
             operation,
@@ -88,10 +102,11 @@ impl World {
         });
         self.ready(operation);
         self.children(operation, &[(0, "")]);
-        self.set_work_back(None);
+        let resume = self.work_reset(None, None);
+        self.carry_out(resume);
     }
 
-    fn back(&self, steps: usize) -> Result<SnapshotId, Rejection> {
+    pub(super) fn back(&self, steps: usize) -> Result<SnapshotId, Rejection> {
         names::snapshot(&self.state, &self.by, &format!("work~{steps}")).map(|found| found.id)
     }
 

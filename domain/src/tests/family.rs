@@ -168,6 +168,7 @@ fn a_reset_vm_has_its_new_specs_family() {
         expires_at: world.now + 60_000,
         boots_disk: false,
         candidates: Vec::new(),
+        undo: None,
     };
     let operation = world.begun(reset);
     world.children(operation, &[(0, "")]);

@@ -306,6 +306,7 @@ fn what_parts_a_member_from_the_others_is_refused() {
         expires_at: 99,
         boots_disk: false,
         candidates: Vec::new(),
+        undo: None,
     };
     let id = OperationId(world.id());
     let other = world.refused(reset("db", id));

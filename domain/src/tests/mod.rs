@@ -36,6 +36,7 @@ mod resized;
 mod resting;
 mod restore_backup;
 mod resume;
+mod running_steps;
 mod samples;
 mod schedule;
 mod serving;

@@ -80,6 +80,7 @@ fn naming(
         expires_at: 90_000,
         boots_disk: false,
         candidates: Vec::new(),
+        undo: None,
     };
     let share = |object| Share {
         object,

@@ -145,6 +145,7 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
         expires_at: world.now + 60_000,
         boots_disk: false,
         candidates: Vec::new(),
+        undo: None,
     };
     let (first, second) = (resume(&mut world, "a"), resume(&mut world, "b"));
     let operation = world.begun(first);

@@ -12,6 +12,7 @@ impl World {
             expires_at: self.now + 60_000,
             boots_disk: false,
             candidates: Vec::new(),
+            undo: None,
         }
     }
 

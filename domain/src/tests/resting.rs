@@ -75,6 +75,7 @@ fn what_is_suspended_for_that_is_known_until_it_goes_on() {
         expires_at: world.now + 60_000,
         boots_disk: false,
         candidates: Vec::new(),
+        undo: None,
     });
     world.children(operation, &[(0, "")]);
     assert_eq!(from(&world), [None, None, None]);

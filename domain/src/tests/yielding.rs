@@ -36,6 +36,7 @@ fn try_step(world: &mut World, vm: &str) -> Option<SnapshotId> {
         vm: vm.id,
         boot: vm.boot,
         steps: vec![Step::new("true", Some(0), world.now)],
+        ends: Vec::new(),
         obstacle: None,
         expires_at: world.now + 60_000,
     });

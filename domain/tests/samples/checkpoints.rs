@@ -1,4 +1,4 @@
-//! Samples of the records that use the feature `checkpoints`.
+//! Samples of the records that use the features `checkpoints` and `running-steps`.
 
 use domain::{features::CHECKPOINTS, *};
 
@@ -15,6 +15,7 @@ pub fn proposals() -> [(String, Proposal); 3] {
         vm: VmId(0x41),
         boot: 2,
         steps: vec![Step::new("make test", Some(2), 7)],
+        ends: Vec::new(),
         obstacle: Some("no leader".to_owned()),
         expires_at: 9,
     };
@@ -30,13 +31,65 @@ pub fn proposals() -> [(String, Proposal); 3] {
         ("record", record.into()),
         ("save", save.into()),
     ]
-    .map(|(name, command)| {
-        let proposal = Proposal {
-            request: None,
-            by: Actor::cluster(),
-            now: 1,
-            command,
-        };
-        (format!("{CHECKPOINTS}-{name}"), proposal)
-    })
+    .map(|(name, command)| named(CHECKPOINTS, name, command))
+}
+
+pub fn running_step_proposals() -> [(String, Proposal); 3] {
+    let id = StepId(0x51);
+    let begin = BeginStep {
+        vm: VmId(0x41),
+        step: RunningStep::new(id, "make test", 5, 2),
+    };
+    let record = RecordSteps {
+        operation: OperationId(0x400),
+        vm: VmId(0x41),
+        boot: 2,
+        steps: Vec::new(),
+        ends: vec![
+            StepEnd::Announced {
+                id,
+                exit_code: Some(2),
+                ended_at: 7,
+            },
+            StepEnd::Unannounced {
+                id: StepId(0x52),
+                step: Step::new("(mark) a", None, 8),
+                marked_by: vec![id],
+            },
+            StepEnd::Withdrawn { id },
+        ],
+        obstacle: None,
+        expires_at: 9,
+    };
+    let undo = ResetVm {
+        operation: OperationId(0x400),
+        vm: "work".to_owned(),
+        to: Some(("work~1".to_owned(), None)),
+        paused: false,
+        expires_at: 9,
+        candidates: Vec::new(),
+        boots_disk: false,
+        undo: Some(Undo {
+            saved: Some(SnapshotId(0x301)),
+            is_redo: true,
+            steps_begun: 3,
+        }),
+    };
+
+    [
+        ("begin", begin.into()),
+        ("record", record.into()),
+        ("undo", undo.into()),
+    ]
+    .map(|(name, command)| named(features::RUNNING_STEPS, name, command))
+}
+
+fn named(feature: &str, name: &str, command: Command) -> (String, Proposal) {
+    let proposal = Proposal {
+        request: None,
+        by: Actor::cluster(),
+        now: 1,
+        command,
+    };
+    (format!("{feature}-{name}"), proposal)
 }

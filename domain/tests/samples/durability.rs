@@ -169,6 +169,7 @@ fn resumes() -> Vec<(&'static str, Command)> {
         expires_at: 70,
         candidates: candidates.clone(),
         boots_disk: true,
+        undo: None,
     };
     let reassign = ReassignResume {
         operation,

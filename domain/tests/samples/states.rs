@@ -410,6 +410,7 @@ fn add_operations(state: &mut State) {
             tentative: None,
             group: (number == 3).then_some(id),
             state: how,
+            undo: None,
         };
         state.operations.insert(id, Arc::new(operation));
     }

@@ -27,22 +27,28 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 15, 16, 17, 18, 19"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
     )]
     pub what: Option<request::What>,
+    /// The step that the request carries out, for [`AwaitStep`]. May be empty.
+    #[prost(string, tag = "32")]
+    pub step: String,
 }
 
 impl From<request::What> for Request {
     fn from(what: request::What) -> Self {
-        Self { what: Some(what) }
+        Self {
+            what: Some(what),
+            step: String::new(),
+        }
     }
 }
 
 /// The operation of a [`Request`].
 pub mod request {
     use super::{
-        Carry, Checkpoint, Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof,
-        Receive, Resize, Sandbox, Send, Trust, Wait,
+        AwaitStep, Carry, Checkpoint, Continue, Devices, Exec, Exit, Fork, Forward, GetSecrets,
+        Grow, Look, Mounts, Oneof, Receive, Resize, Sandbox, Send, Trust, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -90,6 +96,12 @@ pub mod request {
         /// Carries a [resumable stream](crate::channel::resumable) on lane 0.
         #[prost(message, tag = "12")]
         Carry(Carry),
+        /// Waits until a step has ended, or is unknown. Answered by one [`super::StepEnded`].
+        #[prost(message, tag = "13")]
+        AwaitStep(AwaitStep),
+        /// Asks for the secrets of this VM's fork. Answered by one [`super::GuestSecrets`].
+        #[prost(message, tag = "14")]
+        Secrets(GetSecrets),
         /// Changes the processors and the memory. Answered by one [`super::Resized`]. If the stream fails
         /// instead, nothing has changed.
         #[prost(message, tag = "15")]
@@ -116,6 +128,40 @@ pub struct Answer {
     /// The error; empty on success.
     #[prost(string, tag = "1")]
     pub error: String,
+}
+
+/// Waits for the requests of a step, and for the program that one of them has started.
+#[derive(Clone, PartialEq, Message)]
+pub struct AwaitStep {
+    /// See [`Request::step`].
+    #[prost(string, tag = "1")]
+    pub step: String,
+}
+
+/// Nothing of a step runs any more.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct StepEnded {
+    /// The exit code of its program as in a shell, if that is still known.
+    #[prost(int32, optional, tag = "1")]
+    pub exit_code: Option<i32>,
+}
+
+/// Asks for the guest's secrets.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct GetSecrets {}
+
+/// See [`Identity::secrets`].
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
+pub struct GuestSecrets {
+    #[prost(btree_map = "string, bytes", tag = "1")]
+    pub secrets: std::collections::BTreeMap<String, Vec<u8>>,
+}
+
+impl std::fmt::Debug for GuestSecrets {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("GuestSecrets").finish_non_exhaustive()
+    }
 }
 
 /// An authority that the guest's programs should trust.

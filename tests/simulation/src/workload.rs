@@ -534,6 +534,7 @@ fn undo(state: &State) -> Option<Request> {
 
 pub fn undoing(vm: String, target: Target) -> Request {
     v1::UndoRequest {
+        keep_running: false,
         vm,
         target: Some(target),
         discard: false,

@@ -17,7 +17,7 @@ use harness::{
 use serde_json::Value;
 
 /// A cluster with `work` on its first node: a fork of `@dev` with checkpoints.
-fn start(nodes: usize) -> anyhow::Result<Cluster> {
+pub fn start(nodes: usize) -> anyhow::Result<Cluster> {
     with_work(Cluster::start(nodes)?)
 }
 
@@ -31,7 +31,7 @@ fn with_work(cluster: Cluster) -> anyhow::Result<Cluster> {
 }
 
 /// Runs a command through the last node. What follows ` -- ` is a script for the guest.
-fn fp(cluster: &Cluster, line: &str) -> anyhow::Result<Answer> {
+pub fn fp(cluster: &Cluster, line: &str) -> anyhow::Result<Answer> {
     let (words, script) = line.split_once(" -- ").unwrap_or((line, ""));
     let mut words: Vec<_> = words.split(' ').collect();
     if !script.is_empty() {
@@ -40,18 +40,18 @@ fn fp(cluster: &Cluster, line: &str) -> anyhow::Result<Answer> {
     cluster.node(cluster.agents.len()).fp(&words)
 }
 
-fn ok(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
+pub fn ok(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
     let answer = fp(cluster, line)?;
     answer.success()?;
     Ok(Vec::from_iter(answer.out.split_whitespace()).join(" "))
 }
 
 /// Runs a script in `work` that is not a step.
-fn peek(cluster: &Cluster, script: &str) -> anyhow::Result<String> {
+pub fn peek(cluster: &Cluster, script: &str) -> anyhow::Result<String> {
     ok(cluster, &format!("exec work -e FORKYPIG_STEP= -- {script}"))
 }
 
-fn log(cluster: &Cluster, field: &str) -> anyhow::Result<Vec<Value>> {
+pub fn log(cluster: &Cluster, field: &str) -> anyhow::Result<Vec<Value>> {
     let log = fp(cluster, "log work -o json")?.json()?;
     Ok(log["items"]
         .as_array()

@@ -25,6 +25,7 @@ mod first_boot;
 mod first_process;
 mod forks;
 mod gateway;
+mod going_back;
 mod halts;
 mod history;
 mod hostile;

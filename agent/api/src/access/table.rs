@@ -322,6 +322,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("Carry", NODE),
             ("EndStep", NODE),
             ("AwaitCheckpoints", NODE),
+            ("AwaitCall", NODE),
             ("Screenshot", NODE),
             ("SendInput", NODE),
             ("WatchScreen", NODE),

@@ -3,7 +3,7 @@
 use common::cluster::clock::timestamp;
 use domain::{
     Actor, CheckpointLimits, HistoryStep, Snapshot, State, Step,
-    history::{Entry, THINNED},
+    history::{Entry, RUNNING, THINNED},
 };
 use proto::v1;
 
@@ -46,6 +46,12 @@ pub fn entry(state: &State, by: &Actor, entry: Entry<'_>) -> v1::HistoryStep {
             };
             with_command(message, &gap.step)
         }
+        Entry::Running(step) => v1::HistoryStep {
+            command: step.command.clone(),
+            created_at: Some(timestamp(step.began_at)),
+            gap: RUNNING.to_owned(),
+            ..Default::default()
+        },
         Entry::Unlisted(count) => v1::HistoryStep {
             gap: format!("{count} more, failed or {THINNED}"),
             ..Default::default()
@@ -66,9 +72,16 @@ fn snapshot(state: &State, by: &Actor, snapshot: &Snapshot) -> v1::HistoryStep {
         message.gap = format!("lost: {}", snapshot.lost);
     }
 
+    if !by.sees(&snapshot.vm.owner) {
+        return message;
+    }
+    message.overlapping = snapshot
+        .overlapping()
+        .map(|step| step.command.clone())
+        .collect();
     match snapshot.step() {
-        Some(step) if by.sees(&snapshot.vm.owner) => with_command(message, step),
-        _ => message,
+        Some(step) => with_command(message, step),
+        None => message,
     }
 }
 

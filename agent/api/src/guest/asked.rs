@@ -145,6 +145,8 @@ impl GuestRequests {
             | What::Trust(_)
             | What::Mounts(_)
             | What::Devices(_)
+            | What::AwaitStep(_)
+            | What::Secrets(_)
             | What::Look(_) => {
                 stream.fail("a guest cannot send this request to its host");
                 Ok(())
@@ -177,11 +179,19 @@ impl GuestRequests {
             });
         let _else_a_gap = settled.await;
 
-        let step = self
-            .steps
-            .begin(id, || format!("(mark) {}", mark.message))
-            .await;
-        step.ok_or(MarkError::Off)?.end(mark.code).await;
+        // An older agent does not say which program has made the mark.
+        let marked_by = match (&mark.step, self.cluster.state().vms.get(&id)) {
+            (Some(step), _) => Vec::from_iter(step.parse()),
+            (None, vm) => vm
+                .iter()
+                .flat_map(|vm| vm.running_steps())
+                .map(|step| step.id)
+                .collect(),
+        };
+        let command = format!("(mark) {}", mark.message);
+        if !self.steps.mark(id, &command, mark.code, marked_by).await {
+            return Err(MarkError::Off);
+        }
         self.cluster.await_checkpoints(id).await;
 
         let state = self.cluster.state();

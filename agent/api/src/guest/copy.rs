@@ -103,16 +103,19 @@ pub(super) async fn open_in(
     guests: &Guests,
     found: &Found,
     start: CopyInStart,
+    step: Option<domain::StepId>,
     inputs: Streaming<CopyInRequest>,
     deadline: Instant,
 ) -> Result<Answers<CopyInResponse>, ApiError> {
-    let what = request_in(&start)?;
+    let request = super::request_of(request_in(&start)?, step);
     let guest = super::access::guest(guests, found, deadline).await?;
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_in(guests, found, qemu, start, inputs));
     }
 
-    let stream = guest.open(what).map_err(|problem| found.unheard(problem))?;
+    let stream = guest
+        .open(request)
+        .map_err(|problem| found.unheard(problem))?;
     Ok(serve_in(guests, found, stream, inputs))
 }
 

@@ -4,6 +4,7 @@
 //! also through another agent.
 
 use bytes::{Bytes, BytesMut};
+use domain::StepId;
 use futures::{StreamExt as _, stream};
 use guest::channel::{
     link::Stream,
@@ -25,6 +26,7 @@ use super::{access::Guests, exec_qemu};
 use crate::{
     cluster_access::Found,
     errors::{ApiError, invalid},
+    steps,
 };
 
 /// The reason for the end of a stream whose caller has disconnected.
@@ -92,6 +94,21 @@ impl First {
             Self::Start(start) => guest::steps::of_program(&start.argv, &start.env),
             Self::Continue(continuation) => continuation.step.clone(),
         }
+    }
+
+    /// Identifies the program's step. Without a key, each result is a new one.
+    pub fn step_id(&self) -> StepId {
+        let key = self.key();
+        if key.is_empty() {
+            steps::new_id()
+        } else {
+            steps::id_of_key(&key)
+        }
+    }
+
+    /// True if the call only ends the program.
+    pub fn aborts(&self) -> bool {
+        matches!(self, Self::Continue(continuation) if continuation.abort)
     }
 
     /// The key of the program; empty if it has none.
@@ -162,6 +179,7 @@ pub(super) async fn open(
     guests: &Guests,
     found: &Found,
     first: First,
+    step: StepId,
     inputs: Streaming<ExecRequest>,
     caller: Caller,
     deadline: Instant,
@@ -180,14 +198,17 @@ pub(super) async fn open(
     });
 
     let has_key = !first.key().is_empty();
-    let (what, limit) = match first {
+    let (request, limit) = match first {
         First::Start(start) => {
             let guest = guest.as_ref().map(Guest::contact);
             if let Ok(Contact::Qemu(qemu)) = guest {
                 return Ok(exec_qemu::open(guests, found, qemu, start, inputs));
             }
             let limit = start.timeout_ms;
-            (request::What::Exec(exec(start)), limit)
+            (
+                super::request_of(request::What::Exec(exec(start)), Some(step)),
+                limit,
+            )
         }
         First::Continue(continuation) => {
             let continuation = message::Continue {
@@ -196,12 +217,12 @@ pub(super) async fn open(
                 abort: continuation.abort,
             };
             // The guest enforces the time limit that the program was started with.
-            (request::What::Continue(continuation), 0)
+            (request::What::Continue(continuation).into(), 0)
         }
     };
 
     let stream = guest?
-        .open(what)
+        .open(request)
         .map_err(|problem| found.unheard(problem))?;
     // A program with a key outlives the forwarding node's call, and its input must stay open for the next one.
     let inputs = if has_key && caller == Caller::Node {

@@ -58,12 +58,13 @@ pub(super) async fn open(
     guests: &Guests,
     found: &Found,
     start: ForwardStart,
+    step: Option<domain::StepId>,
     inputs: Streaming<ForwardRequest>,
     deadline: Instant,
 ) -> Result<Answers<ForwardResponse>, ApiError> {
     let guest = super::access::guest(guests, found, deadline).await?;
     let opened = if start.sandbox {
-        guest.open(What::Sandbox(Sandbox {}))
+        guest.open(super::request_of(What::Sandbox(Sandbox {}), step))
     } else {
         let ForwardStart {
             host, port, user, ..

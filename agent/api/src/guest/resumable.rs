@@ -7,7 +7,7 @@ use domain::{NodeId, Phase, Power, Vm, VmId, features::RESUMABLE_STREAMS};
 use futures::StreamExt as _;
 use guest::channel::{
     link::Stream,
-    message::{Request, request::What},
+    message::Request,
     mux::{Broken, Side},
     resumable::{Attempt, LATE_ATTEMPTS, Resumable, Ticket},
 };
@@ -46,7 +46,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(super) async fn open(
     guests: &Guests,
     found: &Found,
-    what: What,
+    request: Request,
     deadline: Instant,
 ) -> Result<Option<Stream>, Status> {
     let state = guests.cluster.state();
@@ -78,7 +78,7 @@ pub(super) async fn open(
         key: Ulid::new().0,
         begun: Instant::now(),
     };
-    let opened = driver.resumable.link().open(&Request::from(what));
+    let opened = driver.resumable.link().open(&request);
     let stream = opened.map_err(|broken| found.unheard(broken.into()))?;
     guests.tasks.spawn(driver.run(carrier));
     Ok(Some(stream))

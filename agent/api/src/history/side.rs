@@ -1,13 +1,16 @@
 //! A VM or a snapshot that a user has named, with its history.
 
 use domain::{
-    Actor, Millis, Rejection, SnapshotId, State, Vm, VmSpec,
+    Actor, Millis, Rejection, RunningStep, Snapshot, SnapshotId, State, Vm, VmSpec,
     history::{self, Entry, Line, split_steps},
     names,
 };
 use proto::v1;
 
 use crate::{convert, errors::ApiError};
+
+/// Linux writes a dirty page back within this time. Until then, further writes through a mapping leave a file's times alone.
+const WRITEBACK_TIME: Millis = 60_000;
 
 pub struct Side<'a> {
     state: &'a State,
@@ -55,7 +58,61 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// The time of the newest snapshot or image that both sides come from.
+    /// Names the steps whose changes are in the comparison of a snapshot with the one before it, beside its own.
+    pub fn inseparable_steps(&self) -> Vec<v1::Difference> {
+        let mut snapshots = self.line.snapshots();
+        let (None, Some((_, own)), Some((back, earlier))) =
+            (self.vm, snapshots.next(), snapshots.next())
+        else {
+            return Vec::new();
+        };
+        if !self.by.sees(&own.vm.owner) {
+            return Vec::new();
+        }
+        let note = |change: &str, name: &str, detail: &str| v1::Difference {
+            kind: "step".to_owned(),
+            change: change.to_owned(),
+            name: name.to_owned(),
+            detail: detail.to_owned(),
+            patch: String::new(),
+        };
+
+        let gaps = self
+            .numbered_steps()
+            .skip(1)
+            .take_while(|step| step.snapshot.is_empty());
+        let mut notes = Vec::from_iter(gaps.take(back as usize).map(|step| {
+            note(
+                "included",
+                &step.command,
+                &format!("{} has no checkpoint: {}", step.reference, step.gap),
+            )
+        }));
+
+        let mut overlapping = Vec::from_iter(own.overlapping());
+        if earlier.vm.vm == own.vm.vm {
+            let has_ended =
+                |step: &&RunningStep| own.overlapping().all(|other| other.id != step.id);
+            overlapping.extend(earlier.overlapping().filter(has_ended));
+        }
+        notes.extend(
+            overlapping
+                .iter()
+                .map(|step| note("partial", &step.command, "it overlapped with another step")),
+        );
+        notes
+    }
+
+    /// True for a sandbox, and for a snapshot of one.
+    pub fn is_sandbox(&self) -> bool {
+        match (self.vm, self.line.snapshots().next()) {
+            (Some(vm), _) => vm.serving.sandbox.is_some(),
+            (None, own) => own.is_some_and(|(_, own)| own.was_sandbox == Some(true)),
+        }
+    }
+
+    /// The time before which equal times of a file prove equal contents: that of the newest snapshot or image that both
+    /// sides come from.
     pub fn parted(&self, other: &Self) -> Millis {
         let common = self.line.snapshots().find(|(_, ours)| {
             other
@@ -68,8 +125,15 @@ impl<'a> Side<'a> {
             .images
             .get(&self.spec.image)
             .filter(|image| image.id == other.spec.image);
+        // A side that is the ancestor itself names the files that were mapped then. Otherwise nothing does.
+        let is_side = |ancestor: &Snapshot| {
+            [self, other]
+                .iter()
+                .any(|side| side.source == format!("@{}", ancestor.id))
+        };
+        let margin = |ancestor| if is_side(ancestor) { 0 } else { WRITEBACK_TIME };
         common
-            .map(|(_, ancestor)| ancestor.created_at)
+            .map(|(_, ancestor)| ancestor.created_at.saturating_sub(margin(ancestor)))
             .or(image.map(|image| image.created_at))
             .unwrap_or_default()
     }
@@ -87,14 +151,20 @@ impl<'a> Side<'a> {
         })
     }
 
-    /// The numbered steps, with imported ones and the VM's bookmarks among them.
+    /// The numbered steps, with imported ones, other running ones and the VM's bookmarks among them.
     pub fn all_steps(&self) -> Vec<v1::HistoryStep> {
         let Self { state, by, .. } = *self;
         let mut bookmarks = self
             .vm
             .map_or_else(Vec::new, |vm| self.line.bookmarks(state, by, vm.id));
 
-        let mut steps = Vec::new();
+        let own_vm = self.vm.filter(|vm| by.sees(&vm.ownership.owner));
+        let running = own_vm.iter().flat_map(|vm| vm.running_steps()).rev();
+        let mut steps: Vec<_> = running
+            .filter(|step| step.is_overlapped)
+            .map(|step| convert::history::entry(state, by, Entry::Running(step)))
+            .collect();
+
         for (step, (_, entry)) in self.numbered_steps().zip(&self.line.entries) {
             let Entry::Snapshot(snapshot) = entry else {
                 steps.push(step);

@@ -1,8 +1,10 @@
 //! Undoes steps: saves a VM's present state, and resets the VM.
 
+use std::sync::Arc;
+
 use domain::{
-    Actor, Network, OperationId, Phase, Power, RequestKey, ResetVm, Response, SaveBeforeUndo,
-    SnapshotId, State, Trail, Vm, names,
+    Actor, Network, OperationId, Owned as _, Phase, Power, RequestKey, ResetVm, Response,
+    SaveBeforeUndo, SnapshotId, State, Trail, Undo, Vm, features::RUNNING_STEPS, names,
 };
 use proto::v1::{ResetVmRequest, UndoRequest, UndoResponse, undo_request::Target};
 use sha2::{Digest as _, Sha256};
@@ -10,6 +12,7 @@ use storage::blobs::hex;
 use tokio::time::Instant;
 use ulid::Ulid;
 
+use super::target::TargetSearch;
 use crate::{
     call::request_key,
     cluster_access::ClusterAccess,
@@ -47,27 +50,42 @@ impl Undoer {
         let state = self.cluster.read_history(by, &request.vm, deadline).await?;
         let vm = names::vm(&state, by, &request.vm)?;
 
+        vm.check_ruled_by(by)?;
+
+        // A repeated request must choose the same target, and must not lose a step that began after its first attempt.
+        let vm = &Vm {
+            trail: self.trail_before(&state, by, vm, &save_key),
+            ..Vm::clone(vm)
+        };
+        let mut undo = Undo {
+            saved: None,
+            is_redo: request.target == Some(Target::Redo(true)),
+            steps_begun: vm.trail.as_ref().map_or(0, |trail| trail.steps_begun),
+        };
+        let mut warnings = warnings(vm);
+
         // The cluster answers a repeated reset with its first outcome, whatever the target.
         let target = if let Some(Ok(_)) = self.cluster.known_outcome(by, &key) {
             SnapshotId(0)
         } else {
-            let target = find_target(
-                &state,
+            let search = TargetSearch {
+                state: &state,
                 by,
                 vm,
-                self.trail_before(&state, by, vm, &save_key),
-                &request,
-            )?;
-            self.check(by, vm, target, request.discard)?;
-            target
+                request: &request,
+            };
+            let target = search.find()?;
+            self.check(by, vm, target.id, request.discard)?;
+
+            let ended = search.ended_by(target);
+            warnings.extend(
+                ended.map(|step| format!("`{}` was still running, and is undone", step.command)),
+            );
+            target.id
         };
 
-        let mut saved = String::new();
         if !request.discard {
-            saved = self
-                .save(by, vm, target, save_key, deadline)
-                .await?
-                .to_string();
+            undo.saved = Some(self.save(by, vm, target, save_key, deadline).await?);
         }
 
         let reset = ResetVmRequest {
@@ -76,30 +94,35 @@ impl Undoer {
             paused: vm.power == Power::Paused,
             ..Default::default()
         };
+        let terms = state.has_feature(RUNNING_STEPS).then_some(undo);
         let done = self
             .transitions
-            .reset_with_key(by, key, reset, deadline)
+            .reset_with_key(by, key, reset, terms, deadline)
             .await?;
+
+        warnings.extend(done.vm.iter().flat_map(|vm| vm.failed_steps.clone()));
         Ok(UndoResponse {
             vm: done.vm,
-            saved,
-            warnings: warnings(vm),
+            saved: undo.saved.map(|id| id.to_string()).unwrap_or_default(),
+            warnings,
         })
     }
 
     /// The VM's trail at the request's first attempt, which may have saved the state already.
-    fn trail_before<'a>(
+    fn trail_before(
         &self,
-        state: &'a State,
+        state: &State,
         by: &Actor,
-        vm: &'a Vm,
+        vm: &Vm,
         save_key: &RequestKey,
-    ) -> Option<&'a Trail> {
+    ) -> Option<Arc<Trail>> {
         match self.cluster.known_outcome(by, save_key) {
-            Some(Ok(Response::Operation(saving))) => {
-                state.snapshots.get(&saving.snapshot())?.trail.as_deref()
+            Some(Ok(Response::Operation(saving)))
+                if state.snapshots.contains_key(&saving.snapshot()) =>
+            {
+                state.snapshots[&saving.snapshot()].trail.clone()
             }
-            _ => vm.trail.as_deref(),
+            _ => vm.trail.clone(),
         }
     }
 
@@ -156,31 +179,6 @@ impl Undoer {
             .await?
             .snapshot)
     }
-}
-
-fn find_target(
-    state: &State,
-    by: &Actor,
-    vm: &Vm,
-    trail: Option<&Trail>,
-    request: &UndoRequest,
-) -> Result<SnapshotId, ApiError> {
-    let name = match &request.target {
-        Some(Target::Redo(true)) => {
-            let undone = trail
-                .and_then(|trail| trail.undone)
-                .filter(|id| state.snapshots.contains_key(id));
-            return undone
-                .ok_or_else(|| invalid("redo", "no state is left from an undo of this VM"));
-        }
-        Some(Target::Snapshot(name)) => name.clone(),
-        Some(Target::Steps(back)) => format!("{}~{back}", request.vm),
-        // With checkpoints, the latest snapshot is the present state.
-        Some(Target::Redo(false)) | None => {
-            format!("{}~{}", request.vm, u8::from(vm.spec.checkpoints.is_on()))
-        }
-    };
-    Ok(names::snapshot(state, by, &name)?.id)
 }
 
 /// Says what an undo of this VM cannot take back.

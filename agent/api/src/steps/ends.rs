@@ -11,48 +11,82 @@ use proto::v1::{
     forward_response,
 };
 use serde_json::Value;
-use tonic::Status;
+
+use super::Ending;
 
 /// Size of the largest message of the sandbox service that is parsed, bytes.
 const MAX_EVENT: usize = 4 << 10;
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct End {
-    pub exit_code: Option<i32>,
+/// Reads the answers of one kind of call.
+pub trait EndFinder<A> {
+    fn find_end(&mut self, answer: &A) -> Option<Ending>;
+
+    /// What becomes of the step if the client leaves now.
+    fn on_disconnect(&self) -> Ending {
+        Ending::Killed
+    }
+
+    /// What becomes of the step if the call fails now.
+    fn on_error(&self) -> Ending {
+        self.on_disconnect()
+    }
 }
 
-pub fn of_exec(answer: &Result<ExecResponse, Status>) -> Option<End> {
-    let Some(exec_response::Part::End(end)) = &answer.as_ref().ok()?.part else {
-        return None;
-    };
-    let exit_code = end.how.as_ref().map(|how| match how {
-        How::Code(code) => *code,
-        How::Signal(signal) => BY_SIGNAL.saturating_add(*signal),
-        How::TimedOut(_) => FailureKind::TimedOut.exit_code().into(),
-        How::NotStarted(_) => NOT_STARTED.into(),
-    });
-    Some(End { exit_code })
+/// A call of `Exec`.
+pub struct ExecCall {
+    /// True if the program waits for another call when this one breaks off.
+    pub outlives_call: bool,
 }
 
-pub fn of_copy(answer: &Result<CopyInResponse, Status>) -> Option<End> {
-    let part = answer.as_ref().map(|answer| &answer.part);
-    matches!(part, Ok(Some(copy_in_response::Part::Done(_))) | Err(_)).then(End::default)
-}
+impl EndFinder<ExecResponse> for ExecCall {
+    fn find_end(&mut self, answer: &ExecResponse) -> Option<Ending> {
+        let Some(exec_response::Part::End(end)) = &answer.part else {
+            return None;
+        };
+        let exit_code = end.how.as_ref().map(|how| match how {
+            How::Code(code) => *code,
+            How::Signal(signal) => BY_SIGNAL.saturating_add(*signal),
+            How::TimedOut(_) => FailureKind::TimedOut.exit_code().into(),
+            How::NotStarted(_) => NOT_STARTED.into(),
+        });
+        Some(Ending::Exited(exit_code))
+    }
 
-/// Reads the frames of a call to the sandbox service as they pass.
-#[derive(Default)]
-pub struct SandboxCall(BytesMut);
-
-impl SandboxCall {
-    pub fn find_end(&mut self, answer: &Result<ForwardResponse, Status>) -> Option<End> {
-        match answer.as_ref().map(|answer| &answer.part) {
-            Ok(Some(forward_response::Part::Data(bytes))) => self.0.extend_from_slice(bytes),
-            Ok(_) => return None,
-            Err(_) => return Some(End::default()),
+    fn on_disconnect(&self) -> Ending {
+        if self.outlives_call {
+            Ending::Lost
+        } else {
+            Ending::Killed
         }
+    }
+}
+
+/// A call of `CopyIn`.
+pub struct Upload;
+
+impl EndFinder<CopyInResponse> for Upload {
+    fn find_end(&mut self, answer: &CopyInResponse) -> Option<Ending> {
+        matches!(answer.part, Some(copy_in_response::Part::Done(_))).then_some(Ending::Exited(None))
+    }
+}
+
+/// A call to the sandbox service, whose frames are read as they pass.
+#[derive(Default)]
+pub struct SandboxCall {
+    buffer: BytesMut,
+    /// True once the call has started a command, which continues without it.
+    has_started: bool,
+}
+
+impl EndFinder<ForwardResponse> for SandboxCall {
+    fn find_end(&mut self, answer: &ForwardResponse) -> Option<Ending> {
+        let Some(forward_response::Part::Data(bytes)) = &answer.part else {
+            return None;
+        };
+        self.buffer.extend_from_slice(bytes);
 
         loop {
-            let message: Value = match Frame::take(&mut self.0).transpose()? {
+            let message: Value = match Frame::take(&mut self.buffer).transpose()? {
                 Ok(Frame(PayloadKind::Data | PayloadKind::Errors | PayloadKind::Terminal, _)) => {
                     continue;
                 }
@@ -64,10 +98,25 @@ impl SandboxCall {
 
             if message["event"]["start"].is_null() {
                 let code = message["event"]["end"]["exitCode"].as_i64();
-                return Some(End {
-                    exit_code: code.and_then(|code| code.try_into().ok()),
-                });
+                return Some(Ending::Exited(code.and_then(|code| code.try_into().ok())));
             }
+            self.has_started = true;
+        }
+    }
+
+    fn on_disconnect(&self) -> Ending {
+        if self.has_started {
+            Ending::Detached
+        } else {
+            Ending::Killed
+        }
+    }
+
+    fn on_error(&self) -> Ending {
+        if self.has_started {
+            Ending::Lost
+        } else {
+            Ending::Killed
         }
     }
 }

@@ -1,85 +1,241 @@
 //! Turns the calls that change a VM into steps, if the VM has checkpoints.
 //!
-//! The node that a client calls sees where a step begins and ends. Before it begins, it waits for the checkpoints of
-//! earlier steps. Before the client learns of its end, it queues the step on the VM's node, whose [`Recorder`] does the rest.
+//! 1. The node that a client calls waits for the checkpoints of earlier steps. It then announces the step in the replicated
+//!    state, and only then passes the request on. So no failure can leave a change without a line in the log.
+//! 2. Usually the call sees the end of its step ([`ends`]). Before the client learns of it, the call queues the step on the
+//!    VM's node, whose [`Recorder`] takes the checkpoint. The client does not wait for that.
+//! 3. If the call breaks off or its agent dies, the VM's node asks the guest when the step has ended ([`unattended`]).
+//!
+//! A cluster without a leader does not hold up commands. Their steps stay unannounced, and become gaps.
 
 pub(super) mod ends;
+mod open;
 pub(super) mod recorder;
+pub(super) mod unattended;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use common::tasks::TaskTracker;
-use domain::{FailOperation, Phase, Step, VmId};
-use futures::{StreamExt as _, stream};
-use proto::{peer::EndStepRequest, rpc::Answers};
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, timeout},
+use domain::{
+    BeginStep, FailOperation, Phase, Problem, Rejection, RunningStep, Step, StepEnd, StepId, VmId,
+    features::RUNNING_STEPS,
 };
-use tonic::Status;
+use proto::peer::{EndStepRequest, StepEnding};
+use sha2::{Digest as _, Sha256};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use ulid::Ulid;
+use vms::steps::StepQueues;
 
+pub use self::open::{Ending, OpenStep, opened, until_end};
 use self::{
-    ends::End,
+    open::Standing,
     recorder::{COMMIT_TIMEOUT, Recorder},
+    unattended::UnattendedSteps,
 };
-use crate::{cluster_access::ClusterAccess, parts::from_node};
+use crate::{
+    cluster_access::ClusterAccess, coordinator::OPERATION_TIMEOUT, errors::ApiError,
+    parts::from_node,
+};
 
 /// How long a step waits for a checkpoint before it gives that up. E2B's clients wait 60 s for a command.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time in which the state shows the end of a guest.
-const END_REPORTED: Duration = Duration::from_secs(2);
 /// The step that stands for the state in which checkpoints were turned on.
 const START: &str = "(start)";
 
 from_node! {
-    /// Begins steps.
+    /// Begins and ends steps.
     Steps {
         cluster: ClusterAccess,
         recorder: Recorder,
+        unattended: UnattendedSteps,
+        queues: Arc<StepQueues>,
         tasks: TaskTracker,
+        cancel: CancellationToken,
     }
 }
 
+pub fn new_id() -> StepId {
+    StepId(Ulid::new().0)
+}
+
+/// The step of the program with this key. All calls that start or continue the program derive the same one.
+pub fn id_of_key(key: &[u8]) -> StepId {
+    let digest = Sha256::digest(key);
+    StepId(u128::from_be_bytes(std::array::from_fn(|index| {
+        digest[index]
+    })))
+}
+
 impl Steps {
-    /// Waits until the step cannot get into an earlier checkpoint. Returns `None` for a VM without checkpoints,
+    /// Begins a step, once it cannot get into an earlier checkpoint. Returns `None` for a VM without checkpoints,
     /// and for an empty command.
-    pub async fn begin(&self, vm: VmId, command: impl FnOnce() -> String) -> Option<OpenStep> {
-        if !self.cluster.state().vms.get(&vm)?.spec.checkpoints.is_on() {
-            return None;
+    pub async fn begin(
+        &self,
+        vm: VmId,
+        id: StepId,
+        command: impl FnOnce() -> String,
+    ) -> Result<Option<OpenStep>, ApiError> {
+        let Some(command) = self
+            .has_checkpoints(vm)
+            .then(command)
+            .filter(|line| !line.is_empty())
+        else {
+            return Ok(None);
+        };
+
+        let boot = Box::pin(self.wait_until_ready(vm)).await;
+        let mut step = OpenStep::new(self, vm, boot, id, command);
+        if self.has_running_steps() {
+            Box::pin(self.announce(&mut step)).await?;
+        }
+        step.on_drop = Ending::Killed;
+        Ok(Some(step))
+    }
+
+    /// Like [`Self::begin`], for a call that continues a step.
+    pub async fn resume(
+        &self,
+        vm: VmId,
+        id: StepId,
+        command: String,
+    ) -> Result<Option<OpenStep>, ApiError> {
+        if !self.has_running_steps() {
+            return self.begin(vm, id, || command).await;
+        }
+        if command.is_empty() || !self.has_checkpoints(vm) {
+            return Ok(None);
         }
 
-        let command = Some(command()).filter(|command| !command.is_empty())?;
+        let mut step = OpenStep::new(self, vm, self.boot_of(vm), id, command);
+        step.standing = Standing::Continued;
+        Ok(Some(step))
+    }
 
-        let mut boot = Box::pin(self.wait_for_turn(vm)).await;
-        if Box::pin(self.lacks_start(vm)).await {
-            self.record_start(vm, boot).await;
-            boot = Box::pin(self.wait_for_turn(vm)).await;
+    /// Queues a step that the guest has marked. Returns false if the VM has no checkpoints.
+    pub async fn mark(
+        &self,
+        vm: VmId,
+        command: &str,
+        exit_code: Option<i32>,
+        marked_by: Vec<StepId>,
+    ) -> bool {
+        if !self.has_checkpoints(vm) {
+            return false;
         }
-        Some(self.open(vm, boot, command))
+
+        let boot = Box::pin(self.wait_until_ready(vm)).await;
+        let step = Step::new(command, exit_code, self.cluster.now());
+        let id = new_id();
+        self.recorder.push(
+            vm,
+            boot,
+            StepEnd::Unannounced {
+                id,
+                step,
+                marked_by,
+            },
+        );
+        true
     }
 
     /// Queues a checkpoint of the present state, so that the next step can be undone.
     pub async fn record_start(&self, vm: VmId, boot: u64) {
-        self.open(vm, boot, START.to_owned()).end(None).await;
+        let step = OpenStep::new(self, vm, boot, new_id(), START.to_owned());
+        step.end(Ending::Exited(None)).await;
     }
 
-    fn open(&self, vm: VmId, boot: u64, command: String) -> OpenStep {
-        OpenStep {
-            steps: self.clone(),
-            vm,
-            boot,
-            command,
+    fn has_checkpoints(&self, vm: VmId) -> bool {
+        let state = self.cluster.state();
+        state
+            .vms
+            .get(&vm)
+            .is_some_and(|vm| vm.spec.checkpoints.is_on())
+    }
+
+    fn has_running_steps(&self) -> bool {
+        self.cluster.state().has_feature(RUNNING_STEPS)
+    }
+
+    fn boot_of(&self, vm: VmId) -> u64 {
+        self.cluster.state().vms.get(&vm).map_or(0, |vm| vm.boot)
+    }
+
+    /// Adds a step to the VM's running ones. Waits for a reset that is in the way.
+    async fn announce(&self, open: &mut OpenStep) -> Result<(), ApiError> {
+        let vm = open.vm;
+        let state = self.cluster.state();
+        if state
+            .vms
+            .get(&vm)
+            .is_some_and(|vm| vm.running_step(open.id).is_some())
+        {
+            open.standing = Standing::Continued;
         }
+
+        let gives_up_at = Instant::now() + OPERATION_TIMEOUT;
+        loop {
+            let step = RunningStep::new(
+                open.id,
+                &open.command,
+                self.cluster.now(),
+                self.cluster.here(),
+            );
+            let deadline = Instant::now() + COMMIT_TIMEOUT;
+            let rejection = match self
+                .cluster
+                .propose(None, BeginStep { vm, step }.into(), deadline)
+                .await
+            {
+                Ok(Ok(_)) => break,
+                Ok(Err(rejection)) => rejection,
+                Err(error) => {
+                    tracing::info!(%vm, %error, "a step begins unannounced");
+                    return Ok(());
+                }
+            };
+
+            let is_reset = matches!(
+                rejection,
+                Rejection::WrongState {
+                    problem: Problem::BeingReset { .. },
+                    ..
+                }
+            );
+            let ended = self
+                .cluster
+                .wait_for(gives_up_at, |state| (!state.is_switching(vm)).then_some(()));
+            if !is_reset || ended.await.is_none() || Instant::now() >= gives_up_at {
+                return Err(rejection.into());
+            }
+        }
+
+        open.boot = open.boot.max(self.boot_of(vm));
+        if open.standing == Standing::Unannounced {
+            open.standing = Standing::Announced;
+        }
+        Ok(())
     }
 
-    /// True for a VM that has booted, and has had no step yet.
+    /// Waits until the VM's newest checkpoint has its present state. Returns the VM's boot.
+    async fn wait_until_ready(&self, vm: VmId) -> u64 {
+        let boot = self.wait_for_turn(vm).await;
+        if !self.lacks_start(vm).await {
+            return boot;
+        }
+
+        self.record_start(vm, boot).await;
+        self.wait_for_turn(vm).await
+    }
+
+    /// True for a running VM that has had no step since it booted, or since its checkpoints were turned on.
     async fn lacks_start(&self, vm: VmId) -> bool {
         let lacks = || {
             let state = self.cluster.state();
-            state
-                .vms
-                .get(&vm)
-                .is_some_and(|vm| vm.trail.is_none() && vm.phase == Phase::Running)
+            state.vms.get(&vm).is_some_and(|vm| {
+                let lacks_start = vm.trail.as_ref().is_none_or(|trail| trail.lacks_start);
+                lacks_start && vm.running_steps().is_empty() && vm.phase == Phase::Running
+            })
         };
         lacks()
             && self
@@ -112,122 +268,51 @@ impl Steps {
             };
             self.recorder.report_soon(failure.into()).await;
         }
-        self.cluster.state().vms.get(&id).map_or(0, |vm| vm.boot)
+        self.boot_of(id)
     }
 
-    /// Queues a step on the VM's node, or else on this one.
-    async fn queue(self, vm: VmId, boot: u64, step: Step) {
+    /// Queues the end of a step on the VM's node, or else on this one.
+    async fn queue(&self, vm: VmId, end: EndStepRequest) {
         let node = self.cluster.state().vms.get(&vm).map(|vm| vm.node);
-        let request = EndStepRequest {
-            vm: vm.to_string(),
-            boot,
-            command: step.command.clone(),
-            exit_code: step.exit_code,
-            ended_at_ms: step.ended_at,
-        };
-
         if let Some(node) = node.filter(|node| *node != self.cluster.here())
             && let Ok(mut client) = self.cluster.stream_client_of(node).await
-            && let Ok(Ok(_)) = timeout(COMMIT_TIMEOUT, client.end_step(request)).await
+            && let Ok(Ok(_)) = timeout(COMMIT_TIMEOUT, client.end_step(end.clone())).await
         {
             return;
         }
-        self.recorder.push(vm, boot, step);
-    }
-}
-
-/// A step that may begin. If it is dropped, it has not happened.
-pub struct OpenStep {
-    steps: Steps,
-    vm: VmId,
-    boot: u64,
-    command: String,
-}
-
-impl OpenStep {
-    /// Queues the step's checkpoint, without waiting for it.
-    pub async fn end(self, exit_code: Option<i32>) {
-        let _agent_may_be_ending = self.spawn_end(exit_code).await;
+        self.queue_here(vm, &end);
     }
 
-    /// Ends the step if the guest has ended during it, so that no call can continue it.
-    async fn end_if_fatal(self) {
-        let has_ended = self
-            .steps
-            .cluster
-            .wait_for(Instant::now() + END_REPORTED, |state| {
-                (!matches!(
-                    state.vms.get(&self.vm)?.phase,
-                    Phase::Running | Phase::Paused
-                ))
-                .then_some(())
-            });
-        if has_ended.await.is_some() {
-            self.end(None).await;
-        }
-    }
+    /// Handles `PeerService.EndStep`.
+    pub fn queue_here(&self, vm: VmId, request: &EndStepRequest) {
+        let id = request.id.parse().unwrap_or_else(|_| new_id());
+        let exit_code = request.exit_code;
+        let ended_at = request.ended_at_ms;
 
-    fn spawn_end(self, exit_code: Option<i32>) -> JoinHandle<()> {
-        let step = Step::new(&self.command, exit_code, self.steps.cluster.now());
-        let queuing = self.steps.clone().queue(self.vm, self.boot, step);
-        self.steps.tasks.spawn(queuing)
-    }
-}
-
-/// What becomes of a step whose call breaks off.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnDisconnect {
-    End,
-    /// The client can continue the step with another call.
-    MayContinue,
-}
-
-/// The step of a streaming call.
-struct StreamedStep {
-    step: Option<OpenStep>,
-    on_disconnect: OnDisconnect,
-}
-
-impl Drop for StreamedStep {
-    fn drop(&mut self) {
-        let Some(step) = self.step.take() else { return };
-        match self.on_disconnect {
-            OnDisconnect::End => step.spawn_end(None),
-            OnDisconnect::MayContinue => step.steps.tasks.clone().spawn(step.end_if_fatal()),
+        let end = match request.ending() {
+            StepEnding::Unspecified => StepEnd::Unannounced {
+                id,
+                step: Step::new(&request.command, exit_code, ended_at),
+                marked_by: Vec::new(),
+            },
+            StepEnding::Announced => StepEnd::Announced {
+                id,
+                exit_code,
+                ended_at,
+            },
+            StepEnding::Withdrawn => StepEnd::Withdrawn { id },
+            StepEnding::Killed => return self.unattended.follow_kill(vm, id),
         };
-    }
-}
-
-/// Ends `step` before it passes on the answer in which `find_end` finds the end.
-pub fn until_end<A: Send + 'static>(
-    step: Option<OpenStep>,
-    on_disconnect: OnDisconnect,
-    answers: Answers<A>,
-    find_end: impl FnMut(&Result<A, Status>) -> Option<End> + Send + 'static,
-) -> Answers<A> {
-    if step.is_none() {
-        return answers;
+        self.recorder.push(vm, request.boot, end);
     }
 
-    let call = (
-        answers,
-        StreamedStep {
-            step,
-            on_disconnect,
-        },
-        find_end,
-    );
-    let watched = stream::unfold(
-        call,
-        |(mut answers, mut streamed, mut find_end)| async move {
-            let answer = answers.next().await?;
-            if streamed.step.is_some()
-                && let Some(End { exit_code }) = find_end(&answer)
-            {
-                streamed.step.take()?.end(exit_code).await;
-            }
-            Some((answer, (answers, streamed, find_end)))
-        },
-    );
-    watched.fuse().boxed()
+    /// Counts as a call of the step `id` until the result is dropped.
+    pub fn attend(&self, id: StepId) -> tokio_util::sync::DropGuard {
+        self.queues.calls.hold(id)
+    }
+
+    /// Handles `PeerService.AwaitCall`.
+    pub async fn await_call(&self, id: StepId) {
+        self.queues.calls.wait(id).await;
+    }
 }

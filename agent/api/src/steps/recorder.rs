@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use common::tasks::TaskTracker;
 use control::operations::{ExpectedChildren, Parent};
-use domain::{CaptureMode, Command, OperationId, RecordSteps, Step, VmId};
+use domain::{
+    CaptureMode, Command, OperationId, RecordSteps, StepEnd, VmId, features::RUNNING_STEPS,
+};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -37,7 +39,7 @@ from_node! {
 }
 
 impl Recorder {
-    pub fn push(&self, vm: VmId, boot: u64, step: Step) {
+    pub fn push(&self, vm: VmId, boot: u64, step: StepEnd) {
         if !self.queues.push(vm, boot, step) {
             return;
         }
@@ -56,10 +58,18 @@ impl Recorder {
             operation,
             vm,
             boot: batch.boot,
-            steps: batch.steps.clone(),
+            steps: Vec::new(),
+            ends: batch.steps.clone(),
             obstacle: None,
             expires_at: self.coordinator.expiry(),
         };
+        if !self.cluster.state().has_feature(RUNNING_STEPS) {
+            let steps = command.ends.drain(..).filter_map(|end| match end {
+                StepEnd::Unannounced { step, .. } => Some(step),
+                StepEnd::Announced { .. } | StepEnd::Withdrawn { .. } => None,
+            });
+            command.steps.extend(steps);
+        }
 
         match self.vms.get(vm) {
             Some(handle) if handle.screen().is_holding() => {
@@ -90,11 +100,19 @@ impl Recorder {
     /// Begins to copy memory during the commit, unless the VM is busy with another operation.
     fn prepare(&self, command: &RecordSteps) {
         let state = self.cluster.state();
-        let is_current = state
+        let Some(vm) = state
             .vms
             .get(&command.vm)
-            .is_some_and(|vm| vm.boot == command.boot);
-        if is_current && !state.has_operation(command.vm) {
+            .filter(|vm| vm.boot == command.boot)
+        else {
+            return;
+        };
+        let adds_line = command.ends.iter().any(|end| match end {
+            StepEnd::Announced { id, .. } => vm.running_step(*id).is_some(),
+            StepEnd::Unannounced { .. } => true,
+            StepEnd::Withdrawn { .. } => false,
+        });
+        if (adds_line || !command.steps.is_empty()) && !state.has_operation(command.vm) {
             self.coordinator.prepare(
                 self.cluster.here(),
                 command.operation,

@@ -97,6 +97,8 @@ Examples:
   fpagent undo work 18        # back to work~18
   fpagent undo work --redo    # back to where the last undo began
 
+A command that is still running is the newest step. Steps that ran at the same time can only be
+undone together; the refusal then names them, and the number that includes them all.
 Files, processes and memory go back. Volumes and all effects outside the VM do not.";
 
 #[derive(Debug, Args)]
@@ -112,6 +114,9 @@ pub struct UndoArgs {
     /// Do not save the present state. Needed for a VM that does not run.
     #[arg(long)]
     pub discard: bool,
+    /// Accept a target at which commands were running, such as a server or a terminal. They continue from there.
+    #[arg(long, conflicts_with = "redo")]
+    pub keep_running: bool,
     #[command(flatten)]
     pub change: Change,
 }
@@ -139,7 +144,7 @@ pub struct BisectArgs {
     /// Environment variable for the test; repeatable.
     #[arg(long, short, value_name = "NAME=VALUE", value_parser = label)]
     pub env: Vec<(String, String)>,
-    /// User that runs the test [default: root].
+    /// User that runs the test [default: root, or the user of a sandbox].
     #[arg(long, short)]
     pub user: Option<String>,
     #[command(flatten)]

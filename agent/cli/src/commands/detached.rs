@@ -20,6 +20,7 @@ use client::{
 const START: &str = r#"
 log=$1 dir=$2
 shift 2
+unset FORKYPIG_STEP
 [ -z "$dir" ] || cd "$dir" || exit 126
 command -v "$1" >/dev/null || { echo "$1: there is no such program" >&2; exit 127; }
 : >"$log" || exit 126

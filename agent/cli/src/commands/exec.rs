@@ -12,6 +12,7 @@ use client::{
     failure::{Failure, FailureKind},
 };
 use client::{map::CALL_TIMEOUT, throwaway};
+use guest::steps::{LABEL, of_program};
 use proto::v1::{DiffRequest, ExecEnd, ExecStart, exec_end};
 
 use self::standard::{Standard, size};
@@ -30,7 +31,13 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
     require_checkpoints(context).await?;
     let reach = context.reach_for(CALL_TIMEOUT)?;
     throwaway::with_lease(&reach, async |lease| {
-        let request = throwaway::request("fpexec", &args.vm, args.fork.effects.into(), lease);
+        let request = throwaway::request(
+            "fpexec",
+            throwaway::Purpose::Test,
+            &args.vm,
+            args.fork.effects.into(),
+            lease,
+        );
         let vm = interruptible(throwaway::fork(&reach, request)).await?;
         run_and_compare(context, ExecArgs { vm, ..args }).await
     })
@@ -55,10 +62,13 @@ async fn run_and_compare(context: &Context, args: ExecArgs) -> Result<(), Failur
 }
 
 async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure> {
+    // The VM's log must show the user's command, and not the scripts that wrap it.
+    let label = (args.service.is_some() || args.detach).then(|| step_label(&args));
     if let Some(name) = args.service.take() {
         let service = Service::find(&context.reach()?, &args.vm, name).await?;
         args = service.exec(args);
     }
+    args.env.extend(label);
     if args.detach {
         return detached::start(context, args).await;
     }
@@ -95,6 +105,19 @@ async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure>
         ..ExecStart::default()
     };
     attend(context, start).await
+}
+
+fn step_label(args: &ExecArgs) -> (String, String) {
+    let argv = Vec::from_iter(args.command.iter().map(|word| word.as_encoded_bytes()));
+    let env = Vec::from_iter(
+        args.env
+            .iter()
+            .map(|(name, value)| format!("{name}={value}")),
+    );
+    (
+        LABEL.to_owned(),
+        format!("{:.1000}", of_program(&argv, &env)),
+    )
 }
 
 /// Runs a program with this command's standard streams, and ends as it does.

@@ -134,6 +134,7 @@ pub(super) async fn undo(context: &Context, args: UndoArgs) -> Result<(), Failur
         vm: args.vm,
         target: target.or(args.redo.then_some(Target::Redo(true))),
         discard: args.discard,
+        keep_running: args.keep_running,
         request_id: args.change.id(),
     };
 

@@ -10,6 +10,7 @@ use client::{
     map::program::{Broken, Program},
     reach::Reach,
 };
+use guest::steps::LABEL;
 use proto::v1::ExecStart;
 
 use crate::args::work::ExecArgs;
@@ -57,6 +58,7 @@ impl Service {
             argv: [SCRIPT, "logs", &self.name, &follow]
                 .map(|word| word.to_owned().into())
                 .into(),
+            env: vec![format!("{LABEL}=").into()],
             ..ExecStart::default()
         }
     }
@@ -95,13 +97,19 @@ impl Service {
         arguments: &[&[u8]],
     ) -> Result<String, Failure> {
         let words = [SCRIPT, function, &self.name].map(str::as_bytes);
+        let step = match (function, arguments) {
+            ("put", [_, path]) => {
+                format!("(upload) {}:{}", self.name, String::from_utf8_lossy(path))
+            }
+            _ => String::new(),
+        };
         let program = Program {
             argv: words
                 .iter()
                 .chain(arguments)
                 .map(|word| word.to_vec())
                 .collect(),
-            env: Vec::new(),
+            env: vec![format!("{LABEL}={step}")],
             user: String::new(),
             limit: None,
             input: None,

@@ -48,6 +48,12 @@ fn step_text(step: &v1::HistoryStep) -> String {
         parts.push(format!("@{}", step.name));
     }
     parts.push(step.message.clone());
+    if let Some(command) = step.overlapping.first() {
+        parts.push(match step.overlapping.len() - 1 {
+            0 => format!("[during: {command:.40}]"),
+            others => format!("[during: {command:.40}, and {others} more]"),
+        });
+    }
     if !step.gap.is_empty() {
         parts.push(format!("[no checkpoint: {}]", step.gap));
     }
@@ -82,8 +88,14 @@ pub fn test_text(test: &v1::BisectTest) -> String {
 }
 
 pub fn bisection_text(result: &v1::BisectResponse) -> String {
-    let line =
-        |title, step: &v1::HistoryStep| format!("{title}: {}  {}", step.reference, step_text(step));
+    let line = |title, step: &v1::HistoryStep| {
+        format!(
+            "{title}: {}",
+            [step.reference.clone(), step_text(step)]
+                .join("  ")
+                .trim_start()
+        )
+    };
 
     let mut lines = Vec::new();
     lines.extend(

@@ -19,7 +19,7 @@ use crate::{
         program::{Broken, Program, ProgramOutcome},
     },
     reach::Reach,
-    throwaway::{self, Effects},
+    throwaway::{self, Effects, Purpose},
 };
 
 const DEFAULT_JOBS: usize = 3;
@@ -33,6 +33,8 @@ pub struct Bisection {
     pub request: BisectRequest,
     /// The steps to search, newest first, with their gaps.
     pub steps: Vec<HistoryStep>,
+    /// True if the tests run as commands of a sandbox, also in the template that it began with.
+    pub is_sandbox: bool,
     /// Closing the receiver ends the search.
     pub results: mpsc::Sender<BisectResponse>,
 }
@@ -72,8 +74,41 @@ impl Bisection {
             }
         }
 
-        let _run_notices = self.results.send(self.conclude(&search.next(jobs))?).await;
+        let end = search.next(jobs);
+        if let Next::Found {
+            first_bad,
+            last_good,
+        } = end
+        {
+            self.confirm(reach, lease, first_bad, Verdict::Bad).await?;
+            self.confirm(reach, lease, last_good, Verdict::Good).await?;
+        }
+
+        let _run_notices = self.results.send(self.conclude(&end)?).await;
         Ok(())
+    }
+
+    /// Repeats a test. A single wrong verdict of an unreliable test would blame an innocent step.
+    async fn confirm(
+        &self,
+        reach: &Reach,
+        lease: &Lease<'_>,
+        step: usize,
+        expected: Verdict,
+    ) -> Result<(), Failure> {
+        let outcome = self.test(reach, lease, step).await?;
+        if self.judge(step, outcome).await? == expected {
+            return Ok(());
+        }
+
+        let problem = format!(
+            "the test has given two different results in {}",
+            self.steps[step].reference
+        );
+        Err(Failure::refused(
+            problem,
+            "make it reliable, for example by waiting for what it needs",
+        ))
     }
 
     /// Tests a step. Tries once more if the fork or its host fails, and then skips the step.
@@ -109,9 +144,14 @@ impl Bisection {
             writable_volumes: self.request.writable_volumes,
         };
         let source = format!("@{}", self.steps[step].snapshot);
+        let purpose = if self.is_sandbox {
+            Purpose::SandboxTest
+        } else {
+            Purpose::Test
+        };
         let request = ForkRequest {
             spread: true,
-            ..throwaway::request("fpbisect", &source, effects, lease)
+            ..throwaway::request("fpbisect", purpose, &source, effects, lease)
         };
         let vm = match throwaway::fork(reach, request).await {
             Err(failure) if is_no_room(failure.reason) => return Err(Broken::Final(failure)),
@@ -187,7 +227,9 @@ impl Bisection {
                 test: None,
                 first_bad: Some(self.steps[first_bad].clone()),
                 last_good: Some(self.steps[last_good].clone()),
-                untested: self.steps[first_bad + 1..last_good].to_vec(),
+                untested: overlapping(&self.steps[first_bad])
+                    .chain(self.steps[first_bad + 1..last_good].iter().cloned())
+                    .collect(),
             }),
             Next::NoneBad(newest) => Err(Failure::refused(
                 format!(
@@ -202,4 +244,13 @@ impl Bisection {
             )),
         }
     }
+}
+
+/// The commands that were running during a step.
+fn overlapping(step: &HistoryStep) -> impl Iterator<Item = HistoryStep> {
+    step.overlapping.iter().map(|command| HistoryStep {
+        command: command.clone(),
+        gap: "it ran at the same time".to_owned(),
+        ..Default::default()
+    })
 }

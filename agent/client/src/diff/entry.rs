@@ -17,6 +17,8 @@ pub struct Entry {
     changed_at: u64,
     /// Changes whenever the file is written.
     stamp: u64,
+    /// A hash of the extended attributes.
+    attributes: Vec<u8>,
 }
 
 /// A path on one or both sides.
@@ -32,7 +34,7 @@ impl Entry {
             return None;
         }
 
-        let mut fields = record.splitn(7, |byte| *byte == b' ');
+        let mut fields = record.splitn(8, |byte| *byte == b' ');
         let mut number = || str::from_utf8(fields.next()?).ok()?.parse().ok();
         Some(Self {
             mode: number()?,
@@ -40,6 +42,7 @@ impl Entry {
             size: number()?,
             changed_at: number()?,
             stamp: number()?,
+            attributes: fields.next()?.to_vec(),
             path: OsStr::from_bytes(fields.next()?).into(),
         })
     }
@@ -73,7 +76,8 @@ impl Pair {
     pub fn differs(&self, parted: u64) -> Option<bool> {
         match self {
             Self::Both(old, new)
-                if (old.mode, old.owner, old.size) == (new.mode, new.owner, new.size) =>
+                if (old.mode, old.owner, old.size, &old.attributes)
+                    == (new.mode, new.owner, new.size, &new.attributes) =>
             {
                 let is_untouched = (old.changed_at, old.stamp) == (new.changed_at, new.stamp)
                     && new.changed_at < parted;
@@ -93,12 +97,13 @@ impl Pair {
                     .into_iter()
                     .zip(new.properties())
                     .filter(|(old, new)| old != new);
-                (
-                    "changed",
-                    changed
-                        .map(|((what, old), (_, new))| format!("{what} {old} -> {new}"))
-                        .collect(),
-                )
+                let mut details = Vec::from_iter(
+                    changed.map(|((what, old), (_, new))| format!("{what} {old} -> {new}")),
+                );
+                if old.attributes != new.attributes {
+                    details.push("extended attributes".to_owned());
+                }
+                ("changed", details)
             }
         };
         Difference {

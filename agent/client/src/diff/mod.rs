@@ -38,6 +38,11 @@ pub struct Comparison {
 
 impl Comparison {
     pub async fn run(&self, reach: &Reach) -> Result<(), Failure> {
+        // Two forks of one state could differ by what their programs do before they are stopped.
+        if self.request.before == self.request.after {
+            return Ok(());
+        }
+
         throwaway::with_lease(reach, async |lease| {
             tokio::select! {
                 compared = self.compare(reach, lease) => compared,

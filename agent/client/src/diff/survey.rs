@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use guest::temporary::{Purpose, SURVEY_PROTOCOL};
 use proto::v1::{
     ExecRequest, ExecStart, ForkRequest, exec_end::How, exec_request::Part as In,
     exec_response::Part as Out,
@@ -46,10 +47,10 @@ impl Survey {
         source: &str,
         fpguest: &Path,
     ) -> Result<Self, Failure> {
-        // The programs run for a moment, and must change nothing outside the fork.
+        // The programs run until the guest learns what the fork is for, and must change nothing outside the fork.
         let request = ForkRequest {
             no_volumes: true,
-            ..throwaway::request("fpdiff", source, Effects::default(), lease)
+            ..throwaway::request("fpdiff", Purpose::Diff, source, Effects::default(), lease)
         };
         let vm = throwaway::fork(reach, request).await?;
 
@@ -69,7 +70,7 @@ impl Survey {
 
     async fn freeze(reach: &Reach, vm: &str, program: &str) -> Result<Self, Failure> {
         let mut survey = Self {
-            program: Records::start(reach, vm, &[program, "survey", "serve"]).await?,
+            program: Records::start(reach, vm, &[program, "survey", SURVEY_PROTOCOL]).await?,
             activity: BTreeSet::new(),
             files: VecDeque::new(),
         };

@@ -112,6 +112,11 @@ impl<'a> Reset<'a> {
             .await?;
         let handle = self.load().await?;
 
+        // Only the guest still has the secrets of its fork, and the snapshot may be from before it got them.
+        if self.vm.has_secrets && self.vm.power == Power::Running {
+            job.services.vms.borrow_secrets(self.vm.id).await;
+        }
+
         resume::claim(job).await?;
         Ok(handle)
     }
@@ -241,6 +246,14 @@ impl<'a> Reset<'a> {
         // The VM keeps its size, which may differ from the snapshot's. After a failure it runs with a warning.
         if let Err(error) = size::apply(cluster, id, handle).await {
             result.failed_steps.push(format!("size: {}", error.reason));
+        }
+
+        let disk_bytes = self.vm.spec.disk_bytes;
+        if job.operation.undo.is_some()
+            && disk_bytes > job.snapshot.spec.disk_bytes
+            && let Err(problem) = vms::attach::disk::grow_fork(handle, disk_bytes).await
+        {
+            result.failed_steps.push(format!("grow: {problem}"));
         }
 
         job.attach_devices().await;

@@ -489,6 +489,7 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             expires_at,
             boots_disk: false,
             candidates: hosts_for_resume(node, vm),
+            undo: None,
         }
         .into(),
         Step::Stay(vm, reason) => {

@@ -176,16 +176,31 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    async fn open(&self, name_in_form: Option<&str>) -> Result<Call, Status> {
-        let what = What::Write {
+    fn request(&self, name_in_form: Option<&str>) -> Result<What, Status> {
+        Ok(What::Write {
             path: self.path.or(name_in_form).ok_or_else(no_path)?.to_owned(),
             metadata: self.metadata.clone(),
-        };
+        })
+    }
+
+    async fn open(&self, what: What) -> Result<Call, Status> {
         Call::open(self.caller, self.vm, self.user, what).await
     }
 
+    /// Opens the upload of one of several files. All of them are one step, which the call `batch` keeps open.
+    async fn open_in_batch(&self, what: What, batch: &mut Option<Call>) -> Result<Call, Status> {
+        if batch.is_none() {
+            let step = format!("{} …", guest::steps::of_sandbox_call(&what));
+            *batch = Some(Call::connect(self.caller, self.vm, &step, false).await?);
+        }
+        Call::connect(self.caller, self.vm, "", false)
+            .await?
+            .ask(self.user, what)
+            .await
+    }
+
     async fn write_file(&self, content: Content) -> Result<Value, Status> {
-        let call = self.open(None).await?;
+        let call = self.open(self.request(None)?).await?;
         entry(&call.upload(content.map_err(invalid)).await?)
     }
 
@@ -196,6 +211,7 @@ impl Upload<'_> {
         let mut feeder = Feeder { content, parser };
 
         let mut written = Vec::new();
+        let mut batch = None;
         while let Some(part) = feeder.complete(parts.next_field()).await? {
             if written.len() == MAX_FILES {
                 return Err(invalid(format_args!(
@@ -203,13 +219,26 @@ impl Upload<'_> {
                 )));
             }
             if part.name() == Some("file") {
-                let call = self.open(part.file_name()).await?;
+                // The clients name the path in the address if there is only one file.
+                let what = self.request(part.file_name())?;
+                let call = match self.path {
+                    Some(_) => self.open(what).await?,
+                    None => self.open_in_batch(what, &mut batch).await?,
+                };
                 let data = stream::try_unfold((part, &mut feeder), |(mut part, feeder)| async {
                     let chunk = feeder.complete(part.chunk()).await?;
                     Ok(chunk.map(|bytes| (bytes, (part, feeder))))
                 });
                 written.push(entry(&call.upload(data.boxed()).await?)?);
             }
+        }
+
+        // Any answer ends the step, and does so before the client can begin its next one.
+        if let Some(batch) = batch {
+            let what = What::Environment {
+                about: Pairs::new(),
+            };
+            batch.ask("root", what).await?.answer().await?;
         }
         Ok(written)
     }

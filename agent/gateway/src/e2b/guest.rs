@@ -30,24 +30,47 @@ pub struct Call(Framed<Tunnel, Frames>);
 
 impl Call {
     pub async fn open(caller: &Caller, vm: VmId, user: &str, what: What) -> Result<Self, Status> {
-        let step = format!("{:.MAX_STEP$}", guest::steps::of_sandbox_call(&what));
-        let tunnel = Tunnel::open(caller, vm, End::Sandbox { step })
-            .await
-            .map_err(|status| match status.code() {
-                Code::PermissionDenied | Code::ResourceExhausted => status,
-                // The image has no agent for sandboxes, which no later attempt changes.
-                Code::Unimplemented => Status::failed_precondition(answer::explain(&status).1),
-                // Other codes would be taken for errors of the file or the command.
-                _ => Status::unavailable(status.message()),
-            })?;
-        let mut call = Self(Framed::new(tunnel, Frames));
-        call.tell(&sandbox::Call {
+        let step = guest::steps::of_sandbox_call(&what);
+        let call = Self::connect(caller, vm, &step, guest::steps::joins_command(&what)).await?;
+        call.ask(user, what).await
+    }
+
+    /// Connects to the service, and begins `step` unless that is empty. The step ends with the answer to [`Self::ask`].
+    pub async fn connect(
+        caller: &Caller,
+        vm: VmId,
+        step: &str,
+        joins_running_step: bool,
+    ) -> Result<Self, Status> {
+        let step = format!("{step:.MAX_STEP$}");
+        let tunnel = Tunnel::open(
+            caller,
+            vm,
+            End::Sandbox {
+                step,
+                joins_running_step,
+            },
+        )
+        .await
+        .map_err(|status| match status.code() {
+            Code::PermissionDenied | Code::ResourceExhausted => status,
+            // The image has no agent for sandboxes, which no later attempt changes.
+            Code::Unimplemented => Status::failed_precondition(answer::explain(&status).1),
+            // Other codes would be taken for errors of the file or the command.
+            _ => Status::unavailable(status.message()),
+        })?;
+        Ok(Self(Framed::new(tunnel, Frames)))
+    }
+
+    /// Sends the request of a call that has just connected.
+    pub async fn ask(mut self, user: &str, what: What) -> Result<Self, Status> {
+        self.tell(&sandbox::Call {
             user: user.to_owned(),
             what,
             confirms: true,
         })
         .await?;
-        Ok(call)
+        Ok(self)
     }
 
     /// Sends a message.

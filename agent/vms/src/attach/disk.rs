@@ -21,9 +21,10 @@ const MAX_PROBLEM: usize = 400;
 /// How long a fork waits for its file system.
 const FORK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// True for a fork with a larger disk than its snapshot. Its guest remembers the old size.
+/// True for a VM with a larger disk than the snapshot that it continues from, as after a fork or an undo. Its guest may
+/// remember the old size.
 pub fn exceeds_snapshot(state: &State, vm: &Vm) -> bool {
-    let (VmSource::Snapshot(source), 1) = (vm.source, vm.boot) else {
+    let VmSource::Snapshot(source) = vm.source else {
         return false;
     };
     state

@@ -12,6 +12,7 @@ use guest::{
         ContainerSettings, FirstBoot, Identity, Mount, Network, Origin, VolumeMount,
     },
     group,
+    temporary::Purpose,
 };
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -57,10 +58,10 @@ pub fn identity(
             .map_or_else(String::new, |parent| parent.name.clone()),
         index: vm.place.map_or(0, |place| place.index),
         count: vm.place.map_or(0, |place| place.count),
-        settings: vm.settings.clone(),
+        settings: settings(state, vm),
         secrets: secrets.map_or_else(BTreeMap::new, secret_values),
-        // After a reset, the guest still has the secrets that it got as a fork.
-        secrets_lost: vm.has_secrets && secrets.is_none() && origin == Origin::Fork,
+        // After a reset, the guest ignores this if it still has the secrets.
+        secrets_lost: vm.has_secrets && secrets.is_none() && origin != Origin::Boot,
         network: (vm.spec.network != model::Network::None).then(|| Network {
             search: search.to_vec(),
             ..network(vm.id)
@@ -74,6 +75,18 @@ pub fn identity(
         container: container_settings(vm),
         egress_authority: egress_authority(state, vm).unwrap_or_default(),
     }
+}
+
+/// The VM's settings. A test in a fork of a sandbox runs as the sandbox's commands do.
+fn settings(state: &State, vm: &Vm) -> BTreeMap<String, String> {
+    let mut settings = vm.settings.clone();
+    let source = vm.source.snapshot().and_then(|id| state.snapshots.get(&id));
+    if Purpose::of(&settings) == Some(Purpose::Test)
+        && source.is_some_and(|one| one.was_sandbox == Some(true))
+    {
+        settings.extend([Purpose::SandboxTest.setting()]);
+    }
+    settings
 }
 
 fn secret_values(secrets: &ForkSecrets) -> BTreeMap<String, Vec<u8>> {

@@ -319,8 +319,8 @@ impl Guest {
     }
 
     /// Opens a stream for a request.
-    pub fn open(&self, what: request::What) -> Result<Stream, GuestUnreachable> {
-        Ok(self.session()?.link.open(&Request::from(what))?)
+    pub fn open(&self, request: impl Into<Request>) -> Result<Stream, GuestUnreachable> {
+        Ok(self.session()?.link.open(&request.into())?)
     }
 
     /// Tells the guest the time after a stop of the VM. Does nothing if the agent does not answer: its next greeting

@@ -2,7 +2,7 @@
 
 use super::{Audience, Event, EventKind, EventWriter, Subject};
 use crate::{
-    features::{EGRESS, SERVING_EVENTS},
+    features::{EGRESS, RUNNING_STEPS, SERVING_EVENTS},
     model::{Phase, Power, Vm, VmSource},
     sizes::size,
 };
@@ -123,7 +123,9 @@ impl EventWriter<'_> {
             );
             self.vm_event(EventKind::VmChanged, now, detail);
         }
-        if then.trail != now.trail && then.boot == now.boot {
+        // Without checkpoints, the trail changes only with snapshots, which have their own events.
+        let has_steps = now.spec.checkpoints.is_on() || !self.after.has_feature(RUNNING_STEPS);
+        if has_steps && then.trail != now.trail && then.boot == now.boot {
             self.vm_event(EventKind::VmChanged, now, "history".to_owned());
         }
         if then.spec.rates != now.spec.rates {

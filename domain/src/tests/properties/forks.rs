@@ -122,6 +122,7 @@ pub(super) fn reset_vm() -> impl Strategy<Value = Command> {
             expires_at: 9,
             boots_disk: false,
             candidates: Vec::new(),
+            undo: None,
         }
         .into()
     })

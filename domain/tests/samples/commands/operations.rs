@@ -110,6 +110,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 expires_at: 70,
                 boots_disk: false,
                 candidates: Vec::new(),
+                undo: None,
             }
             .into(),
         ),
@@ -123,6 +124,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 expires_at: 70,
                 boots_disk: false,
                 candidates: Vec::new(),
+                undo: None,
             }
             .into(),
         ),

@@ -86,7 +86,7 @@ impl Tools {
         let named = rustix::system::sethostname(identity.name.as_bytes());
         steps.push(("hostname", named.map_err(io::Error::from)));
         if identity.secrets_lost {
-            let lost = "the host's agent restarted before the secrets were delivered";
+            let lost = "neither the host nor this guest has the secrets of the fork any more";
             steps.push(("secrets", Err(io::Error::other(lost))));
         }
 

@@ -492,3 +492,21 @@ pub fn open_inode(mount: &File, number: u32) -> io::Result<File> {
     // SAFETY: the descriptor is new, so nothing else owns it.
     Ok(unsafe { File::from_raw_fd(opened as i32) })
 }
+
+/// Sends SIGSTOP to all processes but this one and process 1.
+pub fn stop_all_processes() {
+    // SAFETY: the call takes no pointers. It fails only if there is no other process.
+    unsafe { libc::kill(-1, libc::SIGSTOP) };
+}
+
+/// Stops a thread until the calling one ends.
+pub fn stop_as_debugger(thread: rustix::process::Pid) -> io::Result<()> {
+    for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+        let none = std::ptr::null_mut::<libc::c_void>();
+        // SAFETY: these requests use no memory of this process.
+        if unsafe { libc::ptrace(request, thread.as_raw_nonzero().get(), none, none) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}

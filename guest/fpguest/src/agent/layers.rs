@@ -43,6 +43,15 @@ impl AppLayers {
         }
     }
 
+    /// The key of the layers at each path.
+    pub fn keys(self) -> std::collections::BTreeMap<std::path::PathBuf, String> {
+        self.mounted
+            .all
+            .into_iter()
+            .map(|mount| (mount.path.into(), mount.key))
+            .collect()
+    }
+
     /// Mounts and unmounts layers. Makes no system call if nothing has changed. A failure at one path does not affect
     /// others.
     pub fn apply(&mut self, desired: &[Mount]) -> Result<(), AppLayerError> {

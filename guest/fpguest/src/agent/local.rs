@@ -159,7 +159,15 @@ async fn carry_out(
             refuse(writer, &error).await
         }
         Ask::Checkpoint { message, code } => {
-            say(writer, &checkpoint(agent, &message, code).await).await
+            let pid = writer
+                .as_ref()
+                .peer_cred()?
+                .pid()
+                .and_then(rustix::process::Pid::from_raw);
+            let step = pid
+                .and_then(|pid| agent.steps.of_process(pid))
+                .unwrap_or_default();
+            say(writer, &checkpoint(agent, &message, code, step).await).await
         }
         Ask::Wait { children } => wait(agent, children, writer).await,
         Ask::Get { key } => match get(agent, &key) {
@@ -252,9 +260,14 @@ async fn exit(agent: &Agent, code: i32) -> Result<String, Broken> {
 }
 
 /// Marks a step. The checkpoint contains this function as it waits, so it returns again after each undo and in each fork.
-async fn checkpoint(agent: &Agent, message: &str, code: Option<i32>) -> Value {
+/// It never returns in a temporary fork, which must not get the changes of later steps.
+async fn checkpoint(agent: &Agent, message: &str, code: Option<i32>, step: String) -> Value {
     let message = format!("{message:.MAX_MESSAGE$}");
-    let request = Request::from(request::What::Checkpoint(Checkpoint { message, code }));
+    let request = Request::from(request::What::Checkpoint(Checkpoint {
+        message,
+        code,
+        step: Some(step),
+    }));
     let before = agent.incarnation();
 
     let answer = async { link(agent).await?.open(&request)?.hear::<Answer>().await }.await;
@@ -262,6 +275,7 @@ async fn checkpoint(agent: &Agent, message: &str, code: Option<i32>) -> Value {
     // After a lost connection, only the next greeting says whether this is still the same run of the VM.
     let is_restored = link(agent).await.is_ok() && agent.incarnation() != before;
     match answer {
+        _ if is_restored && agent.purpose().is_some() => std::future::pending().await,
         _ if is_restored => json!({ "restored": true }),
         Ok(Some(Answer { error })) if error.is_empty() => json!({ "restored": false }),
         Ok(Some(Answer { error })) => json!({ "error": error }),

@@ -12,7 +12,7 @@ mod grow;
 mod identity;
 mod inspect;
 pub mod kernel;
-mod layers;
+pub mod layers;
 pub mod local;
 mod oom;
 mod port;
@@ -23,6 +23,7 @@ mod settle;
 mod shared;
 mod size;
 pub mod starter;
+mod steps;
 mod tcp;
 mod trust;
 pub mod users;
@@ -40,11 +41,12 @@ use fp_guest::channel::{
     frame::{Frame, FrameKind},
     link::{Link, Stream, Wire},
     message::{
-        Answer, Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
-        Settled, Welcome, note, request,
+        Answer, Clock, Failed, GuestSecrets, Hello, Identity, NEWEST, Note, OLDEST, Origin,
+        Request, Settle, Settled, Welcome, note, request,
     },
     mux::{Broken, FrameOutcome, HOST_STREAMS, Side},
 };
+use fp_guest::temporary::Purpose;
 use prost::Message as _;
 use tokio::{sync::oneshot, time::sleep};
 
@@ -53,6 +55,7 @@ use self::{
     port::Port,
     shared::{Agent, PORT_PAUSE},
     starter::Starter,
+    volumes::Volumes,
 };
 
 /// Returns whether the agent should run in this guest.
@@ -235,6 +238,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         mounts_volumes: true,
         max_streams: HOST_STREAMS as u32,
         resumes_streams: true,
+        follows_steps: true,
     };
     let answer = Frame {
         session: frame.session,
@@ -269,7 +273,7 @@ pub fn skip_follow_up() -> io::Result<()> {
 /// Applies an identity unless it was already applied. Returns whether this guest had another
 /// identity before.
 fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool {
-    let identity = Arc::new(identity.clone());
+    let identity = Arc::new(with_kept_secrets(agent, identity.clone()));
     let before = agent
         .me()
         .identity_applied
@@ -280,6 +284,9 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
     let is_new = before.as_ref() != Some(&identity.incarnation);
 
     if is_new {
+        if Purpose::of(&identity.settings) == Some(Purpose::Diff) {
+            crate::survey::stop_programs(Volumes::has_client());
+        }
         apply_identity(agent, hello, &identity, before.is_none());
     } else {
         recall_identity(agent, &identity);
@@ -298,6 +305,19 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
         prepare_follow_up(agent, identity);
     }
     is_new && before.is_some()
+}
+
+/// Adds the secrets that this VM had before a reset or a suspension. The host forgets them soon after the fork.
+fn with_kept_secrets(agent: &Agent, mut identity: Identity) -> Identity {
+    if let Some(known) = &*agent.identity.borrow()
+        && known.fork_id == identity.fork_id
+        && identity.secrets.is_empty()
+        && !known.secrets.is_empty()
+    {
+        identity.secrets.clone_from(&known.secrets);
+        identity.secrets_lost = false;
+    }
+    identity
 }
 
 /// Runs the first steps of a new identity, and answers the program that requested this fork.
@@ -419,13 +439,19 @@ fn begin_answer(agent: &Arc<Agent>, stream: Stream, request: Bytes) {
 
 /// Handles a request of the host.
 async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
-    let what = match Request::decode(request) {
-        Ok(request) => request.what,
+    let Request { what, step } = match Request::decode(request) {
+        Ok(request) => request,
         Err(error) => return stream.fail(format!("the request cannot be decoded: {error}")),
     };
     let identity = agent.identity.borrow().clone().unwrap_or_default();
+    let step = agent.steps.enter(step);
     match what {
-        Some(request::What::Exec(exec)) => exec::run(agent, stream, exec).await,
+        Some(request::What::Exec(exec)) => exec::run(agent, stream, exec, step.clone()).await,
+        Some(request::What::AwaitStep(asked)) => agent.steps.report_end(&asked.step, stream).await,
+        Some(request::What::Secrets(_)) => {
+            let secrets = identity.secrets.clone();
+            reply(stream, Ok::<_, &str>(GuestSecrets { secrets })).await;
+        }
         Some(request::What::Continue(asked)) => agent.calls.resume(stream, &asked),
         Some(request::What::Carry(_)) => {
             let begin = |stream, request| begin_answer(&agent, stream, request);
@@ -440,7 +466,7 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Some(request::What::Sandbox(_)) => {
             agent
                 .sandbox
-                .answer(stream, agent.identity.subscribe())
+                .answer(stream, agent.identity.subscribe(), step.clone())
                 .await
         }
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,

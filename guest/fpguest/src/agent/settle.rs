@@ -11,6 +11,7 @@ use std::{
 };
 
 use fp_guest::channel::message::{Failed, HostKeys, Identity, Origin, Settle};
+use fp_guest::temporary::Purpose;
 use tokio::{
     process::Command,
     task::spawn_blocking,
@@ -57,6 +58,11 @@ pub async fn settle(
     let mut failed = Vec::new();
     let kept = identity::keep_hostname(root, &identity.name);
     failed.extend(Failed::of("hostname", kept));
+    let purpose = Purpose::of(&identity.settings);
+    if purpose == Some(Purpose::Diff) {
+        return failed;
+    }
+
     if wants_host_keys {
         let taken = take_keys(root, message.host_keys);
         failed.extend(Failed::of("ssh-host-keys", taken));
@@ -81,7 +87,8 @@ pub async fn settle(
 
     // A booted guest reads the folder, too, so that its forks find it in the cache.
     let hooks = hooks(&root.file(HOOKS));
-    if identity.origin() == Origin::Fork {
+    // In a temporary fork, a hook could repair what a test looks for.
+    if identity.origin() == Origin::Fork && purpose.is_none() {
         match hooks {
             Ok(hooks) => {
                 for hook in hooks {

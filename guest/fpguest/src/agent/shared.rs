@@ -19,6 +19,7 @@ use super::{
     layers,
     resumable::Resumables,
     sandbox,
+    steps::Steps,
     volumes::Volumes,
 };
 
@@ -41,6 +42,7 @@ pub(super) struct Agent {
     pub(super) calls: exec::Calls,
     pub(super) resumables: Resumables,
     pub(super) sandbox: sandbox::Service,
+    pub(super) steps: Steps,
     pub(super) volumes: Volumes,
 }
 
@@ -55,6 +57,7 @@ impl Agent {
             calls: exec::Calls::default(),
             resumables: Resumables::default(),
             sandbox: sandbox::Service::default(),
+            steps: Steps::default(),
             volumes: Volumes::new(),
         }
     }
@@ -65,6 +68,11 @@ impl Agent {
 
     pub(super) fn incarnation(&self) -> Option<String> {
         Some(self.identity.borrow().as_ref()?.incarnation.clone())
+    }
+
+    /// Returns `None` unless this is a temporary fork.
+    pub(super) fn purpose(&self) -> Option<fp_guest::temporary::Purpose> {
+        fp_guest::temporary::Purpose::of(&self.identity.borrow().as_ref()?.settings)
     }
 
     pub(super) fn me(&self) -> MutexGuard<'_, IdentityState> {

@@ -56,8 +56,13 @@ impl Volumes {
     /// An earlier agent may have left a client.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(
-            (!Path::new(SOCKET).exists()).then(Desired::default),
+            (!Self::has_client()).then(Desired::default),
         )))
+    }
+
+    /// True if a client was ever started in this boot.
+    pub fn has_client() -> bool {
+        Path::new(SOCKET).exists()
     }
 
     fn replace(&self, mounted: Option<Desired>) -> Option<Desired> {

@@ -1,10 +1,16 @@
-//! Reads the contents of files, as checksums or as text.
+//! Reads the contents of files, as hashes or as text.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
-    io::{self, BufRead as _, Read, Write},
+    io::{self, Read, Write},
     os::unix::ffi::OsStringExt as _,
     path::Path,
+};
+
+use rustix::{
+    fs::{lgetxattr, llistxattr},
+    io::Errno,
 };
 
 /// Contains the fork's own name.
@@ -61,14 +67,43 @@ pub fn content(path: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 pub fn sum(content: Box<dyn Read>) -> io::Result<String> {
-    let mut hasher = crc32fast::Hasher::new();
-    let mut content = io::BufReader::with_capacity(64 << 10, content);
-    while let piece @ [_, ..] = content.fill_buf()? {
-        hasher.update(piece);
-        let length = piece.len();
-        content.consume(length);
+    let hash = blake3::Hasher::new().update_reader(content)?.finalize();
+    Ok(hash.to_hex().to_string())
+}
+
+/// A hash of the names and values of a file's extended attributes, or `-` if it has none.
+pub fn attributes(path: &Path) -> io::Result<String> {
+    let mut names = read_attribute(|buffer| llistxattr(path, buffer))?;
+    names.pop();
+    if names.is_empty() {
+        return Ok("-".to_owned());
     }
-    Ok(hasher.finalize().to_string())
+
+    let mut hasher = blake3::Hasher::new();
+    for name in BTreeSet::from_iter(names.split(|byte| *byte == 0)) {
+        let value = read_attribute(|buffer| lgetxattr(path, name, buffer))?;
+        hasher
+            .update(name)
+            .update(b"\0")
+            .update(blake3::hash(&value).as_bytes());
+    }
+    Ok(hasher.finalize().to_hex().to_string())
+}
+
+/// Calls `read` with a small buffer, and if necessary with one of the kernel's largest size.
+fn read_attribute(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; 256];
+    let mut length = read(&mut bytes);
+    if length == Err(Errno::RANGE) {
+        bytes.resize(64 << 10, 0);
+        length = read(&mut bytes);
+    }
+
+    match length {
+        Err(Errno::NOTSUP | Errno::NODATA) => bytes.clear(),
+        length => bytes.truncate(length?),
+    }
+    Ok(bytes)
 }
 
 /// Returns `=` and the text, or `-` for a binary or large file.
@@ -80,4 +115,31 @@ pub fn text(content: Box<dyn Read>) -> io::Result<String> {
         return Ok("-".to_owned());
     }
     Ok(String::from_utf8(bytes).unwrap_or_else(|_| "-".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{XattrFlags, setxattr};
+
+    use super::*;
+
+    #[test]
+    fn each_name_and_value_of_an_attribute_counts() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let long = "3".repeat(1000);
+        let mut seen = BTreeSet::from([attributes(file.path()).unwrap()]);
+        for (name, value) in [
+            ("user.a", ""),
+            ("user.a", "1"),
+            ("user.a", "2"),
+            ("user.b", "2"),
+            ("user.b", &long),
+        ] {
+            setxattr(file.path(), name, value.as_bytes(), XattrFlags::empty()).unwrap();
+            assert!(
+                seen.insert(attributes(file.path()).unwrap()),
+                "{name}={value}"
+            );
+        }
+    }
 }

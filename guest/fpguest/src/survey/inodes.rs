@@ -53,10 +53,19 @@ impl Inodes {
             .0
             .chunk_by(|one, next| one.number / RANGE == next.number / RANGE)
         {
-            let digest = range.iter().fold(0, |digest, inode| {
-                let identity = u64::from(inode.number) << 32 | u64::from(inode.generation);
-                mix(mix(digest, identity), stamp(inode))
+            let mut hasher = blake3::Hasher::new();
+            let fields = range.iter().flat_map(|inode| {
+                [
+                    inode.number,
+                    inode.generation,
+                    inode.ctime,
+                    inode.ctime_extra,
+                ]
             });
+            let hash = hasher
+                .update(&Vec::from_iter(fields.flat_map(u32::to_le_bytes)))
+                .finalize();
+            let digest = &hash.to_hex()[..32];
             write!(out, "{} {digest}\0", range[0].number / RANGE)?;
         }
         Ok(())
@@ -99,12 +108,6 @@ fn open_root_device() -> io::Result<File> {
 
 fn stamp(inode: &Inode) -> u64 {
     u64::from(inode.ctime) << 32 | u64::from(inode.ctime_extra)
-}
-
-fn mix(digest: u64, value: u64) -> u64 {
-    (digest ^ value)
-        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        .rotate_left(29)
 }
 
 /// Prints `NUMBER PATH` for those inodes whose only path the kernel knows: all folders, and files that were used lately.

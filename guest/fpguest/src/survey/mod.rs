@@ -1,4 +1,4 @@
-//! `fpguest survey serve`: describes a temporary fork for `fpagent diff`. `client::diff` sends the requests.
+//! `fpguest survey`: describes a temporary fork for `fpagent diff`. `client::diff` sends the requests.
 //!
 //! Requests and answers consist of records that end with a NUL, and end with an empty record. The first record of a
 //! request is its name. A host that does not know this protocol brings its own `fpguest`.
@@ -18,10 +18,11 @@ use std::{
     str::FromStr,
 };
 
+pub use self::activity::stop_programs;
 use self::{inodes::Inodes, mounts::Mounts, walk::Walk};
 
 pub fn run(words: &[String]) -> io::Result<()> {
-    if words != ["serve"] {
+    if words != [fp_guest::temporary::SURVEY_PROTOCOL] {
         return Err(io::Error::other("only `fpagent diff` runs this command"));
     }
 

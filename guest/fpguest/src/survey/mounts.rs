@@ -1,6 +1,7 @@
 //! The mounts of a guest, and the paths that a comparison leaves out.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
@@ -21,6 +22,10 @@ const UNREADABLE: [&str; 8] = [
     "proc", "sysfs", "cgroup", "fuse", "nfs", "cifs", "9p", "autofs",
 ];
 
+/// The file systems that set a file's `ctime` at each change. tmpfs does not for a write through a mapping, and EROFS
+/// reports whatever its image says.
+const WITH_TRUE_TIMES: [&str; 5] = ["ext2", "ext3", "ext4", "xfs", "btrfs"];
+
 #[derive(Default)]
 pub struct Mounts {
     /// True if the root is an ext4 file system whose inode tables show each change at once.
@@ -29,6 +34,8 @@ pub struct Mounts {
     pub others: Vec<PathBuf>,
     pub volumes: Vec<PathBuf>,
     skipped: Vec<PathBuf>,
+    /// See [`Self::time_salt`].
+    time_salts: BTreeMap<PathBuf, Option<u64>>,
 }
 
 impl Mounts {
@@ -38,6 +45,7 @@ impl Mounts {
             ..Self::default()
         };
 
+        let layers = crate::agent::layers::AppLayers::remembered().keys();
         for line in fs::read_to_string("/proc/mounts")?.lines() {
             let [_, path, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
                 continue;
@@ -46,6 +54,15 @@ impl Mounts {
             if kind == "fuse.forkypig" {
                 mounts.volumes.push(path.clone());
             }
+
+            let salt = match layers.get(&path) {
+                // The key names the layers, which never change.
+                Some(key) if ["overlay", "erofs"].contains(&kind) => {
+                    u64::from_str_radix(key, 16).ok()
+                }
+                _ => WITH_TRUE_TIMES.contains(&kind).then_some(0),
+            };
+            mounts.time_salts.insert(path.clone(), salt);
 
             if path == Path::new("/") {
                 mounts.has_inode_tables = kind == "ext4" && !options.contains("lazytime");
@@ -56,6 +73,13 @@ impl Mounts {
             }
         }
         Ok(mounts)
+    }
+
+    /// Two files with equal times and equal salts have the same content. `None` if the times of a path prove nothing.
+    pub fn time_salt(&self, path: &Path) -> Option<u64> {
+        *path
+            .ancestors()
+            .find_map(|mount| self.time_salts.get(mount))?
     }
 
     /// True if a walk stops at this path.

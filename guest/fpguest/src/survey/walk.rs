@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{
-    content::{HOSTS, about, content, unless_gone},
+    content::{HOSTS, about, attributes, content, unless_gone},
     mounts::Mounts,
 };
 
@@ -31,6 +31,7 @@ pub struct Walk {
 struct Found {
     path: PathBuf,
     metadata: Metadata,
+    /// True if the walk continues below the path.
     is_tree: bool,
 }
 
@@ -49,7 +50,13 @@ impl Walk {
                 &io::Error::other("is in a volume, which snapshots do not contain"),
             ));
         }
-        self.push(root, true)
+        self.push(root, true)?;
+
+        // A user who names a link to a directory, such as /bin, also means the files that it leads to.
+        if let Some(found) = self.pending.last_mut() {
+            found.is_tree = root.is_dir();
+        }
+        Ok(())
     }
 
     /// Selects places, which must be sorted and must not overlap.
@@ -71,14 +78,14 @@ impl Walk {
         if let Some(metadata) = unless_gone(path, path.symlink_metadata())? {
             self.pending.push(Found {
                 path: path.to_owned(),
+                is_tree: is_tree && metadata.is_dir(),
                 metadata,
-                is_tree,
             });
         }
         Ok(())
     }
 
-    /// Prints `MODE UID GID SIZE CTIME STAMP PATH` for the next files, or nothing at the end.
+    /// Prints `MODE UID GID SIZE CTIME STAMP ATTRIBUTES PATH` for the next files, or nothing at the end.
     pub fn print_page(&mut self, mounts: &Mounts, out: &mut dyn Write) -> io::Result<()> {
         for _ in 0..PAGE {
             let Some(Found {
@@ -89,9 +96,9 @@ impl Walk {
             else {
                 break;
             };
-            self.print_file(&path, &metadata, out)?;
+            self.print_file(mounts, &path, &metadata, out)?;
 
-            if is_tree && metadata.is_dir() {
+            if is_tree {
                 let children = unless_gone(&path, children(&path, mounts))?;
                 self.pending.extend(children.into_iter().flatten());
             }
@@ -99,7 +106,13 @@ impl Walk {
         Ok(())
     }
 
-    fn print_file(&self, path: &Path, file: &Metadata, out: &mut dyn Write) -> io::Result<()> {
+    fn print_file(
+        &self,
+        mounts: &Mounts,
+        path: &Path,
+        file: &Metadata,
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
         let size = if file.is_dir() {
             0
         } else if path.as_os_str() == HOSTS {
@@ -107,15 +120,20 @@ impl Walk {
         } else {
             file.len() + file.rdev()
         };
-        let changed_at = if self.mapped.contains(path) {
-            i64::MAX
-        } else {
-            file.ctime().max(0)
-        };
-        let stamp = file.ctime_nsec() as u64 ^ file.ino() << 30 ^ file.mtime() as u64;
+        let salt = mounts
+            .time_salt(path)
+            .filter(|_| !self.mapped.contains(path));
+        let changed_at = salt.map_or(i64::MAX, |_| file.ctime().max(0));
+        let stamp =
+            file.ctime_nsec() as u64 ^ file.ino() << 30 ^ file.mtime() as u64 ^ salt.unwrap_or(0);
+        let attributes = attributes(path).map_err(|error| about(path, &error))?;
 
         write!(out, "{} {} {} ", file.mode(), file.uid(), file.gid())?;
-        print_path(format_args!("{size} {changed_at} {stamp} "), path, out)
+        print_path(
+            format_args!("{size} {changed_at} {stamp} {attributes} "),
+            path,
+            out,
+        )
     }
 }
 
@@ -137,8 +155,8 @@ fn children(folder: &Path, mounts: &Mounts) -> io::Result<Vec<Found>> {
         {
             all.push(Found {
                 path,
+                is_tree: metadata.is_dir(),
                 metadata,
-                is_tree: true,
             });
         }
     }

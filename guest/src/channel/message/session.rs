@@ -191,6 +191,9 @@ pub struct Welcome {
     /// False in an older agent, which refuses [`super::Carry`].
     #[prost(bool, tag = "14")]
     pub resumes_streams: bool,
+    /// False in an older agent, which refuses [`super::AwaitStep`].
+    #[prost(bool, tag = "15")]
+    pub follows_steps: bool,
 }
 
 /// A step that failed while a guest applied its identity.

@@ -87,4 +87,7 @@ pub struct Checkpoint {
     /// The exit code of the step's command.
     #[prost(int32, optional, tag = "2")]
     pub code: Option<i32>,
+    /// The [step](super::Request::step) whose program makes the mark, or an empty text. Not set by an older agent.
+    #[prost(string, optional, tag = "3")]
+    pub step: Option<String>,
 }

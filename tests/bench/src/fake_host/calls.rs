@@ -288,6 +288,13 @@ impl PeerService for Calls {
         without_guests()
     }
 
+    async fn await_call(
+        &self,
+        _: Request<proto::peer::AwaitCallRequest>,
+    ) -> Result<proto::peer::AwaitCallResponse, Status> {
+        Ok(proto::peer::AwaitCallResponse {})
+    }
+
     async fn await_checkpoints(
         &self,
         _: Request<AwaitCheckpointsRequest>,

@@ -135,6 +135,7 @@ fn run(state: &State, vm: &Vm) -> Verdict {
             expires_at: u64::MAX,
             candidates: everywhere.collect(),
             boots_disk: false,
+            undo: None,
         }
         .into()
     } else {

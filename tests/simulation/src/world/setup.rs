@@ -273,6 +273,7 @@ impl World {
                 Some(0),
                 time::wall_clock().as_millis() as u64,
             )],
+            ends: Vec::new(),
             obstacle: None,
             expires_at: in_an_hour(),
         };

@@ -108,19 +108,27 @@ impl ProgramBuilder {
                 None
             }
             ChannelMsg::RequestShell { .. } => {
-                Some(self.build(LOGIN, guest::container::PATH.into()))
+                Some(self.build("(ssh)", LOGIN, guest::container::PATH.into()))
             }
-            ChannelMsg::Exec { command, .. } => Some(self.build(COMMAND, command)),
+            ChannelMsg::Exec { command, .. } => {
+                let step = format!("{:.1000}", String::from_utf8_lossy(&command));
+                Some(self.build(&step, COMMAND, command))
+            }
             ChannelMsg::RequestSubsystem { name, .. } if name == SFTP => {
-                Some(self.build(FILE_SERVER, Vec::new()))
+                Some(self.build("(sftp)", FILE_SERVER, Vec::new()))
             }
             _ => None,
         }
     }
 
-    fn build(&self, script: &str, argument: Vec<u8>) -> ExecStart {
-        let script = format!("{}; {script}", self.setup);
+    /// `step` is the line for the VM's log. The client's own variable comes first, and so has precedence.
+    fn build(&self, step: &str, script: &str, argument: Vec<u8>) -> ExecStart {
+        let label = guest::steps::LABEL;
+        let script = format!("unset {label}; {}; {script}", self.setup);
+        let mut env = self.start.env.clone();
+        env.push(format!("{label}={step}").into());
         ExecStart {
+            env,
             argv: vec![
                 "/bin/sh".into(),
                 "-c".into(),

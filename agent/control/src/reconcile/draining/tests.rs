@@ -65,6 +65,7 @@ fn add_move(state: &mut State, number: u128, vm: u128, created_at: Millis, faile
         cancel_requested: false,
         tentative: None,
         group: None,
+        undo: None,
     };
     state.operations.insert(id, Arc::new(operation));
 }

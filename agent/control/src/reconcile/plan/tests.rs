@@ -230,5 +230,6 @@ fn operation(id: OperationId, expires_at: Millis) -> Operation {
         cancel_requested: false,
         tentative: None,
         group: None,
+        undo: None,
     }
 }

@@ -24,6 +24,7 @@ use fp_guest::channel::{
     message::{Continue, Exec, FromProgram, Received, ToProgram, program::End},
     mux::Broken,
 };
+use fp_guest::temporary::Purpose;
 use rustix::process::Signal;
 use tokio::{
     sync::watch,
@@ -38,7 +39,9 @@ use self::{
 };
 use super::{
     runner::{self, Control, DRAIN, Exit, Offload, OutputPipe, Pipes, Process, Program},
+    sandbox,
     shared::Agent,
+    steps::Step,
 };
 
 pub use self::calls::Calls;
@@ -73,7 +76,7 @@ struct Call {
 }
 
 /// Runs a program and reports its result to the host.
-pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec) {
+pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec, step: Option<Arc<Step>>) {
     if agent.calls.has(&request.key) {
         // The host repeats its request, because the connection broke before it was answered.
         let from_start = Continue {
@@ -93,7 +96,7 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec) {
     // Register first: a request that is repeated during a slow start must not start the program again.
     let mut registered = agent.calls.register(request.key.clone());
     let Program {
-        process,
+        mut process,
         control,
         input,
         outputs,
@@ -102,6 +105,8 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec) {
         Ok(program) => program,
         Err(error) => return report_not_started(stream, error.to_string()).await,
     };
+
+    process.belong_to(step);
 
     let has_key = registered.has_key();
     let [(output, output_reader), (errors, errors_reader)] =
@@ -126,10 +131,14 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec) {
 /// Starts a program. If the host continues the call meanwhile, its new stream replaces `stream`.
 async fn start(
     agent: &Agent,
-    request: Exec,
+    mut request: Exec,
     stream: &mut Stream,
     registered: &mut Registered,
 ) -> io::Result<Program> {
+    if agent.purpose() == Some(Purpose::SandboxTest) {
+        sandbox::run_like_command(&mut request)?;
+    }
+
     let offload = Offload::new(agent.identity.subscribe());
     let mut starting = pin!(runner::start(request, &offload));
     loop {

@@ -1,6 +1,8 @@
 //! A started process. One task owns it and waits for its end ([`Process`]), while others can signal it ([`Control`]).
 
-use std::{io, os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
+use std::{
+    io, os::unix::process::ExitStatusExt as _, process::ExitStatus, sync::Arc, time::Duration,
+};
 
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open, waitpid,
@@ -12,7 +14,7 @@ use tokio::{
 };
 
 use super::terminal::Terminal;
-use crate::agent::kernel;
+use crate::agent::{kernel, steps::Step};
 
 /// Time between SIGTERM and SIGKILL for a program that is to end.
 const GRACE: Duration = Duration::from_secs(2);
@@ -33,6 +35,7 @@ pub struct Process {
     group: Pid,
     /// Set once the process is reaped. Its id may then belong to another one.
     status: Option<ExitStatus>,
+    step: Option<Arc<Step>>,
 }
 
 impl Process {
@@ -40,7 +43,16 @@ impl Process {
         Self {
             group,
             status: None,
+            step: None,
         }
+    }
+
+    /// Makes `step` last as long as this process, even if its request ends earlier.
+    pub fn belong_to(&mut self, step: Option<Arc<Step>>) {
+        if let Some(step) = &step {
+            step.note_start(self.group);
+        }
+        self.step = step;
     }
 
     pub(super) fn control(&self, terminal: Option<Terminal>) -> Control {
@@ -109,6 +121,9 @@ impl Process {
         if self.status.is_none() {
             let ended = waitpid(Some(self.group), WaitOptions::NOHANG)?;
             self.status = ended.map(|(_, status)| ExitStatus::from_raw(status.as_raw()));
+            if let Some((step, status)) = self.step.as_ref().zip(self.status) {
+                step.note_exit(status);
+            }
         }
         Ok(self.status)
     }

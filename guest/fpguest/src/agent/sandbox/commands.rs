@@ -68,13 +68,16 @@ impl Commands {
         account: Account,
         request: Start,
         offload: &Offload,
+        step: Option<Arc<crate::agent::steps::Step>>,
     ) -> io::Result<Arc<Output>> {
         let (exec, request) = offload
             .run(move || Ok((as_exec(&account, &request)?, request)))
             .await?;
-        let program = runner::start(exec, offload)
+        let mut program = runner::start(exec, offload)
             .await
             .map_err(|error| invalid(error.to_string()))?;
+        program.process.belong_to(step);
+
         let output = Arc::new(Output {
             pid: program.control.pid(),
             tag: request.tag.clone(),

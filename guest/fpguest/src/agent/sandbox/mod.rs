@@ -17,10 +17,10 @@ mod talk;
 mod unconfirmed;
 mod watch;
 
-use std::io;
+use std::{io, os::unix::ffi::OsStringExt as _, sync::Arc};
 
 use fp_guest::{
-    channel::link::Stream,
+    channel::{link::Stream, message::Exec},
     sandbox::{Call, Failure, Frame, PayloadKind, What},
 };
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ use self::{
     talk::Talk,
     watch::Watchers,
 };
-use super::runner::Offload;
+use super::{runner::Offload, steps::Step};
 
 /// What outlives a call.
 #[derive(Debug, Default)]
@@ -44,15 +44,20 @@ pub struct Service {
 
 impl Service {
     /// Answers one call.
-    pub async fn answer(&self, stream: Stream, identities: Identities) {
+    pub async fn answer(&self, stream: Stream, identities: Identities, step: Option<Arc<Step>>) {
         let offload = Offload::new(identities.clone());
         self.history.record(identities);
         let mut talk = Talk::new(stream);
-        let outcome = self.carry_out(&mut talk, &offload).await;
+        let outcome = self.carry_out(&mut talk, &offload, step).await;
         talk.finish(outcome).await;
     }
 
-    async fn carry_out(&self, talk: &mut Talk, offload: &Offload) -> Result<(), Failure> {
+    async fn carry_out(
+        &self,
+        talk: &mut Talk,
+        offload: &Offload,
+        step: Option<Arc<Step>>,
+    ) -> Result<(), Failure> {
         let Call {
             user,
             what,
@@ -62,7 +67,7 @@ impl Service {
 
         let answer = match what {
             What::Start(start) => {
-                let output = self.commands.start(account, start, offload).await?;
+                let output = self.commands.start(account, start, offload, step).await?;
                 return Ok(output.follow(talk, confirms).await?);
             }
             What::Connect { process } => {
@@ -143,6 +148,23 @@ impl Service {
         let samples = Frame::json(PayloadKind::Message, &self.history.within(&period))?;
         Ok(talk.send(&samples).await?)
     }
+}
+
+/// Gives a program the user, the directory and the variables of the sandbox's commands, unless it has its own.
+pub fn run_like_command(program: &mut Exec) -> io::Result<()> {
+    let account =
+        Account::find(&program.user).map_err(|failure| io::Error::other(format!("{failure:?}")))?;
+    if program.cwd.is_empty() {
+        program.cwd = account.working_directory("").into_os_string().into_vec();
+    }
+    program.user = account.name;
+
+    let shared = environment::load()?.into_iter();
+    program.env.splice(
+        ..0,
+        shared.map(|(name, value)| format!("{name}={value}").into()),
+    );
+    Ok(())
 }
 
 fn empty(outcome: io::Result<()>) -> io::Result<Value> {

@@ -1,0 +1,183 @@
+//! Chooses the snapshot that an undo returns to. Refuses one that would take back more or less than was asked for.
+
+use domain::{
+    Actor, ObjectKind, Problem, Rejection, RunningStep, Snapshot, SnapshotId, State, Vm,
+    history::{Entry, Line},
+    names,
+};
+use proto::v1::{UndoRequest, undo_request::Target};
+
+use crate::errors::{ApiError, invalid};
+
+/// Number of commands that a refusal names.
+const MAX_NAMED: usize = 5;
+
+/// The undo of one VM.
+pub struct TargetSearch<'a> {
+    pub state: &'a State,
+    pub by: &'a Actor,
+    pub vm: &'a Vm,
+    pub request: &'a UndoRequest,
+}
+
+impl<'a> TargetSearch<'a> {
+    pub fn find(&self) -> Result<&'a Snapshot, ApiError> {
+        let Self {
+            state,
+            by,
+            vm,
+            request,
+        } = *self;
+        let line = Line::of_vm(state, by, vm);
+        let back = match &request.target {
+            Some(Target::Redo(true)) => {
+                let undone = vm
+                    .trail
+                    .as_ref()
+                    .and_then(|trail| state.snapshots.get(&trail.undone?));
+                return Ok(undone
+                    .ok_or_else(|| invalid("redo", "no state is left from an undo of this VM"))?);
+            }
+            Some(Target::Snapshot(name)) => {
+                return self.unless_overlapped(&line, names::snapshot(state, by, name)?);
+            }
+            Some(Target::Steps(back)) => *back,
+            // With checkpoints, the latest snapshot is the present state.
+            Some(Target::Redo(false)) | None => vm.spec.checkpoints.is_on().into(),
+        };
+
+        let target = match names::snapshot(state, by, &format!("{}~{back}", request.vm)) {
+            Err(Rejection::WrongState {
+                problem: Problem::StepWithoutCheckpoint { reason, .. },
+                ..
+            }) => {
+                let cause = format!("{}~{back} has no checkpoint: {reason}", request.vm);
+                return Err(self.refusal(&line, |number, _| number > back, &cause, ""));
+            }
+            found => self.unless_overlapped(&line, found?)?,
+        };
+
+        // Without a number, the user expects one step to go. Steps that have overlapped with it would go, too.
+        let is_one_step =
+            !matches!(request.target, Some(Target::Steps(_))) && vm.spec.checkpoints.is_on();
+        if is_one_step
+            && self
+                .ended_by(target)
+                .any(|step| step.is_overlapped && !step.has_marked)
+        {
+            return Err(self.refusal(
+                &line,
+                |number, _| number >= back,
+                "they ran at the same time",
+                "",
+            ));
+        }
+        Ok(target)
+    }
+
+    /// The running steps that an undo to `target` takes back.
+    pub fn ended_by(&self, target: &'a Snapshot) -> impl Iterator<Item = &'a RunningStep> {
+        let running = self.vm.running_steps().iter();
+        let then = target
+            .trail
+            .as_ref()
+            .map_or(&[][..], |trail| &trail.running);
+        running.filter(|step| then.iter().all(|other| other.id != step.id))
+    }
+
+    /// True if a step would continue in the snapshot. Those of another VM are not this one's to undo, and the state that an
+    /// undo has left is restored as it was.
+    fn is_overlapped(&self, snapshot: &Snapshot) -> bool {
+        let is_saved_state = snapshot.checkpoint.is_some() && snapshot.step().is_none();
+        !self.request.keep_running
+            && !is_saved_state
+            && snapshot.vm.vm == self.vm.id
+            && snapshot.overlapping().next().is_some()
+    }
+
+    fn unless_overlapped(
+        &self,
+        line: &Line<'_>,
+        target: &'a Snapshot,
+    ) -> Result<&'a Snapshot, ApiError> {
+        let Some(step) = target
+            .overlapping()
+            .next()
+            .filter(|_| self.is_overlapped(target))
+        else {
+            return Ok(target);
+        };
+
+        let cause = format!("`{}` was running at the target", step.command);
+        let alternative = ", or pass --keep-running to let it continue from there";
+        Err(self.refusal(
+            line,
+            |_, one| one.created_at < target.created_at,
+            &cause,
+            alternative,
+        ))
+    }
+
+    /// Names the newest exact target for which `is_early_enough` is true, and the steps since then.
+    fn refusal(
+        &self,
+        line: &Line<'_>,
+        is_early_enough: impl Fn(u32, &Snapshot) -> bool,
+        cause: &str,
+        alternative: &str,
+    ) -> ApiError {
+        let name = &self.request.vm;
+        let is_usable =
+            |one: &Snapshot| one.content.is_some() && !one.is_lost() && !self.is_overlapped(one);
+        let exact = line
+            .snapshots()
+            .find(|(back, one)| is_early_enough(*back, one) && is_usable(one));
+
+        let advice = match exact {
+            Some((back, _)) => {
+                format!("take back all of them with `fpagent undo {name} {back}`{alternative}")
+            }
+            None => format!("no earlier checkpoint is left: choose a snapshot{alternative}"),
+        };
+        let steps = format!(
+            "{} ({cause})",
+            self.steps_since(line, exact.map(|(_, one)| one.id))
+        );
+        ApiError::from(Rejection::WrongState {
+            kind: ObjectKind::Vm,
+            name: self.vm.name.clone(),
+            problem: Problem::Inseparable { steps, advice },
+        })
+    }
+
+    fn steps_since(&self, line: &Line<'_>, snapshot: Option<SnapshotId>) -> String {
+        let unnumbered = self
+            .vm
+            .running_steps()
+            .iter()
+            .rev()
+            .filter(|step| step.is_overlapped);
+        let mut commands = Vec::from_iter(unnumbered.map(|step| &step.command));
+        let mut unnamed = 0;
+        for (_, entry) in &line.entries {
+            match entry {
+                Entry::Snapshot(one) if Some(one.id) == snapshot => break,
+                Entry::Snapshot(one) if !self.by.sees(&one.vm.owner) => {}
+                Entry::Snapshot(one) => commands.extend(one.step().map(|step| &step.command)),
+                Entry::Gap(gap) => commands.push(&gap.step.command),
+                Entry::Running(step) => commands.push(&step.command),
+                Entry::Unlisted(count) => unnamed += *count as usize,
+            }
+        }
+
+        unnamed += commands.len().saturating_sub(MAX_NAMED);
+        let mut parts = Vec::from_iter(
+            commands
+                .iter()
+                .take(MAX_NAMED)
+                .map(|command| format!("`{command}`")),
+        );
+        parts.extend((unnamed > 0).then(|| format!("{unnamed} more")));
+        parts.join(", ")
+    }
+}

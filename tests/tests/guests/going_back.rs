@@ -1,0 +1,130 @@
+//! What an undo keeps, and what temporary forks show. `history_model` has the order of steps.
+
+use std::fs;
+
+use harness::{cluster::TIMEOUT, wait_for};
+
+use crate::checkpoints::{fp, log, ok, peek, start};
+
+#[test]
+fn a_fork_keeps_its_secret_after_its_node_has_forgotten_it() -> anyhow::Result<()> {
+    let cluster = start(2)?;
+    let file = cluster.folder().join("token");
+    fs::write(&file, "sesame")?;
+    ok(&cluster, "vm rm --force work")?;
+    let secret = format!("--secret token=@{}", file.display());
+    ok(
+        &cluster,
+        &format!("fork @dev --name work --checkpoints --node node1 {secret}"),
+    )?;
+    ok(&cluster, "vm move work --node node2")?;
+
+    ok(&cluster, "vm suspend work")?;
+    ok(&cluster, "vm resume work")?;
+    assert_eq!(peek(&cluster, "fpguest get token")?, "sesame");
+
+    // The target is from before the fork.
+    ok(&cluster, "exec work -- true")?;
+    ok(&cluster, "undo work")?;
+    assert_eq!(peek(&cluster, "fpguest get token")?, "sesame");
+    Ok(())
+}
+
+#[test]
+fn a_command_that_keeps_running_is_logged_at_its_end() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let server = "mkfifo /go; read word </go";
+    std::thread::scope(|scope| {
+        scope.spawn(|| fp(&cluster, &format!("exec work -- {server}")));
+        wait_for("the server", TIMEOUT, || Ok(peek(&cluster, "ls /go").ok()))?;
+        ok(&cluster, "exec work -- touch /kept")?;
+        ok(&cluster, "exec work -- touch /mistake")?;
+
+        fp(&cluster, "undo work")?.refused(&[server, "undo work 2", "--keep-running"])?;
+        ok(&cluster, "undo work --keep-running")
+    })?;
+
+    assert_eq!(
+        peek(&cluster, "ls /kept; ! ls /mistake && echo >/go")?,
+        "/kept"
+    );
+    wait_for("the end of the server", TIMEOUT, || {
+        Ok((log(&cluster, "exitCode")?[0] == 0).then_some(()))
+    })?;
+    assert_eq!(log(&cluster, "command")?[..2], [server, "touch /kept"]);
+
+    ok(&cluster, "exec work --detach -- sleep 900")?;
+    assert_eq!(log(&cluster, "command")?[0], "sleep 900");
+    Ok(())
+}
+
+#[test]
+fn no_script_and_no_hook_changes_a_temporary_fork() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let hook = "/etc/forkypig/fork.d/repair";
+    ok(
+        &cluster,
+        &format!(
+            "exec work -- mkdir -p $(dirname {hook}); printf '#!/bin/sh\\nrm /m2' >{hook}; chmod +x {hook}"
+        ),
+    )?;
+
+    // The script is a step itself, which its marks divide.
+    ok(
+        &cluster,
+        "exec work -- for n in 1 2 3; do touch /m$n; fpguest checkpoint -m $n; done",
+    )?;
+    for (back, file) in [(3, "/m1"), (2, "/m2"), (1, "/m3")] {
+        let changes = ok(&cluster, &format!("diff work~{back}"))?;
+        let has_one_file = changes.matches("added file").count() == 1
+            && changes.starts_with(&format!("added file {file}"));
+        assert!(has_one_file, "{changes}");
+    }
+
+    let found = ok(&cluster, "bisect work -- sleep 1; ! test -e /m2")?;
+    assert!(
+        found.starts_with("first bad step: work~2 (mark) 2"),
+        "{found}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_bisection_names_no_step_for_an_unreliable_test() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(&cluster, "volume create data")?;
+    ok(
+        &cluster,
+        "fork @dev --name user --checkpoints --volume /data=data",
+    )?;
+    ok(&cluster, "exec user -- touch /innocent")?;
+
+    let fails_once = "! test -e /innocent || ! mkdir /data/failed";
+    let answer = fp(
+        &cluster,
+        &format!("bisect user --writable-volumes -- {fails_once}"),
+    )?;
+    assert!(
+        answer.code == 1 && answer.err.contains("two different results in user~0"),
+        "{answer:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_diff_has_equal_checksums_and_linked_directories() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let renew = "head -c 4096 /dev/urandom | gzip >/real/key.gz";
+    ok(
+        &cluster,
+        &format!("exec work -- mkdir /real; ln -s real /link; {renew}"),
+    )?;
+    ok(&cluster, &format!("exec work -- {renew}"))?;
+
+    assert_eq!(ok(&cluster, "diff work~0")?, "changed file /real/key.gz");
+    assert_eq!(
+        ok(&cluster, "diff work~0 /link")?,
+        "changed file /link/key.gz"
+    );
+    Ok(())
+}
