@@ -28,6 +28,7 @@ mod gateway;
 mod going_back;
 mod halts;
 mod history;
+mod history_model;
 mod hostile;
 mod huge_pages;
 mod identity;
