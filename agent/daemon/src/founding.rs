@@ -13,16 +13,21 @@ const MARK: &str = "founding";
 
 /// Notes that the cluster is new, if this node founds it. Call this before the node's first log is created.
 pub(super) fn mark(data_dir: &Path, identity: &Identity) -> io::Result<()> {
-    // The first node of a recovered cluster can also begin with an empty log.
-    if identity.is_founder() && identity.incarnation == identity.cluster {
+    if may_found(identity) {
         fs::write(data_dir.join(MARK), "")?;
     }
     Ok(())
 }
 
+/// False for a first node that follows a recovered one. It also begins with an empty log, but must wait for its leader:
+/// alone, it would lead a second cluster, whose empty state wants none of its VMs.
+fn may_found(identity: &Identity) -> bool {
+    identity.is_founder() && identity.incarnation == identity.cluster
+}
+
 /// Proposes the cluster's first command, unless the cluster exists.
 pub(super) async fn found(node: &Node) {
-    if node.cluster.state().cluster.is_some() {
+    if node.cluster.state().cluster.is_some() || !may_found(&node.cluster.identity) {
         return;
     }
 

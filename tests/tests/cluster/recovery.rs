@@ -515,6 +515,27 @@ fn a_restore_keeps_guests_that_were_resumed_or_moved_since() -> anyhow::Result<(
 }
 
 #[test]
+fn a_first_node_that_follows_waits_for_its_leader() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(2)?;
+    cluster.agents.iter_mut().try_for_each(Agent::terminate)?;
+    let recovered = recover(cluster.node(2), &["--yes", "-o", "json"])?.json()?;
+    let incarnation = recovered["incarnation"]
+        .as_str()
+        .context("no incarnation")?;
+    recover(cluster.node(1), &["--follow", incarnation, "--yes"])?.success()?;
+
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_answers()?;
+    let alone = cluster
+        .node(1)
+        .fp(&["node", "label", "node1", "alone=yes", "--timeout", "3s"])?;
+    assert_ne!(alone.code, 0, "it has founded a second cluster");
+
+    start(cluster.node_mut(2))?;
+    label(cluster.node(1), "follows=yes")?.success()
+}
+
+#[test]
 fn a_recovered_ephemeral_node_hands_over_to_a_permanent_one() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(1)?;
     let token = cluster.node(1).json(&["token", "create", "--ephemeral"])?;
