@@ -185,17 +185,29 @@ impl Operations {
 
         for (operation, preparation) in stale {
             let mut prepared = preparation.work.await.unwrap_or_default();
-            // Children that live here must be kept: they are more than preparations.
-            prepared.starting.retain(|number, _| {
-                let child = state.vms.get(&operation.child(*number));
-                child.is_none_or(|child| child.node != self.services.cluster.here())
-            });
+            prepared
+                .starting
+                .retain(|number, _| self.is_only_prepared(state, operation.child(*number)));
             prepared.discard_children(&self.services, operation).await;
 
             let this = Arc::clone(self);
             let releasing = async move { prepared.release_capture(&this.services).await };
             self.services.tasks.spawn(releasing);
         }
+    }
+
+    /// False for a child that lives here, and so is more than its preparation. One that ran elsewhere and was suspended
+    /// since counts for this node, too, but has no use for a process.
+    fn is_only_prepared(&self, state: &State, id: VmId) -> bool {
+        let has_started = self
+            .services
+            .vms
+            .get(id)
+            .is_some_and(|handle| handle.has_started());
+        state.vms.get(&id).is_none_or(|child| {
+            let is_asleep = child.power == domain::Power::Suspended && !child.is_going_back;
+            child.node != self.services.cluster.here() || is_asleep && !has_started
+        })
     }
 
     /// Discards all preparations when the agent ends.
