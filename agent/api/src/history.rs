@@ -101,7 +101,7 @@ impl HistoryService for HistoryApi {
         let after = Side::find(&state, &by, &request.after)?;
         let mut other_steps = Vec::new();
         if request.before.is_empty() {
-            other_steps = after.inseparable_steps();
+            other_steps = after.skipped_steps();
             let origin = after.origin().ok_or_else(|| {
                 invalid(
                     "before",
@@ -111,6 +111,9 @@ impl HistoryService for HistoryApi {
             request.before = format!("@{origin}");
         }
         let before = Side::find(&state, &by, &request.before)?;
+        if before.source != after.source {
+            other_steps.extend(before.partial_steps(&after));
+        }
         if !request.path.is_empty() && !request.path.starts_with('/') || request.path.contains('\0')
         {
             return Err(invalid("path", "must begin with /, and have no zero byte").into());

@@ -124,14 +124,13 @@ fn take_new_steps(state: &mut State, command: &RecordSteps) -> Vec<Step> {
     }
 
     trails::change(state, command.vm, |trail| {
-        steps.extend(ends.iter().filter_map(|end| running_steps::end(trail, end)));
-        if !steps.is_empty() {
-            trail.lacks_start = false;
-            trail
-                .running
-                .iter_mut()
-                .for_each(|step| step.is_overlapped = true);
+        for end in ends {
+            if let Some(step) = running_steps::end(trail, end) {
+                running_steps::note_line(trail, end);
+                steps.push(step);
+            }
         }
+        trail.lacks_start &= steps.is_empty();
     });
     steps
 }

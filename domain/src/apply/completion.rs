@@ -57,9 +57,6 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         if vm.power != Power::Suspended || vm.source != VmSource::Snapshot(snapshot.id) {
             trails::go_back(vm, &snapshot);
         }
-        if let Some(undo) = operation.undo {
-            trails::note_undo(vm, undo);
-        }
         vm.resumes += u64::from(vm.spec.has_volumes() && is_resume(vm, &operation) && !failed);
         let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
@@ -103,6 +100,9 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         before
     });
 
+    if let Some(undo) = operation.undo {
+        trails::note_undo(state, vm, undo);
+    }
     if let Some(before) = before {
         removal::collect(state, now, before.snapshot());
     }

@@ -93,21 +93,23 @@ pub(super) fn end(trail: &mut Trail, end: &StepEnd) -> Option<Step> {
             exit_code: *exit_code,
             ended_at: *ended_at,
         }),
-        StepEnd::Unannounced {
-            id,
-            step,
-            marked_by,
-        } => {
+        StepEnd::Unannounced { id, step, .. } => {
             remove(trail, *id);
-            for running in &mut trail.running {
-                running.has_marked |= marked_by.contains(&running.id);
-            }
             Some(step.clone())
         }
         StepEnd::Withdrawn { id } => {
             remove(trail, *id);
             None
         }
+    }
+}
+
+/// Notes in the running steps that the history has got a line from `end`.
+pub(super) fn note_line(trail: &mut Trail, end: &StepEnd) {
+    for step in &mut trail.running {
+        step.is_overlapped = true;
+        step.has_marked =
+            matches!(end, StepEnd::Unannounced { marked_by, .. } if marked_by.contains(&step.id));
     }
 }
 

@@ -150,7 +150,7 @@ pub(super) fn release_second_newest(state: &mut State, now: Millis, id: VmId) ->
     victim.is_some()
 }
 
-/// The state for a redo, and for each undo in progress its target and the state that it has saved.
+/// The state for a redo, and the target and the saved state of an undo in progress. Earlier attempts have failed.
 fn needed_by_undos(state: &State, now: Millis, vm: &Vm) -> BTreeSet<SnapshotId> {
     let mut needed = BTreeSet::from_iter(vm.trail.as_ref().and_then(|trail| trail.undone));
     if !state.has_feature(YIELDING_CHECKPOINTS) {
@@ -158,12 +158,12 @@ fn needed_by_undos(state: &State, now: Millis, vm: &Vm) -> BTreeSet<SnapshotId> 
     }
 
     // The reset at the end of an undo begins the VM's next boot.
-    for saved in kept(state, vm.id).filter(|one| one.step().is_none() && one.boot == Some(vm.boot))
+    let saved = kept(state, vm.id).filter(|one| one.step().is_none() && one.boot == Some(vm.boot));
+    if let Some(saved) = saved.max_by_key(|one| (one.created_at, one.id))
+        && now < saved.created_at.saturating_add(UNDO_TIME)
     {
-        if now < saved.created_at.saturating_add(UNDO_TIME) {
-            needed.insert(saved.id);
-            needed.extend(saved.checkpoint.as_ref().and_then(|own| own.undo_target));
-        }
+        needed.insert(saved.id);
+        needed.extend(saved.checkpoint.as_ref().and_then(|own| own.undo_target));
     }
     needed
 }

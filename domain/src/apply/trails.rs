@@ -79,13 +79,25 @@ pub(super) fn go_back(vm: &mut Vm, snapshot: &Snapshot) {
     }
 }
 
-/// Sets the target of the next redo. After a redo, that is what the undo before has left.
-pub(super) fn note_undo(vm: &mut Vm, undo: Undo) {
-    if let Some(trail) = &mut vm.trail
-        && !undo.is_redo
-    {
-        Arc::make_mut(trail).undone = undo.saved;
-    }
+/// Sets the target of the next redo. After a redo, that is what the undo before has left, unless steps have followed it.
+pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo) {
+    let Some(trail) = state.vms.get(&id).and_then(|vm| vm.trail.as_ref()) else {
+        return;
+    };
+    let has_no_later_step = |saved: &SnapshotId| {
+        let then = state
+            .snapshots
+            .get(saved)
+            .and_then(|saved| saved.trail.as_ref());
+        then.is_some_and(|then| then.steps_begun == trail.steps_begun)
+    };
+
+    let undone = if undo.is_redo {
+        trail.undone.filter(has_no_later_step)
+    } else {
+        undo.saved
+    };
+    change(state, id, |trail| trail.undone = undone);
 }
 
 /// Leads the trails that ended at a deleted snapshot past it. Those of other VMs cannot end there: they end at a snapshot

@@ -12,8 +12,9 @@ const MAX_TEXT: usize = 200;
 const MAX_GAPS: usize = 8;
 /// Number of running steps that a VM may have. A guest takes fewer calls at once.
 pub const MAX_RUNNING_STEPS: usize = 4096;
-/// Number of running steps that a snapshot remembers. One is enough to show that it is not between two steps.
+/// A snapshot has the whole commands of this many running steps, and [`SHORT_TEXT`] characters of the others.
 const MAX_CAPTURED_STEPS: usize = 8;
+const SHORT_TEXT: usize = 20;
 
 /// Bounds a VM's checkpoints. The default turns them off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub struct RunningStep {
     pub node: NodeId,
     /// True once a checkpoint or a gap was recorded during the step.
     pub is_overlapped: bool,
-    /// True once the step's program has marked a step itself. Its marks divide it, so it overlaps with none of them.
+    /// True if the newest line is a mark of the step's own program. A mark divides its step, and does not overlap with it.
     pub has_marked: bool,
 }
 
@@ -152,11 +153,12 @@ impl Trail {
         self.unlisted.saturating_add(self.gaps.len() as u32)
     }
 
-    /// Bounds the running steps in the trail of a snapshot.
+    /// Makes the running steps small enough for the trail of a snapshot.
     pub(crate) fn shorten_running(&mut self) {
-        if self.running.len() > MAX_CAPTURED_STEPS {
-            self.running.sort_by_key(|step| step.has_marked);
-            self.running.truncate(MAX_CAPTURED_STEPS);
+        for step in self.running.iter_mut().skip(MAX_CAPTURED_STEPS) {
+            if let Some((end, _)) = step.command.char_indices().nth(SHORT_TEXT) {
+                step.command.replace_range(end.., "…");
+            }
         }
     }
 

@@ -92,7 +92,7 @@ impl Snapshot {
     /// The steps that were running at the capture, and keep it from being a state between two steps.
     pub fn overlapping(&self) -> impl Iterator<Item = &super::RunningStep> {
         let running = self.trail.iter().flat_map(|trail| &trail.running);
-        running.filter(|step| !step.has_marked)
+        running.filter(|step| !(step.has_marked && self.step().is_some()))
     }
 
     /// The snapshot's name and its tags, each as the name of a template and a tag.

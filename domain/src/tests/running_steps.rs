@@ -95,7 +95,7 @@ fn a_checkpoint_knows_the_steps_that_ran_or_began_during_its_capture() {
 fn running_steps_are_bounded_in_a_vm_and_in_its_checkpoints() {
     let mut world = world(8);
     let vm = world.find("work").id;
-    world.announce("first");
+    world.announce("a command that is rather long");
     world.state.vms.change(&vm, |vm| {
         let running = &mut Arc::make_mut(vm.trail.as_mut().unwrap()).running;
         running.resize(MAX_RUNNING_STEPS, running[0].clone());
@@ -104,7 +104,12 @@ fn running_steps_are_bounded_in_a_vm_and_in_its_checkpoints() {
     let begin = world.announcement("one more");
     assert!(world.refused(begin).to_string().contains("already runs"));
     let checkpoint = world.step("true");
-    assert_eq!(world.overlapping(checkpoint).len(), 8);
+    let commands = world.overlapping(checkpoint);
+    assert_eq!(commands.len(), MAX_RUNNING_STEPS);
+    assert_eq!(
+        commands[7..9],
+        ["a command that is rather long", "a command that is ra…"]
+    );
 }
 
 #[test]
@@ -175,4 +180,36 @@ fn an_at_sign_selects_the_snapshot_that_has_the_name_of_a_vm() {
     let find = |text| names::snapshot(&world.state, &world.by, text).unwrap().id;
     assert_eq!(find("@work~0"), find("@work"));
     assert_eq!(find("work~0"), latest);
+}
+
+#[test]
+fn a_step_overlaps_with_all_but_its_own_marks() {
+    let mut world = world(8);
+    let [script, other] = ["script", "other"].map(|command| world.announce(command));
+    let mark = world.report_end(StepEnd::Unannounced {
+        id: StepId(1),
+        step: Step::new("(mark)", None, 1),
+        marked_by: vec![script],
+    });
+    world.ready(mark);
+    assert_eq!(world.overlapping(mark.snapshot()), ["other"]);
+
+    let later = world.report_end(exited(other));
+    assert_eq!(world.overlapping(later.snapshot()), ["script"]);
+}
+
+#[test]
+fn a_second_redo_does_not_drop_the_steps_between_two_undos() {
+    let mut world = world(8);
+    let target = world.step("first");
+    world.step("second");
+    world.undo_to(target);
+
+    let id = world.announce("new work");
+    let checkpoint = world.report_end(exited(id));
+    world.ready(checkpoint);
+    world.undo_to(target);
+    world.undo_to(world.undone().unwrap());
+    assert_eq!(world.back(0), Ok(checkpoint.snapshot()));
+    assert_eq!(world.undone(), None);
 }

@@ -27,9 +27,12 @@ class Model:
     marks: frozenset[str] = frozenset()
     running: int = 0
     undone: list[list[Line]] = field(default_factory=list)
+    has_stepped: bool = False
+    """True if a step has begun since the last undo. A redo of the next undo is then the last possible one."""
 
     def begin(self, *marks: str) -> None:
         self.running += 1
+        self.has_stepped = True
         self.marks |= set(marks)
 
     def end(self, command: str, *marks: str) -> None:
@@ -43,10 +46,11 @@ class Model:
 
     def detach(self, command: str, mark: str) -> None:
         self.marks |= {mark}
+        self.has_stepped = True
         self.lines.insert(0, Line(command, self.marks, False, has_server=True))
 
     def undo(self, back: int) -> None:
-        self.undone.append(self.lines)
+        self.undone = [self.lines] if self.has_stepped else [*self.undone, self.lines]
         self.restore(self.lines[back:])
 
     def redo(self) -> None:
@@ -56,6 +60,7 @@ class Model:
         self.lines = list(lines)
         self.marks = lines[0].marks
         self.running = 0
+        self.has_stepped = False
 
     def changes(self, back: int, earlier: int) -> frozenset[str]:
         """The marks that were added between two lines."""

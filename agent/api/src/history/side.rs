@@ -58,49 +58,40 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// Names the steps whose changes are in the comparison of a snapshot with the one before it, beside its own.
-    pub fn inseparable_steps(&self) -> Vec<v1::Difference> {
-        let mut snapshots = self.line.snapshots();
-        let (None, Some((_, own)), Some((back, earlier))) =
-            (self.vm, snapshots.next(), snapshots.next())
-        else {
-            return Vec::new();
-        };
-        if !self.by.sees(&own.vm.owner) {
+    /// Names the steps without a checkpoint between a snapshot and the one before it.
+    pub fn skipped_steps(&self) -> Vec<v1::Difference> {
+        if self.vm.is_some() {
             return Vec::new();
         }
-        let note = |change: &str, name: &str, detail: &str| v1::Difference {
-            kind: "step".to_owned(),
-            change: change.to_owned(),
-            name: name.to_owned(),
-            detail: detail.to_owned(),
-            patch: String::new(),
-        };
-
         let gaps = self
             .numbered_steps()
             .skip(1)
             .take_while(|step| step.snapshot.is_empty());
-        let mut notes = Vec::from_iter(gaps.take(back as usize).map(|step| {
-            note(
-                "included",
-                &step.command,
-                &format!("{} has no checkpoint: {}", step.reference, step.gap),
-            )
-        }));
+        gaps.map(|step| {
+            let reason = format!("{} has no checkpoint: {}", step.reference, step.gap);
+            step_note("included", &step.command, &reason)
+        })
+        .collect()
+    }
 
-        let mut overlapping = Vec::from_iter(own.overlapping());
-        if earlier.vm.vm == own.vm.vm {
-            let has_ended =
-                |step: &&RunningStep| own.overlapping().all(|other| other.id != step.id);
-            overlapping.extend(earlier.overlapping().filter(has_ended));
-        }
-        notes.extend(
-            overlapping
-                .iter()
-                .map(|step| note("partial", &step.command, "it overlapped with another step")),
-        );
-        notes
+    /// Names the steps that were running on one of two sides, so that a comparison has only a part of their changes.
+    pub fn partial_steps(&self, other: &Self) -> Vec<v1::Difference> {
+        let mut running = Vec::from_iter(self.overlapping().chain(other.overlapping()));
+        running.sort_by_key(|step| (step.began_at, step.id));
+        running.dedup_by_key(|step| step.id);
+        let notes = running
+            .iter()
+            .map(|step| step_note("partial", &step.command, "it overlapped with another step"));
+        notes.collect()
+    }
+
+    fn overlapping(&self) -> impl Iterator<Item = &'a RunningStep> {
+        let own = self
+            .line
+            .snapshots()
+            .next()
+            .filter(|(_, own)| self.vm.is_none() && self.by.sees(&own.vm.owner));
+        own.into_iter().flat_map(|(_, own)| own.overlapping())
     }
 
     /// True for a sandbox, and for a snapshot of one.
@@ -186,5 +177,15 @@ impl<'a> Side<'a> {
         let oldest = snapshots.iter().rposition(|one| one.checkpoint.is_some());
         let before = oldest.and_then(|oldest| snapshots.get(oldest + 1));
         before.or(snapshots.last()).map(|one| one.id)
+    }
+}
+
+fn step_note(change: &str, command: &str, detail: &str) -> v1::Difference {
+    v1::Difference {
+        kind: "step".to_owned(),
+        change: change.to_owned(),
+        name: command.to_owned(),
+        detail: detail.to_owned(),
+        patch: String::new(),
     }
 }

@@ -77,6 +77,21 @@ impl Undoer {
             let target = search.find()?;
             self.check(by, vm, target.id, request.discard)?;
 
+            // The secrets are only in the guest, which cannot hand them over while it is paused.
+            if vm.has_secrets && vm.phase == Phase::Paused && target.vm.vm != vm.id {
+                return Err(invalid(
+                    "vm",
+                    "is paused, and would lose the secrets of its fork: resume it first",
+                ));
+            }
+
+            let continued = target.trail.iter().flat_map(|trail| &trail.running);
+            warnings.extend(continued.map(|step| {
+                format!(
+                    "`{}` was running at the target, and continues",
+                    step.command
+                )
+            }));
             let ended = search.ended_by(target);
             warnings.extend(
                 ended.map(|step| format!("`{}` was still running, and is undone", step.command)),

@@ -25,6 +25,8 @@ use crate::{
 const OWN: &str = "/proc/self/exe";
 /// Where the node's `fpguest` is put into a guest whose agent is of another release.
 const COPY: &str = "/dev/.fpsurvey";
+/// The guest of a container image has this, even if the image has no shell.
+const BUSYBOX: &str = "/dev/.forkypig/busybox";
 /// Limit for one record, bytes.
 const MAX_RECORD: usize = 2 << 20;
 /// Limit for an answer that is kept as a whole, bytes.
@@ -149,9 +151,31 @@ impl Sides {
 
 /// Copies `fpguest` into a guest.
 async fn install(reach: &Reach, vm: &str, program: &[u8]) -> Result<(), Failure> {
-    let script = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
-    let mut shell = Records::start(reach, vm, &script).await?;
-    shell.write(program).await;
+    let with_shell = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
+    let with_busybox = [
+        BUSYBOX,
+        "sh",
+        "-c",
+        r#""$1" cat >"$0" && "$1" chmod 700 "$0""#,
+        COPY,
+        BUSYBOX,
+    ];
+    match run_with_input(reach, vm, &with_shell, program).await {
+        Ok(()) => Ok(()),
+        Err(failure) => run_with_input(reach, vm, &with_busybox, program)
+            .await
+            .or(Err(failure)),
+    }
+}
+
+async fn run_with_input(
+    reach: &Reach,
+    vm: &str,
+    words: &[&str],
+    input: &[u8],
+) -> Result<(), Failure> {
+    let mut shell = Records::start(reach, vm, words).await?;
+    shell.write(input).await;
     shell.send(In::InputEnd(true)).await;
     shell.next().await.map(drop)
 }

@@ -24,6 +24,8 @@ const PAGE: usize = 2000;
 pub struct Walk {
     /// The files whose times prove nothing.
     pub mapped: BTreeSet<PathBuf>,
+    /// True if the walk goes through a link. Its paths then do not show which mounts and mappings they lead to.
+    is_linked: bool,
     /// In descending order.
     pending: Vec<Found>,
 }
@@ -44,7 +46,9 @@ impl Walk {
 
     /// Selects the tree that a user has named.
     pub fn begin_at(&mut self, mounts: &Mounts, root: &Path) -> io::Result<()> {
-        if mounts.volumes.iter().any(|volume| root.starts_with(volume)) {
+        let real = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+        self.is_linked = real != root;
+        if mounts.volumes.iter().any(|volume| real.starts_with(volume)) {
             return Err(about(
                 root,
                 &io::Error::other("is in a volume, which snapshots do not contain"),
@@ -122,7 +126,7 @@ impl Walk {
         };
         let salt = mounts
             .time_salt(path)
-            .filter(|_| !self.mapped.contains(path));
+            .filter(|_| !self.is_linked && !self.mapped.contains(path));
         let changed_at = salt.map_or(i64::MAX, |_| file.ctime().max(0));
         let stamp =
             file.ctime_nsec() as u64 ^ file.ino() << 30 ^ file.mtime() as u64 ^ salt.unwrap_or(0);
