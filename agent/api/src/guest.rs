@@ -13,7 +13,7 @@ mod resumable;
 
 use domain::{Actor, StepId};
 use futures::StreamExt as _;
-use guest::channel::message::{self, Sandbox, request::What};
+use guest::channel::message::{Sandbox, request::What};
 use proto::{
     rpc::Answers,
     v1::{
@@ -25,7 +25,10 @@ use proto::{
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
-use self::{access::Guests, barred::unless_barred};
+use self::{
+    access::{Guests, request_of},
+    barred::unless_barred,
+};
 use super::{
     access::peer_user,
     call::{asked, deadline},
@@ -150,14 +153,6 @@ impl GuestService for GuestApi {
         });
         let answers = carried.await?;
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
-    }
-}
-
-/// A request to a guest, which can say later when `step` has ended.
-fn request_of(what: What, step: Option<StepId>) -> message::Request {
-    message::Request {
-        what: Some(what),
-        step: step.map(|id| id.to_string()).unwrap_or_default(),
     }
 }
 

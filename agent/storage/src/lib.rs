@@ -26,7 +26,14 @@ use std::{
     },
 };
 
-use common::{cluster::Cluster, host::Host, tasks::TaskTracker};
+use common::{
+    cluster::Cluster,
+    host::{
+        Host,
+        admission::{Need, NoRoom},
+    },
+    tasks::TaskTracker,
+};
 use domain::{Blob, ImageId, State};
 use parking_lot::Mutex;
 use qemu::{layout::Layout, names::BaseName};
@@ -75,6 +82,15 @@ pub struct Storage {
 }
 
 impl Storage {
+    /// Returns an error if the host lacks memory for the work, or disk space that no checkpoints can yield.
+    pub async fn admit(&self, need: Need) -> Result<(), NoRoom> {
+        match self.host.admit(need) {
+            Err(NoRoom::Disk(_)) => self.room_requests.make_room(need.disk).await,
+            verdict => return verdict,
+        }
+        self.host.admit(need)
+    }
+
     /// Creates the storage. `users` are the VMs that use its files.
     pub fn new(
         cluster: Arc<Cluster>,

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use common::host::admission::{Need, NoRoom};
 use tokio::{
     sync::{Mutex, mpsc, oneshot},
     time::timeout,
 };
-
-use crate::Storage;
 
 /// The longest wait for space.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,24 +36,12 @@ impl RoomRequests {
     pub async fn next(&self) -> Option<RoomRequest> {
         self.receiver.lock().await.recv().await
     }
-}
-
-impl Storage {
-    /// Returns an error if the host lacks memory for the work, or disk space that no checkpoints can yield.
-    pub async fn admit(&self, need: Need) -> Result<(), NoRoom> {
-        match self.host.admit(need) {
-            Err(NoRoom::Disk(_)) => self.make_room(need.disk).await,
-            verdict => return verdict,
-        }
-        self.host.admit(need)
-    }
 
     /// Waits until checkpoints have yielded `bytes` of free space, if they can. The caller must measure the disk again.
     pub async fn make_room(&self, bytes: u64) {
         let (_answer, answered) = oneshot::channel();
         let _measured_by_caller = timeout(TIMEOUT, async {
-            self.room_requests
-                .sender
+            self.sender
                 .send(RoomRequest { bytes, _answer })
                 .await
                 .ok()?;

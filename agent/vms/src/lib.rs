@@ -36,6 +36,7 @@ use std::{
     time::Duration,
 };
 
+use ::guest::channel::message::{GetSecrets, request::What};
 use common::tasks::TaskTracker;
 use domain::{GuestAgent, State, Vm, VmId, VmSource};
 use helpers::fence::Fence;
@@ -262,7 +263,8 @@ impl Vms {
     /// Asks a guest for its secrets, and keeps them for its next identity. If that fails, the next guest reports their loss.
     pub async fn borrow_secrets(&self, vm: VmId) {
         if let Some(handle) = self.get(vm)
-            && let Some(secrets) = secrets::of_guest(handle.guest()).await
+            && let Ok(stream) = handle.guest().open(What::Secrets(GetSecrets {}))
+            && let Some(secrets) = secrets::read_answer(stream).await
         {
             self.secrets.put(vm, secrets);
         }

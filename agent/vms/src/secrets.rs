@@ -6,15 +6,13 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use domain::{OperationId, VmId, names};
-use guest::channel::message::{GetSecrets, GuestSecrets, request::What};
+use guest::channel::{link::Stream, message::GuestSecrets};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout, timeout_at},
 };
 use zeroize::Zeroizing;
-
-use crate::guest::Guest;
 
 /// How long secrets are kept after they were last handed over.
 const KEPT: Duration = Duration::from_secs(10 * 60);
@@ -91,9 +89,8 @@ pub fn message(secrets: &ForkSecrets) -> BTreeMap<String, Bytes> {
         .collect()
 }
 
-/// Asks a guest for its secrets. `None` if it has none, is older, or does not answer.
-pub(crate) async fn of_guest(guest: &Guest) -> Option<Arc<ForkSecrets>> {
-    let stream = guest.open(What::Secrets(GetSecrets {})).ok()?;
+/// Reads a guest's answer to a request for its secrets. `None` if it has none, is older, or does not answer.
+pub(crate) async fn read_answer(stream: Stream) -> Option<Arc<ForkSecrets>> {
     let answer = timeout(GUEST_TIMEOUT, stream.hear::<GuestSecrets>())
         .await
         .ok()?

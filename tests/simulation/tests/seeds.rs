@@ -38,7 +38,7 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
 
 #[test]
 fn answers_are_right_despite_faults() -> anyhow::Result<()> {
-    for seed in 2..=4 {
+    for seed in 3..=5 {
         let printed = simulate(seed, &["--span=15s"])?;
         assert!(printed.contains("unreached: []"), "{printed}");
     }

@@ -277,7 +277,7 @@ impl SnapshotImporter {
             }
         });
         let needed: u64 = sizes.sum();
-        self.storage.make_room(needed).await;
+        self.storage.room_requests.make_room(needed).await;
 
         let free = self
             .host

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use common::tasks::TaskTracker;
-use domain::{Phase, Power, VmId};
+use domain::{Phase, Power, StepId, VmId};
 use futures::StreamExt as _;
-use guest::channel::mux::Broken;
+use guest::channel::{
+    message::{Request, request::What},
+    mux::Broken,
+};
 use os::own_time::OwnTimer;
 use proto::rpc::Answers;
 use tokio::{
@@ -129,6 +132,14 @@ fn at_rest(guests: &Guests, id: VmId, handle: Option<&VmHandle>) -> Option<AtRes
         (Power::Running, _) if handle.is_some_and(is_being_adopted) => return None,
         (Power::Running | Power::Paused, _) => AtRest::Starting,
     })
+}
+
+/// A request to a guest, which can say later when `step` has ended.
+pub(super) fn request_of(what: What, step: Option<StepId>) -> Request {
+    Request {
+        what: Some(what),
+        step: step.map(|id| id.to_string()).unwrap_or_default(),
+    }
 }
 
 /// Time in which the end of a VM's process is noticed.

@@ -107,7 +107,7 @@ pub(super) async fn open_in(
     inputs: Streaming<CopyInRequest>,
     deadline: Instant,
 ) -> Result<Answers<CopyInResponse>, ApiError> {
-    let request = super::request_of(request_in(&start)?, step);
+    let request = super::access::request_of(request_in(&start)?, step);
     let guest = super::access::guest(guests, found, deadline).await?;
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_in(guests, found, qemu, start, inputs));

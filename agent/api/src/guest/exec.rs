@@ -206,7 +206,7 @@ pub(super) async fn open(
             }
             let limit = start.timeout_ms;
             (
-                super::request_of(request::What::Exec(exec(start)), Some(step)),
+                super::access::request_of(request::What::Exec(exec(start)), Some(step)),
                 limit,
             )
         }

@@ -64,7 +64,7 @@ pub(super) async fn open(
 ) -> Result<Answers<ForwardResponse>, ApiError> {
     let guest = super::access::guest(guests, found, deadline).await?;
     let opened = if start.sandbox {
-        guest.open(super::request_of(What::Sandbox(Sandbox {}), step))
+        guest.open(super::access::request_of(What::Sandbox(Sandbox {}), step))
     } else {
         let ForwardStart {
             host, port, user, ..

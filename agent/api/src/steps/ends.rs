@@ -12,10 +12,23 @@ use proto::v1::{
 };
 use serde_json::Value;
 
-use super::Ending;
-
 /// Size of the largest message of the sandbox service that is parsed, bytes.
 const MAX_EVENT: usize = 4 << 10;
+
+/// How a call parts from its step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    /// The step is complete, with this exit code.
+    Exited(Option<i32>),
+    /// The client has left a command of a sandbox in the background. As with `exec --detach`, its start was the step.
+    Detached,
+    /// The guest ends the step, because its call has broken off.
+    Killed,
+    /// The step continues, and another call may attend to it.
+    Lost,
+    /// The request has not reached the guest.
+    Withdrawn,
+}
 
 /// Reads the answers of one kind of call.
 pub trait EndFinder<A> {

@@ -27,7 +27,10 @@ use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 use vms::steps::StepQueues;
 
-pub use self::open::{Ending, OpenStep, opened, until_end};
+pub use self::{
+    ends::Ending,
+    open::{OpenStep, opened, until_end},
+};
 use self::{
     open::Standing,
     recorder::{COMMIT_TIMEOUT, Recorder},

@@ -10,22 +10,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::DropGuard;
 use tonic::Status;
 
-use super::{Steps, ends::EndFinder};
-
-/// How a call parts from its step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
-    /// The step is complete, with this exit code.
-    Exited(Option<i32>),
-    /// The client has left a command of a sandbox in the background. As with `exec --detach`, its start was the step.
-    Detached,
-    /// The guest ends the step, because its call has broken off.
-    Killed,
-    /// The step continues, and another call may attend to it.
-    Lost,
-    /// The request has not reached the guest.
-    Withdrawn,
-}
+use super::{
+    Steps,
+    ends::{EndFinder, Ending},
+};
 
 /// What the replicated state knows of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -74,9 +74,12 @@ impl Steps {
         let exit = step.map(|step| step.exit_code.subscribe());
         let ended = async { *exit?.wait_for(Option::is_some).await.ok()? };
 
-        tokio::select! {
-            exit_code = ended => super::reply(stream, Ok::<_, &str>(StepEnded { exit_code })).await,
-            _gone = stream.hear::<Answer>() => {}
+        let exit_code = tokio::select! {
+            exit_code = ended => exit_code,
+            _gone = stream.hear::<Answer>() => return,
+        };
+        if stream.tell(&StepEnded { exit_code }).await.is_ok() {
+            stream.close();
         }
     }
 }

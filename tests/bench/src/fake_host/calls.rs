@@ -288,11 +288,8 @@ impl PeerService for Calls {
         without_guests()
     }
 
-    async fn await_call(
-        &self,
-        _: Request<proto::peer::AwaitCallRequest>,
-    ) -> Result<proto::peer::AwaitCallResponse, Status> {
-        Ok(proto::peer::AwaitCallResponse {})
+    async fn await_call(&self, _: Request<AwaitCallRequest>) -> Result<AwaitCallResponse, Status> {
+        Ok(AwaitCallResponse {})
     }
 
     async fn await_checkpoints(
