@@ -184,6 +184,10 @@ pub enum What {
     CloseStdin {
         process: Selector,
     },
+    /// Answers with the id of the step that has started a command, or with an empty text.
+    StepOf {
+        process: Selector,
+    },
     Stat(Place),
     MakeDir(Place),
     Remove(Place),
@@ -297,7 +301,7 @@ pub struct Process {
 }
 
 /// Names a running command.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Selector {
     /// By its process id.

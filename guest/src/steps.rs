@@ -83,9 +83,12 @@ pub fn of_sandbox_call(what: &What) -> String {
     }
 }
 
-/// True for a call that belongs to the step of its command, while that is running.
-pub fn joins_command(what: &What) -> bool {
-    matches!(what, What::Input { .. } | What::CloseStdin { .. })
+/// The command that a call feeds. The call belongs to that command's step, while it is running.
+pub fn fed_command(what: &What) -> Option<&Selector> {
+    match what {
+        What::Input { process } | What::CloseStdin { process } => Some(process),
+        _ => None,
+    }
 }
 
 fn process_name(process: &Selector) -> String {

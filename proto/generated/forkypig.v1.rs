@@ -9093,9 +9093,9 @@ pub struct ForwardStart {
     /// Describes a call of the sandbox service that changes the guest. The call then counts as a step for checkpoints.
     #[prost(string, tag = "6")]
     pub step: ::prost::alloc::string::String,
-    /// The call only feeds a command. It is a step of its own only if no step of the VM is running.
-    #[prost(bool, tag = "7")]
-    pub joins_running_step: bool,
+    /// Id of the step whose command the call only feeds. While that step is running, the call is no step of its own.
+    #[prost(string, tag = "7")]
+    pub joins_step: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardResponse {

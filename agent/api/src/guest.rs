@@ -84,15 +84,11 @@ impl GuestService for GuestApi {
         let mut start = forward::start(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
-        let state = self.cluster.state();
-        let has_running_step = state
-            .vms
-            .get(&found.vm)
-            .is_some_and(|vm| !vm.running_steps().is_empty());
-        if start.joins_running_step && has_running_step {
+        if let Ok(joined) = start.joins_step.parse()
+            && Box::pin(self.steps.is_running(found.vm, joined)).await
+        {
             start.step.clear();
         }
-        drop(state);
         let mut step = self
             .steps
             .begin(found.vm, steps::new_id(), || start.step.clone())

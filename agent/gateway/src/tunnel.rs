@@ -39,10 +39,10 @@ const AHEAD: usize = 2;
 #[derive(Debug, Clone)]
 pub enum End {
     Port(u16),
-    /// `step` describes a call that changes the guest, and is empty for others.
+    /// `step` describes a call that changes the guest, and is empty for others. See [`ForwardStart::joins_step`].
     Sandbox {
         step: String,
-        joins_running_step: bool,
+        joins_step: String,
     },
 }
 
@@ -104,11 +104,8 @@ impl Tunnel {
         };
         match end {
             End::Port(port) => start.port = (*port).into(),
-            End::Sandbox {
-                step,
-                joins_running_step,
-            } => {
-                start.joins_running_step = *joins_running_step;
+            End::Sandbox { step, joins_step } => {
+                start.joins_step.clone_from(joins_step);
                 start.sandbox = true;
                 start.step.clone_from(step);
             }
@@ -149,9 +146,16 @@ impl Tunnel {
         part: impl FnOnce() -> In,
     ) -> Poll<io::Result<()>> {
         self.check(context)?;
-        let sent = ready!(self.inward.poll_reserve(context))
-            .and_then(|()| self.inward.send_item(ForwardRequest { part: Some(part()) }));
-        Poll::Ready(sent.map_err(|_| io::ErrorKind::BrokenPipe.into()))
+        let is_sent = ready!(self.inward.poll_reserve(context)).is_ok()
+            && self
+                .inward
+                .send_item(ForwardRequest { part: Some(part()) })
+                .is_ok();
+        Poll::Ready(
+            is_sent
+                .then_some(())
+                .ok_or(io::ErrorKind::BrokenPipe.into()),
+        )
     }
 }
 

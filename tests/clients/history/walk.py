@@ -165,6 +165,22 @@ class Walk:
         self.sandbox.commands.kill(server.pid)
         self.model.step(f"(kill) SIGKILL process {server.pid}")
 
+    def feed_in_sandbox(self) -> None:
+        """Input is a part of its own command's step, and of no other."""
+        command = "echo ready; read one; read two"
+        reader = self.sandbox.commands.run(command, background=True, stdin=True, timeout=0)
+        next(iter(reader))
+        self.sandbox.commands.send_stdin(reader.pid, "one\n")
+        reader.disconnect()
+        self.model.step(command)
+        self.settle()
+
+        mark, client = self.hold()
+        self.sandbox.commands.send_stdin(reader.pid, "two\n")
+        self.model.step(f"(input) process {reader.pid}")
+        self.release(mark)
+        assert client.wait() == 0
+
     def overlap(self) -> None:
         mark, client = self.hold()
         self.step()
@@ -280,7 +296,7 @@ WEIGHTS = {
     Walk.step: 30, Walk.undo: 12, Walk.redo: 4, Walk.overlap: 4, Walk.undo_running: 2, Walk.signal_client: 3,
     Walk.kill_client: 2, Walk.close_pipe: 2, Walk.cancel_python: 2, Walk.kill_in_sandbox: 2, Walk.disturb_command: 3,
     Walk.move: 1, Walk.suspend: 1, Walk.kill_agent: 1, Walk.resize: 1, Walk.fill_quota: 1, Walk.fork: 1, Walk.diff: 2,
-    Walk.bisect: 1,
+    Walk.bisect: 1, Walk.feed_in_sandbox: 1,
 }
 
 

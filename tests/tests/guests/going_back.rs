@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use harness::{cluster::TIMEOUT, wait_for};
+use harness::{cluster::TIMEOUT, fpagent, wait_for};
 
 use crate::checkpoints::{fp, log, ok, peek, start};
 
@@ -55,6 +55,44 @@ fn a_command_that_keeps_running_is_logged_at_its_end() -> anyhow::Result<()> {
 
     ok(&cluster, "exec work --detach -- sleep 900")?;
     assert_eq!(log(&cluster, "command")?[0], "sleep 900");
+    Ok(())
+}
+
+#[test]
+fn a_command_that_began_without_a_leader_overlaps_with_later_ones() -> anyhow::Result<()> {
+    let mut cluster = start(3)?;
+    ok(&cluster, "vm rm --force work")?;
+    ok(&cluster, "fork @dev --name work --checkpoints --node node3")?;
+    ok(&cluster, "exec work -- true")?;
+    peek(&cluster, "true")?;
+    for number in [1, 2] {
+        cluster.node_mut(number).kill()?;
+    }
+
+    let slow = "mkfifo /go; read word </go";
+    let mut client = fpagent::command(
+        None,
+        Some(&cluster.node(3).address()),
+        &["exec", "work", "--", "sh", "-c", slow],
+    )
+    .spawn()?;
+    wait_for("the command", TIMEOUT, || Ok(peek(&cluster, "ls /go").ok()))?;
+    for number in [1, 2] {
+        cluster.node_mut(number).start()?;
+    }
+    cluster.wait_online(3)?;
+    wait_for("its line", TIMEOUT, || {
+        Ok((log(&cluster, "command")?[0] == slow).then_some(()))
+    })?;
+
+    ok(&cluster, "exec work -- touch /other")?;
+    peek(&cluster, "echo >/go")?;
+    assert!(client.wait()?.success());
+    fp(&cluster, "undo work")?.refused(&["cannot be undone separately"])?;
+    assert_eq!(
+        log(&cluster, "command")?[..3],
+        [slow, "touch /other", "true"]
+    );
     Ok(())
 }
 

@@ -6,7 +6,8 @@
 //!    VM's node, whose [`Recorder`] takes the checkpoint. The client does not wait for that.
 //! 3. If the call breaks off or its agent dies, the VM's node asks the guest when the step has ended ([`unattended`]).
 //!
-//! A cluster without a leader does not hold up commands. Their steps stay unannounced, and become gaps.
+//! A cluster without a leader does not hold up commands. Such a step is announced once there is a leader again, or else becomes
+//! a gap.
 
 pub(super) mod ends;
 mod open;
@@ -22,8 +23,8 @@ use domain::{
 };
 use proto::peer::{EndStepRequest, StepEnding};
 use sha2::{Digest as _, Sha256};
-use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use ulid::Ulid;
 use vms::steps::StepQueues;
 
@@ -103,7 +104,14 @@ impl Steps {
         id: StepId,
         command: String,
     ) -> Result<Option<OpenStep>, ApiError> {
-        if !self.has_running_steps() {
+        // During an upgrade, the first call may have come before the cluster announced steps.
+        let trail = self
+            .cluster
+            .state()
+            .vms
+            .get(&vm)
+            .and_then(|vm| vm.trail.clone());
+        if trail.is_none_or(|trail| trail.steps_begun == 0) || !self.has_running_steps() {
             return self.begin(vm, id, || command).await;
         }
         if command.is_empty() || !self.has_checkpoints(vm) {
@@ -113,6 +121,16 @@ impl Steps {
         let mut step = OpenStep::new(self, vm, self.boot_of(vm), id, command);
         step.standing = Standing::Continued;
         Ok(Some(step))
+    }
+
+    /// True if a step has not ended, nor has an end that is queued.
+    pub async fn is_running(&self, vm: VmId, id: StepId) -> bool {
+        self.wait_for_turn(vm).await;
+        let state = self.cluster.state();
+        state
+            .vms
+            .get(&vm)
+            .is_some_and(|vm| vm.running_step(id).is_some())
     }
 
     /// Queues a step that the guest has marked. Returns false if the VM has no checkpoints.
@@ -184,16 +202,19 @@ impl Steps {
                 self.cluster.now(),
                 self.cluster.here(),
             );
+            let begin = BeginStep { vm, step };
             let deadline = Instant::now() + COMMIT_TIMEOUT;
             let rejection = match self
                 .cluster
-                .propose(None, BeginStep { vm, step }.into(), deadline)
+                .propose(None, begin.clone().into(), deadline)
                 .await
             {
                 Ok(Ok(_)) => break,
                 Ok(Err(rejection)) => rejection,
                 Err(error) => {
                     tracing::info!(%vm, %error, "a step begins unannounced");
+                    let late = self.clone().announce_late(begin, open.boot);
+                    open.late_announcement = Some(AbortOnDropHandle::new(self.tasks.spawn(late)));
                     return Ok(());
                 }
             };
@@ -218,6 +239,22 @@ impl Steps {
             open.standing = Standing::Announced;
         }
         Ok(())
+    }
+
+    /// Announces a step as soon as there is a leader. Otherwise later checkpoints would not know that they have a part of it.
+    async fn announce_late(self, begin: BeginStep, boot: u64) {
+        while self.boot_of(begin.vm) == boot && !self.cancel.is_cancelled() {
+            let deadline = Instant::now() + COMMIT_TIMEOUT;
+            if self
+                .cluster
+                .propose(None, begin.clone().into(), deadline)
+                .await
+                .is_ok()
+            {
+                return;
+            }
+            sleep(COMMIT_TIMEOUT / 100).await;
+        }
     }
 
     /// Waits until the VM's newest checkpoint has its present state. Returns the VM's boot.

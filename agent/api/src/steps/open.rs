@@ -7,7 +7,7 @@ use proto::{
     rpc::Answers,
 };
 use tokio::task::JoinHandle;
-use tokio_util::sync::DropGuard;
+use tokio_util::{sync::DropGuard, task::AbortOnDropHandle};
 use tonic::Status;
 
 use super::{
@@ -33,6 +33,8 @@ pub struct OpenStep {
     pub(super) command: String,
     pub(super) standing: Standing,
     pub(super) on_drop: Ending,
+    /// Repeats an announcement that has found no leader.
+    pub(super) late_announcement: Option<AbortOnDropHandle<()>>,
     /// Until this is dropped, the VM's node leaves the step to this call. `None` after the end.
     call: Option<DropGuard>,
 }
@@ -47,6 +49,7 @@ impl OpenStep {
             command,
             standing: Standing::Unannounced,
             on_drop: Ending::Withdrawn,
+            late_announcement: None,
             call: Some(steps.attend(id)),
         }
     }
@@ -60,6 +63,16 @@ impl OpenStep {
 
     fn spawn_end(&mut self, ending: Ending) -> Option<JoinHandle<()>> {
         let call = self.call.take()?;
+        self.late_announcement = None;
+        let state = self.steps.cluster.state();
+        let is_announced = state
+            .vms
+            .get(&self.vm)
+            .is_some_and(|vm| vm.running_step(self.id).is_some());
+        if self.standing == Standing::Unannounced && is_announced {
+            self.standing = Standing::Announced;
+        }
+
         let request = EndStepRequest {
             vm: self.vm.to_string(),
             boot: self.boot,

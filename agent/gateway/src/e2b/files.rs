@@ -191,9 +191,9 @@ impl Upload<'_> {
     async fn open_in_batch(&self, what: What, batch: &mut Option<Call>) -> Result<Call, Status> {
         if batch.is_none() {
             let step = format!("{} …", guest::steps::of_sandbox_call(&what));
-            *batch = Some(Call::connect(self.caller, self.vm, &step, false).await?);
+            *batch = Some(Call::connect(self.caller, self.vm, &step, String::new()).await?);
         }
-        Call::connect(self.caller, self.vm, "", false)
+        Call::connect(self.caller, self.vm, "", String::new())
             .await?
             .ask(self.user, what)
             .await

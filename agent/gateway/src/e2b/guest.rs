@@ -5,7 +5,7 @@ use std::{io, pin::pin};
 use bytes::{Bytes, BytesMut};
 use domain::VmId;
 use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
-use guest::sandbox::{self, Failure, Frame, PayloadKind, What};
+use guest::sandbox::{self, Failure, Frame, PayloadKind, Selector, What};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tokio_util::codec::{Decoder, Encoder, Framed};
@@ -31,8 +31,29 @@ pub struct Call(Framed<Tunnel, Frames>);
 impl Call {
     pub async fn open(caller: &Caller, vm: VmId, user: &str, what: What) -> Result<Self, Status> {
         let step = guest::steps::of_sandbox_call(&what);
-        let call = Self::connect(caller, vm, &step, guest::steps::joins_command(&what)).await?;
+        let joins_step = match guest::steps::fed_command(&what) {
+            Some(process) => Self::step_of(caller, vm, process).await?,
+            None => String::new(),
+        };
+        let call = Self::connect(caller, vm, &step, joins_step).await?;
         call.ask(user, what).await
+    }
+
+    /// The id of the step that has started a command. Empty if that step cannot be running.
+    async fn step_of(caller: &Caller, vm: VmId, process: &Selector) -> Result<String, Status> {
+        let found = caller.agent.state().vms.get(&vm).cloned();
+        if found.is_none_or(|vm| vm.running_steps().is_empty()) {
+            return Ok(String::new());
+        }
+
+        let process = process.clone();
+        let call = Self::connect(caller, vm, "", String::new()).await?;
+        let mut call = call.ask("root", What::StepOf { process }).await?;
+        match in_time(call.answer()).await {
+            // An older guest cannot tell, so each input gets a line.
+            Err(status) if status.code() == Code::Unimplemented => Ok(String::new()),
+            answer => parse(&answer?),
+        }
     }
 
     /// Connects to the service, and begins `step` unless that is empty. The step ends with the answer to [`Self::ask`].
@@ -40,25 +61,18 @@ impl Call {
         caller: &Caller,
         vm: VmId,
         step: &str,
-        joins_running_step: bool,
+        joins_step: String,
     ) -> Result<Self, Status> {
         let step = format!("{step:.MAX_STEP$}");
-        let tunnel = Tunnel::open(
-            caller,
-            vm,
-            End::Sandbox {
-                step,
-                joins_running_step,
-            },
-        )
-        .await
-        .map_err(|status| match status.code() {
-            Code::PermissionDenied | Code::ResourceExhausted => status,
-            // The image has no agent for sandboxes, which no later attempt changes.
-            Code::Unimplemented => Status::failed_precondition(answer::explain(&status).1),
-            // Other codes would be taken for errors of the file or the command.
-            _ => Status::unavailable(status.message()),
-        })?;
+        let tunnel = Tunnel::open(caller, vm, End::Sandbox { step, joins_step })
+            .await
+            .map_err(|status| match status.code() {
+                Code::PermissionDenied | Code::ResourceExhausted => status,
+                // The image has no agent for sandboxes, which no later attempt changes.
+                Code::Unimplemented => Status::failed_precondition(answer::explain(&status).1),
+                // Other codes would be taken for errors of the file or the command.
+                _ => Status::unavailable(status.message()),
+            })?;
         Ok(Self(Framed::new(tunnel, Frames)))
     }
 

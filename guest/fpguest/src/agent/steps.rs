@@ -20,6 +20,7 @@ const BY_SIGNAL: i32 = 128;
 /// A step ends when its program exits, or when neither a request nor a process holds it any more.
 #[derive(Debug, Default)]
 pub struct Step {
+    pub id: String,
     exit_code: watch::Sender<Option<i32>>,
     /// Its program, which leads a process group or a session.
     leader: OnceLock<Pid>,
@@ -54,7 +55,12 @@ impl Steps {
 
         let mut all = self.by_id();
         all.retain(|_, step| step.strong_count() > 0);
-        let step = all.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+        let step = all.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            Arc::new(Step {
+                id: id.clone(),
+                ..Step::default()
+            })
+        });
         all.insert(id, Arc::downgrade(&step));
         Some(step)
     }

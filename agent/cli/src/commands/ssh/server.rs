@@ -201,7 +201,7 @@ impl Connection {
             user: self.user.clone(),
             sandbox: false,
             step: String::new(),
-            joins_running_step: false,
+            joins_step: String::new(),
         };
         let closed = self.register(channel.id(), None);
         self.hand_over(NewChannel::Tunnel(TunnelChannel {

@@ -56,6 +56,8 @@ impl fmt::Debug for Commands {
 
 pub struct RunningCommand {
     request: Start,
+    /// The id of its step. Empty if it is none.
+    pub step: String,
     control: Control,
     input: sync::Mutex<Option<InputPipe>>,
     output: Arc<Output>,
@@ -76,6 +78,7 @@ impl Commands {
         let mut program = runner::start(exec, offload)
             .await
             .map_err(|error| invalid(error.to_string()))?;
+        let step_id = step.as_ref().map(|step| step.id.clone());
         program.process.belong_to(step);
 
         let output = Arc::new(Output {
@@ -88,6 +91,7 @@ impl Commands {
         });
         let command = Arc::new(RunningCommand {
             request,
+            step: step_id.unwrap_or_default(),
             control: program.control,
             input: program.input.into(),
             output: Arc::clone(&output),

@@ -82,6 +82,7 @@ impl Service {
             What::CloseStdin { process } => {
                 empty(self.commands.find(&process)?.close_input().await)?
             }
+            What::StepOf { process } => json!(self.commands.find(&process)?.step),
             What::Input { process } => empty(self.commands.find(&process)?.feed(talk).await)?,
 
             What::Stat(place) => {
