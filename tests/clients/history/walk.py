@@ -302,6 +302,9 @@ WEIGHTS = {
 
 def main() -> None:
     seed, count = map(int, sys.argv[1:])
+    # In the background or under nohup, the clients would inherit that these signals are ignored.
+    for ignored in signal.SIGINT, signal.SIGHUP:
+        signal.signal(ignored, signal.SIG_DFL)
     use_new_key()
     walk = Walk(seed)
 
