@@ -52,6 +52,10 @@ for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do
 done
 install -D -m 755 "$repo/deploy/docker/container-init" "$root/usr/libexec/fpagent/container-init"
 install -D -m 644 -t "$root/usr/lib/systemd/system" "$repo"/deploy/package/*.service
+install -D -m 755 "$repo/deploy/package/hold-vms" "$root/usr/libexec/fpagent/hold-vms"
+for tunnel in wg-quick@ openvpn@ openvpn-client@ nebula@; do
+    install -D -m 644 "$repo/deploy/package/tunnel.conf" "$root/usr/lib/systemd/system/$tunnel.service.d/fpagent.conf"
+done
 install -D -m 644 "$repo/deploy/package/fpagent.conf" "$root/etc/fpagent/fpagent.conf"
 install -D -m 644 -t "$root/usr/share/doc/fpagent" "$repo"/{README,CHANGELOG}.md
 # Messages name pages in docs/.

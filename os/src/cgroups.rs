@@ -25,7 +25,10 @@ const CGROUP2_MAGIC: i64 = 0x6367_7270;
 /// few more. This also limits a guest that broke out into QEMU.
 const DEFAULT_MAX_THREADS: &str = "1024";
 
-/// The group of the agent's own process within its unit: `DelegateSubgroup` in systemd.resource-control(5).
+/// The end of the name of the unit that holds the VMs, in place of the agent's `.service`.
+const UNIT_OF_VMS: &str = "-vms.service";
+/// The group of the agent's own process in a unit that also holds the VMs: `DelegateSubgroup` in
+/// systemd.resource-control(5).
 const OWN_SUBGROUP: &str = "agent";
 /// The weight of that group. All VMs together have 100.
 const OWN_WEIGHT: &str = "1000";
@@ -163,7 +166,7 @@ impl Cgroups {
     }
 
     /// Creates the agent's control group `name` below `parent`, a directory of cgroup v2. `None` stands for the group
-    /// that systemd has delegated to this process, or else for the root. Removes empty groups that an earlier agent has left there.
+    /// that systemd has delegated for the VMs, or else for the root. Removes empty groups that an earlier agent has left there.
     pub fn open(parent: Option<&Path>, name: &str) -> Self {
         let agent_group = mount_point()
             .map_err(NoCgroup::Mounts)
@@ -337,16 +340,27 @@ impl AgentCgroup {
     }
 }
 
-/// Returns the delegated group of the agent's unit, or else the root of cgroup v2. `name` is that of the agent's group.
+/// Returns the group that systemd has delegated for the VMs, or else the root of cgroup v2. `name` is that of the agent's
+/// group.
+///
+/// The VMs have a unit of their own. From version 258 on, systemd starts a process in the top group of its unit, and the
+/// kernel refuses that while groups below have controllers. So an agent whose own unit holds its VMs, as in release 0.6.0,
+/// cannot restart while one of them runs.
 fn default_parent(root: &Path, name: &str) -> PathBuf {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let Some(unit) = own_path(&own).and_then(delegated_unit) else {
+    let own = own_path(&own).unwrap_or_default();
+    let beside = unit_of_vms(own).map(|unit| root.join(unit));
+
+    let unit = if let Some(unit) = beside.filter(|unit| unit.exists()) {
+        unit
+    } else if let Some(unit) = delegated_unit(own).map(|unit| root.join(unit)) {
+        if let Err(error) = take_over_unit(&unit) {
+            tracing::warn!(%error, unit = %unit.display(), "cannot give the agent's control group priority over guests");
+        }
+        unit
+    } else {
         return root.to_owned();
     };
-    let unit = root.join(unit);
-    if let Err(error) = take_over_unit(&unit) {
-        tracing::warn!(%error, unit = %unit.display(), "cannot give the agent's control group priority over guests");
-    }
 
     // Agents of release 0.4.0 and earlier have their group in the root.
     let former = root.join(name);
@@ -355,6 +369,12 @@ fn default_parent(root: &Path, name: &str) -> PathBuf {
         remove_group(&former);
     }
     unit
+}
+
+/// Returns the group of the VMs' unit, if `own` is in a service. That group may not exist.
+fn unit_of_vms(own: &str) -> Option<String> {
+    let unit = delegated_unit(own).unwrap_or(own.trim_start_matches('/'));
+    Some(unit.strip_suffix(".service")?.to_owned() + UNIT_OF_VMS)
 }
 
 /// Returns the group of a systemd unit, if `own` is the subgroup that systemd creates for the agent.

@@ -195,3 +195,17 @@ fn only_the_subgroup_of_a_service_shows_a_delegation() {
         assert_eq!(delegated_unit(own), None, "{own}");
     }
 }
+
+#[test]
+fn the_vms_of_a_service_have_a_unit_beside_it() {
+    for own in [
+        "/system.slice/fpagent.service",
+        "/system.slice/fpagent.service/agent",
+    ] {
+        assert_eq!(
+            unit_of_vms(own).unwrap(),
+            "system.slice/fpagent-vms.service"
+        );
+    }
+    assert_eq!(unit_of_vms("/user.slice/session-1.scope"), None);
+}
