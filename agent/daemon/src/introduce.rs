@@ -177,7 +177,7 @@ fn capacity(node: &Node, problems: Vec<String>) -> Capacity {
         features: features::supported().clone(),
         nested: nested_offer(node),
         cpu_features: if node.cluster.state().has_feature(features::CPU_FEATURES) {
-            CpuFeatures::clone(&fitness.cpu_features)
+            fitness.cpu_features.all.clone()
         } else {
             CpuFeatures::default()
         },

@@ -102,23 +102,40 @@ fn emulation_module(mappings: &str) -> Option<PathBuf> {
     Some(PathBuf::from(&line[line.find('/')?..]))
 }
 
-/// Returns the options of a process without a machine, whose monitor is on its standard input and output.
-fn monitor_only(accelerator: Accelerator) -> Vec<&'static str> {
-    let options = "-machine none -nodefaults -no-user-config -display none -S -qmp stdio -accel";
-    options.split(' ').chain([accelerator.name()]).collect()
+/// Returns the options of a process without a guest, whose monitor is on its standard input and output.
+fn monitor_only(machine: &str, accelerator: Accelerator) -> Vec<&str> {
+    let options = "-nodefaults -no-user-config -display none -S -qmp stdio".split(' ');
+    options
+        .chain(["-machine", machine, "-accel", accelerator.name()])
+        .collect()
 }
 
 impl Program {
-    /// Returns all features that KVM and this binary offer to guests. Blocks for 0.1 s.
-    pub fn offered_cpu_features(&self) -> io::Result<Vec<String>> {
+    /// Returns all features that KVM and this binary offer to guests of a machine type, or else to new guests. An older type
+    /// keeps features that QEMU has hidden since, such as `arch-capabilities` on AMD. Blocks for 0.1 s.
+    pub fn offered_cpu_features(&self, machine: Option<&MachineType>) -> io::Result<Vec<String>> {
         let model = Accelerator::Kvm.best_cpu();
         let query = json!({"execute": QueryCpuModelExpansion::NAME, "arguments": QueryCpuModelExpansion::of(model)});
         let input = format!("{}\n{query}\n", json!({"execute": QmpCapabilities::NAME}));
+        let options = monitor_only(machine.map_or("none", MachineType::name), Accelerator::Kvm);
 
         // The greeting and two answers.
-        let Run { output, .. } = run(&self.path, &monitor_only(Accelerator::Kvm), &input, 3)?;
+        let Run { output, .. } = run(&self.path, &options, &input, 3)?;
         let answer: Answer<_> = serde_json::from_str(output.lines().last().unwrap_or_default())?;
         Ok(cpu_features::names(model, answer.value))
+    }
+
+    /// The oldest machine type that a snapshot can have, and that this binary still knows.
+    pub fn oldest_q35(&self) -> Option<MachineType> {
+        let oldest = [OLDEST_QEMU.0, OLDEST_QEMU.1];
+        let versions = self
+            .machines
+            .iter()
+            .filter_map(|name| Some((q35_version(name)?, name)));
+        let (_, name) = versions
+            .filter(|(version, _)| version[..] >= oldest[..])
+            .min()?;
+        MachineType::named(name)
     }
 }
 
@@ -126,7 +143,7 @@ impl Program {
 fn ask_qmp(path: &Path) -> Result<(Answers, String), QemuProblem> {
     let Run { output, mappings } = run(
         path,
-        &monitor_only(Accelerator::Tcg),
+        &monitor_only("none", Accelerator::Tcg),
         COMMANDS,
         OUTPUT_LINES,
     )

@@ -158,6 +158,7 @@ pub fn check_upgrade(
     let mut affected = Affected::find(state, by, |content| {
         (machines.is_empty() || machines.contains(&content.machine))
             && compatible::loads(version, &content.qemu_version, &content.machine)
+            && !hides_feature(version, content)
     });
     for vm in state
         .vms
@@ -187,6 +188,14 @@ pub fn check_upgrade(
         checks.push(Verdict::ok(found).named(Category::Snapshots.name()));
     }
     Ok(checks)
+}
+
+/// True if QEMU `version` would take `arch-capabilities` away from a guest on AMD. A few releases hide that feature from all
+/// machine types. Later ones give it back to the types that had it.
+fn hides_feature(version: &str, content: &Content) -> bool {
+    let needs = ["vendor=AuthenticAMD", "arch-capabilities"]
+        .map(|name| content.cpu_features.contains(name));
+    needs == [true; 2] && ["10.0.3", "10.0.4", "10.0.5", "10.1.0", "10.1.1"].contains(&version)
 }
 
 fn check_version(version: &str) -> Result<(), ApiError> {

@@ -6,7 +6,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use domain::{CpuFeatures, compatible};
+use domain::compatible;
 use parking_lot::{Mutex, RwLock};
 use qemu::{
     hardware::{Accelerator, MachineType},
@@ -18,7 +18,7 @@ use qemu::{
     program::{Program, QemuProblem},
 };
 
-use super::kvm_modules;
+use super::{kvm_modules, offered_features::OfferedFeatures};
 
 /// Properties of a process that decide which QEMU can load its state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Fitness {
     /// The processor: see [`domain::Capacity::processor`].
     pub processor: Arc<str>,
     /// What KVM offers to guests. Empty without KVM.
-    pub cpu_features: Arc<CpuFeatures>,
+    pub cpu_features: Arc<OfferedFeatures>,
 }
 
 impl Fitness {
@@ -87,7 +87,7 @@ pub struct HostFitness {
     tsc_khz: Option<u32>,
     processor: Arc<str>,
     /// What KVM offers with this QEMU.
-    cpu_features: Mutex<Option<(Arc<Program>, Arc<CpuFeatures>)>>,
+    cpu_features: Mutex<Option<(Arc<Program>, Arc<OfferedFeatures>)>>,
     /// Locked during a trial.
     passed_trial: tokio::sync::Mutex<Option<PassedTrial>>,
 }
@@ -141,17 +141,12 @@ impl HostFitness {
         }
     }
 
-    fn cpu_features(&self, program: &Arc<Program>) -> Arc<CpuFeatures> {
+    fn cpu_features(&self, program: &Arc<Program>) -> Arc<OfferedFeatures> {
         let mut known = self.cpu_features.lock();
         known.take_if(|(asked, _)| !Arc::ptr_eq(asked, program));
 
-        let (_, features) = known.get_or_insert_with(|| {
-            let names = program.offered_cpu_features().unwrap_or_else(|error| {
-                tracing::warn!(%error, "cannot ask which features KVM offers; snapshots will need a processor like this");
-                Vec::new()
-            });
-            (Arc::clone(program), Arc::new(names.iter().map(String::as_str).collect()))
-        });
+        let (_, features) = known
+            .get_or_insert_with(|| (Arc::clone(program), Arc::new(OfferedFeatures::of(program))));
         Arc::clone(features)
     }
 

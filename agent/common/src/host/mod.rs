@@ -6,6 +6,7 @@ pub mod devices;
 pub mod disk_limit;
 pub mod fitness;
 pub mod kvm_modules;
+pub mod offered_features;
 
 use std::{io, path::Path, sync::Arc};
 

@@ -104,7 +104,7 @@ pub(super) async fn capture(
         // The host has left out what it does not offer of the guest's model.
         let present = captured.hardware.cpu_features.present.split(',');
         content.cpu_features = present
-            .filter(|name| fitness.cpu_features.contains(name))
+            .filter(|name| fitness.cpu_features.all.contains(name))
             .collect();
     }
     Ok(content)

@@ -27,7 +27,7 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         && hardware.cpu_model == compatible::PORTABLE_CPU
         && state.has_feature(CPU_FEATURES)
     {
-        hardware.cpu_model = cpu_model::portable(&fitness.cpu_features);
+        hardware.cpu_model = cpu_model::portable(&fitness.cpu_features.all);
     }
 
     // Also without volumes, because a fork may get some.
@@ -233,10 +233,15 @@ pub fn snapshot_hardware(
         });
     }
 
+    let machine = machine_type(&content.machine, program)?;
     let accelerator = match content.accelerator {
         Accelerator::Kvm => {
             fitness.kvm.clone().map_err(Incompatible::Kvm)?;
-            check_processor(content, fitness)?;
+            let offered =
+                fitness
+                    .cpu_features
+                    .for_snapshot(program, &machine, &content.cpu_features);
+            check_processor(content, fitness, &offered)?;
             hardware::Accelerator::Kvm
         }
         Accelerator::Tcg => hardware::Accelerator::Tcg,
@@ -244,7 +249,6 @@ pub fn snapshot_hardware(
     };
 
     check_nested(spec, accelerator, fitness)?;
-    let machine = machine_type(&content.machine, program)?;
 
     let devices: Vec<_> = content
         .devices
@@ -257,15 +261,19 @@ pub fn snapshot_hardware(
         machine,
         accelerator,
         cpu_model: content.cpu_model.clone(),
-        cpu_features: guest_features(&content.cpu_features, &fitness.cpu_features),
+        cpu_features: guest_features(&content.cpu_features, &fitness.cpu_features.all),
         cpus: spec.max_cpus(),
         memory_bytes: ram_bytes(spec),
         devices,
     })
 }
 
-fn check_processor(content: &Content, fitness: &Fitness) -> Result<(), Incompatible> {
-    match compatible::processor_misfit(content, &fitness.processor, &fitness.cpu_features) {
+fn check_processor(
+    content: &Content,
+    fitness: &Fitness,
+    offered: &CpuFeatures,
+) -> Result<(), Incompatible> {
+    match compatible::processor_misfit(content, &fitness.processor, offered) {
         None => Ok(()),
         Some(Misfit::Lacks(features)) => Err(Incompatible::CpuFeatures(features)),
         Some(Misfit::OtherProcessor) => Err(Incompatible::Processor {

@@ -61,7 +61,7 @@ impl Profile {
             boot_size: launch.boot_size,
             qemu: fitness.qemu_version().to_owned(),
             processor: fitness.processor.to_string(),
-            cpu_features: Vec::from_iter(fitness.cpu_features.names()).join(","),
+            cpu_features: Vec::from_iter(fitness.cpu_features.all.names()).join(","),
         })
     }
 
