@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 12] = [
+const SOURCES: [&str; 13] = [
     "preload/start.c",
     "preload/zygote.c",
     "preload/confinement.c",
@@ -22,6 +22,7 @@ const SOURCES: [&str; 12] = [
     "preload/hand_over.c",
     "preload/huge_pages.c",
     "preload/kvm_clocks.c",
+    "preload/kvm_first_run.c",
 ];
 const INCLUDES: [&str; 2] = ["preload/library.h", "preload/allowed_calls.h"];
 

@@ -52,6 +52,8 @@ int ioctl(int fd, unsigned long request, ...)
     uint32_t number = request;
     if (number == KVM_SET_MSRS)
         prepare_tsc(fd, argument);
+    if (number == KVM_RUN)
+        prepare_first_run(fd);
 
     int result = syscall(SYS_ioctl, fd, request, argument);
 

@@ -32,6 +32,9 @@ void note_guest_runs(void);
 /* kvm_clocks.c: makes QEMU read this kvmclock until the guest runs. */
 void freeze_clock(uint64_t nanoseconds);
 
+/* kvm_first_run.c: called by the thread of a virtual processor before each of its runs. */
+void prepare_first_run(int vcpu);
+
 /* loans.c: replaces the lent files. `names` has a text for each of them. Returns an error number. */
 int replace_loans(const char *names, size_t length, const int *files, size_t count);
 

@@ -61,6 +61,7 @@ fn the_library_maps_seals_and_frees_memory() {
         "hand_over.c",
         "huge_pages.c",
         "kvm_clocks.c",
+        "kvm_first_run.c",
         "loans.c",
         "write_tracking.c",
     ]);
