@@ -1,5 +1,6 @@
 """Images in the user's own Docker."""
 
+import logging
 import shutil
 import subprocess
 from dataclasses import dataclass
@@ -8,13 +9,21 @@ from typing import IO
 from ._results import BuildError
 
 _QUERY_SECONDS = 120
+_PLATFORM = "linux/amd64"
 
 
 @dataclass(frozen=True)
 class LocalImage:
     name: str
     id: str
-    may_be_in_registry: bool
+
+    @property
+    def is_pinned(self) -> bool:
+        """True if the name has a digest, so that a registry can only have the same content.
+
+        Docker cannot tell whether it has built an image or pulled it: its containerd store gives a digest to both.
+        """
+        return "@" in self.name
 
     def save(self, file: IO[bytes]) -> None:
         saved = subprocess.run(["docker", "image", "save", self.id], stdout=file, stderr=subprocess.PIPE, text=True)
@@ -26,10 +35,14 @@ def find(name: str) -> LocalImage | None:
     """Returns None also if no Docker runs."""
     if not shutil.which("docker"):
         return None
-    command = ["docker", "image", "inspect", "--format", "{{.Id}} {{len .RepoDigests}}", "--", name]
+    command = ["docker", "image", "inspect", "--format", "{{.Id}} {{.Os}}/{{.Architecture}}", "--", name]
     found = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_QUERY_SECONDS)
     if found.returncode:
         return None
 
-    image_id, digests = found.stdout.split()
-    return LocalImage(name, image_id.removeprefix("sha256:"), digests != "0")
+    image_id, platform = found.stdout.split()
+    if platform != _PLATFORM:
+        logging.getLogger("forkypig").warning(
+            "your Docker has %s for %s, so the image for %s comes from its registry", name, platform, _PLATFORM)
+        return None
+    return LocalImage(name, image_id.removeprefix("sha256:"))

@@ -165,7 +165,7 @@ async def build(
     ))
 
     local = {image for name in inputs.sources.images if (image := await asyncio.to_thread(_local_images.find, name))}
-    sent = {image for image in local if not image.may_be_in_registry}
+    sent = {image for image in local if not image.is_pinned}
     while True:
         try:
             return await _attempt(api, create, start, inputs.sources, sent, progress)

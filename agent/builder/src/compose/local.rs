@@ -1,4 +1,4 @@
-//! Finds images that only the user's own Docker has.
+//! Finds images in the user's own Docker.
 
 use std::process::Stdio;
 
@@ -11,16 +11,26 @@ use crate::{
     work::{Work, refused},
 };
 
-/// Takes an image from its registry, unless the user's Docker has built it, or only that Docker has it.
+/// The platform of all guests.
+const PLATFORM: &str = "linux/amd64";
+
+/// Takes an image from the user's Docker if that has it, as Compose does. Docker cannot tell whether it has built an image or
+/// pulled it: its containerd store gives a digest to both.
 pub(super) async fn find(name: &str, pull: &Pull) -> Result<Container, Failure> {
-    let digests = docker(
-        &["inspect", "--format", "{{len .RepoDigests}}", name],
-        Stdio::piped(),
-    )
-    .await;
-    if !digests.as_ref().is_ok_and(|count| count.trim() == "0") {
+    let format = "{{.Os}}/{{.Architecture}}";
+    let platform = docker(&["inspect", "--format", format, name], Stdio::piped()).await;
+    let platform = platform.as_deref().map(str::trim).ok();
+    if let Some(other) = platform.filter(|platform| *platform != PLATFORM) {
+        eprintln!(
+            "warning: your Docker has {name} for {other}, so the image for {PLATFORM} comes from its registry"
+        );
+    }
+
+    // A digest names the same content in both places, and the registry's layers may be in the cluster already.
+    let is_local = platform == Some(PLATFORM);
+    if !is_local || name.contains('@') {
         let found = Container::find(&Location::Registry(name.to_owned()), pull.clone()).await;
-        if found.is_ok() || digests.is_err() {
+        if found.is_ok() || !is_local {
             return found;
         }
     }
