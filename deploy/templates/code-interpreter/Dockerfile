@@ -3,6 +3,8 @@
 FROM python:3.13
 RUN command -v sudo || (apt-get update && apt-get install -y --no-install-recommends sudo)
 RUN useradd -m -s /bin/bash user && echo 'user ALL=(ALL) NOPASSWD:ALL' >/etc/sudoers.d/user
+# The server recognizes a fork by this file, which the guest agent fills only if it exists.
+RUN touch /etc/machine-id
 COPY requirements.txt /opt/interpreter/
 RUN python -m pip install --no-cache-dir --disable-pip-version-check -r /opt/interpreter/requirements.txt \
     && python -m bash_kernel.install && deno jupyter --install

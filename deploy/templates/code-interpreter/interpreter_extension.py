@@ -3,10 +3,6 @@
 # mypy: disable-error-code="import"
 
 import json
-import os
-import random
-import ssl
-import sys
 from typing import Any
 
 from IPython.core.formatters import BaseFormatter
@@ -53,13 +49,3 @@ def load_ipython_extension(shell: Any) -> None:
 
     # Matplotlib's inline backend removes all formatters of Figure when it starts, but not those of the base class.
     charts.for_type_by_name("matplotlib.figure", "FigureBase", chart_description)
-
-    def reseed(_: object) -> None:
-        """Runs before the first cell, because all sandboxes inherit the generators of the template's kernel."""
-        shell.events.unregister("pre_run_cell", reseed)
-        random.seed()
-        ssl.RAND_add(os.urandom(32), 32)
-        if "numpy.random" in sys.modules:
-            sys.modules["numpy.random"].seed()
-
-    shell.events.register("pre_run_cell", reseed)

@@ -29,10 +29,36 @@ START_TIMEOUT_SECONDS = 180
 FLUSH_TIMEOUT_SECONDS = 30
 # The guest agent stores the `envs` of Sandbox.create in this file.
 SANDBOX_VARIABLES = Path("/etc/forkypig/sandbox-environment.json")
+# Each fork gets a new one.
+MACHINE_ID = Path("/etc/machine-id")
 EXTENSION = str(Path(__file__).with_name("interpreter_extension.py"))
 
 ALIASES = {"js": "javascript", "ts": "typescript"}
 KERNELS = {"python": "python3", "bash": "bash", "javascript": "deno", "typescript": "deno"}
+# For each kernel, code that gives it new random numbers, and defines no names. Deno cannot reseed, so it asks Linux.
+RESEEDING = {
+    "python3": """exec('''import os, random, ssl, sys
+random.seed()
+ssl.RAND_add(os.urandom(32), 32)
+if "numpy.random" in sys.modules:
+    sys.modules["numpy.random"].seed()''', {})""",
+    "bash": "RANDOM=$SRANDOM",
+    "deno": """{
+        const linux = Deno.openSync("/dev/urandom");
+        crypto.getRandomValues = (all) => {
+            linux.readSync(new Uint8Array(all.buffer, all.byteOffset, all.byteLength));
+            return all;
+        };
+        crypto.randomUUID = () => Deno.readTextFileSync("/proc/sys/kernel/random/uuid").trim();
+        let words = new BigUint64Array(1024), left = 0;
+        Math.random = () => {
+            if (!left) left = crypto.getRandomValues(words).length;
+            return Number(words[--left] >> 11n) / 2 ** 53;
+        };
+        globalThis[Symbol.for("forkypig.random")]?.close();
+        globalThis[Symbol.for("forkypig.random")] = linux;
+    }""",
+}
 FORMATS = {
     "text/plain": "text",
     "text/html": "html",
@@ -109,6 +135,8 @@ class Context:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # The variables that this server has set in the kernel.
     variables: dict[str, str] = field(default_factory=dict)
+    # The machine in which the kernel has got its random numbers.
+    machine: str = ""
     manager: Any = None
     client: Any = None
     pending_stops: int = 0
@@ -134,6 +162,7 @@ class Context:
         async with self.lock:
             await self._ensure_kernel()
             try:
+                await self._reseed_after_fork()
                 await self._set_variables(sandbox_variables() | variables)
                 await self._run(code, emit)
                 if emit and KERNELS[self.language] == "deno":
@@ -148,6 +177,7 @@ class Context:
             return
         await self._end_kernel()
         try:
+            self.machine = MACHINE_ID.read_text()
             self.manager = AsyncKernelManager(kernel_name=KERNELS[self.language])
             await self.manager.start_kernel(cwd=self.cwd, env=os.environ | {"DENO_NO_UPDATE_CHECK": "1"})
             self.client = self.manager.client()
@@ -171,6 +201,12 @@ class Context:
             client.stop_channels()
         if manager and manager.has_kernel:
             await asyncio.shield(manager.shutdown_kernel(now=True))
+
+    async def _reseed_after_fork(self) -> None:
+        """All forks of a template or a sandbox inherit the generators of its kernels."""
+        if (machine := MACHINE_ID.read_text()) != self.machine:
+            await self._run(RESEEDING[KERNELS[self.language]])
+            self.machine = machine
 
     async def _set_variables(self, wanted: dict[str, str]) -> None:
         """Sends only the differences, so that variables which the user's code has set keep their values."""
@@ -305,7 +341,7 @@ async def application() -> Any:
     # The template's snapshot is taken when the port opens, so sandboxes start with these imports done.
     imports = "[*map(__import__, ['pandas', 'matplotlib.pyplot', 'e2b_charts'])]"
     await server.default_context("python").execute(imports, {})
-    # Deno cannot reseed its random numbers, so its kernel starts at the first use.
+    # Its kernel starts at the first use.
     server.default_context("javascript")
     app = web.Application(client_max_size=MAX_REQUEST_BYTES)
     app.add_routes([
