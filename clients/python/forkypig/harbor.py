@@ -9,6 +9,7 @@ import shlex
 import shutil
 import tarfile
 import tempfile
+from importlib.metadata import version
 from pathlib import Path
 from typing import IO, Any
 
@@ -31,6 +32,8 @@ from ._trials import Trial
 
 _IDLE_COMMAND = ["sh", "-c", "sleep infinity"]
 _DEFAULT_CPUS = 2
+_HOST_VARIABLES_WIN = tuple(map(int, version("harbor").split(".")[:2])) >= (0, 31)
+"""Whether Harbor's own Docker environment prefers the host's variables to the task's in Compose files."""
 _DEFAULT_MEMORY_MIB = 2048
 _SIDECARS_MIB = 1024
 """Memory for Docker and the other services, beside that of the task's main service."""
@@ -150,7 +153,8 @@ class Environment(BaseEnvironment):
             main_image_name="harbor-main", context_dir=str(self.environment_dir.resolve()), prebuilt_image_name=image,
             cpus=common["cpus"], memory=f"{self._effective_memory_mb or _DEFAULT_MEMORY_MIB}M",
         )
-        environment = os.environ | self._startup_env() | of_harbor.to_env_dict()
+        environment = self._startup_env() | os.environ if _HOST_VARIABLES_WIN else os.environ | self._startup_env()
+        environment |= of_harbor.to_env_dict()
         environment |= legacy_log_mount_env_vars(log_mounts, host_value="target")
         environment |= legacy_log_mount_env_vars(self._host_mounts, host_value="source")
         return Compose(

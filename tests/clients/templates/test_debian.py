@@ -7,6 +7,9 @@ def test_sudo_and_the_path_of_login_shells(image, build):
         said = box.commands.run("whoami; sudo whoami; echo ${PATH%%:*}; ls /made .bashrc; touch /usr/local/bin/own")
         assert said.stdout.split() == ["user", "root", "/opt/tools", ".bashrc", "/made"]
 
+        # Harbor's adapter for E2B installs Docker's package, and expects its service to run.
+        assert "Server:" in box.commands.run("docker version", user="root").stdout
+
 
 def test_failed_packages_are_tried_again_and_other_steps_stay_cached(image, build):
     """The image's apt has no sources."""

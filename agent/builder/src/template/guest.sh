@@ -187,6 +187,34 @@ configure() { # FILE TEXT FILE TEXT [FOLDER_TO_OPEN...]
     sync
 }
 
+# Starts Docker if its package has enabled its service, as systemd does at E2B.
+start_docker() {
+    [ -L /etc/systemd/system/multi-user.target.wants/docker.service ] && has dockerd || return 0
+    ! docker version >/dev/null 2>&1 || return 0
+
+    echo "starting Docker"
+    rm -f /run/docker.pid
+    # Docker could start containerd itself, but gives it only 15 seconds. On a busy host that is too few.
+    setsid containerd </dev/null >/var/log/containerd.log 2>&1 &
+    if while_alive $! ctr version; then
+        setsid dockerd --containerd /run/containerd/containerd.sock </dev/null >/var/log/docker.log 2>&1 &
+        ! while_alive $! docker version || return 0
+    fi
+    echo "warning: Docker does not start: $(tail -qn 3 /var/log/containerd.log /var/log/docker.log 2>/dev/null)"
+}
+
+# Repeats a command until it succeeds. Fails when the process has ended, or after 300 attempts.
+while_alive() { # PID COMMAND...
+    local pid="$1"
+    shift
+    for _ in $(seq 300); do
+        ! "$@" >/dev/null 2>&1 || return 0
+        kill -0 "$pid" 2>/dev/null || break
+        sleep 1
+    done
+    return 1
+}
+
 # Writes the file in which programs for E2B find their template.
 identify() { # TEMPLATE BUILD
     printf 'ENV_ID=%s\nTEMPLATE_ID=%s\nBUILD_ID=%s\n' "$1" "$1" "$2" >/.e2b

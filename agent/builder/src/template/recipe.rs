@@ -255,8 +255,12 @@ impl<'a> Recipe<'a> {
             configure.extend(OPEN_FOLDERS);
         }
         steps
-            .step(json!(configure), async |machine| {
+            .step(json!([configure, "start_docker"]), async |machine| {
                 machine.run(script(&configure)).await?;
+                // A start command may start Docker itself, and would fail beside another one.
+                if start.command.is_empty() {
+                    machine.run(script(&["start_docker"])).await?;
+                }
                 start.run(machine).await
             })
             .await?;
