@@ -61,15 +61,16 @@ if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools git:git ip:iproute2 jq:jq ssh-keyscan:openssh-client strace:strace)
 fi
 if [ "$with_linters" = 1 ]; then needed+=(flake8:flake8 mypy:mypy shellcheck:shellcheck); fi
-if [ "$with_release" = 1 ]; then
-    needed+=(buildah:buildah mmdebstrap:mmdebstrap /usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring)
+if [ "$with_release" = 1 ]; then needed+=(buildah:buildah); fi
+if [ "$with_all_tests" = 1 ] || [ "$with_release" = 1 ]; then
+    needed+=(mmdebstrap:mmdebstrap /usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring)
 fi
 if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
     python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        mmdebstrap:mmdebstrap nft:nftables rsync:rsync runc:runc sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
+        nft:nftables rsync:rsync runc:runc sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
     # Ubuntu has Chromium only as a snap.

@@ -39,9 +39,10 @@ make_base() { # ROOT
     if [ ! -s "$archive" ]; then
         site=$(mirror bookworm)
         say "installing Debian with $packages"
-        # Without the hook, apt would install Perl to merge /usr.
+        # Without the hook, apt would install Perl to merge /usr. Ubuntu's apt does not trust Debian's keys by itself.
         mmdebstrap --quiet --variant=minbase --include="${packages// /,}" --dpkgopt=force-unsafe-io \
-            --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr bookworm "$root" "deb $site bookworm main" </dev/null
+            --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr bookworm "$root" \
+            "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $site bookworm main" </dev/null
         rm "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
         slim "$root"
         tar -c --zstd --numeric-owner --sort=name -f "$work/base.tar.zst" -C "$root" .
