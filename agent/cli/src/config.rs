@@ -25,7 +25,7 @@ const LONGEST: u64 = 64 << 10;
 /// The subcommand that takes these options.
 const RUN: &str = "run";
 /// Options that are allowed on the command line only: they are needed before the file can be read.
-const TYPED: [&str; 2] = ["data-dir", "config"];
+const TYPED: [&str; 3] = ["data-dir", "config", "defaults"];
 
 /// Reasons why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -162,10 +162,18 @@ fn plain(value: &str) -> Result<&str, &'static str> {
     Ok(value[..comment.unwrap_or(value.len())].trim_end())
 }
 
-/// Parses the command line `line`, and adds the options from the file at `path`.
+/// Parses the command line `line`, and adds the options from files. Earlier files take precedence.
 ///
-/// # Errors The file cannot be read, or one of its lines has an unknown option or an invalid value.
-pub fn load(line: &[OsString], path: &Path) -> Result<RunOptions, ConfigError> {
+/// # Errors A file cannot be read, or one of its lines has an unknown option or an invalid value.
+pub fn load(line: &[OsString], paths: &[&Path]) -> Result<RunOptions, ConfigError> {
+    let mut line = line.to_vec();
+    for path in paths {
+        line = extend(&line, &read(path)?)?;
+    }
+    options_of(line)
+}
+
+fn read(path: &Path) -> Result<String, ConfigError> {
     let read = File::open(path).and_then(|open| {
         let mut bytes = Vec::new();
         let length = open.take(LONGEST + 1).read_to_end(&mut bytes)?;
@@ -182,13 +190,18 @@ pub fn load(line: &[OsString], path: &Path) -> Result<RunOptions, ConfigError> {
         source,
     })?;
     // Characters that are not UTF-8 are no problem in comments.
-    complete(line, &String::from_utf8_lossy(&text))
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 /// Parses the command line `line`, and adds the options from `text`, the content of a configuration file.
 ///
 /// # Errors As [`load`].
 pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError> {
+    options_of(extend(line, text)?)
+}
+
+/// Appends the options in `text` that `line` and the environment lack.
+fn extend(line: &[OsString], text: &str) -> Result<Vec<OsString>, ConfigError> {
     let settings = parse(text)?;
     let command = Cli::command();
     let typed = command.clone().try_get_matches_from(line)?;
@@ -230,8 +243,11 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
             return Err(at_line(number, problem.trim_start_matches("error: ")));
         }
     }
+    Ok(line)
+}
 
-    let parsed = Cli::from_arg_matches(&command.try_get_matches_from(line)?)?;
+fn options_of(line: Vec<OsString>) -> Result<RunOptions, ConfigError> {
+    let parsed = Cli::from_arg_matches(&Cli::command().try_get_matches_from(line)?)?;
     match parsed.command {
         CliCommand::Run(options) => Ok(*options),
         _ => Err(Cli::command()
@@ -286,6 +302,17 @@ mod tests {
     }
 
     #[test]
+    fn defaults_fill_in_only_what_the_settings_lack() {
+        let folder = tempfile::tempdir().unwrap();
+        let [settings, defaults] = ["settings", "defaults"].map(|name| folder.path().join(name));
+        std::fs::write(&settings, "\u{feff}ready-forks = 3\r\n").unwrap();
+        std::fs::write(&defaults, "ready-forks = 5\nqemu = /q\n").unwrap();
+
+        let options = load(&line(""), &[&settings, &defaults]).unwrap();
+        assert_eq!((options.ready_forks, &*options.qemu), (3, Path::new("/q")));
+    }
+
+    #[test]
     fn a_file_means_the_same_however_it_is_written() {
         let plain = "qemu = /a b#c\nlog-format = json\nready-forks = 3\n";
         let quoted =
@@ -306,7 +333,7 @@ mod tests {
             &utf16,
         ] {
             std::fs::write(&path, bytes).unwrap();
-            let options = load(&line(""), &path).unwrap();
+            let options = load(&line(""), &[&path]).unwrap();
             assert_eq!(options.qemu, Path::new("/a b#c"));
             assert_eq!(options.log_format, common::options::LogFormat::Json);
             assert_eq!(options.ready_forks, 3);
@@ -399,15 +426,15 @@ mod tests {
     fn a_file_of_settings_is_one_and_not_too_long() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("settings");
-        let missing = load(&line(""), &path).unwrap_err();
+        let missing = load(&line(""), &[&path]).unwrap_err();
         assert!(missing.to_string().contains("cannot be read"), "{missing}");
         std::fs::write(&path, "#".repeat(LONGEST as usize + 1)).unwrap();
         assert!(matches!(
-            load(&line(""), &path),
+            load(&line(""), &[&path]),
             Err(ConfigError::File { .. })
         ));
         std::fs::write(&path, "log-format = json\n").unwrap();
-        let options = load(&line(""), &path).unwrap();
+        let options = load(&line(""), &[&path]).unwrap();
         assert_eq!(options.log_format, common::options::LogFormat::Json);
     }
 }

@@ -26,6 +26,7 @@ use std::process::ExitCode;
 use tokio::runtime::Builder;
 
 use self::args::{CliCommand, Global};
+pub use self::commands::join_at_start::join_at_start;
 
 /// Runs a command that is neither the daemon nor one of its helpers.
 pub fn run_client(global: Global, command: CliCommand) -> ExitCode {

@@ -1,6 +1,9 @@
 //! The options of `fpagent run`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::{Args, ValueEnum};
 use egress::upstream::UpstreamProxy;
@@ -149,6 +152,13 @@ pub struct RunOptions {
     /// advertised its listen address advertises the new listen address.
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
+    /// A file with a join token. While the file exists, the agent joins at each start if it is not a member, also after it
+    /// has left or was removed, and follows a change of the host's IP address.
+    #[arg(long, value_name = "FILE")]
+    pub join_token_file: Option<PathBuf>,
+    /// Name of the node, if it joins with --join-token-file [default: the host's name, with a random suffix].
+    #[arg(long, value_name = "NAME")]
+    pub join_name: Option<String>,
     /// Current address of another node, which is given by name or number. Needed once, on one node, when all nodes of a
     /// cluster have new addresses.
     #[arg(long, value_name = "NODE=HOST:PORT", value_delimiter = ',', value_parser = peer)]
@@ -163,6 +173,9 @@ pub struct RunOptions {
     /// a comment. Options on the command line take precedence.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Like --config, for the options that nothing else sets.
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub defaults: Option<PathBuf>,
     /// Format of log lines. RUST_LOG selects which lines are written.
     #[arg(long, value_enum, default_value_t)]
     pub log_format: LogFormat,
@@ -328,4 +341,11 @@ pub struct RunOptions {
     // negative.
     #[arg(long, value_name = "UID", default_value_t = 1_879_048_192, value_parser = clap::value_parser!(u32).range(65_536..=2_147_418_112))]
     pub vm_uid_base: u32,
+}
+
+impl RunOptions {
+    /// The file with the join token, if it exists.
+    pub fn present_token_file(&self) -> Option<&Path> {
+        self.join_token_file.as_deref().filter(|file| file.exists())
+    }
 }

@@ -98,6 +98,8 @@ pub struct Settings {
     pub offers_nested: bool,
     /// Whether QEMU processes can be copies of a zygote.
     pub has_zygotes: bool,
+    /// Whether the agent has a token with which it joins again after its node has left.
+    pub joins_by_itself: bool,
     /// Start time of the agent.
     pub started_at: SystemTime,
 }

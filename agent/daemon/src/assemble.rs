@@ -395,6 +395,7 @@ fn node_settings(options: &RunOptions) -> Settings {
         templates_on_all_nodes: options.templates_on_all_nodes,
         offers_nested: options.nested == options::Switch::On,
         has_zygotes: options.zygotes == options::Switch::On,
+        joins_by_itself: options.present_token_file().is_some(),
         started_at: SystemTime::now(),
     }
 }

@@ -88,12 +88,20 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
 
     let mut agent = Agent::start(&options, &data, local, &threads).await?;
     systemd::serving(&agent.node, &threads.calls);
+    let was_leaving = removal::is_announced(&agent.node);
     let fatal = agent.node.cluster.raft.failed();
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
         reported_by = removal::learned(&agent.node) => {
-            Err(anyhow::anyhow!(removal::depart(&agent.node, &data, reported_by).await))
+            let report = removal::depart(&agent.node, &data, reported_by).await;
+            // A restart would join again, on a host that is about to be switched off. So this must not look like a failure.
+            if agent.node.settings.joins_by_itself && !was_leaving && removal::is_announced(&agent.node) {
+                tracing::warn!("{report}");
+                Ok(())
+            } else {
+                Err(anyhow::anyhow!(report))
+            }
         }
         never = log.report_losses(&agent.node.cluster) => match never {},
         reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),

@@ -1,6 +1,6 @@
 //! Makes this node a running member of its cluster: opens its log, and connects it to the other nodes.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use anyhow::Context as _;
 use common::{
@@ -60,6 +60,8 @@ pub(super) async fn open_cluster(
 
     let tokens = Arc::new(StoredTokens {
         published: raft.published(),
+        first_log_end: raft.status().last_log,
+        raft: raft.clone(),
         clock: Arc::clone(&clock),
     });
     let tls = ServerTls::new(
@@ -81,10 +83,18 @@ pub(super) async fn open_cluster(
 }
 
 /// Looks up join tokens in the replicated state.
-#[derive(Debug)]
 struct StoredTokens {
     published: watch::Receiver<Published>,
+    /// The last index of the log at the agent's start. The state includes it only once there is a leader again.
+    first_log_end: u64,
+    raft: raft::node::Handle,
     clock: Arc<Clock>,
+}
+
+impl fmt::Debug for StoredTokens {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("StoredTokens").finish_non_exhaustive()
+    }
 }
 
 impl TokenLookup for StoredTokens {
@@ -95,6 +105,11 @@ impl TokenLookup for StoredTokens {
             .tokens
             .values()
             .any(|token| token.key_hash == *key_hash && token.expires_at > now)
+    }
+
+    fn may_be_behind(&self) -> bool {
+        let status = self.raft.status();
+        !status.quorum_ok || status.applied < self.first_log_end.min(status.last_log)
     }
 }
 

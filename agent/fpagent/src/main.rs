@@ -69,16 +69,23 @@ fn unset_empty_variables() -> io::Result<()> {
         .exec())
 }
 
-fn run_daemon(options: RunOptions) -> ExitCode {
-    let Some(file) = &options.config else {
-        return exit_code(agent::run(options));
-    };
+fn run_daemon(typed: RunOptions) -> ExitCode {
+    let line = Vec::from_iter(env::args_os());
+    let files = Vec::from_iter(
+        [&typed.config, &typed.defaults]
+            .into_iter()
+            .filter_map(Option::as_deref),
+    );
+    let options = cli::config::load(&line, &files).map_err(|error| chain(&error));
 
-    let line: Vec<_> = env::args_os().collect();
-    match cli::config::load(&line, file) {
+    let prepared = options.and_then(|mut options| {
+        cli::join_at_start(&mut options).map_err(|failure| failure.message().to_owned())?;
+        Ok(options)
+    });
+    match prepared {
         Ok(options) => exit_code(agent::run(options)),
-        Err(error) => {
-            say(format_args!("fpagent: {}", chain(&error)));
+        Err(problem) => {
+            say(format_args!("fpagent: {problem}"));
             ExitCode::from(WRONG_USAGE)
         }
     }

@@ -5,6 +5,7 @@
 
 mod keeping;
 mod prepare;
+mod succession;
 
 pub use prepare::{Prepared, Reserved};
 
@@ -35,6 +36,10 @@ use super::{
 
 const IDENTITY: &str = "identity.json";
 const REMOVED: &str = "removed.json";
+/// Marks a node that has joined by itself with an ephemeral token. deploy/package/fpagent.service looks for it.
+const EPHEMERAL: &str = "ephemeral";
+/// The beginning of the name of a directory with the files of a removed node.
+const KEPT: &str = "removed-";
 const PREPARING: &str = ".preparing";
 const CERTS: &str = "certs";
 /// Time to wait for the lock of a directory that another process uses.
@@ -115,6 +120,9 @@ struct StoredRemoval {
     version: u32,
     /// The time at which the node learned that it was removed.
     removed_at: String,
+    /// True if the node is known to have held nothing that the cluster lacks.
+    #[serde(default)]
+    is_dispensable: bool,
 }
 
 /// The content of `identity.json`.
@@ -293,32 +301,42 @@ impl DataDir {
         })
     }
 
-    /// Records that the node was removed from its cluster. It cannot be loaded any more.
-    pub fn mark_removed(&self) -> Result<(), TrustError> {
+    /// Records that the node was removed from its cluster. It cannot be loaded any more. If it `is_dispensable`, a
+    /// successor may delete its files.
+    pub fn mark_removed(&self, is_dispensable: bool) -> Result<(), TrustError> {
         let stored = StoredRemoval {
             version: 1,
             removed_at: Timestamp::from(SystemTime::now()).to_string(),
+            is_dispensable,
         };
         write_json(&self.root.join(REMOVED), &stored)
     }
 
-    fn check_removed(&self, identity: &Identity) -> Result<(), TrustError> {
+    /// True if the directory has the files of a removed node, or the rest of them.
+    pub fn is_removed(&self) -> bool {
+        self.root.join(REMOVED).exists()
+    }
+
+    fn removal(&self) -> Result<Option<StoredRemoval>, TrustError> {
         let path = self.root.join(REMOVED);
         let content = match files::read(&path) {
             Err(TrustError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                return Ok(());
+                return Ok(None);
             }
             read => read?,
         };
-        let stored: StoredRemoval =
-            serde_json::from_slice(&content).map_err(|error| TrustError::Damaged {
-                path,
-                problem: error.to_string(),
-            })?;
+        serde_json::from_slice(&content)
+            .map_err(|error| TrustError::damaged(&path, error.to_string()))
+    }
+
+    fn check_removed(&self, identity: &Identity) -> Result<(), TrustError> {
+        let Some(removal) = self.removal()? else {
+            return Ok(());
+        };
         Err(TrustError::Removed {
             path: self.root.clone(),
             name: identity.name.clone(),
-            at: stored.removed_at,
+            at: removal.removed_at,
         })
     }
 
@@ -377,7 +395,10 @@ impl DataDir {
                 .file_name()
                 .to_string_lossy()
                 .into_owned();
-            let ours = name == "lost+found" || name == PREPARING || (interrupted && name == CERTS);
+            let ours = outlives_node(&name)
+                || name == PREPARING
+                || name == EPHEMERAL
+                || (interrupted && name == CERTS);
             let is_disk_for_log = name == "raft" && is_unused(&self.root.join(&name));
             if !ours && !is_disk_for_log {
                 return Ok(Some(name));
@@ -385,6 +406,11 @@ impl DataDir {
         }
         Ok(None)
     }
+}
+
+/// True for an entry of the data directory that belongs to no node, or to an earlier one.
+fn outlives_node(name: &str) -> bool {
+    name == "lost+found" || name.starts_with(KEPT)
 }
 
 /// True if a directory is missing, or as empty as a new file system.

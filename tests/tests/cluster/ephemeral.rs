@@ -1,5 +1,7 @@
 //! Nodes that join with a reusable token, never vote, and leave or die.
 
+use std::fs;
+
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
@@ -128,4 +130,109 @@ fn a_dead_node_is_removed_once_it_holds_no_last_copy() -> anyhow::Result<()> {
     wait_for("the removal", TIMEOUT, || {
         Ok((items(&cluster, "node")?.len() == 2).then_some(()))
     })
+}
+
+#[test]
+fn a_host_with_a_token_joins_at_each_start_unless_it_is_a_member() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_minimal(1)?;
+    let created = json(&cluster, "token create --ephemeral")?;
+    let file = cluster.folder().join("token");
+    let token = created["token"].as_str().context("no token")?;
+    fs::write(&file, format!("\u{feff}# spot hosts\r\n\r\n{token}\r\n"))?;
+
+    let mut spot = cluster.newcomer("spot")?;
+    let listen = spot.listen.clone();
+    spot.set_options(&[
+        "--join-token-file",
+        &file.to_string_lossy(),
+        "--join-name",
+        "spot",
+        "--listen",
+        &listen,
+    ]);
+    let number = |cluster: &Cluster| anyhow::Ok(json(cluster, "node show spot")?["id"].clone());
+
+    // It waits for the cluster.
+    cluster.node_mut(1).kill()?;
+    spot.start()?;
+    wait_for("an attempt", TIMEOUT, || {
+        Ok(spot.log_text().contains("keeps trying").then_some(()))
+    })?;
+    cluster.node_mut(1).start()?;
+    spot.wait_answers()?;
+    cluster.agents.push(spot);
+    cluster.wait_online(2)?;
+    let first = number(&cluster)?;
+
+    fp(&cluster, "vm create web --image minimal --node spot --wait")?;
+    fp(&cluster, "node leave spot")?;
+    cluster.node_mut(2).wait_end()?;
+    cluster.node_mut(2).start()?;
+    cluster.wait_online(2)?;
+    assert_ne!(number(&cluster)?, first);
+    continues(&cluster, "web")?;
+
+    // The files of an abandoned VM stay.
+    let lost = json(
+        &cluster,
+        "vm create lost --image minimal --node spot --wait",
+    )?;
+    cluster.node_mut(2).kill()?;
+    fp(&cluster, "node rm --force spot")?;
+    cluster.node_mut(2).start()?;
+    cluster.node_mut(2).wait_end()?;
+    cluster.node_mut(2).start()?;
+    cluster.wait_online(2)?;
+    let vm = format!("vms/{}", lost["id"].as_str().context("no id")?);
+    let mut kept = cluster.node(2).data.read_dir()?.flatten();
+    assert!(kept.any(|entry| entry.path().join(&vm).exists()));
+
+    // A member needs no valid token, and a removed node fails with a bad one.
+    fp(
+        &cluster,
+        &format!(
+            "token revoke {}",
+            items(&cluster, "token")?[0]["id"]
+                .as_str()
+                .context("no id")?
+        ),
+    )?;
+    cluster.node_mut(2).terminate()?;
+    cluster.node_mut(2).start()?;
+    cluster.wait_online(2)?;
+    fp(&cluster, "node leave spot")?;
+    cluster.node_mut(2).wait_end()?;
+    cluster.node_mut(2).start()?;
+    let log = cluster.node_mut(2).wait_end()?;
+    assert!(log.contains("cannot join with the token"), "{log}");
+    Ok(())
+}
+
+#[test]
+fn a_host_that_returns_before_it_has_left_takes_vms_again() -> anyhow::Result<()> {
+    let (mut cluster, token) = start()?;
+    let file = cluster.folder().join("token");
+    fs::write(&file, token)?;
+    fp(
+        &cluster,
+        "vm create web --image minimal --node node2 --wait",
+    )?;
+
+    cluster.node_mut(2).kill()?;
+    cluster
+        .node(1)
+        .fp(&["node", "leave", "node2", "--within", "5s"])?
+        .refused(&["web"])?;
+    cluster
+        .node_mut(2)
+        .set_options(&["--join-token-file", &file.to_string_lossy()]);
+    cluster.node_mut(2).start()?;
+    wait_for("the end of the drain", TIMEOUT, || {
+        Ok((json(&cluster, "node show node2")?["state"] == "online").then_some(()))
+    })?;
+    fp(
+        &cluster,
+        "vm create next --image minimal --node node2 --wait",
+    )?;
+    continues(&cluster, "web")
 }

@@ -58,7 +58,7 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
         joined = request_membership(&reach, &token, node, advertise) => joined,
         _ = tokio::signal::ctrl_c() => Err(JoinFailure::Maybe(Failure::refused("interrupted", ""))),
     };
-    let prepared = joined.and_then(|node| {
+    let prepared = joined.and_then(|Admission { node, .. }| {
         let prepared = reserved.prepare(&node, None);
         let prepared = prepared.map_err(|error| JoinFailure::Maybe(error.into()))?;
         Ok((node, prepared))
@@ -74,7 +74,7 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
 }
 
 /// Chooses what the user has left out, so that all hosts of a scaling group can run the same command.
-fn with_defaults(args: JoinArgs, token: &JoinToken) -> Result<InitArgs, Failure> {
+pub(super) fn with_defaults(args: JoinArgs, token: &JoinToken) -> Result<InitArgs, Failure> {
     let listen = args.listen.or_else(|| {
         token
             .addresses
@@ -97,7 +97,7 @@ fn with_defaults(args: JoinArgs, token: &JoinToken) -> Result<InitArgs, Failure>
 }
 
 /// The address from which this host reaches `member`, with the default port. Sends nothing to the member.
-fn address_towards(member: &str) -> Option<String> {
+pub(super) fn address_towards(member: &str) -> Option<String> {
     ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|any| {
         let socket = UdpSocket::bind(any).ok()?;
         socket.connect(member).ok()?;
@@ -106,7 +106,7 @@ fn address_towards(member: &str) -> Option<String> {
 }
 
 /// Clouds use the names of hosts again, while a dead node may still have its name.
-fn unique_name() -> String {
+pub(super) fn unique_name() -> String {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy().to_ascii_lowercase();
     let label = host
@@ -141,20 +141,26 @@ fn print_joined(context: &Context, identity: &Identity, dir: &DataDir) -> Result
 }
 
 /// Why a join failed.
-enum JoinFailure {
+pub(super) enum JoinFailure {
     /// The cluster refused, and has no record of this host.
     Refused(Failure),
     /// The cluster may have added this host.
     Maybe(Failure),
 }
 
+/// A node that the cluster has added.
+pub(super) struct Admission {
+    pub node: LocalNode,
+    pub is_ephemeral: bool,
+}
+
 /// Asks the cluster to add this host.
-async fn request_membership(
+pub(super) async fn request_membership(
     reach: &Reach,
     token: &JoinToken,
     args: InitArgs,
     advertise: String,
-) -> Result<LocalNode, JoinFailure> {
+) -> Result<Admission, JoinFailure> {
     let (key, csr) = certificate_request().map_err(|error| JoinFailure::Refused(error.into()))?;
     let request = JoinRequest {
         name: args.name.clone(),
@@ -181,7 +187,12 @@ async fn request_membership(
         advertise,
         members: answer.nodes.iter().map(member).collect(),
     };
-    accept(answer, identity, key, token).map_err(JoinFailure::Maybe)
+    let is_ephemeral = answer
+        .nodes
+        .iter()
+        .any(|node| node.id == answer.node_id && node.ephemeral);
+    let node = accept(answer, identity, key, token).map_err(JoinFailure::Maybe)?;
+    Ok(Admission { node, is_ephemeral })
 }
 
 fn parse_id(text: &str) -> Result<Ulid, JoinFailure> {
@@ -191,7 +202,7 @@ fn parse_id(text: &str) -> Result<Ulid, JoinFailure> {
 
 /// Tells the cluster that this host does not join. If the message is lost, the cluster forgets the
 /// host after a while.
-async fn withdraw(token: &JoinToken, failure: Failure) -> Failure {
+pub(super) async fn withdraw(token: &JoinToken, failure: Failure) -> Failure {
     let reported = async {
         let reach = Reach::for_joiner(token, WITHDRAWAL)?;
         let request = WithdrawJoinRequest {};

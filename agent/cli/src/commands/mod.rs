@@ -27,6 +27,7 @@ pub mod init;
 mod input;
 mod isolation;
 pub mod join;
+pub mod join_at_start;
 pub mod keep;
 mod layer;
 pub mod logs;

@@ -5,13 +5,13 @@
 use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, Candidate, CaptureMode, Drain, DrainHow, Ha, Millis, MoveVm, Node as Member, NodeId,
-    Operation, OperationId, OperationKind, OperationState, Phase, Power, PowerAction, Rejection,
-    ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource, WakeNode,
-    features::RESCUES,
+    Actor, Candidate, CaptureMode, CordonNode, Drain, DrainHow, Ha, Holding, Millis, MoveVm,
+    Node as Member, NodeId, Operation, OperationId, OperationKind, OperationState, Phase, Power,
+    PowerAction, Rejection, ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource,
+    WakeNode, features::RESCUES,
 };
 use os::{backoff::Backoff, files::if_there, sizing::Sizing};
-use qemu::layout::write_whole;
+use qemu::{footprint, layout::write_whole};
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 use vms::status::VmPhase;
@@ -36,6 +36,8 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a move or another operation that draining starts, including the wait for the target node. In
 /// milliseconds.
 const MOVE_TIMEOUT: Millis = 120_000;
+/// What a node that leaves expects to write and send, in bytes a millisecond: the rate of a cloud's smallest disks and links.
+const SAVING_RATE: u64 = 100_000;
 /// File in the data directory that holds the host's boot id from when its VMs began to be suspended.
 const RESTING: &str = "run/resting";
 
@@ -62,6 +64,7 @@ pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
     let mut refused = BTreeMap::new();
     let mut last_since = None;
+    let started_at = node.cluster.now();
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
         let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
@@ -71,6 +74,12 @@ pub async fn run(node: Arc<Node>) {
             Ok(false) => {}
             Ok(true) => wake(&node).await,
             Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
+        }
+
+        if node.settings.joins_by_itself
+            && drain.is_some_and(|drain| has_outlived(drain, started_at, node.cluster.now()))
+        {
+            return_to_work(&node).await;
         }
 
         let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
@@ -109,6 +118,7 @@ fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<St
             node: here,
             drain,
             deadline,
+            saving_time: saving_time(state, here, |vm| used_memory(node, vm)),
             time: now,
             refused,
             now: Instant::now(),
@@ -145,6 +155,31 @@ fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
         (Some(_), false) => fs::remove_file(&file).map(|()| false),
         (None, true) => write_whole(&file, engine.host_boot.as_bytes()).map(|()| false),
         (Some(then), true) => Ok(then != engine.host_boot),
+    }
+}
+
+/// True for a departure that began before the agent's start, and whose time is over: the host was switched off before it had
+/// left, and is back.
+fn has_outlived(drain: &Drain, started_at: Millis, now: Millis) -> bool {
+    drain.since < started_at && drain.deadline.is_some_and(|deadline| deadline < now)
+}
+
+/// Ends this node's drain. Nobody looks after a host of a scaling group, which would otherwise stay idle.
+async fn return_to_work(node: &Node) {
+    let command = CordonNode {
+        node: node.cluster.identity.name.clone(),
+        schedulable: true,
+    };
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+    match node
+        .cluster
+        .propose_for(&Actor::cluster(), None, command.into(), deadline)
+        .await
+    {
+        Ok(_) => {
+            tracing::info!("the host is back before its node has left; the node takes VMs again")
+        }
+        Err(error) => tracing::debug!(%error, "cannot end the departure of this node yet"),
     }
 }
 
@@ -280,13 +315,63 @@ fn next(
     steps
 }
 
+/// The memory that a capture of a VM has to write, at most.
+fn used_memory(node: &Node, vm: &Vm) -> u64 {
+    let footprint = node
+        .vms
+        .get(vm.id)
+        .and_then(|handle| footprint::of(handle.pid()).ok());
+    footprint.map_or(vm.spec.memory_bytes, |footprint| footprint.private)
+}
+
+/// True if a power failure would only set a VM back, and not lose it.
+fn has_fallback(state: &State, vm: &Vm) -> bool {
+    vm.ha != Ha::Off && state.restore_point(vm).is_some()
+}
+
+/// Estimates how long `node` needs to save the VMs and snapshots that would be lost with it. Checkpoints do not count.
+fn saving_time(state: &State, node: NodeId, used_memory: impl Fn(&Vm) -> u64) -> Millis {
+    let vms = state
+        .vms
+        .of(node)
+        .filter(|vm| vm.may_run() && !has_fallback(state, vm));
+    let stays = |other| {
+        state
+            .nodes
+            .get(&other)
+            .is_some_and(|other| !other.is_leaving())
+    };
+    let snapshots = state.snapshots.values().filter(|snapshot| {
+        snapshot.nodes.contains(&node)
+            && !state.is_unlisted(snapshot)
+            && state.is_stranded(Holding::Snapshot(snapshot.id), stays)
+    });
+
+    let captured = snapshots.filter_map(|snapshot| Some(snapshot.content.as_ref()?.added_bytes()));
+    vms.map(|vm| used_memory(vm)).chain(captured).sum::<u64>() / SAVING_RATE
+}
+
 /// The drain of a node that leaves the cluster by a deadline. A VM that cannot move is suspended. It then stays, because
 /// its snapshot is copied, and the removal of the node gives it to another. A VM without a process always moves.
+///
+/// A move keeps its VM running, but it can fail late: it needs a target with room, and a guest that does not outrun it. So
+/// moves begin only while there is time to let them fail, and to save everything afterwards:
+///
+/// ```text
+/// notice                                 half time               deadline
+/// |--- moves ---|-- suspensions of VMs --|-- suspensions of all --|
+///               |   without a fallback
+///               |<----------- twice the saving time ------------->|
+/// ```
+///
+/// The saving time shrinks as data gets its copies, so the remaining VMs may move after all.
 struct Departure<'a> {
     state: &'a State,
     node: NodeId,
     drain: &'a Drain,
     deadline: Millis,
+    /// See [`saving_time`].
+    saving_time: Millis,
     /// The cluster's time.
     time: Millis,
     refused: &'a BTreeMap<VmId, Refused>,
@@ -322,6 +407,8 @@ impl Departure<'_> {
             } else if self.must_suspend(vm, failed_moves.len()) {
                 // Unlike a move, a suspension need not wait for captures, of which there may always be one.
                 suspensions.extend(self.is_due(failed_suspensions).then_some(vm.id));
+            } else if vm.may_run() && self.is_short_of_time() {
+                // It has a fallback, and leaves the disk and the network to the VMs that have none.
             } else if self.is_due(failed_moves) && !self.state.has_operation(vm.id) {
                 moves.push(vm.id);
             }
@@ -340,13 +427,18 @@ impl Departure<'_> {
         self.drain.since.midpoint(self.deadline)
     }
 
+    fn is_short_of_time(&self) -> bool {
+        self.time + 2 * self.saving_time >= self.deadline
+    }
+
     fn must_suspend(&self, vm: &Vm, failed_moves: usize) -> bool {
         let has_no_place = self
             .refused
             .get(&vm.id)
             .is_some_and(|refused| gives_up(refused, self.now).is_some());
         let cannot_move = vm.group.is_some() || has_no_place || failed_moves >= TRIES;
-        vm.may_run() && (cannot_move || self.time >= self.half_time())
+        let is_urgent = self.is_short_of_time() && !has_fallback(self.state, vm);
+        vm.may_run() && (cannot_move || is_urgent || self.time >= self.half_time())
     }
 
     /// A guest that never finishes booting cannot be captured. The last quarter of the time is for saving its disk. A
@@ -369,9 +461,18 @@ impl Departure<'_> {
         }
     }
 
-    /// Takes `count` VMs. Refused ones take turns after all others, so that they block nobody.
+    /// Takes `count` VMs: first those without a fallback, and among them the smallest, which saves the most in a given time.
+    /// Refused ones take turns after all others, so that they block nobody.
     fn first(&self, mut vms: Vec<VmId>, count: usize) -> impl Iterator<Item = VmId> {
-        vms.sort_by_key(|vm| self.refused.get(vm).map(|refused| refused.last));
+        vms.sort_by_cached_key(|id| {
+            let vm = &self.state.vms[id];
+            let refused_at = self.refused.get(id).map(|refused| refused.last);
+            (
+                refused_at,
+                has_fallback(self.state, vm),
+                vm.spec.memory_bytes,
+            )
+        });
         vms.into_iter().take(count)
     }
 }

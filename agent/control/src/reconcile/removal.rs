@@ -4,9 +4,9 @@
 //! vote. A node that was offline is told by the first node that it calls. Either way, no guest keeps running, because
 //! other nodes may now resume the same VMs.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use domain::{NodeId, State, VmId};
+use domain::{NodeId, State, Vm, VmId, VolumeLocation};
 use tokio::time::{sleep, timeout};
 use trust::identity::DataDir;
 use vms::{command::VmCommand, status::VmPhase};
@@ -50,7 +50,9 @@ pub async fn learned(node: &Node) -> Option<NodeId> {
 pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) -> String {
     // No agent starts after the mark, so this must come first.
     halt_guests(node).await;
-    if let Err(error) = data.mark_removed() {
+    if let Err(error) =
+        data.mark_removed(is_dispensable(&node.cluster.state(), node.cluster.here()))
+    {
         tracing::error!(error = %client::failure::chain(&error), "cannot record that this node was removed; \
          the next start will learn of it again");
     }
@@ -70,12 +72,48 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
             pids.join(", ")
         ),
     };
+    let next = if node.settings.joins_by_itself {
+        "Its next start joins as a new node".to_owned()
+    } else {
+        let data = data.root().display();
+        format!("Take what you need out of {data}, empty it, and join with a new token")
+    };
     format!(
-        "node {name} (number {number}) was removed from the cluster {cluster}{by}: the agent ends. Take what you need \
-         out of {}, \
-         empty it, and join with a new token.{left}",
-        data.root().display()
+        "node {name} (number {number}) was removed from the cluster {cluster}{by}: the agent ends. {next}.{left}"
     )
+}
+
+/// True if the removal of the node `here` has lost nothing, as far as its copy of the state can tell.
+fn is_dispensable(state: &State, here: NodeId) -> bool {
+    let Some(removed) = state.removed.get(&here) else {
+        let all = state.nodes.keys().copied().collect();
+        return state.nodes.contains_key(&here) && state.is_dispensable(here, &all);
+    };
+
+    let lost = VolumeLocation::Lost { node: here };
+    let was_set_back = |vm: &Arc<Vm>| {
+        vm.restored
+            .as_ref()
+            .is_some_and(|restored| restored.from == here)
+    };
+    removed.vms.is_empty()
+        && removed.snapshots.is_empty()
+        && removed.images.is_empty()
+        && !state.volumes.values().any(|volume| volume.location == lost)
+        && !state.vms.values().any(was_set_back)
+        // A restored state does not know all that its nodes have.
+        && state.forgotten.is_none()
+}
+
+/// True if this node's copy of the state shows its removal, or a departure that is under way.
+pub fn is_announced(node: &Node) -> bool {
+    let state = node.cluster.state();
+    let deadline = state
+        .nodes
+        .get(&node.cluster.here())
+        .and_then(|own| own.deadline());
+    state.was_removed(node.cluster.here())
+        || deadline.is_some_and(|deadline| node.cluster.now() < deadline)
 }
 
 /// Removes the control group of this node after its removal, because no later agent will. The kernel needs a moment

@@ -27,7 +27,7 @@ pub enum Prepared {
 /// then.
 #[derive(Debug)]
 pub struct Reserved {
-    dir: DataDir,
+    pub(super) dir: DataDir,
     /// The folders that were created, the outermost first.
     made: Vec<PathBuf>,
     _lock: Option<DataLock>,

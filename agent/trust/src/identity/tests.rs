@@ -152,7 +152,7 @@ fn a_node_that_was_removed_is_not_loaded_any_more() {
     let dir = DataDir::new(parent.path());
     let (node, _) = node(1, "host-a");
     dir.prepare(&node, None).unwrap();
-    dir.mark_removed().unwrap();
+    dir.mark_removed(false).unwrap();
     let removed = [
         dir.load().map(drop),
         dir.prepare(&node, None).map(drop),
@@ -277,4 +277,26 @@ fn an_empty_disk_at_raft_is_a_lost_log_only_after_a_start() {
     assert!(dir.is_new(&node.identity));
     fs::write(dir.started(&node.identity), "").unwrap();
     assert!(!dir.is_new(&node.identity));
+}
+
+#[test]
+fn a_successor_deletes_only_files_that_the_cluster_has_too() {
+    for is_dispensable in [true, false] {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(parent.path());
+        dir.prepare(&node(2, "old").0, None).unwrap();
+        fs::create_dir(dir.vms()).unwrap();
+        fs::write(dir.vms().join("disk"), "rows").unwrap();
+        dir.mark_removed(is_dispensable).unwrap();
+
+        let reserved = dir.reserve().unwrap();
+        let kept = reserved.clear_removed().unwrap();
+        reserved.set_ephemeral(true).unwrap();
+        reserved.prepare(&node(3, "new").0, None).unwrap();
+
+        assert_eq!(dir.load().unwrap().identity.name, "new");
+        assert!(!dir.vms().exists());
+        let disk = kept.map(|kept| fs::read_to_string(kept.join("vms/disk")).unwrap());
+        assert_eq!(disk.as_deref(), (!is_dispensable).then_some("rows"));
+    }
 }

@@ -119,6 +119,13 @@ impl ConnectError {
             .get_ref()
             .and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match tls {
+            // The node has no quorum, and cannot tell whether the join token is valid.
+            Some(rustls::Error::AlertReceived(rustls::AlertDescription::CertificateUnknown)) => {
+                Self::Unreachable {
+                    target,
+                    source: Arc::new(source),
+                }
+            }
             Some(rustls::Error::AlertReceived(_)) => Self::Refused {
                 target,
                 source: Arc::new(source),

@@ -34,7 +34,17 @@ pub trait TokenLookup: fmt::Debug + Send + Sync {
     /// Returns true if a valid token has a public key with this SHA-256. A token is valid until it expires, or until
     /// the node that used it has started. Must not block: it is called during handshakes.
     fn is_valid(&self, key_hash: &[u8; 32]) -> bool;
+
+    /// Returns true if this node may not know the newest tokens yet.
+    fn may_be_behind(&self) -> bool {
+        false
+    }
 }
+
+/// Becomes the alert `certificate_unknown`, after which a joining host tries again.
+#[derive(Debug, thiserror::Error)]
+#[error("this node cannot check the token yet")]
+struct Undecided;
 
 /// The role of a connection's peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +140,9 @@ impl PeerVerifier {
                 Some(key_hash) if self.tokens.is_valid(&key_hash) => {
                     Ok((PeerRole::Joiner { key_hash }, None))
                 }
+                Some(_) if self.tokens.may_be_behind() && is_self_signed(leaf) => {
+                    Err(CertificateError::Other(rustls::OtherError(Arc::new(Undecided))).into())
+                }
                 _ => Err(refused),
             },
         }
@@ -147,6 +160,10 @@ impl PeerVerifier {
         }
         user(&leaf).map(PeerRole::User).ok_or_else(not_a_member)
     }
+}
+
+fn is_self_signed(leaf: &CertificateDer<'_>) -> bool {
+    X509Certificate::from_der(leaf).is_ok_and(|(_, leaf)| leaf.issuer() == leaf.subject())
 }
 
 fn not_a_member() -> Error {

@@ -239,6 +239,7 @@ fn a_node_that_leaves_suspends_what_it_cannot_move_in_time() {
             node: NODE,
             drain: state.nodes[&NODE].drain.as_ref().unwrap(),
             deadline: 100,
+            saving_time: 0,
             time: if is_late { 60 } else { 20 },
             refused: &BTreeMap::new(),
             now: Instant::now(),
@@ -267,6 +268,7 @@ fn a_node_that_leaves_never_gives_up_on_a_disk() {
             node: NODE,
             drain: state.nodes[&NODE].drain.as_ref().unwrap(),
             deadline: 100_000,
+            saving_time: 0,
             time,
             refused: &BTreeMap::new(),
             now: Instant::now(),
@@ -284,4 +286,28 @@ fn a_node_that_leaves_never_gives_up_on_a_disk() {
         add_move(&mut state, number, 1, 11, true);
     }
     assert_eq!(steps(&state, 90_000), [Step::Move(vm)]);
+}
+
+#[test]
+fn a_node_that_leaves_moves_vms_only_with_time_to_spare() {
+    let mut state = state(3);
+    state
+        .vms
+        .change(&VmId(1), |vm| vm.spec.memory_bytes = 1 << 30);
+    let steps = |deadline| {
+        let departure = Departure {
+            state: &state,
+            node: NODE,
+            drain: state.nodes[&NODE].drain.as_ref().unwrap(),
+            deadline,
+            saving_time: saving_time(&state, NODE, |vm| vm.spec.memory_bytes),
+            time: 20,
+            refused: &BTreeMap::new(),
+            now: Instant::now(),
+        };
+        departure.next(2, |_| false)
+    };
+
+    assert_eq!(steps(120_000), [2, 3].map(VmId).map(Step::Move));
+    assert_eq!(steps(25_000), [2, 3].map(VmId).map(Step::Suspend));
 }
