@@ -4,7 +4,9 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
 
 use client::failure::chain;
 use common::blocking::blocking;
-use domain::{Attach, Power, Response as Outcome, SetLayers, VmId, names, version::SECOND};
+use domain::{
+    Actor, Attach, Phase, Power, Response as Outcome, SetLayers, VmId, names, version::SECOND,
+};
 use futures::{StreamExt as _, stream};
 use proto::{
     rpc::Answers,
@@ -24,7 +26,12 @@ use super::{
     cluster_access::{ClusterAccess, node_of},
     observe::Observer,
 };
-use crate::{convert::attach, errors::ApiError, parts::from_node};
+use crate::{
+    convert::attach,
+    errors::ApiError,
+    parts::from_node,
+    steps::{self, Ending, OpenStep, Steps},
+};
 
 /// Bytes of an index in one message.
 const CHUNK: u64 = 256 << 10;
@@ -36,6 +43,32 @@ from_node! {
         storage: Arc<Storage>,
         vms: Arc<Vms>,
         observer: Observer,
+        steps: Steps,
+    }
+}
+
+impl LayerApi {
+    /// Other layers change the guest's files. Without a step, `diff` and `bisect` would blame the next command.
+    async fn begin_step(
+        &self,
+        by: &Actor,
+        request: &SetLayersRequest,
+    ) -> Result<Option<OpenStep>, ApiError> {
+        let found = names::vm(&self.cluster.state(), by, &request.vm)
+            .ok()
+            .cloned();
+        let Some(vm) =
+            found.filter(|vm| vm.phase == Phase::Running && vm.ownership.is_ruled_by(by))
+        else {
+            return Ok(None);
+        };
+
+        let mounts = request
+            .layers
+            .iter()
+            .map(|mount| format!(" {}={}", mount.path, mount.layers.join(",")));
+        let command = format!("(layers){}", String::from_iter(mounts));
+        self.steps.begin(vm.id, steps::new_id(), || command).await
     }
 }
 
@@ -48,17 +81,36 @@ impl LayerService for LayerApi {
             .require_version(SECOND, deadline, "VMs cannot have layers")
             .await?;
 
+        let is_repeated = self.cluster.known_outcome(&by, &key).is_some();
+        let step = if is_repeated {
+            None
+        } else {
+            self.begin_step(&by, &request).await?
+        };
+
         let command = SetLayers {
             vm: request.vm,
             to: attach::mounts(&request.layers),
         }
         .into();
-        let id = match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Vm(id) => id,
-            other => return Err(unexpected(other).into()),
+        let changed = self.cluster.change(&by, key, command, deadline).await;
+        let mounted = match changed {
+            Ok(Outcome::Vm(id)) => Ok(wait_for_layers(&self.cluster, id, deadline)
+                .await
+                .map(|_| id)),
+            Ok(other) => Err(unexpected(other)),
+            Err(error) => Err(error),
         };
+        if let Some(step) = step {
+            step.end(if mounted.is_ok() {
+                Ending::Exited(None)
+            } else {
+                Ending::Withdrawn
+            })
+            .await;
+        }
 
-        wait_for_layers(&self.cluster, id, deadline).await?;
+        let id = mounted??;
         Ok(self.observer.vm_message(&by, id).await?)
     }
 

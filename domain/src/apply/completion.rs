@@ -101,7 +101,11 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     });
 
     if let Some(undo) = operation.undo {
-        trails::note_undo(state, vm, undo);
+        trails::note_undo(state, vm, undo, &snapshot);
+        // Until the next scheduled snapshot, a failover would bring the undone steps back.
+        state
+            .vms
+            .change(&vm, |vm| vm.next_snapshot = vm.next_snapshot.min(now));
     }
     if let Some(before) = before {
         removal::collect(state, now, before.snapshot());

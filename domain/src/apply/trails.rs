@@ -80,7 +80,7 @@ pub(super) fn go_back(vm: &mut Vm, snapshot: &Snapshot) {
 }
 
 /// Sets the target of the next redo. After a redo, that is what the undo before has left, unless steps have followed it.
-pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo) {
+pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo, target: &Snapshot) {
     let Some(trail) = state.vms.get(&id).and_then(|vm| vm.trail.as_ref()) else {
         return;
     };
@@ -97,7 +97,12 @@ pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo) {
     } else {
         undo.saved
     };
-    change(state, id, |trail| trail.undone = undone);
+    // Without checkpoints, the state that an undo has left has changes that no line stands for.
+    let has_unlisted_changes = target.checkpoint.is_some() && !target.spec.checkpoints.is_on();
+    change(state, id, |trail| {
+        trail.undone = undone;
+        trail.lacks_start |= has_unlisted_changes;
+    });
 }
 
 /// Leads the trails that ended at a deleted snapshot past it. Those of other VMs cannot end there: they end at a snapshot

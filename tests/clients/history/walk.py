@@ -12,24 +12,27 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from random import Random
 from typing import Any
 
 import forkypig
+import httpx
 from e2b import Sandbox
 
 from history.model import Model
 from support import data, fp, shell, until, use_new_key
 
+# Each question to that shell has its own pipe for the answer, because a checkpoint may contain half an inspection.
 SETUP = r"""
     printf '#!/bin/sh\nshift; exec sh "$@"' >/bin/bash
-    printf '#!/bin/sh\necho >/marks/$1; echo $1 >/run/tell; cat /run/told >/dev/null' >/bin/mark
+    printf '#!/bin/sh\nmkfifo /run/$$; exec 3<>/run/$$; echo $$ $1 >/run/tell; head -n 1 <&3; rm /run/$$' >/bin/ask
+    printf '#!/bin/sh\necho >/marks/$1; ask $1 >/dev/null' >/bin/mark
     printf '#!/bin/sh\nmkfifo /run/$1.go; mark $1; echo held; read word </run/$1.go; mark $1z' >/bin/hold
-    chmod +x /bin/bash /bin/mark /bin/hold; mkdir /marks; mkfifo /run/tell /run/told
-    setsid sh -c 'while read word; do all="$all $word"; echo $all >/run/told; done <>/run/tell' >/dev/null 2>&1 &"""
-INSPECT = "echo $(ls /marks); echo >/run/tell; cat /run/told; echo $(pidof hold); cat /sys/block/vda/size"
+    chmod +x /bin/bash /bin/ask /bin/mark /bin/hold; mkdir /marks; mkfifo /run/tell
+    setsid sh -c 'while read to word; do all="$all $word"; echo $all 1<>/run/$to; done <>/run/tell' >/dev/null 2>&1 &"""
+INSPECT = "echo $(ls /marks); ask; echo $(pidof hold); cat /sys/block/vda/size"
 RUNNING = "it is still running"
 Log = list[dict[str, Any]]
 
@@ -205,6 +208,30 @@ class Walk:
         self.model.restore(self.model.lines)
         self.model.undone.clear()
 
+    def undo_upload(self) -> None:
+        """The undo comes between two files of one request."""
+        if 0 not in self.checkpoints() or not self.model.lines[0].is_quiet:
+            return
+        first, second = self.new_mark(), self.new_mark()
+
+        def part(mark: str) -> bytes:
+            header = f'Content-Disposition: form-data; name="file"; filename="/marks/{mark}"'
+            return f"\r\n{header}\r\n\r\n\r\n--cut".encode()
+
+        def form() -> Iterator[bytes]:
+            yield b"--cut" + part(first) + b"\r\n"
+            until(lambda: first in self.peek("ls /marks").split())
+            fp("undo", self.id, "--discard")
+            yield part(second)[2:] + b"--\r\n"
+
+        url = f"{self.sandbox.envd_api_url}/files?username=root"
+        headers = {"Content-Type": "multipart/form-data; boundary=cut"} | self.sandbox.connection_config.sandbox_headers
+        with suppress(httpx.TransportError):
+            answer = httpx.post(url, content=form(), headers=headers, timeout=120)
+            assert answer.status_code >= 409, answer.text
+        self.model.restore(self.model.lines)
+        self.model.undone.clear()
+
     # What happens around them
 
     def move(self) -> None:
@@ -296,7 +323,7 @@ WEIGHTS = {
     Walk.step: 30, Walk.undo: 12, Walk.redo: 4, Walk.overlap: 4, Walk.undo_running: 2, Walk.signal_client: 3,
     Walk.kill_client: 2, Walk.close_pipe: 2, Walk.cancel_python: 2, Walk.kill_in_sandbox: 2, Walk.disturb_command: 3,
     Walk.move: 1, Walk.suspend: 1, Walk.kill_agent: 1, Walk.resize: 1, Walk.fill_quota: 1, Walk.fork: 1, Walk.diff: 2,
-    Walk.bisect: 1, Walk.feed_in_sandbox: 1,
+    Walk.bisect: 1, Walk.feed_in_sandbox: 1, Walk.undo_upload: 1,
 }
 
 

@@ -166,3 +166,62 @@ fn a_diff_has_equal_checksums_and_linked_directories() -> anyhow::Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn an_undo_takes_back_a_step_and_no_snapshot_after_it() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    for name in ["kept", "mistake"] {
+        ok(
+            &cluster,
+            &format!("exec work -- mkdir -p /w; touch /w/{name}"),
+        )?;
+    }
+    ok(&cluster, "fork work --name child")?;
+    ok(&cluster, "undo child")?;
+    assert_eq!(ok(&cluster, "exec child -- ls /w")?, "kept");
+
+    ok(&cluster, "snapshot create work bookmark")?;
+    ok(&cluster, "exec work -- touch /w/later")?;
+    ok(&cluster, "undo work work@bookmark")?;
+    ok(&cluster, "undo work")?;
+    assert_eq!(peek(&cluster, "ls /w")?, "kept");
+    Ok(())
+}
+
+#[test]
+fn work_without_checkpoints_survives_the_undo_of_a_later_step() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(&cluster, "exec work -- mkdir /w; mkfifo /go")?;
+    ok(&cluster, "checkpoints off work")?;
+    ok(&cluster, "exec work -- touch /w/redone")?;
+    for line in [
+        "undo work",
+        "checkpoints on work",
+        "undo work --redo",
+        "exec work -- touch /w/mistake",
+        "undo work",
+    ] {
+        ok(&cluster, line)?;
+    }
+    assert_eq!(peek(&cluster, "ls /w")?, "redone");
+
+    ok(&cluster, "checkpoints off work")?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            fp(
+                &cluster,
+                "exec work -- touch /began; read word </go; touch /w/slow",
+            )
+        });
+        wait_for("the command", TIMEOUT, || {
+            Ok(peek(&cluster, "ls /began").ok())
+        })?;
+        ok(&cluster, "checkpoints on work")?;
+        log(&cluster, "command")?;
+        peek(&cluster, "echo >/go")
+    })?;
+    ok(&cluster, "exec work -- touch /w/mistake")?;
+    ok(&cluster, "undo work")?;
+    assert_eq!(peek(&cluster, "ls /w")?, "redone slow");
+    Ok(())
+}

@@ -42,8 +42,8 @@ impl<'a> TargetSearch<'a> {
                 return self.unless_overlapped(&line, names::snapshot(state, by, name)?);
             }
             Some(Target::Steps(back)) => *back,
-            // With checkpoints, the latest snapshot is the present state.
-            Some(Target::Redo(false)) | None => vm.spec.checkpoints.is_on().into(),
+            Some(Target::Redo(false)) | None if vm.spec.checkpoints.is_on() => last_step(&line) + 1,
+            Some(Target::Redo(false)) | None => 0,
         };
 
         let target = match names::snapshot(state, by, &format!("{}~{back}", request.vm)) {
@@ -180,4 +180,17 @@ impl<'a> TargetSearch<'a> {
         parts.extend((unnamed > 0).then(|| format!("{unnamed} more")));
         parts.join(", ")
     }
+}
+
+/// The number of the newest step. Before it, the line may have the snapshots from which the VM was forked or restored. If
+/// these were taken between checkpoints, they have the state after that step, and are no steps themselves.
+fn last_step(line: &Line<'_>) -> u32 {
+    let is_between_steps = |one: &Snapshot| {
+        let has_steps = one.trail.as_ref().is_some_and(|trail| !trail.lacks_start);
+        one.checkpoint.is_none() && one.spec.checkpoints.is_on() && has_steps
+    };
+    let mut entries = line.entries.iter();
+    let step =
+        entries.find(|(_, entry)| !matches!(entry, Entry::Snapshot(one) if is_between_steps(one)));
+    step.map_or(0, |(back, _)| *back)
 }

@@ -85,6 +85,13 @@ impl Undoer {
                 ));
             }
 
+            if target.spec.attachments.layers != vm.spec.attachments.layers {
+                warnings.push(
+                    "the VM keeps its present layers: change them with `fpagent layer mount`"
+                        .to_owned(),
+                );
+            }
+
             let continued = target.trail.iter().flat_map(|trail| &trail.running);
             warnings.extend(continued.map(|step| {
                 format!(

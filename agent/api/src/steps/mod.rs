@@ -72,21 +72,22 @@ pub fn id_of_key(key: &[u8]) -> StepId {
 }
 
 impl Steps {
-    /// Begins a step, once it cannot get into an earlier checkpoint. Returns `None` for a VM without checkpoints,
-    /// and for an empty command.
+    /// Begins a step, once it cannot get into an earlier checkpoint. Returns `None` for an empty command.
     pub async fn begin(
         &self,
         vm: VmId,
         id: StepId,
         command: impl FnOnce() -> String,
     ) -> Result<Option<OpenStep>, ApiError> {
-        let Some(command) = self
-            .has_checkpoints(vm)
-            .then(command)
-            .filter(|line| !line.is_empty())
-        else {
+        let command = command();
+        if command.is_empty() {
             return Ok(None);
-        };
+        }
+        if !self.has_checkpoints(vm) {
+            let mut step = OpenStep::new(self, vm, self.boot_of(vm), id, command);
+            step.standing = Standing::Unwatched;
+            return Ok(Some(step));
+        }
 
         let boot = Box::pin(self.wait_until_ready(vm)).await;
         let mut step = OpenStep::new(self, vm, boot, id, command);

@@ -18,6 +18,8 @@ use super::{
 /// What the replicated state knows of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
+    /// The VM had no checkpoints at its beginning. It gets a line only if they are turned on before it ends.
+    Unwatched,
     Unannounced,
     Announced,
     /// An earlier call has announced it, and may have reached the guest.
@@ -63,6 +65,10 @@ impl OpenStep {
 
     fn spawn_end(&mut self, ending: Ending) -> Option<JoinHandle<()>> {
         let call = self.call.take()?;
+        if self.standing == Standing::Unwatched && !self.steps.has_checkpoints(self.vm) {
+            return None;
+        }
+
         self.late_announcement = None;
         let state = self.steps.cluster.state();
         let is_announced = state
@@ -103,9 +109,9 @@ impl OpenStep {
         }
 
         match (self.standing, ending) {
-            (Standing::Continued, Ending::Withdrawn) => None,
+            (Standing::Continued | Standing::Unwatched, Ending::Withdrawn) => None,
             (_, Ending::Withdrawn) => Some(StepEnding::Withdrawn),
-            (Standing::Unannounced, _) => Some(StepEnding::Unspecified),
+            (Standing::Unannounced | Standing::Unwatched, _) => Some(StepEnding::Unspecified),
             (_, Ending::Exited(_)) => Some(StepEnding::Announced),
             (_, Ending::Detached) => self.is_undisturbed().then_some(StepEnding::Announced),
             (_, Ending::Killed) => Some(StepEnding::Killed),

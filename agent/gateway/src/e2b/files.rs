@@ -165,6 +165,13 @@ fn metadata_in(headers: &HeaderMap) -> Pairs {
 /// The decompressed body of an upload.
 type Content = ReaderStream<Box<dyn AsyncRead + Send + Unpin>>;
 
+/// The step of an upload of several files.
+struct Batch {
+    call: Call,
+    /// The [boot](domain::Vm::boot) in which it began.
+    boot: Option<u64>,
+}
+
 /// Where the files of one request are written.
 struct Upload<'a> {
     caller: &'a Caller,
@@ -187,16 +194,40 @@ impl Upload<'_> {
         Call::open(self.caller, self.vm, self.user, what).await
     }
 
-    /// Opens the upload of one of several files. All of them are one step, which the call `batch` keeps open.
-    async fn open_in_batch(&self, what: What, batch: &mut Option<Call>) -> Result<Call, Status> {
-        if batch.is_none() {
-            let step = format!("{} …", guest::steps::of_sandbox_call(&what));
-            *batch = Some(Call::connect(self.caller, self.vm, &step, String::new()).await?);
+    /// Opens the upload of one of several files. All of them are one step, which `batch` keeps open.
+    async fn open_in_batch(&self, what: What, batch: &mut Option<Batch>) -> Result<Call, Status> {
+        let batch = match batch {
+            Some(batch) => batch,
+            None => {
+                let step = format!("{} …", guest::steps::of_sandbox_call(&what));
+                let call = Call::connect(self.caller, self.vm, &step, String::new()).await?;
+                batch.insert(Batch {
+                    call,
+                    boot: self.boot(),
+                })
+            }
+        };
+
+        // A new call follows its VM through an undo, where the rest of an undone step must not arrive.
+        let call = Call::connect(self.caller, self.vm, "", String::new()).await?;
+        if let Some(Err(broken)) = batch.call.next().now_or_never() {
+            return Err(broken);
         }
-        Call::connect(self.caller, self.vm, "", String::new())
-            .await?
-            .ask(self.user, what)
-            .await
+        if self.boot() != batch.boot {
+            return Err(Status::aborted(
+                "the sandbox was set back during the upload",
+            ));
+        }
+        call.ask(self.user, what).await
+    }
+
+    fn boot(&self) -> Option<u64> {
+        self.caller
+            .agent
+            .state()
+            .vms
+            .get(&self.vm)
+            .map(|vm| vm.boot)
     }
 
     async fn write_file(&self, content: Content) -> Result<Value, Status> {
@@ -238,7 +269,7 @@ impl Upload<'_> {
             let what = What::Environment {
                 about: Pairs::new(),
             };
-            batch.ask("root", what).await?.answer().await?;
+            batch.call.ask("root", what).await?.answer().await?;
         }
         Ok(written)
     }
