@@ -1,6 +1,6 @@
 //! Brings images from their registries into a guest's Docker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use client::{failure::Failure, progress::Progress};
 use container::image::{Location, Pull};
@@ -22,13 +22,13 @@ pub(super) struct Images(BTreeMap<String, Container>);
 
 impl Images {
     pub async fn find(
-        names: BTreeSet<String>,
+        names: BTreeMap<String, bool>,
         pull: &Pull,
         is_on_node: bool,
     ) -> Result<Self, Failure> {
         let mut images = BTreeMap::new();
-        for name in names {
-            let found = if is_on_node {
+        for (name, must_pull) in names {
+            let found = if is_on_node || must_pull {
                 Container::find(&Location::Registry(name.clone()), pull.clone()).await
             } else {
                 local::find(&name, pull).await

@@ -32,6 +32,7 @@ pub(super) struct Model {
 struct Service {
     image: Option<String>,
     build: Option<Build>,
+    pull_policy: String,
     volumes: Vec<Mount>,
 }
 
@@ -39,6 +40,7 @@ struct Service {
 #[serde(default)]
 struct Build {
     context: String,
+    pull: bool,
     dockerfile: Option<String>,
     dockerfile_inline: Option<String>,
     args: BTreeMap<String, Option<String>>,
@@ -95,13 +97,15 @@ impl Model {
         Ok(())
     }
 
-    /// Returns the full names of the images that the project does not build itself.
-    pub async fn images(&self, machine: &RunningVm<'_>) -> Result<BTreeSet<String>, Failure> {
+    /// Returns the full names of the images that the project does not build itself, each with true if it must be pulled.
+    pub async fn images(&self, machine: &RunningVm<'_>) -> Result<BTreeMap<String, bool>, Failure> {
         let mut needed = Vec::new();
         let mut built = BTreeSet::new();
         for (name, service) in &self.services {
             let Some(build) = &service.build else {
-                needed.extend(service.image.clone());
+                let must_pull = !["", "missing", "if_not_present", "never", "build"]
+                    .contains(&&*service.pull_policy);
+                needed.extend(service.image.clone().map(|image| (image, must_pull)));
                 continue;
             };
             let result = service
@@ -111,16 +115,18 @@ impl Model {
             built.extend(full_name(&result).ok());
 
             let bases = build.images(name, machine).await;
-            needed.extend(
-                bases.map_err(|failure| about(format_args!("the service {name}"), &failure))?,
-            );
+            let bases =
+                bases.map_err(|failure| about(format_args!("the service {name}"), &failure))?;
+            needed.extend(bases.into_iter().map(|base| (base, build.pull)));
         }
 
-        let mut images = BTreeSet::new();
-        for name in needed {
-            images.insert(full_name(&name).map_err(|error| about(&name, &refused(error)))?);
+        let mut images = BTreeMap::new();
+        for (name, must_pull) in needed {
+            let name = full_name(&name).map_err(|error| about(&name, &refused(error)))?;
+            *images.entry(name).or_default() |= must_pull;
         }
-        Ok(&images - &built)
+        images.retain(|name, _| !built.contains(name));
+        Ok(images)
     }
 }
 

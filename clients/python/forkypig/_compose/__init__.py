@@ -17,6 +17,9 @@ from .variables import Scope, Shell
 
 Service = dict[str, Any]
 
+_LOCAL_FIRST = ("missing", "if_not_present", "never", "build")
+"""The pull policies with which an image comes from the user's Docker, if that has it."""
+
 
 def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: Sequence[str]) -> dict[str, Service]:
     """Returns the enabled services."""
@@ -41,7 +44,7 @@ def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: 
         _add_files(sources, model, service, base)
         if "build" in service:
             _add_contexts(sources, service["build"])
-        else:
+        elif service.get("pull_policy", "missing") in _LOCAL_FIRST:
             sources.images.update(texts(service.get("image")))
     return services
 
@@ -91,4 +94,5 @@ def _add_contexts(sources: Sources, build: dict[str, Any]) -> None:
     text = field(build, "dockerfile_inline") or sources.read(file)
     ignores = texts([sources.read_optional(one) for one in (Path(f"{file}.dockerignore"), context / ".dockerignore")])
     sources.add_context(context, ignores[0] if ignores else "", _dockerfiles.sources(text))
-    sources.images.update(_dockerfiles.images(text, build["args"]))
+    if str(build.get("pull")).lower() != "true":
+        sources.images.update(_dockerfiles.images(text, build["args"]))
