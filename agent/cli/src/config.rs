@@ -24,8 +24,8 @@ use crate::{
 const LONGEST: u64 = 64 << 10;
 /// The subcommand that takes these options.
 const RUN: &str = "run";
-/// Options that are allowed on the command line only: they are needed before the file can be read.
-const TYPED: [&str; 3] = ["data-dir", "config", "defaults"];
+/// Options that are allowed on the command line only: they are needed before the file can be read, by the agent or by its unit.
+const TYPED: [&str; 4] = ["data-dir", "config", "defaults", "join-token-file"];
 
 /// Reasons why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -88,7 +88,11 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
 
     let mut agent = Agent::start(&options, &data, local, &threads).await?;
     systemd::serving(&agent.node, &threads.calls);
-    let was_leaving = removal::is_announced(&agent.node);
+    let was_removed = agent
+        .node
+        .cluster
+        .state()
+        .was_removed(agent.node.cluster.here());
     let fatal = agent.node.cluster.raft.failed();
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),
@@ -96,7 +100,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
         reported_by = removal::learned(&agent.node) => {
             let report = removal::depart(&agent.node, &data, reported_by).await;
             // A restart would join again, on a host that is about to be switched off. So this must not look like a failure.
-            if agent.node.settings.joins_by_itself && !was_leaving && removal::is_announced(&agent.node) {
+            if agent.node.settings.joins_by_itself && !was_removed && removal::is_announced(&agent.node) {
                 tracing::warn!("{report}");
                 Ok(())
             } else {

@@ -44,7 +44,7 @@ if "numpy.random" in sys.modules:
     sys.modules["numpy.random"].seed()''', {})""",
     "bash": "RANDOM=$SRANDOM",
     "deno": """{
-        const linux = Deno.openSync("/dev/urandom");
+        const linux = globalThis[Symbol.for("forkypig.random")] ??= Deno.openSync("/dev/urandom");
         crypto.getRandomValues = (all) => {
             linux.readSync(new Uint8Array(all.buffer, all.byteOffset, all.byteLength));
             return all;
@@ -55,8 +55,6 @@ if "numpy.random" in sys.modules:
             if (!left) left = crypto.getRandomValues(words).length;
             return Number(words[--left] >> 11n) / 2 ** 53;
         };
-        globalThis[Symbol.for("forkypig.random")]?.close();
-        globalThis[Symbol.for("forkypig.random")] = linux;
     }""",
 }
 FORMATS = {

@@ -171,6 +171,8 @@ fn a_host_with_a_token_joins_at_each_start_unless_it_is_a_member() -> anyhow::Re
     cluster.wait_online(2)?;
     assert_ne!(number(&cluster)?, first);
     continues(&cluster, "web")?;
+    let mut entries = cluster.node(2).data.read_dir()?.flatten();
+    assert!(!entries.any(|entry| entry.file_name().to_string_lossy().starts_with("removed")));
 
     // The files of an abandoned VM stay.
     let lost = json(
@@ -209,30 +211,48 @@ fn a_host_with_a_token_joins_at_each_start_unless_it_is_a_member() -> anyhow::Re
 }
 
 #[test]
-fn a_host_that_returns_before_it_has_left_takes_vms_again() -> anyhow::Result<()> {
+fn only_a_reboot_ends_a_departure_that_has_failed() -> anyhow::Result<()> {
     let (mut cluster, token) = start()?;
-    let file = cluster.folder().join("token");
-    fs::write(&file, token)?;
+    let [token_file, boot_file] = ["token", "boot"].map(|name| cluster.folder().join(name));
+    fs::write(&token_file, token)?;
+    fs::write(&boot_file, "first")?;
+    let files = [&token_file, &boot_file].map(|file| file.to_string_lossy());
+    let options = [
+        "--join-token-file",
+        &files[0],
+        "--host-boot-file",
+        &files[1],
+    ];
+    cluster.node_mut(2).restart_with(&options)?;
+    cluster.wait_online(3)?;
+
     fp(
         &cluster,
-        "vm create web --image minimal --node node2 --wait",
+        "vm create stuck --image minimal --node node2 --wait",
     )?;
-
-    cluster.node_mut(2).kill()?;
+    fp(&cluster, "vm stop --force stuck")?;
+    for node in ["node3", "node1"] {
+        fp(&cluster, &format!("node drain {node} --suspend --force"))?;
+    }
     cluster
         .node(1)
         .fp(&["node", "leave", "node2", "--within", "5s"])?
-        .refused(&["web"])?;
-    cluster
-        .node_mut(2)
-        .set_options(&["--join-token-file", &file.to_string_lossy()]);
-    cluster.node_mut(2).start()?;
+        .refused(&["stuck"])?;
+
+    let is_online =
+        |cluster: &Cluster| anyhow::Ok(json(cluster, "node show node2")?["state"] == "online");
+    cluster.node_mut(2).restart_with(&options)?;
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert!(!is_online(&cluster)?);
+
+    fs::write(&boot_file, "second")?;
+    cluster.node_mut(2).restart_with(&options)?;
     wait_for("the end of the drain", TIMEOUT, || {
-        Ok((json(&cluster, "node show node2")?["state"] == "online").then_some(()))
+        Ok(is_online(&cluster)?.then_some(()))
     })?;
     fp(
         &cluster,
         "vm create next --image minimal --node node2 --wait",
-    )?;
-    continues(&cluster, "web")
+    )
+    .map(drop)
 }

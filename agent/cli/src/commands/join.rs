@@ -97,7 +97,7 @@ pub(super) fn with_defaults(args: JoinArgs, token: &JoinToken) -> Result<InitArg
 }
 
 /// The address from which this host reaches `member`, with the default port. Sends nothing to the member.
-pub(super) fn address_towards(member: &str) -> Option<String> {
+fn address_towards(member: &str) -> Option<String> {
     ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|any| {
         let socket = UdpSocket::bind(any).ok()?;
         socket.connect(member).ok()?;

@@ -11,8 +11,9 @@
 
 use std::{
     fs, io,
-    net::{SocketAddr, TcpListener},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _},
     path::Path,
+    thread,
     time::Duration,
 };
 
@@ -39,6 +40,7 @@ use super::{
 };
 use crate::{args::cluster::JoinArgs, text};
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::from_millis(500, 10_000);
 /// A node that catches up may refuse a new token.
@@ -57,7 +59,7 @@ pub fn join_at_start(options: &mut RunOptions) -> Result<(), Failure> {
         && let Some(identity) = dir.identity()?
     {
         if options.listen.is_none() {
-            options.listen = new_listen_address(&identity);
+            options.listen = new_listen_address(&identity, &file);
         }
         return Ok(());
     }
@@ -77,37 +79,63 @@ pub fn join_at_start(options: &mut RunOptions) -> Result<(), Failure> {
         })
 }
 
-/// Returns the host's present address, if it no longer has the saved one. Without a route, the agent fails to listen, and
-/// is started again.
-fn new_listen_address(identity: &Identity) -> Option<String> {
+/// Returns the host's present address, if it no longer has the saved one. Waits until that one is back, as after the start of a
+/// tunnel, or until a member answers on another one.
+fn new_listen_address(identity: &Identity, token_file: &Path) -> Option<String> {
     let saved: SocketAddr = identity.listen.parse().ok()?;
-    let problem = TcpListener::bind((saved.ip(), 0)).err()?;
-    if problem.kind() != io::ErrorKind::AddrNotAvailable {
-        return None;
-    }
-
     let others = identity
         .members
         .iter()
         .filter(|member| member.id != identity.node);
-    let mut routes = others.filter_map(|member| join::address_towards(&member.address));
-    let mut address: SocketAddr = routes.next()?.parse().ok()?;
-    address.set_port(saved.port());
-    eprintln!(
-        "fpagent: this host no longer has the address {}; the node moves to {address}",
-        saved.ip()
-    );
-    Some(address.to_string())
+    let mut members = read_token(token_file).map_or_else(|_| Vec::new(), |token| token.addresses);
+    members.extend(others.map(|member| member.address.clone()));
+
+    let mut failures = 0;
+    while TcpListener::bind((saved.ip(), 0))
+        .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+    {
+        if let Some(own) = members
+            .iter()
+            .find_map(|member| own_address_towards(member))
+        {
+            let address = SocketAddr::new(own, saved.port());
+            eprintln!(
+                "fpagent: this host no longer has the address {}; the node moves to {address}",
+                saved.ip()
+            );
+            return Some(address.to_string());
+        }
+
+        if failures == 0 {
+            eprintln!(
+                "fpagent: this host lacks the address {}, and reaches no member from another; waiting",
+                saved.ip()
+            );
+        }
+        thread::sleep(BACKOFF.pause(failures));
+        failures += 1;
+    }
+    None
+}
+
+/// The address from which a connection to `member` succeeds.
+fn own_address_towards(member: &str) -> Option<IpAddr> {
+    let mut addresses = member.to_socket_addrs().ok()?;
+    let connection =
+        addresses.find_map(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).ok())?;
+    Some(connection.local_addr().ok()?.ip())
 }
 
 async fn join(options: &RunOptions, dir: &DataDir, file: &Path) -> Result<(), Failure> {
     let token = read_token(file)?;
     // With one name for all attempts, a later one replaces an earlier one whose answer was lost.
     let name = options.join_name.clone().unwrap_or_else(join::unique_name);
-    if !dir.is_removed() {
+    let reserved = dir.reserve()?;
+    if dir.is_removed() {
+        reserved.check_removed()?;
+    } else {
         dir.check(None, &name)?;
     }
-    let reserved = dir.reserve()?;
 
     let Admission { node, is_ephemeral } = keep_asking(options, &token, &name).await?;
     let prepared = reserved.clear_removed().and_then(|kept| {
@@ -118,7 +146,7 @@ async fn join(options: &RunOptions, dir: &DataDir, file: &Path) -> Result<(), Fa
     match prepared {
         Ok(None) => {}
         Ok(Some(kept)) => eprintln!(
-            "fpagent: the removed node had data without a copy, which is kept in {}; delete that when you do not need it",
+            "fpagent: the cluster may lack some files of the removed node, so they are kept in {}; delete that when you do not need it",
             kept.display()
         ),
         Err(error) => return Err(join::withdraw(&token, error.into()).await),
@@ -145,7 +173,10 @@ async fn keep_asking(
 
         let mut refused_for = || refused_at.get_or_insert_with(Instant::now).elapsed();
         let may_pass = match failure.kind {
-            FailureKind::Unreachable | FailureKind::TimedOut => true,
+            FailureKind::Unreachable | FailureKind::TimedOut => {
+                refused_at = None;
+                true
+            }
             _ if failure.reason == Reason::InvalidField => refused_for() < ADDRESS_TIMEOUT,
             _ => refused_for() < REFUSAL_TIMEOUT,
         };

@@ -2,7 +2,7 @@
 //! The next steps follow from the replicated state and the VMs, so a restarted agent continues where the last one
 //! stopped: [`next`] is pure.
 
-use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{
     Actor, Candidate, CaptureMode, CordonNode, Drain, DrainHow, Ha, Holding, Millis, MoveVm,
@@ -10,12 +10,13 @@ use domain::{
     PowerAction, Rejection, ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource,
     WakeNode, features::RESCUES,
 };
-use os::{backoff::Backoff, files::if_there, sizing::Sizing};
-use qemu::{footprint, layout::write_whole};
+use os::{backoff::Backoff, sizing::Sizing};
+use qemu::{footprint, record::VmRecord, sparse::allocated_bytes};
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
-use vms::status::VmPhase;
+use vms::{status::VmPhase, vm_name};
 
+use super::drain_boot;
 use crate::node::Node;
 
 /// Number of VMs with which a drain begins.
@@ -38,8 +39,6 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const MOVE_TIMEOUT: Millis = 120_000;
 /// What a node that leaves expects to write and send, in bytes a millisecond: the rate of a cloud's smallest disks and links.
 const SAVING_RATE: u64 = 100_000;
-/// File in the data directory that holds the host's boot id from when its VMs began to be suspended.
-const RESTING: &str = "run/resting";
 
 /// A VM whose move was refused, and since when.
 #[derive(Debug, Clone)]
@@ -64,22 +63,18 @@ pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
     let mut refused = BTreeMap::new();
     let mut last_since = None;
-    let started_at = node.cluster.now();
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
         let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
         let since = drain.map(|drain| drain.since);
         let rests = drain.is_some_and(|drain| drain.how != DrainHow::Move);
-        match was_restarted(&node, rests) {
+        let leaves =
+            node.settings.joins_by_itself && drain.is_some_and(|drain| drain.deadline.is_some());
+        match drain_boot::was_restarted(&node, rests || leaves) {
             Ok(false) => {}
+            Ok(true) if leaves => return_to_work(&node).await,
             Ok(true) => wake(&node).await,
             Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
-        }
-
-        if node.settings.joins_by_itself
-            && drain.is_some_and(|drain| has_outlived(drain, started_at, node.cluster.now()))
-        {
-            return_to_work(&node).await;
         }
 
         let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
@@ -118,7 +113,7 @@ fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<St
             node: here,
             drain,
             deadline,
-            saving_time: saving_time(state, here, |vm| used_memory(node, vm)),
+            saving_time: saving_time(state, here, |vm| unsaved_bytes(node, vm)),
             time: now,
             refused,
             now: Instant::now(),
@@ -144,27 +139,7 @@ fn stays_paused(node: &Node, vm: &Vm) -> bool {
         })
 }
 
-/// True if the host has rebooted since its VMs began to be suspended for maintenance. Writes or removes the file with
-/// the boot id: `rests` is true while the node suspends its VMs.
-fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
-    let engine = node.vms.engine();
-    let file = engine.layout.root().join(RESTING);
-    let then = if_there(fs::read_to_string(&file))?;
-    match (then, rests) {
-        (None, false) => Ok(false),
-        (Some(_), false) => fs::remove_file(&file).map(|()| false),
-        (None, true) => write_whole(&file, engine.host_boot.as_bytes()).map(|()| false),
-        (Some(then), true) => Ok(then != engine.host_boot),
-    }
-}
-
-/// True for a departure that began before the agent's start, and whose time is over: the host was switched off before it had
-/// left, and is back.
-fn has_outlived(drain: &Drain, started_at: Millis, now: Millis) -> bool {
-    drain.since < started_at && drain.deadline.is_some_and(|deadline| deadline < now)
-}
-
-/// Ends this node's drain. Nobody looks after a host of a scaling group, which would otherwise stay idle.
+/// Ends a departure that a power cut has interrupted. Nobody looks after a host of a scaling group, which would otherwise stay idle.
 async fn return_to_work(node: &Node) {
     let command = CordonNode {
         node: node.cluster.identity.name.clone(),
@@ -315,13 +290,18 @@ fn next(
     steps
 }
 
-/// The memory that a capture of a VM has to write, at most.
-fn used_memory(node: &Node, vm: &Vm) -> u64 {
+/// About how many bytes only this node has of a VM: its own memory, and the writable layer of its disk.
+fn unsaved_bytes(node: &Node, vm: &Vm) -> u64 {
     let footprint = node
         .vms
         .get(vm.id)
         .and_then(|handle| footprint::of(handle.pid()).ok());
-    footprint.map_or(vm.spec.memory_bytes, |footprint| footprint.private)
+    let memory = footprint.map_or(vm.spec.memory_bytes, |footprint| footprint.private);
+
+    let layout = &node.vms.engine().layout;
+    let record = VmRecord::load(&layout.vm(&vm_name(vm.id))).ok().flatten();
+    let layer = record.and_then(|record| layout.layer(record.layers.first()?).metadata().ok());
+    u64::from(vm.may_run()) * memory + layer.as_ref().map_or(0, allocated_bytes)
 }
 
 /// True if a power failure would only set a VM back, and not lose it.
@@ -329,26 +309,35 @@ fn has_fallback(state: &State, vm: &Vm) -> bool {
     vm.ha != Ha::Off && state.restore_point(vm).is_some()
 }
 
-/// Estimates how long `node` needs to save the VMs and snapshots that would be lost with it. Checkpoints do not count.
-fn saving_time(state: &State, node: NodeId, used_memory: impl Fn(&Vm) -> u64) -> Millis {
+/// Estimates how long `node` needs to save what would be lost with it. Checkpoints do not count.
+fn saving_time(state: &State, node: NodeId, unsaved_bytes: impl Fn(&Vm) -> u64) -> Millis {
     let vms = state
         .vms
         .of(node)
-        .filter(|vm| vm.may_run() && !has_fallback(state, vm));
+        .filter(|vm| vm.power != Power::Suspended && !has_fallback(state, vm));
+    let volumes = state.volumes_on(node).map(|volume| volume.used_bytes);
+
     let stays = |other| {
         state
             .nodes
             .get(&other)
             .is_some_and(|other| !other.is_leaving())
     };
-    let snapshots = state.snapshots.values().filter(|snapshot| {
-        snapshot.nodes.contains(&node)
-            && !state.is_unlisted(snapshot)
-            && state.is_stranded(Holding::Snapshot(snapshot.id), stays)
+    let stranded = state
+        .holdings_of(node)
+        .filter(|object| state.is_stranded(*object, stays));
+    let files = stranded.filter_map(|object| match object {
+        Holding::Image(id) => Some(state.images[&id].blobs().map(|blob| blob.size_bytes).sum()),
+        Holding::Snapshot(id) => {
+            let snapshot = Some(&state.snapshots[&id]).filter(|one| !state.is_unlisted(one))?;
+            Some(snapshot.content.as_ref()?.added_bytes())
+        }
     });
-
-    let captured = snapshots.filter_map(|snapshot| Some(snapshot.content.as_ref()?.added_bytes()));
-    vms.map(|vm| used_memory(vm)).chain(captured).sum::<u64>() / SAVING_RATE
+    vms.map(|vm| unsaved_bytes(vm))
+        .chain(volumes)
+        .chain(files)
+        .sum::<u64>()
+        / SAVING_RATE
 }
 
 /// The drain of a node that leaves the cluster by a deadline. A VM that cannot move is suspended. It then stays, because

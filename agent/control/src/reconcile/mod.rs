@@ -2,6 +2,7 @@
 //! level-triggered: each round compares states, not changes, so missed changes do no harm.
 
 pub mod collect;
+mod drain_boot;
 pub mod draining;
 pub mod eviction;
 mod execute;

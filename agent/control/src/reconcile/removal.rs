@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use trust::identity::DataDir;
 use vms::{command::VmCommand, status::VmPhase};
 
+use super::drain_boot;
 use crate::node::Node;
 
 /// How long guests may take to end or pause.
@@ -50,9 +51,7 @@ pub async fn learned(node: &Node) -> Option<NodeId> {
 pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) -> String {
     // No agent starts after the mark, so this must come first.
     halt_guests(node).await;
-    if let Err(error) =
-        data.mark_removed(is_dispensable(&node.cluster.state(), node.cluster.here()))
-    {
+    if let Err(error) = data.mark_removed(is_dispensable(node)) {
         tracing::error!(error = %client::failure::chain(&error), "cannot record that this node was removed; \
          the next start will learn of it again");
     }
@@ -67,6 +66,9 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
     };
     let left = match remaining_pids(node) {
         pids if pids.is_empty() => String::new(),
+        _ if node.settings.joins_by_itself => {
+            " That ends the paused VMs of this node, and keeps their disks".to_owned()
+        }
         pids => format!(
             " VMs of this node are paused, and no agent manages them any more: end their processes ({})",
             pids.join(", ")
@@ -83,11 +85,18 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
     )
 }
 
-/// True if the removal of the node `here` has lost nothing, as far as its copy of the state can tell.
-fn is_dispensable(state: &State, here: NodeId) -> bool {
+/// True if the removal of this node has certainly lost nothing.
+fn is_dispensable(node: &Node) -> bool {
+    let state = node.cluster.state();
+    let here = node.cluster.here();
     let Some(removed) = state.removed.get(&here) else {
-        let all = state.nodes.keys().copied().collect();
-        return state.nodes.contains_key(&here) && state.is_dispensable(here, &all);
+        // The node has only heard of its removal. Unless it was leaving just now, the other copies may be long gone.
+        let online = state
+            .nodes
+            .keys()
+            .copied()
+            .filter(|other| !node.cluster.heartbeats.is_offline(*other));
+        return is_leaving(node) && state.is_dispensable(here, &online.collect());
     };
 
     let lost = VolumeLocation::Lost { node: here };
@@ -107,13 +116,19 @@ fn is_dispensable(state: &State, here: NodeId) -> bool {
 
 /// True if this node's copy of the state shows its removal, or a departure that is under way.
 pub fn is_announced(node: &Node) -> bool {
+    node.cluster.state().was_removed(node.cluster.here()) || is_leaving(node)
+}
+
+/// True during a departure that began since the host's last boot. Only a node that joins by itself keeps track of that.
+fn is_leaving(node: &Node) -> bool {
     let state = node.cluster.state();
     let deadline = state
         .nodes
         .get(&node.cluster.here())
         .and_then(|own| own.deadline());
-    state.was_removed(node.cluster.here())
-        || deadline.is_some_and(|deadline| node.cluster.now() < deadline)
+    node.settings.joins_by_itself
+        && deadline.is_some_and(|deadline| node.cluster.now() < deadline)
+        && drain_boot::was_restarted(node, true).is_ok_and(|was_restarted| !was_restarted)
 }
 
 /// Removes the control group of this node after its removal, because no later agent will. The kernel needs a moment

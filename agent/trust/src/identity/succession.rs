@@ -1,7 +1,7 @@
 //! Makes room in a data directory for the successor of a removed node.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -17,10 +17,18 @@ use crate::{
 const LOG: &str = "raft";
 /// The mount of the page server, which outlives its agent.
 const ARRIVING: &str = "arriving";
+/// The beginnings of the names that an agent creates, up to a dot or a hyphen. All others are kept.
+const OWN: &str = "arriving audit bases builds certs devices ephemeral founding identity images imports layers ports raft run \
+    spare started starters streams trash unverified used vms volumes working";
 
 impl Reserved {
-    /// Takes the files of a removed node out of the way. Deletes them if the cluster has everything. Otherwise moves them
-    /// to a subdirectory, and returns that.
+    /// Fails if [`Self::clear_removed`] would.
+    pub fn check_removed(&self) -> Result<(), TrustError> {
+        check_layout(self.dir.root()).map(drop)
+    }
+
+    /// Takes the files of a removed node out of the way. Deletes them if the cluster has everything. Moves all else to a
+    /// subdirectory, and returns that.
     ///
     /// The mark of the removal goes last, so that the next start continues after an interruption.
     pub fn clear_removed(&self) -> Result<Option<PathBuf>, TrustError> {
@@ -33,27 +41,29 @@ impl Reserved {
             return Ok(None);
         };
         let root = self.dir.root();
-        let has_disk_for_log = check_mounts(root)?;
+        let has_disk_for_log = check_layout(root)?;
 
-        let kept =
-            (!is_dispensable).then(|| root.join(format!("{KEPT}{}", removed_at.replace(':', ""))));
-        if let Some(kept) = &kept {
-            files::private_folder(kept)?;
-        }
-        for (name, path) in entries(root)? {
-            match &kept {
-                _ if name == REMOVED => {}
+        let kept = root.join(format!("{KEPT}{}", removed_at.replace(':', "")));
+        for (name, path) in entries(root)?
+            .into_iter()
+            .filter(|(name, _)| name != REMOVED)
+        {
+            let stem = name.split(['.', '-']).next();
+            if name == LOG && has_disk_for_log {
                 // The cluster has a newer copy of the state.
-                _ if name == LOG && has_disk_for_log => entries(&path)?
+                entries(&path)?
                     .iter()
-                    .try_for_each(|(_, path)| delete(path))?,
-                Some(kept) => files::rename(&path, &kept.join(name))?,
-                None => delete(&path)?,
+                    .try_for_each(|(_, path)| delete(path))?;
+            } else if is_dispensable && OWN.split_whitespace().any(|own| Some(own) == stem) {
+                delete(&path)?;
+            } else {
+                files::private_folder(&kept)?;
+                files::rename(&path, &kept.join(name))?;
             }
         }
 
         delete(&root.join(REMOVED))?;
-        Ok(kept)
+        Ok(kept.exists().then_some(kept))
     }
 
     /// Notes whether the node that is being prepared leaves its cluster at shutdown.
@@ -67,12 +77,21 @@ impl Reserved {
     }
 }
 
-/// Refuses a directory in which something other than the log is mounted, such as volumes that all hosts share. Returns
-/// true if the log is mounted.
-fn check_mounts(root: &Path) -> Result<bool, TrustError> {
+/// Refuses a directory with a link or a mount other than the log's, such as volumes that all hosts share. Returns true if
+/// the log is mounted.
+fn check_layout(root: &Path) -> Result<bool, TrustError> {
     let root = root
         .canonicalize()
         .map_err(TrustError::file("read", root))?;
+    let refusal = |path: &Path| {
+        let problem =
+            "it is a link or a mount: save what you need, and empty the data directory yourself";
+        TrustError::file("clear", path)(io::Error::other(problem))
+    };
+    if let Some((_, link)) = entries(&root)?.iter().find(|(_, path)| path.is_symlink()) {
+        return Err(refusal(link));
+    }
+
     let mounts = os::mounts::read().map_err(TrustError::file("find the mounts in", &root))?;
 
     let mut has_disk_for_log = false;
@@ -83,10 +102,7 @@ fn check_mounts(root: &Path) -> Result<bool, TrustError> {
             Ok(inside) if inside == LOG => has_disk_for_log = true,
             Ok(inside) if inside == ARRIVING => unmount(&mount.point, UnmountFlags::DETACH)
                 .map_err(|error| TrustError::file("unmount", &mount.point)(error.into()))?,
-            Ok(inside) => {
-                let found = format!("the mount {inside}");
-                return Err(TrustError::NotEmpty { path: root, found });
-            }
+            Ok(_) => return Err(refusal(&mount.point)),
         }
     }
     Ok(has_disk_for_log)

@@ -280,6 +280,23 @@ fn an_empty_disk_at_raft_is_a_lost_log_only_after_a_start() {
 }
 
 #[test]
+fn a_successor_deletes_no_foreign_file_and_replaces_no_link() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = DataDir::new(parent.path());
+    dir.prepare(&node(2, "old").0, None).unwrap();
+    fs::write(dir.root().join("notes"), "mine").unwrap();
+    std::os::unix::fs::symlink("/big", dir.layers()).unwrap();
+    dir.mark_removed(true).unwrap();
+
+    let reserved = dir.reserve().unwrap();
+    assert!(reserved.clear_removed().is_err() && dir.identity().unwrap().is_some());
+
+    fs::remove_file(dir.layers()).unwrap();
+    let kept = reserved.clear_removed().unwrap().unwrap();
+    assert_eq!(fs::read_to_string(kept.join("notes")).unwrap(), "mine");
+}
+
+#[test]
 fn a_successor_deletes_only_files_that_the_cluster_has_too() {
     for is_dispensable in [true, false] {
         let parent = tempfile::tempdir().unwrap();
