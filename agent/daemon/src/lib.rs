@@ -97,8 +97,8 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
-        reported_by = removal::learned(&agent.node) => {
-            let report = removal::depart(&agent.node, &data, reported_by).await;
+        notice = removal::learned(&agent.node) => {
+            let report = removal::depart(&agent.node, &data, notice).await;
             // A restart would join again, on a host that is about to be switched off. So this must not look like a failure.
             if agent.node.settings.joins_by_itself && !was_removed && removal::is_announced(&agent.node) {
                 tracing::warn!("{report}");

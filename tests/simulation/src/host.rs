@@ -81,8 +81,8 @@ impl Agent {
                 Err(error) => return trace::violate(format!("an agent cannot start: {error:#}")),
             };
 
-            let reported_by = removal::learned(node).await;
-            removal::depart(node, &data, reported_by).await;
+            let notice = removal::learned(node).await;
+            removal::depart(node, &data, notice).await;
             // A real agent lets its open calls end.
             tokio::time::sleep(Duration::from_millis(500)).await;
             departed.cancel();

@@ -253,6 +253,50 @@ fn only_a_reboot_ends_a_departure_that_has_failed() -> anyhow::Result<()> {
     fp(
         &cluster,
         "vm create next --image minimal --node node2 --wait",
-    )
-    .map(drop)
+    )?;
+
+    // It also ends a departure that began while the host was off.
+    cluster.node_mut(2).kill()?;
+    cluster
+        .node(1)
+        .fp(&["node", "leave", "node2", "--within", "5s"])?
+        .refused(&["stuck"])?;
+    fs::write(&boot_file, "third")?;
+    cluster.node_mut(2).start()?;
+    wait_for("the end of the second drain", TIMEOUT, || {
+        Ok(is_online(&cluster)?.then_some(()))
+    })
+}
+
+#[test]
+fn a_removed_node_keeps_files_whose_other_copy_is_offline() -> anyhow::Result<()> {
+    let (mut cluster, _) = start()?;
+    fp(
+        &cluster,
+        "vm create web --image minimal --node node2 --wait",
+    )?;
+    fp(&cluster, "snapshot create web saved")?;
+    fp(&cluster, "fork @saved --name copy --node node3")?;
+    wait_for("the second copy", TIMEOUT, || {
+        let holders = json(&cluster, "snapshot show saved")?["nodes"].clone();
+        Ok((holders.as_array().map(Vec::len) == Some(2)).then_some(()))
+    })?;
+    fp(&cluster, "vm rm --force web copy")?;
+
+    cluster.node_mut(3).kill()?;
+    wait_for("the loss of node3", TIMEOUT, || {
+        let shown = cluster
+            .node(2)
+            .fp(&["node", "show", "node3", "-o", "json"])?;
+        Ok((shown.json()?["state"] == "offline").then_some(()))
+    })?;
+    fp(&cluster, "node rm node2")?;
+    cluster.node_mut(2).wait_end()?;
+
+    let mark = fs::read(cluster.node(2).data.join("removed.json"))?;
+    assert_eq!(
+        serde_json::from_slice::<serde_json::Value>(&mark)?["isDispensable"],
+        false
+    );
+    Ok(())
 }

@@ -177,6 +177,8 @@ async fn keep_asking(
                 refused_at = None;
                 true
             }
+            // The host has lost its data directory, and the leader has yet to remove its predecessor.
+            _ if failure.reason == Reason::NameTaken => true,
             _ if failure.reason == Reason::InvalidField => refused_for() < ADDRESS_TIMEOUT,
             _ => refused_for() < REFUSAL_TIMEOUT,
         };

@@ -1,31 +1,43 @@
-//! Remembers during which boot of the host a drain began, for the drains that a reboot ends.
+//! Tells whether the host has rebooted since a drain began, for the drains that a reboot ends.
 
-use std::{
-    fs::{self, File},
-    io,
-};
+use std::{fs, io};
 
-use os::{files::if_there, write_back::sync_folder};
+use domain::Millis;
+use os::files::if_there;
 use qemu::layout::write_whole;
 
 use crate::node::Node;
 
-/// The file in the data directory with the host's boot id.
-const FILE: &str = "run/resting";
+/// The file in the data directory with the host's boot id from when its VMs began to be suspended.
+const RESTING: &str = "run/resting";
+/// The file with the host's boot id, and the time at which the first agent of that boot started.
+const BOOTED: &str = "run/booted";
 
-/// True if the host has rebooted since the drain began. Also writes or removes the file, as `is_drained` says.
-pub(super) fn was_restarted(node: &Node, is_drained: bool) -> io::Result<bool> {
+/// True if the host has rebooted since its VMs began to be suspended for maintenance. Also writes or removes the file with
+/// the boot id: `rests` is true while the node suspends its VMs.
+pub(super) fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
     let engine = node.vms.engine();
-    let file = engine.layout.root().join(FILE);
-    match (if_there(fs::read_to_string(&file))?, is_drained) {
+    let file = engine.layout.root().join(RESTING);
+    match (if_there(fs::read_to_string(&file))?, rests) {
         (None, false) => Ok(false),
         (Some(_), false) => fs::remove_file(&file).map(|()| false),
+        (None, true) => write_whole(&file, engine.host_boot.as_bytes()).map(|()| false),
         (Some(then), true) => Ok(then != engine.host_boot),
-        (None, true) => {
-            // The power may be cut within seconds.
-            write_whole(&file, engine.host_boot.as_bytes())?;
-            File::open(&file)?.sync_all()?;
-            file.parent().map_or(Ok(()), sync_folder).map(|()| false)
-        }
     }
+}
+
+/// Returns the time of the first call since the host's boot. A departure is compared with this time, because it may have
+/// begun while the host was off.
+pub(super) fn booted_at(node: &Node) -> io::Result<Millis> {
+    let engine = node.vms.engine();
+    let file = engine.layout.root().join(BOOTED);
+    let prefix = format!("{} ", engine.host_boot);
+
+    let noted = if_there(fs::read_to_string(&file))?;
+    if let Some(time) = noted.and_then(|noted| noted.strip_prefix(&prefix)?.parse().ok()) {
+        return Ok(time);
+    }
+    let now = node.cluster.now();
+    write_whole(&file, format!("{prefix}{now}").as_bytes())?;
+    Ok(now)
 }

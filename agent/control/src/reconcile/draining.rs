@@ -63,18 +63,29 @@ pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
     let mut refused = BTreeMap::new();
     let mut last_since = None;
+    let booted_at = node
+        .settings
+        .joins_by_itself
+        .then(|| drain_boot::booted_at(&node));
+    let booted_at = booted_at.transpose().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot note the host's boot; an interrupted departure will not end by itself");
+        None
+    });
+
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
         let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
         let since = drain.map(|drain| drain.since);
         let rests = drain.is_some_and(|drain| drain.how != DrainHow::Move);
-        let leaves =
-            node.settings.joins_by_itself && drain.is_some_and(|drain| drain.deadline.is_some());
-        match drain_boot::was_restarted(&node, rests || leaves) {
+        match drain_boot::was_restarted(&node, rests) {
             Ok(false) => {}
-            Ok(true) if leaves => return_to_work(&node).await,
             Ok(true) => wake(&node).await,
             Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
+        }
+        if let Some(booted_at) = booted_at
+            && has_outlived_departure(&node, booted_at)
+        {
+            return_to_work(&node, booted_at).await;
         }
 
         let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
@@ -139,8 +150,23 @@ fn stays_paused(node: &Node, vm: &Vm) -> bool {
         })
 }
 
+/// True if this node's departure began before the host's boot, and its time is over.
+fn has_outlived_departure(node: &Node, booted_at: Millis) -> bool {
+    let state = node.cluster.state();
+    let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
+    drain.is_some_and(|drain| {
+        drain.since < booted_at && drain.deadline.is_some_and(|end| end < node.cluster.now())
+    })
+}
+
 /// Ends a departure that a power cut has interrupted. Nobody looks after a host of a scaling group, which would otherwise stay idle.
-async fn return_to_work(node: &Node) {
+async fn return_to_work(node: &Node, booted_at: Millis) {
+    // While the host was off, an operator may have replaced the departure by a cordon or a drain.
+    node.cluster.catch_up().await;
+    if !has_outlived_departure(node, booted_at) {
+        return;
+    }
+
     let command = CordonNode {
         node: node.cluster.identity.name.clone(),
         schedulable: true,

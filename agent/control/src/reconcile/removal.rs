@@ -20,9 +20,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the kernel may take to release a control group after its processes have ended.
 const LET_GO: Duration = Duration::from_secs(2);
 
-/// Returns once this node was removed from the cluster and is no longer needed. The result is the node that said so, or
-/// `None` if this node saw its removal in the replicated state.
-pub async fn learned(node: &Node) -> Option<NodeId> {
+/// How a node has learned of its removal.
+#[derive(Debug)]
+pub struct RemovalNotice {
+    /// The node that said so, or `None` if this node saw its removal in the replicated state.
+    reported_by: Option<NodeId>,
+    /// The last state that this agent has seen without the removal.
+    before: Option<Arc<State>>,
+}
+
+/// Returns once this node was removed from the cluster and is no longer needed.
+pub async fn learned(node: &Node) -> RemovalNotice {
+    let mut before = None;
     let mut removed = node.cluster.peers.removed();
     let reported = async {
         match removed.wait_for(Option::is_some).await.map(|by| *by) {
@@ -32,26 +41,35 @@ pub async fn learned(node: &Node) -> Option<NodeId> {
     };
     let seen = async {
         let here = node.cluster.here();
-        node.cluster
-            .raft
-            .eventually(|state| state.was_removed(here))
-            .await;
+        let is_removed = |_: &State| {
+            let state = node.cluster.state();
+            let is_removed = state.was_removed(here);
+            if !is_removed {
+                before = Some(state);
+            }
+            is_removed
+        };
+        node.cluster.raft.eventually(is_removed).await;
 
         // The change of voters can take long, and the VMs belong to other nodes already.
         halt_guests(node).await;
         node.cluster.raft.removed(here).await;
     };
-    tokio::select! {
+    let reported_by = tokio::select! {
         () = seen => None,
         by = reported => by,
+    };
+    RemovalNotice {
+        reported_by,
+        before,
     }
 }
 
 /// Halts all guests, and marks the data directory as removed. Returns a message for the operator.
-pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) -> String {
+pub async fn depart(node: &Node, data: &DataDir, notice: RemovalNotice) -> String {
     // No agent starts after the mark, so this must come first.
     halt_guests(node).await;
-    if let Err(error) = data.mark_removed(is_dispensable(node)) {
+    if let Err(error) = data.mark_removed(is_dispensable(node, notice.before.as_deref())) {
         tracing::error!(error = %client::failure::chain(&error), "cannot record that this node was removed; \
          the next start will learn of it again");
     }
@@ -60,7 +78,7 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
     let name = &own.name;
     let number = own.node;
     let cluster = own.cluster;
-    let by = match reported_by {
+    let by = match notice.reported_by {
         Some(by) => format!(", as node {by} says"),
         None => String::new(),
     };
@@ -86,18 +104,29 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
 }
 
 /// True if the removal of this node has certainly lost nothing.
-fn is_dispensable(node: &Node) -> bool {
+fn is_dispensable(node: &Node, before: Option<&State>) -> bool {
     let state = node.cluster.state();
     let here = node.cluster.here();
+    let is_online = |other: &NodeId| !node.cluster.heartbeats.is_offline(*other);
     let Some(removed) = state.removed.get(&here) else {
         // The node has only heard of its removal. Unless it was leaving just now, the other copies may be long gone.
-        let online = state
-            .nodes
-            .keys()
-            .copied()
-            .filter(|other| !node.cluster.heartbeats.is_offline(*other));
-        return is_leaving(node) && state.is_dispensable(here, &online.collect());
+        let online = state.nodes.keys().copied().filter(is_online).collect();
+        return is_leaving(node) && state.is_dispensable(here, &online);
     };
+
+    // `node rm` accepts a copy on a node that is offline or leaving, but that node may never return.
+    let stays = |other| {
+        is_online(&other)
+            && state
+                .nodes
+                .get(&other)
+                .is_some_and(|other| !other.is_leaving())
+    };
+    let has_other_copies = before.is_some_and(|before| {
+        !before
+            .holdings_of(here)
+            .any(|object| state.is_stranded(object, stays))
+    });
 
     let lost = VolumeLocation::Lost { node: here };
     let was_set_back = |vm: &Arc<Vm>| {
@@ -105,7 +134,7 @@ fn is_dispensable(node: &Node) -> bool {
             .as_ref()
             .is_some_and(|restored| restored.from == here)
     };
-    removed.vms.is_empty()
+    has_other_copies && removed.vms.is_empty()
         && removed.snapshots.is_empty()
         && removed.images.is_empty()
         && !state.volumes.values().any(|volume| volume.location == lost)
@@ -122,13 +151,12 @@ pub fn is_announced(node: &Node) -> bool {
 /// True during a departure that began since the host's last boot. Only a node that joins by itself keeps track of that.
 fn is_leaving(node: &Node) -> bool {
     let state = node.cluster.state();
-    let deadline = state
-        .nodes
-        .get(&node.cluster.here())
-        .and_then(|own| own.deadline());
-    node.settings.joins_by_itself
-        && deadline.is_some_and(|deadline| node.cluster.now() < deadline)
-        && drain_boot::was_restarted(node, true).is_ok_and(|was_restarted| !was_restarted)
+    let own = state.nodes.get(&node.cluster.here());
+    own.and_then(|own| own.drain.as_ref()).is_some_and(|drain| {
+        node.settings.joins_by_itself
+            && drain.deadline.is_some_and(|end| node.cluster.now() < end)
+            && drain_boot::booted_at(node).is_ok_and(|booted_at| booted_at <= drain.since)
+    })
 }
 
 /// Removes the control group of this node after its removal, because no later agent will. The kernel needs a moment

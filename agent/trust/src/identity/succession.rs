@@ -6,6 +6,7 @@ use std::{
 };
 
 use rustix::mount::{UnmountFlags, unmount};
+use ulid::Ulid;
 
 use super::{EPHEMERAL, KEPT, REMOVED, Reserved, StoredRemoval, outlives_node};
 use crate::{
@@ -17,9 +18,9 @@ use crate::{
 const LOG: &str = "raft";
 /// The mount of the page server, which outlives its agent.
 const ARRIVING: &str = "arriving";
-/// The beginnings of the names that an agent creates, up to a dot or a hyphen. All others are kept.
-const OWN: &str = "arriving audit bases builds certs devices ephemeral founding identity images imports layers ports raft run \
-    spare started starters streams trash unverified used vms volumes working";
+/// The names that an agent creates. All others are kept.
+const OWN: &str = "arriving bases builds certs devices ephemeral founding identity.json images imports layers ports.json raft \
+    run spare started starters streams trash unverified.json used.json vms volumes working-sets";
 
 impl Reserved {
     /// Fails if [`Self::clear_removed`] would.
@@ -48,13 +49,12 @@ impl Reserved {
             .into_iter()
             .filter(|(name, _)| name != REMOVED)
         {
-            let stem = name.split(['.', '-']).next();
             if name == LOG && has_disk_for_log {
                 // The cluster has a newer copy of the state.
                 entries(&path)?
                     .iter()
                     .try_for_each(|(_, path)| delete(path))?;
-            } else if is_dispensable && OWN.split_whitespace().any(|own| Some(own) == stem) {
+            } else if is_dispensable && is_own(&name) {
                 delete(&path)?;
             } else {
                 files::private_folder(&kept)?;
@@ -75,6 +75,14 @@ impl Reserved {
             false => Ok(()),
         }
     }
+}
+
+fn is_own(name: &str) -> bool {
+    let without_incarnation = match name.split_once('-') {
+        Some((stem @ (LOG | "started"), id)) if id.parse::<Ulid>().is_ok() => stem,
+        _ => name,
+    };
+    OWN.split_whitespace().any(|own| own == without_incarnation)
 }
 
 /// Refuses a directory with a link or a mount other than the log's, such as volumes that all hosts share. Returns true if

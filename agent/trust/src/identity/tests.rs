@@ -284,7 +284,10 @@ fn a_successor_deletes_no_foreign_file_and_replaces_no_link() {
     let parent = tempfile::tempdir().unwrap();
     let dir = DataDir::new(parent.path());
     dir.prepare(&node(2, "old").0, None).unwrap();
-    fs::write(dir.root().join("notes"), "mine").unwrap();
+    let foreign = ["notes", "vms.tar.gz", "raft-backup"];
+    for name in foreign.into_iter().chain(["audit.log"]) {
+        fs::write(dir.root().join(name), "mine").unwrap();
+    }
     std::os::unix::fs::symlink("/big", dir.layers()).unwrap();
     dir.mark_removed(true).unwrap();
 
@@ -293,7 +296,10 @@ fn a_successor_deletes_no_foreign_file_and_replaces_no_link() {
 
     fs::remove_file(dir.layers()).unwrap();
     let kept = reserved.clear_removed().unwrap().unwrap();
-    assert_eq!(fs::read_to_string(kept.join("notes")).unwrap(), "mine");
+    for name in foreign {
+        assert_eq!(fs::read_to_string(kept.join(name)).unwrap(), "mine");
+    }
+    assert!(dir.root().join("audit.log").exists());
 }
 
 #[test]
