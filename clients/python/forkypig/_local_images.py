@@ -38,6 +38,10 @@ def find(name: str) -> LocalImage | None:
     command = ["docker", "image", "inspect", "--format", "{{.Id}} {{.Os}}/{{.Architecture}}", "--", name]
     found = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_QUERY_SECONDS)
     if found.returncode:
+        # Unlike `inspect`, this succeeds for a missing image.
+        listing = ["docker", "image", "ls", "--quiet", "--", name]
+        if subprocess.run(listing, stdin=subprocess.DEVNULL, capture_output=True, timeout=_QUERY_SECONDS).returncode:
+            logging.getLogger("forkypig").warning("your Docker does not answer, so %s comes from its registry", name)
         return None
 
     image_id, platform = found.stdout.split()

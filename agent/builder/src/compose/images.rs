@@ -28,7 +28,14 @@ impl Images {
     ) -> Result<Self, Failure> {
         let mut images = BTreeMap::new();
         for (name, must_pull) in names {
-            let found = if is_on_node || must_pull {
+            let found = if must_pull {
+                let fresh = Pull {
+                    refreshes: true,
+                    saved: BTreeMap::new(),
+                    ..pull.clone()
+                };
+                Container::find(&Location::Registry(name.clone()), fresh).await
+            } else if is_on_node {
                 Container::find(&Location::Registry(name.clone()), pull.clone()).await
             } else {
                 local::find(&name, pull).await

@@ -19,6 +19,9 @@ const PLATFORM: &str = "linux/amd64";
 pub(super) async fn find(name: &str, pull: &Pull) -> Result<Container, Failure> {
     let format = "{{.Os}}/{{.Architecture}}";
     let platform = docker(&["inspect", "--format", format, name], Stdio::piped()).await;
+    if platform.is_err() {
+        warn_unless_missing(name).await;
+    }
     let platform = platform.as_deref().map(str::trim).ok();
     if let Some(other) = platform.filter(|platform| *platform != PLATFORM) {
         eprintln!(
@@ -28,7 +31,7 @@ pub(super) async fn find(name: &str, pull: &Pull) -> Result<Container, Failure> 
 
     // A digest names the same content in both places, and the registry's layers may be in the cluster already.
     let is_local = platform == Some(PLATFORM);
-    if !is_local || name.contains('@') {
+    if !is_local || name.contains('@') || pull.refreshes {
         let found = Container::find(&Location::Registry(name.to_owned()), pull.clone()).await;
         if found.is_ok() || !is_local {
             return found;
@@ -40,6 +43,21 @@ pub(super) async fn find(name: &str, pull: &Pull) -> Result<Container, Failure> 
     let (file, archive) = work.scratch().create()?;
     docker(&["save", name], file.into()).await?;
     Container::find_in(work, Location::Saved(archive, None), pull.clone()).await
+}
+
+/// `inspect` fails alike for a missing image and for a Docker that does not answer, but `ls` only for the latter.
+async fn warn_unless_missing(name: &str) {
+    let mut listing = Command::new("docker");
+    listing
+        .args(["image", "ls", "--quiet", name])
+        .kill_on_drop(true);
+    if listing
+        .output()
+        .await
+        .is_ok_and(|listed| !listed.status.success())
+    {
+        eprintln!("warning: your Docker does not answer, so {name} comes from its registry");
+    }
 }
 
 async fn docker(words: &[&str], output: Stdio) -> Result<String, Failure> {

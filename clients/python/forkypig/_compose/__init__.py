@@ -44,7 +44,7 @@ def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: 
         _add_files(sources, model, service, base)
         if "build" in service:
             _add_contexts(sources, service["build"])
-        elif service.get("pull_policy", "missing") in _LOCAL_FIRST:
+        elif (service.get("pull_policy") or "missing") in _LOCAL_FIRST:
             sources.images.update(texts(service.get("image")))
     return services
 
