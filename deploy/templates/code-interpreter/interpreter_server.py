@@ -35,15 +35,17 @@ EXTENSION = str(Path(__file__).with_name("interpreter_extension.py"))
 
 ALIASES = {"js": "javascript", "ts": "typescript"}
 KERNELS = {"python": "python3", "bash": "bash", "javascript": "deno", "typescript": "deno"}
-# For each kernel, code that gives it new random numbers, and defines no names. Deno cannot reseed, so it asks Linux.
+# For each kernel, code that gives it new random numbers, and defines no names. It runs in the user's scope,
+# where a name such as `crypto` may mean something else. Deno cannot reseed, so it asks Linux.
 RESEEDING = {
-    "python3": """exec('''import os, random, ssl, sys
+    "python3": """__import__("builtins").exec('''import os, random, ssl, sys
 random.seed()
 ssl.RAND_add(os.urandom(32), 32)
 if "numpy.random" in sys.modules:
     sys.modules["numpy.random"].seed()''', {})""",
     "bash": "RANDOM=$SRANDOM",
     "deno": """{
+        const { BigUint64Array, Deno, Math, Number, Symbol, Uint8Array, crypto } = globalThis;
         const linux = globalThis[Symbol.for("forkypig.random")] ??= Deno.openSync("/dev/urandom");
         crypto.getRandomValues = (all) => {
             linux.readSync(new Uint8Array(all.buffer, all.byteOffset, all.byteLength));
@@ -203,7 +205,8 @@ class Context:
     async def _reseed_after_fork(self) -> None:
         """All forks of a template or a sandbox inherit the generators of its kernels."""
         if (machine := MACHINE_ID.read_text()) != self.machine:
-            await self._run(RESEEDING[KERNELS[self.language]])
+            if problem := await self._run(RESEEDING[KERNELS[self.language]]):
+                raise KernelError(f"cannot give this fork its own random numbers: {problem}; restart the context")
             self.machine = machine
 
     async def _set_variables(self, wanted: dict[str, str]) -> None:
@@ -228,7 +231,9 @@ class Context:
                     if message["msg_type"] == "stream" and (event := to_event("stream", message["content"])):
                         await emit(event)
 
-    async def _run(self, code: str, emit: Emit | None = None) -> None:
+    async def _run(self, code: str, emit: Emit | None = None) -> str:
+        """Returns the name of the exception that the code has raised, if any."""
+        problem = ""
         # Replies repeat what the output says. Discard those of earlier requests, which would pile up.
         while await self.client.shell_channel.msg_ready():
             await self.client.get_shell_msg()
@@ -245,7 +250,9 @@ class Context:
             if message["parent_header"].get("msg_id") != request:
                 continue
             if message["content"].get("execution_state") == "idle":
-                return
+                return problem
+            if message["msg_type"] == "error":
+                problem = message["content"]["ename"]
             if emit and (event := to_event(message["msg_type"], message["content"])):
                 await emit(event)
         raise KernelError("the context was restarted or removed")
