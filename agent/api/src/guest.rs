@@ -85,7 +85,7 @@ impl GuestService for GuestApi {
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
         if let Ok(joined) = start.joins_step.parse()
-            && Box::pin(self.steps.is_running(found.vm, joined)).await
+            && Box::pin(self.steps.can_be_joined(found.vm, joined)).await
         {
             start.step.clear();
         }

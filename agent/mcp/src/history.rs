@@ -48,7 +48,7 @@ pub(crate) struct SetCheckpoints {
 pub(crate) struct Undo {
     /// Name of the VM.
     vm: String,
-    /// Number of steps to take back. Default: 1.
+    /// Number of lines of the log to take back. Default: the last step.
     #[serde(skip_serializing_if = "Option::is_none")]
     steps: Option<u32>,
     /// Take back the last undo instead.

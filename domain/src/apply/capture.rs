@@ -129,7 +129,7 @@ pub(super) fn add_snapshot(
         was_sandbox: state
             .has_feature(SECOND_COPIES)
             .then_some(vm.serving.sandbox.is_some()),
-        trail: trails::of_capture(vm),
+        trail: trails::of_capture(state, vm),
         checkpoint: None,
         life: Life::Unbounded,
         created_at: now,

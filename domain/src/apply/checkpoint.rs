@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     command::{ObjectName, RecordSteps, SaveBeforeUndo, SetCheckpoints, StepEnd},
-    features::{RESCUES, RUNNING_STEPS},
+    features::RESCUES,
     history::{Entry, Line},
     ids::{OperationId, VmId},
     model::{CaptureMode, Checkpoint, Millis, State, Step, Vm},
@@ -33,9 +33,8 @@ pub(super) fn set(state: &mut State, by: &Actor, now: Millis, command: &SetCheck
             let vm = names::vm(state, by, name)?;
             vm.check_ruled_by(by)?;
             let id = vm.id;
-            let is_turned_on = limits.is_on() && !vm.spec.checkpoints.is_on();
-            if is_turned_on && vm.trail.is_some() && state.has_feature(RUNNING_STEPS) {
-                trails::change(state, id, |trail| trail.lacks_start = true);
+            if limits.is_on() && !vm.spec.checkpoints.is_on() {
+                trails::note_unlisted_change(state, id);
             }
             state.vms.change(&id, |vm| vm.spec.checkpoints = limits);
             if limits.is_on() {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{removal, serving, suspensions, thinning, trails};
+use super::{removal, schedule, serving, suspensions, thinning, trails};
 use crate::{
     features::{EGRESS, RESUME_ANYWHERE, RUNNING_STEPS},
     ids::{NodeId, OperationId, SnapshotId, VmId},
@@ -100,12 +100,12 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         before
     });
 
+    if operation.boots_disk {
+        trails::note_unlisted_change(state, vm);
+    }
     if let Some(undo) = operation.undo {
-        trails::note_undo(state, vm, undo, &snapshot);
-        // Until the next scheduled snapshot, a failover would bring the undone steps back.
-        state
-            .vms
-            .change(&vm, |vm| vm.next_snapshot = vm.next_snapshot.min(now));
+        trails::note_undo(state, vm, undo);
+        schedule::renew_after_undo(state, now, vm);
     }
     if let Some(before) = before {
         removal::collect(state, now, before.snapshot());

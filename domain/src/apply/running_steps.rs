@@ -55,8 +55,9 @@ pub(super) fn begin(state: &mut State, command: &BeginStep) -> Outcome {
         ));
     }
 
-    step.is_overlapped = state.open_checkpoint(vm).is_some();
-    add_to_open_captures(state, command.vm, &step);
+    let is_late = step.is_overlapped;
+    step.is_overlapped |= state.open_checkpoint(vm).is_some();
+    add_to_captures(state, command.vm, &step, is_late);
     trails::change(state, command.vm, |trail| {
         trail.running.push(step);
         trail.steps_begun += 1;
@@ -64,13 +65,14 @@ pub(super) fn begin(state: &mut State, command: &BeginStep) -> Outcome {
     Ok(Response::Done)
 }
 
-/// The guest may begin the step before it is paused for a capture that has already started.
-fn add_to_open_captures(state: &mut State, vm: VmId, step: &RunningStep) {
-    let open = state
+/// The guest may begin the step before it is paused for a capture that has already started. A step that `is_late` began before
+/// its VM had checkpoints, so all captures since then have a part of it.
+fn add_to_captures(state: &mut State, vm: VmId, step: &RunningStep, is_late: bool) {
+    let overlapping = state
         .snapshots
         .captured_from(vm)
-        .filter(|one| one.content.is_none());
-    for id in Vec::from_iter(open.map(|one| one.id)) {
+        .filter(|one| one.content.is_none() || is_late && one.created_at >= step.began_at);
+    for id in Vec::from_iter(overlapping.map(|one| one.id)) {
         if let Some(snapshot) = state.snapshots.get_mut(&id)
             && let Some(trail) = &mut Arc::make_mut(snapshot).trail
         {

@@ -12,8 +12,9 @@ use super::{
 use crate::{
     command::{Candidate, TakeScheduled},
     features::RESCUES,
+    history::Line,
     ids::{NodeId, SnapshotId, VmId},
-    model::{CaptureMode, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
+    model::{CaptureMode, Ha, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
     names,
     owners::Actor,
     problem::Problem,
@@ -105,6 +106,29 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         vm.next_snapshot = now.saturating_add(schedule.every);
     });
     outcome
+}
+
+/// Makes a snapshot due if a failover to the newest one would bring undone steps back. Any other would only push an older
+/// snapshot out.
+pub(super) fn renew_after_undo(state: &mut State, now: Millis, id: VmId) {
+    let is_affected = |vm: &&Arc<Vm>| vm.ha != Ha::Off && vm.spec.checkpoints.is_on();
+    let (Some(vm), Some(newest)) = (
+        state.vms.get(&id).filter(is_affected),
+        scheduled(state, id).pop(),
+    ) else {
+        return;
+    };
+
+    let line = Line::of_vm(state, &Actor::cluster(), vm);
+    let is_in_line = |id| line.snapshots().any(|(_, one)| one.id == id);
+    let follows_kept_step = newest.trail.as_ref().is_some_and(|trail| {
+        trail.steps() == 0 && trail.running.is_empty() && trail.previous.is_some_and(is_in_line)
+    });
+    if !follows_kept_step && !is_in_line(newest.id) {
+        state
+            .vms
+            .change(&id, |vm| vm.next_snapshot = vm.next_snapshot.min(now));
+    }
 }
 
 /// A snapshot that is due more than two intervals from now was planned by a clock that has been corrected since.

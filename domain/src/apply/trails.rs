@@ -23,12 +23,24 @@ pub(super) fn change(state: &mut State, id: VmId, change: impl FnOnce(&mut Trail
 }
 
 /// The trail of a snapshot that is taken of `vm` now.
-pub(super) fn of_capture(vm: &Vm) -> Option<Arc<Trail>> {
+pub(super) fn of_capture(state: &State, vm: &Vm) -> Option<Arc<Trail>> {
     let mut trail = vm.trail.clone()?;
     if !trail.running.is_empty() {
         Arc::make_mut(&mut trail).shorten_running();
     }
+    // The snapshot's own setting cannot tell this later, because users change it for its forks.
+    if !vm.spec.checkpoints.is_on() && state.has_feature(RUNNING_STEPS) {
+        Arc::make_mut(&mut trail).lacks_start = true;
+    }
     Some(trail)
+}
+
+/// Records that a VM has changed without a step: by a boot, or while its checkpoints were off.
+pub(super) fn note_unlisted_change(state: &mut State, id: VmId) {
+    let has_trail = state.vms.get(&id).is_some_and(|vm| vm.trail.is_some());
+    if has_trail && state.has_feature(RUNNING_STEPS) {
+        change(state, id, |trail| trail.lacks_start = true);
+    }
 }
 
 /// Makes `snapshot` the latest in the history of a VM that has a trail.
@@ -80,7 +92,7 @@ pub(super) fn go_back(vm: &mut Vm, snapshot: &Snapshot) {
 }
 
 /// Sets the target of the next redo. After a redo, that is what the undo before has left, unless steps have followed it.
-pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo, target: &Snapshot) {
+pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo) {
     let Some(trail) = state.vms.get(&id).and_then(|vm| vm.trail.as_ref()) else {
         return;
     };
@@ -97,12 +109,7 @@ pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo, target: &Snapsh
     } else {
         undo.saved
     };
-    // Without checkpoints, the state that an undo has left has changes that no line stands for.
-    let has_unlisted_changes = target.checkpoint.is_some() && !target.spec.checkpoints.is_on();
-    change(state, id, |trail| {
-        trail.undone = undone;
-        trail.lacks_start |= has_unlisted_changes;
-    });
+    change(state, id, |trail| trail.undone = undone);
 }
 
 /// Leads the trails that ended at a deleted snapshot past it. Those of other VMs cannot end there: they end at a snapshot

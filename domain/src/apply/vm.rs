@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     completion::{self, forget_stay},
     devices, group_places, preconditions, removal, schedule as schedules, serving, thinning,
+    trails,
 };
 use crate::{
     command::{PowerAction, VmReport},
@@ -61,6 +62,9 @@ pub(super) fn set_power(
         });
     }
 
+    if boots {
+        trails::note_unlisted_change(state, id);
+    }
     if vm.power == Power::Suspended {
         completion::stop_suspended(state, now, &vm);
     }
@@ -190,6 +194,9 @@ pub(super) fn report(
             && state
                 .suspension_with_disk(vm)
                 .is_some_and(|suspension| has_booted || suspension.nodes.contains(&node));
+        if report.restarts > vm.restarts {
+            trails::note_unlisted_change(state, report.vm);
+        }
         state.vms.change(&report.vm, |vm| note(vm, report));
         if has_taken_disk {
             completion::forget_suspension(state, now, report.vm);

@@ -136,7 +136,8 @@ pub struct Trail {
     pub running: Vec<RunningStep>,
     /// The number of steps that have ever been in `running`.
     pub steps_begun: u64,
-    /// True if the VM may have changed without steps. The next step then needs a checkpoint before it.
+    /// True if the VM has changed since its last line without a step. The next step then needs a checkpoint before it, and
+    /// an undo takes back only that change.
     pub lacks_start: bool,
 }
 

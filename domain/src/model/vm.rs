@@ -398,6 +398,11 @@ impl Vm {
         (self.boot + self.rollbacks).saturating_sub(self.resumes)
     }
 
+    /// True if a VM with checkpoints has changed since the last line of its history, without a step.
+    pub fn has_unlisted_changes(&self) -> bool {
+        self.spec.checkpoints.is_on() && self.trail.as_ref().is_none_or(|trail| trail.lacks_start)
+    }
+
     /// Records that the VM boots from its disk. Its guest will eventually touch all of its memory.
     pub fn boots(&mut self) {
         self.own_bytes = memory_of_boot(self.spec.memory_bytes);

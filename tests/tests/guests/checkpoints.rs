@@ -147,9 +147,11 @@ fn overlapping_steps_and_failed_checkpoints_fail_no_command() -> anyhow::Result<
     assert_eq!(log(&cluster, "command")?.len(), 6 + 1);
     assert_eq!(ok(&cluster, "exec work~0 --in-fork -- wc -l </n")?, "6");
 
+    // A VM that has no checkpoint to give up gets a gap.
+    ok(&cluster, "fork @dev --name fresh --checkpoints")?;
     ok(&cluster, "quota set admin --snapshots 1")?;
-    ok(&cluster, "exec work -- true")?;
-    fp(&cluster, "fork work~0")?.refused(&["no checkpoint", "quota", "work~1"])?;
+    ok(&cluster, "exec fresh -- true")?;
+    fp(&cluster, "fork fresh~0")?.refused(&["no checkpoint", "quota", "fresh~1"])?;
     ok(&cluster, "quota rm admin")?;
 
     // A step that ends the guest can be undone, too.

@@ -180,6 +180,29 @@ fn an_undo_takes_back_a_step_and_no_snapshot_after_it() -> anyhow::Result<()> {
     ok(&cluster, "undo child")?;
     assert_eq!(ok(&cluster, "exec child -- ls /w")?, "kept");
 
+    let saved = fp(&cluster, "undo work -o json")?.json()?["saved"].clone();
+    ok(&cluster, "undo work --redo")?;
+    ok(
+        &cluster,
+        &format!("fork @{} --name saved", saved.as_str().unwrap_or_default()),
+    )?;
+    ok(&cluster, "undo saved")?;
+    assert_eq!(ok(&cluster, "exec saved -- ls /w")?, "kept");
+    ok(&cluster, "vm rm --force child saved")?;
+
+    // A fork has a part of a command that is running, and that part is its last step.
+    std::thread::scope(|scope| {
+        scope.spawn(|| fp(&cluster, "exec work -- mkfifo /go; read word </go"));
+        wait_for("the command", TIMEOUT, || Ok(peek(&cluster, "ls /go").ok()))?;
+        ok(&cluster, "fork work --name child")?;
+        ok(&cluster, "undo work")
+    })?;
+    ok(&cluster, "undo child")?;
+    assert_eq!(
+        ok(&cluster, "exec child -- ! ls /go && ls /w")?,
+        "kept mistake"
+    );
+
     ok(&cluster, "snapshot create work bookmark")?;
     ok(&cluster, "exec work -- touch /w/later")?;
     ok(&cluster, "undo work work@bookmark")?;
@@ -220,8 +243,63 @@ fn work_without_checkpoints_survives_the_undo_of_a_later_step() -> anyhow::Resul
         log(&cluster, "command")?;
         peek(&cluster, "echo >/go")
     })?;
+    fp(&cluster, "undo work")?.refused(&["cannot be undone separately"])?;
     ok(&cluster, "exec work -- touch /w/mistake")?;
     ok(&cluster, "undo work")?;
     assert_eq!(peek(&cluster, "ls /w")?, "redone slow");
+    Ok(())
+}
+
+#[test]
+fn changes_without_a_step_are_not_mixed_with_one() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let run = |lines: &str| {
+        lines
+            .split(" | ")
+            .try_for_each(|line| ok(&cluster, line).map(drop))
+    };
+
+    run(
+        "exec work -- mkdir /w; touch /w/step; sync | checkpoints off work | exec work -- touch /w/unlisted",
+    )?;
+    run("vm suspend work | checkpoints on work | vm resume work")?;
+    let saved = fp(&cluster, "undo work -o json")?.json()?["saved"].clone();
+    assert_eq!(peek(&cluster, "ls /w")?, "step");
+
+    run(&format!(
+        "vm reset work --to {}",
+        saved.as_str().unwrap_or_default()
+    ))?;
+    run("exec work -- touch /w/mistake | undo work")?;
+    assert_eq!(peek(&cluster, "ls /w")?, "step unlisted");
+
+    run("vm stop --force work | vm start work --wait --timeout 5m | exec work -- true")?;
+    assert_eq!(log(&cluster, "command")?[..2], ["true", "(start)"]);
+
+    // Turning checkpoints on for a snapshot does not put it between steps.
+    run("checkpoints off work | snapshot create work first | exec work -- touch /second")?;
+    run("snapshot create work second | exec work -- touch /third | snapshot create work third")?;
+    run("checkpoints on @third | fork @third --name child | undo child")?;
+    run("exec child -- test -e /second && ! test -e /third")
+}
+
+#[test]
+fn an_undo_displaces_no_scheduled_snapshot_that_is_still_right() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let scheduled = || {
+        let mut all = harness::soundness::items(&cluster, "snapshot")?;
+        all.retain(|one| one["scheduled"] == true);
+        anyhow::Ok(all.len())
+    };
+    ok(&cluster, "vm protect work --snapshot-every 1h --keep 2")?;
+    wait_for("the first snapshot", TIMEOUT, || {
+        Ok((scheduled()? == 1).then_some(()))
+    })?;
+
+    for _ in 0..3 {
+        ok(&cluster, "exec work -- sleep 1")?;
+        ok(&cluster, "undo work")?;
+    }
+    assert_eq!(scheduled()?, 1);
     Ok(())
 }

@@ -42,6 +42,7 @@ impl<'a> TargetSearch<'a> {
                 return self.unless_overlapped(&line, names::snapshot(state, by, name)?);
             }
             Some(Target::Steps(back)) => *back,
+            Some(Target::Redo(false)) | None if vm.has_unlisted_changes() => 0,
             Some(Target::Redo(false)) | None if vm.spec.checkpoints.is_on() => last_step(&line) + 1,
             Some(Target::Redo(false)) | None => 0,
         };
@@ -73,6 +74,24 @@ impl<'a> TargetSearch<'a> {
             ));
         }
         Ok(target)
+    }
+
+    /// Says where an undo takes back more or less than the steps that the user has counted.
+    pub fn surprise(&self) -> Option<String> {
+        let name = &self.request.vm;
+        match self.request.target {
+            Some(Target::Redo(true)) => None,
+            _ if self.vm.has_unlisted_changes() => Some(format!(
+                "the VM had changed since {name}~0, by a boot or while checkpoints were off, and that is undone"
+            )),
+            Some(Target::Steps(back @ 1..)) => {
+                let last = last_step(&Line::of_vm(self.state, self.by, self.vm));
+                (back <= last).then(|| {
+                    format!("no step is undone, because the newest one is {name}~{last}: run `fpagent undo {name}`")
+                })
+            }
+            _ => None,
+        }
     }
 
     /// The running steps that an undo to `target` takes back.
@@ -183,11 +202,13 @@ impl<'a> TargetSearch<'a> {
 }
 
 /// The number of the newest step. Before it, the line may have the snapshots from which the VM was forked or restored. If
-/// these were taken between checkpoints, they have the state after that step, and are no steps themselves.
+/// these were taken between steps, they have the state after that step, and are no steps themselves.
 fn last_step(line: &Line<'_>) -> u32 {
     let is_between_steps = |one: &Snapshot| {
-        let has_steps = one.trail.as_ref().is_some_and(|trail| !trail.lacks_start);
-        one.checkpoint.is_none() && one.spec.checkpoints.is_on() && has_steps
+        let follows_step = one.trail.as_ref().is_some_and(|trail| {
+            !trail.lacks_start && trail.running.iter().all(|step| step.is_overlapped)
+        });
+        one.step().is_none() && one.spec.checkpoints.is_on() && follows_step
     };
     let mut entries = line.entries.iter();
     let step =

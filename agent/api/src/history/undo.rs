@@ -92,6 +92,7 @@ impl Undoer {
                 );
             }
 
+            warnings.extend(search.surprise());
             let continued = target.trail.iter().flat_map(|trail| &trail.running);
             warnings.extend(continued.map(|step| {
                 format!(

@@ -18,8 +18,8 @@ use std::{sync::Arc, time::Duration};
 
 use common::tasks::TaskTracker;
 use domain::{
-    BeginStep, FailOperation, Phase, Problem, Rejection, RunningStep, Step, StepEnd, StepId, VmId,
-    features::RUNNING_STEPS,
+    BeginStep, FailOperation, Phase, Problem, Rejection, RunningStep, State, Step, StepEnd, StepId,
+    Vm, VmId, features::RUNNING_STEPS,
 };
 use proto::peer::{EndStepRequest, StepEnding};
 use sha2::{Digest as _, Sha256};
@@ -69,6 +69,18 @@ pub fn id_of_key(key: &[u8]) -> StepId {
     StepId(u128::from_be_bytes(std::array::from_fn(|index| {
         digest[index]
     })))
+}
+
+/// True if a VM's layers differ from those of its last checkpoint, as after an undo, which keeps them.
+fn has_unlisted_layers(state: &State, vm: &Vm) -> bool {
+    let trail = vm
+        .trail
+        .as_ref()
+        .filter(|trail| trail.steps() == 0 && trail.running.is_empty());
+    let last = trail.and_then(|trail| state.snapshots.get(&trail.previous?));
+    last.is_some_and(|last| {
+        last.spec.attachments.layers.mounts != vm.spec.attachments.layers.mounts
+    })
 }
 
 impl Steps {
@@ -124,14 +136,15 @@ impl Steps {
         Ok(Some(step))
     }
 
-    /// True if a step has not ended, nor has an end that is queued.
-    pub async fn is_running(&self, vm: VmId, id: StepId) -> bool {
+    /// True if input can be a part of a step: that has not ended, and no other line has followed its beginning. Input after
+    /// such a line needs a checkpoint of its own, or the undo of the next step would lose it.
+    pub async fn can_be_joined(&self, vm: VmId, id: StepId) -> bool {
         self.wait_for_turn(vm).await;
         let state = self.cluster.state();
         state
             .vms
             .get(&vm)
-            .is_some_and(|vm| vm.running_step(id).is_some())
+            .is_some_and(|vm| vm.running_step(id).is_some_and(|step| !step.is_overlapped))
     }
 
     /// Queues a step that the guest has marked. Returns false if the VM has no checkpoints.
@@ -258,6 +271,18 @@ impl Steps {
         }
     }
 
+    /// Tells the checkpoints that were taken during a step that they have a part of it.
+    async fn announce_unwatched(&self, vm: VmId, boot: u64, step: RunningStep) {
+        if !self.has_running_steps() || self.boot_of(vm) != boot {
+            return;
+        }
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        let begin = BeginStep { vm, step }.into();
+        if let Err(error) = self.cluster.propose(None, begin, deadline).await {
+            tracing::info!(%vm, %error, "a step ends unannounced");
+        }
+    }
+
     /// Waits until the VM's newest checkpoint has its present state. Returns the VM's boot.
     async fn wait_until_ready(&self, vm: VmId) -> u64 {
         let boot = self.wait_for_turn(vm).await;
@@ -269,13 +294,13 @@ impl Steps {
         self.wait_for_turn(vm).await
     }
 
-    /// True for a running VM that has had no step since it booted, or since its checkpoints were turned on.
+    /// True for a running VM that has changed since its last line.
     async fn lacks_start(&self, vm: VmId) -> bool {
         let lacks = || {
             let state = self.cluster.state();
             state.vms.get(&vm).is_some_and(|vm| {
-                let lacks_start = vm.trail.as_ref().is_none_or(|trail| trail.lacks_start);
-                lacks_start && vm.running_steps().is_empty() && vm.phase == Phase::Running
+                vm.phase == Phase::Running
+                    && (vm.has_unlisted_changes() || has_unlisted_layers(&state, vm))
             })
         };
         lacks()

@@ -1,6 +1,6 @@
 //! A step, as the call that attends to it sees it.
 
-use domain::{Phase, StepId, VmId};
+use domain::{Millis, Phase, RunningStep, StepId, VmId};
 use futures::{StreamExt as _, stream};
 use proto::{
     peer::{EndStepRequest, StepEnding},
@@ -33,6 +33,7 @@ pub struct OpenStep {
     pub(super) boot: u64,
     pub id: StepId,
     pub(super) command: String,
+    began_at: Millis,
     pub(super) standing: Standing,
     pub(super) on_drop: Ending,
     /// Repeats an announcement that has found no leader.
@@ -49,6 +50,7 @@ impl OpenStep {
             boot,
             id,
             command,
+            began_at: steps.cluster.now(),
             standing: Standing::Unannounced,
             on_drop: Ending::Withdrawn,
             late_announcement: None,
@@ -79,6 +81,15 @@ impl OpenStep {
             self.standing = Standing::Announced;
         }
 
+        let unwatched = (self.standing == Standing::Unwatched).then(|| RunningStep {
+            is_overlapped: true,
+            ..RunningStep::new(
+                self.id,
+                &self.command,
+                self.began_at,
+                self.steps.cluster.here(),
+            )
+        });
         let request = EndStepRequest {
             vm: self.vm.to_string(),
             boot: self.boot,
@@ -96,6 +107,9 @@ impl OpenStep {
         let steps = self.steps.clone();
         let vm = self.vm;
         Some(self.steps.tasks.spawn(async move {
+            if let Some(step) = unwatched {
+                steps.announce_unwatched(vm, request.boot, step).await;
+            }
             steps.queue(vm, request).await;
             drop(call);
         }))

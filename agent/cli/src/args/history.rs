@@ -105,7 +105,7 @@ Files, processes and memory go back. Volumes and all effects outside the VM do n
 pub struct UndoArgs {
     /// Name or id of the VM.
     pub vm: String,
-    /// Number of steps, or a snapshot [default: 1, or the latest snapshot of a VM without checkpoints].
+    /// Number of steps, or a snapshot [default: the last step, or the latest snapshot of a VM without checkpoints].
     #[arg(value_name = "N|SNAPSHOT")]
     pub target: Option<String>,
     /// Return to the state that the last undo has left.

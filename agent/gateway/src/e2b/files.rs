@@ -215,7 +215,7 @@ impl Upload<'_> {
         }
         if self.boot() != batch.boot {
             return Err(Status::aborted(
-                "the sandbox was set back during the upload",
+                "the sandbox was set back or paused during the upload",
             ));
         }
         call.ask(self.user, what).await
