@@ -189,7 +189,13 @@ fn spare(state: &mut State, vm: VmId, node: NodeId) {
 }
 
 /// Changes a VM so that the reconciler of `node` leaves it as it was found.
-fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, found: FoundVm) {
+fn adopt(state: &mut State, now: Millis, vm: &Arc<Vm>, node: NodeId, mut found: FoundVm) {
+    // A power failure in the middle of a suspension leaves the same record as a complete one. Only the state can tell.
+    let has_failed = vm.phase == Phase::Failed && vm.node == node && vm.boot == found.boot;
+    if has_failed && found.condition == FoundCondition::Suspended {
+        found.condition = FoundCondition::Ended;
+    }
+
     spare(state, vm.id, node);
     if node != vm.node {
         for member in relocation::with_group(state, vm) {

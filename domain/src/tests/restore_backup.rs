@@ -261,6 +261,19 @@ fn a_newer_suspension_keeps_its_files_until_a_user_decides() {
 }
 
 #[test]
+fn a_suspension_that_a_power_failure_has_cut_short_is_no_newer_suspension() {
+    let (mut world, id) = with_vm();
+    world.state.vms.change(&id, |vm| vm.phase = Phase::Failed);
+    restore(&mut world);
+    follow(&mut world, 1, &[(id, 1, FoundCondition::Suspended)]);
+    follow(&mut world, 2, &[]);
+
+    let vm = world.find("a");
+    assert_eq!((vm.power, vm.phase), (Power::Running, Phase::Failed));
+    assert_eq!(conflicts(&world), "");
+}
+
+#[test]
 fn a_second_live_guest_is_reported_and_not_ended() {
     let (mut world, id) = with_vm();
     restore(&mut world);

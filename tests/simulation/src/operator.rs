@@ -144,6 +144,7 @@ pub fn restore_and_return(world: &mut World, backup: &State) -> anyhow::Result<(
         ensure!(restored.vms.contains_key(id), "a restore has deleted {id}");
     }
 
+    world.oracle.note_restored(&restored);
     restore(world, &present)?;
     let index = world.latest.index;
     while world.latest.index == index {

@@ -110,6 +110,12 @@ impl Oracle {
         verdict.unwrap_or_else(trace::violate);
     }
 
+    /// Takes the state that the restore of an old backup has led to. The oracle has not seen the steps to it.
+    pub fn note_restored(&self, restored: &State) {
+        let known = &mut *self.0.lock();
+        known.objects.note_restored(&known.state, restored);
+    }
+
     /// Judges what the newest state would accept.
     pub fn try_requests(&self) {
         dry_runs::check(&self.state()).unwrap_or_else(trace::violate);

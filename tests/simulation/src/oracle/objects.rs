@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use domain::State;
+
 use super::{Outcome, Verdict, losses::Transition};
 use crate::{
     coverage::Mark,
@@ -81,6 +83,18 @@ impl Objects {
             }
         }
         Ok(())
+    }
+
+    /// Expects the names that an old backup has brought back. They exist again, so the next restore must keep them.
+    pub fn note_restored(&mut self, present: &State, restored: &State) {
+        for (_, then, now) in restored.snapshots.differences(&present.snapshots) {
+            if let (Some(then), Some(now)) = (then, now)
+                && let (None, Some(name)) = (&then.name, &now.name)
+                && let Some(creation) = self.creations.get_mut(name)
+            {
+                creation.allowed += 1;
+            }
+        }
     }
 
     fn appear(&mut self, object: String, key: Option<&String>) -> Verdict {
