@@ -157,7 +157,7 @@ pub fn check_upgrade(
     let machines = &request.qemu_machines;
     let mut affected = Affected::find(state, by, |content| {
         (machines.is_empty() || machines.contains(&content.machine))
-            && compatible::loads(version, &content.qemu_version, &content.machine)
+            && loads(version, &content.qemu_version, &content.machine)
             && !hides_feature(version, content)
     });
     for vm in state
@@ -188,6 +188,19 @@ pub fn check_upgrade(
         checks.push(Verdict::ok(found).named(Category::Snapshots.name()));
     }
     Ok(checks)
+}
+
+/// True if QEMU `version` loads the state of a machine from QEMU `from`.
+fn loads(version: &str, from: &str, machine: &str) -> bool {
+    // The stable releases with the fix of CVE-2026-50626 give every virtio queue 1,024 entries. 11.1 has the usual sizes
+    // again, and refuses larger ones.
+    let patch: Option<u32> = from.split('.').nth(2).and_then(|patch| patch.parse().ok());
+    let has_large_queues = matches!(
+        compatible::series(from).zip(patch),
+        Some(((10, 0), 13..) | ((11, 0), 4..))
+    );
+    let refuses_them = compatible::series(version) >= Some((11, 1));
+    compatible::loads(version, from, machine) && !(has_large_queues && refuses_them)
 }
 
 /// True if QEMU `version` would take `arch-capabilities` away from a guest on AMD. A few releases hide that feature from all
@@ -222,7 +235,7 @@ fn needs_restart(state: &State, vm: &Vm, version: &str) -> bool {
         .nodes
         .get(&vm.node)
         .and_then(|node| node.capacity.as_ref());
-    capacity.is_some_and(|capacity| !compatible::loads(version, &capacity.qemu_version, machine))
+    capacity.is_some_and(|capacity| !loads(version, &capacity.qemu_version, machine))
 }
 
 fn summary(names: &[String]) -> String {
@@ -231,5 +244,15 @@ fn summary(names: &[String]) -> String {
             format!("{} and {} more (see -o json)", shown.join(", "), rest.len())
         }
         _ => names.join(", "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn qemu_11_1_refuses_the_queues_of_some_stable_releases() {
+        let loads = |version, from| super::loads(version, from, "pc-q35-10.0");
+        assert!(loads("11.1.3", "10.0.2") && loads("11.0", "10.0.13"));
+        assert!(!loads("11.1.3", "10.0.13"));
     }
 }
