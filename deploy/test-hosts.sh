@@ -13,7 +13,9 @@ usage: deploy/test-hosts.sh kvm [--quick]
        deploy/test-hosts.sh memory
        deploy/test-hosts.sh nfs
        deploy/test-hosts.sh qemu
-       deploy/test-hosts.sh package DEB
+       deploy/test-hosts.sh upgrade
+       deploy/test-hosts.sh package DEB [OLDER_DEB]
+       deploy/test-hosts.sh spot DEB
        deploy/test-hosts.sh container | sudo
        deploy/test-hosts.sh image | compose FILE
        deploy/test-hosts.sh run SUITE DIR [SECONDS [QEMU_OPTION...]]
@@ -45,8 +47,13 @@ Commands:
            about a quarter of an hour
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
            machine's kernel. Also resumes a suspended VM with each of them. Takes 25 minutes
-  package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
-           and KVM, and upgrades it while VMs run. Takes a quarter of an hour
+  upgrade  suspends a VM under KVM with the QEMU of Ubuntu 24.04, and resumes and forks it with that of Debian sid,
+           in emulated AMD hosts. Takes ten minutes
+  package  installs DEB, a package built by deploy/package.sh, in emulated hosts with KVM and the systemd of Debian 13
+           and of sid. Upgrades it, and kills and restarts its agent, while VMs run. With OLDER_DEB, that package
+           starts the VMs. Takes half an hour
+  spot     runs the cloud-init file of docs/scaling.md with DEB in an emulated Debian 13 host: with a wrong token,
+           through a reboot, and through a shutdown whose power is cut after 30 s. Takes half an hour
   container
            runs the README's two commands from nothing, in a Debian 12 container with Docker's default
            capabilities and seccomp profile. Tests the last commit. Takes half an hour
@@ -68,7 +75,7 @@ USAGE
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
-    kvm | default | intel | variants | large | devices | memory | nfs | qemu | package | container | sudo | image | compose | run) what=$1; shift ;;
+    kvm | default | intel | variants | large | devices | memory | nfs | qemu | upgrade | package | spot | container | sudo | image | compose | run) what=$1; shift ;;
     *) usage >&2; exit 2 ;;
 esac
 
@@ -132,13 +139,30 @@ if [ "$what" = run ]; then
 fi
 
 if [ "$what" = package ]; then
-    [ $# = 1 ] || { usage >&2; exit 2; }
-    mkdir "$work/in"
-    cp "$1" "$work/in/fpagent.deb"
+    [ $# = 1 ] || [ $# = 2 ] || { usage >&2; exit 2; }
+    install -D "$1" "$work/in/fpagent.deb"
+    cp "${2:-$1}" "$work/in/older.deb"
     cp "$repo/deploy/host/package" "$work/in/run.sh"
+    for name in systemd-sid systemd; do
+        make_host $name
+        say "testing the package in the emulated host $name"
+        emulate $name "$work/in" 3600 "${counting_clock[@]}"
+    done
+    exit
+fi
+
+if [ "$what" = spot ]; then
+    [ $# = 1 ] || { usage >&2; exit 2; }
+    install -D "$1" "$work/in/fpagent.deb"
+    cp "$repo/deploy/host/spot" "$work/in/run.sh"
+    sed -n '/^#cloud-config/,/^```/p' "$repo/docs/scaling.md" | sed '$d' >"$work/in/user-data"
+    disks=()
+    for disk in first second; do
+        mke2fs -q -t ext4 -L $disk "$work/$disk" 8G >/dev/null
+        disks+=(-drive "file=$work/$disk,format=raw,if=virtio,cache=unsafe")
+    done
     make_host systemd
-    say "testing the package in an emulated host with systemd"
-    emulate systemd "$work/in" 2400
+    emulate systemd "$work/in" 5400 "${counting_clock[@]}" -action reboot=reset "${disks[@]}"
     exit
 fi
 
@@ -220,6 +244,18 @@ if [ "$what" = nfs ]; then
     exit
 fi
 
+if [ "$what" = upgrade ]; then
+    copy_agent_and_image "$work/in"
+    cp "$repo/deploy/host/upgrade" "$work/in/"
+    echo 'mkdir /in/data && mount LABEL=data /in/data && modprobe kvm_amd && ACCEL=kvm bash /in/upgrade' >"$work/in/run.sh"
+    mke2fs -q -t ext4 -L data "$work/data" 8G >/dev/null
+    for name in noble systemd-sid; do
+        make_host $name
+        emulate $name "$work/in" 3600 "${counting_clock[@]}" -drive "file=$work/data,format=raw,if=virtio"
+    done
+    exit
+fi
+
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
     gather "$work/in" fp-qemu:engine:{forks,layers,sharing,chains,stream,echo}:: fp-tests:guests:lifecycle::a_ \
@@ -230,9 +266,12 @@ if [ "$what" = qemu ]; then
         say "testing the engine with $name's QEMU"
         in_chroot "$name" "$work/in" || failed=1
     done
-    # From the oldest QEMU to the newest: each run resumes the VM that the run before has suspended.
+    # Each newer QEMU resumes a VM that the oldest has suspended. sid's cannot follow trixie's: see docs/hosts.md.
     cp "$repo/deploy/host/upgrade" "$work/in/run.sh"
-    for name in noble trixie sid; do in_chroot "$name" "$work/in" || failed=1; done
+    for name in trixie sid; do
+        rm -rf "$work/in/data"
+        in_chroot noble "$work/in" && in_chroot "$name" "$work/in" || failed=1
+    done
     exit $failed
 fi
 
