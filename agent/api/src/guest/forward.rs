@@ -42,6 +42,9 @@ pub(super) fn start(first: ForwardRequest) -> Result<ForwardStart, ApiError> {
     if needs_port && !(1..=u32::from(u16::MAX)).contains(&start.port) {
         return Err(invalid("port", "must be 1 to 65535"));
     }
+    if !start.joins_step.is_empty() && start.joins_step.parse::<domain::StepId>().is_err() {
+        return Err(invalid("joinsStep", "must be the id of a step"));
+    }
     for (field, name) in [("host", &start.host), ("user", &start.user)] {
         if name.len() > MAX_NAME || name.contains(char::is_control) {
             return Err(invalid(
