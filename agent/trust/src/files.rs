@@ -12,6 +12,9 @@ use os::files::remove_if_there;
 
 use super::TrustError;
 
+/// The name of the audit log in the data directory. Its rotated files begin with this name too.
+pub(crate) const AUDIT_LOG: &str = "audit.log";
+
 /// Who can read a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readers {
