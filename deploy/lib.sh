@@ -53,6 +53,13 @@ find_fpagent() { # [PROFILE | built]
     cargo_build "$profile"
 }
 
+# The directory with the agents of released versions. Development checkouts have one next to them.
+released_dir() {
+    local directory=$repo/../shared/released
+    [ -d "$directory" ] || directory=$repo/.local/released
+    printf '%s\n' "${FP_RELEASED:-$directory}"
+}
+
 profile_dir() { # PROFILE
     printf '%s/%s\n' "$(target_dir)" "${1/#dev/debug}"
 }

@@ -16,7 +16,8 @@ list_tests() { # FOLDER NEXTEST_ARGUMENT...
 
 # Fills FOLDER for deploy/host/worker. It gets copies of the programs, so a build during the run changes nothing.
 prepare_workers() { # FOLDER NEXTEST_ARGUMENT...
-    local folder=$1 released=${FP_RELEASED:-$repo/../shared/released} excluded
+    local folder=$1 released excluded
+    released=$(released_dir)
     excluded=$(grep -v '^#' "$repo/deploy/host/without-guests")
     if [ ! -d "$released" ]; then
         say "skipping the tests of released versions: $released does not exist (FP_RELEASED)"

@@ -48,7 +48,11 @@ pub enum CodecError {
 /// Starts a record.
 fn begin(version: u32) -> Writer {
     let mut writer = Writer::new(version);
-    writer.bytes.push(u8::try_from(version).unwrap_or(u8::MAX));
+    debug_assert!(
+        version <= u32::from(u8::MAX),
+        "the versions of the stored format fit a byte"
+    );
+    writer.bytes.push(version as u8);
     writer
 }
 

@@ -5,7 +5,6 @@
 //! Fields are named like the fields of the objects that they fill; exceptions are documented at the field or command.
 
 mod backups;
-mod bucket;
 mod checkpoint;
 mod egress;
 mod eviction;
@@ -20,13 +19,14 @@ mod reassignment;
 mod resume;
 mod review;
 mod snapshot;
+mod store;
 mod template;
 mod vm;
 mod volume;
 
 pub use self::{
-    backups::*, bucket::*, checkpoint::*, egress::*, eviction::*, fields::*, gateway::*, image::*,
-    life::*, map::*, membership::*, owner::*, reassignment::*, resume::*, review::*, snapshot::*,
+    backups::*, checkpoint::*, egress::*, eviction::*, fields::*, gateway::*, image::*, life::*,
+    map::*, membership::*, owner::*, reassignment::*, resume::*, review::*, snapshot::*, store::*,
     template::*, vm::*, volume::*,
 };
 use crate::layout::layouts;

@@ -117,6 +117,9 @@ pub const SEALED_TOKENS: &str = "sealed-tokens";
 /// Failed operations and children have a typed cause.
 pub const FAILURE_CAUSES: &str = "failure-causes";
 
+/// A VM that has failed has a typed cause.
+pub const VM_FAILURES: &str = "vm-failures";
+
 /// New VMs leave a node that stops answering before it has started them. Moves and suspensions of a lost node fail.
 pub const REASSIGNMENT: &str = "reassignment";
 

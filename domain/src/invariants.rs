@@ -1,13 +1,13 @@
 //! Invariants of the state. Tests check them after every command; they also serve to diagnose a doubtful state.
 
 mod attachments;
-mod bucket;
 mod gateway;
 mod maps;
 mod membership;
 mod operations;
 mod rule;
 mod snapshots;
+mod store;
 mod vms;
 mod volumes;
 
@@ -37,7 +37,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     attachments::devices(state)?;
     volumes::check(state)?;
     gateway::check(state)?;
-    bucket::check(state)?;
+    store::check(state)?;
     membership::replacement(state)?;
     require(
         state.events.is_sound(),

@@ -300,6 +300,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::checkpoints::proposals());
     all.extend(samples::checkpoints::running_step_proposals());
     all.extend(samples::yielding::proposals());
+    all.push(samples::failure_causes::vm_proposal());
     all
 }
 

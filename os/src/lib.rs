@@ -4,6 +4,7 @@
 pub mod backoff;
 pub mod cgroups;
 pub mod compression;
+pub mod cpu;
 pub mod environment;
 pub mod failpoint;
 pub mod files;
@@ -18,7 +19,6 @@ pub mod own_time;
 pub mod priority;
 pub mod privileges;
 pub mod process;
-pub mod processor;
 pub mod rate;
 pub mod sizing;
 pub mod sys;

@@ -692,9 +692,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::RenewLeaseResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/RenewLease",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the current state of the node's VMs and their processes.
@@ -704,9 +702,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::ObserveResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/Observe",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Announces a fork to the parent's node before the fork is committed, so that the node can start work that is safe to
@@ -717,9 +713,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::PrepareForkResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/PrepareFork",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sends a fork's secrets to the node that will carry out the fork. Called before the fork is proposed, and may be
@@ -730,9 +724,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::HandSecretsResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/HandSecrets",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Moves a VM to this node, which fetches the VM's files from the caller. The caller first sends requests while the VM
@@ -745,9 +737,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::ReceiveVmResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/ReceiveVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the private key of an authority with which the caller will sign.
@@ -757,9 +747,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::FetchAuthorityResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/FetchAuthority",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Makes the node fetch an image's files. Returns when the node holds them.
@@ -769,9 +757,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::FetchImageResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/FetchImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns those of the copies whose files are all on this node's disk. The caller may then evict its own.
@@ -781,9 +767,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::Copies> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/ConfirmCopies",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Fetches these objects in their order, and returns them when the state lists this node as their holder.
@@ -793,9 +777,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::Copies> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/FetchCopies",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// SpaceService.GetSpace for this node.
@@ -805,9 +787,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::super::super::v1::NodeSpace> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/MeasureSpace",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// SpaceService.Prune for this node.
@@ -817,9 +797,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::PruneNodeResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/PruneNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the size of a file that the node holds, and optionally digests of its pages. NOT_FOUND if the node does not
@@ -830,9 +808,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::DescribeFileResponse>> {
             self.0.call_for_stream(
                 "/forkypig.peer.v1.PeerService/DescribeFile",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams ranges of a file that the node holds, in the requested order. Holes and zeros are skipped.
@@ -842,9 +818,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadFileResponse>> {
             self.0.call_for_stream(
                 "/forkypig.peer.v1.PeerService/ReadFile",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams the stored console output of a VM.
@@ -854,9 +828,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadConsoleResponse>> {
             self.0.call_for_stream(
                 "/forkypig.peer.v1.PeerService/ReadConsole",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// VmService.Console for a VM of this node. The VM is named by its id.
@@ -892,9 +864,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::WaitGuestResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/WaitGuest",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Gives a running VM of this node the processors, memory and disk of the replicated state, and grows its root file
@@ -905,9 +875,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::GrowDiskResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/GrowDisk",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns when this node enforces the latest egress policy of a VM.
@@ -917,9 +885,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::EnforceEgressResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/EnforceEgress",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns what a VM of this node was allowed and refused.
@@ -929,9 +895,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::ReadJournalResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/ReadJournal",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// GuestService.Forward for a VM of this node. The VM is named by its id.
@@ -968,9 +932,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::super::super::v1::ScreenshotResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/Screenshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// ScreenService.SendInput for a VM of this node. The VM is named by its id.
@@ -980,9 +942,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::super::super::v1::SendInputResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/SendInput",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Queues the checkpoint of a step that a VM of this node has carried out. Does not wait for it.
@@ -992,9 +952,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::EndStepResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/EndStep",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Waits for the checkpoints that are queued for a VM of this node.
@@ -1004,9 +962,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::AwaitCheckpointsResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/AwaitCheckpoints",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Waits until this node has no call for a step.
@@ -1016,9 +972,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::AwaitCallResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/AwaitCall",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// ScreenService.WatchScreen for a VM of this node. The VM is named by its id.
@@ -1092,9 +1046,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::super::super::v1::Build> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/StartBuild",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// TemplateService.ReadBuild for a build of this node.
@@ -1104,9 +1056,7 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::super::super::v1::ReadBuildResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/ReadBuild",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -1706,9 +1656,7 @@ pub mod raft_service_client {
         ) -> crate::rpc::Reply<'_, super::RaftMessage> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.RaftService/AppendEntries",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// openraft's Vote.
@@ -1718,9 +1666,7 @@ pub mod raft_service_client {
         ) -> crate::rpc::Reply<'_, super::RaftMessage> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.RaftService/Vote",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Installs a complete snapshot of the state machine. The caller sends a header, then the snapshot in chunks.
@@ -1742,9 +1688,7 @@ pub mod raft_service_client {
         ) -> crate::rpc::Reply<'_, super::RaftMessage> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.RaftService/Propose",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Asks a voter if it has recently heard from a leader. A node starts an election only if it has not heard from a
@@ -1755,9 +1699,7 @@ pub mod raft_service_client {
         ) -> crate::rpc::Reply<'_, super::HearLeaderResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.RaftService/HearLeader",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the log index that a node must have applied before it serves a linearizable read. Only the leader answers.
@@ -1767,9 +1709,7 @@ pub mod raft_service_client {
         ) -> crate::rpc::Reply<'_, super::ReadIndexResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.RaftService/ReadIndex",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -1911,9 +1851,7 @@ pub mod store_node_service_client {
         ) -> crate::rpc::Reply<'_, super::ProbeStoreResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.StoreNodeService/ProbeStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the node's problems with the cluster's store.
@@ -1923,9 +1861,7 @@ pub mod store_node_service_client {
         ) -> crate::rpc::Reply<'_, super::super::super::v1::StoreNode> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.StoreNodeService/ObserveStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -2094,9 +2030,7 @@ pub mod volume_node_service_client {
         ) -> crate::rpc::Reply<'_, super::ConfirmVolumeResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.VolumeNodeService/ConfirmVolume",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Fails unless a folder of the host can be offered as a volume.
@@ -2106,9 +2040,7 @@ pub mod volume_node_service_client {
         ) -> crate::rpc::Reply<'_, super::CheckHostFolderResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.VolumeNodeService/CheckHostFolder",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }

@@ -69,7 +69,7 @@ pub struct Quota {
     /// Number of VMs, in any state.
     #[prost(uint64, optional, tag = "1")]
     pub vms: ::core::option::Option<u64>,
-    /// Number of virtual processors of VMs that should run or be paused.
+    /// Number of virtual CPUs of VMs that should run or be paused.
     #[prost(uint64, optional, tag = "2")]
     pub cpus: ::core::option::Option<u64>,
     /// Memory of these VMs in bytes, as their guests see it.
@@ -275,9 +275,9 @@ impl Allowance {
         }
     }
 }
-crate::rpc::codec::payload!(ShareRequest);
+crate::rpc::codec::payload!(ShareRequest, find_needs);
 crate::rpc::codec::payload!(ShareResponse);
-crate::rpc::codec::payload!(SetQuotaRequest);
+crate::rpc::codec::payload!(SetQuotaRequest, find_needs);
 crate::rpc::codec::payload!(OwnerQuota);
 crate::rpc::codec::payload!(GetQuotaRequest);
 crate::rpc::codec::payload!(ListQuotasRequest);
@@ -301,9 +301,7 @@ pub mod owner_service_client {
         ) -> crate::rpc::Reply<'_, super::ShareResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/Share",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets the quota of an owner. Absent values stay unchanged.
@@ -313,9 +311,7 @@ pub mod owner_service_client {
         ) -> crate::rpc::Reply<'_, super::OwnerQuota> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/SetQuota",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns quota and usage of one owner. NOT_FOUND for another owner, unless the caller is an administrator.
@@ -325,9 +321,7 @@ pub mod owner_service_client {
         ) -> crate::rpc::Reply<'_, super::OwnerQuota> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/GetQuota",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists quotas and usage. Administrators receive all owners that have objects or a quota, other callers only
@@ -338,9 +332,7 @@ pub mod owner_service_client {
         ) -> crate::rpc::Reply<'_, super::ListQuotasResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/ListQuotas",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Removes the quota of an owner, who then has no limits. NOT_FOUND if the owner has no quota.
@@ -350,22 +342,18 @@ pub mod owner_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteQuotaResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/DeleteQuota",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets when an owner's VMs get nested virtualization or emulation. Returns the limit that now applies. Existing VMs
-        /// keep their processors.
+        /// keep their CPUs.
         pub fn set_isolation_limit(
             &mut self,
             request: impl tonic::IntoRequest<super::SetIsolationLimitRequest>,
         ) -> crate::rpc::Reply<'_, super::IsolationLimit> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/SetIsolationLimit",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists these limits.
@@ -375,9 +363,7 @@ pub mod owner_service_client {
         ) -> crate::rpc::Reply<'_, super::ListIsolationLimitsResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.OwnerService/ListIsolationLimits",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -422,7 +408,7 @@ pub mod owner_service_server {
             request: tonic::Request<super::DeleteQuotaRequest>,
         ) -> impl Future<Output = Result<super::DeleteQuotaResponse, tonic::Status>> + Send;
         /// Sets when an owner's VMs get nested virtualization or emulation. Returns the limit that now applies. Existing VMs
-        /// keep their processors.
+        /// keep their CPUs.
         fn set_isolation_limit(
             &self,
             request: tonic::Request<super::SetIsolationLimitRequest>,
@@ -650,7 +636,7 @@ pub struct ImportImageHeader {
     #[prost(string, repeated, tag = "10")]
     pub known_disk_layers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// See `Image.hardware`. Only for an image without a kernel.
-    #[prost(enumeration = "PlainHardware", repeated, tag = "11")]
+    #[prost(enumeration = "PlainHardware", repeated, packed = "false", tag = "11")]
     pub hardware: ::prost::alloc::vec::Vec<i32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -851,7 +837,7 @@ pub enum PlainHardware {
     Vga = 4,
     /// The real-time clock shows the host's local time instead of UTC.
     LocalTime = 5,
-    /// Under KVM, the processor announces interfaces of Hyper-V.
+    /// Under KVM, the CPU announces interfaces of Hyper-V.
     HyperV = 6,
 }
 impl PlainHardware {
@@ -934,7 +920,7 @@ impl ImageFileKind {
         }
     }
 }
-crate::rpc::codec::payload!(ImportImageRequest);
+crate::rpc::codec::payload!(ImportImageRequest, find_needs);
 crate::rpc::codec::payload!(Image);
 crate::rpc::codec::payload!(FindImageFilesRequest);
 crate::rpc::codec::payload!(FindImageFilesResponse);
@@ -973,9 +959,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::FindImageFilesResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/FindImageFiles",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the outline of a disk layer in one of the owner's images. NOT_FOUND if no such image exists any more.
@@ -985,9 +969,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadOutlineResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.ImageService/ReadOutline",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Creates an image from the disk of a snapshot. Kernel, initrd and all settings are those of the snapshot's image.
@@ -999,9 +981,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::Image> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/CommitImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists all images that the caller may see, sorted by name.
@@ -1011,9 +991,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::ListImagesResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/ListImages",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one image. NOT_FOUND if it does not exist.
@@ -1023,9 +1001,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::Image> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/GetImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Changes the boot timeout of an image.
@@ -1035,9 +1011,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::Image> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/UpdateImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Copies an image's files to more nodes and returns when the copies are complete. Without this call, a node fetches
@@ -1048,9 +1022,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::Image> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/ReplicateImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Deletes an image. FAILED_PRECONDITION (IN_USE) while a VM or snapshot depends on it.
@@ -1060,9 +1032,7 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteImageResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ImageService/DeleteImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -1366,9 +1336,7 @@ pub mod lease_service_client {
         ) -> crate::rpc::Reply<'_, super::Lease> {
             self.0.call_for_message(
                 "/forkypig.v1.LeaseService/CreateLease",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Extends a lease: it then ends `ttl_ms` from now. NOT_FOUND if the lease has ended.
@@ -1378,9 +1346,7 @@ pub mod lease_service_client {
         ) -> crate::rpc::Reply<'_, super::Lease> {
             self.0.call_for_message(
                 "/forkypig.v1.LeaseService/RenewLease",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Ends a lease. Returns when all nodes that are online have deleted the objects kept by it.
@@ -1390,9 +1356,7 @@ pub mod lease_service_client {
         ) -> crate::rpc::Reply<'_, super::EndLeaseResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.LeaseService/EndLease",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the caller's leases, or all leases for an administrator.
@@ -1402,9 +1366,7 @@ pub mod lease_service_client {
         ) -> crate::rpc::Reply<'_, super::ListLeasesResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.LeaseService/ListLeases",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Changes how long a VM or a snapshot is kept.
@@ -1414,9 +1376,7 @@ pub mod lease_service_client {
         ) -> crate::rpc::Reply<'_, super::SetKeepResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.LeaseService/SetKeep",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Makes a lease hold a lock instead of its previous one. Only one lease of an owner can hold a lock. Builds use this to
@@ -1427,9 +1387,7 @@ pub mod lease_service_client {
         ) -> crate::rpc::Reply<'_, super::Lease> {
             self.0.call_for_message(
                 "/forkypig.v1.LeaseService/SetLock",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -1614,6 +1572,7 @@ impl EgressScope {
 ///    metadata   "field": the invalid field of the request, if there is one
 ///               "hint": what to do about the error, one sentence
 ///               "operation": id of the operation, if the outcome is not known yet
+///               "limit": "nodes" if no node can take the request, or "maxima" if the VM's largest size forbids it
 ///
 /// New reasons may be added. Clients should handle an unknown reason by its status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1635,7 +1594,7 @@ pub enum Reason {
     WrongState = 6,
     /// INVALID_ARGUMENT: the request id was already used for a different request.
     RequestIdReused = 7,
-    /// RESOURCE_EXHAUSTED: no node has the requested memory, disk space or processors.
+    /// RESOURCE_EXHAUSTED: no node has the requested memory, disk space or CPUs.
     NoCapacity = 8,
     /// RESOURCE_EXHAUSTED: the disk of the node that would do the work is full or almost full.
     DiskFull = 9,
@@ -1971,9 +1930,7 @@ pub mod screen_service_client {
         ) -> crate::rpc::Reply<'_, super::ScreenshotResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ScreenService/Screenshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Carries out actions in order. Nothing happens if one of them is invalid. Each step waits until the guest has read the
@@ -1985,9 +1942,7 @@ pub mod screen_service_client {
         ) -> crate::rpc::Reply<'_, super::SendInputResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ScreenService/SendInput",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Carries a VNC connection (RFB, RFC 6143) whose input is dropped. The first message names the VM. The call ends with
@@ -2122,7 +2077,7 @@ pub struct Volume {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// Maximum size of the files in bytes. 0 for a host folder without a limit.
+    /// Maximum size of the files in bytes. 0 for a host directory without a limit.
     #[prost(uint64, tag = "7")]
     pub limit_bytes: u64,
     /// Size of the files in bytes, as last reported.
@@ -2134,7 +2089,7 @@ pub struct Volume {
     /// Name of the node that has the files. Empty for SHARED and LOST.
     #[prost(string, tag = "10")]
     pub node: ::prost::alloc::string::String,
-    /// The folder of a HOST volume. Visible only to administrators.
+    /// The directory of a HOST volume. Visible only to administrators.
     #[prost(string, tag = "11")]
     pub host_path: ::prost::alloc::string::String,
     /// True if the caller may not change the files.
@@ -2171,14 +2126,14 @@ pub struct CreateVolumeRequest {
     /// Name of the volume: up to 128 letters, digits, `_` and `-`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Maximum size of the files in bytes, at least 1 MiB. 0 selects 10 GiB, or no limit for a host folder.
+    /// Maximum size of the files in bytes, at least 1 MiB. 0 selects 10 GiB, or no limit for a host directory.
     #[prost(uint64, tag = "2")]
     pub limit_bytes: u64,
-    /// Name or number of the node for the files. Empty selects the shared folder if there is one, or else the node with the
+    /// Name or number of the node for the files. Empty selects the shared directory if there is one, or else the node with the
     /// most free space.
     #[prost(string, tag = "3")]
     pub node: ::prost::alloc::string::String,
-    /// Absolute path of an existing folder on the host of `node`, which a cluster of several nodes needs then. Only
+    /// Absolute path of an existing directory on the host of `node`, which a cluster of several nodes needs then. Only
     /// administrators may set it.
     #[prost(string, tag = "4")]
     pub host_path: ::prost::alloc::string::String,
@@ -2217,7 +2172,7 @@ pub struct ResizeVolumeRequest {
     /// Name or id.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
-    /// New limit in bytes, at least what the volume uses. Only administrators may change that of a host folder.
+    /// New limit in bytes, at least what the volume uses. Only administrators may change that of a host directory.
     #[prost(uint64, tag = "2")]
     pub limit_bytes: u64,
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
@@ -2250,9 +2205,9 @@ pub enum VolumeLocation {
     Unspecified = 0,
     /// In the data directory of one node. A drain moves them.
     Node = 1,
-    /// In the folder of `fpagent run --volumes`, which the hosts share.
+    /// In the directory of `fpagent run --volumes`, which the hosts share.
     Shared = 2,
-    /// In an existing folder of one host.
+    /// In an existing directory of one host.
     Host = 3,
     /// On a node that was removed from the cluster. The volume can only be deleted.
     Lost = 4,
@@ -2295,16 +2250,14 @@ pub mod volume_service_client {
     crate::rpc::client::client!(VolumeServiceClient);
 
     impl VolumeServiceClient {
-        /// Creates an empty volume, or offers an existing folder of a host as one.
+        /// Creates an empty volume, or offers an existing directory of a host as one.
         pub fn create_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateVolumeRequest>,
         ) -> crate::rpc::Reply<'_, super::Volume> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeService/CreateVolume",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the volumes that the caller may see, sorted by name, in several bounded messages.
@@ -2314,9 +2267,7 @@ pub mod volume_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListVolumesResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.VolumeService/ListVolumes",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one volume. NOT_FOUND if it does not exist.
@@ -2326,9 +2277,7 @@ pub mod volume_service_client {
         ) -> crate::rpc::Reply<'_, super::Volume> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeService/GetVolume",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Changes the size limit of a volume, also while guests use it.
@@ -2338,21 +2287,17 @@ pub mod volume_service_client {
         ) -> crate::rpc::Reply<'_, super::Volume> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeService/ResizeVolume",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Deletes a volume with its files. The files of a host folder stay. FAILED_PRECONDITION (IN_USE) while VMs mount it.
+        /// Deletes a volume with its files. The files of a host directory stay. FAILED_PRECONDITION (IN_USE) while VMs mount it.
         pub fn delete_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
         ) -> crate::rpc::Reply<'_, super::DeleteVolumeResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeService/DeleteVolume",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -2360,10 +2305,10 @@ pub mod volume_service_client {
 pub mod volume_service_server {
     use crate::rpc::server;
 
-    /// Manages volumes: named folders that outlive VMs, and that guests on all nodes can mount at once. Snapshots do not
+    /// Manages volumes: named directories that outlive VMs, and that guests on all nodes can mount at once. Snapshots do not
     /// contain them. A volume that another owner shares is named `OWNER/NAME` or by its id, never by its name alone.
     pub trait VolumeService: Send + Sync + 'static {
-        /// Creates an empty volume, or offers an existing folder of a host as one.
+        /// Creates an empty volume, or offers an existing directory of a host as one.
         fn create_volume(
             &self,
             request: tonic::Request<super::CreateVolumeRequest>,
@@ -2385,7 +2330,7 @@ pub mod volume_service_server {
             &self,
             request: tonic::Request<super::ResizeVolumeRequest>,
         ) -> impl Future<Output = Result<super::Volume, tonic::Status>> + Send;
-        /// Deletes a volume with its files. The files of a host folder stay. FAILED_PRECONDITION (IN_USE) while VMs mount it.
+        /// Deletes a volume with its files. The files of a host directory stay. FAILED_PRECONDITION (IN_USE) while VMs mount it.
         fn delete_volume(
             &self,
             request: tonic::Request<super::DeleteVolumeRequest>,
@@ -2484,7 +2429,7 @@ pub struct Vm {
     /// Size of the guest's memory in bytes.
     #[prost(uint64, tag = "11")]
     pub memory_bytes: u64,
-    /// Number of virtual processors.
+    /// Number of virtual CPUs.
     #[prost(uint32, tag = "12")]
     pub cpus: u32,
     /// Size of the disk in bytes; 0 without a disk.
@@ -2636,7 +2581,7 @@ pub struct Vm {
     /// longer has the operation.
     #[prost(double, tag = "92")]
     pub fork_ms: f64,
-    /// Processor time of the VM's process. Reported together with `memory_use`.
+    /// CPU time of the VM's process. Reported together with `memory_use`.
     #[prost(double, tag = "93")]
     pub cpu_seconds: f64,
     /// Set if the VM is a sandbox. Visible only to its owner and to administrators.
@@ -2648,7 +2593,7 @@ pub struct Vm {
     /// The volumes that the guest mounts.
     #[prost(message, repeated, tag = "110")]
     pub volumes: ::prost::alloc::vec::Vec<VolumeMount>,
-    /// Most processors that the VM and its forks can have without a boot. 0 if its size is fixed.
+    /// Most CPUs that the VM and its forks can have without a boot. 0 if its size is fixed.
     #[prost(uint32, tag = "111")]
     pub max_cpus: u32,
     /// Most memory in bytes that the VM and its forks can have without a boot. 0 if its size is fixed.
@@ -2660,7 +2605,7 @@ pub struct Vm {
     /// True if the guest runs in software emulation, which is no security boundary. Older agents leave it out.
     #[prost(bool, optional, tag = "114")]
     pub emulated: ::core::option::Option<bool>,
-    /// False if the processor has neither nested virtualization nor performance counters. Older agents leave it out.
+    /// False if the CPU has neither nested virtualization nor performance counters. Older agents leave it out.
     #[prost(bool, optional, tag = "115")]
     pub nested: ::core::option::Option<bool>,
     /// Absent if the VM has no screen.
@@ -2966,7 +2911,7 @@ pub struct Ending {
 #[serde(rename_all = "camelCase")]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Limits {
-    /// Processor time in percent of one processor.
+    /// CPU time in percent of one CPU.
     #[prost(uint32, tag = "1")]
     pub cpu_percent: u32,
     /// Memory in bytes, at least 64 MiB. Counts only the VM's private memory, not what it shares with related VMs. The
@@ -3004,7 +2949,7 @@ pub struct CreateVmRequest {
     /// Name or id of the image.
     #[prost(string, tag = "2")]
     pub image: ::prost::alloc::string::String,
-    /// Number of virtual processors, at most 255; 0 selects 1.
+    /// Number of virtual CPUs, at most 255; 0 selects 1.
     #[prost(uint32, tag = "3")]
     pub cpus: u32,
     /// Memory in bytes: a multiple of 2 MiB, at least 32 MiB. 0 selects 256 MiB, or 1 GiB for an image that boots from its
@@ -3021,7 +2966,7 @@ pub struct CreateVmRequest {
     #[prost(enumeration = "Accelerator", tag = "7")]
     pub accelerator: i32,
     /// QEMU CPU model. Empty selects the best model of the accelerator.
-    /// `portable` selects a model whose snapshots run on other processors of the same vendor.
+    /// `portable` selects a model whose snapshots run on other CPUs of the same vendor.
     #[prost(string, tag = "8")]
     pub cpu_model: ::prost::alloc::string::String,
     /// Appended to the image's kernel command line.
@@ -3095,20 +3040,20 @@ pub struct CreateVmRequest {
     /// Devices of the host. They make `q35` the default machine.
     #[prost(message, optional, tag = "47")]
     pub devices: ::core::option::Option<DeviceRequest>,
-    /// Suspends the VM after this many milliseconds without connections, programs and processor use; 0 for never. Calls of
+    /// Suspends the VM after this many milliseconds without connections, programs and CPU use; 0 for never. Calls of
     /// `GuestService`, forks and snapshots resume it. Forks do not inherit this.
     #[prost(uint64, tag = "48")]
     pub sleep_after_ms: u64,
     /// Makes the VM a sandbox.
     #[prost(message, optional, tag = "49")]
     pub sandbox: ::core::option::Option<Sandbox>,
-    /// How long the request may wait for room: see `ForkRequest.queue_ms`.
+    /// How long the request may wait for capacity: see `ForkRequest.queue_ms`.
     #[prost(uint64, tag = "51")]
     pub queue_ms: u64,
     /// Volumes for the guest, at most eight.
     #[prost(message, repeated, tag = "60")]
     pub volumes: ::prost::alloc::vec::Vec<VolumeMount>,
-    /// Most processors that the VM and its forks can have without a boot; 0 selects `cpus`. Without any maximum, the size
+    /// Most CPUs that the VM and its forks can have without a boot; 0 selects `cpus`. Without any maximum, the size
     /// is fixed. Maxima need an image with a kernel and Forky Pig's agent, and exclude devices.
     #[prost(uint32, tag = "61")]
     pub max_cpus: u32,
@@ -3218,7 +3163,7 @@ pub struct SetVmPowerRequest {
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
     #[prost(string, tag = "4")]
     pub request_id: ::prost::alloc::string::String,
-    /// How long the resume of a suspended VM may wait for room on its node: see `ForkRequest.queue_ms`.
+    /// How long the resume of a suspended VM may wait for capacity on its node: see `ForkRequest.queue_ms`.
     #[prost(uint64, tag = "5")]
     pub queue_ms: u64,
     /// Only for the resume of a suspended VM: see `ForkRequest.boot_disk`. If the boot fails, the VM stays suspended.
@@ -3243,7 +3188,7 @@ pub struct ResetVmRequest {
     #[prost(string, tag = "1")]
     pub vm: ::prost::alloc::string::String,
     /// Snapshot to restore: `SNAPSHOT`, `@SNAPSHOT` or `VM@SNAPSHOT`, by name or id. The snapshot must be held by the VM's
-    /// node and must come from a VM with the same image, machine type, and size or maxima. The VM keeps its processors,
+    /// node and must come from a VM with the same image, machine type, and size or maxima. The VM keeps its CPUs,
     /// memory, volumes and rate limits.
     #[prost(string, tag = "2")]
     pub snapshot: ::prost::alloc::string::String,
@@ -3293,7 +3238,7 @@ pub struct ResizeVmRequest {
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
     #[prost(string, tag = "3")]
     pub request_id: ::prost::alloc::string::String,
-    /// New number of processors, within the VM's maxima. A stopped VM without maxima can get any number.
+    /// New number of CPUs, within the VM's maxima. A stopped VM without maxima can get any number.
     #[prost(uint32, tag = "4")]
     pub cpus: u32,
     /// New memory in bytes, under the same conditions.
@@ -3461,12 +3406,12 @@ pub struct ForkRequest {
     /// The forks' egress policy, or what to add to it. By default, they inherit that of the source.
     #[prost(message, optional, tag = "50")]
     pub egress: ::core::option::Option<EgressPolicy>,
-    /// How long the request may wait for room in the cluster, in milliseconds, within the call's deadline. With 0, a full
+    /// How long the request may wait for capacity in the cluster, in milliseconds, within the call's deadline. With 0, a full
     /// cluster refuses at once. A request that an empty cluster would refuse never waits. The error after a wait in vain,
     /// or for a full queue, is `NO_CAPACITY` with a `google.rpc.RetryInfo`.
     #[prost(uint64, tag = "51")]
     pub queue_ms: u64,
-    /// Boot the snapshot's disk in place of loading its memory. Any QEMU and processor can do that. Processes, and data
+    /// Boot the snapshot's disk in place of loading its memory. Any QEMU and CPU can do that. Processes, and data
     /// that the guest had not written to its disk, are missing. The source must be a snapshot with a disk.
     #[prost(bool, tag = "52")]
     pub boot_disk: bool,
@@ -3477,7 +3422,7 @@ pub struct ForkRequest {
     /// The forks inherit no volumes.
     #[prost(bool, tag = "61")]
     pub no_volumes: bool,
-    /// Processors of each fork, within the source's maxima. 0 selects those of the source, as in the other sizes.
+    /// CPUs of each fork, within the source's maxima. 0 selects those of the source, as in the other sizes.
     #[prost(uint32, tag = "62")]
     pub cpus: u32,
     /// Memory of each fork in bytes, within the source's maxima.
@@ -3561,7 +3506,7 @@ pub struct CaptureReport {
     /// Work before the pause, in milliseconds: flushing the disk, opening the next overlays, copying memory.
     #[prost(double, tag = "3")]
     pub ahead_ms: f64,
-    /// Part of the pause, in milliseconds: stopping the virtual processors.
+    /// Part of the pause, in milliseconds: stopping the virtual CPUs.
     #[prost(double, tag = "4")]
     pub stop_ms: f64,
     /// Part of the pause, in milliseconds: switching the disk to its next overlay.
@@ -3577,7 +3522,7 @@ pub struct CaptureReport {
     /// Part of the pause, in milliseconds: copying these pages. Runs in parallel with the steps for disk and devices.
     #[prost(double, tag = "8")]
     pub copy_ms: f64,
-    /// Part of the pause, in milliseconds: continuing the virtual processors.
+    /// Part of the pause, in milliseconds: continuing the virtual CPUs.
     #[prost(double, tag = "9")]
     pub cont_ms: f64,
     /// Work after the pause, in milliseconds: writing the stream and registering the files.
@@ -4249,24 +4194,24 @@ impl CaptureMode {
         }
     }
 }
-crate::rpc::codec::payload!(CreateVmRequest);
+crate::rpc::codec::payload!(CreateVmRequest, find_needs);
 crate::rpc::codec::payload!(Vm);
 crate::rpc::codec::payload!(ListVmsRequest);
 crate::rpc::codec::payload!(ListVmsResponse);
 crate::rpc::codec::payload!(GetVmRequest);
-crate::rpc::codec::payload!(SetVmPowerRequest);
+crate::rpc::codec::payload!(SetVmPowerRequest, find_needs);
 crate::rpc::codec::payload!(DeleteVmRequest);
 crate::rpc::codec::payload!(DeleteVmResponse);
-crate::rpc::codec::payload!(ResetVmRequest);
+crate::rpc::codec::payload!(ResetVmRequest, find_needs);
 crate::rpc::codec::payload!(ResetVmResponse);
-crate::rpc::codec::payload!(SuspendVmRequest);
+crate::rpc::codec::payload!(SuspendVmRequest, find_needs);
 crate::rpc::codec::payload!(MoveVmRequest);
 crate::rpc::codec::payload!(MoveVmResponse);
-crate::rpc::codec::payload!(ResizeVmRequest);
+crate::rpc::codec::payload!(ResizeVmRequest, find_needs);
 crate::rpc::codec::payload!(ResizeVmResponse);
 crate::rpc::codec::payload!(ProtectVmRequest);
 crate::rpc::codec::payload!(WaitVmRequest);
-crate::rpc::codec::payload!(ForkRequest);
+crate::rpc::codec::payload!(ForkRequest, find_needs);
 crate::rpc::codec::payload!(ForkResponse);
 crate::rpc::codec::payload!(ForkGroupRequest);
 crate::rpc::codec::payload!(ForkGroupResponse);
@@ -4291,9 +4236,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/CreateVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists all VMs that the caller may see, sorted by name. The list is a consistent snapshot of the replicated state,
@@ -4304,9 +4247,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListVmsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.VmService/ListVms",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one VM. NOT_FOUND if it does not exist.
@@ -4316,9 +4257,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/GetVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Starts, stops, pauses, resumes or restarts a VM. Returns when the VM has reached the new state.
@@ -4328,9 +4267,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/SetVmPower",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Ends a VM's process and deletes its disk. Its forks are not affected. Returns when the VM's node has deleted the
@@ -4341,9 +4278,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteVmResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/DeleteVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Restores memory, devices and disk of a VM from a snapshot. The VM keeps its id, name and node; its current memory
@@ -4355,9 +4290,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::ResetVmResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/ResetVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Saves a running or paused VM to disk and ends its process. Returns when both are done. The saved VM survives a
@@ -4368,9 +4301,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/SuspendVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Moves a VM, with its memory and disk, to another node. The VM keeps its id, name and owner. It is paused while its
@@ -4383,24 +4314,20 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::MoveVmResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/MoveVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Changes the processors, memory, disk and rate limits of a VM. A running guest takes the new size before the call
+        /// Changes the CPUs, memory, disk and rate limits of a VM. A running guest takes the new size before the call
         /// returns, and its agent grows the root partition and file system; other guests do so when they start. A call with the
         /// current size completes a resize that was interrupted. FAILED_PRECONDITION while the VM is paused, starting, or part
-        /// of an operation. A suspended VM can only get other processors and more memory. Rate limits change in any state.
+        /// of an operation. A suspended VM can only get other CPUs and more memory. Rate limits change in any state.
         pub fn resize_vm(
             &mut self,
             request: impl tonic::IntoRequest<super::ResizeVmRequest>,
         ) -> crate::rpc::Reply<'_, super::ResizeVmResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/ResizeVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets a VM's snapshot schedule and what happens when its node is lost. RESOURCE_EXHAUSTED (NO_CAPACITY) if too few
@@ -4411,9 +4338,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/ProtectVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Waits until a VM meets a condition and returns the VM; returns at once if the condition is already met. ABORTED,
@@ -4425,9 +4350,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/WaitVm",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Creates N running copies of a running VM or of a snapshot. The copies share memory and disk copy-on-write.
@@ -4437,9 +4360,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::ForkResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/Fork",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Creates N copies of a group. All members are captured at the same instant. Each copy is a new group with its own
@@ -4451,9 +4372,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::ForkGroupResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/ForkGroup",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the caller's groups, or all groups for an administrator. The list is a consistent snapshot of the replicated
@@ -4464,9 +4383,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListGroupsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.VmService/ListGroups",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one group. NOT_FOUND if it does not exist.
@@ -4476,9 +4393,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::Group> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/GetGroup",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Deletes all members of a group with their disks. Returns when their node has deleted the files.
@@ -4488,9 +4403,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteGroupResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VmService/DeleteGroup",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams the stored console output of a VM. With `follow`, the stream continues with new output.
@@ -4500,9 +4413,7 @@ pub mod vm_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadLogsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.VmService/ReadLogs",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Opens a VM's serial console. Streams new output and accepts input. Any number of clients can read. One client at a
@@ -4576,10 +4487,10 @@ pub mod vm_service_server {
             &self,
             request: tonic::Request<super::MoveVmRequest>,
         ) -> impl Future<Output = Result<super::MoveVmResponse, tonic::Status>> + Send;
-        /// Changes the processors, memory, disk and rate limits of a VM. A running guest takes the new size before the call
+        /// Changes the CPUs, memory, disk and rate limits of a VM. A running guest takes the new size before the call
         /// returns, and its agent grows the root partition and file system; other guests do so when they start. A call with the
         /// current size completes a resize that was interrupted. FAILED_PRECONDITION while the VM is paused, starting, or part
-        /// of an operation. A suspended VM can only get other processors and more memory. Rate limits change in any state.
+        /// of an operation. A suspended VM can only get other CPUs and more memory. Rate limits change in any state.
         fn resize_vm(
             &self,
             request: tonic::Request<super::ResizeVmRequest>,
@@ -4871,7 +4782,7 @@ pub struct Snapshot {
     /// Id of the template's build that made the snapshot. Empty for other snapshots.
     #[prost(string, tag = "67")]
     pub build: ::prost::alloc::string::String,
-    /// Those of `nodes` that cannot load the snapshot with their QEMU and processor, or that would choose another accelerator
+    /// Those of `nodes` that cannot load the snapshot with their QEMU and CPU, or that would choose another accelerator
     /// for its VM now.
     #[prost(string, repeated, tag = "68")]
     pub unsuitable_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -4887,7 +4798,7 @@ pub struct Snapshot {
     /// True if it is in the store, and some node of the cluster is suitable for it: see `unsuitable_nodes`.
     #[prost(bool, tag = "82")]
     pub loadable_from_store: bool,
-    /// Processors of the captured VM.
+    /// CPUs of the captured VM.
     #[prost(uint32, tag = "90")]
     pub cpus: u32,
     /// Memory of the captured VM in bytes.
@@ -5107,9 +5018,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, super::Snapshot> {
             self.0.call_for_message(
                 "/forkypig.v1.SnapshotService/CreateSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the snapshots that the caller may see, oldest first, in several bounded messages. Includes lost snapshots,
@@ -5120,9 +5029,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListSnapshotsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.SnapshotService/ListSnapshots",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one snapshot. NOT_FOUND if it does not exist.
@@ -5132,9 +5039,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, super::Snapshot> {
             self.0.call_for_message(
                 "/forkypig.v1.SnapshotService/GetSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Names a snapshot. A snapshot without a name is deleted with its last fork; a named one is kept.
@@ -5144,9 +5049,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, super::Snapshot> {
             self.0.call_for_message(
                 "/forkypig.v1.SnapshotService/TagSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets the number of ready forks of a snapshot: processes that are started, loaded and paused. A fork request
@@ -5158,9 +5061,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, super::Snapshot> {
             self.0.call_for_message(
                 "/forkypig.v1.SnapshotService/WarmSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets the number of nodes that should hold a snapshot. Nodes fetch missing copies in the background. If a node is
@@ -5172,9 +5073,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, super::Snapshot> {
             self.0.call_for_message(
                 "/forkypig.v1.SnapshotService/ReplicateSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Deletes a snapshot. FAILED_PRECONDITION (IN_USE) while VMs forked from it, or snapshots of these VMs, exist.
@@ -5184,9 +5083,7 @@ pub mod snapshot_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteSnapshotResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.SnapshotService/DeleteSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -5357,7 +5254,7 @@ pub struct CreateBuildRequest {
     /// Tags for the result, of the same form. Empty selects `default`.
     #[prost(string, repeated, tag = "2")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Virtual processors. 0 selects 2.
+    /// Virtual CPUs. 0 selects 2.
     #[prost(uint32, tag = "3")]
     pub cpus: u32,
     /// Memory in bytes. 0 selects 1 GiB.
@@ -5373,7 +5270,7 @@ pub struct CreateBuildRequest {
     /// Copy the result to all nodes. By default it gets as many copies as the template's previous version, or else two.
     #[prost(bool, tag = "7")]
     pub all_nodes: bool,
-    /// Most processors that a fork of the template can have. 0 selects 4, or `cpus` if that is more.
+    /// Most CPUs that a fork of the template can have. 0 selects 4, or `cpus` if that is more.
     #[prost(uint32, tag = "8")]
     pub max_cpus: u32,
     /// Most memory that a fork of the template can have, in bytes. 0 selects 8 GiB, or `memory_bytes` if that is more.
@@ -5439,16 +5336,16 @@ pub mod start_build_request {
         /// Another template, or the snapshot of a container image.
         #[prost(string, tag = "3")]
         Template(::prost::alloc::string::String),
-        /// A folder with a Dockerfile or a Compose project, which Docker's rules apply to. It takes no `login`, `steps` and
+        /// A directory with a Dockerfile or a Compose project, which Docker's rules apply to. It takes no `login`, `steps` and
         /// `start_command`.
         #[prost(message, tag = "9")]
         Project(super::BuildProject),
     }
 }
-/// A folder of files that says how to build and start a machine.
+/// A directory of files that says how to build and start a machine.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BuildProject {
-    /// Name of the uploaded archive with the folder's content. It must not be compressed.
+    /// Name of the uploaded archive with the directory's content. It must not be compressed.
     #[prost(string, tag = "1")]
     pub archive: ::prost::alloc::string::String,
     /// Variables for the entry point and all commands, or for the Compose files.
@@ -5474,13 +5371,13 @@ pub struct BuildProject {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// What the folder is.
+    /// What the directory is.
     #[prost(oneof = "build_project::Kind", tags = "2, 3")]
     pub kind: ::core::option::Option<build_project::Kind>,
 }
 /// Nested message and enum types in `BuildProject`.
 pub mod build_project {
-    /// What the folder is.
+    /// What the directory is.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Kind {
         /// The context of a Dockerfile, which runs directly in a VM.
@@ -5511,10 +5408,10 @@ pub struct DockerfileProject {
 /// How to start a Compose project.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ComposeProject {
-    /// Name of the folder, from which Compose derives that of the project.
+    /// Name of the directory, from which Compose derives that of the project.
     #[prost(string, tag = "1")]
     pub folder_name: ::prost::alloc::string::String,
-    /// Paths of the Compose files in the folder. Empty lets Compose find them.
+    /// Paths of the Compose files in the directory. Empty lets Compose find them.
     #[prost(string, repeated, tag = "2")]
     pub files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Profiles to enable.
@@ -5527,11 +5424,11 @@ pub struct ComposeProject {
 /// What a client has found out about the paths that a Compose project names.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ComposeSources {
-    /// Absolute path of the folder, for a project that reaches outside it. The archive is then unpacked at the guest's
+    /// Absolute path of the directory, for a project that reaches outside it. The archive is then unpacked at the guest's
     /// root. Needs the feature `project-sources`.
     #[prost(string, tag = "1")]
     pub folder: ::prost::alloc::string::String,
-    /// Paths that the client lacks too, so that Docker may create them. Absolute, or relative to the folder.
+    /// Paths that the client lacks too, so that Docker may create them. Absolute, or relative to the directory.
     #[prost(string, repeated, tag = "2")]
     pub absent: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -5594,7 +5491,7 @@ pub struct CopyStep {
     /// Name of the archive.
     #[prost(string, tag = "1")]
     pub archive: ::prost::alloc::string::String,
-    /// File or folder in the archive. The path ends before its first part with a wildcard.
+    /// File or directory in the archive. The path ends before its first part with a wildcard.
     #[prost(string, tag = "2")]
     pub source: ::prost::alloc::string::String,
     /// Path in the guest.
@@ -5739,11 +5636,11 @@ impl BuildState {
         }
     }
 }
-crate::rpc::codec::payload!(CreateBuildRequest);
+crate::rpc::codec::payload!(CreateBuildRequest, find_needs);
 crate::rpc::codec::payload!(Build);
 crate::rpc::codec::payload!(UploadArchiveRequest);
 crate::rpc::codec::payload!(UploadArchiveResponse);
-crate::rpc::codec::payload!(StartBuildRequest);
+crate::rpc::codec::payload!(StartBuildRequest, find_needs);
 crate::rpc::codec::payload!(ReadBuildRequest);
 crate::rpc::codec::payload!(ReadBuildResponse);
 crate::rpc::codec::payload!(ListBuildsRequest);
@@ -5763,9 +5660,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::Build> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/CreateBuild",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Stores an archive for a step that copies files, or only asks whether the build's node has it.
@@ -5787,9 +5682,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::Build> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/StartBuild",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the state of a build, and a part of its log.
@@ -5799,9 +5692,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::ReadBuildResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/ReadBuild",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the open builds, and the last 500 ended ones of each owner.
@@ -5811,9 +5702,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::ListBuildsResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/ListBuilds",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Ends a build and deletes its VMs. The finished steps stay in the cache.
@@ -5823,9 +5712,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::Build> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/CancelBuild",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Moves tags to a snapshot, which is then kept until it has none. It inherits the number of prepared forks.
@@ -5835,9 +5722,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::Snapshot> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/TagTemplate",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Removes tags. A snapshot without name and tags is deleted with its last fork.
@@ -5847,9 +5732,7 @@ pub mod template_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteTemplateResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.TemplateService/DeleteTemplate",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -6112,7 +5995,7 @@ pub struct RegistryTransfer {
     #[prost(uint64, tag = "5")]
     pub moved_bytes: u64,
 }
-crate::rpc::codec::payload!(ExportSnapshotRequest);
+crate::rpc::codec::payload!(ExportSnapshotRequest, find_needs);
 crate::rpc::codec::payload!(ExportSnapshotResponse);
 crate::rpc::codec::payload!(ImportSnapshotRequest);
 crate::rpc::codec::payload!(ImportSnapshotResponse);
@@ -6132,9 +6015,7 @@ pub mod archive_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ExportSnapshotResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.ArchiveService/ExportSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Takes an archive. Refuses it after its manifest if it cannot run here or exceeds the quota. What an interrupted call
@@ -6157,9 +6038,7 @@ pub mod archive_service_client {
         ) -> crate::rpc::Reply<'_, super::RegistryTransfer> {
             self.0.call_for_message(
                 "/forkypig.v1.ArchiveService/PushSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Makes the answering node pull a snapshot, within the owner's egress limit.
@@ -6169,9 +6048,7 @@ pub mod archive_service_client {
         ) -> crate::rpc::Reply<'_, super::RegistryTransfer> {
             self.0.call_for_message(
                 "/forkypig.v1.ArchiveService/PullSnapshot",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the owner's image of a container image. If there is none, the answering node imports it, within the owner's
@@ -6182,9 +6059,7 @@ pub mod archive_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::PullImageResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.ArchiveService/PullImage",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -6325,7 +6200,7 @@ pub struct Node {
     /// Free resources. Absent if not known, and in GetStatus.
     #[prost(message, optional, tag = "20")]
     pub room: ::core::option::Option<NodeRoom>,
-    /// Number of requests that this node has received, and that wait for room in the cluster.
+    /// Number of requests that this node has received, and that wait for capacity in the cluster.
     #[prost(uint32, tag = "21")]
     pub queued_requests: u32,
     /// Progress of draining. Absent if the node is not drained.
@@ -6388,7 +6263,7 @@ pub struct NodeDrain {
     /// Why some volumes cannot be moved.
     #[prost(string, tag = "10")]
     pub volume_problem: ::prost::alloc::string::String,
-    /// Volumes that are folders of this host, and that the caller may see. They stay.
+    /// Volumes that are directories of this host, and that the caller may see. They stay.
     #[prost(string, repeated, tag = "11")]
     pub host_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -6407,7 +6282,7 @@ pub struct StayingVm {
 /// Capabilities of a host.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeCapacity {
-    /// Number of processors.
+    /// Number of CPUs.
     #[prost(uint32, tag = "1")]
     pub cpus: u32,
     /// Memory in bytes.
@@ -6428,7 +6303,7 @@ pub struct NodeCapacity {
     /// Newest version of the record format that the agent supports.
     #[prost(uint32, tag = "7")]
     pub newest_version: u32,
-    /// Processor as guests see it under KVM: its name and stepping, and a checksum of its features. A snapshot can
+    /// CPU as guests see it under KVM: its name and stepping, and a checksum of its features. A snapshot can
     /// continue only on hosts with the same value.
     #[prost(string, tag = "8")]
     pub processor: ::prost::alloc::string::String,
@@ -6658,9 +6533,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::ListNodesResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/ListNodes",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one node. NOT_FOUND if it does not exist.
@@ -6670,9 +6543,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::Node> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/GetNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets and removes labels of a node.
@@ -6682,9 +6553,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::Node> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/LabelNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Allows or forbids new VMs on a node. Existing VMs stay.
@@ -6694,9 +6563,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::Node> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/CordonNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Moves all VMs away from a node, a few at a time, and forbids new VMs there until `CordonNode` allows them again.
@@ -6711,9 +6578,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::Node> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/DrainNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Removes a node from the cluster permanently. The node may be online, lost, or the leader. Its certificate is
@@ -6727,9 +6592,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteNodeResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/DeleteNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Takes a node out of the cluster within a time limit, before its host is switched off for good. Moves its VMs,
@@ -6744,9 +6607,7 @@ pub mod node_service_client {
         ) -> crate::rpc::Reply<'_, super::LeaveNodeResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.NodeService/LeaveNode",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -6932,7 +6793,7 @@ pub struct GetStatusResponse {
     /// Features that the cluster has enabled, sorted. A feature is enabled once the agents of all nodes support it.
     #[prost(string, repeated, tag = "17")]
     pub features: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of requests that wait for room, on all nodes that are online.
+    /// Number of requests that wait for capacity, on all nodes that are online.
     #[prost(uint32, tag = "19")]
     pub queued_requests: u32,
     /// Maximum number of such requests on each node.
@@ -6975,10 +6836,10 @@ pub struct MemoryMerging {
     /// Why the kernel does or does not search.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// Processor time in seconds that the kernel's merging thread has used since boot; 0 if not available.
+    /// CPU time in seconds that the kernel's merging thread has used since boot; 0 if not available.
     #[prost(double, tag = "4")]
     pub scanner_seconds: f64,
-    /// Processor use of this thread over the last few seconds, in percent of one processor.
+    /// CPU use of this thread over the last few seconds, in percent of one CPU.
     #[prost(double, tag = "5")]
     pub scanner_percent: f64,
 }
@@ -7478,7 +7339,7 @@ crate::rpc::codec::payload!(GetStatusRequest);
 crate::rpc::codec::payload!(GetStatusResponse);
 crate::rpc::codec::payload!(CheckHostRequest);
 crate::rpc::codec::payload!(CheckHostResponse);
-crate::rpc::codec::payload!(CreateTokenRequest);
+crate::rpc::codec::payload!(CreateTokenRequest, find_needs);
 crate::rpc::codec::payload!(CreateTokenResponse);
 crate::rpc::codec::payload!(ListTokensRequest);
 crate::rpc::codec::payload!(ListTokensResponse);
@@ -7507,9 +7368,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::GetStatusResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/GetStatus",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Checks if the answering node's host is set up correctly. Each problem comes with a hint.
@@ -7519,9 +7378,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::CheckHostResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/CheckHost",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Creates a join token. The token is returned only once; the cluster stores only its hash.
@@ -7531,9 +7388,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::CreateTokenResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/CreateToken",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the join tokens that can still be used.
@@ -7543,9 +7398,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::ListTokensResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/ListTokens",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Revokes a join token.
@@ -7555,9 +7408,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::RevokeTokenResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/RevokeToken",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Signs a client certificate. The private key never leaves the client.
@@ -7567,9 +7418,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::CreateCertificateResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/CreateCertificate",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the client certificates that have not expired.
@@ -7579,9 +7428,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::ListCertificatesResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/ListCertificates",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Revokes a client certificate. The revocation also applies to connections that are already open.
@@ -7591,9 +7438,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::Certificate> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/RevokeCertificate",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the certificate authority of the cluster, the state of its replacement, and which node uses which
@@ -7604,9 +7449,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::Authority> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/GetAuthority",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Starts to replace the certificate authority. The answering node creates a new key and distributes it to all nodes.
@@ -7618,9 +7461,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::Authority> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/ReplaceAuthority",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Ends the trust in the old authority. Refused while a node still uses a certificate signed by it.
@@ -7630,9 +7471,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, super::Authority> {
             self.0.call_for_message(
                 "/forkypig.v1.ClusterService/FinishAuthority",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams a backup of the replicated state as one file, in chunks. The backup includes all changes that were
@@ -7643,9 +7482,7 @@ pub mod cluster_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::CreateBackupResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.ClusterService/CreateBackup",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -7856,9 +7693,7 @@ pub mod join_service_client {
         ) -> crate::rpc::Reply<'_, super::JoinResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.JoinService/Join",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Reverts a join: the new node calls this if it could not store the response. The cluster removes the node, and the
@@ -7869,9 +7704,7 @@ pub mod join_service_client {
         ) -> crate::rpc::Reply<'_, super::WithdrawJoinResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.JoinService/WithdrawJoin",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -8060,9 +7893,7 @@ pub mod device_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListDevicesResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.DeviceService/ListDevices",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lets VMs use a device. Returns when its node has bound it to `vfio-pci`. Fails if the host uses the device.
@@ -8072,9 +7903,7 @@ pub mod device_service_client {
         ) -> crate::rpc::Reply<'_, super::Device> {
             self.0.call_for_message(
                 "/forkypig.v1.DeviceService/ReleaseDevice",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns a device to the driver of its host. FAILED_PRECONDITION while a VM has it.
@@ -8084,9 +7913,7 @@ pub mod device_service_client {
         ) -> crate::rpc::Reply<'_, super::Device> {
             self.0.call_for_message(
                 "/forkypig.v1.DeviceService/ReclaimDevice",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -8321,10 +8148,10 @@ pub struct DeleteSecretRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteSecretResponse {}
-crate::rpc::codec::payload!(SetEgressRequest);
+crate::rpc::codec::payload!(SetEgressRequest, find_needs);
 crate::rpc::codec::payload!(ReadConnectionsRequest);
 crate::rpc::codec::payload!(ReadConnectionsResponse);
-crate::rpc::codec::payload!(SetEgressLimitRequest);
+crate::rpc::codec::payload!(SetEgressLimitRequest, find_needs);
 crate::rpc::codec::payload!(EgressLimit);
 crate::rpc::codec::payload!(ListEgressLimitsRequest);
 crate::rpc::codec::payload!(ListEgressLimitsResponse);
@@ -8346,9 +8173,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.EgressService/SetEgress",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams what a VM was allowed and refused: the newest 256 entries of its current process.
@@ -8358,9 +8183,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadConnectionsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.EgressService/ReadConnections",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Sets or removes the widest policy of an owner. It applies to running VMs, too.
@@ -8370,9 +8193,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, super::EgressLimit> {
             self.0.call_for_message(
                 "/forkypig.v1.EgressService/SetEgressLimit",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists limits. Administrators receive all, other callers the one that applies to them.
@@ -8382,9 +8203,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, super::ListEgressLimitsResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.EgressService/ListEgressLimits",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Stores a secret, encrypted. No call returns its value.
@@ -8394,9 +8213,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, super::Secret> {
             self.0.call_for_message(
                 "/forkypig.v1.EgressService/CreateSecret",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the secrets of an owner, without their values.
@@ -8406,9 +8223,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, super::ListSecretsResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.EgressService/ListSecrets",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Deletes a secret. Requests that need it fail from then on.
@@ -8418,9 +8233,7 @@ pub mod egress_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteSecretResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.EgressService/DeleteSecret",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -8630,9 +8443,7 @@ pub mod event_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadEventsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.EventService/ReadEvents",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -8766,9 +8577,7 @@ pub mod gateway_service_client {
         ) -> crate::rpc::Reply<'_, super::Certificate> {
             self.0.call_for_message(
                 "/forkypig.v1.GatewayService/CreateKey",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the keys that have not expired.
@@ -8778,9 +8587,7 @@ pub mod gateway_service_client {
         ) -> crate::rpc::Reply<'_, super::ListKeysResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.GatewayService/ListKeys",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Revokes a key. Its open streams and connections end.
@@ -8790,9 +8597,7 @@ pub mod gateway_service_client {
         ) -> crate::rpc::Reply<'_, super::Certificate> {
             self.0.call_for_message(
                 "/forkypig.v1.GatewayService/RevokeKey",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Changes which ports of a VM are public, when it sleeps, or when it ends as a sandbox.
@@ -8802,9 +8607,7 @@ pub mod gateway_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.GatewayService/SetServing",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -9129,7 +8932,7 @@ pub mod copy_in_request {
         /// Names the destination. Must be the first message, and occurs only there.
         #[prost(message, tag = "1")]
         Start(super::CopyInStart),
-        /// Announces a file, folder or link.
+        /// Announces a file, directory or link.
         #[prost(message, tag = "2")]
         Piece(super::FilePiece),
         /// Part of the content of the first wanted file that is not completely sent.
@@ -9150,14 +8953,14 @@ pub struct CopyInStart {
     /// Name or id of the VM.
     #[prost(string, tag = "1")]
     pub vm: ::prost::alloc::string::String,
-    /// Destination. An existing folder receives the source under its own name; otherwise this is the new path of the
+    /// Destination. An existing directory receives the source under its own name; otherwise this is the new path of the
     /// source. A path that does not begin with `/` is relative to root's home directory.
     #[prost(bytes = "bytes", tag = "2")]
     pub path: ::prost::bytes::Bytes,
-    /// Name of the source. Empty if the source is a folder of which only the contents are copied.
+    /// Name of the source. Empty if the source is a directory of which only the contents are copied.
     #[prost(bytes = "bytes", tag = "3")]
     pub name: ::prost::bytes::Bytes,
-    /// Only for a volume: the number of the user that gets all copied files and folders. Without it, new ones belong to
+    /// Only for a volume: the number of the user that gets all copied files and directories. Without it, new ones belong to
     /// root, and replaced files keep their owner.
     #[prost(uint32, optional, tag = "4")]
     pub uid: ::core::option::Option<u32>,
@@ -9208,7 +9011,7 @@ pub struct CopyOutStart {
     /// Name or id of the VM.
     #[prost(string, tag = "1")]
     pub vm: ::prost::alloc::string::String,
-    /// A file, or a folder with all its contents. A path that does not begin with `/` is relative to root's home
+    /// A file, or a directory with all its contents. A path that does not begin with `/` is relative to root's home
     /// directory.
     #[prost(bytes = "bytes", tag = "2")]
     pub path: ::prost::bytes::Bytes,
@@ -9222,7 +9025,7 @@ pub struct CopyOutResponse {
 pub mod copy_out_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Part {
-        /// Announces a file, folder or link.
+        /// Announces a file, directory or link.
         #[prost(message, tag = "1")]
         Piece(super::FilePiece),
         /// Part of the content of the first wanted file that is not completely sent.
@@ -9233,7 +9036,7 @@ pub mod copy_out_response {
         End(super::FilesEnd),
     }
 }
-/// A file, folder or link in the copied tree.
+/// A file, directory or link in the copied tree.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilePiece {
     /// Path below the tree's root, one entry for each component. Empty for the root itself. At most 200 components and
@@ -9326,7 +9129,7 @@ pub enum FileKind {
     Unspecified = 0,
     /// A file. If it is wanted, its content follows.
     File = 1,
-    /// A folder.
+    /// A directory.
     Folder = 2,
     /// A symbolic link.
     Link = 3,
@@ -9359,7 +9162,7 @@ crate::rpc::codec::payload!(ExecRequest);
 crate::rpc::codec::payload!(ExecResponse);
 crate::rpc::codec::payload!(ForwardRequest);
 crate::rpc::codec::payload!(ForwardResponse);
-crate::rpc::codec::payload!(CopyInRequest);
+crate::rpc::codec::payload!(CopyInRequest, find_needs);
 crate::rpc::codec::payload!(CopyInResponse);
 crate::rpc::codec::payload!(CopyOutRequest);
 crate::rpc::codec::payload!(CopyOutResponse);
@@ -9395,7 +9198,7 @@ pub mod guest_service_client {
             )
         }
         /// Copies files into a VM. The first message names the destination. The client then sends a `FilePiece` for each file,
-        /// folder and link: the root first, folders before their contents, and each subtree completely before the next one.
+        /// directory and link: the root first, directories before their contents, and each subtree completely before the next one.
         /// The server answers each file with a `FileWanted`; the client sends the contents of the wanted files in the same
         /// order. The client may send at most 128 more pieces after a file whose content it has not sent. `FilesEnd` is the
         /// client's last message and is answered by `FilesDone`.
@@ -9450,7 +9253,7 @@ pub mod guest_service_server {
             Output = Result<crate::rpc::Answers<super::ForwardResponse>, tonic::Status>,
         > + Send;
         /// Copies files into a VM. The first message names the destination. The client then sends a `FilePiece` for each file,
-        /// folder and link: the root first, folders before their contents, and each subtree completely before the next one.
+        /// directory and link: the root first, directories before their contents, and each subtree completely before the next one.
         /// The server answers each file with a `FileWanted`; the client sends the contents of the wanted files in the same
         /// order. The client may send at most 128 more pieces after a file whose content it has not sent. `FilesEnd` is the
         /// client's last message and is answered by `FilesDone`.
@@ -9583,7 +9386,7 @@ pub struct DiffRequest {
     /// The later side.
     #[prost(string, tag = "2")]
     pub after: ::prost::alloc::string::String,
-    /// Compare only this file or folder, and no programs or ports. An absolute path.
+    /// Compare only this file or directory, and no programs or ports. An absolute path.
     #[prost(string, tag = "3")]
     pub path: ::prost::alloc::string::String,
     /// Also return the changes of text files of up to 1 MiB.
@@ -9748,8 +9551,8 @@ crate::rpc::codec::payload!(GetHistoryRequest);
 crate::rpc::codec::payload!(History);
 crate::rpc::codec::payload!(DiffRequest);
 crate::rpc::codec::payload!(DiffResponse);
-crate::rpc::codec::payload!(SetCheckpointsRequest);
-crate::rpc::codec::payload!(CheckpointPolicy);
+crate::rpc::codec::payload!(SetCheckpointsRequest, find_needs);
+crate::rpc::codec::payload!(CheckpointPolicy, find_needs);
 crate::rpc::codec::payload!(UndoRequest);
 crate::rpc::codec::payload!(UndoResponse);
 crate::rpc::codec::payload!(BisectRequest);
@@ -9765,9 +9568,7 @@ pub mod history_service_client {
         ) -> crate::rpc::Reply<'_, super::History> {
             self.0.call_for_message(
                 "/forkypig.v1.HistoryService/GetHistory",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Compares files, programs and listening ports. Reads them in two temporary forks without a network, which count
@@ -9778,9 +9579,7 @@ pub mod history_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::DiffResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.HistoryService/Diff",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Turns checkpoints on or off: for a VM, or for later forks of a snapshot. Returns the setting with its defaults.
@@ -9790,9 +9589,7 @@ pub mod history_service_client {
         ) -> crate::rpc::Reply<'_, super::CheckpointPolicy> {
             self.0.call_for_message(
                 "/forkypig.v1.HistoryService/SetCheckpoints",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Saves a VM's present state, and then resets the VM to an earlier one.
@@ -9802,9 +9599,7 @@ pub mod history_service_client {
         ) -> crate::rpc::Reply<'_, super::UndoResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.HistoryService/Undo",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Finds the step since which a test fails. The test runs in temporary forks, which count against the quota.
@@ -9814,9 +9609,7 @@ pub mod history_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::BisectResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.HistoryService/Bisect",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -9960,9 +9753,7 @@ pub mod session_service_client {
         ) -> crate::rpc::Reply<'_, super::Session> {
             self.0.call_for_message(
                 "/forkypig.v1.SessionService/CreateLink",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Replaces the caller's key, which must be that of a link, by the key of the session.
@@ -9972,9 +9763,7 @@ pub mod session_service_client {
         ) -> crate::rpc::Reply<'_, super::Session> {
             self.0.call_for_message(
                 "/forkypig.v1.SessionService/RedeemLink",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Describes the caller, and the gateway of the answering node.
@@ -9984,9 +9773,7 @@ pub mod session_service_client {
         ) -> crate::rpc::Reply<'_, super::Session> {
             self.0.call_for_message(
                 "/forkypig.v1.SessionService/GetSession",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Revokes the caller's session.
@@ -9996,9 +9783,7 @@ pub mod session_service_client {
         ) -> crate::rpc::Reply<'_, super::EndSessionResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.SessionService/EndSession",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -10115,9 +9900,7 @@ pub mod layer_service_client {
         ) -> crate::rpc::Reply<'_, super::Vm> {
             self.0.call_for_message(
                 "/forkypig.v1.LayerService/SetLayers",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams the list of files that `fpagent layer build` has appended to a layer: one JSON object in each line.
@@ -10127,9 +9910,7 @@ pub mod layer_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadLayerIndexResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.LayerService/ReadLayerIndex",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -10449,7 +10230,7 @@ impl MapState {
         }
     }
 }
-crate::rpc::codec::payload!(StartMapRequest);
+crate::rpc::codec::payload!(StartMapRequest, find_needs);
 crate::rpc::codec::payload!(Map);
 crate::rpc::codec::payload!(ListMapsRequest);
 crate::rpc::codec::payload!(ListMapsResponse);
@@ -10471,9 +10252,7 @@ pub mod map_service_client {
         ) -> crate::rpc::Reply<'_, super::Map> {
             self.0.call_for_message(
                 "/forkypig.v1.MapService/StartMap",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Lists the caller's maps, or all maps for an administrator.
@@ -10483,9 +10262,7 @@ pub mod map_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListMapsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.MapService/ListMaps",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one map. NOT_FOUND if it does not exist.
@@ -10495,9 +10272,7 @@ pub mod map_service_client {
         ) -> crate::rpc::Reply<'_, super::Map> {
             self.0.call_for_message(
                 "/forkypig.v1.MapService/GetMap",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Streams the results in the order in which they were accepted, including future ones. The last message contains the
@@ -10509,9 +10284,7 @@ pub mod map_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadMapResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.MapService/ReadMap",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Cancels a map and deletes the forks that work on it. Existing results are kept.
@@ -10521,9 +10294,7 @@ pub mod map_service_client {
         ) -> crate::rpc::Reply<'_, super::Map> {
             self.0.call_for_message(
                 "/forkypig.v1.MapService/CancelMap",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Deletes a map with its results.
@@ -10533,9 +10304,7 @@ pub mod map_service_client {
         ) -> crate::rpc::Reply<'_, super::DeleteMapResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.MapService/DeleteMap",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -10849,9 +10618,7 @@ pub mod operation_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListOperationsResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.OperationService/ListOperations",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns one operation. NOT_FOUND if it does not exist or is no longer kept.
@@ -10861,9 +10628,7 @@ pub mod operation_service_client {
         ) -> crate::rpc::Reply<'_, super::Operation> {
             self.0.call_for_message(
                 "/forkypig.v1.OperationService/GetOperation",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Requests the cancellation of an open operation. An operation that can no longer be undone completes anyway.
@@ -10873,9 +10638,7 @@ pub mod operation_service_client {
         ) -> crate::rpc::Reply<'_, super::Operation> {
             self.0.call_for_message(
                 "/forkypig.v1.OperationService/CancelOperation",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -11131,9 +10894,7 @@ pub mod space_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::NodeSpace>> {
             self.0.call_for_stream(
                 "/forkypig.v1.SpaceService/GetSpace",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Evicts spare copies and caches, on one node after the other. Never deletes the last copy of what a user has named.
@@ -11144,9 +10905,7 @@ pub mod space_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::PrunedNode>> {
             self.0.call_for_stream(
                 "/forkypig.v1.SpaceService/Prune",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -11198,7 +10957,7 @@ pub mod space_service_server {
 /// Where a store is.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoreLocation {
-    /// `s3://BUCKET/PREFIX`, or the absolute path of a folder.
+    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
     /// Address of an S3 service, as `<https://HOST\[:PORT\]`> or `<http://HOST\[:PORT\]`.> Empty for Amazon's.
@@ -11215,7 +10974,7 @@ pub struct StoreSecrets {
     /// The key that encrypts all objects: `fpstore1-`, and 32 random bytes in URL-safe Base64 without padding.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// As in AWS_ACCESS_KEY_ID. Empty for a folder, and with `host_credentials`.
+    /// As in AWS_ACCESS_KEY_ID. Empty for a directory, and with `host_credentials`.
     #[prost(string, tag = "2")]
     pub access_key_id: ::prost::alloc::string::String,
     /// As in AWS_SECRET_ACCESS_KEY.
@@ -11451,9 +11210,7 @@ pub mod store_service_client {
         ) -> crate::rpc::Reply<'_, super::Store> {
             self.0.call_for_message(
                 "/forkypig.v1.StoreService/SetStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Returns the settings and the content of the store. Each node tests its access.
@@ -11463,9 +11220,7 @@ pub mod store_service_client {
         ) -> crate::rpc::Reply<'_, super::Store> {
             self.0.call_for_message(
                 "/forkypig.v1.StoreService/GetStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Waits until all that exists now is uploaded, then makes a backup. Streams the progress, and has no time limit.
@@ -11475,9 +11230,7 @@ pub mod store_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::StoreSync>> {
             self.0.call_for_stream(
                 "/forkypig.v1.StoreService/SyncStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Compares the store with the state and the kept backups. Streams the progress, and has no time limit.
@@ -11487,9 +11240,7 @@ pub mod store_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::StoreCheck>> {
             self.0.call_for_stream(
                 "/forkypig.v1.StoreService/CheckStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Stops using the store. Deletes nothing there. FAILED_PRECONDITION while it has the only copy of something.
@@ -11499,9 +11250,7 @@ pub mod store_service_client {
         ) -> crate::rpc::Reply<'_, super::Store> {
             self.0.call_for_message(
                 "/forkypig.v1.StoreService/UnsetStore",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Chooses what gets a copy on a second node. Needs no store.
@@ -11511,9 +11260,7 @@ pub mod store_service_client {
         ) -> crate::rpc::Reply<'_, super::Store> {
             self.0.call_for_message(
                 "/forkypig.v1.StoreService/SetSecondCopies",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
     }
@@ -11521,7 +11268,7 @@ pub mod store_service_client {
 pub mod store_service_server {
     use crate::rpc::server;
 
-    /// The cluster's store: an S3 bucket, or a folder that all nodes mount. It holds encrypted copies of images, named
+    /// The cluster's store: an S3 bucket, or a directory that all nodes mount. It holds encrypted copies of images, named
     /// snapshots and suspended VMs, and backups of the state. Only for administrators.
     pub trait StoreService: Send + Sync + 'static {
         /// Gives the cluster a store, or changes its settings. First, each node that is online writes, reads, lists and deletes
@@ -11618,7 +11365,7 @@ pub mod store_service_server {
         }
     }
 }
-/// A file, a folder or a link in a volume. In its texts, U+FFFD replaces bytes that are not UTF-8.
+/// A file, a directory or a link in a volume. In its texts, U+FFFD replaces bytes that are not UTF-8.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeEntry {
     /// Path from the volume's root. Begins with `/`.
@@ -11655,7 +11402,7 @@ pub struct VolumeEntry {
 /// Who may use a file in guests. An existing or replaced file keeps the values that are not set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilePermissions {
-    /// Permission bits. The default is 0644 for files and 0755 for folders, in octal.
+    /// Permission bits. The default is 0644 for files and 0755 for directories, in octal.
     #[prost(uint32, optional, tag = "1")]
     pub mode: ::core::option::Option<u32>,
     /// Number of the owner. The default is 0.
@@ -11679,7 +11426,7 @@ pub struct ListFolderRequest {
     /// Name or id of the volume.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
-    /// Path of the folder.
+    /// Path of the directory.
     #[prost(string, tag = "2")]
     pub path: ::prost::alloc::string::String,
     /// Number of levels to list. 0 selects 1.
@@ -11688,7 +11435,7 @@ pub struct ListFolderRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListFolderResponse {
-    /// The next entries. A folder comes before its content.
+    /// The next entries. A directory comes before its content.
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<VolumeEntry>,
 }
@@ -11727,7 +11474,7 @@ pub struct WriteFileRequest {
     /// Replace an existing file, instead of failing with ALREADY_EXISTS. Only in the first message.
     #[prost(bool, tag = "4")]
     pub replace: bool,
-    /// Create missing folders above the file, with its owner and group. Only in the first message.
+    /// Create missing directories above the file, with its owner and group. Only in the first message.
     #[prost(bool, tag = "5")]
     pub parents: bool,
     /// The next part of the content.
@@ -11736,7 +11483,7 @@ pub struct WriteFileRequest {
     /// Marks the last message. Without it, nothing is stored.
     #[prost(bool, tag = "7")]
     pub complete: bool,
-    /// Permission bits of the folders that `parents` creates. The default is 0755. Only in the first message.
+    /// Permission bits of the directories that `parents` creates. The default is 0755. Only in the first message.
     #[prost(uint32, optional, tag = "8")]
     pub parents_mode: ::core::option::Option<u32>,
     /// Permission bits of a new file, if `permissions` has none. A replaced file keeps its own. Only in the first message.
@@ -11748,13 +11495,13 @@ pub struct CreateFolderRequest {
     /// Name or id of the volume.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
-    /// Path of the folder.
+    /// Path of the directory.
     #[prost(string, tag = "2")]
     pub path: ::prost::alloc::string::String,
-    /// Owner and mode of the new folders.
+    /// Owner and mode of the new directories.
     #[prost(message, optional, tag = "3")]
     pub permissions: ::core::option::Option<FilePermissions>,
-    /// Create missing folders above the folder, and succeed if it exists.
+    /// Create missing directories above the directory, and succeed if it exists.
     #[prost(bool, tag = "4")]
     pub parents: bool,
 }
@@ -11763,7 +11510,7 @@ pub struct UpdatePathRequest {
     /// Name or id of the volume.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
-    /// Path of the file or folder.
+    /// Path of the file or directory.
     #[prost(string, tag = "2")]
     pub path: ::prost::alloc::string::String,
     /// The values to change.
@@ -11778,7 +11525,7 @@ pub struct RemovePathRequest {
     /// Path of the entry.
     #[prost(string, tag = "2")]
     pub path: ::prost::alloc::string::String,
-    /// Remove a folder with its content.
+    /// Remove a directory with its content.
     #[prost(bool, tag = "3")]
     pub recursive: bool,
 }
@@ -11799,28 +11546,24 @@ pub mod volume_content_service_client {
     crate::rpc::client::client!(VolumeContentServiceClient);
 
     impl VolumeContentServiceClient {
-        /// Describes a file, a folder or a link.
+        /// Describes a file, a directory or a link.
         pub fn stat_path(
             &mut self,
             request: impl tonic::IntoRequest<super::StatPathRequest>,
         ) -> crate::rpc::Reply<'_, super::VolumeEntry> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeContentService/StatPath",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Lists a folder, in no particular order. Does not follow the links in it.
+        /// Lists a directory, in no particular order. Does not follow the links in it.
         pub fn list_folder(
             &mut self,
             request: impl tonic::IntoRequest<super::ListFolderRequest>,
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ListFolderResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.VolumeContentService/ListFolder",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Reads a file, or a part of it.
@@ -11830,9 +11573,7 @@ pub mod volume_content_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadFileResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.VolumeContentService/ReadFile",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Writes a file. It gets its name only when it is complete.
@@ -11847,40 +11588,34 @@ pub mod volume_content_service_client {
                     .map(crate::rpc::client::many),
             )
         }
-        /// Creates a folder.
+        /// Creates a directory.
         pub fn create_folder(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateFolderRequest>,
         ) -> crate::rpc::Reply<'_, super::VolumeEntry> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeContentService/CreateFolder",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Changes the owner, the group or the mode of a file or a folder.
+        /// Changes the owner, the group or the mode of a file or a directory.
         pub fn update_path(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdatePathRequest>,
         ) -> crate::rpc::Reply<'_, super::VolumeEntry> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeContentService/UpdatePath",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Removes a file, a folder or a link.
+        /// Removes a file, a directory or a link.
         pub fn remove_path(
             &mut self,
             request: impl tonic::IntoRequest<super::RemovePathRequest>,
         ) -> crate::rpc::Reply<'_, super::RemovePathResponse> {
             self.0.call_for_message(
                 "/forkypig.v1.VolumeContentService/RemovePath",
-                request
-                    .into_request()
-                    .map(|message| crate::rpc::client::one(Box::new(message))),
+                request.into_request().map(crate::rpc::client::one),
             )
         }
         /// Like `GuestService.CopyIn`. The field `vm` names the volume.
@@ -11916,12 +11651,12 @@ pub mod volume_content_service_server {
     /// the targets of absolute links. Owners and modes of files restrict guests, but not these calls. Changes are on disk
     /// when a call returns, except those of `CopyIn`. A full volume gives OUT_OF_RANGE.
     pub trait VolumeContentService: Send + Sync + 'static {
-        /// Describes a file, a folder or a link.
+        /// Describes a file, a directory or a link.
         fn stat_path(
             &self,
             request: tonic::Request<super::StatPathRequest>,
         ) -> impl Future<Output = Result<super::VolumeEntry, tonic::Status>> + Send;
-        /// Lists a folder, in no particular order. Does not follow the links in it.
+        /// Lists a directory, in no particular order. Does not follow the links in it.
         fn list_folder(
             &self,
             request: tonic::Request<super::ListFolderRequest>,
@@ -11940,17 +11675,17 @@ pub mod volume_content_service_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::WriteFileRequest>>,
         ) -> impl Future<Output = Result<super::VolumeEntry, tonic::Status>> + Send;
-        /// Creates a folder.
+        /// Creates a directory.
         fn create_folder(
             &self,
             request: tonic::Request<super::CreateFolderRequest>,
         ) -> impl Future<Output = Result<super::VolumeEntry, tonic::Status>> + Send;
-        /// Changes the owner, the group or the mode of a file or a folder.
+        /// Changes the owner, the group or the mode of a file or a directory.
         fn update_path(
             &self,
             request: tonic::Request<super::UpdatePathRequest>,
         ) -> impl Future<Output = Result<super::VolumeEntry, tonic::Status>> + Send;
-        /// Removes a file, a folder or a link.
+        /// Removes a file, a directory or a link.
         fn remove_path(
             &self,
             request: tonic::Request<super::RemovePathRequest>,

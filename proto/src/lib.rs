@@ -3,19 +3,20 @@
 //! [`v1`] is the public API for clients. [`peer`] is the internal interface between agents and may change at any time.
 //! The comments in the `.proto` files are the documentation of the API.
 
-pub use cause::Cause;
 pub use forkypig::{peer::v1 as peer, v1};
+pub use wording::Cause;
 
-mod cause;
 mod printed;
 pub mod rpc;
 mod secret;
+pub mod wording;
 
 /// The generated modules, nested like their packages, because generated code refers to other packages by these paths.
 #[allow(clippy::all, unused_qualifications)]
 mod forkypig {
     pub mod v1 {
         include!("../generated/forkypig.v1.rs");
+        include!("../generated/needs.rs");
         include!("../generated/words.rs");
     }
     pub mod peer {
@@ -33,3 +34,7 @@ pub const SANDBOX_DESCRIPTOR_SET: &[u8] = include_bytes!("../generated/sandbox.b
 
 /// Start of the names of all VMs, snapshots and images that builds create for themselves.
 pub const BUILD_PREFIX: &str = "fpbuild-";
+
+/// The values of `limit` in the details of an error, which `errors.proto` describes.
+pub const LIMIT_OF_NODES: &str = "nodes";
+pub const LIMIT_OF_MAXIMA: &str = "maxima";

@@ -1,7 +1,7 @@
 //! Names the features that a CPU model has under KVM on this host. Names with `=` are no features of QEMU, but further
 //! conditions for continuing a guest on another host.
 
-use os::processor;
+use os::cpu;
 
 use crate::qmp::ExpandedCpu;
 
@@ -35,17 +35,16 @@ pub(crate) fn names(model: &str, expanded: ExpandedCpu) -> Vec<String> {
         .take(MAX_FEATURES)
         .collect();
 
-    names.push(format!("vendor={}", processor::vendor()));
+    names.push(format!("vendor={}", cpu::vendor()));
     if ["host", "max"].contains(&base_name(model)) {
         // A wider processor offers every narrower width, too.
         names.extend(
-            (FEWEST_ADDRESS_BITS..=processor::address_bits())
-                .map(|bits| format!("address-bits={bits}")),
+            (FEWEST_ADDRESS_BITS..=cpu::address_bits()).map(|bits| format!("address-bits={bits}")),
         );
 
         // Each model of processor has other performance counters.
         if !model.split(',').any(|word| word == "pmu=off") {
-            names.push(format!("pmu={:x}", processor::model()));
+            names.push(format!("pmu={:x}", cpu::model()));
         }
     }
     names
@@ -67,7 +66,7 @@ mod tests {
 
     #[test]
     fn only_the_hosts_own_model_depends_on_its_addresses_and_counters() {
-        let vendor = format!("vendor={}", processor::vendor());
+        let vendor = format!("vendor={}", cpu::vendor());
         assert_eq!(names_of("EPYC-v2,check=off"), ["avx2", &vendor]);
 
         let has = |model, prefix| names_of(model).iter().any(|name| name.starts_with(prefix));

@@ -34,6 +34,17 @@ pub enum Cause {
     Exited,
 }
 
+/// Why a guest did not come up, where a client can act on that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Obstacle {
+    /// The last attempt to boot has failed.
+    BootAttempts,
+    HostMemory,
+    HostDisk,
+    HostIncompatible,
+}
+
 /// How a process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,6 +57,8 @@ pub struct End {
     /// Exit code of the guest. Set with [`Cause::Exited`].
     #[serde(default)]
     pub exit_code: Option<i32>,
+    #[serde(default)]
+    pub obstacle: Option<Obstacle>,
 }
 
 impl End {
@@ -119,6 +132,7 @@ mod tests {
             detail: String::new(),
             at,
             exit_code: None,
+            obstacle: None,
         }
     }
 

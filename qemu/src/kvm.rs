@@ -153,8 +153,8 @@ async fn run_processor(
     let printed = fs::read(shared_memory::path(&serial))?;
     let outcome = match exit {
         Some(Exit::Code(0)) if printed.contains(&PROOF) => return Ok(()),
-        Some(exit) => format!("no processor has run ({exit})"),
-        None => format!("no processor has run within {} s", TIMEOUT.as_secs()),
+        Some(exit) => format!("no CPU has run ({exit})"),
+        None => format!("no CPU has run within {} s", TIMEOUT.as_secs()),
     };
     let errors = text
         .lines()
@@ -185,6 +185,6 @@ mod tests {
         let mut other = Program::clone(&qemu);
         other.path = "/bin/true".into();
         let error = run(&other).await.unwrap_err().to_string();
-        assert!(error.contains("no processor has run"), "{error}");
+        assert!(error.contains("no CPU has run"), "{error}");
     }
 }

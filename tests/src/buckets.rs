@@ -5,8 +5,8 @@ mod seaweed;
 
 use std::{fs, path::PathBuf};
 
-use bucket::{Credentials, Key, Listed, Objects, Secrets};
 use domain::{BucketLocation, BucketSettings};
+use store::{Credentials, Key, Listed, Objects, Secrets};
 
 use self::seaweed::Seaweed;
 pub use self::{
@@ -150,7 +150,7 @@ impl TestBucket {
         };
 
         let mut all = Vec::new();
-        for cluster in bucket::clusters(&settings.location, &secrets.credentials).await? {
+        for cluster in store::clusters(&settings.location, &secrets.credentials).await? {
             all.extend(
                 Objects::open(cluster, &settings, &secrets)?
                     .list("")

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use domain::{Actor, NodeId, ObjectKind, Owned as _, Rejection, VmId, names};
-use futures::{Stream, StreamExt as _, future::BoxFuture};
+use futures::{Stream, StreamExt as _};
 use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
@@ -20,9 +20,6 @@ use crate::errors::ApiError;
 
 /// The stream of requests that is forwarded to another node.
 pub type Requests<T> = ReceiverStream<T>;
-
-/// A call to another node, until its first answer.
-pub type Answering<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
 
 /// Time limit for the first message of a call.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,12 +50,16 @@ pub(super) fn cut(status: Status, node: &str) -> Status {
 
 /// Forwards a call to `node`. `call` makes the call there. `first` is sent first, then the other requests of the
 /// caller.
-pub(super) async fn carry<Q: Send + 'static, A: Send + 'static>(
+pub(super) async fn carry<
+    Q: Send + 'static,
+    A: Send + 'static,
+    F: Future<Output = Result<Response<Streaming<A>>, Status>>,
+>(
     cluster: &ClusterAccess,
     node: NodeId,
     first: Q,
     mut inputs: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
-    call: impl FnOnce(Requests<Q>) -> Answering<A>,
+    call: impl FnOnce(Requests<Q>) -> F,
 ) -> Result<Answers<A>, Status> {
     let (sender, receiver) = mpsc::channel(AHEAD);
     // Sending cannot fail: the channel is new and empty.

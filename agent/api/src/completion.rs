@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use common::cluster::heartbeats::HEARTBEAT_INTERVAL;
-use domain as model;
 use domain::{ObjectId, ObjectKind, Phase, Power, Rejection, VmId};
-use proto::Cause;
 use tokio::time::Instant;
 
 use super::cluster_access::{ClusterAccess, node_of};
-use crate::errors::ApiError;
+use crate::errors::{ApiError, failure};
 
 /// Longest time to wait until nodes have deleted an object's files.
 const MAX_DELETION: Duration = Duration::from_secs(30);
@@ -39,7 +37,7 @@ pub(super) async fn wait_for_power_state(
 }
 
 /// Returns `None` while a VM is still on its way to its desired power state.
-fn power_outcome(vm: &model::Vm) -> Option<Result<(), ApiError>> {
+fn power_outcome(vm: &domain::Vm) -> Option<Result<(), ApiError>> {
     if vm.reported_boot < vm.boot {
         return None;
     }
@@ -51,7 +49,7 @@ fn power_outcome(vm: &model::Vm) -> Option<Result<(), ApiError>> {
         | (Phase::Stopped | Phase::Failed, Power::Stopped { .. }) => Some(Ok(())),
         // The guest has done its work so soon that it was never seen running.
         (Phase::Stopped, Power::Running) if exit_code == Some(0) => Some(Ok(())),
-        (Phase::Failed, _) => Some(Err(failure_of(vm))),
+        (Phase::Failed, _) => Some(Err(failure::of_vm(vm))),
         (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
             let problem = format!("VM {:?} is paused: {}", vm.name, vm.reason);
             Some(Err(ApiError::DiskFull(problem)))
@@ -83,22 +81,4 @@ pub(super) async fn wait_until_purged(
             .await;
     }
     true
-}
-
-/// Returns the error for a VM that has failed, by its reason.
-pub(super) fn failure_of(vm: &model::Vm) -> ApiError {
-    let text = format!("VM {:?} failed: {}", vm.name, vm.reason);
-    match Cause::of(&vm.reason) {
-        Some(Cause::BootTimeout) => ApiError::BootTimeout(text),
-        Some(Cause::NoKvm) => ApiError::HostIncompatible {
-            problem: text,
-            hint: "use --accel auto or tcg, or a node that has KVM",
-        },
-        Some(Cause::NoMemory) => ApiError::NoMemory(text),
-        Some(Cause::NoDisk | Cause::NoSpaceLeft) => ApiError::DiskFull(text),
-        Some(Cause::NotMounted) | None => ApiError::VmFailed {
-            vm: vm.name.clone(),
-            problem: text,
-        },
-    }
 }

@@ -84,14 +84,14 @@ pub enum ApiError {
     #[error("{0}")]
     NoMemory(String),
     /// The request has waited for room as long as it may.
-    #[error("the cluster had no room for {} s: {shortage}", waited.as_secs())]
+    #[error("the cluster had no capacity for {} s: {shortage}", waited.as_secs())]
     QueueTimeout {
         waited: Duration,
         /// Why the request did not fit in the end.
         shortage: String,
     },
     #[error(
-        "too many requests wait for room already: a node queues {LIMIT}, and {OWNER_LIMIT} of one owner"
+        "too many requests wait for capacity already: a node queues {LIMIT}, and {OWNER_LIMIT} of one owner"
     )]
     QueueFull,
     /// The host lacks something that the request needs.
@@ -122,7 +122,7 @@ pub enum ApiError {
         problem: GuestUnreachable,
     },
     /// The deadline passed before the guest had the processor time to answer.
-    #[error("VM {vm:?}: the guest waits for a processor, because its host is overloaded")]
+    #[error("VM {vm:?}: the guest waits for a CPU, because its host is overloaded")]
     GuestStarved { vm: String },
     /// A VM's screen, keyboard or pointer cannot be used.
     #[error("VM {vm:?}: {}", client::failure::chain(problem))]
@@ -176,8 +176,8 @@ pub(crate) fn invalid(field: &'static str, problem: &str) -> ApiError {
     }
 }
 
-impl From<bucket::BucketError> for ApiError {
-    fn from(error: bucket::BucketError) -> Self {
+impl From<::store::BucketError> for ApiError {
+    fn from(error: ::store::BucketError) -> Self {
         Self::Store(error.into())
     }
 }

@@ -271,7 +271,7 @@ impl Forker {
         }
     }
 
-    /// Turns a request into a command, which [`Self::renew`] completes for each attempt.
+    /// Turns a request into a command, which [`Self::renew`] brings up to date for each attempt.
     async fn validate(
         &self,
         by: &Actor,
@@ -320,7 +320,7 @@ impl Forker {
         .await?;
 
         Ok(Fork {
-            operation: OperationId(0),
+            operation: OperationId::from_ulid(Ulid::new().0),
             source,
             count: request.count,
             name: Some(request.name.clone()).filter(|name| !name.is_empty()),
@@ -344,7 +344,7 @@ impl Forker {
             constraints,
             candidates: Vec::new(),
             life: lifetime,
-            expires_at: 0,
+            expires_at: self.coordinator.expiry(),
             serving,
             egress,
         })

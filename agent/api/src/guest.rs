@@ -1,4 +1,13 @@
 //! Work inside VMs: implements `GuestService`, and the matching calls between nodes.
+//!
+//! Each call finds and wakes its VM, begins a [step](crate::steps) if it changes the guest, and takes one of the three
+//! [`Route`]s. The answers then pass through wrappers, innermost first:
+//!
+//! | wrapper | what it does |
+//! |---|---|
+//! | [`until_end`] | Queues the step's checkpoint before the client sees the last answer, so that its next command waits for it |
+//! | [`unless_barred`] | Only for exec: ends a program whose caller has lost the right to run it |
+//! | [`while_seen`] | Ends the call when the VM's owner stops sharing it |
 
 pub(super) mod access;
 pub(super) mod asked;
@@ -11,9 +20,13 @@ mod forward;
 pub(super) mod resize;
 mod resumable;
 
+use common::cluster::peers::PeerClient;
 use domain::{Actor, StepId};
 use futures::StreamExt as _;
-use guest::channel::message::{Sandbox, request::What};
+use guest::channel::{
+    link::Stream,
+    message::{Request as GuestRequest, Sandbox, request::What},
+};
 use proto::{
     rpc::Answers,
     v1::{
@@ -129,30 +142,59 @@ impl GuestService for GuestApi {
         let mut start = copy::start_out(first(&mut inputs).await?)?;
         let found = self.find_awake(&by, &start.vm, deadline).await?;
 
+        let guests = &self.guests;
         let request = copy::request_out(&start).into();
-        if let Some(stream) = resumable::open(&self.guests, &found, request, deadline).await? {
-            let answers = copy::serve_out(&self.guests, &found, stream, inputs);
-            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
-        }
-        if found.node == self.cluster.here() {
-            let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
-            return Ok(while_seen(&self.cluster, &by, found.vm, answers));
-        }
-
-        start.vm = found.vm.to_string();
-        let mut client = self.cluster.stream_client(&found).await?;
-        let first = CopyOutRequest {
-            part: Some(copy_out_request::Part::Start(start)),
+        let answers = match self.route(&found, Some(request), deadline).await? {
+            Route::Resumable(stream) => copy::serve_out(guests, &found, stream, inputs),
+            Route::Local => copy::open_out(guests, &found, start, inputs, deadline).await?,
+            Route::Remote(mut node) => {
+                start.vm = found.vm.to_string();
+                let part = Some(copy_out_request::Part::Start(start));
+                let call = |inputs| async move { node.copy_out(inputs).await };
+                carry(
+                    &self.cluster,
+                    found.node,
+                    CopyOutRequest { part },
+                    inputs,
+                    call,
+                )
+                .await?
+            }
         };
-        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-            Box::pin(async move { client.copy_out(inputs).await })
-        });
-        let answers = carried.await?;
         Ok(while_seen(&self.cluster, &by, found.vm, answers))
     }
 }
 
+/// The way from this node to a guest.
+enum Route {
+    /// A stream that ends on this node, wherever the guest is. It survives a move, a suspension and a restart of the agent there.
+    Resumable(Stream),
+    /// The guest runs here, and gets a stream that ends with its connection.
+    Local,
+    /// The VM's node takes the whole call, and then chooses [`Route::Local`].
+    Remote(PeerClient),
+}
+
 impl GuestApi {
+    /// Chooses the way to a guest. Sends `request` at once if the guest and the cluster can resume streams. Without a
+    /// request, the call is one that cannot be resumed.
+    async fn route(
+        &self,
+        found: &Found,
+        request: Option<GuestRequest>,
+        deadline: Instant,
+    ) -> Result<Route, Status> {
+        if let Some(request) = request
+            && let Some(stream) = resumable::open(&self.guests, found, request, deadline).await?
+        {
+            return Ok(Route::Resumable(stream));
+        }
+        if found.node == self.cluster.here() {
+            return Ok(Route::Local);
+        }
+        Ok(Route::Remote(self.cluster.stream_client(found).await?))
+    }
+
     /// Starts or continues a program in a VM on any node.
     async fn open_exec(
         &self,
@@ -162,36 +204,43 @@ impl GuestApi {
         inputs: Streaming<ExecRequest>,
         deadline: Instant,
     ) -> Result<Answers<ExecResponse>, Status> {
-        if let Some((what, limit)) = start.without_key()
-            && let Some(stream) =
-                resumable::open(&self.guests, found, request_of(what, Some(step)), deadline).await?
-        {
-            let call = exec::Call {
-                stream,
-                has_key: false,
-            };
-            return Ok(exec::serve(
-                &self.guests,
-                found,
-                call,
-                inputs.boxed(),
-                limit,
-            ));
-        }
-        if found.node == self.cluster.here() {
-            let caller = exec::Caller::Client;
-            return Ok(
-                exec::open(&self.guests, found, start, step, inputs, caller, deadline).await?,
-            );
-        }
+        // The client of a program with a key continues the call by itself.
+        let request = start.without_key().map(|what| request_of(what, Some(step)));
 
-        let mut client = self.cluster.stream_client(found).await?;
-        let first = start.for_node(found.vm.to_string());
-        let inputs = exec::with_input_end(inputs);
-        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-            Box::pin(async move { client.exec(inputs).await })
-        });
-        carried.await
+        let guests = &self.guests;
+        Ok(match self.route(found, request, deadline).await? {
+            Route::Resumable(stream) => {
+                let call = exec::Call {
+                    stream,
+                    has_key: false,
+                };
+                exec::serve(guests, found, call, inputs.boxed(), start.limit_ms())
+            }
+            Route::Local => {
+                exec::open(
+                    guests,
+                    found,
+                    start,
+                    step,
+                    inputs,
+                    exec::Caller::Client,
+                    deadline,
+                )
+                .await?
+            }
+            Route::Remote(mut node) => {
+                let first = start.for_node(found.vm.to_string());
+                let call = |inputs| async move { node.exec(inputs).await };
+                carry(
+                    &self.cluster,
+                    found.node,
+                    first,
+                    exec::with_input_end(inputs),
+                    call,
+                )
+                .await?
+            }
+        })
     }
 
     /// Connects to a port or the sandbox service of a VM on any node.
@@ -203,31 +252,30 @@ impl GuestApi {
         inputs: Streaming<ForwardRequest>,
         deadline: Instant,
     ) -> Result<Answers<ForwardResponse>, Status> {
-        let request = request_of(What::Sandbox(Sandbox {}), step);
-        if start.sandbox
-            && let Some(stream) = resumable::open(&self.guests, found, request, deadline).await?
-        {
-            return Ok(forward::serve(
-                &self.guests,
-                found,
-                stream,
-                inputs.boxed(),
-                Default::default(),
-            ));
-        }
-        if found.node == self.cluster.here() {
-            return Ok(forward::open(&self.guests, found, start, step, inputs, deadline).await?);
-        }
+        let request = start
+            .sandbox
+            .then(|| request_of(What::Sandbox(Sandbox {}), step));
 
-        start.vm = found.vm.to_string();
-        let mut client = self.cluster.stream_client(found).await?;
-        let first = ForwardRequest {
-            part: Some(forward_request::Part::Start(start)),
-        };
-        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-            Box::pin(async move { client.forward(inputs).await })
-        });
-        carried.await
+        let guests = &self.guests;
+        Ok(match self.route(found, request, deadline).await? {
+            Route::Resumable(stream) => {
+                forward::serve(guests, found, stream, inputs.boxed(), Default::default())
+            }
+            Route::Local => forward::open(guests, found, start, step, inputs, deadline).await?,
+            Route::Remote(mut node) => {
+                start.vm = found.vm.to_string();
+                let part = Some(forward_request::Part::Start(start));
+                let call = |inputs| async move { node.forward(inputs).await };
+                carry(
+                    &self.cluster,
+                    found.node,
+                    ForwardRequest { part },
+                    inputs,
+                    call,
+                )
+                .await?
+            }
+        })
     }
 
     /// Begins to copy files into a VM on any node.
@@ -240,22 +288,25 @@ impl GuestApi {
         deadline: Instant,
     ) -> Result<Answers<CopyInResponse>, Status> {
         let request = request_of(copy::request_in(&start)?, step);
-        if let Some(stream) = resumable::open(&self.guests, found, request, deadline).await? {
-            return Ok(copy::serve_in(&self.guests, found, stream, inputs));
-        }
-        if found.node == self.cluster.here() {
-            return Ok(copy::open_in(&self.guests, found, start, step, inputs, deadline).await?);
-        }
 
-        start.vm = found.vm.to_string();
-        let mut client = self.cluster.stream_client(found).await?;
-        let first = CopyInRequest {
-            part: Some(copy_in_request::Part::Start(start)),
-        };
-        let carried = carry(&self.cluster, found.node, first, inputs, move |inputs| {
-            Box::pin(async move { client.copy_in(inputs).await })
-        });
-        carried.await
+        let guests = &self.guests;
+        Ok(match self.route(found, Some(request), deadline).await? {
+            Route::Resumable(stream) => copy::serve_in(guests, found, stream, inputs),
+            Route::Local => copy::open_in(guests, found, start, step, inputs, deadline).await?,
+            Route::Remote(mut node) => {
+                start.vm = found.vm.to_string();
+                let part = Some(copy_in_request::Part::Start(start));
+                let call = |inputs| async move { node.copy_in(inputs).await };
+                carry(
+                    &self.cluster,
+                    found.node,
+                    CopyInRequest { part },
+                    inputs,
+                    call,
+                )
+                .await?
+            }
+        })
     }
 
     /// Finds the VM of a call. Wakes it first if it sleeps, because that decides on its node.

@@ -124,7 +124,7 @@ async fn check_bucket(
 ) -> Result<(), ApiError> {
     let cause = match timeout(TIMEOUT, async { cluster.bucket()?.owner().await }).await {
         Ok(Ok(Some(_))) => return Ok(()),
-        Ok(Ok(None)) => bucket::BucketError::Unclaimed.to_string(),
+        Ok(Ok(None)) => store::BucketError::Unclaimed.to_string(),
         Ok(Err(error)) => chain(&error),
         Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
     };

@@ -82,6 +82,19 @@ impl Transitions {
         self.reset_to(&mut room, source, command).await
     }
 
+    /// Waits for the reset that an earlier attempt of the request with `key` has begun.
+    pub(super) async fn repeat_reset(
+        &self,
+        by: &Actor,
+        key: domain::RequestKey,
+        vm: domain::VmId,
+        deadline: Instant,
+    ) -> Result<ResetVmResponse, ApiError> {
+        let command = self.resume_command(&vm.to_string(), false, &[]);
+        let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, 0, deadline);
+        self.reset_to(&mut room, None, command).await
+    }
+
     /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended,
     /// unless this request has resumed it already. A boot of the saved disk of such a VM is refused.
     pub(super) async fn resume_suspended(

@@ -165,7 +165,7 @@ impl VolumeApi {
         if request.read_only {
             return Err(invalid(
                 "readOnly",
-                "applies only to a folder of a host: mount other volumes as PATH=NAME:ro",
+                "applies only to a directory of a host: mount other volumes as PATH=NAME:ro",
             ));
         }
 
@@ -184,21 +184,24 @@ impl VolumeApi {
             made(
                 by,
                 format!(
-                    "volume {}, folder {}:{}",
+                    "volume {}, directory {}:{}",
                     request.name, request.node, request.host_path
                 ),
             )
         });
         if !by.is_admin {
             return Err(ApiError::NotAllowed(
-                "only administrators can offer a folder of a host as a volume".to_owned(),
+                "only administrators can offer a directory of a host as a volume".to_owned(),
             ));
         }
 
         let state = self.cluster.state();
         let node = match request.node.as_str() {
             "" if state.nodes.len() > 1 => {
-                return Err(invalid("node", "name the node whose host has the folder"));
+                return Err(invalid(
+                    "node",
+                    "name the node whose host has the directory",
+                ));
             }
             "" => state.node_name(self.cluster.here()),
             node => node.to_owned(),

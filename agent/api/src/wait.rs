@@ -20,7 +20,7 @@ use vms::{
     },
 };
 
-use super::{cluster_access::ClusterAccess, completion::failure_of, observe::Observer};
+use super::{cluster_access::ClusterAccess, observe::Observer};
 use crate::{
     errors::{ApiError, invalid},
     parts::from_node,
@@ -228,7 +228,7 @@ async fn steps_reported(waiter: &Waiter, vm: VmId, guest: &Guest, deadline: Inst
 fn runs(vm: &model::Vm) -> Option<Result<(), ApiError>> {
     match (vm.phase, vm.reported_boot == vm.boot) {
         (Phase::Running, true) => Some(Ok(())),
-        (Phase::Failed, true) => Some(Err(failure_of(vm))),
+        (Phase::Failed, true) => Some(Err(crate::errors::failure::of_vm(vm))),
         _ => None,
     }
 }

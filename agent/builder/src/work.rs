@@ -27,8 +27,8 @@ impl Work {
     pub fn new() -> Result<Self, Failure> {
         let scratch = Scratch::new().map_err(|error| {
             Failure::refused(
-                format!("cannot create a temporary folder: {error}"),
-                "set TMPDIR to a folder of yours",
+                format!("cannot create a temporary directory: {error}"),
+                "set TMPDIR to a directory of yours",
             )
         })?;
         Ok(Self(Arc::new(scratch)))

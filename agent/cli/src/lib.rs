@@ -1,9 +1,7 @@
 //! The command line of `fpagent`: its options and settings, and all commands that are clients of an agent.
 
 pub mod args;
-mod bucket_access;
 mod commands;
-mod compatibility;
 pub mod config;
 mod context;
 mod diagram;
@@ -15,6 +13,7 @@ pub mod offline;
 pub mod output;
 mod secrets;
 mod signals;
+mod store_access;
 mod talk;
 mod terminal;
 mod text;

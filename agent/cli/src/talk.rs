@@ -10,6 +10,7 @@ use client::{
     reach::{Reach, broken},
 };
 use guest::channel::replay::Replay;
+use guest::channel::resumable::RESUME_TIMEOUT;
 use proto::v1::{
     ExecContinue, ExecEnd, ExecReceived, ExecRequest, ExecResponse, ExecStart, Reason,
     TerminalSize, exec_request::Part as In, exec_response::Part as Out,
@@ -31,8 +32,6 @@ pub const CONGESTED: usize = 256 << 10;
 const MAX_QUEUED: usize = 4 << 20;
 /// Time after which a guest that reports input has done so for the first time.
 const REPORTS: Duration = Duration::from_secs(5);
-/// How long to try to continue a call. A guest waits as long for its host's agent.
-const RESTART: Duration = Duration::from_secs(120);
 /// Pause between two tries.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long to wait for the program to be ended.
@@ -311,7 +310,7 @@ impl<'a, P: Peer> Talk<'a, P> {
                     failure.kind,
                     FailureKind::Unreachable | FailureKind::TimedOut
                 );
-            if !is_away || begun.elapsed() > RESTART {
+            if !is_away || begun.elapsed() > RESUME_TIMEOUT {
                 let why = failure.message();
                 // For example a revoked certificate, which ended the call and now refuses this one.
                 if why == lost.message() {

@@ -4,6 +4,7 @@
 
 pub mod bisect;
 mod calls;
+mod compatibility;
 pub mod diff;
 pub mod exec;
 pub mod failure;

@@ -11,6 +11,7 @@ use std::{
 };
 
 use futures::future::LocalBoxFuture;
+use proto::rpc::FeatureCheck;
 use proto::v1::{
     Group, ListGroupsRequest, ListMapsRequest, ListOperationsRequest, ListSnapshotsRequest,
     ListVmsRequest, ListVolumesRequest, Map, Operation, Snapshot, Vm, Volume,
@@ -41,8 +42,9 @@ use trust::{
 };
 
 use super::{
+    compatibility::check_through,
     failure::{Failure, FailureKind},
-    retry::{CallFailure, RetryBudget, Step, classify},
+    retry::{CallFailure, RetryBudget, RetryDecision, classify},
 };
 
 /// Largest answer, bytes: the result of 1,000 forks comes in one message.
@@ -104,6 +106,8 @@ impl FromStr for Address {
 #[derive(Debug)]
 pub struct Reach {
     agents: Vec<Channel>,
+    /// One for each agent. Empty if the agent is this program, which knows all fields.
+    checks: Vec<Arc<dyn FeatureCheck>>,
     /// Index of the agent that answered last. It is called first.
     preferred: Cell<usize>,
     timeout: Duration,
@@ -115,6 +119,7 @@ pub struct Reach {
 #[derive(Debug, Clone)]
 pub struct Attempt {
     channel: Channel,
+    check: Option<Arc<dyn FeatureCheck>>,
     remaining: Duration,
 }
 
@@ -126,7 +131,7 @@ macro_rules! services {
     ($($(#[$doc:meta])* $name:ident: $client:ident,)*) => {$(
         $(#[$doc])*
         pub fn $name(&self) -> $client {
-            $client::new(self.channel.clone()).max_decoding_message_size(MAX_ANSWER)
+            $client::new(self.channel.clone()).max_decoding_message_size(MAX_ANSWER).checking(self.check.clone())
         }
     )*};
 }
@@ -308,7 +313,10 @@ impl Reach {
 
     /// Uses an existing connection, with which the agent calls its own API for a user.
     pub fn within(agent: Channel, timeout: Duration) -> Self {
-        Self::new(vec![agent], timeout)
+        Self {
+            checks: Vec::new(),
+            ..Self::new(vec![agent], timeout)
+        }
     }
 
     /// Connects with a join token, to the addresses in it.
@@ -324,6 +332,7 @@ impl Reach {
 
     fn new(agents: Vec<Channel>, timeout: Duration) -> Self {
         Self {
+            checks: agents.iter().map(check_through).collect(),
             agents,
             preferred: Cell::new(0),
             timeout,
@@ -431,6 +440,7 @@ impl Reach {
 
             let attempt = Attempt {
                 channel: self.agents[self.preferred.get()].clone(),
+                check: self.checks.get(self.preferred.get()).cloned(),
                 remaining,
             };
             let status = match time::timeout(remaining, start(attempt)).await {
@@ -440,7 +450,7 @@ impl Reach {
             };
 
             let cause = classify(&status);
-            let Step::Again(pause) = budget.after(cause, begun.elapsed()) else {
+            let RetryDecision::Again(pause) = budget.after(cause, begun.elapsed()) else {
                 return Err(match cause {
                     CallFailure::TimedOut => self.timed_out(&hint),
                     CallFailure::Broken => broken(&status, &hint),

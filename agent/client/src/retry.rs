@@ -73,7 +73,7 @@ pub fn classify(status: &Status) -> CallFailure {
 
 /// What to do after a failed try.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum RetryDecision {
     /// Call the next agent, after this pause.
     Again(Duration),
     /// Report the last failure.
@@ -112,10 +112,10 @@ impl RetryBudget {
     }
 
     /// Decides what to do after a failed try. `elapsed` is the time since the call began.
-    pub fn after(&mut self, trouble: CallFailure, elapsed: Duration) -> Step {
+    pub fn after(&mut self, trouble: CallFailure, elapsed: Duration) -> RetryDecision {
         self.tries += 1;
         match trouble {
-            CallFailure::Final | CallFailure::TimedOut => return Step::GiveUp,
+            CallFailure::Final | CallFailure::TimedOut => return RetryDecision::GiveUp,
             CallFailure::NotConnected => {}
             CallFailure::Distrust => self.distrusted += 1,
             CallFailure::Unavailable => {
@@ -132,7 +132,7 @@ impl RetryBudget {
             CallFailure::Pending => {
                 // Agents answer when 95 % of the time is over. One that answers earlier is ending, and may return.
                 if elapsed >= self.timeout.mul_f64(0.9) {
-                    return Step::GiveUp;
+                    return RetryDecision::GiveUp;
                 }
                 self.limit = self.timeout;
             }
@@ -140,7 +140,7 @@ impl RetryBudget {
 
         // Waiting does not make certificates valid.
         if self.distrusted == self.agents {
-            return Step::GiveUp;
+            return RetryDecision::GiveUp;
         }
 
         let pause = match self.tries % self.agents {
@@ -154,9 +154,9 @@ impl RetryBudget {
             self.limit
         };
         if elapsed + pause < limit {
-            Step::Again(pause)
+            RetryDecision::Again(pause)
         } else {
-            Step::GiveUp
+            RetryDecision::GiveUp
         }
     }
 
@@ -181,7 +181,7 @@ mod tests {
         let pauses: Vec<_> = (0..12)
             .map(|_| timeout.after(CallFailure::Broken, MS))
             .collect();
-        let again = |ms: u32| Step::Again(ms * MS);
+        let again = |ms: u32| RetryDecision::Again(ms * MS);
         assert_eq!(
             pauses,
             [0, 0, 100, 0, 0, 200, 0, 0, 400, 0, 0, 800].map(again),
@@ -200,7 +200,7 @@ mod tests {
         let limit = |trouble| {
             let mut timeout = RetryBudget::new(1, MINUTE);
             let mut elapsed = Duration::ZERO;
-            while let Step::Again(pause) = timeout.after(trouble, elapsed) {
+            while let RetryDecision::Again(pause) = timeout.after(trouble, elapsed) {
                 elapsed += pause;
             }
             elapsed.as_secs()
@@ -218,7 +218,7 @@ mod tests {
         timeout.after(CallFailure::Broken, MS);
         assert_ne!(
             timeout.after(CallFailure::NotConnected, 30_000 * MS),
-            Step::GiveUp
+            RetryDecision::GiveUp
         );
     }
 
@@ -227,10 +227,16 @@ mod tests {
         let mut timeout = RetryBudget::new(2, MINUTE);
         assert_eq!(
             timeout.after(CallFailure::Distrust, MS),
-            Step::Again(Duration::ZERO)
+            RetryDecision::Again(Duration::ZERO)
         );
-        assert_ne!(timeout.after(CallFailure::NotConnected, MS), Step::GiveUp);
-        assert_eq!(timeout.after(CallFailure::Distrust, MS), Step::GiveUp);
+        assert_ne!(
+            timeout.after(CallFailure::NotConnected, MS),
+            RetryDecision::GiveUp
+        );
+        assert_eq!(
+            timeout.after(CallFailure::Distrust, MS),
+            RetryDecision::GiveUp
+        );
     }
 
     #[test]
@@ -238,17 +244,25 @@ mod tests {
         let mut timeout = RetryBudget::new(3, MINUTE);
         let steps =
             [1, 2, 3].map(|tries| timeout.after(CallFailure::NotConnected, tries * UNREACHED));
-        let next = Step::Again(Duration::ZERO);
-        assert_eq!(steps, [next, next, Step::GiveUp]);
+        let next = RetryDecision::Again(Duration::ZERO);
+        assert_eq!(steps, [next, next, RetryDecision::GiveUp]);
     }
 
     #[test]
     fn another_agent_waits_for_the_work_if_one_ends_early() {
         let after =
             |agents, elapsed| RetryBudget::new(agents, MINUTE).after(CallFailure::Pending, elapsed);
-        assert_eq!(after(3, 2_000 * MS), Step::Again(Duration::ZERO));
-        assert_eq!(after(3, 57_000 * MS), Step::GiveUp, "the time is over");
-        assert_eq!(after(1, MS), Step::Again(100 * MS), "the agent restarts");
+        assert_eq!(after(3, 2_000 * MS), RetryDecision::Again(Duration::ZERO));
+        assert_eq!(
+            after(3, 57_000 * MS),
+            RetryDecision::GiveUp,
+            "the time is over"
+        );
+        assert_eq!(
+            after(1, MS),
+            RetryDecision::Again(100 * MS),
+            "the agent restarts"
+        );
         let details = ErrorDetails::with_error_info("PENDING", "forkypig", []);
         let pending = Status::with_error_details(Code::DeadlineExceeded, "not yet", details);
         assert_eq!(classify(&pending), CallFailure::Pending);
@@ -260,9 +274,15 @@ mod tests {
         for first in [NotConnected, Unavailable, Broken, Pending] {
             for second in 0..50 {
                 let mut budget = RetryBudget::new(1, MINUTE).at_least(MINUTE);
-                assert_ne!(budget.after(first, second * 1_000 * MS), Step::GiveUp);
-                assert_ne!(budget.after(NotConnected, 58_000 * MS), Step::GiveUp);
-                assert_eq!(budget.after(Unavailable, MINUTE), Step::GiveUp);
+                assert_ne!(
+                    budget.after(first, second * 1_000 * MS),
+                    RetryDecision::GiveUp
+                );
+                assert_ne!(
+                    budget.after(NotConnected, 58_000 * MS),
+                    RetryDecision::GiveUp
+                );
+                assert_eq!(budget.after(Unavailable, MINUTE), RetryDecision::GiveUp);
             }
         }
     }
@@ -273,7 +293,7 @@ mod tests {
             let mut budget = RetryBudget::new(1, MINUTE);
             for second in [begins, ends] {
                 let step = budget.after(CallFailure::Unavailable, Duration::from_secs(second));
-                assert_ne!(step, Step::GiveUp);
+                assert_ne!(step, RetryDecision::GiveUp);
             }
         }
     }
@@ -281,7 +301,10 @@ mod tests {
     #[test]
     fn a_short_timeout_is_the_limit() {
         let mut timeout = RetryBudget::new(1, 50 * MS);
-        assert_eq!(timeout.after(CallFailure::Broken, MS), Step::GiveUp);
+        assert_eq!(
+            timeout.after(CallFailure::Broken, MS),
+            RetryDecision::GiveUp
+        );
     }
 
     #[test]

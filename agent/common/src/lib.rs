@@ -3,11 +3,11 @@
 
 pub mod backup;
 pub mod blocking;
-pub mod bucket_contents;
 pub mod cluster;
 pub mod foreground;
 pub mod host;
 pub mod metrics;
 pub mod options;
+pub mod store_contents;
 pub mod tasks;
 pub mod turns;

@@ -51,7 +51,7 @@ metrics! { histogram -> HistogramVec;
     OPERATION_TIME: "operation_seconds" ["kind"], "duration of operations on this node";
     PHASE_TIME: "operation_phase_seconds" ["kind", "phase"], "duration of the phases of operations on this node";
     QUEUE_TIME: "queue_seconds" ["outcome"],
-        "time that requests waited for room, by outcome: served, timeout, or full queue";
+        "time that requests waited for capacity, by outcome: served, timeout, or full queue";
     CHILD_TIME: "fork_child_seconds" ["step"], "time from a fork's request until a child is running or ready";
 }
 
@@ -63,7 +63,7 @@ metrics! { gauge -> GaugeVec;
     LAG: "raft_lag_entries" [], "log entries that this node has stored but not yet applied";
     VMS: "vms" ["state"], "VMs on this node, by the state of their process";
     OPEN_OPERATIONS: "operations" [], "operations that run on this node or wait for their turn";
-    QUEUED: "queued_requests" [], "requests that wait on this node for room in the cluster";
+    QUEUED: "queued_requests" [], "requests that wait on this node for capacity in the cluster";
     QUEUED_MEMORY: "queued_memory_bytes" [], "memory that the requests in this node's queue need";
     PLACEABLE_MEMORY: "placeable_memory_bytes" [], "memory that new VMs can get on this node";
     THROTTLED: "held_vms" [], "guests that are held because memory is short";

@@ -26,7 +26,7 @@ export function copies(of: { nodes?: string[]; inStore?: boolean; singleCopy?: b
 
 /** The size of a VM, or its maxima. Empty if it has none. */
 export const machine = (cpus = 0, memoryBytes = "0"): string =>
-  cpus ? `${count(cpus, "processor")}, ${size(memoryBytes)} memory` : "";
+  cpus ? `${count(cpus, "CPU")}, ${size(memoryBytes)} memory` : "";
 
 /** Empty without any limit. */
 export function rates(of: { diskOperations?: string; diskBytes?: string; networkBytes?: string } = {}): string {

@@ -140,7 +140,7 @@ test("a volume is created, mounted in a larger fork, and deleted", async ({ page
   expect(await act(page, "Resize job-1", { Memory: "512", "Disk rate": "0", Network: "10" })).toBe(
     "fpagent vm resize job-1 --memory 512M --disk-rate none --network-rate 10M",
   );
-  for (const fact of ["2 processors, 512 MiB", "1 GiB memory", "network 10 MiB/s", "work at /data, read-only"])
+  for (const fact of ["2 CPUs, 512 MiB", "1 GiB memory", "network 10 MiB/s", "work at /data, read-only"])
     await expect(page.locator(".view")).toContainText(fact);
   await inspect(page, "resized");
 

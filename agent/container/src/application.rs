@@ -30,7 +30,7 @@ pub enum BuildError {
     Tool(ExitStatus, String),
     /// The layer would contain itself.
     #[error(
-        "the folder contains the place for temporary files: set TMPDIR to a folder outside of it"
+        "the directory contains the place for temporary files: set TMPDIR to a directory outside of it"
     )]
     ContainsItself,
     /// A file cannot be read or written.
@@ -158,7 +158,7 @@ fn unpack_entry(root: &Path, path: &Path, entry: &mut archive::Entry<'_, '_>) ->
     fs::create_dir_all(place.parent().unwrap_or(root))?;
     match place.symlink_metadata() {
         Ok(old) if old.is_symlink() && kind.is_dir() => {
-            return Err(archive::invalid("is both a link and a folder"));
+            return Err(archive::invalid("is both a link and a directory"));
         }
         Ok(_) if !kind.is_dir() => fs::remove_file(&place)?,
         _ => {}
@@ -183,7 +183,7 @@ fn unpack_entry(root: &Path, path: &Path, entry: &mut archive::Entry<'_, '_>) ->
             &place,
         ),
         _ => Err(archive::invalid(
-            "only files, folders and links can be copied from a VM",
+            "only files, directories and links can be copied from a VM",
         )),
     }
 }

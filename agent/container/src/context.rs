@@ -65,8 +65,9 @@ impl Context {
             }
         }
         if found.is_empty() && !source.contains(['*', '?', '[']) {
-            let problem =
-                invalid("the folder of the build has no such file, or .dockerignore excludes it");
+            let problem = invalid(
+                "the directory of the build has no such file, or .dockerignore excludes it",
+            );
             return Err(about(source.as_ref(), &problem));
         }
         Ok(found)
@@ -93,7 +94,7 @@ impl Context {
         match real_path(&self.root.join(path))?.strip_prefix(&self.real_root) {
             Ok(real) if real == path || !self.ignore.ignores(real) => Ok(real.to_owned()),
             _ => Err(invalid(
-                "the link leads out of the folder of the build, or to an excluded file",
+                "the link leads out of the directory of the build, or to an excluded file",
             )),
         }
     }

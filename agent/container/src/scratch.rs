@@ -82,7 +82,7 @@ impl Scratch {
             return Ok(());
         }
         let problem = format!(
-            "{} has {} of free space, and at least {} are needed; free some, or set TMPDIR to a folder on a larger disk",
+            "{} has {} of free space, and at least {} are needed; free some, or set TMPDIR to a directory on a larger disk",
             self.folder().parent().unwrap_or(self.folder()).display(),
             units::show_size(free),
             units::show_size(needed),

@@ -91,7 +91,7 @@ pub fn assemble(
         .context("cannot inspect the files of snapshots")?;
     let tasks = TaskTracker::new();
     let volumes = open_volumes(options, &cluster, &host, &cancel, &tasks)
-        .context("cannot open the folder of volumes")?;
+        .context("cannot open the directory of volumes")?;
     let base = Base {
         options,
         cluster,

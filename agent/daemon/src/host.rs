@@ -53,7 +53,7 @@ pub(super) struct Capabilities {
 /// Prepares the data directory, and tests what this host can do.
 pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Capabilities> {
     let layout = Layout::create(&options.data_dir, Some(options.vm_uid_base))
-        .context("cannot create the folders of the data directory")?;
+        .context("cannot create the directories of the data directory")?;
     layout
         .install_tracking_library(qemu::TRACKING_LIBRARY)
         .context("cannot install the library that is preloaded into QEMU")?;
@@ -144,7 +144,7 @@ pub(super) async fn open_host(
     name: &str,
 ) -> anyhow::Result<Arc<Host>> {
     let engine = Arc::new(setup.engine);
-    let processor = os::processor::describe().context("cannot identify the processor")?;
+    let processor = os::cpu::describe().context("cannot identify the CPU")?;
     let fitness = HostFitness::new(
         Arc::clone(&engine),
         User::Helper.with_shared_group(options),

@@ -104,7 +104,7 @@ impl Background {
                 Arc::clone(&node.storage).repair_uploads().boxed(),
                 async move { match cluster.queue.serve().await {} }.boxed(),
                 sleep::run(Arc::clone(node)).boxed(),
-                control::leader::bucket::run(Arc::clone(node)).boxed(),
+                control::leader::store::run(Arc::clone(node)).boxed(),
             ],
         );
     }

@@ -28,7 +28,7 @@ pub(crate) struct Diff {
     after: String,
     /// The same for the earlier side. Default: the snapshot or step that `after` comes from.
     before: Option<String>,
-    /// Compare only this file or folder: an absolute path.
+    /// Compare only this file or directory: an absolute path.
     path: Option<String>,
     /// Also return the changed lines of text files.
     patch: Option<bool>,

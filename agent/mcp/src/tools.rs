@@ -39,7 +39,7 @@ struct Create {
     image: String,
     /// Memory in MiB.
     memory_mib: Option<u32>,
-    /// Most processors that forks of the VM can get. Default: 1.
+    /// Most CPUs that forks of the VM can get. Default: 1.
     max_cpus: Option<u32>,
     /// Most memory in MiB that forks of the VM can get. Default: that of the VM.
     max_memory_mib: Option<u32>,
@@ -182,7 +182,7 @@ struct Fork {
     source: String,
     /// Number of copies. Default: 1.
     count: Option<u32>,
-    /// Processors of each copy, up to the source's `maxCpus`.
+    /// CPUs of each copy, up to the source's `maxCpus`.
     cpus: Option<u32>,
     /// Memory of each copy in MiB, up to the source's `maxMemoryBytes`.
     memory_mib: Option<u32>,
@@ -325,7 +325,7 @@ impl Tools {
         Ok(brief(&api.call("VmService/WaitVm", request).await?).to_string())
     }
 
-    /// Creates a folder that outlives VMs, for `volumes` of `create` and `fork`. All VMs that mount it, and their forks,
+    /// Creates a directory that outlives VMs, for `volumes` of `create` and `fork`. All VMs that mount it, and their forks,
     /// share its files. Snapshots do not contain them.
     #[tool(annotations(destructive_hint = false))]
     async fn create_volume(
@@ -393,7 +393,7 @@ impl Tools {
         .to_string())
     }
 
-    /// Creates or replaces a text file in a VM. Creates missing folders.
+    /// Creates or replaces a text file in a VM. Creates missing directories.
     #[tool]
     async fn write_file(&self, Parameters(args): Parameters<Write>) -> Result<String, Error> {
         let script =

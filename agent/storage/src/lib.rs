@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub mod blobs;
+pub mod capacity;
 mod damaged;
 pub mod errors;
 pub mod files;
@@ -12,7 +13,6 @@ pub mod lineages;
 pub mod names;
 mod pieces;
 pub mod pins;
-pub mod room;
 pub mod snapshots;
 mod stamp;
 mod sums;
@@ -41,10 +41,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    capacity::RoomRequests,
     damaged::DamagedFiles,
     lineages::FileUsers,
     pins::{FilePin, Pins},
-    room::RoomRequests,
     snapshots::LocalSnapshots,
     sums::KnownSums,
     transfer::Transfers,

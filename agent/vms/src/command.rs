@@ -82,7 +82,7 @@ pub enum CommandError {
     #[error("device {0}")]
     Device(String, #[source] BindError),
     /// The VM's folder cannot be deleted.
-    #[error("cannot delete the VM's folder")]
+    #[error("cannot delete the VM's directory")]
     Folder(#[source] io::Error),
 }
 
@@ -103,6 +103,7 @@ pub enum VmCommand {
         /// Number of the boot.
         boot: u64,
         problem: String,
+        obstacle: Option<qemu::exits::Obstacle>,
     },
     /// Start the VM from a snapshot.
     Restore {

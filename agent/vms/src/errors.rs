@@ -218,7 +218,21 @@ impl OperationError {
                 ..
             }) => FailureCause::GuestIncompatible,
 
+            // QEMU reports a full disk only as text.
+            _ if proto::wording::names_full_disk(&chain(self)) => FailureCause::NoDisk,
             _ => FailureCause::Other,
+        }
+    }
+
+    /// What has kept a VM from starting, for its record.
+    pub fn obstacle(&self) -> Option<exits::Obstacle> {
+        match self.failure_cause() {
+            FailureCause::NoMemory => Some(exits::Obstacle::HostMemory),
+            FailureCause::NoDisk => Some(exits::Obstacle::HostDisk),
+            FailureCause::HostIncompatible => Some(exits::Obstacle::HostIncompatible),
+            FailureCause::GuestIncompatible | FailureCause::BootTimeout | FailureCause::Other => {
+                None
+            }
         }
     }
 

@@ -323,7 +323,7 @@ impl Vms {
             let Some(vm) = name.to_str().and_then(|name| name.parse::<VmId>().ok()) else {
                 tracing::warn!(
                     ?name,
-                    "ignoring a folder among the VMs whose name is not a VM id"
+                    "ignoring a directory among the VMs whose name is not a VM id"
                 );
                 continue;
             };

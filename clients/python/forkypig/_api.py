@@ -5,12 +5,14 @@ import os
 import ssl
 import time
 import uuid
+import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
 
+from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from grpclib.client import Channel
 from grpclib.config import Configuration
@@ -20,7 +22,7 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 from ._results import Error
 from .v1 import (
     archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, lease_grpc, map_grpc, node_grpc, node_pb2,
-    screen_grpc, snapshot_grpc, template_grpc, vm_grpc, volume_content_grpc, volume_grpc,
+    options_pb2, screen_grpc, snapshot_grpc, template_grpc, vm_grpc, volume_content_grpc, volume_grpc,
 )
 
 Answer = TypeVar("Answer")
@@ -37,7 +39,8 @@ _FORMAT_WITH_FEATURES = 3
 class _Channel(Channel):
     """Stays open when a child of os.fork() discards its copy, which shares the parent's socket and poll set."""
 
-    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, api: "Api", host: str, port: int, tls: ssl.SSLContext | None) -> None:
+        self.api = weakref.proxy(api)
         self._pid = os.getpid()
         # With a smaller window, one stream that is not read would stop all others.
         super().__init__(host, port, ssl=tls, config=Configuration(http2_connection_window_size=1 << 30))
@@ -101,15 +104,16 @@ class Api:
         if loop not in self._channels:
             for closed in [other for other in list(self._channels) if other.is_closed()]:
                 self._channels.pop(closed, None)
-            self._channels[loop] = _Channel(self._host, self._port, self._tls)
+            self._channels[loop] = _Channel(self, self._host, self._port, self._tls)
             listen(self._channels[loop], SendRequest, partial(_authorize, self._key))
         return self._channels[loop]
 
-    async def require_volumes_and_sizes(self) -> None:
-        """Fails if an agent is older than volumes, sizes and rate limits. It would ignore them in a request."""
-        await self.require("volumes", "volumes, sizes and rate limits need")
+    async def check_features(self, request: object) -> None:
+        """Keeps a request from agents that would ignore one of its fields. The .proto files say what a field needs."""
+        for field, feature in _needs(request):
+            await self._require(feature, f"the option `{field}` needs")
 
-    async def require(self, feature: str, subject: str) -> None:
+    async def _require(self, feature: str, subject: str) -> None:
         """Fails if an agent lacks a feature. `subject` begins the error's sentence."""
         if feature in self._features:
             return
@@ -136,6 +140,16 @@ class Api:
 def _unpickled(url: str, key: str) -> Api:
     """All objects that a worker process receives share their connections."""
     return Api(url, key)
+
+
+def _needs(message: Any) -> Iterator[tuple[str, str]]:
+    """The name and the feature of each field that is set, and that needs one."""
+    for field, value in message.ListFields():
+        if feature := field.GetOptions().Extensions[options_pb2.needs]:
+            yield field.name, feature
+        if field.message_type and not field.message_type.GetOptions().map_entry:
+            for inner in [value] if isinstance(value, Message) else value:
+                yield from _needs(inner)
 
 
 async def _authorize(key: str, event: SendRequest) -> None:
@@ -166,6 +180,9 @@ async def call(
     An interrupted call uses all of its `timeout`. One that fails from its start ends sooner, but not before
     `retry_for`.
     """
+    # Before the call has a stream: the check needs one, too, and a connection has only so many.
+    if isinstance(channel := getattr(method, "channel", None), _Channel):
+        await channel.api.check_features(request)
     if hasattr(request, "request_id"):
         request.request_id = uuid.uuid4().hex
     begun = time.monotonic()

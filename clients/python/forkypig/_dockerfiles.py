@@ -10,7 +10,7 @@ _WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 
 
 class Ignore:
-    """The rules of a `.dockerignore`, for paths in its folder."""
+    """The rules of a `.dockerignore`, for paths in its directory."""
 
     def __init__(self, text: str) -> None:
         lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
@@ -18,7 +18,7 @@ class Ignore:
         self._exceptions = [line for line in lines if line.startswith("!")]
 
     def ignores(self, path: Path) -> bool:
-        """The last rule that matches the path, or a folder above it, decides."""
+        """The last rule that matches the path, or a directory above it, decides."""
         return next((ignores for rule, ignores in reversed(self._rules) if rule.match(path.as_posix())), False)
 
     def may_keep_below(self, folder: Path) -> bool:

@@ -32,7 +32,7 @@ _CHUNK = 256 << 10
 _POLL_SECONDS = 0.3
 _LAST_LINES = 40
 _NO_FOLDER = "/project/default"
-"""Where the guest has a project without a folder."""
+"""Where the guest has a project without a directory."""
 
 _find_image_once = cache(_local_images.find)
 
@@ -51,7 +51,7 @@ class _Project:
     disk_mib: int = 0
     """Free space on the disk, and at least 10 GiB."""
     exclude: Sequence[str] = ()
-    """Patterns for files and folders that stay on this computer, as in `Path.match`."""
+    """Patterns for files and directories that stay on this computer, as in `Path.match`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ class Dockerfile(_Project):
     """A Dockerfile that runs directly in a VM. `variables` are for its entry point and all commands."""
 
     text: str = ""
-    """The Dockerfile, by default the content of `file` in the folder."""
+    """The Dockerfile, by default the content of `file` in the directory."""
     file: str = "Dockerfile"
     arguments: Mapping[str, str] = field(default_factory=dict)
     idle_command: Sequence[str] = ()
@@ -71,16 +71,16 @@ class Compose(_Project):
     """A Compose project that runs in a VM with Docker. `variables` are for its files."""
 
     files: Sequence[str] = ()
-    """Paths in the folder. By default, Compose finds its files."""
+    """Paths in the directory. By default, Compose finds its files."""
     profiles: Sequence[str] = ()
     added_files: Mapping[str, str] = field(default_factory=dict)
-    """Texts that the folder's copy gets as further files, by their paths."""
+    """Texts that the directory's copy gets as further files, by their paths."""
     environment: Mapping[str, str] | None = field(default=None, repr=False)
     """Variables of which the VM gets those that Compose reads. By default, those of this process."""
     whole_folder: bool = True
-    """Whether the VM also gets the files in the folder that the project does not name."""
+    """Whether the VM also gets the files in the directory that the project does not name."""
     guest_paths: Sequence[str] = ()
-    """Absolute paths whose mounts mean folders of the VM, not of this computer."""
+    """Absolute paths whose mounts mean directories of the VM, not of this computer."""
 
 
 Project = Dockerfile | Compose
@@ -149,7 +149,6 @@ async def build(
     skip_cache: bool = False, progress: Progress | None = None,
 ) -> str:
     """Returns the id of the snapshot. The build ends with the call, and at the latest with `lease`."""
-    await api.require("projects", "the build of a project needs")
     inputs = await asyncio.to_thread(read, project)
     _announce(inputs)
 
@@ -195,9 +194,6 @@ async def _attempt(
     api: Api, create: template_pb2.CreateBuildRequest, start: template_pb2.StartBuildRequest, sources: Sources,
     images: set[LocalImage], progress: Progress | None,
 ) -> str:
-    if sources.is_in_place or images:
-        await api.require("project-sources", "paths outside a project's folder and the images of your Docker need")
-
     created = await call(api.templates.CreateBuild, create)
     try:
         await _upload(api, created.id, start.project.archive, sources.pack)

@@ -41,11 +41,11 @@ class Sources:
     ) -> None:
         self.folder = folder
         self.needed: set[Path] = set()
-        """The files, folders and links that the project names."""
+        """The files, directories and links that the project names."""
         self.absent: list[str] = []
         self.images: set[str] = set()
         self.is_in_place = False
-        """Whether a path would lead elsewhere if the folder moved. All files then keep their paths in the guest."""
+        """Whether a path would lead elsewhere if the directory moved. All files then keep their paths in the guest."""
         self._exclude = exclude
         self._added = {self.absolute(Path(name)): text for name, text in added.items()}
         self._guest_paths = guest_paths
@@ -74,7 +74,7 @@ class Sources:
             self.needed.update(self._walk(real, real, Ignore("")))
 
     def add_context(self, path: Path, ignore: str, patterns: Sequence[str]) -> None:
-        """Adds a folder of which only `patterns` are known to be needed. An image's ONBUILD may read the rest."""
+        """Adds a directory of which only `patterns` are known to be needed. An image's ONBUILD may read the rest."""
         if not (root := self.add_entry(path)):
             return
         self._contexts.add((root, ignore))
@@ -87,7 +87,7 @@ class Sources:
             self.needed.update(self._walk(root, match, rules))
 
     def add_entry(self, path: Path) -> Path | None:
-        """Adds a file, or a folder without its content, and the links that lead to it. Returns their end."""
+        """Adds a file, or a directory without its content, and the links that lead to it. Returns their end."""
         if any(path.is_relative_to(own) for own in self._guest_paths):
             self.absent.append(path.as_posix())
         elif not (real := self._follow(path)):
@@ -95,7 +95,7 @@ class Sources:
         elif not self.absolute(path).exists():
             self.absent.append(path.as_posix())
         elif not (real.is_dir() or real.is_file()):
-            raise BuildError(f"{self.absolute(path)}: only files and folders can be copied")
+            raise BuildError(f"{self.absolute(path)}: only files and directories can be copied")
         elif any(map(self._is_excluded, [real, *real.parents])):
             self.absent.append(path.as_posix())
         else:
@@ -124,7 +124,7 @@ class Sources:
         return path.relative_to(self.folder) if path.is_relative_to(self.folder) else path
 
     def _is_link(self, path: Path) -> bool:
-        """Links that lead to the folder, and those such as /home, are folders in the guest."""
+        """Links that lead to the directory, and those such as /home, are directories in the guest."""
         return path.is_symlink() and not self.folder.is_relative_to(path) and len(path.parts) > 2
 
     def _is_of_guest(self, path: Path) -> bool:

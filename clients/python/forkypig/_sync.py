@@ -180,7 +180,7 @@ class Group(_Object[aio.Group]):
 
 
 class Volume(_Object[aio.Volume]):
-    """A folder that outlives VMs. Leaving its `with` block deletes it, with its files."""
+    """A directory that outlives VMs. Leaving its `with` block deletes it, with its files."""
 
     info = _plain(aio.Volume.info)
     resize = _plain(aio.Volume.resize)

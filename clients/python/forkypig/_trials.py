@@ -35,7 +35,7 @@ _failed: dict[str, BuildError] = {}
 """By the template and its tag. Otherwise each waiting trial would repeat the failing step."""
 _rebuilt: set[str] = set()
 _sandboxes: dict[str, dict[str, Sandbox]] = {}
-"""By the id of the warm snapshot. All its forks have the same services, users and folders."""
+"""By the id of the warm snapshot. All its forks have the same services, users and directories."""
 
 
 class Trial:
@@ -222,7 +222,7 @@ async def _when_room(work: Callable[[], Awaitable[T]]) -> T:
             if not (error.reason == "OVER_QUOTA" or error.reason == "NO_CAPACITY" and error.may_pass):
                 raise
             if not has_warned:
-                _log.warning("waiting for room: %s", error)
+                _log.warning("waiting for capacity: %s", error)
             has_warned = True
         await asyncio.sleep(_RETRY_SECONDS)
 

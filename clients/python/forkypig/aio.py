@@ -81,14 +81,6 @@ class Cluster:
         With `nested`, the guest gets nested virtualization and performance counters, which weaken its isolation.
         `screen` is a width and a height, and gives the VM `Vm.screen`. For `checkpoints`, see `Vm.set_checkpoints`.
         """
-        if volumes or max_cpus or max_memory_mib or rates:
-            await self.api.require_volumes_and_sizes()
-        if nested:
-            await self.api.require("isolation", "nested needs")
-        if screen:
-            await self.api.require("screens", "screen needs")
-        if checkpoints:
-            await self.api.require("checkpoints", "checkpoints need")
         if ":" in image:
             image = await self.pull_image(image)
 
@@ -168,7 +160,7 @@ class Cluster:
     ) -> Volume:
         """Creates an empty volume, which holds 10 GiB by default, or less if the owner's quota leaves less.
 
-        `owner` is a uid, or (uid, gid). By default, it is the owner of the folder that the volume covers.
+        `owner` is a uid, or (uid, gid). By default, it is the owner of the directory that the volume covers.
         """
         request = volume_pb2.CreateVolumeRequest(name=name, limit_bytes=size_mib << 20, node=node)
         created = await call(self.api.volumes.CreateVolume, request)
@@ -244,11 +236,6 @@ class Source(Object):
         `volumes` adds to those that the copies share with the source. `cpus` and `memory_mib` must be within the
         source's maxima. `checkpoints` replaces the setting that the copies inherit.
         """
-        if volumes or cpus or memory_mib or disk_mib or rates:
-            await self._api.require_volumes_and_sizes()
-        if checkpoints:
-            await self._api.require("checkpoints", "checkpoints need")
-
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), settings=settings, egress=_egress.message(egress),
@@ -270,7 +257,6 @@ class Source(Object):
 
         Its `diff()` says what its commands have changed.
         """
-        await self._api.require("checkpoints", "throwaway needs")
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=1, keep=_keep(ttl), checkpoints=_checkpoints(False),
             egress=_egress.message(None if network else Egress("none")), read_only_volumes=not writable_volumes,
@@ -329,9 +315,6 @@ class Source(Object):
         items = [_bytes(item) for item in inputs]
         if not items:
             return []
-        if volumes:
-            await self._api.require_volumes_and_sizes()
-
         request = map_pb2.StartMapRequest(
             source=self._PREFIX + self.id, count=len(items), inputs=items, argv=_argv(command), parallel=parallel,
             spread=spread, retries=retries, limit_ms=_ms(timeout), lease_ttl_ms=60_000,
@@ -405,7 +388,7 @@ class Vm(Source):
     ) -> Result:
         """Runs a command, as root by default. With `check`, raises CommandError unless it exits with 0.
 
-        In a `service` of the VM's Compose project, the defaults are the service's user and folder.
+        In a `service` of the VM's Compose project, the defaults are the service's user and directory.
         """
         argv = _argv(command)
         variables = [f"{name}={value}".encode() for name, value in (env or {}).items()]
@@ -509,9 +492,6 @@ class Vm(Source):
         self, *, cpus: int = 0, memory_mib: int = 0, disk_mib: int = 0, rates: Rates | None = None,
     ) -> None:
         """Changes the stated values without a boot. `cpus` and `memory_mib` must be within the VM's maxima."""
-        if cpus or memory_mib or rates:
-            await self._api.require_volumes_and_sizes()
-
         request = vm_pb2.ResizeVmRequest(
             vm=self.id, cpus=cpus, memory_bytes=memory_mib << 20, disk_bytes=disk_mib << 20,
             rates=_rates.message(rates),
@@ -555,7 +535,7 @@ class Group(Object):
 
 
 class Volume(Object):
-    """A folder that outlives VMs. Paths begin at its root. None of the methods needs a VM."""
+    """A directory that outlives VMs. Paths begin at its root. None of the methods needs a VM."""
 
     async def info(self) -> volume_pb2.Volume:
         """Returns the volume's size and location, and the VMs that mount it."""
@@ -575,7 +555,7 @@ class Volume(Object):
     async def write(
         self, path: str, content: str | bytes, *, owner: _volumes.Owner | None = None, mode: int | None = None,
     ) -> None:
-        """Creates or replaces a file, and creates missing folders. Guests never see a part of the content.
+        """Creates or replaces a file, and creates missing directories. Guests never see a part of the content.
 
         `owner` is a uid, or (uid, gid). By default, a replaced file keeps its owner and mode, and a new one is root's.
         """
@@ -593,13 +573,13 @@ class Volume(Object):
             await _volumes.write(self._api, self.id, path, content, _volumes.permissions(owner, mode))
 
     async def entries(self, path: str = "/", *, depth: int = 1) -> list[volume_content_pb2.VolumeEntry]:
-        """Lists `depth` levels of a folder, sorted by path."""
+        """Lists `depth` levels of a directory, sorted by path."""
         request = volume_content_pb2.ListFolderRequest(volume=self.id, path=path, depth=depth)
         parts = await call(self._api.volume_content.ListFolder, request)
         return sorted((entry for part in parts for entry in part.entries), key=lambda entry: entry.path)
 
     async def remove(self, path: str, *, recursive: bool = False) -> None:
-        """Removes a file, a link or a folder. A folder with content needs `recursive`."""
+        """Removes a file, a link or a directory. A directory with content needs `recursive`."""
         request = volume_content_pb2.RemovePathRequest(volume=self.id, path=path, recursive=recursive)
         await call(self._api.volume_content.RemovePath, request)
 

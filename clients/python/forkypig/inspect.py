@@ -213,7 +213,7 @@ def _project(config: SandboxEnvironmentConfigType | None, metadata: dict[str, st
 
 
 def _log_files() -> list[str]:
-    """Inspect's logs are often in the task's folder, and change with each sample."""
+    """Inspect's logs are often in the task's directory, and change with each sample."""
     if not (active := sample_active()):
         return []
     folder = Path(active.log_location.removeprefix("file://")).resolve().parent

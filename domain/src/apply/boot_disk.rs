@@ -97,10 +97,7 @@ impl Node {
 
 /// The snapshot that is forked. `None` if a VM is forked.
 fn forked_snapshot<'a>(state: &'a State, origin: &Origin) -> Option<&'a Arc<Snapshot>> {
-    if origin.captured.is_some() {
-        return None;
-    }
-    state.snapshots.get(&origin.snapshot)
+    state.snapshots.get(&origin.existing?)
 }
 
 /// Chooses the nodes for forks that load their memory. They leave a snapshot's node if only other nodes can load it.
@@ -146,7 +143,7 @@ pub fn places_of_boots(
     placing: &Placing,
     demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
-    let mut origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    let mut origin = origin::find(state, demand.by, source, demand.candidates)?;
     size::change_live(&mut origin.spec, size)?;
     place_booting(state, &origin, false, placing, demand)
 }

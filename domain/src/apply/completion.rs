@@ -52,6 +52,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     }
 
     let stream_bytes = snapshot.stream_bytes();
+    let failure = result.vm_failure(&state.features);
     let keeps_egress = state.has_feature(EGRESS);
     let before = state.vms.change(&vm, |vm| {
         if vm.power != Power::Suspended || vm.source != VmSource::Snapshot(snapshot.id) {
@@ -92,6 +93,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
             (false, false) => Phase::Running,
         };
         vm.reason.clone_from(&result.error);
+        vm.failure = failure;
         vm.failed_steps.clone_from(&result.failed_steps);
         vm.ending = None;
         vm.restarts = 0;
@@ -196,9 +198,11 @@ pub(super) fn was_moved(state: &mut State, now: Millis, id: OperationId) {
         .is_some_and(|snapshot| snapshot.content.is_some());
     if let (Some(vm), Some(result), true) = (operation.vm, operation.results.get(&0), has_snapshot)
     {
-        state
-            .vms
-            .change(&vm, |vm| note_moved(vm, &operation, result));
+        let failure = result.vm_failure(&state.features);
+        state.vms.change(&vm, |vm| {
+            vm.failure = failure;
+            note_moved(vm, &operation, result);
+        });
     }
     // A running VM no longer needs the snapshot. A failed one keeps it as its source.
     removal::collect(state, now, Some(operation.snapshot));

@@ -86,7 +86,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     if command.boots_disk {
         boot_disk::mark(state, operation);
     }
-    resized::note_use(state, now, origin.snapshot);
+    resized::note_use(state, now, origin.snapshot(operation));
     Ok(response)
 }
 
@@ -140,7 +140,6 @@ fn resolve_origin(
     command: &Fork,
 ) -> Result<(Origin, String), Rejection> {
     let Fork {
-        operation,
         source,
         count,
         by_guest,
@@ -151,7 +150,7 @@ fn resolve_origin(
         ..
     } = command;
 
-    let mut origin = origin::find(state, by, *operation, source, candidates)?;
+    let mut origin = origin::find(state, by, source, candidates)?;
     origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
     devices::request(&mut origin.spec, attach)?;
 
@@ -281,7 +280,7 @@ pub(super) fn create_children(
     }
     let target = Target {
         vm: origin.captured.as_ref().map(|vm| vm.id),
-        snapshot: origin.snapshot,
+        snapshot: origin.snapshot(operation),
         node,
     };
     new_operation::begin(state, now, operation, target, new)
@@ -371,7 +370,7 @@ pub fn places_of_fork(
     placing: &Placing,
     demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
-    let mut origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    let mut origin = origin::find(state, demand.by, source, demand.candidates)?;
     size::change_live(&mut origin.spec, size)?;
     let origin = origin.prefer_resized(state, demand.by, demand.candidates)?;
     boot_disk::place_loading(state, &origin, origin.placing(placing), demand)
@@ -379,7 +378,7 @@ pub fn places_of_fork(
 
 /// The private memory that placement counts for all children of a fork, in bytes.
 pub fn memory_of_children(state: &State, by: &Actor, command: &Fork) -> Result<u64, Rejection> {
-    let mut origin = origin::find(state, by, OperationId(0), &command.source, &[])?;
+    let mut origin = origin::find(state, by, &command.source, &[])?;
     size::change_live(&mut origin.spec, command.size)?;
 
     let each = if command.boots_disk {

@@ -139,7 +139,7 @@ fn fork_member(
     preconditions::check_capturable(state, member)?;
     isolation::check_inherited(state, &by.owner, &member.spec)?;
 
-    let mut origin = Origin::of_vm(Arc::clone(member), id);
+    let mut origin = Origin::of_vm(Arc::clone(member));
     volume_mounts::inherit(state, &by.owner, &mut origin.spec.attachments.volumes);
     let source = origin.moment(state);
     let demand = PlacementRequest {

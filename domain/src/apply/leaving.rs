@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    bucket, eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas,
-    serving, suspensions, trails, vm, volume_location,
+    eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas, serving,
+    store, suspensions, trails, vm, volume_location,
 };
 use crate::{
     KEPT_REMOVED,
@@ -407,7 +407,7 @@ fn forget(state: &mut State, node: NodeId) {
     replicas::forget_node(state, node);
     eviction::forget_node(state, node);
     map::forget_node(state, node);
-    bucket::forget_node(state, node);
+    store::forget_node(state, node);
     state.tokens.retain(|_, token| token.node != Some(node));
     let waiting = state.tombstones.iter();
     let waiting: Vec<ObjectId> = waiting

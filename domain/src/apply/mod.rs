@@ -6,7 +6,6 @@
 mod authority;
 mod backups;
 mod boot_disk;
-mod bucket;
 mod build;
 mod capture;
 mod checkpoint;
@@ -59,6 +58,7 @@ mod settings;
 mod share;
 mod size;
 mod snapshot;
+mod store;
 mod suspensions;
 mod template;
 mod thinning;
@@ -296,13 +296,13 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
 
         Command::SetImageCopies(c) => eviction::set_image_copies(state, by, c),
         Command::Evict(c) => eviction::evict(state, now, c),
-        Command::SetBucket(c) => bucket::set(state, &c.settings),
-        Command::UnsetBucket(c) => bucket::unset(state, by, c.force),
-        Command::BeginUploads(c) => bucket::begin_uploads(state, now, c),
-        Command::FinishUploads(c) => bucket::finish_uploads(state, now, c),
-        Command::AbandonUploads(c) => bucket::abandon_uploads(state, &c.uploads),
-        Command::LoseUploads(c) => bucket::lose_uploads(state, &c.uploads),
-        Command::ReleaseFiles(_) => bucket::release_files(state),
+        Command::SetBucket(c) => store::set(state, &c.settings),
+        Command::UnsetBucket(c) => store::unset(state, by, c.force),
+        Command::BeginUploads(c) => store::begin_uploads(state, now, c),
+        Command::FinishUploads(c) => store::finish_uploads(state, now, c),
+        Command::AbandonUploads(c) => store::abandon_uploads(state, &c.uploads),
+        Command::LoseUploads(c) => store::lose_uploads(state, &c.uploads),
+        Command::ReleaseFiles(_) => store::release_files(state),
         Command::AdoptBackups(c) => backups::adopt(state, now, c),
         Command::BeginBackup(c) => backups::begin(state, c),
         Command::FinishBackup(c) => backups::finish(state, now, c),

@@ -149,7 +149,10 @@ pub(super) fn report_children(
                     state.vms.change(&child, |child| child.tentative = None);
                 }
                 if state.vms.get(&child).is_some_and(|child| is_first(child)) {
-                    state.vms.change(&child, |child| note_result(child, result));
+                    let failure = result.vm_failure(&state.features);
+                    state
+                        .vms
+                        .change(&child, |child| note_result(child, result, failure));
                 }
             }
         }
@@ -164,7 +167,8 @@ fn is_first(child: &Vm) -> bool {
 }
 
 /// Records a child's result as its state.
-fn note_result(child: &mut Vm, result: &ChildResult) {
+fn note_result(child: &mut Vm, result: &ChildResult, failure: Option<crate::FailureCause>) {
+    child.failure = failure;
     child.reported_boot = 1;
     child.phase = match (result.error.is_empty(), child.power) {
         (false, _) => Phase::Failed,

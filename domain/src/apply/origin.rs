@@ -25,8 +25,8 @@ const NAMELESS: &str = "fork";
 pub(super) struct Origin {
     /// The VM to capture first. `None` if a snapshot is forked.
     pub(super) captured: Option<Arc<Vm>>,
-    /// The snapshot that is forked, or will be created by the capture.
-    pub(super) snapshot: SnapshotId,
+    /// The snapshot that is forked. `None` if a VM is captured first.
+    pub(super) existing: Option<SnapshotId>,
     parent: Captured,
     /// Default prefix for the children's names.
     pub(super) prefix: String,
@@ -48,10 +48,10 @@ pub(super) struct Origin {
 
 impl Origin {
     /// A VM as the source. It is captured first.
-    pub(super) fn of_vm(vm: Arc<Vm>, operation: OperationId) -> Self {
+    pub(super) fn of_vm(vm: Arc<Vm>) -> Self {
         Self {
             prefix: vm.name.clone(),
-            snapshot: operation.snapshot(),
+            existing: None,
             parent: Captured::of(&vm),
             spec: vm.spec.clone(),
             captured_memory_bytes: vm.spec.memory_bytes,
@@ -69,7 +69,7 @@ impl Origin {
     pub(super) fn of_moved(vm: Arc<Vm>, content: Option<&Content>) -> Self {
         Self {
             content: content.cloned(),
-            ..Self::of_vm(vm, OperationId(0))
+            ..Self::of_vm(vm)
         }
     }
 
@@ -81,7 +81,7 @@ impl Origin {
         by: &Actor,
         candidates: &[Candidate],
     ) -> Result<Self, Rejection> {
-        let template = state.snapshots.get(&self.snapshot);
+        let template = self.existing.and_then(|id| state.snapshots.get(&id));
         let Some(resized) = template.and_then(|template| {
             state.resized_for(template, &by.owner, self.spec.size(), candidates)
         }) else {
@@ -98,10 +98,15 @@ impl Origin {
 
     /// True if the source outlives `node`.
     pub(super) fn exists_without(&self, state: &State, node: NodeId) -> bool {
-        match self.captured {
-            Some(_) => self.node != node,
-            None => !state.is_stranded(Holding::Snapshot(self.snapshot), |holder| holder != node),
+        match self.existing {
+            None => self.node != node,
+            Some(id) => !state.is_stranded(Holding::Snapshot(id), |holder| holder != node),
         }
+    }
+
+    /// The snapshot that the children of `operation` load.
+    pub(super) fn snapshot(&self, operation: OperationId) -> SnapshotId {
+        self.existing.unwrap_or(operation.snapshot())
     }
 
     /// Forks cannot stay with a source that is only in the bucket.
@@ -132,7 +137,7 @@ impl Origin {
     pub(super) fn first_child(&self, operation: OperationId, owner: &str, now: Millis) -> Vm {
         let id = operation.child(0);
         let name = self.prefix.clone();
-        let source = VmSource::Snapshot(self.snapshot);
+        let source = VmSource::Snapshot(self.snapshot(operation));
         // A fork by another owner starts a new family. The original family's `self_fork` limit belongs to its owner.
         let family = match self.family {
             Some(_) if self.parent.owner != owner => Some(id),
@@ -210,11 +215,10 @@ impl Origin {
     }
 }
 
-/// Finds the source that a user has named, for a fork by `operation`.
+/// Finds the source that a user has named.
 pub(super) fn find(
     state: &State,
     by: &Actor,
-    operation: OperationId,
     source: &ForkSource,
     candidates: &[Candidate],
 ) -> Result<Origin, Rejection> {
@@ -222,7 +226,7 @@ pub(super) fn find(
         ForkSource::Vm(vm) => {
             let vm = Arc::clone(names::vm(state, by, vm)?);
             preconditions::check_capturable(state, &vm)?;
-            Ok(Origin::of_vm(vm, operation))
+            Ok(Origin::of_vm(vm))
         }
         ForkSource::Snapshot { snapshot, vm } => {
             let snapshot = match vm {
@@ -278,7 +282,7 @@ pub(super) fn of_snapshot(
     Ok(Origin {
         prefix: prefix.to_owned(),
         captured: None,
-        snapshot: snapshot.id,
+        existing: Some(snapshot.id),
         parent: snapshot.vm.clone(),
         spec: snapshot.spec.clone(),
         captured_memory_bytes: snapshot.spec.memory_bytes,

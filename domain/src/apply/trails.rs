@@ -1,4 +1,22 @@
 //! Keeps the [trails](Trail) of a VM and its snapshots in step with captures, resets and deletions.
+//!
+//! A snapshot keeps its parent alive, so checkpoints that were each other's parents could never be thinned out. Their parent
+//! is therefore the VM's origin, and their order is in a separate link, the trail, which keeps nothing alive. A capture copies
+//! the VM's trail into the snapshot, and a checkpoint then becomes the end of the VM's trail:
+//!
+//! ```text
+//! three steps       origin <- A <- B <- C <- VM            C is VM~0, and A is VM~2
+//!
+//! undo 2            origin <- A <- B <- C <- S             S is the state that the undo has left
+//!                             ^------------- VM            undone: S
+//!
+//! redo              origin <- A <- B <- C <- VM            the VM takes the trail of S, which is no step itself
+//!
+//! B is thinned out  origin <- A <-(gap: B)- C <- VM        A is still VM~2
+//! ```
+//!
+//! A step after the undo would branch off at A. B and C then belong to no line of the VM, and are the first to be thinned
+//! out. A deleted checkpoint leaves a gap in every trail that ended at it, so the numbers that users have read stay right.
 
 use std::sync::Arc;
 
@@ -116,6 +134,11 @@ pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo) {
 /// on which their VM depends.
 pub(super) fn bypass(state: &mut State, deleted: &Snapshot) {
     let mut rest = history::trail_of(state, deleted);
+    debug_assert_ne!(
+        rest.previous,
+        Some(deleted.id),
+        "a trail leads to an earlier snapshot"
+    );
     if let Some(step) = deleted.step() {
         let reason = if deleted.lost.is_empty() {
             THINNED

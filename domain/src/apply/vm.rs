@@ -52,6 +52,7 @@ pub(super) fn set_power(
                 vm.boots();
                 vm.phase = Phase::Pending;
                 vm.reason.clear();
+                vm.failure = None;
                 vm.restarts = 0;
                 vm.failed_steps.clear();
             }
@@ -209,6 +210,7 @@ fn note(vm: &mut Vm, report: &VmReport) {
     vm.tentative = None;
     vm.phase = report.phase;
     vm.reason.clone_from(&report.reason);
+    vm.failure = report.failure;
     vm.reported_boot = report.boot;
     if matches!(report.phase, Phase::Running | Phase::Paused) {
         // The node now has its own record of the disk layers.

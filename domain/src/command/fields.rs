@@ -3,7 +3,7 @@
 use crate::{
     ids::{NodeId, VmId},
     layout::layouts,
-    model::{Ending, Labels, Millis, Phase, Schedule},
+    model::{Ending, FailureCause, Labels, Millis, Phase, Schedule},
 };
 
 /// A change of a VM's snapshot schedule.
@@ -112,6 +112,8 @@ pub struct VmReport {
     pub phase: Phase,
     /// Explains `phase` where needed; otherwise empty.
     pub reason: String,
+    /// Only set with `Phase::Failed`.
+    pub failure: Option<FailureCause>,
     /// The last end of the VM, if the node knows one.
     pub ending: Option<Ending>,
     /// Automatic restarts in this boot.
@@ -188,7 +190,7 @@ layouts! {
     struct Candidate { node, room }
     struct Room { memory_mib, disk_mib }
     enum ObjectName { 0: Image(name), 1: Vm(name), 2: Snapshot(name), 3: Volume(name) in "volumes" }
-    struct VmReport { vm, boot, phase, reason, ending, restarts, next_start }
+    struct VmReport { vm, boot, phase, reason, ending, restarts, next_start; 1: failure in "vm-failures" }
     struct Attach { mounts, devices, waits_for_devices; 1: volumes in "volumes" }
     struct VolumeRequests { mounts, drops_inherited; 1: inherits_read_only in "checkpoints" }
     struct VolumeRequest { path, volume, is_read_only }

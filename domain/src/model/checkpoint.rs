@@ -178,6 +178,10 @@ impl Trail {
     }
 
     fn shorten(&mut self, steps: u32) {
+        debug_assert!(
+            steps as usize >= self.gaps.len(),
+            "each gap counts as a step"
+        );
         self.gaps.truncate(MAX_GAPS);
         self.unlisted = steps - self.gaps.len() as u32;
     }

@@ -4,7 +4,6 @@
 //! clone of the state is therefore cheap: readers keep their copy while the next command is applied.
 
 mod backups;
-mod bucket;
 mod checkpoint;
 mod cpu_features;
 mod device;
@@ -24,13 +23,13 @@ mod size;
 mod snapshot;
 mod spec;
 mod state;
+mod store;
 mod template;
 mod values;
 mod vm;
 mod volume;
 
 pub use backups::*;
-pub use bucket::*;
 pub use checkpoint::*;
 pub use cpu_features::*;
 pub use device::*;
@@ -48,6 +47,7 @@ pub use serving::*;
 pub use size::*;
 pub use snapshot::*;
 pub use spec::*;
+pub use store::*;
 pub use template::*;
 pub use vm::*;
 pub use volume::*;

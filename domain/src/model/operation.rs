@@ -53,6 +53,8 @@ pub enum FailureCause {
     HostIncompatible,
     /// The guest cannot work as requested on any host: with this size, with these mounts, or from this disk.
     GuestIncompatible,
+    /// The guest did not come up in any attempt. Only a VM has this cause, and no operation.
+    BootTimeout,
 }
 
 /// A long-running piece of work.
@@ -132,10 +134,23 @@ pub struct ChildResult {
     pub failed_steps: Vec<String>,
 }
 
+impl ChildResult {
+    /// The cause that the result's VM gets.
+    pub(crate) fn vm_failure(
+        &self,
+        features: &crate::features::FeatureSet,
+    ) -> Option<FailureCause> {
+        self.cause
+            .filter(|_| features.contains(crate::features::VM_FAILURES))
+    }
+}
+
 layouts! {
     enum OperationKind { 0: Snapshot, 1: Fork, 2: Reset, 3: Suspend, 4: Move }
     enum OperationState { 0: Open, 1: Complete, 2: Failed { reason, cancelled; 1: cause in "failure-causes" } }
-    enum FailureCause { 0: Other, 1: NoMemory, 2: NoDisk, 3: HostIncompatible, 4: GuestIncompatible }
+    enum FailureCause {
+        0: Other, 1: NoMemory, 2: NoDisk, 3: HostIncompatible, 4: GuestIncompatible, 5: BootTimeout in "vm-failures",
+    }
     struct Operation {
         id, owner, kind, state, vm, snapshot, mode, count, paused, results, node, to, created_at, expires_at, ended_at,
         cancel_requested, group;

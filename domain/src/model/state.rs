@@ -8,7 +8,7 @@ use std::{
 use super::{
     Build, Certificate, Image, IsolationLimit, Lease, Map, Node, Operation, RemovedNode, Review,
     Secret, Token, Vault,
-    bucket::{Bucket, SecondCopies},
+    store::{Bucket, SecondCopies},
     values::Millis,
     volume::Volume,
 };

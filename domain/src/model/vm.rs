@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     Content, FileId, FirstBoot, Labels, Life, Millis, Serving, Size, SnapshotFiles, Trail, VmSpec,
+    operation::FailureCause,
 };
 use crate::{
     Actor,
@@ -106,6 +107,24 @@ pub struct Ending {
 }
 
 /// A virtual machine.
+///
+/// Five counters tell its moments apart, because each user of them needs another notion of "the same VM":
+///
+/// | event | `generation` | `boot` | `restarts` | `resumes` | `rollbacks` | [`Vm::incarnation`] |
+/// |---|---|---|---|---|---|---|
+/// | Pause, stop, resize, move or suspension | +1 | | | | | |
+/// | Start, reset, undo or failover | +1 | +1 | to 0 | | | +1 |
+/// | Resume of a suspended VM | +1 | +1 | to 0 | +1 | | |
+/// | Restart by the VM's policy | | | +1 | | | |
+/// | Return to an older suspension, when its node is removed | +1 | | | | +1 | +1 |
+///
+/// - `generation` dates what users want. A node's report of a resize names it, and is ignored if it is older.
+/// - `boot` numbers the requested starts; with `restarts`, it names one run of the guest.
+///   Reports and steps of an older boot are ignored, and a node kills a process of an older boot.
+///   A resume is a reset, so it counts; a move keeps the number, and the guest its identity.
+/// - `restarts` is the only one that a node counts. It restarts a guest without asking the cluster, which may be away.
+/// - `resumes` and `rollbacks` correct `boot` for the locks of volumes. A resumed guest still has its locks, and one that was set
+///   back has not. Both count only while the VM has volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vm {
     pub id: VmId,
@@ -135,6 +154,8 @@ pub struct Vm {
     pub phase: Phase,
     /// Explains `phase` where needed; otherwise empty.
     pub reason: String,
+    /// Why a VM in [`Phase::Failed`] has failed. `None` if only `reason` tells, as before [`crate::features::VM_FAILURES`].
+    pub failure: Option<FailureCause>,
     /// The boot that the last report was about.
     pub reported_boot: u64,
     /// The last end. `None` if the VM never ended.
@@ -355,6 +376,7 @@ impl Vm {
             boot: 1,
             phase: Phase::Pending,
             reason: String::new(),
+            failure: None,
             reported_boot: 0,
             ending: None,
             restarts: 0,
@@ -395,6 +417,10 @@ impl Vm {
     /// suspension and a move, and grows with a requested start, a reset and a restore. The state learns of a guest's own
     /// reboot too late to count it.
     pub fn incarnation(&self) -> u64 {
+        debug_assert!(
+            self.resumes < self.boot,
+            "each resume is a boot, and the first boot is none"
+        );
         (self.boot + self.rollbacks).saturating_sub(self.resumes)
     }
 
@@ -492,7 +518,7 @@ layouts! {
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
-        10: tentative in "reassignment", 11: trail in "checkpoints",
+        10: tentative in "reassignment", 11: trail in "checkpoints", 12: failure in "vm-failures",
     }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }

@@ -11,6 +11,7 @@ pub(super) fn online(nodes: impl IntoIterator<Item = NodeId>) -> Vec<Candidate> 
 /// A report for a VM that has never ended.
 pub(super) fn report(vm: VmId, boot: u64, phase: Phase) -> VmReport {
     VmReport {
+        failure: None,
         vm,
         boot,
         phase,

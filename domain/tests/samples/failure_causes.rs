@@ -32,3 +32,27 @@ pub fn proposals() -> [(String, Proposal); 2] {
         (format!("{FAILURE_CAUSES}-{name}"), proposal)
     })
 }
+
+pub fn vm_proposal() -> (String, Proposal) {
+    let report = VmReport {
+        vm: VmId(0x41),
+        boot: 1,
+        phase: Phase::Failed,
+        reason: "late".to_owned(),
+        failure: Some(BootTimeout),
+        ending: None,
+        restarts: 0,
+        next_start: None,
+    };
+    let reports = ReportVms {
+        node: 1,
+        reports: vec![report],
+    };
+    let proposal = Proposal {
+        request: None,
+        by: Actor::cluster(),
+        now: 1,
+        command: reports.into(),
+    };
+    (features::VM_FAILURES.to_owned(), proposal)
+}

@@ -33,6 +33,8 @@ const ACKNOWLEDGE_EVERY: u64 = 128 << 10;
 /// The most that a carrier gets at once, in bytes.
 const PIECE: usize = 63 << 10;
 
+/// How long a guest, a node and a client wait for each other to continue a stream. An upgrade of the agent takes less.
+pub const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long after its beginning the host repeats a request that the guest has not answered.
 pub const LATE_ATTEMPTS: Duration = Duration::from_secs(120);
 

@@ -16,10 +16,10 @@ const MAX_BYTES: u64 = i64::MAX as u64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The entry's type is unknown.
-    #[error("an entry is neither a file nor a folder nor a link")]
+    #[error("an entry is neither a file nor a directory nor a link")]
     Kind,
     /// The path has too many components.
-    #[error("a path is deeper than {MAX_DEPTH} folders")]
+    #[error("a path is deeper than {MAX_DEPTH} directories")]
     Depth,
     /// The path is too long.
     #[error("a path is longer than {MAX_PATH} bytes")]

@@ -35,7 +35,7 @@ impl CopyError {
     pub(super) fn io(path: impl AsRef<[u8]>, error: impl Into<io::Error>) -> Self {
         let error: io::Error = error.into();
         let problem = match error.kind() {
-            io::ErrorKind::NotFound => "there is no such file or folder".to_owned(),
+            io::ErrorKind::NotFound => "there is no such file or directory".to_owned(),
             io::ErrorKind::StorageFull => "no space is left on its disk".to_owned(),
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
             _ => error.to_string(),

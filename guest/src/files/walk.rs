@@ -114,7 +114,7 @@ impl Walk {
         let bytes = root.as_os_str().as_bytes();
         let metadata = std::fs::metadata(root).map_err(|error| CopyError::io(bytes, error))?;
         if !metadata.is_file() && !metadata.is_dir() {
-            let problem = "this is neither a file nor a folder and cannot be copied";
+            let problem = "this is neither a file nor a directory and cannot be copied";
             return Err(CopyError::at(bytes, problem));
         }
         let first = File::open(root).map_err(|error| CopyError::io(bytes, error))?;

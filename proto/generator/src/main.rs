@@ -2,6 +2,7 @@
 //!
 //! The results are committed, which saves every first build the compilation of a protobuf compiler.
 
+mod needs;
 mod printed;
 mod services;
 
@@ -56,10 +57,23 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn generate_api(out: &Path) -> anyhow::Result<()> {
-    let descriptors = protox::compile(FILES, ["proto/proto"])?;
+    let mut compiler = protox::Compiler::new(["proto/proto"])?;
+    compiler
+        .include_imports(true)
+        .include_source_info(true)
+        .open_files(FILES)?;
+    let mut descriptors = compiler.file_descriptor_set();
+    for file in &mut descriptors.file {
+        // The comments of Google's files would be most of what each agent loads.
+        file.source_code_info
+            .take_if(|_| file.package.as_deref() == Some("google.protobuf"));
+    }
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
     fs::write(out.join("words.rs"), printed::words(&descriptors))?;
+
+    let needy = needs::NeedyMessages::find(compiler.descriptor_pool())?;
+    fs::write(out.join("needs.rs"), needy.code())?;
 
     let mut config = prost_build::Config::new();
     printed::derive_serialize(&mut config, &descriptors);
@@ -69,7 +83,7 @@ fn generate_api(out: &Path) -> anyhow::Result<()> {
     // with secrets: `src/secret.rs` implements it.
     config
         .out_dir(out)
-        .service_generator(Box::new(services::Generator::default()))
+        .service_generator(Box::new(services::Generator::new(needy.names)))
         .bytes(["."])
         .btree_map(["."])
         .skip_debug([

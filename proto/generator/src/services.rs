@@ -7,10 +7,20 @@ use std::collections::BTreeSet;
 
 use prost_build::{Comments, Method, Service, ServiceGenerator};
 
-#[derive(Default)]
 pub struct Generator {
     /// The full names of the messages that already implement `Payload`.
     payloads: BTreeSet<String>,
+    /// The full names of the messages that have `find_needs`.
+    needy: BTreeSet<String>,
+}
+
+impl Generator {
+    pub fn new(needy: BTreeSet<String>) -> Self {
+        Self {
+            payloads: BTreeSet::new(),
+            needy,
+        }
+    }
 }
 
 impl ServiceGenerator for Generator {
@@ -21,7 +31,12 @@ impl ServiceGenerator for Generator {
                 (&method.output_proto_type, &method.output_type),
             ] {
                 if self.payloads.insert(full_name.clone()) {
-                    *code += &format!("crate::rpc::codec::payload!({rust_type});\n");
+                    let finder = if self.needy.contains(&full_name[1..]) {
+                        ", find_needs"
+                    } else {
+                        ""
+                    };
+                    *code += &format!("crate::rpc::codec::payload!({rust_type}{finder});\n");
                 }
             }
         }
@@ -61,7 +76,7 @@ fn client_method(method: &Method, path: &str) -> String {
     } else {
         (
             format!("tonic::IntoRequest<{input}>"),
-            "request.into_request().map(|message| crate::rpc::client::one(Box::new(message)))",
+            "request.into_request().map(crate::rpc::client::one)",
         )
     };
     let (response, call) = if method.server_streaming {

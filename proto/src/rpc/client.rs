@@ -2,6 +2,7 @@
 
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -15,7 +16,10 @@ use tonic::{
 };
 use tower::{Service, ServiceExt as _, util::BoxCloneSyncService};
 
-use super::codec::{AnyMessage, Payload, PayloadCodec, Reply, UNDECODED};
+use super::{
+    FeatureCheck,
+    codec::{AnyMessage, Payload, PayloadCodec, Reply, UNDECODED},
+};
 
 type BoxTransport = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>;
 
@@ -41,29 +45,43 @@ where
 }
 
 /// The messages that a client sends in one call.
-pub struct Requests(Pin<Box<dyn Stream<Item = AnyMessage> + Send>>);
+pub struct Requests {
+    messages: Pin<Box<dyn Stream<Item = AnyMessage> + Send>>,
+    may_need: bool,
+}
 
 impl Stream for Requests {
     type Item = AnyMessage;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<AnyMessage>> {
-        self.0.as_mut().poll_next(context)
+        self.messages.as_mut().poll_next(context)
     }
 }
 
-pub fn one(message: Box<dyn Payload>) -> Requests {
-    Requests(Box::pin(tokio_stream::once(AnyMessage(message))))
+pub fn one<M: Payload>(message: M) -> Requests {
+    single(AnyMessage(Box::new(message)), M::may_need())
 }
 
-pub fn many(messages: impl Stream<Item: Payload> + Send + 'static) -> Requests {
-    Requests(Box::pin(
-        messages.map(|message| AnyMessage(Box::new(message))),
-    ))
+fn single(message: AnyMessage, may_need: bool) -> Requests {
+    Requests {
+        messages: Box::pin(tokio_stream::once(message)),
+        may_need,
+    }
+}
+
+pub fn many<M: Payload>(messages: impl Stream<Item = M> + Send + 'static) -> Requests {
+    Requests {
+        messages: Box::pin(messages.map(|message| AnyMessage(Box::new(message)))),
+        may_need: M::may_need(),
+    }
 }
 
 /// A client of any service.
 #[derive(Debug, Clone)]
-pub struct AnyClient(pub Grpc<BoxTransport>);
+pub struct AnyClient {
+    pub grpc: Grpc<BoxTransport>,
+    pub check: Option<Arc<dyn FeatureCheck>>,
+}
 
 impl AnyClient {
     /// Calls a method that answers with one message.
@@ -86,12 +104,12 @@ impl AnyClient {
     fn call_for_bytes(
         &mut self,
         path: &'static str,
-        request: Request<Requests>,
+        mut request: Request<Requests>,
     ) -> Reply<'_, Bytes> {
         Box::pin(async move {
-            self.ready().await?;
+            self.ready(request.get_mut()).await?;
             let path = http::uri::PathAndQuery::from_static(path);
-            self.0.client_streaming(request, path, UNDECODED).await
+            self.grpc.client_streaming(request, path, UNDECODED).await
         })
     }
 
@@ -99,19 +117,33 @@ impl AnyClient {
     pub fn call_for_stream<M: Payload>(
         &mut self,
         path: &'static str,
-        request: Request<Requests>,
+        mut request: Request<Requests>,
     ) -> Reply<'_, Streaming<M>> {
         Box::pin(async move {
-            self.ready().await?;
+            self.ready(request.get_mut()).await?;
             let path = http::uri::PathAndQuery::from_static(path);
-            self.0
+            self.grpc
                 .streaming(request, path, PayloadCodec(M::decode))
                 .await
         })
     }
 
-    async fn ready(&mut self) -> Result<(), Status> {
-        self.0.ready().await.map_err(|status| {
+    async fn ready(&mut self, requests: &mut Requests) -> Result<(), Status> {
+        // The servers of such calls answer only after the first message, so no client can wait for them to produce it.
+        if let Some(check) = self.check.as_ref().filter(|_| requests.may_need)
+            && let Some(first) = requests.next().await
+        {
+            let mut needs = Vec::new();
+            first.0.needs(&mut needs);
+            for need in needs {
+                check.require(need).await?;
+            }
+
+            let rest = std::mem::replace(&mut requests.messages, Box::pin(tokio_stream::empty()));
+            requests.messages = Box::pin(tokio_stream::once(first).chain(rest));
+        }
+
+        self.grpc.ready().await.map_err(|status| {
             Status::unknown(format!("Service was not ready: {}", status.message()))
         })
     }
@@ -128,7 +160,10 @@ macro_rules! client {
 
         impl $client {
             pub fn new(transport: impl Transport) -> Self {
-                Self(AnyClient(tonic::client::Grpc::new(transport.into_boxed())))
+                Self(AnyClient {
+                    grpc: tonic::client::Grpc::new(transport.into_boxed()),
+                    check: None,
+                })
             }
 
             /// Passes each request to `interceptor` before it is sent.
@@ -139,14 +174,28 @@ macro_rules! client {
                 Self::new(InterceptedService::new(transport, interceptor))
             }
 
+            /// Asks `check` before it sends a field that older agents would ignore.
+            pub fn checking(
+                self,
+                check: Option<std::sync::Arc<dyn $crate::rpc::FeatureCheck>>,
+            ) -> Self {
+                Self(AnyClient { check, ..self.0 })
+            }
+
             /// Limits the bytes of a received message. The default is 4 MiB.
             pub fn max_decoding_message_size(self, limit: usize) -> Self {
-                Self(AnyClient(self.0.0.max_decoding_message_size(limit)))
+                Self(AnyClient {
+                    grpc: self.0.grpc.max_decoding_message_size(limit),
+                    ..self.0
+                })
             }
 
             /// Limits the bytes of a sent message. The default is no limit.
             pub fn max_encoding_message_size(self, limit: usize) -> Self {
-                Self(AnyClient(self.0.0.max_encoding_message_size(limit)))
+                Self(AnyClient {
+                    grpc: self.0.grpc.max_encoding_message_size(limit),
+                    ..self.0
+                })
             }
         }
     };

@@ -8,6 +8,8 @@ use tonic::{
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
+use super::Need;
+
 /// Initial size of a call's buffers. Most messages are small, and tonic's 8 KiB miss the allocator's thread cache.
 const BUFFER_BYTES: usize = 1 << 10;
 /// Encoded messages are passed on when they reach this size. This is tonic's default.
@@ -23,6 +25,17 @@ pub trait Payload: Send + Sync + 'static {
     fn decode(bytes: Bytes) -> Result<Self, Status>
     where
         Self: Sized;
+
+    /// Adds the fields that are set, and that older agents would ignore.
+    fn needs(&self, _found: &mut Vec<Need>) {}
+
+    /// False if [`Self::needs`] never adds any.
+    fn may_need() -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
 }
 
 /// A message to send.
@@ -30,7 +43,7 @@ pub struct AnyMessage(pub Box<dyn Payload>);
 
 /// Implements [`Payload`] for a message. gRPC specifies the code `INTERNAL` for malformed messages.
 macro_rules! payload {
-    ($message:ty) => {
+    ($message:ty $(, $finder:ident)?) => {
         impl $crate::rpc::codec::Payload for $message {
             fn encode(
                 &self,
@@ -42,6 +55,16 @@ macro_rules! payload {
             fn decode(bytes: prost::bytes::Bytes) -> Result<Self, tonic::Status> {
                 prost::Message::decode(bytes).map_err($crate::rpc::codec::internal)
             }
+
+            $(
+                fn needs(&self, found: &mut Vec<$crate::rpc::Need>) {
+                    self.$finder(found);
+                }
+
+                fn may_need() -> bool {
+                    true
+                }
+            )?
         }
     };
 }

@@ -6,6 +6,12 @@
 
 pub(crate) mod client;
 pub(crate) mod codec;
+mod needs;
 pub(crate) mod server;
 
-pub use self::{codec::Reply, server::Answers};
+pub use self::{
+    codec::Reply,
+    needs::{FeatureCheck, Need},
+    server::Answers,
+};
+pub(crate) use needs::is_set;

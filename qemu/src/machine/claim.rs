@@ -1,4 +1,19 @@
 //! Turns a process into a VM: gives it the VM's name, claims it, and starts its guest.
+//!
+//! An agent can die at any line here, and the next one must know whether the guest has run. If it has not, the process can
+//! be killed and loaded again. If it has, that would run the guest twice from one snapshot: its writes would be lost, and
+//! what it has told the world would be said again.
+//!
+//! ```text
+//! write claim.json --> cont --> save vm.json with Stage::Running
+//! ```
+//!
+//! So the claim is written before `cont`. A crash between the two leaves a paused VM, which the reconciler continues. In the
+//! other order, it would leave a running guest that looks unused. The claim is a file of its own because it is quicker to
+//! write than the record, and the user waits for it. It is not synced: the process does not survive the host either.
+//!
+//! This claim is local. A VM that another node could take over has first been claimed in the cluster
+//! (`control::operations::claim`).
 
 use std::{
     fs,
@@ -25,7 +40,7 @@ pub(super) const ARRIVAL: Duration = Duration::from_millis(300);
 pub(super) fn rename(vm: &mut Instance, name: &VmName) -> Result<(), MachineError> {
     let dir = vm.engine.layout.vm(name);
     let _no_listing = vm.engine.naming.write();
-    fs::rename(vm.dir.path(), dir.path()).map_err(system("cannot rename a VM's folder"))?;
+    fs::rename(vm.dir.path(), dir.path()).map_err(system("cannot rename a VM's directory"))?;
     failpoint::reached("restore.folder-renamed");
     vm.dir = dir;
     Ok(())
@@ -58,6 +73,11 @@ pub(super) async fn claim_and_resume(vm: &mut Instance) -> Result<Instant, Machi
     } else if stayed_paused {
         vm.save_record()?;
     }
+    debug_assert_eq!(
+        vm.record.stage,
+        Stage::Running,
+        "a process whose guest has run is the VM"
+    );
     Ok(started_at)
 }
 

@@ -261,7 +261,7 @@ impl Instance {
                 hardware.cpu_features.present = cpu_features::names(model, expanded).join(",")
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot ask for the features of a guest's processor")
+                tracing::warn!(%error, "cannot ask for the features of a guest's CPU")
             }
         }
     }

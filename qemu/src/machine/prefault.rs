@@ -39,7 +39,7 @@ pub(super) async fn run(
 
     // All processors use the same tables. Without CAP_SYS_PTRACE none is found, and only the host's tables are filled.
     let vcpu = descriptors::find(vm.pid(), vm.process.pidfd(), "anon_inode:kvm-vcpu:0")
-        .map_err(system("cannot open a processor of KVM"))?;
+        .map_err(system("cannot open a CPU of KVM"))?;
     let low_pages = vm
         .record
         .hardware

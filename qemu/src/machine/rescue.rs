@@ -61,7 +61,7 @@ impl Rescue {
     ) -> Result<RescueOutcome, MachineError> {
         let dir = engine.layout.vm(&launch.vm);
         dir.create(launch.user)
-            .map_err(system("cannot create the VM's folder"))?;
+            .map_err(system("cannot create the VM's directory"))?;
 
         let kernel = path::absolute(&self.kernel).map_err(system("cannot find the tiny image"))?;
         let initrd = dir.initrd_for_qemu();

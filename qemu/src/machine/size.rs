@@ -100,6 +100,6 @@ pub(super) fn limit_cpus(
         .map(|group| os::cgroups::set_cpu_limit(group, percent));
     let is_limited = limited
         .transpose()
-        .map_err(system("cannot limit the processor time"))?;
+        .map_err(system("cannot limit the CPU time"))?;
     Ok(is_limited == Some(true) || of_size.is_none())
 }

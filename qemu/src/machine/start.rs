@@ -62,7 +62,7 @@ pub(super) async fn launch(
     let program = engine.qemu.program()?;
     let dir = engine.layout.vm(&launch.vm);
     dir.create(launch.user)
-        .map_err(system("cannot create the VM's folder"))?;
+        .map_err(system("cannot create the VM's directory"))?;
     failpoint::reached("restore.folder-made");
 
     let tmpfs = tmpfs_for(engine, launch);
@@ -127,7 +127,7 @@ pub(super) async fn adopt(
     port: Option<&Line>,
     network_link: &NetworkLink,
 ) -> Result<Option<Instance>, MachineError> {
-    const NO_SOCKETS: &str = "cannot open the folder of the VM's sockets";
+    const NO_SOCKETS: &str = "cannot open the directory of the VM's sockets";
     let dir = engine.layout.vm(name);
     let Some(process) = find_process(engine, &record)? else {
         return Ok(None);

@@ -18,7 +18,7 @@ pub enum StartError {
     /// The log begins after the snapshot ends.
     #[error(
         "the state of this node is damaged: its log begins after {purged}, but its snapshot ends at {snapshot}. \
-         Remove the node from the cluster, empty its data folder, and join again"
+         Remove the node from the cluster, empty its data directory, and join again"
     )]
     Gap {
         /// The last purged log index.

@@ -37,7 +37,7 @@ const FAREWELL: Duration = Duration::from_secs(1);
 
 /// One step towards the intended membership.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum MembershipStep {
     /// Complete an unfinished change of voters.
     Finish(Ids),
     /// Add a new node as a learner.
@@ -48,9 +48,9 @@ enum Step {
     Remove(Ids),
 }
 
-fn next_step(now: &Situation) -> Option<Step> {
+fn next_step(now: &Situation) -> Option<MembershipStep> {
     if now.changing {
-        return Some(Step::Finish(now.voters.clone()));
+        return Some(MembershipStep::Finish(now.voters.clone()));
     }
     // An empty state does not know the members yet.
     if now.members.is_empty() {
@@ -67,12 +67,12 @@ fn next_step(now: &Situation) -> Option<Step> {
         .keys()
         .find(|id| !now.voters.contains(id) && !now.learners.contains(id));
     if let Some(newcomer) = newcomer {
-        return Some(Step::AddLearner(*newcomer));
+        return Some(MembershipStep::AddLearner(*newcomer));
     }
 
     let target = voters::choose(now);
     if !target.is_empty() && target != now.voters {
-        return Some(Step::SetVoters(target));
+        return Some(MembershipStep::SetVoters(target));
     }
 
     let mut removed = now.learners.clone();
@@ -81,7 +81,7 @@ fn next_step(now: &Situation) -> Option<Step> {
     if now.learners.contains(&now.me) && now.members.contains_key(&now.me) {
         removed.insert(now.me);
     }
-    (!removed.is_empty()).then_some(Step::Remove(removed))
+    (!removed.is_empty()).then_some(MembershipStep::Remove(removed))
 }
 
 /// Returns true if a learner has almost all entries of the leader.
@@ -195,7 +195,7 @@ impl Membership {
         }
     }
 
-    fn next_step(&mut self) -> Option<Step> {
+    fn next_step(&mut self) -> Option<MembershipStep> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         if !is_leader(&metrics) {
@@ -257,13 +257,18 @@ impl Membership {
         matches!(timeout(CHANGE_LIMIT, reached).await, Ok(Ok(_)))
     }
 
-    async fn take(&self, step: Step) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn take(
+        &self,
+        step: MembershipStep,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let change = match step {
-            Step::AddLearner(id) => ChangeMembers::AddNodes(BTreeMap::from([(id, EmptyNode {})])),
-            Step::SetVoters(voters) | Step::Finish(voters) => {
+            MembershipStep::AddLearner(id) => {
+                ChangeMembers::AddNodes(BTreeMap::from([(id, EmptyNode {})]))
+            }
+            MembershipStep::SetVoters(voters) | MembershipStep::Finish(voters) => {
                 ChangeMembers::ReplaceAllVoters(voters)
             }
-            Step::Remove(gone) => ChangeMembers::RemoveNodes(gone),
+            MembershipStep::Remove(gone) => ChangeMembers::RemoveNodes(gone),
         };
         self.raft.change_membership(change, true).await?;
         Ok(())

@@ -27,20 +27,20 @@ fn settle(mut now: Situation) -> (Ids, Ids) {
     for _ in 0..20 {
         match next_step(&now) {
             None => return (now.voters, now.learners),
-            Some(Step::Finish(_)) => now.changing = false,
-            Some(Step::AddLearner(id)) => {
+            Some(MembershipStep::Finish(_)) => now.changing = false,
+            Some(MembershipStep::AddLearner(id)) => {
                 now.learners.insert(id);
                 now.ready.insert(id);
                 now.live.insert(id);
             }
-            Some(Step::SetVoters(voters)) => {
+            Some(MembershipStep::SetVoters(voters)) => {
                 let all: Ids = now.voters.union(&now.learners).copied().collect();
                 now.learners = all.difference(&voters).copied().collect();
                 now.ready = now.learners.intersection(&now.live).copied().collect();
                 now.voters = voters;
                 now.changing = true;
             }
-            Some(Step::Remove(gone)) => {
+            Some(MembershipStep::Remove(gone)) => {
                 now.learners.retain(|id| !gone.contains(id));
                 now.ready.retain(|id| !gone.contains(id));
             }
@@ -97,7 +97,10 @@ fn nobody_votes_who_is_behind_or_away() {
     };
     // Two of the three voters are live. Node 2 does not answer, but keeps its vote because there are not enough other
     // candidates.
-    assert_eq!(next_step(&shrinking), Some(Step::SetVoters(ids([1, 2, 4]))));
+    assert_eq!(
+        next_step(&shrinking),
+        Some(MembershipStep::SetVoters(ids([1, 2, 4])))
+    );
     let hopeless = Situation {
         live: ids([1]),
         ..situation([1, 2, 3], [], [2, 3])
@@ -115,7 +118,10 @@ fn a_change_that_was_begun_is_ended_first() {
         changing: true,
         ..situation([1, 2, 3], [], [1])
     };
-    assert_eq!(next_step(&changing), Some(Step::Finish(ids([1, 2, 3]))));
+    assert_eq!(
+        next_step(&changing),
+        Some(MembershipStep::Finish(ids([1, 2, 3])))
+    );
 }
 
 #[test]
@@ -124,9 +130,9 @@ fn a_node_that_was_removed_is_told_before_it_is_left_alone() {
         parting: ids([3]),
         ..situation([1], [2, 3, 4], [1, 2])
     };
-    assert_eq!(next_step(&parting), Some(Step::Remove(ids([4]))));
+    assert_eq!(next_step(&parting), Some(MembershipStep::Remove(ids([4]))));
     let removed = situation([1], [2, 3], [1, 2]);
-    assert_eq!(next_step(&removed), Some(Step::Remove(ids([3]))));
+    assert_eq!(next_step(&removed), Some(MembershipStep::Remove(ids([3]))));
 }
 
 #[test]
@@ -139,10 +145,10 @@ fn an_ephemeral_leader_passes_on_its_vote_and_steps_down() {
     assert_eq!(step(situation([2], [], [1, 2])), None);
     assert_eq!(
         step(situation([1], [2], [1, 2])),
-        Some(Step::SetVoters(ids([2])))
+        Some(MembershipStep::SetVoters(ids([2])))
     );
     assert_eq!(
         step(situation([2], [1], [1, 2])),
-        Some(Step::Remove(ids([1])))
+        Some(MembershipStep::Remove(ids([1])))
     );
 }

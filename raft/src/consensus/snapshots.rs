@@ -40,7 +40,7 @@ pub enum SnapshotError {
     },
     /// The file differs from what was written.
     #[error(
-        "the snapshot {path} is damaged ({what}): remove the node from the cluster, empty its data folder, and \
+        "the snapshot {path} is damaged ({what}): remove the node from the cluster, empty its data directory, and \
          join again"
     )]
     Damaged {

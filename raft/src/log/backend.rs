@@ -76,15 +76,17 @@ pub enum LogError {
     /// There is no log where one is expected.
     #[error(
         "there is no log in {0}, although this node has been a member. If other nodes still form a cluster, remove \
-         this node from it, empty its data folder, and join again. If all nodes have lost their logs, keep the \
-         folder and restore a backup into it (`fpagent restore`): this keeps the VMs' disks"
+         this node from it, empty its data directory, and join again. If all nodes have lost their logs, keep the \
+         directory and restore a backup into it (`fpagent restore`): this keeps the VMs' disks"
     )]
     Missing(PathBuf),
     /// There is a log where none is expected.
-    #[error("{0} already contains a log, although this node is new: empty its data folder first")]
+    #[error(
+        "{0} already contains a log, although this node is new: empty its data directory first"
+    )]
     Exists(PathBuf),
     /// Another process has the log open.
-    #[error("the log in {path} is in use: is another agent running on the same data folder?")]
+    #[error("the log in {path} is in use: is another agent running on the same data directory?")]
     Locked {
         path: PathBuf,
         /// Error of the storage engine.
@@ -94,7 +96,7 @@ pub enum LogError {
     /// The log cannot be opened.
     #[error(
         "the log in {path} cannot be opened. If the disk works, fix the reported cause. Otherwise remove the node from \
-         the cluster, empty its data folder, and join again"
+         the cluster, empty its data directory, and join again"
     )]
     Open {
         path: PathBuf,
@@ -105,11 +107,11 @@ pub enum LogError {
     /// A record is missing or differs from what was written.
     #[error(
         "the log of this node is damaged: {0}. The node must not vote again. If other nodes still form a cluster, \
-         remove this node from it, empty its data folder, and join again. If all nodes have lost their logs, keep \
-         the folder and restore a backup into it (`fpagent restore`): this keeps the VMs' disks"
+         remove this node from it, empty its data directory, and join again. If all nodes have lost their logs, keep \
+         the directory and restore a backup into it (`fpagent restore`): this keeps the VMs' disks"
     )]
     Damaged(String),
-    #[error("the log belongs to {found}, not to {expected}: this is another node's data folder")]
+    #[error("the log belongs to {found}, not to {expected}: this is another node's data directory")]
     Foreign {
         /// Owner of the log that was found.
         found: String,

@@ -206,6 +206,7 @@ impl World {
             ReportVms {
                 node,
                 reports: vec![VmReport {
+                    failure: None,
                     vm,
                     boot: 1,
                     phase: Phase::Running,

@@ -174,7 +174,7 @@ def use_own_images(cluster, folder):
 @pytest.mark.parametrize("text, words", [
     ("FROM docker-archive:/etc/passwd", "push it to a registry"),
     ("FROM small\nADD git://127.0.0.1/a.git /a", "RUN git clone"),
-    ("FROM small\nCOPY link /a", "leads out of the folder"),
+    ("FROM small\nCOPY link /a", "leads out of the directory"),
 ])
 def test_a_node_builds_nothing_from_its_own_files(tmp_path, text, words):
     (tmp_path / "link").symlink_to("/etc/passwd")

@@ -178,7 +178,7 @@ def test_all_files_of_inspect_evals_are_found() -> None:
 
 
 @pytest.mark.parametrize("scenario", [
-    Scenario(mounts("../pipe"), {"../pipe": "|"}, error="work/pipe: only files and folders"),
+    Scenario(mounts("../pipe"), {"../pipe": "|"}, error="work/pipe: only files and directories"),
     Scenario(mounts("./loop"), {"loop": "-> loop"}, error="(?i)app/loop: too many levels"),
     Scenario(app("build: ../beside"), error="beside/Dockerfile"),
 ])

@@ -48,7 +48,7 @@ def test_a_create_waits_for_room():
 
 
 def test_the_client_is_told_before_its_time_out():
-    with cordoned("node1", "node2"), pytest.raises(RateLimitException, match="no room for 4. s.*try again later"):
+    with cordoned("node1", "node2"), pytest.raises(RateLimitException, match="no capacity for 4. s.*try again later"):
         Sandbox.create()
 
 

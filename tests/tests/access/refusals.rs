@@ -353,7 +353,7 @@ fn a_full_disk_refuses_new_work_and_keeps_vms_running() -> anyhow::Result<()> {
     fs::write(&filler, vec![1; usize::try_from(free - (4 << 20))?])?;
 
     node.fp(&["vm", "create", "w", "--image", "tiny"])?
-        .refused(&["disk", "free room"])?;
+        .refused(&["disk", "free space"])?;
     node.fp(&["fork", "v"])?.refused(&["disk"])?;
     node.fp(&["snapshot", "create", "v"])?.refused(&["disk"])?;
     let status = node.json(&["status"])?;

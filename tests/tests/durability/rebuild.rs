@@ -138,7 +138,7 @@ fn a_restore_says_what_to_choose_and_what_is_wrong() -> anyhow::Result<()> {
     );
 
     let key = fs::read(bucket.key_file())?;
-    fs::write(bucket.key_file(), &*bucket::Key::generate()?.to_text())?;
+    fs::write(bucket.key_file(), &*store::Key::generate()?.to_text())?;
     restore(&bucket, &cluster, &["--yes"])?.refused(&["the key is not the one"])?;
     fs::write(bucket.key_file(), key)?;
 

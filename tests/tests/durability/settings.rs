@@ -72,7 +72,7 @@ fn a_store_is_set_changed_moved_and_unset() -> anyhow::Result<()> {
     let moved = bucket.path().with_file_name("moved");
     let answer = set_folder(&cluster, &moved, &key)?;
     assert!(
-        answer.err.contains("keep a copy") && answer.err.contains("create the folder"),
+        answer.err.contains("keep a copy") && answer.err.contains("create the directory"),
         "{answer:?}"
     );
     assert_eq!(fs::metadata(&key)?.permissions().mode() & 0o777, 0o600);

@@ -65,7 +65,7 @@ fn requests_wait_for_room_only_if_they_ask_and_can_ever_fit() -> anyhow::Result<
         .success()?;
     node.fp(&["fork", "parent"])?.refused(&["cordoned"])?;
     node.fp(&["fork", "parent", "--queue", "1s"])?
-        .refused(&["no room for", "cordoned"])?;
+        .refused(&["no capacity for", "cordoned"])?;
     node.fp(&["fork", "parent", "--where", "gpu=yes", "--queue", "50m"])?
         .refused(&["cannot place", "gpu"])?;
 

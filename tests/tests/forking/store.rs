@@ -239,7 +239,7 @@ fn a_host_with_too_little_memory_or_disk_refuses_new_work() -> anyhow::Result<()
     start(&mut cluster)?;
     cluster.wait_vm(1, "a", "running")?;
     let node = cluster.node(1);
-    node.fp(&["fork", "a"])?.refused(&["disk", "free room"])?;
+    node.fp(&["fork", "a"])?.refused(&["disk", "free space"])?;
     assert_eq!(cluster.vm(1, "a")?["state"], "running");
     Ok(())
 }

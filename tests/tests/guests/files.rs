@@ -176,10 +176,10 @@ fn a_tree_is_copied_in_and_out_through_different_nodes() -> anyhow::Result<()> {
 fn refusals(cluster: &Cluster, here: &str) -> anyhow::Result<()> {
     let (one, three) = (cluster.node(1), cluster.node(3));
     one.fp(&["cp", "v:/no/such", here])?
-        .refused(&["\"v\"", "/no/such: there is no such file or folder"])?;
+        .refused(&["\"v\"", "/no/such: there is no such file or directory"])?;
     three
         .fp(&["cp", "/etc/hosts", "v:/no/such/x"])?
-        .refused(&["/no/such: there is no such file or folder"])?;
+        .refused(&["/no/such: there is no such file or directory"])?;
     three.fp(&["cp", here, "v:/"])?.refused(&[here])?;
     one.fp(&["cp", "none:/etc/hosts", here])?
         .refused(&["none"])?;

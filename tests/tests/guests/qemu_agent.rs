@@ -175,7 +175,7 @@ fn programs_files_and_clock_work_with_qemus_agent() -> anyhow::Result<()> {
         (["cp", "v:/root", &text(&back)?], "one at a time"),
         (["cp", &text(folder.path())?, "v:/root/"], "one at a time"),
         (["cp", "v:/none", &text(&back)?], "No such file"),
-        (["cp", &text(&here)?, "v:/none/"], "no such folder"),
+        (["cp", &text(&here)?, "v:/none/"], "no such directory"),
         (["cp", &text(&here)?, "v:/none/x"], "No such file"),
     ] {
         let refused = cluster.node(1).fp(&copy)?;

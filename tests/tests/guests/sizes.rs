@@ -112,7 +112,7 @@ fn check_cpu_limit(cluster: &Cluster, vm: &str, quota: &str) -> anyhow::Result<(
     let is_enforced = !is_kvm || quota == "max" || limit.starts_with(quota);
     let warns = shown["warnings"]
         .to_string()
-        .contains("processors is not enforced");
+        .contains("CPUs is not enforced");
     eprintln!("{vm}: KVM {is_kvm}, cpu.max {limit:?}");
     assert_ne!(is_enforced, warns, "{shown}");
     Ok(())
@@ -339,11 +339,7 @@ fn a_kernel_that_cannot_grow_says_why() -> anyhow::Result<()> {
         "vm resize v --memory 1G",
         "CONFIG_ACPI_HOTPLUG_MEMORY",
     )?;
-    refused(
-        &cluster,
-        "vm resize v --cpus 2",
-        "does not know processor 1",
-    )?;
+    refused(&cluster, "vm resize v --cpus 2", "does not know CPU 1")?;
 
     let after = cluster.vm(1, "v")?;
     assert_eq!(after["memoryBytes"], before["memoryBytes"]);

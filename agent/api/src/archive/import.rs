@@ -170,7 +170,7 @@ impl SnapshotImporter {
         if !records.is_interrupted
             && let Err(error) = blocking(move || staging.remove()).await
         {
-            tracing::warn!(%error, "cannot delete the folder of an import");
+            tracing::warn!(%error, "cannot delete the directory of an import");
         }
         drop(pin);
         self.storage.left_over.notify_one();

@@ -108,7 +108,7 @@ pub(super) fn problems(
     }
     if let Err(ApiError::DiskFull(problem)) = has_room(host) {
         problems.push(format!(
-            "{problem}: new work is refused; free room on the disk"
+            "{problem}: new work is refused; free space on the disk"
         ));
     }
     problems.extend(full_disks(cluster, host, &state));
@@ -193,7 +193,7 @@ fn full_disks(cluster: &ClusterAccess, host: &Host, state: &State) -> Vec<String
         };
 
         problems.push(format!(
-            "the disk of node {} is full: {effect}; free room on it, see `fpagent df`",
+            "the disk of node {} is full: {effect}; free space on it, see `fpagent df`",
             state.node_name(node)
         ));
     }

@@ -59,7 +59,7 @@ fn limits(node: &Node) -> Verdict {
                 .filter(|name| !controllers.contains(name))
                 .collect();
             if missing.is_empty() {
-                Verdict::ok("limits of processor time, memory and threads are enforced")
+                Verdict::ok("limits of CPU time, memory and threads are enforced")
             } else {
                 Verdict::warning(
                     format!(

@@ -92,7 +92,7 @@ fn strangers(node: &Node) -> Verdict {
                 "the cluster does not know these VMs: {}",
                 unknown.join(", ")
             ),
-            "the agent leaves them unchanged. Restore a newer backup, or end their processes and delete their folders \
+            "the agent leaves them unchanged. Restore a newer backup, or end their processes and delete their directories \
              in DATA/vms",
         )
     }
@@ -134,7 +134,7 @@ fn outdated(node: &Node) -> usize {
 
 fn kvm(node: &Node) -> Verdict {
     match &node.host.fitness.now().kvm {
-        Ok(()) => Verdict::ok("a process with a VM's user and groups can run a processor with KVM"),
+        Ok(()) => Verdict::ok("a process with a VM's user and groups can run a CPU with KVM"),
         Err(problem) => Verdict::warning(
             format!("guests run in software emulation, which is no security boundary: {problem}"),
             problem.advice(),
@@ -228,7 +228,7 @@ fn disk(node: &Node) -> Verdict {
                 "only {} MiB free in the data directory: new work is refused",
                 free >> 20
             ),
-            "free room on its file system",
+            "free space on its file system",
         ),
         Err(error) => Verdict::failed(error.to_string(), "check the data directory's file system"),
     }

@@ -27,7 +27,7 @@ fn sizing(node: &Node) -> Vec<String> {
         .map_or_else(|_| qemu::host::memory_bytes(), |budget| budget.total);
     let margin = sizing.paging_margin(total.saturating_sub(node.host.reserves.memory));
     let host = format!(
-        "processors {}, memory {} MiB, paging margin {} MiB",
+        "CPUs {}, memory {} MiB, paging margin {} MiB",
         sizing.processors,
         total >> 20,
         margin >> 20
@@ -43,7 +43,7 @@ fn sizing(node: &Node) -> Vec<String> {
 fn numa(node: &Node) -> Verdict {
     let counts = node.host.engine.numa.counts();
     let found = if counts.is_empty() {
-        "VMs run on any processor".to_owned()
+        "VMs run on any CPU".to_owned()
     } else {
         let counts: Vec<String> = counts.iter().map(usize::to_string).collect();
         format!(

@@ -20,7 +20,7 @@ pub async fn check(node: &Node) -> Vec<HostCheck> {
             .await
             .unwrap_or_else(unreadable),
         None if SharedFolder::known_ids(&state).next().is_some() => Verdict::warning(
-            "this node has no shared folder, so its guests reach shared volumes only through other nodes",
+            "this node has no shared directory, so its guests reach shared volumes only through other nodes",
             "mount it, and start the agent with --volumes",
         ),
         None => return checks,
@@ -31,7 +31,7 @@ pub async fn check(node: &Node) -> Vec<HostCheck> {
 
 fn unreadable(error: io::Error) -> Verdict {
     Verdict::failed(
-        format!("the folder cannot be read: {error}"),
+        format!("the directory cannot be read: {error}"),
         "check its file system",
     )
 }
@@ -58,7 +58,7 @@ async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result
     let hint = "mount the same file system there on all hosts, writable for root";
     let Some(id) = folder.id().await? else {
         let found = format!(
-            "{mount} lacks this cluster's folder: it is not mounted, or not the one that has the volumes"
+            "{mount} lacks this cluster's directory: it is not mounted, or not the one that has the volumes"
         );
         return Ok(Verdict::failed(found, hint));
     };
@@ -67,7 +67,8 @@ async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result
         return Ok(failed);
     }
     if SharedFolder::known_ids(state).any(|known| known != id) {
-        let found = format!("other nodes or volumes have a different shared folder than {mount}");
+        let found =
+            format!("other nodes or volumes have a different shared directory than {mount}");
         return Ok(Verdict::failed(found, hint));
     }
     if state
@@ -108,7 +109,7 @@ async fn compare(
         );
         return Ok(Verdict::failed(
             found,
-            "put their folders back, or delete them with `fpagent volume rm`",
+            "put their directories back, or delete them with `fpagent volume rm`",
         ));
     }
     if !strangers.is_empty() {
@@ -117,7 +118,7 @@ async fn compare(
             "the cluster does not expect these volumes in {root}: {}",
             ids.join(", ")
         );
-        let hint = "the agent leaves them unchanged. Copy what you need from ID/files, and delete their folders";
+        let hint = "the agent leaves them unchanged. Copy what you need from ID/files, and delete their directories";
         return Ok(Verdict::warning(found, hint));
     }
     Ok(Verdict::ok(format!("{root} has the expected volumes")))

@@ -118,7 +118,7 @@ impl ApiError {
             Self::DiskFull(_) => Answer::new(
                 ResourceExhausted,
                 Reason::DiskFull,
-                "free room on the node's disk with `fpagent prune`, or delete what `fpagent df --verbose` lists",
+                "free space on the node's disk with `fpagent prune`, or delete what `fpagent df --verbose` lists",
             ),
             Self::NoMemory(_) => Answer::new(
                 ResourceExhausted,
@@ -195,7 +195,7 @@ impl ApiError {
             Self::VolumeDiskFull(_) => Answer::new(
                 OutOfRange,
                 Reason::DiskFull,
-                "free room on that disk; `fpagent df` shows what takes it. A higher limit of the volume does not help",
+                "free space on that disk; `fpagent df` shows what takes it. A higher limit of the volume does not help",
             ),
             Self::Path(error) => {
                 let (code, reason) = error.class();
@@ -404,7 +404,7 @@ fn for_rejection(rejection: &Rejection) -> Answer {
         Rejection::NoCapacity { .. } => Answer::new(
             ResourceExhausted,
             Reason::NoCapacity,
-            "request less, use --spread or other nodes, free room on these (minus --reserve-memory and \
+            "request less, use --spread or other nodes, free space on these (minus --reserve-memory and \
              --reserve-disk), or add a node; see `fpagent node ls -o wide`",
         ),
         Rejection::TooFewNodes { .. } => Answer::new(

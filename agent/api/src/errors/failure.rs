@@ -1,7 +1,7 @@
-//! Turns the stored failure of an operation or a child into an error of the API.
+//! Turns the stored failure of an operation, a child or a VM into an error of the API.
 
-use domain::{BOOT_DISK_OFFER, FailureCause};
-use proto::{Cause, v1::Reason};
+use domain::{Accelerator, FailureCause, Vm};
+use proto::{Cause, v1::Reason, wording};
 
 use super::ApiError;
 
@@ -16,7 +16,37 @@ pub(crate) fn error(text: &str, cause: Option<FailureCause>) -> ApiError {
             hint: "`fpagent node ls` shows what each node has",
         },
         FailureCause::GuestIncompatible => ApiError::GuestIncompatible(text.to_owned()),
+        FailureCause::BootTimeout => ApiError::BootTimeout(text.to_owned()),
         FailureCause::Other => ApiError::WorkFailed(text.to_owned()),
+    }
+}
+
+/// Returns the error of a call that has waited for a VM, which has failed.
+pub(crate) fn of_vm(vm: &Vm) -> ApiError {
+    let problem = format!("VM {:?} failed: {}", vm.name, vm.reason);
+    let cause = vm
+        .failure
+        .unwrap_or_else(|| match marked_cause(&vm.reason) {
+            FailureCause::Other if wording::names_full_disk(&vm.reason) => FailureCause::NoDisk,
+            marked => marked,
+        });
+
+    match cause {
+        FailureCause::BootTimeout => ApiError::BootTimeout(problem),
+        FailureCause::NoMemory => ApiError::NoMemory(problem),
+        FailureCause::NoDisk => ApiError::DiskFull(problem),
+        FailureCause::HostIncompatible if vm.spec.accelerator == Accelerator::Kvm => {
+            ApiError::HostIncompatible {
+                problem,
+                hint: "use a node that has what the VM needs (`fpagent node ls`), or --accel auto or tcg if it lacks KVM",
+            }
+        }
+        FailureCause::HostIncompatible | FailureCause::GuestIncompatible | FailureCause::Other => {
+            ApiError::VmFailed {
+                vm: vm.name.clone(),
+                problem,
+            }
+        }
     }
 }
 
@@ -30,6 +60,7 @@ pub(crate) fn reason(text: &str, cause: Option<FailureCause>) -> Reason {
         FailureCause::NoMemory => Reason::NoCapacity,
         FailureCause::HostIncompatible => Reason::HostUnfit,
         FailureCause::GuestIncompatible => Reason::GuestUnfit,
+        FailureCause::BootTimeout => Reason::BootTimeout,
         FailureCause::Other => Reason::WorkFailed,
     }
 }
@@ -42,7 +73,8 @@ fn marked_cause(text: &str) -> FailureCause {
         Some(Cause::NoMemory) => FailureCause::NoMemory,
         Some(Cause::NoKvm) => FailureCause::HostIncompatible,
         Some(Cause::NotMounted) => FailureCause::GuestIncompatible,
-        _ if text.contains(BOOT_DISK_OFFER) => FailureCause::HostIncompatible,
+        Some(Cause::BootTimeout) => FailureCause::BootTimeout,
+        _ if wording::offers_disk_boot(text) => FailureCause::HostIncompatible,
         _ => FailureCause::Other,
     }
 }
@@ -56,5 +88,16 @@ mod tests {
         let text = "disk-full: No space left on device";
         assert_eq!(reason(text, None), Reason::DiskFull);
         assert_eq!(reason(text, Some(FailureCause::Other)), Reason::WorkFailed);
+    }
+
+    #[test]
+    fn a_vm_has_the_error_of_its_cause_whatever_its_reason_says() {
+        let (id, source) = (domain::VmId(1), domain::VmSource::Image);
+        let mut vm = Vm::new(id, "web".into(), "me", 1, Default::default(), source, 0);
+        vm.reason = "no-capacity: its guest printed this".into();
+        assert!(matches!(of_vm(&vm), ApiError::NoMemory(_)));
+
+        vm.failure = Some(FailureCause::BootTimeout);
+        assert!(matches!(of_vm(&vm), ApiError::BootTimeout(_)));
     }
 }

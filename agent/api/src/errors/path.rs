@@ -14,14 +14,14 @@ pub struct PathError {
 impl PathError {
     fn problem(&self) -> String {
         let text = match self.errno {
-            Errno::NOENT | Errno::STALE => "there is no such file or folder",
-            Errno::NOTDIR => "a part of the path is not a folder",
+            Errno::NOENT | Errno::STALE => "there is no such file or directory",
+            Errno::NOTDIR => "a part of the path is not a directory",
             Errno::EXIST => "it exists already",
-            Errno::ISDIR => "this is a folder",
+            Errno::ISDIR => "this is a directory",
             Errno::NXIO => "this is a device, a pipe or a socket",
-            Errno::NOTEMPTY => "the folder is not empty",
+            Errno::NOTEMPTY => "the directory is not empty",
             Errno::LOOP => "the path has too many links",
-            Errno::NAMETOOLONG => "a name or the path is too long, or the folders are too deep",
+            Errno::NAMETOOLONG => "a name or the path is too long, or the directories are too deep",
             Errno::NODATA => "the file became shorter while it was read",
             Errno::NOSPC | Errno::DQUOT | Errno::FBIG => "the volume is full",
             Errno::ROFS => "the volume is read-only",
@@ -49,9 +49,9 @@ impl PathError {
             Reason::DiskFull => "delete files, or raise the limit with `fpagent volume resize`",
             Reason::NameTaken => "replace it, or choose another name",
             Reason::NotAllowed if self.errno == Errno::ROFS => {
-                "its owner allows writing with `fpagent share volume --writable`, unless it is a read-only folder of a host"
+                "its owner allows writing with `fpagent share volume --writable`, unless it is a read-only directory of a host"
             }
-            Reason::NotAllowed | Reason::WorkFailed => "check the volume's folder on its host",
+            Reason::NotAllowed | Reason::WorkFailed => "check the volume's directory on its host",
             _ => "check the path, which begins at the volume's root",
         }
     }

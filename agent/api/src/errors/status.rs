@@ -3,6 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use client::failure::chain;
+use domain::{Problem, Rejection};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -29,6 +30,9 @@ impl From<ApiError> for Status {
         if let Some(operation) = operation {
             metadata.insert("operation".to_owned(), operation.to_string());
         }
+        if let Some(limit) = limit_of(&error) {
+            metadata.insert("limit".to_owned(), limit.to_owned());
+        }
 
         let message = chain(&error);
         let name = reason.as_str_name().trim_start_matches("REASON_");
@@ -42,6 +46,22 @@ impl From<ApiError> for Status {
             details.set_retry_info(Some(Duration::from_secs(1)));
         }
         Status::with_error_details(code, one_line(&message), details)
+    }
+}
+
+/// The limit that a refused request has met, for clients that advise in their own terms.
+fn limit_of(error: &ApiError) -> Option<&'static str> {
+    match error {
+        ApiError::Rejected(Rejection::NoCapacity { .. }) => Some(proto::LIMIT_OF_NODES),
+        ApiError::Rejected(Rejection::InvalidField {
+            problem:
+                Problem::BeyondMaxCpus { .. }
+                | Problem::BeyondMaxMemory { .. }
+                | Problem::FixedSize { .. }
+                | Problem::DevicesWithMaxima,
+            ..
+        }) => Some(proto::LIMIT_OF_MAXIMA),
+        _ => None,
     }
 }
 
@@ -62,7 +82,7 @@ fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use domain::{ObjectKind, Rejection};
+    use domain::ObjectKind;
 
     use super::*;
 

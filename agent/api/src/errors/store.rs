@@ -2,25 +2,25 @@
 
 use std::io;
 
-use bucket::BucketError;
 use domain::ClusterId;
+use store::BucketError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    #[error("the agent cannot open the folder {path}: {cause}")]
+    #[error("the agent cannot open the directory {path}: {cause}")]
     NoFolder { path: String, cause: io::Error },
     #[error("it does not see what another node has written there")]
     NotShared,
     #[error("node {node} cannot use the store: {problem}")]
     OnNode { node: String, problem: String },
     #[error(
-        "the folder {0} in the store may be in use by a restored copy of this cluster, or by its original"
+        "the directory {0} in the store may be in use by a restored copy of this cluster, or by its original"
     )]
     Occupied(ClusterId),
     #[error(
-        "the cluster has a store already, whose folder {0} is missing or incomplete at this location"
+        "the cluster has a store already, whose directory {0} is missing or incomplete at this location"
     )]
     NotCopied(ClusterId),
     #[error("the backup lacks the data that only these offline nodes have: {}", .0.join(", "))]
@@ -51,15 +51,15 @@ impl StoreError {
             Self::Bucket(_) => {
                 "check the location, --endpoint and --region, and the network of the nodes"
             }
-            Self::NoFolder { .. } => "create the folder, or mount it on each node",
+            Self::NoFolder { .. } => "create the directory, or mount it on each node",
             Self::NotShared | Self::OnNode { .. } => {
-                "each node must reach the same bucket, or mount the same folder"
+                "each node must reach the same bucket, or mount the same directory"
             }
             Self::Occupied(_) => {
-                "choose another location, or delete that folder if no cluster needs it"
+                "choose another location, or delete that directory if no cluster needs it"
             }
             Self::NotCopied(_) => {
-                "copy that folder there first, or start anew after `fpagent store unset`"
+                "copy that directory there first, or start anew after `fpagent store unset`"
             }
             Self::Offline(_) => "start their agents, then repeat the command",
             Self::Upkeep(_) => "see `fpagent status`, then repeat the command",

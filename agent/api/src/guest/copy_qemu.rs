@@ -204,9 +204,9 @@ async fn target(qemu: &Qemu, start: &CopyInStart) -> Result<String, GuestUnreach
                 .map_err(|_| GuestUnreachable::Unable("it accepts only paths in UTF-8"))?;
             Ok(format!("{}/{name}", path.trim_end_matches('/')))
         }
-        Ok(_) => Err(failed(format!("{path}: it is a folder"))),
+        Ok(_) => Err(failed(format!("{path}: it is a directory"))),
         Err((Some(NO), _)) if !path.ends_with('/') => Ok(path),
-        Err((Some(NO), _)) => Err(failed(format!("{path}: there is no such folder"))),
+        Err((Some(NO), _)) => Err(failed(format!("{path}: there is no such directory"))),
         Err((_, stderr)) => Err(failed(stderr)),
     }
 }
@@ -234,7 +234,7 @@ async fn stat(qemu: &Qemu, path: &str) -> Result<(Piece, u64), GuestUnreachable>
 
     if FileType::from_raw_mode(mode) != FileType::RegularFile {
         return Err(GuestUnreachable::Unable(
-            "it copies files one at a time, no folders or devices",
+            "it copies files one at a time, no directories or devices",
         ));
     }
     let piece = Piece {
@@ -288,7 +288,7 @@ impl Inputs {
         match check::piece(&piece).map_err(failed)? {
             PieceKind::File if piece.path.is_empty() => Ok(piece),
             _ => Err(GuestUnreachable::Unable(
-                "it copies files one at a time, no folders or devices",
+                "it copies files one at a time, no directories or devices",
             )),
         }
     }
@@ -309,7 +309,7 @@ impl Inputs {
         match self.next().await? {
             SenderMessage::End(_) => Ok(()),
             _ => Err(GuestUnreachable::Unable(
-                "it copies files one at a time, no folders or devices",
+                "it copies files one at a time, no directories or devices",
             )),
         }
     }

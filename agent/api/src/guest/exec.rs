@@ -119,11 +119,19 @@ impl First {
         }
     }
 
-    /// The guest's request and the time limit, for a program whose caller cannot continue it.
-    pub fn without_key(&self) -> Option<(request::What, u64)> {
+    /// The time limit of a program that starts. 0 means none.
+    pub fn limit_ms(&self) -> u64 {
+        match self {
+            Self::Start(start) => start.timeout_ms,
+            Self::Continue(_) => 0,
+        }
+    }
+
+    /// The guest's request, for a program whose caller cannot continue it.
+    pub fn without_key(&self) -> Option<request::What> {
         match self {
             Self::Start(start) if start.key.is_empty() => {
-                Some((request::What::Exec(exec(start.clone())), start.timeout_ms))
+                Some(request::What::Exec(exec(start.clone())))
             }
             _ => None,
         }

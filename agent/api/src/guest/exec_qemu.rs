@@ -87,7 +87,7 @@ async fn run(
     }
     if !start.cwd.is_empty() || !matches!(start.user.as_str(), "" | "root" | "0") {
         return Err(GuestUnreachable::Unable(
-            "it runs programs only as root and in its own folder",
+            "it runs programs only as root and in its own directory",
         ));
     }
 

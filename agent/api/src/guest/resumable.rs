@@ -1,5 +1,23 @@
 //! The host's end of [resumable streams](guest::channel::resumable). It is on the node that the client has called, and
 //! follows the VM to its next agent or node.
+//!
+//! ```text
+//! client ==== gRPC call ====> this node ~~~~~~~~~~~~ one stream ~~~~~~~~~~~~> guest
+//!                             Driver --- carrier 1 ---> node A's agent -----> |   until the VM moves
+//!                                    --- carrier 2 ---> node B's agent -----> |   until that agent restarts
+//!                                    --- carrier 3 ---> node B's next agent > |
+//! ```
+//!
+//! The two ends keep what they have sent until it is acknowledged. The nodes in between keep nothing, so a carrier can break
+//! anywhere without a lost or repeated byte, and the client notices only a delay.
+//!
+//! The hard case is a carrier that breaks before the guest has answered: the request may have run, or may never have
+//! arrived. The [`Ticket`] lets the guest decide. It continues a stream whose key it knows. It remembers the keys that it has given up
+//! for as long as the host repeats a request, and so can begin an unknown one, unless the [`Attempt`] says that the host has
+//! had an answer. So a request runs at most once.
+//!
+//! A stream ends with its guest's run. After an undo or a reboot, the guest does not have it, or has it at an earlier
+//! position. The driver therefore looks at the VM's boot and restarts before and after each new connection.
 
 use std::time::Duration;
 
@@ -9,7 +27,7 @@ use guest::channel::{
     link::Stream,
     message::Request,
     mux::{Broken, Side},
-    resumable::{Attempt, LATE_ATTEMPTS, Resumable, Ticket},
+    resumable::{Attempt, LATE_ATTEMPTS, RESUME_TIMEOUT, Resumable, Ticket},
 };
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
@@ -33,13 +51,17 @@ use proto::rpc::Answers;
 
 /// How long a new call waits for the VM's node.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stream waits for its next carrier. The guest waits as long for an agent.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a repeated request counts as [`Attempt::Early`]. The guest gives a stream up after 30 s without a carrier.
 const EARLY_ATTEMPTS: Duration = Duration::from_secs(25);
 /// How long the guest may take to learn that the stream has ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+const _: () = assert!(
+    EARLY_ATTEMPTS.as_secs() < LATE_ATTEMPTS.as_secs()
+        && LATE_ATTEMPTS.as_secs() <= RESUME_TIMEOUT.as_secs(),
+    "a request is repeated as an early one, then as a late one, and no longer than a guest waits"
+);
 
 /// Opens a stream to a guest on any node. Returns `None` if the guest or the cluster cannot resume streams, or if there
 /// is only one node, whose restart also ends the client's call.

@@ -66,7 +66,7 @@ impl Undoer {
 
         // The cluster answers a repeated reset with its first outcome, whatever the target.
         let target = if let Some(Ok(_)) = self.cluster.known_outcome(by, &key) {
-            SnapshotId(0)
+            None
         } else {
             let search = TargetSearch {
                 state: &state,
@@ -104,24 +104,29 @@ impl Undoer {
             warnings.extend(
                 ended.map(|step| format!("`{}` was still running, and is undone", step.command)),
             );
-            target.id
+            Some(target.id)
         };
 
         if !request.discard {
             undo.saved = Some(self.save(by, vm, target, save_key, deadline).await?);
         }
 
-        let reset = ResetVmRequest {
-            vm: vm.id.to_string(),
-            snapshot: target.to_string(),
-            paused: vm.power == Power::Paused,
-            ..Default::default()
+        let done = if let Some(target) = target {
+            let reset = ResetVmRequest {
+                vm: vm.id.to_string(),
+                snapshot: target.to_string(),
+                paused: vm.power == Power::Paused,
+                ..Default::default()
+            };
+            let terms = state.has_feature(RUNNING_STEPS).then_some(undo);
+            self.transitions
+                .reset_with_key(by, key, reset, terms, deadline)
+                .await?
+        } else {
+            self.transitions
+                .repeat_reset(by, key, vm.id, deadline)
+                .await?
         };
-        let terms = state.has_feature(RUNNING_STEPS).then_some(undo);
-        let done = self
-            .transitions
-            .reset_with_key(by, key, reset, terms, deadline)
-            .await?;
 
         warnings.extend(done.vm.iter().flat_map(|vm| vm.failed_steps.clone()));
         Ok(UndoResponse {
@@ -182,7 +187,7 @@ impl Undoer {
         &self,
         by: &Actor,
         vm: &Vm,
-        target: SnapshotId,
+        target: Option<SnapshotId>,
         key: RequestKey,
         deadline: Instant,
     ) -> Result<SnapshotId, ApiError> {
@@ -190,11 +195,11 @@ impl Undoer {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: vm.id.to_string(),
             expires_at: self.coordinator.expiry(),
-            target: self
-                .cluster
-                .state()
-                .has_feature(domain::features::YIELDING_CHECKPOINTS)
-                .then_some(target),
+            target: target.filter(|_| {
+                self.cluster
+                    .state()
+                    .has_feature(domain::features::YIELDING_CHECKPOINTS)
+            }),
         };
         Ok(self
             .coordinator

@@ -37,7 +37,7 @@ const DRAG_MOVES: u32 = 10;
 
 /// Events that the guest gets together, and the pause after them.
 #[derive(Debug, PartialEq, Eq)]
-struct Step {
+struct InputStep {
     events: Vec<InputEvent>,
     pause: Duration,
 }
@@ -89,7 +89,7 @@ pub(super) async fn send(
 async fn carry_out(
     screen: &Screen,
     found: &Found,
-    steps: &[Step],
+    steps: &[InputStep],
     deadline: Instant,
 ) -> Result<(), ApiError> {
     for (done, step) in steps.iter().enumerate() {
@@ -135,7 +135,7 @@ pub(super) fn describe(request: &SendInputRequest) -> String {
 }
 
 /// Checks all actions, and returns their steps. `size` is that of the picture to which points refer.
-fn plan(request: &SendInputRequest, size: Resolution) -> Result<Vec<Step>, ApiError> {
+fn plan(request: &SendInputRequest, size: Resolution) -> Result<Vec<InputStep>, ApiError> {
     if request.actions.len() > MAX_ACTIONS {
         return Err(invalid("actions", "must be at most 1,000"));
     }
@@ -158,7 +158,7 @@ struct Plan {
     size: Resolution,
     key_delay: Duration,
     text_bytes: usize,
-    steps: Vec<Step>,
+    steps: Vec<InputStep>,
 }
 
 impl Plan {
@@ -176,7 +176,7 @@ impl Plan {
             Action::KeyUp(names) => self.keys(combination("keyUp", names)?.releases()),
             Action::Text(text) => self.text(text)?,
 
-            Action::WaitMs(time) => self.steps.push(Step {
+            Action::WaitMs(time) => self.steps.push(InputStep {
                 events: Vec::new(),
                 pause: Duration::from_millis((*time).into()),
             }),
@@ -202,7 +202,7 @@ impl Plan {
     }
 
     fn keys(&mut self, events: impl Iterator<Item = InputEvent>) {
-        self.steps.push(Step {
+        self.steps.push(InputStep {
             events: events.collect(),
             pause: self.key_delay,
         });
@@ -256,7 +256,7 @@ impl Plan {
         self.move_to(scroll.at)?;
         for _ in 0..scroll.steps.unsigned_abs() {
             let strokes = [Stroke::Press, Stroke::Release];
-            self.steps.push(Step {
+            self.steps.push(InputStep {
                 events: strokes
                     .map(|stroke| InputEvent::Button(wheel, stroke))
                     .into(),
@@ -278,7 +278,7 @@ impl Plan {
     }
 
     fn pointer(&mut self, event: InputEvent) {
-        self.steps.push(Step {
+        self.steps.push(InputStep {
             events: vec![event],
             pause: POINTER_DELAY,
         });

@@ -7,7 +7,6 @@ mod sync;
 
 use std::time::Duration;
 
-use bucket::Credentials;
 use common::cluster::clock::timestamp;
 use domain::{Bucket, SecondCopies, SetSecondCopies, State, UnsetBucket};
 use futures::{StreamExt as _, stream};
@@ -19,6 +18,7 @@ use proto::{
         store_service_server::StoreService,
     },
 };
+use store::Credentials;
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -90,7 +90,7 @@ impl StoreService for StoreApi {
 
         // After a restore, the store belongs to the former cluster until the leader has adopted it.
         let mut checked = in_time(objects.check_owner()).await;
-        if checked == Err(bucket::BucketError::TakenOver) {
+        if checked == Err(store::BucketError::TakenOver) {
             let adopted = self.cluster.wait_for(deadline(&request), |state| {
                 let bucket = state.bucket.as_ref();
                 bucket
@@ -137,7 +137,7 @@ impl StoreService for StoreApi {
         let cluster = self.cluster.clone();
         let (progress, latest) = watch::channel(StoreCheck::default());
         Ok(self.stream_progress(latest, async move {
-            leader::bucket::check(&cluster, request, &progress)
+            leader::store::check(&cluster, request, &progress)
                 .await
                 .map_err(sync::upkeep_failed)?;
             let found = progress.borrow().clone();

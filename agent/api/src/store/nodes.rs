@@ -2,7 +2,6 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use bucket::{BucketError, Objects};
 use common::{blocking::blocking, cluster::vault::OpenVault};
 use domain::{BucketLocation, BucketSettings, NodeId};
 use futures::future::join_all;
@@ -15,6 +14,7 @@ use proto::{
     v1::StoreNode,
 };
 use storage::Storage;
+use store::{BucketError, Objects};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Status};
 

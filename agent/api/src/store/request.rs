@@ -1,8 +1,8 @@
 //! Checks a request to set the store, without contacting the store.
 
-use bucket::{BucketError, Credentials, Key, Secrets};
 use domain::{BucketLocation, BucketSettings, Millis, RequestKey};
 use proto::v1::{SetStoreRequest, StoreLocation, StoreSecrets};
+use store::{BucketError, Credentials, Key, Secrets};
 
 use crate::{
     call::request_key,
@@ -103,9 +103,9 @@ pub(super) fn location(message: StoreLocation) -> Result<BucketLocation, ApiErro
         endpoint: Some(endpoint).filter(|text| !text.is_empty()),
         region: Some(region).filter(|text| !text.is_empty()),
     };
-    bucket::check_location(&location).map_err(|error| invalid("location", &error.to_string()))?;
+    store::check_location(&location).map_err(|error| invalid("location", &error.to_string()))?;
     if is_folder(&location) && (location.endpoint.is_some() || location.region.is_some()) {
-        return Err(invalid("location", "a folder has no endpoint or region"));
+        return Err(invalid("location", "a directory has no endpoint or region"));
     }
     Ok(location)
 }
@@ -139,7 +139,7 @@ fn credentials(
 
     if is_folder(location) {
         if is_static || of_host {
-            return Err(invalid("secrets", "a folder takes no credentials"));
+            return Err(invalid("secrets", "a directory takes no credentials"));
         }
         return Ok(Credentials::None);
     }

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bucket::{BucketError, Objects};
-use common::bucket_contents::list_backups;
+use common::store_contents::list_backups;
 use domain::{Actor, Bucket, BucketSettings, RequestKey, SetBucket, UploadId, features::BUCKET};
 use raft::node::ProposeError;
+use store::{BucketError, Objects};
 use tokio::time::{Instant, timeout, timeout_at};
 use ulid::Ulid;
 

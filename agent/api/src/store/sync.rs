@@ -9,7 +9,7 @@ use std::{
 
 use client::failure::chain;
 use common::blocking::blocking;
-use control::leader::bucket::{UpkeepError, backup_now};
+use control::leader::store::{UpkeepError, backup_now};
 use domain::{BucketFile, Content, Holding, NodeId, State};
 use proto::v1::StoreSync;
 use tokio::{

@@ -59,7 +59,7 @@ impl Grant {
             .and_then(|volume| volume.node())
         {
             Some(node) => format!("the disk of node {}", state.node_name(node)),
-            None => "the file system of the shared folder".to_owned(),
+            None => "the file system of the shared directory".to_owned(),
         };
         let path = String::from_utf8_lossy(&place.path);
         ApiError::VolumeDiskFull(format!("{path}: {disk} is full"))

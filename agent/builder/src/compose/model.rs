@@ -89,7 +89,7 @@ impl Model {
             if !may_be_missing(path, folder, sources) {
                 return Err(Failure::refused(
                     format!("a service mounts {path:?}, which has not reached the VM"),
-                    "move it into the project's folder, or remove the mount",
+                    "move it into the project's directory, or remove the mount",
                 ));
             }
             eprintln!("warning: the mount of {path:?} is empty");

@@ -116,7 +116,7 @@ fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
     let metadata = fs::metadata(path).map_err(|error| unreadable(kind, path, &error))?;
     let what = match metadata.file_type() {
         kind if kind.is_file() => None,
-        kind if kind.is_dir() => Some("a folder"),
+        kind if kind.is_dir() => Some("a directory"),
         kind if kind.is_block_device() => Some("a block device"),
         _ => Some("something else"),
     };

@@ -48,7 +48,7 @@ async fn paths_without_a_regular_file_are_refused() {
             folder.path().join("missing"),
             "cannot be read: No such file",
         ),
-        (folder.path().to_owned(), "is no file but a folder"),
+        (folder.path().to_owned(), "is no file but a directory"),
         (PathBuf::from("/dev/null"), "is no file but something else"),
         (empty, "is empty"),
     ];

@@ -16,10 +16,10 @@ pub struct Change {
     pub(super) request_id: Option<String>,
 }
 
-/// The option of commands that need room in the cluster.
+/// The option of commands that need capacity in the cluster.
 #[derive(Debug, Clone, Args)]
 pub struct Queue {
-    /// Wait this long for room if the cluster is full, such as `5m`, but less than an hour. The time is added to
+    /// Wait this long for capacity if the cluster is full, such as `5m`, but less than an hour. The time is added to
     /// --timeout [default: refuse at once].
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     queue: Option<Duration>,

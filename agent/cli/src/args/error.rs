@@ -37,7 +37,7 @@ pub enum ValueError {
     Mount,
     #[error("must be a path in the guest and a volume, like /data=work or /data=work:ro")]
     VolumeMount,
-    #[error("{0:?} is a folder, not the name of a volume: see `fpagent volume --help`")]
+    #[error("{0:?} is a directory, not the name of a volume: see `fpagent volume --help`")]
     FolderAsVolume(String),
     #[error("must begin with /")]
     RelativePath,

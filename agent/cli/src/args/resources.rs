@@ -42,16 +42,6 @@ pub struct ResizeArgs {
     change: Change,
 }
 
-impl ResizeArgs {
-    /// True if only the size of the disk changes.
-    pub fn is_disk_only(&self) -> bool {
-        self.size.cpus.is_none()
-            && self.size.memory.is_none()
-            && !self.maxima.is_stated()
-            && !self.rates.is_stated()
-    }
-}
-
 impl From<ResizeArgs> for ResizeVmRequest {
     fn from(args: ResizeArgs) -> Self {
         Self {
@@ -81,13 +71,6 @@ pub struct SizeArgs {
     pub disk: Option<u64>,
 }
 
-impl SizeArgs {
-    /// True if the command line has one of these options.
-    pub fn is_stated(&self) -> bool {
-        self.cpus.is_some() || self.memory.is_some() || self.disk.is_some()
-    }
-}
-
 /// The largest size that a VM and its forks can take without a boot.
 #[derive(Debug, Args)]
 pub struct MaximaArgs {
@@ -97,13 +80,6 @@ pub struct MaximaArgs {
     /// Most memory that the VM and its forks can get without a boot, such as 8G.
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     pub max_memory: Option<u64>,
-}
-
-impl MaximaArgs {
-    /// True if the command line has one of these options.
-    pub fn is_stated(&self) -> bool {
-        self.max_cpus.is_some() || self.max_memory.is_some()
-    }
 }
 
 /// Rate limits. As in the API, 0 removes a limit.

@@ -146,13 +146,6 @@ pub struct ForkVolumeArgs {
     pub no_volumes: bool,
 }
 
-impl ForkVolumeArgs {
-    /// True if the command line has one of these options.
-    pub fn is_stated(&self) -> bool {
-        self.no_volumes || !self.mounts.is_empty()
-    }
-}
-
 /// The form of a value of `--volume`.
 pub(super) const MOUNT: &str = "PATH=VOLUME[:ro]";
 

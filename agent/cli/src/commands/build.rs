@@ -19,7 +19,6 @@ use serde_json::json;
 
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
-    compatibility::{require_isolation, require_screens, require_volumes_and_sizes},
     context::Context,
     signals::interruptible,
     text,
@@ -30,7 +29,6 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
-    let has_maxima = args.max_cpus.is_some() || args.max_memory.is_some();
     let inputs = if args.compose.is_empty() {
         Inputs::Dockerfile(read_inputs(&args)?.into())
     } else {
@@ -48,16 +46,6 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
         }
         Inputs::Compose(read_compose(&args, project, files)?.into())
     };
-    if has_maxima {
-        require_volumes_and_sizes(context).await?;
-    }
-    if args.nested {
-        require_isolation(context).await?;
-    }
-    if args.screen.is_some() {
-        require_screens(context).await?;
-    }
-
     let lease_reach = context.reach()?;
     let reach = context.reach_for(CALL_TIMEOUT)?;
     let lease = Lease::take(&lease_reach, LEASE).await?;

@@ -31,7 +31,6 @@ use tonic::{Code, Request, Status, Streaming};
 use super::service::Service;
 use crate::{
     args::work::{CopySide, CpArgs, Remote, name_at},
-    compatibility::require_copy_owners,
     context::Context,
     terminal,
     views::copy::{CopyView, show_files},
@@ -55,7 +54,7 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
     let source = CopySide::of(&args.source);
     let destination = CopySide::of(&args.destination);
     if args.chown.is_some() {
-        check_can_chown(context, &destination).await?;
+        check_can_chown(&destination)?;
     }
     let progress = Progress::flow(format!(
         "{} to {}",
@@ -197,7 +196,7 @@ impl Transfer<'_> {
     }
 }
 
-async fn check_can_chown(context: &Context, destination: &CopySide) -> Result<(), Failure> {
+fn check_can_chown(destination: &CopySide) -> Result<(), Failure> {
     let CopySide::In {
         remote: Remote::Volume(_),
         ..
@@ -208,7 +207,7 @@ async fn check_can_chown(context: &Context, destination: &CopySide) -> Result<()
             "leave it out, and run `chown` after the copy",
         ));
     };
-    require_copy_owners(context).await
+    Ok(())
 }
 
 /// Checks the local file first, before an agent is called.

@@ -18,9 +18,7 @@ use proto::v1::{DiffRequest, ExecEnd, ExecStart, exec_end};
 use self::standard::{Standard, size};
 use super::history::print_diff;
 use super::{detached, service::Service};
-use crate::{
-    args::history::InForkArgs, compatibility::require_checkpoints, signals::interruptible,
-};
+use crate::{args::history::InForkArgs, signals::interruptible};
 use crate::{args::work::ExecArgs, context::Context, talk::Talk, terminal::Raw};
 
 pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
@@ -28,7 +26,6 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
         return run_in_vm(context, args).await;
     }
 
-    require_checkpoints(context).await?;
     let reach = context.reach_for(CALL_TIMEOUT)?;
     throwaway::with_lease(&reach, async |lease| {
         let request = throwaway::request(

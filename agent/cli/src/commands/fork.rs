@@ -7,7 +7,6 @@ use tokio::signal::ctrl_c;
 
 use crate::{
     args::{fork::ForkArgs, layer::stacked},
-    compatibility::{require_checkpoints, require_volumes_and_sizes},
     context::Context,
     secrets,
     views::fork::{ChildView, ForkView},
@@ -21,13 +20,6 @@ const NO_AGENT: &str = "no guest agent has answered, so forks may keep their par
 const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure> {
-    if args.volumes.is_stated() || args.size.is_stated() || args.rates.is_stated() {
-        require_volumes_and_sizes(context).await?;
-    }
-    if args.checkpoints.policy().is_some() {
-        require_checkpoints(context).await?;
-    }
-
     // Read secrets before the progress line starts, because a user may type them into a pipe.
     let request = read_request(args)?;
 

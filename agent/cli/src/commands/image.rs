@@ -21,7 +21,6 @@ use crate::{
         screen::HardwareArg,
         vm::CreateArgs,
     },
-    compatibility::require_screens,
     context::Context,
     signals::interruptible,
     views::image::ImageView,
@@ -191,7 +190,6 @@ async fn for_cd(context: &Context, args: &CreateArgs, path: &Path) -> Result<Str
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
     let mut default_agent = GuestAgent::Forkypig;
     if args.cdrom.is_some() || !args.hardware.is_empty() {
-        require_screens(context).await?;
         default_agent = GuestAgent::None;
     }
 

@@ -353,7 +353,7 @@ fn drained_as(context: &Context, node: NodeView) -> Result<(), Failure> {
                     node.name,
                     names.join(", ")
                 ),
-                "make room for them, or move or delete them, and drain it again",
+                "free capacity for them, or move or delete them, and drain it again",
             ))
         }
         Some(drain) if !drain.copy_problem.is_empty() => Err(Failure::refused(

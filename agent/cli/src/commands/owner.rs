@@ -10,7 +10,6 @@ use proto::v1::{
 
 use crate::{
     args::owner::{GrantArgs, QuotaCommand, ShareArgs, Shared},
-    compatibility::require_volumes_and_sizes,
     context::Context,
     views::{
         owner::{QuotaView, sharing_text},
@@ -82,11 +81,6 @@ pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<()
     match command {
         QuotaCommand::Set(args) => {
             let amounts = args.amounts;
-            if amounts.volumes.is_some() || amounts.volume_space.is_some() || args.rates.is_stated()
-            {
-                require_volumes_and_sizes(context).await?;
-            }
-
             let request = SetQuotaRequest {
                 owner: args.owner,
                 quota: Some(Quota {

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use bucket::{Credentials, Key};
 use client::{
     ask, change,
     failure::{Failure, FailureKind, reason_of},
@@ -15,6 +14,7 @@ use proto::v1::{
     SetStoreRequest, Store, StoreCheck, StoreLocation, StoreSecrets, SyncStoreRequest,
     UnsetStoreRequest,
 };
+use store::{Credentials, Key};
 use tokio::time::timeout;
 use tonic::Streaming;
 
@@ -23,9 +23,9 @@ use crate::{
         Change,
         store::{CopyScope, SetStoreArgs, StoreCommand},
     },
-    bucket_access,
     context::Context,
     output::printable,
+    store_access,
     views::store::{StoreView, check_lines},
 };
 
@@ -60,8 +60,8 @@ fn print(context: &Context, store: Store) -> Result<(), Failure> {
 }
 
 async fn set(context: &Context, args: SetStoreArgs) -> Result<(), Failure> {
-    let location = bucket_access::location(&args.bucket)?;
-    let credentials = bucket_access::credentials(&args.bucket)?;
+    let location = store_access::location(&args.bucket)?;
+    let credentials = store_access::credentials(&args.bucket)?;
     let reach = context.reach()?;
     let key = read_or_create_key(&reach, &args.bucket.key_file).await?;
 
@@ -93,7 +93,7 @@ async fn set(context: &Context, args: SetStoreArgs) -> Result<(), Failure> {
 /// A new key is on disk before the cluster gets it, so nothing is ever encrypted with a key that nobody has.
 async fn read_or_create_key(reach: &Reach, file: &Path) -> Result<Key, Failure> {
     if file.exists() {
-        return bucket_access::read_key(file);
+        return store_access::read_key(file);
     }
 
     let store = get(reach).await?;
@@ -107,7 +107,7 @@ async fn read_or_create_key(reach: &Reach, file: &Path) -> Result<Key, Failure> 
         ));
     }
 
-    let key = bucket_access::create_key(file)?;
+    let key = store_access::create_key(file)?;
     eprintln!(
         "created the key {}: keep a copy outside the cluster, because nothing can be restored without it",
         file.display()

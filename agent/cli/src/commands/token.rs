@@ -2,9 +2,7 @@
 
 use proto::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest};
 
-use crate::{
-    args::cluster::TokenCommand, compatibility::require_ephemeral_nodes, context::Context,
-};
+use crate::{args::cluster::TokenCommand, context::Context};
 use client::{ask, change, failure::Failure};
 
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), Failure> {
@@ -15,10 +13,6 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
             ephemeral,
             change,
         } => {
-            if ephemeral {
-                require_ephemeral_nodes(context).await?;
-            }
-
             // The API takes 0 as "use the default", so round a shorter time up to 1 s.
             let request = CreateTokenRequest {
                 ttl_seconds: ttl.map_or(0, |ttl| ttl.as_secs().max(1)),

@@ -17,9 +17,6 @@ use crate::{
         screen,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
-    compatibility::{
-        require_checkpoints, require_isolation, require_screens, require_volumes_and_sizes,
-    },
     context::Context,
     first_boot,
     signals::interruptible,
@@ -147,10 +144,6 @@ async fn suspend(context: &Context, vm: String, change: &Change) -> Result<(), F
 }
 
 async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Failure> {
-    if !args.is_disk_only() {
-        require_volumes_and_sizes(context).await?;
-    }
-
     let request = ResizeVmRequest::from(args);
     let progress = Progress::spinner(format!("resizing {}", request.vm));
     let reach = context.reach()?;
@@ -180,20 +173,8 @@ async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Failure> {
 
 async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
     let first_boot = first_boot::read(&args.first_boot)?;
-    if !args.volumes.is_empty() || args.maxima.is_stated() || args.rates.is_stated() {
-        require_volumes_and_sizes(context).await?;
-    }
-    if args.checkpoints.policy().is_some() {
-        require_checkpoints(context).await?;
-    }
-    if args.nested {
-        require_isolation(context).await?;
-    }
     if args.cdrom.is_some() {
         args.screen.get_or_insert(screen::DEFAULT_SIZE);
-    }
-    if args.screen.is_some() {
-        require_screens(context).await?;
     }
     args.image = image::for_vm(context, &args).await?;
 

@@ -36,7 +36,6 @@ use self::{input::inputs, shown::Shown};
 use crate::{
     args::{map::MapArgs, work::name_at},
     commands::copy,
-    compatibility::require_volumes_and_sizes,
     context::Context,
     signals::Ending,
 };
@@ -46,9 +45,6 @@ const INTERRUPTED: u8 = 130;
 
 /// Runs a program in forks of a VM or a snapshot.
 pub(super) async fn run(context: &Context, args: MapArgs) -> Result<(), Failure> {
-    if args.volumes.is_stated() {
-        require_volumes_and_sizes(context).await?;
-    }
     if args.detach {
         return detach::start(context, args).await;
     }

@@ -28,11 +28,7 @@ impl BenchView {
         let mut lines = self.host.lines();
         lines.push((
             "guests",
-            format!(
-                "{}, 1 processor, {}",
-                self.image,
-                show_size(self.memory_bytes)
-            ),
+            format!("{}, 1 CPU, {}", self.image, show_size(self.memory_bytes)),
         ));
         lines.extend(self.busy.as_ref().map(|busy| ("busy", busy.text())));
         lines.extend(self.speed.as_ref().map(|speed| ("speed", speed.text())));
@@ -91,7 +87,7 @@ impl HostView {
             (
                 "host",
                 format!(
-                    "{}, {} processors, {}",
+                    "{}, {} CPUs, {}",
                     self.node,
                     self.cpus,
                     show_size(self.memory_bytes)

@@ -114,7 +114,7 @@ impl StatusView {
             lines.push((
                 "queue",
                 format!(
-                    "{} waiting for room (at most {} on each node)",
+                    "{} waiting for capacity (at most {} on each node)",
                     self.queued_requests, self.queue_limit
                 ),
             ));

@@ -44,7 +44,7 @@ impl HostMemoryView {
         let merging = match self.merging.setting.as_str() {
             "off" => "off".to_owned(),
             setting => format!(
-                "{setting}: {saved}, {:.1}% of a processor; {}",
+                "{setting}: {saved}, {:.1}% of a CPU; {}",
                 self.merging.scanner_percent, self.merging.reason
             ),
         };

@@ -87,7 +87,10 @@ impl DrainView {
             ("snapshots", &self.snapshots),
             ("images", &self.images),
             ("volumes", &self.volumes),
-            ("volumes that are folders of the host:", &self.host_volumes),
+            (
+                "volumes that are directories of the host:",
+                &self.host_volumes,
+            ),
         ] {
             if !names.is_empty() && !self.suspends {
                 lines.push(format!("  only there: {kind} {}", names.join(", ")));

@@ -3,31 +3,24 @@
 use units::show_size as size;
 
 use super::{
-    TimeView, age,
-    guest::network_text,
-    holders, kept, labels_text,
-    node::NodeView,
-    resources::{rates_text, size_text},
-    snapshot::SnapshotView,
-    time_text,
-    vm::VmView,
-    volume::{VolumeView, mount_text},
+    TimeView, age, holders, kept, labels_text, node::NodeView, resources::size_text,
+    snapshot::SnapshotView, time_text, volume::VolumeView,
 };
 use crate::output::{Group, Summary};
 
-fn when(time: Option<TimeView>) -> String {
+pub(super) fn when(time: Option<TimeView>) -> String {
     format!("{} ago, {}", age(time), time_text(time))
 }
 
-fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
+pub(super) fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
     items.into_iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
-fn only_if(is_shown: bool, text: String) -> String {
+pub(super) fn only_if(is_shown: bool, text: String) -> String {
     if is_shown { text } else { String::new() }
 }
 
-fn copies_text(nodes: &[String], in_store: bool, is_single: bool) -> String {
+pub(super) fn copies_text(nodes: &[String], in_store: bool, is_single: bool) -> String {
     let places = holders(nodes, in_store);
     let warning = match places.len() {
         0 => "none",
@@ -36,122 +29,6 @@ fn copies_text(nodes: &[String], in_store: bool, is_single: bool) -> String {
         _ => "",
     };
     places.join(", ") + warning
-}
-
-impl Summary for VmView {
-    fn groups(&self) -> Vec<Group> {
-        let Self {
-            name,
-            state,
-            node,
-            cpus,
-            accelerator,
-            machine,
-            guest,
-            ..
-        } = self;
-
-        let overview = Group::new(
-            format!("VM {name}: {state} on {node}"),
-            [
-                ("reason", self.reason.clone()),
-                ("id", self.id.clone()),
-                ("owner", self.owner.clone()),
-                ("created", when(self.created_at)),
-                ("kept", kept(self.expires_at, &self.lease)),
-                ("labels", labels_text(&self.labels)),
-                (
-                    "copies",
-                    joined(&self.copies, |copies| {
-                        copies_text(&copies.nodes, copies.in_store, copies.single_copy)
-                    }),
-                ),
-                (
-                    "last end",
-                    joined(&self.ending, |end| {
-                        format!("{} {}", end.cause().word(), end.detail)
-                    }),
-                ),
-            ],
-        );
-
-        let origin = Group::new(
-            "Origin",
-            [
-                ("image", self.image.clone()),
-                ("forked from", self.parent_name.clone()),
-                ("snapshot", self.snapshot.clone()),
-                ("restore point", self.restore_point.clone()),
-            ],
-        );
-
-        let hardware = Group::new(
-            "Machine",
-            [
-                ("processors", format!("{cpus} ({accelerator}, {machine})")),
-                ("isolation", self.isolation.unwrap_or_default().to_owned()),
-                (
-                    "nested",
-                    only_if(
-                        self.nested == Some(true),
-                        "virtualization and performance counters, if the host has them".to_owned(),
-                    ),
-                ),
-                (
-                    "screen",
-                    joined(&self.screen, |size| {
-                        format!("{}x{}", size.width, size.height)
-                    }),
-                ),
-                ("memory", size(self.memory_bytes)),
-                (
-                    "on the host",
-                    joined(&self.memory_use, |used| {
-                        format!(
-                            "{} private, {} shared",
-                            size(used.private_bytes),
-                            size(used.shared_bytes)
-                        )
-                    }),
-                ),
-                ("maxima", size_text(self.max_cpus, self.max_memory_bytes)),
-                ("disk", size(self.disk_bytes)),
-                ("rate limits", joined(&self.rates, rates_text)),
-                ("volumes", joined(&self.volumes, mount_text)),
-                ("layers", joined(&self.layers, |mount| mount.path.clone())),
-                ("devices", self.devices.join(", ")),
-                (
-                    "system",
-                    joined(guest, |guest| format!("{} {}", guest.os, guest.kernel)),
-                ),
-            ],
-        );
-
-        let network = Group::new(
-            "Network",
-            [
-                ("access", network_text(&self.network, &[])),
-                ("group", format!("{} {}", self.group, self.group_address)),
-                (
-                    "published",
-                    joined(&self.ports, |port| {
-                        format!("{} at {}:{}", port.guest_port, port.address, port.port)
-                    }),
-                ),
-                ("public", joined(&self.exposed, u32::to_string)),
-            ],
-        );
-
-        let warnings = Group::new(
-            "Warnings",
-            self.warnings
-                .iter()
-                .chain(&self.failed_steps)
-                .map(|text| ("", text.clone())),
-        );
-
-        vec![overview, origin, hardware, network, warnings]
-    }
 }
 
 impl Summary for SnapshotView {
@@ -254,7 +131,7 @@ impl Summary for NodeView {
             "Host",
             self.capacity.iter().flat_map(|host| {
                 [
-                    ("processors", format!("{} ({})", host.cpus, host.processor)),
+                    ("CPUs", format!("{} ({})", host.cpus, host.processor)),
                     ("memory", size(host.memory_bytes)),
                     (
                         "QEMU",
@@ -293,7 +170,7 @@ impl Summary for NodeView {
                     ("cannot copy", drain.copy_problem.clone()),
                     ("volumes", drain.volumes.join(", ")),
                     ("cannot move", drain.volume_problem.clone()),
-                    ("host folders", drain.host_volumes.join(", ")),
+                    ("host directories", drain.host_volumes.join(", ")),
                 ]
             }),
         );

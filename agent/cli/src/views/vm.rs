@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 use serde::Serialize;
+use units::show_size as size;
 
 use super::{
     TimeView, age, cell,
     guest::{NetworkView, network_text},
     kept, labels_text,
-    resources::stated,
+    resources::{rates_text, size_text, stated},
+    summary::{copies_text, joined, only_if, when},
     time, unless_zero,
+    volume::mount_text,
 };
-use crate::output::{Column, Row, column, wide};
+use crate::output::{Column, Group, Row, Summary, column, wide};
 
 /// A VM, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -270,5 +273,121 @@ fn isolation_text(is_emulated: bool) -> &'static str {
         "none: software emulation is no security boundary"
     } else {
         "kvm"
+    }
+}
+
+impl Summary for VmView {
+    fn groups(&self) -> Vec<Group> {
+        let Self {
+            name,
+            state,
+            node,
+            cpus,
+            accelerator,
+            machine,
+            guest,
+            ..
+        } = self;
+
+        let overview = Group::new(
+            format!("VM {name}: {state} on {node}"),
+            [
+                ("reason", self.reason.clone()),
+                ("id", self.id.clone()),
+                ("owner", self.owner.clone()),
+                ("created", when(self.created_at)),
+                ("kept", kept(self.expires_at, &self.lease)),
+                ("labels", labels_text(&self.labels)),
+                (
+                    "copies",
+                    joined(&self.copies, |copies| {
+                        copies_text(&copies.nodes, copies.in_store, copies.single_copy)
+                    }),
+                ),
+                (
+                    "last end",
+                    joined(&self.ending, |end| {
+                        format!("{} {}", end.cause().word(), end.detail)
+                    }),
+                ),
+            ],
+        );
+
+        let origin = Group::new(
+            "Origin",
+            [
+                ("image", self.image.clone()),
+                ("forked from", self.parent_name.clone()),
+                ("snapshot", self.snapshot.clone()),
+                ("restore point", self.restore_point.clone()),
+            ],
+        );
+
+        let hardware = Group::new(
+            "Machine",
+            [
+                ("CPUs", format!("{cpus} ({accelerator}, {machine})")),
+                ("isolation", self.isolation.unwrap_or_default().to_owned()),
+                (
+                    "nested",
+                    only_if(
+                        self.nested == Some(true),
+                        "virtualization and performance counters, if the host has them".to_owned(),
+                    ),
+                ),
+                (
+                    "screen",
+                    joined(&self.screen, |size| {
+                        format!("{}x{}", size.width, size.height)
+                    }),
+                ),
+                ("memory", size(self.memory_bytes)),
+                (
+                    "on the host",
+                    joined(&self.memory_use, |used| {
+                        format!(
+                            "{} private, {} shared",
+                            size(used.private_bytes),
+                            size(used.shared_bytes)
+                        )
+                    }),
+                ),
+                ("maxima", size_text(self.max_cpus, self.max_memory_bytes)),
+                ("disk", size(self.disk_bytes)),
+                ("rate limits", joined(&self.rates, rates_text)),
+                ("volumes", joined(&self.volumes, mount_text)),
+                ("layers", joined(&self.layers, |mount| mount.path.clone())),
+                ("devices", self.devices.join(", ")),
+                (
+                    "system",
+                    joined(guest, |guest| format!("{} {}", guest.os, guest.kernel)),
+                ),
+            ],
+        );
+
+        let network = Group::new(
+            "Network",
+            [
+                ("access", network_text(&self.network, &[])),
+                ("group", format!("{} {}", self.group, self.group_address)),
+                (
+                    "published",
+                    joined(&self.ports, |port| {
+                        format!("{} at {}:{}", port.guest_port, port.address, port.port)
+                    }),
+                ),
+                ("public", joined(&self.exposed, u32::to_string)),
+            ],
+        );
+
+        let warnings = Group::new(
+            "Warnings",
+            self.warnings
+                .iter()
+                .chain(&self.failed_steps)
+                .map(|text| ("", text.clone())),
+        );
+
+        vec![overview, origin, hardware, network, warnings]
     }
 }

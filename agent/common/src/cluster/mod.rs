@@ -1,7 +1,6 @@
 //! This node as a member of its cluster: the replicated state, proposals to change it, the cluster time, the other
 //! nodes, and this node's certificates.
 
-mod bucket;
 pub mod clock;
 pub mod duplicates;
 pub mod findings;
@@ -12,11 +11,12 @@ pub mod network;
 pub mod peers;
 pub mod queue;
 pub mod rotation;
+mod store;
 pub mod vault;
 
 use std::{sync::Arc, time::Duration};
 
-use ::bucket::{BucketError, Objects};
+use ::store::{BucketError, Objects};
 use domain::{
     Actor, Candidate, ClusterId, Command, Millis, NodeId, Outcome, Proposal, Published, Rejection,
     RequestKey, Room, State,
@@ -31,7 +31,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use trust::{authority::Authority, identity::Identity, tls::own::OwnCertificate};
 
-use self::{bucket::BucketClient, clock::Clock, heartbeats::HeartbeatLog, peers::Peers};
+use self::{clock::Clock, heartbeats::HeartbeatLog, peers::Peers, store::BucketClient};
 use crate::metrics;
 
 /// Time limit for one attempt to report a fact to the cluster.

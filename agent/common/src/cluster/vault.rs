@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use bucket::Secrets;
 use domain::{BucketSettings, CreateVault, State, Vault};
 use egress::control::{Hidden, SignerKeys};
+use store::Secrets;
 use trust::{
     authority::Authority,
     encryption::{EncryptionError, EncryptionKey, derive_secret},

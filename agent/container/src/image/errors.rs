@@ -110,7 +110,7 @@ impl ImageError {
             Self::Platform(_) => "build or pull it with `--platform linux/amd64`",
             Self::Tags(_) => "add one of them after a colon",
             Self::Missing(_) => {
-                "docker-archive: needs a whole file from `docker save`, and oci: a folder in the OCI layout"
+                "docker-archive: needs a whole file from `docker save`, and oci: a directory in the OCI layout"
             }
             Self::Document(_) | Self::Damaged(_) => "save or copy the image again",
             Self::Protocol(_) => "check that the address is that of a registry",

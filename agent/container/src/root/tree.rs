@@ -137,7 +137,7 @@ impl Census {
         };
         // Only a damaged outline fails here. The stash may add to the depth of the layers.
         if self.links[folder] > 0 || depth > 2 * DEEPEST {
-            return Err(invalid("the folders form no tree"));
+            return Err(invalid("the directories form no tree"));
         }
         self.links[folder] = 2;
 
@@ -301,7 +301,7 @@ impl Tree {
                 }
             }
             if links > MAX_LINKS || trail.len() > DEEPEST {
-                return Err(invalid("the path has too many links or folders"));
+                return Err(invalid("the path has too many links or directories"));
             }
         }
         let id = trail.last().copied().unwrap_or(self.root);

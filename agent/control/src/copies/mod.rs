@@ -1,15 +1,34 @@
-//! Plans the copies that this node passes on: to the bucket, and to other nodes.
+//! Plans the copies that this node passes on: to the store, and to other nodes.
 //!
-//! For each kind of [`Holder`], a [backlog](backlog::Backlog) follows the state and lists the objects that the holder
-//! lacks. Nothing is stored about a copy until it is complete: the next agent finds in the state what is still missing.
+//! ```text
+//! state --follow--> backlog --take_due--> attempt --complete--> the receiver's report --> state
+//!                      ^                     |
+//!                      +--- after a pause ---+ failed
+//! ```
+//!
+//! An upload is recorded when it begins, and a copy to a node when it is complete. Nothing is stored about a copy that
+//! waits. A thousand sleeping VMs that wait for their second copies so cost
+//! the leader nothing, and a crash needs no recovery: the next agent finds in the state what is still missing. For each kind
+//! of [`Holder`], a [backlog](backlog::Backlog) follows the state and lists the objects that the holder lacks.
+//!
+//! No node is told to send. Each derives its [`duty`] from the state, by a rule that picks one holder: the one with the
+//! lowest id that is online and not leaving. A node that leaves passes on its last copies itself.
+//! Two nodes may disagree for a moment about who is online. Then a file is sent twice, which is harmless because
+//! files never change. The planner waits for an up-to-date state first, or a node that returns would copy what was deleted
+//! long ago.
+//!
+//! Suppose that node 2 takes the snapshot of a suspension. It is the only holder, so it chooses node 3 and asks it to fetch the
+//! files. Node 3 syncs them and reports itself as a holder, which takes the snapshot off the backlog. If node 2 is then drained,
+//! its own copy no longer counts, and the snapshot needs another one.
+//!
 //! Copies that a user has requested need no sender, because the state names their nodes, whose reconcilers fetch them.
 
 mod attempt;
 mod backlog;
 mod duty;
 mod lacking;
-mod to_bucket;
 mod to_nodes;
+mod to_store;
 
 use std::{panic::resume_unwind, sync::Arc, time::Duration};
 
@@ -21,8 +40,8 @@ use tokio::{
 
 use self::{
     attempt::{Attempt, Holder, Outcome},
-    to_bucket::ToBucket,
     to_nodes::ToNodes,
+    to_store::ToStore,
 };
 use crate::node::Node;
 
@@ -35,7 +54,7 @@ const ROUND_REST: u32 = 50;
 
 struct Planner<'a> {
     node: &'a Arc<Node>,
-    to_bucket: ToBucket<'a>,
+    to_store: ToStore<'a>,
     to_nodes: ToNodes<'a>,
     attempts: JoinSet<(Attempt, Outcome)>,
 }
@@ -45,7 +64,7 @@ pub async fn run(node: Arc<Node>) {
     node.cluster.catch_up().await;
     let mut planner = Planner {
         node: &node,
-        to_bucket: ToBucket::new(&node),
+        to_store: ToStore::new(&node),
         to_nodes: ToNodes::new(&node),
         attempts: JoinSet::new(),
     };
@@ -61,12 +80,12 @@ impl Planner<'_> {
     async fn round(&mut self) -> Instant {
         let begun = Instant::now();
         let state = self.node.cluster.state();
-        self.to_bucket.follow(&state);
+        self.to_store.follow(&state);
         self.to_nodes.follow(&state);
         self.begin_attempts();
         let next_round = begun + ROUND_PAUSE.max(begun.elapsed() * ROUND_REST);
 
-        self.to_bucket.report(&state).await;
+        self.to_store.report(&state).await;
         self.to_nodes.report(&state).await;
         next_round
     }
@@ -74,11 +93,11 @@ impl Planner<'_> {
     /// Returns when another round is needed, but not before `earliest`. Meanwhile replaces the attempts that end.
     async fn wait(&mut self, earliest: Instant) {
         let node = self.node;
-        let seen = self.to_bucket.seen();
+        let seen = self.to_store.seen();
         let news = async {
             sleep_until(earliest).await;
             tokio::select! {
-                () = to_bucket::until_news(node, seen) => {}
+                () = to_store::until_news(node, seen) => {}
                 () = next_tick(TICK) => {}
             }
         };
@@ -94,7 +113,7 @@ impl Planner<'_> {
                 joined.unwrap_or_else(|error| resume_unwind(error.into_panic()));
             match attempt.holder {
                 Holder::Node(target) => self.to_nodes.finish(attempt.object, target, outcome),
-                Holder::Bucket => self.to_bucket.finish(attempt.object, outcome),
+                Holder::Bucket => self.to_store.finish(attempt.object, outcome),
             }
             self.begin_attempts();
         }
@@ -102,10 +121,14 @@ impl Planner<'_> {
 
     fn begin_attempts(&mut self) {
         let state = self.node.cluster.state();
-        let mut due = self.to_bucket.take_due(&state);
+        let mut due = self.to_store.take_due(&state);
         due.extend(self.to_nodes.take_due(&state));
 
         for attempt in due {
+            debug_assert!(
+                !matches!(attempt.holder, Holder::Node(target) if target == self.node.cluster.here()),
+                "a copy goes to another node"
+            );
             let node = Arc::clone(self.node);
             self.attempts
                 .spawn(async move { (attempt, copy(&node, attempt).await) });

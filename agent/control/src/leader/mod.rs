@@ -1,7 +1,7 @@
 //! Tasks that only the leader's agent carries out.
 
-pub mod bucket;
 mod dead_nodes;
 pub mod newcomers;
+pub mod store;
 pub mod upgrade;
 pub mod upkeep;

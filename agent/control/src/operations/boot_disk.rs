@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use vms::{
     VmHandle,
-    attach::devices,
     command::{BootAttachments, VmCommand},
     errors::OperationError,
     guest::identity,
@@ -26,10 +25,11 @@ use vms::{
 };
 
 use super::{
-    children, claim,
+    claim,
     job::{Job, Services, failed, running},
     phases::Phase,
     resume,
+    start::{GuestStart, StartPolicy},
 };
 
 pub(super) struct DiskBoot<'a> {
@@ -87,7 +87,7 @@ impl<'a> DiskBoot<'a> {
 
     async fn boot_child(&self, number: u32) -> ChildResult {
         let booted = match self.job.child(number) {
-            Some(vm) => self.boot(vm).await,
+            Some(vm) => self.boot(vm, StartPolicy::DISK_FORK).await,
             None => Err(OperationError::ChildDeleted),
         };
         booted.unwrap_or_else(|problem| failed(&problem))
@@ -106,7 +106,7 @@ impl<'a> DiskBoot<'a> {
         };
 
         job.enter(Phase::Start);
-        let booted = self.boot(&next).await;
+        let booted = self.boot(&next, StartPolicy::DISK_RESET).await;
         job.services.storage.left_over.notify_one();
 
         match booted {
@@ -241,9 +241,8 @@ impl<'a> DiskBoot<'a> {
     }
 
     /// Boots a VM, and waits until its guest is up and has its identity and its devices.
-    async fn boot(&self, vm: &Vm) -> Result<ChildResult, OperationError> {
+    async fn boot(&self, vm: &Vm, policy: StartPolicy) -> Result<ChildResult, OperationError> {
         let job = self.job;
-        let Services { cluster, vms, .. } = job.services;
         let handle = match self.adopted(vm) {
             Some(handle) => self.confirm(vm, handle).await?,
             None => self.start(vm)?,
@@ -252,14 +251,23 @@ impl<'a> DiskBoot<'a> {
         self.wait_until_up(vm.id, &handle).await?;
 
         let mut result = running(job.begun.elapsed());
+        let start = GuestStart {
+            job,
+            policy,
+            vm,
+            boot: vm.boot,
+            handle: &handle,
+            has_agent: self.content.agent,
+        };
+        if let Err(problem) = start.complete(&mut result, None).await {
+            handle.destroy().await;
+            return Err(problem);
+        }
+
+        // An image without a ready line counts as up from its start, so its failure may have ended the wait for its agent.
         if self.content.agent {
-            children::wait_for_identity(job, &handle, vm.id, vm.boot, &mut result).await;
-            // An image without a ready line counts as up from its start.
             self.wait_until_up(vm.id, &handle).await?;
         }
-        result
-            .failed_steps
-            .extend(devices::attach(cluster, vms, vm.id, Some(job.operation.id)).await);
         Ok(result)
     }
 

@@ -1,6 +1,6 @@
 //! Loads the children of an operation on this node, and waits for their guests.
 
-use std::{convert::Infallible, mem, sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use domain::{ChildResult, Content, Power, Vm, VmId};
 use futures::future::join_all;
@@ -9,24 +9,19 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use vms::{
-    VmHandle,
-    command::AfterLoad,
-    errors::OperationError,
-    guest::{identity, pending_identities},
-    launch::Child,
-    launcher::STALL,
+    VmHandle, command::AfterLoad, errors::OperationError,
+    guest::pending_identities::PendingIdentity, launch::Child, launcher::STALL,
 };
 
 use super::{
-    job::{ChildResults, Job, failed},
+    job::{ChildResults, Job, failed, running},
     phases::Phase,
     prepare::Prepared,
+    start::{GuestStart, StartPolicy},
 };
 
 /// How long [work on files](storage::snapshots::work) still pauses after a fork.
 const FIRST_REQUESTS: Duration = Duration::from_secs(1);
-/// How long a guest has priority while it applies its identity, or its size. A hostile guest never finishes.
-const HEAD_START: Duration = Duration::from_secs(3);
 
 /// A child whose process has loaded the snapshot.
 pub(super) struct Loaded {
@@ -54,6 +49,29 @@ impl Loaded {
             .launcher
             .resume(&self.handle, self.id, 1, then)
             .await
+    }
+
+    /// Completes the start of a guest that was resumed at `started`.
+    pub async fn complete(
+        &self,
+        job: &Job<'_>,
+        content: &Content,
+        started: Instant,
+        pending: PendingIdentity,
+    ) -> Result<ChildResult, OperationError> {
+        let mut result = running(started - job.begun);
+        if let Some(vm) = job.child(self.number).filter(|_| !self.paused) {
+            let start = GuestStart {
+                job,
+                policy: StartPolicy::FORK,
+                vm,
+                boot: 1,
+                handle: &self.handle,
+                has_agent: content.agent,
+            };
+            start.complete(&mut result, Some(pending)).await?;
+        }
+        Ok(result)
     }
 }
 
@@ -182,53 +200,6 @@ pub(super) async fn load_all(
         batch.failures.extend(late.failures);
     }
     Ok(batch)
-}
-
-/// Waits until a running guest has applied its new identity, and adds the outcome to `result`. The guest continues
-/// with that even after a timeout.
-pub(super) async fn wait_for_identity(
-    job: &Job<'_>,
-    handle: &VmHandle,
-    id: VmId,
-    boot: u64,
-    result: &mut ChildResult,
-) {
-    let incarnation = identity::incarnation(id, boot);
-    let deadline = Instant::now() + pending_identities::TIMEOUT;
-    let applied = tokio::select! {
-        applied = handle.guest().identity_applied(&incarnation, deadline) => applied,
-        () = handle.gone() => return result.failed_steps.push("agent: the VM was deleted".to_owned()),
-        never = run_first(job, handle) => match never {},
-    };
-
-    match applied {
-        Some((at, failed_steps)) => {
-            result.ready_us = (at - job.begun).as_micros() as u64;
-            result.failed_steps = failed_steps;
-        }
-        None => result.failed_steps.push(format!(
-            "agent: the guest's agent did not answer within {} s after the guest resumed",
-            pending_identities::TIMEOUT.as_secs()
-        )),
-    }
-}
-
-/// Lets a new guest run before all others, for [`HEAD_START`] or until the future is dropped. Only a few guests have
-/// this priority at once: hundreds together would take the processors from the agent.
-pub(super) async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
-    if let Some(process) = handle.process() {
-        let _turn = job
-            .services
-            .starting_guests
-            .take(&job.operation.owner)
-            .await;
-        let engine = job.services.vms.engine();
-        let _priority = engine
-            .priorities
-            .first(process, engine.cgroups.of(process.pid).as_deref());
-        sleep(HEAD_START).await;
-    }
-    std::future::pending().await
 }
 
 /// Delays work on files for a moment longer, because clients now send the first requests to the new VMs.

@@ -1,4 +1,14 @@
 //! Claims the [tentative](domain::Vm::tentative) children of a fork for this node.
+//!
+//! The leader gives the children of a silent node to another one. But a silent node may only be slow, and about to start
+//! them. Both sides therefore go through the log, which puts them in an order:
+//!
+//! | first in the log | then |
+//! |---|---|
+//! | This node's `ClaimVms` | The children are no longer tentative. The leader leaves them here, even if the node is lost |
+//! | The leader's `ReassignVms` | The claim finds nothing. This node ends its loaded processes, whose guests have never run |
+//!
+//! So no guest runs twice. The commit takes a round trip, which a fork hides behind the loading of its children.
 
 use std::time::Duration;
 

@@ -2,22 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{ChildResult, Content, SnapshotReady, Vm};
+use domain::{ChildResult, Content, SnapshotReady};
 use futures::future::join_all;
 use os::failpoint;
 use storage::transfer::SnapshotPin;
-use vms::{
-    VmHandle,
-    attach::{devices, disk, layers, size},
-    errors::OperationError,
-    guest::pending_identities::PendingIdentity,
-};
+use vms::{errors::OperationError, guest::pending_identities::PendingIdentity};
 
 use super::{
     capture::{PendingReport, capture_and_resume},
     children::{self, Batch, Loaded, Loading},
     claim,
-    job::{ChildResults, Job, OperationPriority, Services, failed, running},
+    job::{ChildResults, Job, OperationPriority, failed},
     phases::Phase,
     prepare::Prepared,
 };
@@ -234,86 +229,17 @@ impl<'a> Fork<'a> {
         content: &Content,
         identity: PendingIdentity,
     ) -> (u32, ChildResult) {
-        match self.start_child(child, content, identity).await {
+        let starting = async {
+            let started = child.resume(self.job).await?;
+            child.complete(self.job, content, started, identity).await
+        };
+        match starting.await {
             Ok(result) => (child.number, result),
             Err(problem) => {
                 child.handle.destroy().await;
                 (child.number, failed(&problem))
             }
         }
-    }
-
-    /// Lets a child run, and waits until it has its identity, its size, its layers and its devices.
-    async fn start_child(
-        &self,
-        child: &Loaded,
-        content: &Content,
-        identity: PendingIdentity,
-    ) -> Result<ChildResult, OperationError> {
-        let job = self.job;
-        let Services { cluster, vms, .. } = job.services;
-        let handle = &child.handle;
-
-        let mut result = running(child.resume(job).await? - job.begun);
-        if child.paused {
-            return Ok(result);
-        }
-        let Some(vm) = job.child(child.number) else {
-            return Ok(result);
-        };
-
-        vms.introduce(job.state, vm, 1);
-        if content.agent {
-            children::wait_for_identity(job, handle, vm.id, 1, &mut result).await;
-        } else if job.state.boots_from_disk(&vm.spec) {
-            // `introduce` would find this in the snapshot, but the job's state may be older than the capture.
-            handle.guest().expect_agent(false);
-        }
-        drop(identity);
-
-        // Otherwise its programs would write to its own disk, and nobody would notice.
-        if let Some(reason) = handle.guest().volume_problem() {
-            return Err(OperationError::Volumes(reason));
-        }
-
-        self.resize(vm, handle, &mut result).await?;
-
-        let app_layers = &vm.spec.attachments.layers;
-        if app_layers.is_changing {
-            layers::confirm(handle, vm.id, app_layers).await?;
-        }
-
-        let failed_devices = devices::attach(cluster, vms, vm.id, None).await;
-        result.failed_steps.extend(failed_devices);
-        Ok(result)
-    }
-
-    /// Gives a child the size that the fork has asked for. Only its file system may fall short.
-    async fn resize(
-        &self,
-        vm: &Vm,
-        handle: &VmHandle,
-        result: &mut ChildResult,
-    ) -> Result<(), OperationError> {
-        let job = self.job;
-        let has_other_size = vm.spec.size() != job.snapshot.spec.size();
-        if vm.spec.maxima.is_some() {
-            let resizing = size::apply(&job.services.cluster, vm.id, handle);
-            tokio::select! {
-                resized = job.unless_cancelled(resizing) => resized??,
-                never = children::run_first(job, handle), if has_other_size => match never {},
-            }
-        }
-
-        let has_larger_disk = disk::exceeds_snapshot(job.state, vm);
-        if has_larger_disk && let Err(problem) = disk::grow_fork(handle, vm.spec.disk_bytes).await {
-            result.failed_steps.push(format!("grow: {problem}"));
-        }
-
-        if has_larger_disk || has_other_size {
-            result.ready_us = job.begun.elapsed().as_micros() as u64;
-        }
-        Ok(())
     }
 
     /// Reports the last batch, which ends this node's part.

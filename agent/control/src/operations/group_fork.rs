@@ -17,7 +17,7 @@ use vms::errors::OperationError;
 use super::{
     capture::{PendingReport, capture},
     children::{self, Loaded},
-    job::{ChildResults, Job, Services, failed, measure, running},
+    job::{ChildResults, Job, Services, failed, measure},
     phases::Phase,
     prepare::{ExpectedChildren, Parent, Prepared},
 };
@@ -256,24 +256,17 @@ impl<'a> GroupFork<'a> {
             .map(|(member, child)| child.resume(&self.jobs[*member]));
         let resumed = join_all(resumes).await;
 
-        let mut introductions = Vec::new();
+        let mut completions = Vec::new();
         for (((member, child), started), identity) in loaded.iter().zip(resumed).zip(identities) {
-            let job = &self.jobs[*member];
-            let started = started.map_err(|problem| MemberFailure::new(*member, &problem))?;
-            introductions.push(async move {
-                let mut result = running(started - job.begun);
-                if contents[*member].agent
-                    && !child.paused
-                    && let Some(vm) = job.child(child.number)
-                {
-                    vms.introduce(job.state, vm, 1);
-                    children::wait_for_identity(job, &child.handle, vm.id, 1, &mut result).await;
-                }
-                drop(identity);
-                (*member, result)
+            let failure = |problem| MemberFailure::new(*member, &problem);
+            let started = started.map_err(failure)?;
+            completions.push(async move {
+                let result =
+                    child.complete(&self.jobs[*member], &contents[*member], started, identity);
+                Ok((*member, result.await.map_err(failure)?))
             });
         }
-        Ok(join_all(introductions).await)
+        try_join_all(completions).await
     }
 
     async fn report(&self, results: Vec<ChildResults>) {

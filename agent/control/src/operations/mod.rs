@@ -1,7 +1,7 @@
 //! Carries out operations on the node of their VM: captures and forks, and resets, suspensions and moves of VMs.
 //!
 //! [`Operations::start`] starts every operation, once it is committed in the replicated state. Each kind has a file of
-//! its own, whose `run` lists its phases. `job`, `capture` and `children` have the steps that they share.
+//! its own, whose `run` lists its phases. `job`, `capture`, `children` and `start` have the steps that they share.
 //!
 //! Some work can be done before the commit: flushing the disk, copying memory, starting processes. The node that
 //! received the request announces the operation for this purpose ([`Operations::prepare`]). The guest is stopped only
@@ -23,6 +23,7 @@ mod reset;
 mod resume;
 mod runner;
 mod snapshot;
+mod start;
 mod suspend;
 
 pub use self::{

@@ -1,6 +1,23 @@
-//! Moves a VM from this node to another one. The VM is captured while it runs, and the capture is sent ahead. Then the
-//! VM is stopped, and the last changes follow. Until the cluster has recorded the new node, a failure lets the VM
-//! continue here: the reconciler resumes it as soon as the operation has ended.
+//! Moves a VM from this node to another one. A single log entry, `Arrive`, decides which of the two may run it.
+//!
+//! ```text
+//! old node                        new node (move_target)        log
+//! capture while the guest runs -> fetch                                    up to four rounds
+//! pause, capture --------------> fetch, sync, load ----------> Arrive      the guest runs nowhere
+//!                                 continue the guest <-------- committed
+//! kill the process <------------------------------------------ tombstone
+//! ```
+//!
+//! If the move fails before `Arrive`, the VM continues here: the reconciler resumes it as soon as the operation has ended.
+//! This node never decides that by a timeout of its own, because `Arrive` may be on its way. It can only propose the
+//! failure, and the log orders the two.
+//!
+//! After `Arrive`, only the new node may run the VM. If necessary, that node loads the snapshot again, and this one keeps the
+//! files until then. The VM cannot move back before this node has cleaned up.
+//!
+//! A restarted agent may have an outdated state, so the VM's record says `stays_paused` before the pause. An agent continues
+//! such a VM, or starts one of which it has no files, only after catching up with the cluster. Without a majority, the VM
+//! stays paused.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -85,6 +102,11 @@ impl<'a> MoveSource<'a> {
     pub fn new(job: &'a Job<'a>, prepared: &'a mut Prepared) -> Result<Self, OperationError> {
         let vm = job.vm()?;
         let target = job.operation.to.ok_or(OperationError::NoTarget)?;
+        debug_assert_ne!(
+            target,
+            job.services.cluster.here(),
+            "the target runs `MoveTarget`"
+        );
         let console = ConsoleOutput::of(&job.services.vms, vm.id);
         Ok(Self {
             job,

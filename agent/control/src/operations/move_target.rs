@@ -26,6 +26,7 @@ use super::{
     inbox::{Arrival, Delivery, Inboxes},
     job::{Job, Services, failed, running},
     phases::Phase,
+    start::{GuestStart, StartPolicy},
 };
 
 /// How long the removal of files from an earlier stay of the VM may take.
@@ -289,12 +290,7 @@ impl<'a> MoveTarget<'a> {
 
     /// Turns the loaded process into the VM, and starts it.
     async fn start(&self, handle: &VmHandle, stopped: Option<Instant>) -> ChildResult {
-        let Services {
-            cluster,
-            launcher,
-            vms,
-            ..
-        } = self.job.services;
+        let Services { launcher, vms, .. } = self.job.services;
         let vm = self.vm;
         let then = if self.job.operation.paused {
             AfterLoad::Pause
@@ -316,9 +312,22 @@ impl<'a> MoveTarget<'a> {
         };
         failpoint::reached("move.resumed");
 
-        vms.introduce(&cluster.state(), vm, vm.boot);
-        self.job.attach_devices().await;
-        running(stopped.map_or(Duration::ZERO, |stopped| started - stopped))
+        let mut result = running(stopped.map_or(Duration::ZERO, |stopped| started - stopped));
+        if then == AfterLoad::Pause {
+            return result;
+        }
+        let start = GuestStart {
+            job: self.job,
+            policy: StartPolicy::MOVE,
+            vm,
+            boot: vm.boot,
+            handle,
+            has_agent: false,
+        };
+        match start.complete(&mut result, None).await {
+            Ok(()) => result,
+            Err(problem) => lost(&problem),
+        }
     }
 
     /// Completes the move of a VM that already lives here. An earlier agent died before it started the VM, or before it

@@ -14,7 +14,6 @@ use os::failpoint;
 use storage::transfer::SnapshotPin;
 use vms::{
     VmHandle,
-    attach::size,
     command::{AfterLoad, VmCommand},
     errors::OperationError,
     launch::Child,
@@ -22,11 +21,11 @@ use vms::{
 };
 
 use super::{
-    children,
     job::{Job, OperationPriority, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
     resume,
+    start::{GuestStart, StartPolicy},
 };
 
 pub(super) struct Reset<'a> {
@@ -216,12 +215,7 @@ impl<'a> Reset<'a> {
         let job = self.job;
         let id = self.vm.id;
         let paused = job.operation.paused;
-        let Services {
-            cluster,
-            launcher,
-            vms,
-            ..
-        } = job.services;
+        let Services { launcher, vms, .. } = job.services;
 
         job.enter(Phase::Start);
         vms.replace(self.temporary, id);
@@ -234,29 +228,25 @@ impl<'a> Reset<'a> {
             return Ok(result);
         }
 
-        // The VM continues from another moment, so its guest needs the current time and new random numbers.
-        vms.introduce(&cluster.state(), self.vm, self.boot);
-        if let Some(content) = &job.snapshot.content
-            && content.agent
-        {
-            let _pending = vms.pending_identities().one();
-            children::wait_for_identity(job, handle, id, self.boot, &mut result).await;
-        }
-
-        // The VM keeps its size, which may differ from the snapshot's. After a failure it runs with a warning.
-        if let Err(error) = size::apply(cluster, id, handle).await {
-            result.failed_steps.push(format!("size: {}", error.reason));
-        }
-
-        let disk_bytes = self.vm.spec.disk_bytes;
-        if job.operation.undo.is_some()
-            && disk_bytes > job.snapshot.spec.disk_bytes
-            && let Err(problem) = vms::attach::disk::grow_fork(handle, disk_bytes).await
-        {
-            result.failed_steps.push(format!("grow: {problem}"));
-        }
-
-        job.attach_devices().await;
+        let start = GuestStart {
+            job,
+            policy: if job.operation.undo.is_some() {
+                StartPolicy::UNDO
+            } else {
+                StartPolicy::RESET
+            },
+            vm: self.vm,
+            boot: self.boot,
+            handle,
+            has_agent: job
+                .snapshot
+                .content
+                .as_ref()
+                .is_some_and(|content| content.agent),
+        };
+        start
+            .complete(&mut result, Some(vms.pending_identities().one()))
+            .await?;
         Ok(result)
     }
 

@@ -1,4 +1,11 @@
 //! This node's side of a [tentative](domain::Operation::tentative) resume: claims it, or passes it on.
+//!
+//! A suspended VM can resume on any node that gets its snapshot. To keep the guest from running twice, the node commits
+//! `ClaimResume` before it sends `cont`, unless the resume names no candidates, and so is bound to the VM's own node.
+//!
+//! - Before the claim, the node can pass the resume on with `ReassignResume`, as the leader does if the node goes offline. A
+//!   late claim is refused. The node must not use `FailOperation` here, which could hit the next node's guest.
+//! - After the claim, the guest may be running, so only this node can end the operation.
 
 use domain::{ClaimResume, OperationId, ReassignResume};
 use os::failpoint;

@@ -1,4 +1,33 @@
 //! Starts operations, and cleans up after them.
+//!
+//! An operation is an entry in the replicated state that stays open until its nodes have reported. This module keeps nothing
+//! on disk. After a crash, the reconciler finds the operation still open and starts it again from its beginning, so each
+//! kind must recognize what an earlier agent has done. One that has expired or was cancelled is given up instead, unless it
+//! has passed its point of no return.
+//!
+//! ```text
+//!            announcement                commit
+//!  (nothing) ------------> preparing ------------> running --> report --> (nothing)
+//!      |                       | no commit in 10 s    ^
+//!      |                       v                      |
+//!      |                   discarded                  |
+//!      +------------------ commit, by the reconciler -+
+//! ```
+//!
+//! A preparation only saves time: it copies memory and starts processes while the commit is on its way. It never stops a
+//! guest, so a request that is refused has cost nothing. The garbage collector spares the files of both states, and an
+//! operation is in one of them at every moment in between.
+//!
+//! `supervise` is the same for all kinds, and its order matters:
+//!
+//! 1. It catches up with the cluster. A new agent's state may show an operation as open that has long ended.
+//! 2. It waits for the owner's turn, and only then reads the state. The [`Job`] keeps that one state throughout.
+//! 3. It runs the kind's phases, which report their own success.
+//! 4. It ends the processes that were not used, before a failure is reported: the client may retry at once.
+//! 5. It reports a failure. That is for the whole operation only if no other node can still succeed, and a resume that this
+//!    node has not claimed goes to another node instead. An agent that is ending reports nothing, and leaves the operation
+//!    to its successor.
+//! 6. It leaves `running` last, or the reconciler would start the operation again before its result is in the state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +44,7 @@ use parking_lot::Mutex;
 use storage::snapshots::Integrity;
 use tokio::{
     sync::{Notify, mpsc},
-    task::JoinHandle,
+    task::{JoinError, JoinHandle},
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
@@ -62,6 +91,18 @@ pub struct Operations {
 struct Preparation {
     begun: Instant,
     work: JoinHandle<Prepared>,
+}
+
+impl Preparation {
+    /// Passes a panic on: it may have left a guest stopped, or processes behind.
+    async fn result(self) -> Prepared {
+        match self.work.await.map_err(JoinError::try_into_panic) {
+            Ok(prepared) => prepared,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => Prepared::default(),
+        }
+    }
 }
 
 impl Operations {
@@ -184,7 +225,7 @@ impl Operations {
             .collect();
 
         for (operation, preparation) in stale {
-            let mut prepared = preparation.work.await.unwrap_or_default();
+            let mut prepared = preparation.result().await;
             prepared
                 .starting
                 .retain(|number, _| self.is_only_prepared(state, operation.child(*number)));
@@ -214,8 +255,7 @@ impl Operations {
     pub async fn close(&self) {
         let all = std::mem::take(&mut *self.preparing.lock());
         for (operation, preparation) in all {
-            self.discard(operation, preparation.work.await.unwrap_or_default())
-                .await;
+            self.discard(operation, preparation.result().await).await;
         }
     }
 
@@ -314,6 +354,10 @@ impl Operations {
         preparation: Option<Preparation>,
         cancel: &CancellationToken,
     ) {
+        debug_assert!(
+            preparation.is_none() || ids == [operation.id],
+            "a group is not prepared ahead"
+        );
         let services = &self.services;
         let begun = preparation
             .as_ref()
@@ -327,7 +371,7 @@ impl Operations {
         let vms = vms_started_by(&services.cluster.state(), ids);
         let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
         if let Some(preparation) = preparation {
-            prepared[0] = preparation.work.await.unwrap_or_default();
+            prepared[0] = preparation.result().await;
         }
 
         let outcome = tokio::select! {
@@ -365,7 +409,13 @@ impl Operations {
             prepared.release_capture(services).await;
         }
 
-        self.running.lock().retain(|id, _| !ids.contains(id));
+        for id in ids {
+            let was_running = self.running.lock().remove(id).is_some();
+            debug_assert!(
+                was_running,
+                "only its own task takes an operation off the list"
+            );
+        }
         if outcome.is_err() {
             // Files that were fetched for the operation may now be unused.
             services.storage.left_over.notify_one();

@@ -1,6 +1,20 @@
-//! Drains a node: its own agent moves its VMs to other nodes, or suspends them and resumes them later, a few at a time.
-//! The next steps follow from the replicated state and the VMs, so a restarted agent continues where the last one
-//! stopped: [`next`] is pure.
+//! Empties this node when the state says that it is drained, and resumes its VMs afterwards.
+//!
+//! | request | in the state | VMs | ends |
+//! |---|---|---|---|
+//! | `node drain` | `DrainHow::Move` | Move. One that cannot stays and runs, with a reason | By `node uncordon` |
+//! | `node drain --suspend` | `DrainHow::Rest` | Are suspended, and stay | Also by the host's reboot |
+//! | `node leave` | `DrainHow::Move`, with a deadline | Move or are suspended: see [`Departure`] | By the node's removal |
+//!
+//! A departure has three actors, which share only the replicated state. This module saves the VMs. [`crate::copies`] passes
+//! on the snapshots and images, including those of the suspensions. The node that the user has called waits until nothing
+//! depends on this one, and then removes it (`api::leave`). None of them deletes anything: at the deadline, the call fails and
+//! the node stays a member, with an ordinary drain. Only a guest that is still booting, and so cannot be captured, is stopped
+//! in the last quarter of the time. A host that is then switched off has lost no more than by a power failure.
+//!
+//! There is no plan to remember. The next steps follow from the state and the VMs ([`next`] is pure), and earlier attempts
+//! are counted among the state's failed operations. So a restarted agent continues where the last one stopped, and each step
+//! is only a proposal, which `apply` checks again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -50,7 +64,7 @@ struct Refused {
 
 /// One step of a drain. `Stay` records in the state why a VM cannot leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum DrainStep {
     Move(VmId),
     Suspend(VmId),
     Stop(VmId),
@@ -109,7 +123,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<Step> {
+fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<DrainStep> {
     let here = node.cluster.here();
     let now = node.cluster.now();
     let most = Sizing::here().drain_steps;
@@ -273,7 +287,7 @@ fn next(
     stays_paused: impl Fn(&Vm) -> bool,
     refused: &BTreeMap<VmId, Refused>,
     now: Instant,
-) -> Vec<Step> {
+) -> Vec<DrainStep> {
     let Some(drain) = member(state, node).and_then(|own| own.drain.as_ref()) else {
         return resumes(state, node, at_once);
     };
@@ -294,7 +308,7 @@ fn next(
         if let (Some(group), DrainHow::Move) = (&one.group, drain.how) {
             // Waiting does not help: members of a group never leave their node.
             let reason = format!("VM {:?} {}", one.name, group.why_it_stays());
-            steps.push(Step::Stay(vm, reason));
+            steps.push(DrainStep::Stay(vm, reason));
             continue;
         }
 
@@ -302,14 +316,14 @@ fn next(
         if failed.len() >= TRIES
             && let Some(last) = failed.last()
         {
-            steps.push(Step::Stay(vm, reason_of(last)));
+            steps.push(DrainStep::Stay(vm, reason_of(last)));
         } else if let Some(reason) = refused.get(&vm).and_then(|one| gives_up(one, now)) {
-            steps.push(Step::Stay(vm, reason));
+            steps.push(DrainStep::Stay(vm, reason));
         } else if room > 0 && !stays_paused(one) {
             room -= 1;
             steps.push(match drain.how {
-                DrainHow::Move => Step::Move(vm),
-                DrainHow::Rest { .. } => Step::Suspend(vm),
+                DrainHow::Move => DrainStep::Move(vm),
+                DrainHow::Rest { .. } => DrainStep::Suspend(vm),
             });
         }
     }
@@ -395,7 +409,7 @@ struct Departure<'a> {
 
 impl Departure<'_> {
     /// Keeps up to `at_once` moves and as many suspensions under way.
-    fn next(&self, at_once: usize, stays_paused: impl Fn(&Vm) -> bool) -> Vec<Step> {
+    fn next(&self, at_once: usize, stays_paused: impl Fn(&Vm) -> bool) -> Vec<DrainStep> {
         let [(moving, failed_moves), (suspending, failed_suspensions)] =
             [OperationKind::Move, OperationKind::Suspend].map(|kind| {
                 open_and_failed(self.state, self.node, kind, |operation| {
@@ -418,7 +432,7 @@ impl Departure<'_> {
             let [failed_moves, failed_suspensions] = [&failed_moves, &failed_suspensions]
                 .map(|failures| failures.get(&vm.id).map_or(&[][..], Vec::as_slice));
             if self.must_stop(vm) {
-                stops.push(Step::Stop(vm.id));
+                stops.push(DrainStep::Stop(vm.id));
             } else if self.must_suspend(vm, failed_moves.len()) {
                 // Unlike a move, a suspension need not wait for captures, of which there may always be one.
                 suspensions.extend(self.is_due(failed_suspensions).then_some(vm.id));
@@ -429,11 +443,17 @@ impl Departure<'_> {
             }
         }
 
+        debug_assert!(
+            suspensions
+                .iter()
+                .all(|vm| self.state.vms[vm].may_run() && !moving.contains(vm)),
+            "only a guest that is here can be suspended"
+        );
         let moves = self.first(moves, at_once.saturating_sub(moving.len()));
         let suspensions = self.first(suspensions, at_once.saturating_sub(suspending.len()));
         moves
-            .map(Step::Move)
-            .chain(suspensions.map(Step::Suspend))
+            .map(DrainStep::Move)
+            .chain(suspensions.map(DrainStep::Suspend))
             .chain(stops)
             .collect()
     }
@@ -494,7 +514,7 @@ impl Departure<'_> {
 
 /// Returns the next VMs to resume. A VM whose resume failed twice stays suspended, until its owner resumes or starts
 /// it.
-fn resumes(state: &State, node: NodeId, at_once: usize) -> Vec<Step> {
+fn resumes(state: &State, node: NodeId, at_once: usize) -> Vec<DrainStep> {
     let (under_way, failures) = open_and_failed(state, node, OperationKind::Reset, |operation| {
         let since = operation.vm.and_then(|vm| suspended_at(state, vm));
         since.is_some_and(|since| operation.created_at >= since)
@@ -503,7 +523,7 @@ fn resumes(state: &State, node: NodeId, at_once: usize) -> Vec<Step> {
     to_resume(state, node)
         .filter(|(vm, _)| !under_way.contains(&vm.id))
         .filter(|(vm, _)| failures.get(&vm.id).map_or(0, Vec::len) < TRIES)
-        .map(|(vm, power)| Step::Resume(vm.id, power))
+        .map(|(vm, power)| DrainStep::Resume(vm.id, power))
         .take(at_once.saturating_sub(under_way.len()))
         .collect()
 }
@@ -535,15 +555,15 @@ fn gives_up(refused: &Refused, now: Instant) -> Option<String> {
 async fn carry_out(
     node: &Arc<Node>,
     state: &State,
-    step: Step,
+    step: DrainStep,
     refused: &mut BTreeMap<VmId, Refused>,
 ) {
-    let (Step::Move(vm)
-    | Step::Suspend(vm)
-    | Step::Stop(vm)
-    | Step::Resume(vm, _)
-    | Step::Stay(vm, _)) = step;
-    if let Step::Stay(_, reason) = &step {
+    let (DrainStep::Move(vm)
+    | DrainStep::Suspend(vm)
+    | DrainStep::Stop(vm)
+    | DrainStep::Resume(vm, _)
+    | DrainStep::Stay(vm, _)) = step;
+    if let DrainStep::Stay(_, reason) = &step {
         let name = state.vms.get(&vm).map(|vm| vm.name.clone());
         tracing::warn!(%vm, name, reason, "cannot move or suspend a VM of this node, which is being drained");
     }
@@ -572,11 +592,11 @@ async fn carry_out(
     }
 }
 
-fn command_for(node: &Node, step: Step) -> domain::Command {
+fn command_for(node: &Node, step: DrainStep) -> domain::Command {
     let operation = OperationId::from_ulid(Ulid::new().0);
     let expires_at = node.cluster.now() + MOVE_TIMEOUT;
     match step {
-        Step::Move(vm) => MoveVm {
+        DrainStep::Move(vm) => MoveVm {
             operation,
             vm: vm.to_string(),
             node: None,
@@ -584,7 +604,7 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             expires_at,
         }
         .into(),
-        Step::Suspend(vm) => SuspendVm {
+        DrainStep::Suspend(vm) => SuspendVm {
             operation,
             vm: vm.to_string(),
             mode: CaptureMode::Auto,
@@ -592,12 +612,12 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             boots_on_resume: false,
         }
         .into(),
-        Step::Stop(vm) => SetPower {
+        DrainStep::Stop(vm) => SetPower {
             vm: vm.to_string(),
             action: PowerAction::Stop,
         }
         .into(),
-        Step::Resume(vm, power) => ResetVm {
+        DrainStep::Resume(vm, power) => ResetVm {
             operation,
             vm: vm.to_string(),
             to: None,
@@ -608,7 +628,7 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             undo: None,
         }
         .into(),
-        Step::Stay(vm, reason) => {
+        DrainStep::Stay(vm, reason) => {
             let node = node.cluster.here();
             StayOnNode { node, vm, reason }.into()
         }

@@ -3,7 +3,7 @@
 //! The node chooses, lets other holders confirm their copies, proposes [`Evict`], and then sweeps. It stores nothing
 //! about an eviction: after a crash, the next sweep removes what the state no longer lists here.
 
-mod bucket;
+mod store;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use raft::node::{ProposeError, Unavailable};
 use tokio::time::{Instant, sleep, timeout};
 use ulid::Ulid;
 
-use self::bucket::CheckedUploads;
+use self::store::CheckedUploads;
 use super::{
     survey::{OtherCopies, data_bytes, survey},
     sweep::{SweepError, sweep_in_turn},

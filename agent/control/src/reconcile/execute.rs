@@ -92,7 +92,11 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
             let problem = format!(
                 "its image {image} was lost with a node; import it again, and create a new VM"
             );
-            Ok(Some(VmCommand::CannotStart { boot, problem }))
+            Ok(Some(VmCommand::CannotStart {
+                boot,
+                problem,
+                obstacle: None,
+            }))
         }),
         Action::Claim(vms) => {
             let claim = ClaimVms {
@@ -192,7 +196,11 @@ fn start(
     let command = command(&handle).unwrap_or_else(|error| {
         let problem = error.reason();
         tracing::warn!(%vm, problem, "cannot start a VM");
-        Some(VmCommand::CannotStart { boot, problem })
+        Some(VmCommand::CannotStart {
+            boot,
+            problem,
+            obstacle: error.obstacle(),
+        })
     });
     if let Some(command) = command {
         handle.act(command);
@@ -207,6 +215,7 @@ fn report_no_user(node: &Arc<Node>, vm: VmId, boot: u64, no_user: String) {
         boot,
         phase: domain::Phase::Failed,
         reason: no_user,
+        failure: None,
         ending: None,
         restarts: 0,
         next_start: None,

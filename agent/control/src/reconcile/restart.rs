@@ -102,6 +102,7 @@ mod tests {
             detail: String::new(),
             at: 1_000_000,
             exit_code: None,
+            obstacle: None,
         }
     }
 

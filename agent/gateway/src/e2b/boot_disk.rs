@@ -34,8 +34,6 @@ pub fn offer_for_connect(status: Status) -> Status {
 }
 
 fn reword(status: Status, offer: &str) -> Status {
-    if !status.message().contains(BOOT_DISK_OFFER) {
-        return status;
-    }
-    Status::failed_precondition(status.message().replace(BOOT_DISK_OFFER, offer))
+    let message = status.message().replace(BOOT_DISK_OFFER, offer);
+    Status::with_details(status.code(), message, status.details().to_vec().into())
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hyper::{StatusCode, header};
+use proto::{LIMIT_OF_MAXIMA, LIMIT_OF_NODES};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic_types::StatusExt as _;
@@ -24,15 +25,16 @@ pub async fn explained(
 fn refusal(status: &Status, waited: Duration) -> Option<Answer> {
     let info = status.get_details_error_info()?;
     let problem = status.message();
+    let limit = info.metadata.get("limit").map(String::as_str);
     match info.reason.as_str() {
         "NO_CAPACITY" if status.get_details_retry_info().is_some() => {
             Some(try_later(problem, waited))
         }
-        "NO_CAPACITY" if problem.starts_with("cannot place") => Some(answer::problem(
+        "NO_CAPACITY" if limit == Some(LIMIT_OF_NODES) => Some(answer::problem(
             StatusCode::BAD_REQUEST,
             &format!("this does not fit even an empty cluster: {problem}; ask for less"),
         )),
-        "INVALID_FIELD" if problem.contains("--max-") => Some(answer::problem(
+        "INVALID_FIELD" if limit == Some(LIMIT_OF_MAXIMA) => Some(answer::problem(
             StatusCode::BAD_REQUEST,
             &format!(
                 "{problem}; the options of Template.build are max_cpu_count and max_memory_mb"

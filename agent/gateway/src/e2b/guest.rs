@@ -177,8 +177,7 @@ fn status_of(failure: Failure) -> Status {
         Failure::User(text) => Status::unauthenticated(text),
         Failure::Full(text) => Status::out_of_range(text),
         Failure::TimedOut(text) => Status::deadline_exceeded(text),
-        // This is how an agent fails to decode an operation that is newer than itself.
-        Failure::Other(text) if text.starts_with("unknown variant") => Status::unimplemented(
+        Failure::Other(text) if proto::wording::is_unknown_request(&text) => Status::unimplemented(
             "the guest's agent is too old for this call: build the template again",
         ),
         Failure::Other(text) => Status::internal(text),

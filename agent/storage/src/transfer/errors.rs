@@ -2,8 +2,8 @@
 
 use std::{io, time::Duration};
 
-use bucket::BucketError;
 use common::cluster::peers::PeerError;
+use store::BucketError;
 use tonic::Status;
 
 use super::{pack::BadPart, stored::StoredError};

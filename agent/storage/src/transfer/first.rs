@@ -99,7 +99,7 @@ impl Fetch<'_> {
             return Vec::from_iter(unrequested.take(awaited));
         }
 
-        let size = self.storage.transfers.bucket_reads.awaited_block();
+        let size = self.storage.transfers.store_reads.awaited_block();
         unrequested
             .within(awaited)
             .iter()
@@ -193,7 +193,7 @@ impl Fetch<'_> {
     }
 
     fn window(&self) -> &Window {
-        &self.storage.transfers.bucket_reads.window
+        &self.storage.transfers.store_reads.window
     }
 
     fn is_from_bucket(&self) -> bool {

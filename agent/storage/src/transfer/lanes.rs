@@ -8,7 +8,6 @@ use os::sizing::Sizing;
 use parking_lot::Mutex;
 
 use super::{
-    bucket_reads,
     errors::{FetchError, FetchFailure},
     file::FileName,
     pack::find_data,
@@ -17,6 +16,7 @@ use super::{
     quiet::Quiet,
     receive::Fetch,
     source::Source,
+    store_reads,
     wanted::Start,
     window::{Need, Turn},
 };
@@ -179,7 +179,7 @@ impl Fetch<'_> {
         let is_awaited =
             self.wanted.urgent || (self.wanted.early.is_some() && part.served.is_none());
         let need = if is_awaited { Need::Soon } else { Need::Later };
-        Some(self.storage.transfers.bucket_reads.lane_turn(need).await)
+        Some(self.storage.transfers.store_reads.lane_turn(need).await)
     }
 
     /// Delays background downloads from this file's sources, because a guest needs the file now.
@@ -192,7 +192,7 @@ impl Fetch<'_> {
     fn quiet_of(&self, source: Source) -> &Quiet {
         match source {
             Source::Node(_) => &self.storage.transfers.quiet,
-            Source::Bucket(_) => &self.storage.transfers.bucket_reads.quiet,
+            Source::Bucket(_) => &self.storage.transfers.store_reads.quiet,
         }
     }
 }
@@ -207,6 +207,6 @@ fn is_hole(part: &Part, segment: &Segment) -> bool {
 fn lanes_of(source: Source) -> iter::RepeatN<Source> {
     match source {
         Source::Node(_) => iter::repeat_n(source, Sizing::here().lanes),
-        Source::Bucket(_) => iter::repeat_n(source, bucket_reads::LANES),
+        Source::Bucket(_) => iter::repeat_n(source, store_reads::LANES),
     }
 }

@@ -1,14 +1,32 @@
 //! File transfers between nodes: the files of images and snapshots. These files never change, so they can be fetched
 //! from any node that has them, from several at once, and continued from another node after a failure.
 //!
-//! Holes and zeros are skipped, and data is compressed. A file is written to a partial file, and gets its final name
-//! when it is complete. Forks can use files before that (`helpers::lazy_files`). The node is recorded as a holder of
-//! the snapshot once all files are synced to disk. Until then, the files are protected for the task that asked for
-//! them.
+//! A snapshot passes these states on a node that lacks it:
+//!
+//! ```text
+//! pinned --> arriving --------> complete ------> synced -----> held
+//!            NAME.part,         checksum is      on disk       the state names this node
+//!            usable by forks    right; renamed                 as a holder
+//! ```
+//!
+//! 1. The pin comes before the first look at the disk. The garbage collector could otherwise delete a file that this task has
+//!    just found. Until the node is a holder, only the pin, a running operation or a VM's record protects them.
+//! 2. A guest starts once the stream is here. It reads the rest through `helpers::lazy_files`, and a page for which it waits
+//!    overtakes the download (`first`). If the complete file then has the wrong checksum, such guests are killed (`early`).
+//! 3. A regular file under its final name is complete, also after a crash of the agent. While forks use an arriving file,
+//!    that name is a link to the page server.
+//! 4. The node reports itself as a holder only after the sync. Other nodes evict their copies, and leave the cluster, on
+//!    the strength of that report. Only the node that has captured a snapshot is listed before its sync.
+//!
+//! | layer | files |
+//! |---|---|
+//! | What to fetch | `obtain` (a snapshot), `blob` (a file of an image), `moving` (a VM), all through `ensure` |
+//! | One file | `receive` fills a `part` from a `queue` of ranges, in `lanes` |
+//! | From where | `source`, `failover`, `relay` (a node that is still receiving), `stored` (the store) |
+//! | The sender | `send`, `pack` (leaves out holes and zeros, and compresses), `pace`, `upload` |
 
 mod ahead;
 mod blob;
-mod bucket_reads;
 mod early;
 mod ensure;
 mod errors;
@@ -29,6 +47,7 @@ mod relay;
 mod segment;
 mod send;
 mod source;
+mod store_reads;
 mod stored;
 mod upload;
 mod wanted;

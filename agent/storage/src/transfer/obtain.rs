@@ -168,6 +168,13 @@ impl Storage {
             abandoned: CancellationToken::new(),
         };
         let count = download.files.len();
+        debug_assert!(
+            download
+                .files
+                .iter()
+                .any(|(file, _)| *file == FileName::Stream(content.stream)),
+            "no guest can start without the stream, so it counts among the files that must be usable"
+        );
         pin.download = Some(download.abandoned.clone().drop_guard());
         let (done, outcome) = oneshot::channel();
         self.tasks.spawn(download.run(done));

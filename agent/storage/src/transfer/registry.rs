@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use super::{
-    bucket_reads::BucketReads, file::FileName, pace::Pace, quiet::Quiet, relay::Relays,
+    file::FileName, pace::Pace, quiet::Quiet, relay::Relays, store_reads::BucketReads,
     upload::Uploads, wanted::Progress,
 };
 use crate::{files::FileSet, pins::FilePin};
@@ -27,7 +27,7 @@ pub struct Transfers {
     pub(super) pace: Pace,
     /// Tracks whether guests on this node wait for pages.
     pub(super) quiet: Quiet,
-    pub(super) bucket_reads: BucketReads,
+    pub(super) store_reads: BucketReads,
     pub(super) relays: Relays,
     /// One lock for each file that is being fetched, so that only one task fetches it.
     files: Mutex<BTreeMap<FileName, Arc<tokio::sync::Mutex<()>>>>,
@@ -55,7 +55,7 @@ impl Transfers {
             sending: Arc::new(Semaphore::new(Sizing::here().reads)),
             pace: Pace::new(rate),
             quiet: Quiet::default(),
-            bucket_reads: BucketReads::default(),
+            store_reads: BucketReads::default(),
             relays: Relays::default(),
             files: Mutex::default(),
             arriving,

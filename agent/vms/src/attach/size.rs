@@ -31,8 +31,6 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time limit for the guest's answer. A hundred emulated forks may be growing at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The end of the answer of every `fpguest` to a request that it does not know.
-const UNKNOWN_REQUEST: &str = "does not support this request";
 
 #[derive(Debug, thiserror::Error)]
 enum Problem {
@@ -134,7 +132,7 @@ pub fn warnings(handle: &VmHandle, spec: &VmSpec) -> Vec<String> {
     let mut warnings = Vec::from_iter(attempt.result.err().map(|error| error.to_string()));
     if !attempt.are_cpus_enforced {
         warnings.push(format!(
-            "its number of processors is not enforced, because this host has no cpu controller in cgroup v2: root in the \
+            "its number of CPUs is not enforced, because this host has no cpu controller in cgroup v2: root in the \
              guest can use {}",
             spec.max_cpus()
         ));
@@ -192,7 +190,7 @@ impl Change<'_> {
             })
             .await;
         if let Ok(Err(error)) = &limited {
-            tracing::warn!(error = %chain(error), "cannot limit the processors of a VM");
+            tracing::warn!(error = %chain(error), "cannot limit the CPUs of a VM");
         }
         matches!(limited, Ok(Ok(true)))
     }
@@ -261,7 +259,7 @@ impl Change<'_> {
 }
 
 fn refusal(reason: &str) -> Problem {
-    if reason.ends_with(UNKNOWN_REQUEST) {
+    if proto::wording::is_unknown_request(reason) {
         return Problem::OldAgent;
     }
     Problem::Refused(shown(reason))

@@ -23,9 +23,7 @@ pub enum Incompatible {
         "it was created with --nested, and this host's kernel has nested virtualization turned off"
     )]
     NoNested,
-    #[error(
-        "it must not have the processor of its snapshot: delete it, and fork with --boot-disk again"
-    )]
+    #[error("it must not have the CPU of its snapshot: delete it, and fork with --boot-disk again")]
     NestedMemory,
     /// The snapshot was made by an incompatible version of QEMU.
     #[error(
@@ -40,7 +38,7 @@ pub enum Incompatible {
     },
     /// The snapshot was made under KVM on another processor.
     #[error(
-        "the snapshot was made under KVM on another processor ({made_on}) than this node's ({here}): its guest may \
+        "the snapshot was made under KVM on another CPU ({made_on}) than this node's ({here}): its guest may \
          use features that are missing here"
     )]
     Processor {
@@ -50,7 +48,7 @@ pub enum Incompatible {
         here: String,
     },
     #[error(
-        "its guest has processor features that this node lacks: {0}. Use a node that has them, or --boot-disk"
+        "its guest has CPU features that this node lacks: {0}. Use a node that has them, or --boot-disk"
     )]
     CpuFeatures(String),
     /// This host's QEMU is too new or too old for the machine type.

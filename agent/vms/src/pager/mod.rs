@@ -51,13 +51,13 @@ struct Watched {
     usage: GuestUse,
     /// The process's processor time, and when it was read.
     cpu: (Duration, Instant),
-    step: Step,
+    step: PagerStep,
     /// True if the guest was throttled at the last check, or was told to be.
     was_throttled: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Step {
+enum PagerStep {
     NotBefore(Instant),
     RunsSince(Instant),
 }
@@ -205,7 +205,7 @@ impl Pager {
         let running = self
             .guests
             .values()
-            .filter(|guest| matches!(guest.step, Step::RunsSince(since) if now < since + SLOW_STEP))
+            .filter(|guest| matches!(guest.step, PagerStep::RunsSince(since) if now < since + SLOW_STEP))
             .count();
 
         let mut candidates: Vec<_> = self
@@ -213,14 +213,14 @@ impl Pager {
             .iter_mut()
             .filter(|(_, guest)| {
                 guest.usage.can_shrink()
-                    && matches!(guest.step, Step::NotBefore(time) if time <= now)
+                    && matches!(guest.step, PagerStep::NotBefore(time) if time <= now)
             })
             .collect();
         candidates.sort_by_key(|(_, guest)| guest.usage.rank());
 
         let room = Sizing::here().page_outs.saturating_sub(running);
         for (&pid, guest) in candidates.into_iter().take(room) {
-            guest.step = Step::RunsSince(now);
+            guest.step = PagerStep::RunsSince(now);
             let step = page_out(guest.vm, guest.handle.clone(), self.host.reserves.disk);
             self.steps.push(Box::pin(async move { (pid, step.await) }));
         }
@@ -230,7 +230,7 @@ impl Pager {
         let Some(guest) = self.guests.get_mut(&pid) else {
             return;
         };
-        guest.step = Step::NotBefore(Instant::now() + RETRY_PAUSE);
+        guest.step = PagerStep::NotBefore(Instant::now() + RETRY_PAUSE);
 
         match result {
             PageOut::Moved(bytes) => {
@@ -238,12 +238,12 @@ impl Pager {
                 if guest.usage.is_busy {
                     self.host.density.note_busy_guest_paged();
                 }
-                guest.step = Step::NotBefore(Instant::now());
+                guest.step = PagerStep::NotBefore(Instant::now());
                 self.is_disk_full = false;
             }
             PageOut::Nothing => {
                 guest.usage.exhausted_at = guest.usage.private;
-                guest.step = Step::NotBefore(Instant::now());
+                guest.step = PagerStep::NotBefore(Instant::now());
             }
             PageOut::DiskFull => self.is_disk_full = true,
             PageOut::Busy => {}
@@ -262,7 +262,7 @@ impl Watched {
                 ..GuestUse::default()
             },
             cpu: (cpu, now),
-            step: Step::NotBefore(now),
+            step: PagerStep::NotBefore(now),
             was_throttled: false,
         }
     }

@@ -44,7 +44,14 @@ impl VmTask {
                 let launch = self.note_start(*launch);
                 self.restore(launch, stream, &layer_disk, paused).await;
             }
-            VmCommand::CannotStart { boot, problem } => self.record_failed_start(boot, problem),
+            VmCommand::CannotStart {
+                boot,
+                problem,
+                obstacle,
+            } => {
+                self.seen.send_modify(|seen| seen.exits.begin(boot));
+                self.record_failure(boot, Cause::StartFailed, problem, obstacle);
+            }
             VmCommand::Pause => result = self.pause().await,
             VmCommand::Resume => result = self.resume().await,
             VmCommand::Stop => result = self.stop().await,
@@ -131,11 +138,6 @@ impl VmTask {
             self.disconnect_if_silent(&error);
         }
         self.clear_busy();
-    }
-
-    fn record_failed_start(&self, boot: u64, problem: String) {
-        self.seen.send_modify(|seen| seen.exits.begin(boot));
-        self.record_end(boot, Cause::StartFailed, problem);
     }
 
     async fn load(&mut self, stream: &CheckedStream) -> Result<(), CommandError> {

@@ -10,7 +10,7 @@ use os::{
 };
 use qemu::{
     console,
-    exits::{Cause, End},
+    exits::{Cause, End, Obstacle},
     machine::{Ending, Machine, MachineError, kill_recorded},
     names::DiskLayerName,
     record::{Stage, VmRecord},
@@ -27,6 +27,7 @@ pub(super) fn end_now(cause: Cause, detail: String) -> End {
         detail,
         at: clock::of_host(),
         exit_code: None,
+        obstacle: None,
     }
 }
 
@@ -99,13 +100,15 @@ impl VmTask {
         let boot = machine.record().boot;
         self.boot = None;
         self.end_process().await;
+        let end = end_now(
+            Cause::Exited,
+            format!("its guest ended it with the code {code}"),
+        );
         self.save_end(
             boot,
             End {
-                cause: Cause::Exited,
-                detail: format!("its guest ended it with the code {code}"),
-                at: clock::of_host(),
                 exit_code: Some(code),
+                ..end
             },
         );
     }
@@ -128,7 +131,7 @@ impl VmTask {
         failpoint::reached("remove.folder-deleted");
         match deleted {
             Err(error) => {
-                tracing::warn!(vm = %self.name, %error, "cannot delete a VM's folder; trying again later");
+                tracing::warn!(vm = %self.name, %error, "cannot delete a VM's directory; trying again later");
                 self.clear_busy();
                 Next::Stay
             }
@@ -192,7 +195,25 @@ impl VmTask {
 
     /// Records that the VM's process has ended and why, so that a later agent can report it.
     pub(super) fn record_end(&self, boot: u64, cause: Cause, detail: String) {
-        self.save_end(boot, end_now(cause, detail));
+        // QEMU reports a full disk only as text.
+        let obstacle = proto::wording::names_full_disk(&detail).then_some(Obstacle::HostDisk);
+        self.record_failure(boot, cause, detail, obstacle);
+    }
+
+    pub(super) fn record_failure(
+        &self,
+        boot: u64,
+        cause: Cause,
+        detail: String,
+        obstacle: Option<Obstacle>,
+    ) {
+        self.save_end(
+            boot,
+            End {
+                obstacle,
+                ..end_now(cause, detail)
+            },
+        );
     }
 
     fn save_end(&self, boot: u64, end: End) {

@@ -1,5 +1,45 @@
 //! The task that owns one VM's machine. Other tasks never access the machine: they send a [`VmCommand`], and read the
 //! VM's condition from [`VmStatus`].
+//!
+//! One owner is what makes a VM safe to use from many places. A capture, a merge of disk layers, a resize and a kill all
+//! talk to one QEMU through one QMP socket, and none may see another half done. So the task does one thing at a time, and
+//! the others wait in its queue. It has no policy: the reconciler and the operations decide, and the task acts.
+//!
+//! ```text
+//!            Boot                 ready line            Pause
+//! Absent ---------> Booting ----------------> Running <------> Paused
+//!    |                  |                       ^  |    Resume     |
+//!    |  Restore, or a load and then Go          |  |               |
+//!    +------------------|-----------------------+  |               |
+//!                       v                          v               v
+//!                     Ended <---- the process exits, or is killed -+
+//!                       |
+//!                       +--> Boot or Restore starts a new process. Destroy and Replace end the task.
+//!
+//! A process that does not answer --> Unknown --> (every 2 s) the state that QEMU reports
+//! ```
+//!
+//! These are the [`VmPhase`]s. A process that waits for a snapshot, or has loaded one, is still `Absent`: it belongs to no
+//! VM until [it is claimed](qemu::machine::Machine::claim), and any agent may kill it. `Unknown` is not a failure. The
+//! process may only be waiting for a page from another host, so it ends only with a user's deletion, reset or forced stop,
+//! with the loss of its files, or when the VM has left this node. A VM whose record cannot be read is `Unknown`, too, and is
+//! left alone for good.
+//!
+//! The process outlives the agent, so the task keeps nothing that matters only in memory. `adopt` rebuilds it from the
+//! VM's record. That is why an end is written to the record before it is published: the next agent could not tell a
+//! poweroff from a crash.
+//!
+//! A plan is made from a status that may be older than the queue. [`crate::VmHandle::act`] therefore sets `busy` before it
+//! sends a command, and the task clears it when it publishes a phase or has finished the action.
+//! The planner leaves a busy VM alone, and so never starts
+//! it twice.
+//!
+//! | file | part of the task |
+//! |---|---|
+//! | `commands` | Takes each command to its method |
+//! | `start`, `boot` | Gets a process, and watches its boot |
+//! | `end`, `halt`, `adopt` | Loses a process, finds its guest stopped, or takes it over from an earlier agent |
+//! | the others | Work on a process that runs: captures, devices, paging, rates, the screen and the size |
 
 mod adopt;
 mod boot;
@@ -125,6 +165,7 @@ impl VmTask {
 
         let mut disk_rates = self.guest.limits().disk();
         loop {
+            self.assert_invariants();
             Box::pin(self.update_disk_rates()).await;
             if let Some(machine) = &mut self.machine {
                 machine.request_merge();
@@ -157,6 +198,19 @@ impl VmTask {
                 return;
             }
         }
+    }
+
+    /// What holds between any two commands or events.
+    fn assert_invariants(&self) {
+        debug_assert_eq!(
+            *self.process.borrow(),
+            self.machine.as_ref().map(Machine::process),
+            "other tasks see the process of the machine, and no other"
+        );
+        debug_assert!(
+            self.machine.is_some() || self.check_disk_at.is_none(),
+            "only a process waits for disk space"
+        );
     }
 
     async fn handle_event(&mut self, event: MachineEvent) {

@@ -9,7 +9,7 @@ use os::failpoint;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
     console::{self, ReadyLine},
-    exits::Cause,
+    exits::{Cause, Obstacle},
     layer_disk::AppLayerDisk,
     machine::{Launch, LoadProblem, Machine, MachineError, Rescue, RescueOutcome, StartPriority},
     names::VmName,
@@ -322,7 +322,12 @@ impl VmTask {
 
         let times = boot.attempt;
         let detail = format!("{}{problem}, {times} times", proto::Cause::BootTimeout);
-        self.record_end(boot.launch.boot, cause, detail);
+        self.record_failure(
+            boot.launch.boot,
+            cause,
+            detail,
+            Some(Obstacle::BootAttempts),
+        );
     }
 
     pub(super) async fn restore(

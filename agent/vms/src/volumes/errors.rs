@@ -21,12 +21,12 @@ pub enum VolumeError {
     NotRunning,
     #[error("the volume is moving to another node")]
     Moving,
-    #[error("the volume's folder {} is missing on node {node}", path.display())]
+    #[error("the volume's directory {} is missing on node {node}", path.display())]
     Missing { node: String, path: PathBuf },
     #[error("the node still has an earlier copy of the volume, in {}", .0.display())]
     EarlierCopy(PathBuf),
     #[error(
-        "no node has the volume's shared folder: mount it, and start the agents with --volumes"
+        "no node has the volume's shared directory: mount it, and start the agents with --volumes"
     )]
     NoSharedFolder,
     #[error("{path} {problem}")]

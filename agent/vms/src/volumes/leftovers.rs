@@ -9,8 +9,8 @@ use proto::peer::VolumeVersion;
 use tokio::{fs::try_exists, time::timeout};
 
 use super::{
+    directories,
     errors::VolumeError,
-    folders,
     servers::Servers,
     slots::{RoundResult, Slot},
 };
@@ -27,10 +27,10 @@ pub(super) async fn purge(servers: &Servers, slot: &Slot) -> Result<(), VolumeEr
 
     let local = servers.folders.of(slot.id);
     if try_exists(&local).await? {
-        folders::delete(&servers.folders.local, local).await?;
+        directories::delete(&servers.folders.local, local).await?;
     } else if let Some(shared) = &servers.folders.shared {
         shared.id().await?.ok_or(VolumeError::NoSharedFolder)?;
-        folders::delete(&shared.root, shared.root.join(slot.id.to_string())).await?;
+        directories::delete(&shared.root, shared.root.join(slot.id.to_string())).await?;
     }
     failpoint::reached("volume.deleted");
 
@@ -43,7 +43,7 @@ pub(super) async fn purge(servers: &Servers, slot: &Slot) -> Result<(), VolumeEr
 
 pub(super) async fn discard_arriving(servers: &Servers, slot: &Slot) -> io::Result<()> {
     slot.importer.stop().await?;
-    folders::delete(&servers.folders.local, servers.folders.arriving(slot.id)).await
+    directories::delete(&servers.folders.local, servers.folders.arriving(slot.id)).await
 }
 
 /// Takes or discards a copy from another node, once the state has decided its move.
@@ -108,7 +108,7 @@ pub(super) async fn settle_old_copy(
     ) {
         (true, true) => {
             failpoint::reached("volume.confirmed");
-            folders::delete(&servers.folders.local, folder).await?;
+            directories::delete(&servers.folders.local, folder).await?;
         }
         (false, false) => repeat_move(servers, slot, node, moves).await?,
         _ => {

@@ -2,9 +2,9 @@
 //! decides who may connect, and relays bytes. Only a confined server reads what a guest sends.
 
 mod access;
+mod directories;
 mod drain;
 mod errors;
-mod folders;
 mod import;
 mod leftovers;
 mod reconciler;
@@ -17,9 +17,9 @@ mod trash;
 
 pub use self::{
     access::Client,
+    directories::{FOLDER, Folders},
     drain::Drain,
     errors::VolumeError,
-    folders::{FOLDER, Folders},
     import::Import,
     reconciler::VolumeReconciler,
     routes::{Connection, Volumes},

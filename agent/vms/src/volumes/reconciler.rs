@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use volume::control::Status;
 
 use super::{
+    directories::Folders,
     errors::VolumeError,
-    folders::Folders,
     leftovers,
     routes::Volumes,
     servers::Servers,
@@ -248,7 +248,7 @@ impl VolumeReconciler {
                 Ok(Some(id)) => self.report_folder(Some(*id)).await,
                 _ if was_usable => tracing::warn!(
                     error = found.as_ref().err().map(ToString::to_string),
-                    "cannot use the folder of --volumes; see `fpagent doctor`"
+                    "cannot use the directory of --volumes; see `fpagent doctor`"
                 ),
                 _ => {}
             }

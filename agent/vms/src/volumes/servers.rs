@@ -16,8 +16,8 @@ use volume::control::{self, Backing, Identity, Limits, Settings, Status};
 
 use super::{
     access::{Client, find},
+    directories::Folders,
     errors::VolumeError,
-    folders::Folders,
     slots::{Seen, Slot, Slots},
 };
 

@@ -63,7 +63,7 @@ impl SharedFolder {
         let root = self.root.clone();
         let real = self.read(|| fs::canonicalize(root)).await;
         real.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot resolve the path of the shared folder of volumes");
+            tracing::warn!(%error, "cannot resolve the path of the shared directory of volumes");
             self.root.clone()
         })
     }

@@ -218,7 +218,7 @@ impl Server {
     fn check_movable(&self) -> io::Result<()> {
         if !self.volume.tree.is_exclusive() {
             return Err(io::Error::other(
-                "only a volume in a node's own folder can move",
+                "only a volume in a node's own directory can move",
             ));
         }
         Ok(())
@@ -259,7 +259,7 @@ impl Server {
     fn prepare_import(&self) -> io::Result<()> {
         self.check_movable()?;
         if self.gate.is_closed() || beneath::entries(&self.volume.tree.top)?.next().is_some() {
-            return Err(io::Error::other("an import needs a new folder"));
+            return Err(io::Error::other("an import needs a new directory"));
         }
         self.freeze()
     }

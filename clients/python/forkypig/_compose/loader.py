@@ -1,6 +1,6 @@
 """Follows `include` and `extends`, and merges the files of a project, as far as paths and variables depend on it.
 
-All paths are absolute, or relative to the project's folder. `base` is the folder to which a file's paths refer.
+All paths are absolute, or relative to the project's directory. `base` is the directory to which a file's paths refer.
 """
 
 import re

@@ -67,6 +67,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         Phase::Restarting,
     ];
     let report = |phase| VmReport {
+        failure: None,
         vm: VmId(0x41),
         boot: 3,
         phase,

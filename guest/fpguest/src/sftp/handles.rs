@@ -37,7 +37,7 @@ impl Handles {
     pub fn folder(&mut self, request: &mut Request<'_>) -> io::Result<&mut Listing> {
         match self.open.get_mut(request.string()?) {
             Some(Open::Folder(folder)) => Ok(folder),
-            _ => Err(io::Error::other("no such folder is open")),
+            _ => Err(io::Error::other("no such directory is open")),
         }
     }
 

@@ -98,7 +98,7 @@ fn add(
     let covered = fs::metadata(&path)?;
     if has_existed && let Some(programs) = Folder::at(&path)?.occupants() {
         warnings.push(format!(
-            "these programs worked in {} before the volume covered it, and write to the hidden folder until they are \
+            "these programs worked in {} before the volume covered it, and write to the hidden directory until they are \
              restarted: {programs}",
             spec.path
         ));

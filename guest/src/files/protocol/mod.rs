@@ -46,7 +46,7 @@ pub enum Violation {
     TwoRoots,
     #[error("too many entries were announced before their content")]
     TooFarAhead,
-    #[error("an entry was announced before its folder")]
+    #[error("an entry was announced before its directory")]
     BeforeFolder,
     #[error("the tree ends before all content was sent")]
     ContentMissing,

@@ -29,10 +29,10 @@ fn destinations_are_resolved_as_cp_does() {
     assert!(at("there/other").exists() && at("k").is_symlink());
     assert_eq!(fs::read(at("g")).unwrap(), b"other");
     for (from, to, words) in [
-        ("f", "no/such", "no: there is no such file or folder"),
-        ("f", "no/", "there is no such folder"),
+        ("f", "no/such", "no: there is no such file or directory"),
+        ("f", "no/", "there is no such directory"),
         ("f", "g/", "Not a directory"),
-        ("d", "g", "is not a folder"),
+        ("d", "g", "is not a directory"),
         ("f", "/dev/null", "is not replaced"),
     ] {
         let name = from;
@@ -42,7 +42,7 @@ fn destinations_are_resolved_as_cp_does() {
     let missing = self::copy(&at("missing"), &at("x"), "missing", Limits::OF_HOSTS);
     let error = missing.sent.unwrap_err().to_string();
     assert!(
-        error.ends_with("missing: there is no such file or folder"),
+        error.ends_with("missing: there is no such file or directory"),
         "{error}"
     );
 }
@@ -55,7 +55,7 @@ fn a_file_replaces_a_link_but_not_a_folder() {
     fs::create_dir_all(at("to/from/a")).unwrap();
     fs::write(at("from/a"), "new").unwrap();
     let error = copy(&at("from"), &at("to"), "from", Limits::OF_HOSTS).received;
-    assert!(error.unwrap_err().to_string().contains("is a folder"));
+    assert!(error.unwrap_err().to_string().contains("is a directory"));
     fs::remove_dir(at("to/from/a")).unwrap();
     fs::write(at("secret"), "untouched").unwrap();
     symlink("../../secret", at("to/from/a")).unwrap();
@@ -109,7 +109,7 @@ fn a_single_file_is_copied_from_a_reader_and_to_a_writer() {
         out(folder.path())
             .unwrap_err()
             .to_string()
-            .contains("a folder cannot")
+            .contains("a directory cannot")
     );
     let to = To::Path {
         path: folder.path().to_owned(),

@@ -116,11 +116,14 @@ fn invalid_trees_are_refused_and_write_nothing_outside() {
         ("not a valid name", vec![folder(&[]), file(&[""], 0)]),
         ("root is a link", vec![link(&[], "outside")]),
         ("two roots", vec![folder(&[]), folder(&[])]),
-        ("before its folder", vec![file(&["x"], 0)]),
-        ("before its folder", vec![folder(&[]), file(&["a", "x"], 0)]),
-        ("before its folder", vec![file(&[], 0), file(&["x"], 0)]),
+        ("before its directory", vec![file(&["x"], 0)]),
         (
-            "before its folder",
+            "before its directory",
+            vec![folder(&[]), file(&["a", "x"], 0)],
+        ),
+        ("before its directory", vec![file(&[], 0), file(&["x"], 0)]),
+        (
+            "before its directory",
             vec![
                 folder(&[]),
                 folder(&["a"]),
@@ -129,11 +132,11 @@ fn invalid_trees_are_refused_and_write_nothing_outside() {
             ],
         ),
         (
-            "before its folder",
+            "before its directory",
             vec![folder(&[]), link(&["a"], "."), file(&["a", "x"], 0)],
         ),
         (
-            "not a folder",
+            "not a directory",
             vec![folder(&[]), link(&["a"], "."), folder(&["a"])],
         ),
         (
@@ -202,7 +205,7 @@ fn nothing_is_written_through_an_existing_link() {
         folder(&["a"]),
     ];
     let (outcome, folder) = prepared.receive_all(pieces);
-    assert!(outcome.unwrap_err().to_string().contains("not a folder"));
+    assert!(outcome.unwrap_err().to_string().contains("not a directory"));
     let tree = folder.path().join("tree");
     assert_eq!(fs::read(tree.join("other")).unwrap(), b"untouched");
     for name in ["f", "g"] {

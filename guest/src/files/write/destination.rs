@@ -32,7 +32,7 @@ pub(super) fn resolve(
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if bytes.ends_with(b"/") && kind == PieceKind::File {
-                return Err(CopyError::at(bytes, "there is no such folder"));
+                return Err(CopyError::at(bytes, "there is no such directory"));
             }
             path
         }
@@ -40,7 +40,7 @@ pub(super) fn resolve(
     };
 
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(CopyError::at(bytes, "there is no such file or folder"));
+        return Err(CopyError::at(bytes, "there is no such file or directory"));
     };
     Ok(Root::At(Place {
         folder: Rc::new(open_folder(folder)?),
@@ -67,7 +67,7 @@ fn resolve_in_folder(
             })),
             _ => Err(CopyError::at(
                 bytes,
-                "this is a folder, and the source has no name; append a file name",
+                "this is a directory, and the source has no name; append a file name",
             )),
         };
     }

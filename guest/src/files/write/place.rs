@@ -45,7 +45,7 @@ impl Place {
             FileType::RegularFile | FileType::Symlink => Ok(Some(stat)),
             FileType::Directory => Err(CopyError::at(
                 &self.path,
-                "this is a folder and cannot be replaced by a file or link",
+                "this is a directory and cannot be replaced by a file or link",
             )),
             _ => Err(CopyError::at(
                 &self.path,
@@ -111,7 +111,7 @@ impl Place {
         let folder = folder.map_err(|error| match error {
             Errno::NOTDIR | Errno::LOOP => CopyError::at(
                 &self.path,
-                "this is not a folder and cannot be replaced by one",
+                "this is not a directory and cannot be replaced by one",
             ),
             error => self.failed(error),
         })?;

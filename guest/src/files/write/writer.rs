@@ -15,7 +15,7 @@ pub(super) struct Output(pub Box<dyn Write + Send>);
 fn not_a_file() -> CopyError {
     CopyError::at(
         "the source",
-        "a folder cannot be written to standard output",
+        "a directory cannot be written to standard output",
     )
 }
 

@@ -9,7 +9,7 @@ use std::pin::pin;
 use tokio::time::{Instant, timeout};
 
 use super::{
-    copier::{Step, copy},
+    copier::{CopyRound, copy},
     errors::CaptureError,
     flush::{BackgroundFlush, LONG_FLUSH, flush},
     guest_memory::GuestMemory,
@@ -111,7 +111,7 @@ impl Rounds<'_> {
 
         let marked = self.guest.remove_many_marks(self.vm).await?;
         prepared.unread = prepared.unread.then(marked);
-        let copying = copy(self.guest.opened()?, prepared, Step::CatchUp);
+        let copying = copy(self.guest.opened()?, prepared, CopyRound::CatchUp);
         let prepared = self.throttle.during(self.vm, copying).await??;
 
         let round = prepared.last_round;

@@ -24,7 +24,7 @@ const MAX_ROUNDS: u32 = 8;
 
 /// Steps of copying memory. [`Copier`] has a function for each.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Step {
+pub(super) enum CopyRound {
     Begin,
     CatchUp,
     Last,
@@ -34,7 +34,7 @@ pub(super) enum Step {
 pub(super) async fn copy(
     guest: Arc<Mutex<Memory>>,
     prepared: Prepared,
-    step: Step,
+    step: CopyRound,
 ) -> Result<Prepared, CaptureError> {
     blocking(move || {
         let mut guest = guest.lock();
@@ -45,9 +45,9 @@ pub(super) async fn copy(
             prepared,
         };
         let copied = match step {
-            Step::Begin => copier.begin(),
-            Step::CatchUp => copier.catch_up(),
-            Step::Last => copier.last(),
+            CopyRound::Begin => copier.begin(),
+            CopyRound::CatchUp => copier.catch_up(),
+            CopyRound::Last => copier.last(),
         };
 
         match copied {
@@ -62,7 +62,7 @@ pub(super) async fn copy(
 /// Copies memory for one capture.
 struct Copier<'a> {
     guest: &'a mut Memory,
-    step: Step,
+    step: CopyRound,
     breaks: Breaks,
     prepared: Prepared,
 }
@@ -174,8 +174,8 @@ impl Copier<'_> {
             memory: self.guest,
             cancel: Some(&self.prepared.cancel),
             breaks: match self.step {
-                Step::Begin | Step::CatchUp => Some(&self.breaks),
-                Step::Last => None,
+                CopyRound::Begin | CopyRound::CatchUp => Some(&self.breaks),
+                CopyRound::Last => None,
             },
         };
 

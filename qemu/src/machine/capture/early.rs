@@ -198,8 +198,10 @@ impl EarlyBase {
             Phase::Copying(copying) => {
                 let opened = guest.opened()?;
                 match blocking(move || copying.copy_part(&mut opened.lock())).await? {
-                    Step::More(copying) => self.phase = Phase::Copying(copying),
-                    Step::Done { file, since } => self.complete(vm, guest, name, &file, since)?,
+                    EarlyStep::More(copying) => self.phase = Phase::Copying(copying),
+                    EarlyStep::Done { file, since } => {
+                        self.complete(vm, guest, name, &file, since)?
+                    }
                 }
             }
             Phase::Off | Phase::Watching | Phase::Waiting => {}
@@ -291,7 +293,7 @@ fn is_outgrown(own: u64, covered: u64) -> bool {
 }
 
 /// Result of copying a part.
-enum Step {
+enum EarlyStep {
     More(Copying),
     Done {
         file: File,
@@ -324,7 +326,7 @@ impl Copying {
         })
     }
 
-    fn copy_part(mut self, guest: &mut Memory) -> Result<Step, CaptureError> {
+    fn copy_part(mut self, guest: &mut Memory) -> Result<EarlyStep, CaptureError> {
         let part = take_pages(&mut self.left, STEP_PAGES);
         let placed: Vec<_> = part.iter().map(|run| (run.clone(), run.start)).collect();
         copy_pages(PageReader::of(guest), &self.file, &placed, self.round == 0)
@@ -337,7 +339,7 @@ impl Copying {
             self.round += 1;
             if page_count(&changes.written) <= FEW_PAGES || self.round == MAX_ROUNDS {
                 let since = Delta::written(PageSet::of(&changes.written));
-                return Ok(Step::Done {
+                return Ok(EarlyStep::Done {
                     file: self.file,
                     since,
                 });
@@ -345,7 +347,7 @@ impl Copying {
             self.left = changes.written;
         }
 
-        Ok(Step::More(self))
+        Ok(EarlyStep::More(self))
     }
 }
 

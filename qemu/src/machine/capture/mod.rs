@@ -1,14 +1,32 @@
 //! Captures a running machine: memory, devices and disk at one instant, with a pause of a few milliseconds.
 //!
-//! 1. `prepare`, while the guest runs: opens the next overlay, flushes the disk, and copies memory.
-//! 2. `catch_up`: copies the pages that the guest writes meanwhile, until few are left. A guest that outruns the copy is
-//!    slowed down (`throttle`).
-//! 3. `pause`: stops the guest, switches the disk to the new overlay, saves the devices, reads the pages written since
-//!    the last round, and lets the guest continue.
-//! 4. `snapshot`: writes the stream.
+//! ```text
+//! guest   runs ----------------------------------------| paused |--- runs ---------------
+//! memory  | all changed pages | round 2 | round 3 | .. | rest   |
+//! disk    | open the next overlay, flush ------------  | switch |
+//! devices                                              | save   |
+//!         prepare             catch_up                 pause    snapshot: write the stream
+//! ```
 //!
-//! The other work on a guest's memory is here too, because it must not disturb a prepared capture: `early` bases,
-//! `page_out`, `share` for layers that forks use, and `free` for sealed memory.
+//! Whatever can be done beside the running guest is done there, and only has to be nearly right. A page that is written
+//! after its copy is found by the next scan, and the last scan is in the pause. Everything that is read in the pause
+//! therefore belongs to one instant. The first capture of a booted VM can do without a copy: its memory is a shared file,
+//! which is sealed in the pause, and becomes the base (`seal`).
+//!
+//! - The flush is awaited once before `catch_up`, and never between rounds:
+//!   even a short wait lets a busy guest dirty enough memory for another long
+//!   round. Without the flush, QEMU's `stop` would do it during the pause. A guest that outruns the copy is slowed down
+//!   (`throttle`).
+//! - Traffic to the guest agent is held back during the last rounds and the pause. QEMU moves that data even while the guest is
+//!   paused, which would make the snapshot inconsistent.
+//! - A scan forgets the pages that it returns. So their list is kept until a capture has succeeded, and other work that scans
+//!   must not come between the rounds. That is why it is here, too: `early` bases, `page_out`, `share` for layers that forks
+//!   use, and `free` for sealed memory.
+//! - A capture that fails lets the guest continue; for a suspension or a move, the reconciler does that.
+//!   The switch of the disk cannot be taken back, so the VM's record is saved
+//!   in any case.
+//! - For a suspension or a move, the record says `stays_paused` before the pause. Otherwise the next agent would continue a
+//!   guest that may be running elsewhere.
 
 mod catch_up;
 mod copier;
@@ -128,6 +146,14 @@ impl Capturer {
         unless_cancelled(&request.cancel, others).await?;
 
         let prepared = self.prepared.take().ok_or(NotReady::PreparationDiscarded)?;
+        debug_assert!(
+            prepared.stream == request.stream,
+            "the pages were copied for this snapshot"
+        );
+        debug_assert!(
+            !vm.record.has_devices,
+            "a device writes to memory unseen by the scans"
+        );
         if request.after_capture == AfterCapture::StayPaused {
             vm.update_record(|record| record.stays_paused = true)?;
         }

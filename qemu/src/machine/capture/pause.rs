@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    copier::{Step, copy},
+    copier::{CopyRound, copy},
     errors::CaptureError,
     guest_memory::{GuestMemory, read_other_blocks},
     overlay,
@@ -184,7 +184,7 @@ async fn stop_and_read_memory(
 
     // Main memory does not change any more, so it is read while the disk and the devices are saved.
     let buffers = std::mem::take(&mut prepared.other_blocks);
-    let main = copy(Arc::clone(&guest), prepared, Step::Last);
+    let main = copy(Arc::clone(&guest), prepared, CopyRound::Last);
     let firmware = read_other_blocks(guest, buffers);
     let (prepared, firmware) = tokio::join!(main, firmware);
     failpoint::reached("capture.memory-read");

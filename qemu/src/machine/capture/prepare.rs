@@ -7,7 +7,7 @@ use os::{failpoint, files::remove_if_there};
 use tokio::time::Instant;
 
 use super::{
-    copier::{Step, copy},
+    copier::{CopyRound, copy},
     draft::{Draft, Target},
     errors::{CaptureError, write},
     flush::flush,
@@ -76,7 +76,7 @@ pub(super) async fn begin(
     }
     if prepared.copies_ahead() {
         guest.remove_many_marks(vm).await?;
-        prepared = copy(guest.opened()?, prepared, Step::Begin).await?;
+        prepared = copy(guest.opened()?, prepared, CopyRound::Begin).await?;
     }
     failpoint::reached_by("capture.prepared", vm.pid());
 

@@ -90,6 +90,7 @@ impl FakeHost {
         )
         .await?;
         let report = VmReport {
+            failure: None,
             vm: id,
             boot: 1,
             phase: Phase::Running,

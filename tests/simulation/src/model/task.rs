@@ -139,7 +139,7 @@ impl Task {
                 paused,
                 ..
             } => self.restore(*launch, stream, paused).await,
-            VmCommand::CannotStart { boot, problem } => {
+            VmCommand::CannotStart { boot, problem, .. } => {
                 self.seen.send_modify(|seen| seen.exits.begin(boot));
                 self.record_end(boot, Cause::StartFailed, &problem);
             }
@@ -510,5 +510,6 @@ fn end_now(cause: Cause, detail: &str) -> End {
         detail: detail.to_owned(),
         at: clock::of_host(),
         exit_code: None,
+        obstacle: None,
     }
 }

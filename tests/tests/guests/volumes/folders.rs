@@ -74,7 +74,7 @@ fn a_node_whose_shared_folder_is_not_mounted_relays_and_writes_nothing_there() -
     assert_eq!(download(&cluster, "file")?, "relayed");
     let root = fs::read_dir(cluster.folder().join("shared"))?
         .next()
-        .context("no folder")??
+        .context("no directory")??
         .path();
     let files = root.join(folder(&cluster, 1)?.file_name().context("no name")?);
     assert!(files.exists());
@@ -112,11 +112,11 @@ fn a_folder_of_a_host_is_served_but_never_moved_or_deleted() -> anyhow::Result<(
     };
     for (name, problem) in [
         ("absent", "cannot be opened"),
-        ("offered/old", "not a folder"),
+        ("offered/old", "not a directory"),
         ("link", "through a link"),
         ("of-root", "not writable"),
-        ("node2/vms", "own folder"),
-        ("", "own folder"),
+        ("node2/vms", "own directory"),
+        ("", "own directory"),
     ] {
         create(name)?.refused(&[problem])?;
     }

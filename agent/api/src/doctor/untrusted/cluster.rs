@@ -99,9 +99,9 @@ pub(super) fn vm_limits(state: &State) -> Verdict {
     }
 
     match vms(state, is_unlimited).len() {
-        0 => Verdict::ok("the process of each VM has limits for processor time and memory"),
+        0 => Verdict::ok("the process of each VM has limits for CPU time and memory"),
         count => Verdict::warning(
-            format!("{count} sandboxes are limited only by their processors and memory"),
+            format!("{count} sandboxes are limited only by their CPUs and memory"),
             "keep these small with `fpagent quota set`",
         ),
     }

@@ -101,7 +101,7 @@ fn add_project(loader: &mut Loader, project: &Project) -> Result<(), Failure> {
         files = loader.find_files(project.working_folder.as_ref(), &mut scope)?;
     }
     let Some(base) = files.first().and_then(|first| first.parent()) else {
-        return Err(Failure::refused("the folder has no compose.yaml", ""));
+        return Err(Failure::refused("the directory has no compose.yaml", ""));
     };
 
     scope = loader.main_scope(base, &scope)?;

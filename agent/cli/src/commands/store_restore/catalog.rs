@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use bucket::{BucketError, Objects, Secrets};
 use client::failure::Failure;
-use common::{backup::Backup, bucket_contents};
+use common::{backup::Backup, store_contents};
 use domain::{BackupId, BucketLocation, BucketSettings, ClusterId};
+use store::{BucketError, Objects, Secrets};
 
 const LIST_HINT: &str = "--list shows the clusters and their backups";
 
@@ -28,7 +28,7 @@ pub(super) async fn find(
     secrets: &Secrets,
     only: Option<ClusterId>,
 ) -> Result<Vec<Catalog>, Failure> {
-    let mut clusters = bucket::clusters(location, &secrets.credentials)
+    let mut clusters = store::clusters(location, &secrets.credentials)
         .await
         .map_err(refused)?;
     clusters.retain(|cluster| only.is_none_or(|only| only == *cluster));
@@ -106,7 +106,7 @@ impl Catalog {
             Err(error) => return Err(error),
         }
 
-        let backups = bucket_contents::list_backups(&objects).await?;
+        let backups = store_contents::list_backups(&objects).await?;
         Ok(Some(Self {
             cluster,
             backups,
@@ -126,7 +126,7 @@ impl Catalog {
 
     /// Never takes an older backup by itself, since that loses changes.
     pub(super) async fn read(&self, id: BackupId) -> Result<Backup, Failure> {
-        bucket_contents::read_backup(&self.objects, id)
+        store_contents::read_backup(&self.objects, id)
             .await
             .map_err(|error| {
                 let hint = match self.backups.range(..id).next_back() {

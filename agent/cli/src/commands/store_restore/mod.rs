@@ -4,15 +4,15 @@ mod catalog;
 
 use std::sync::Arc;
 
-use bucket::{BucketError, Objects, Secrets};
 use client::{failure::Failure, progress::Progress};
 use common::{
     backup::Backup,
-    bucket_contents,
     cluster::{clock, vault::OpenVault},
+    store_contents,
 };
 use domain::{BucketLocation, BucketSettings, State, Users};
 use futures::future::join_all;
+use store::{BucketError, Objects, Secrets};
 use trust::{
     authority::Authority,
     identity::DataDir,
@@ -27,18 +27,18 @@ use self::catalog::{Catalog, refused};
 use super::init::check_args;
 use crate::{
     args::{cluster::InitArgs, store::StoreRestoreArgs},
-    bucket_access,
     context::Context,
     offline::{self, NewNode},
+    store_access,
     views::store_restore::{RebuiltView, StoredBackupView},
 };
 
 pub(crate) async fn run(context: &Context, args: StoreRestoreArgs) -> Result<(), Failure> {
     let access = Access {
-        location: bucket_access::location(&args.bucket)?,
+        location: store_access::location(&args.bucket)?,
         secrets: Secrets {
-            key: bucket_access::read_key(&args.bucket.key_file)?,
-            credentials: bucket_access::credentials(&args.bucket)?,
+            key: store_access::read_key(&args.bucket.key_file)?,
+            credentials: store_access::credentials(&args.bucket)?,
         },
     };
 
@@ -218,7 +218,7 @@ async fn forget_missing_files(state: &mut State, objects: &Objects) -> Result<()
         .ok_or_else(|| refused(BucketError::NotSet))?;
     let progress = Progress::things("checking files", bucket.files.len() as u64);
 
-    let missing = bucket_contents::missing_uploads(objects, bucket, || progress.another())
+    let missing = store_contents::missing_uploads(objects, bucket, || progress.another())
         .await
         .map_err(refused)?;
     state

@@ -8,8 +8,8 @@
 //! they changed, and write bytes that depend on their version. The tests check all results with its `e2fsck`.
 
 mod attributes;
+mod directory;
 mod fields;
-mod folder;
 mod geometry;
 mod groups;
 mod hash;
@@ -23,7 +23,7 @@ pub(super) use self::{
     inode::{Allocation, Inode},
 };
 use self::{
-    folder::FolderEntry,
+    directory::FolderEntry,
     geometry::{
         BLOCK_INODES, FIRST_INODE, GROUP_BLOCKS, GROUP_INODES, INODE_BYTES, INODE_TABLE,
         JOURNAL_INODE, JOURNAL_SLOTS, MAX_SLOTS, ROOT_INODE, block_of, extents,
@@ -183,7 +183,7 @@ impl FileSystem {
         let bytes = match &node.kind {
             NodeKind::File(content) => return self.write_blocks(node, content, overlay),
             NodeKind::Folder(children) => {
-                folder::content(&mut self.entries(tree, id, parent, children))?
+                directory::content(&mut self.entries(tree, id, parent, children))?
             }
             NodeKind::Link(target) if target.as_os_str().len() >= inode::MAP.len() => {
                 target.as_os_str().as_bytes().to_vec()

@@ -70,8 +70,8 @@ fn add_move(state: &mut State, number: u128, vm: u128, created_at: Millis, faile
     state.operations.insert(id, Arc::new(operation));
 }
 
-fn moves(vms: &[u128]) -> Vec<Step> {
-    vms.iter().map(|vm| Step::Move(VmId(*vm))).collect()
+fn moves(vms: &[u128]) -> Vec<DrainStep> {
+    vms.iter().map(|vm| DrainStep::Move(VmId(*vm))).collect()
 }
 
 #[test]
@@ -88,7 +88,11 @@ fn members_of_a_group_stay_at_once_and_hold_up_nobody() {
     }
     let steps = next(&state, NODE, 2, |_| false, &BTreeMap::new(), Instant::now());
     assert_eq!(steps[2..], moves(&[3, 4]));
-    let [Step::Stay(VmId(1), reason), Step::Stay(VmId(2), _)] = &steps[..2] else {
+    let [
+        DrainStep::Stay(VmId(1), reason),
+        DrainStep::Stay(VmId(2), _),
+    ] = &steps[..2]
+    else {
         panic!("{steps:?}")
     };
     assert!(reason.contains("group \"app\""), "{reason}");
@@ -109,7 +113,7 @@ fn a_few_are_moved_at_once_and_those_that_failed_twice_stay() {
     }
     assert_eq!(steps(&state), moves(&[2]), "again");
     add_move(&mut state, 5, 2, 13, true);
-    let stays = Step::Stay(VmId(2), "no room 5".into());
+    let stays = DrainStep::Stay(VmId(2), "no room 5".into());
     assert_eq!(steps(&state), [&[stays][..], &moves(&[3])].concat());
     let own = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
     own.drain = None;
@@ -150,8 +154,9 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
         });
     };
     own(&mut state, Some(DrainHow::Rest { schedulable: true }));
-    let suspends =
-        |vms: &[u128]| -> Vec<Step> { vms.iter().map(|vm| Step::Suspend(VmId(*vm))).collect() };
+    let suspends = |vms: &[u128]| -> Vec<DrainStep> {
+        vms.iter().map(|vm| DrainStep::Suspend(VmId(*vm))).collect()
+    };
     assert_eq!(steps(&state), suspends(&[1, 2]));
     let is_suspended = |vm: &mut Vm| {
         vm.phase = Phase::Suspended;
@@ -166,7 +171,7 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
         is_suspended(vm);
     });
     own(&mut state, None);
-    let resume = |vm, power| Step::Resume(VmId(vm), power);
+    let resume = |vm, power| DrainStep::Resume(VmId(vm), power);
     let all = [resume(1, Power::Running), resume(4, Power::Paused)];
     assert_eq!(steps(&state), all);
 }
@@ -203,7 +208,7 @@ fn what_is_refused_is_waited_for_a_while() {
     assert_eq!(steps(busy.clone(), PLACE_TIMEOUT), moves(&[1]));
     assert_eq!(steps(full.clone(), PLACE_TIMEOUT / 2), moves(&[1]));
     for (reason, timeout) in [(busy, BUSY_TIMEOUT), (full, PLACE_TIMEOUT)] {
-        let stays = Step::Stay(VmId(1), reason.to_string());
+        let stays = DrainStep::Stay(VmId(1), reason.to_string());
         assert_eq!(steps(reason, timeout), [stays]);
     }
 }
@@ -247,8 +252,11 @@ fn a_node_that_leaves_suspends_what_it_cannot_move_in_time() {
         departure.next(2, |_| false)
     };
     let mut state = state(3);
-    assert_eq!(steps(&state, false), [1, 2].map(VmId).map(Step::Move));
-    assert_eq!(steps(&state, true), [1, 2].map(VmId).map(Step::Suspend));
+    assert_eq!(steps(&state, false), [1, 2].map(VmId).map(DrainStep::Move));
+    assert_eq!(
+        steps(&state, true),
+        [1, 2].map(VmId).map(DrainStep::Suspend)
+    );
 
     // The first VM has failed to move twice, and the second is moving.
     add_move(&mut state, 1, 1, 11, true);
@@ -256,7 +264,7 @@ fn a_node_that_leaves_suspends_what_it_cannot_move_in_time() {
     add_move(&mut state, 3, 2, 12, false);
     assert_eq!(
         steps(&state, false),
-        [Step::Move(VmId(3)), Step::Suspend(VmId(1))]
+        [DrainStep::Move(VmId(3)), DrainStep::Suspend(VmId(1))]
     );
 }
 
@@ -278,14 +286,14 @@ fn a_node_that_leaves_never_gives_up_on_a_disk() {
     let vm = VmId(1);
     let mut state = state(1);
     state.vms.change(&vm, |vm| vm.phase = Phase::Pending);
-    assert_eq!(steps(&state, 70_000), [Step::Suspend(vm)]);
-    assert_eq!(steps(&state, 80_000), [Step::Stop(vm)]);
+    assert_eq!(steps(&state, 70_000), [DrainStep::Suspend(vm)]);
+    assert_eq!(steps(&state, 80_000), [DrainStep::Stop(vm)]);
 
     state.vms.change(&vm, |vm| vm.phase = Phase::Stopped);
     for number in 1..=5 {
         add_move(&mut state, number, 1, 11, true);
     }
-    assert_eq!(steps(&state, 90_000), [Step::Move(vm)]);
+    assert_eq!(steps(&state, 90_000), [DrainStep::Move(vm)]);
 }
 
 #[test]
@@ -308,6 +316,6 @@ fn a_node_that_leaves_moves_vms_only_with_time_to_spare() {
         departure.next(2, |_| false)
     };
 
-    assert_eq!(steps(120_000), [2, 3].map(VmId).map(Step::Move));
-    assert_eq!(steps(25_000), [2, 3].map(VmId).map(Step::Suspend));
+    assert_eq!(steps(120_000), [2, 3].map(VmId).map(DrainStep::Move));
+    assert_eq!(steps(25_000), [2, 3].map(VmId).map(DrainStep::Suspend));
 }

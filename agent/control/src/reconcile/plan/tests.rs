@@ -181,6 +181,7 @@ fn end(cause: Cause, at: Millis) -> End {
         detail: "why".into(),
         at,
         exit_code: None,
+        obstacle: None,
     }
 }
 

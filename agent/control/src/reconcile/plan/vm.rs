@@ -1,7 +1,10 @@
 //! Plans the next step of one VM: compares its desired state with the observed one.
 
-use domain::{EndCause, Ending, Millis, Phase, Power, SnapshotId, State, Vm, VmReport, VmSource};
-use qemu::exits::{Cause, End, ExitHistory};
+use domain::{
+    EndCause, Ending, FailureCause, Millis, Phase, Power, SnapshotId, State, Vm, VmReport,
+    VmSource, features::VM_FAILURES,
+};
+use qemu::exits::{Cause, End, ExitHistory, Obstacle};
 use vms::status::{Paging, Throttle, VmPhase, VmStatus};
 
 use super::Action;
@@ -36,11 +39,21 @@ fn ending(end: &End) -> Ending {
     }
 }
 
+fn failure_cause(end: &End) -> FailureCause {
+    match end.obstacle {
+        Some(Obstacle::BootAttempts) => FailureCause::BootTimeout,
+        Some(Obstacle::HostMemory) => FailureCause::NoMemory,
+        Some(Obstacle::HostDisk) => FailureCause::NoDisk,
+        Some(Obstacle::HostIncompatible) => FailureCause::HostIncompatible,
+        None => FailureCause::Other,
+    }
+}
+
 /// The reason of a running VM. It does not change with each short hold, because each change is an entry of the log.
 fn paging_reason(paging: Paging) -> &'static str {
     match paging.throttle {
         Throttle::WaitsForDisk => {
-            "it is held, because its host's memory and disk are full: it continues by itself when either has room"
+            "it is held, because its host's memory and disk are full: it continues by itself when either has space"
         }
         Throttle::Off if paging.bytes_on_disk == 0 => "",
         Throttle::Off | Throttle::WaitsForMemory => {
@@ -51,12 +64,12 @@ fn paging_reason(paging: Paging) -> &'static str {
 
 /// The next step of a VM: an action, a report on its condition, or nothing.
 #[derive(Debug, Default)]
-pub(super) struct Step {
+pub(super) struct VmPlan {
     pub(super) action: Option<Action>,
     pub(super) report: Option<VmReport>,
 }
 
-impl Step {
+impl VmPlan {
     fn act(action: Action) -> Self {
         Self {
             action: Some(action),
@@ -69,7 +82,7 @@ impl Step {
         Self::report_next(vm, status, phase, reason, None)
     }
 
-    /// As [`Step::report`], with the time of the next automatic start.
+    /// As [`VmPlan::report`], with the time of the next automatic start.
     fn report_next(
         vm: &Vm,
         status: &VmStatus,
@@ -83,6 +96,7 @@ impl Step {
             boot: vm.boot,
             phase,
             reason: reason.to_owned(),
+            failure: None,
             ending: exits.last.as_ref().map(ending),
             // The restarts were counted for the last boot that ended.
             restarts: if exits.boot == vm.boot {
@@ -106,7 +120,7 @@ impl Step {
 }
 
 /// Returns the next step of `vm`. `status` is missing if this node has no files of the VM. `now` is the host's time.
-pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Millis) -> Step {
+pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Millis) -> VmPlan {
     let absent = VmStatus {
         busy: false,
         has_run: false,
@@ -129,30 +143,39 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
         && matches!(vm.power, Power::Running | Power::Paused);
     let status = status.unwrap_or(&absent);
     if !status.busy && status.is_unresponsive() && vm.power == (Power::Stopped { force: true }) {
-        return Step::act(Action::Kill(vm.id));
+        return VmPlan::act(Action::Kill(vm.id));
     }
     if status.busy || status.phase == VmPhase::Unknown {
-        return Step::default();
+        return VmPlan::default();
     }
 
     if nothing_is_left {
-        return Step::report(vm, status, Phase::Failed, NOTHING_LEFT);
+        return VmPlan::report(vm, status, Phase::Failed, NOTHING_LEFT);
     }
     if let Some(snapshot) = missing_disk(state, vm, status) {
-        return Step::act(Action::FetchSnapshot(snapshot));
+        return VmPlan::act(Action::FetchSnapshot(snapshot));
     }
     match (&status.phase, vm.power) {
-        (VmPhase::Unknown, _) => Step::default(),
+        (VmPhase::Unknown, _) => VmPlan::default(),
         (VmPhase::Absent | VmPhase::Ended { .. }, Power::Suspended) => {
-            Step::report(vm, status, Phase::Suspended, &vm.reason)
+            VmPlan::report(vm, status, Phase::Suspended, &vm.reason)
         }
-        (VmPhase::Absent, Power::Stopped { .. }) => Step::report(vm, status, Phase::Stopped, ""),
+        (VmPhase::Absent, Power::Stopped { .. }) => VmPlan::report(vm, status, Phase::Stopped, ""),
         (VmPhase::Absent, _) => plan_start(vm, status),
         (VmPhase::Ended { end, .. }, Power::Stopped { .. }) => {
-            Step::report(vm, status, Phase::Stopped, &end.detail)
+            VmPlan::report(vm, status, Phase::Stopped, &end.detail)
         }
         (VmPhase::Ended { boot, .. }, _) if *boot < vm.boot => plan_start(vm, status),
-        (VmPhase::Ended { end, .. }, _) => plan_after_end(vm, status, end, now),
+        (VmPhase::Ended { end, .. }, _) => {
+            let mut next = plan_after_end(vm, status, end, now);
+            if let Some(report) = &mut next.report
+                && report.phase == Phase::Failed
+                && state.has_feature(VM_FAILURES)
+            {
+                report.failure = Some(failure_cause(end));
+            }
+            next
+        }
         (
             VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot },
             power,
@@ -170,11 +193,11 @@ fn missing_disk(state: &State, vm: &Vm, status: &VmStatus) -> Option<SnapshotId>
 
 /// Plans for a VM whose process ended without a request. Restarts it according to its restart policy, or reports the
 /// end.
-fn plan_after_end(vm: &Vm, status: &VmStatus, end: &End, now: Millis) -> Step {
+fn plan_after_end(vm: &Vm, status: &VmStatus, end: &End, now: Millis) -> VmPlan {
     // A fork that never ran has no disk to start from, and the user has already been told that it failed.
     let may_start = status.has_run || vm.disk.is_some() || vm.source == VmSource::Image;
     match verdict(vm.spec.restart, end, status.exits.in_a_row, now) {
-        Verdict::Start if may_start => Step::act(Action::Boot {
+        Verdict::Start if may_start => VmPlan::act(Action::Boot {
             vm: vm.id,
             boot: vm.boot,
         }),
@@ -184,7 +207,7 @@ fn plan_after_end(vm: &Vm, status: &VmStatus, end: &End, now: Millis) -> Step {
             let seconds = wait / 1000;
             let reason =
                 format!("{detail}; starting again {seconds} s after that (restart {times})");
-            Step::report_next(vm, status, Phase::Restarting, &reason, Some(until))
+            VmPlan::report_next(vm, status, Phase::Restarting, &reason, Some(until))
         }
         Verdict::Stay | Verdict::Start | Verdict::Wait { .. } => {
             let phase = if end.is_orderly() {
@@ -192,62 +215,62 @@ fn plan_after_end(vm: &Vm, status: &VmStatus, end: &End, now: Millis) -> Step {
             } else {
                 Phase::Failed
             };
-            Step::report(vm, status, phase, &end.detail)
+            VmPlan::report(vm, status, phase, &end.detail)
         }
     }
 }
 
 /// Plans for a VM that has a process.
-fn plan_process(vm: &Vm, status: &VmStatus, boot: u64, power: Power) -> Step {
+fn plan_process(vm: &Vm, status: &VmStatus, boot: u64, power: Power) -> VmPlan {
     match (&status.phase, power) {
-        (_, Power::Stopped { force: true }) => Step::act(Action::Kill(vm.id)),
+        (_, Power::Stopped { force: true }) => VmPlan::act(Action::Kill(vm.id)),
         // The VM's suspended state is on disk, so the process is no longer needed.
-        (_, Power::Suspended) => Step::act(Action::Kill(vm.id)),
+        (_, Power::Suspended) => VmPlan::act(Action::Kill(vm.id)),
         // A guest that is paused or still booting does not react to its power button.
         (VmPhase::Paused { .. } | VmPhase::Booting { .. }, Power::Stopped { .. }) => {
-            Step::act(Action::Kill(vm.id))
+            VmPlan::act(Action::Kill(vm.id))
         }
-        (_, Power::Stopped { force: false }) => Step::act(Action::Stop(vm.id)),
-        _ if boot < vm.boot => Step::act(Action::Kill(vm.id)),
+        (_, Power::Stopped { force: false }) => VmPlan::act(Action::Stop(vm.id)),
+        _ if boot < vm.boot => VmPlan::act(Action::Kill(vm.id)),
         (VmPhase::Running { .. }, Power::Running) => {
-            Step::report(vm, status, Phase::Running, paging_reason(status.paging))
+            VmPlan::report(vm, status, Phase::Running, paging_reason(status.paging))
         }
-        (VmPhase::Paused { .. }, Power::Paused) => Step::report(vm, status, Phase::Paused, ""),
+        (VmPhase::Paused { .. }, Power::Paused) => VmPlan::report(vm, status, Phase::Paused, ""),
         (VmPhase::Paused { .. }, Power::Running) if status.disk_full => {
-            Step::report(vm, status, Phase::Paused, DISK_FULL)
+            VmPlan::report(vm, status, Phase::Paused, DISK_FULL)
         }
-        (VmPhase::Paused { .. }, Power::Running) => Step::act(Action::Resume(vm.id)),
-        (VmPhase::Running { .. }, Power::Paused) => Step::act(Action::Pause(vm.id)),
+        (VmPhase::Paused { .. }, Power::Running) => VmPlan::act(Action::Resume(vm.id)),
+        (VmPhase::Running { .. }, Power::Paused) => VmPlan::act(Action::Pause(vm.id)),
         // The first boot needs no report, unless it is repeated. If the VM must be paused, that happens once it is up.
         (VmPhase::Booting { .. }, _) if vm.phase == Phase::Pending => match &status.boots_again {
-            Some(why) => Step::report(vm, status, Phase::Pending, why),
-            None => Step::default(),
+            Some(why) => VmPlan::report(vm, status, Phase::Pending, why),
+            None => VmPlan::default(),
         },
         (VmPhase::Booting { .. }, _) => {
             let why = status.exits.last.as_ref().map_or("", |end| &end.detail);
-            Step::report(vm, status, Phase::Restarting, why)
+            VmPlan::report(vm, status, Phase::Restarting, why)
         }
-        (VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }, _) => Step::default(),
+        (VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }, _) => VmPlan::default(),
     }
 }
 
 /// Plans the start of a VM without a process. A fork that has never run starts from its snapshot; all other VMs boot.
-fn plan_start(vm: &Vm, status: &VmStatus) -> Step {
+fn plan_start(vm: &Vm, status: &VmStatus) -> VmPlan {
     if vm.phase == Phase::Failed && vm.reported_boot == vm.boot {
         // The start failed, and no user has asked for another attempt.
-        return Step::default();
+        return VmPlan::default();
     }
     match vm.source {
         // A VM that came to this node without a process already has its disk.
         VmSource::Snapshot(snapshot) if !status.has_run && vm.disk.is_none() => {
-            Step::act(Action::Restore {
+            VmPlan::act(Action::Restore {
                 vm: vm.id,
                 boot: vm.boot,
                 snapshot,
                 paused: vm.power == Power::Paused,
             })
         }
-        VmSource::Image | VmSource::Snapshot(_) => Step::act(Action::Boot {
+        VmSource::Image | VmSource::Snapshot(_) => VmPlan::act(Action::Boot {
             vm: vm.id,
             boot: vm.boot,
         }),

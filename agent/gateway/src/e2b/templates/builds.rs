@@ -130,7 +130,7 @@ async fn read(team: &Team, id: &str, offset: u32, limit: u32) -> Result<ReadBuil
 }
 
 fn level(line: &BuildLogLine) -> &'static str {
-    if line.text.starts_with("warning:") {
+    if proto::wording::is_warning(&line.text) {
         "warn"
     } else {
         "info"

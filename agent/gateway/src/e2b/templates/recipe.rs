@@ -19,7 +19,7 @@ pub struct Recipe {
     pub from_template: Option<String>,
     from_image_registry: Option<Registry>,
     force: bool,
-    steps: Vec<Step>,
+    steps: Vec<RecipeStep>,
     start_cmd: Option<String>,
     ready_cmd: Option<String>,
     #[serde(flatten)]
@@ -46,7 +46,7 @@ enum Registry {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Step {
+struct RecipeStep {
     r#type: String,
     args: Vec<String>,
     files_hash: Option<String>,
@@ -81,7 +81,7 @@ impl Recipe {
             steps: self
                 .steps
                 .into_iter()
-                .map(Step::translate)
+                .map(RecipeStep::translate)
                 .collect::<Result<_, _>>()?,
             start_command: self.start_cmd.unwrap_or_default(),
             ready_command: self.ready_cmd.unwrap_or_default(),
@@ -90,7 +90,7 @@ impl Recipe {
     }
 }
 
-impl Step {
+impl RecipeStep {
     fn translate(self) -> Result<BuildStep, Status> {
         let arg = |index: usize| self.args.get(index).cloned().unwrap_or_default();
         let action = match (&*self.r#type.to_ascii_uppercase(), self.args.len()) {

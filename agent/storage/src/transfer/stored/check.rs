@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, slice, sync::Arc};
 
-use bucket::{BucketError, Objects};
 use common::blocking::blocking;
 use domain::UploadId;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use store::{BucketError, Objects};
 
 use super::{
     index::{StoredError, chunk_name, folder},

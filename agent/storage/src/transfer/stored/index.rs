@@ -2,10 +2,10 @@
 
 use std::io;
 
-use bucket::BucketError;
 use bytes::Bytes;
 use domain::UploadId;
 use prost::Message;
+use store::BucketError;
 
 /// Bytes of a file for each part of a new upload. Guests read scattered pages, and each costs a whole block.
 pub const BLOCK: u64 = 64 << 10;

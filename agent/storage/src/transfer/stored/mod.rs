@@ -1,5 +1,5 @@
 //! The format of a file in the bucket: an encrypted [part](super::pack) for each block with data, in chunks of a few MiB,
-//! and an index. `docs/internals/bucket.md` describes it.
+//! and an index. `docs/internals/store.md` describes it.
 
 mod check;
 mod index;

@@ -2,11 +2,11 @@
 
 use std::{io, iter, ops::Range, slice};
 
-use bucket::{BucketError, ENCRYPTION_OVERHEAD, Objects};
 use bytes::Bytes;
 use domain::UploadId;
 use prost::Message as _;
 use proto::peer::{ByteRange, ReadFileResponse};
+use store::{BucketError, ENCRYPTION_OVERHEAD, Objects};
 
 use super::index::{Index, StoredError, chunk_name, index_name};
 use crate::transfer::pack;

@@ -9,9 +9,9 @@ use std::{
     sync::Arc,
 };
 
-use bucket::{BucketError, Credentials, Key, Objects, Secrets};
 use domain::{BucketLocation, BucketSettings, ClusterId, UploadId};
 use proptest::prelude::*;
+use store::{BucketError, Credentials, Key, Objects, Secrets};
 use tempfile::TempDir;
 
 use super::{

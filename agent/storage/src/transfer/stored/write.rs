@@ -2,10 +2,10 @@
 
 use std::{fs::File, io, mem};
 
-use bucket::Objects;
 use bytes::Bytes;
 use domain::UploadId;
 use prost::Message as _;
+use store::Objects;
 
 use super::index::{BLOCK, Chunk, Index, StoredError, chunk_name, index_name};
 use crate::transfer::pack::{self, Reader};

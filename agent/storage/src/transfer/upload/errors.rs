@@ -2,9 +2,9 @@
 
 use std::io;
 
-use bucket::BucketError;
 use domain::Rejection;
 use raft::node::ProposeError;
+use store::BucketError;
 
 use crate::{errors::Unusable, transfer::stored::StoredError};
 

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, fs::File, sync::Arc, time::Duration};
 
-use bucket::BucketError;
 use common::cluster::Cluster;
 use domain::{
     BeginUploads, BucketFile, FinishUploads, Holding, LoseUploads, RequestKey, State, UploadId,
     UploadIds, Uploaded,
 };
 use os::failpoint;
+use store::BucketError;
 use tokio::time::{Instant, sleep, timeout};
 use ulid::Ulid;
 

@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
-use bucket::{BucketError, Objects};
 use common::{blocking::blocking, metrics};
 use domain::UploadId;
 use futures::{StreamExt as _, TryStreamExt as _};
 use os::{backoff::Backoff, failpoint, sys::spawn::GUEST_NICE};
 use parking_lot::Mutex;
 use rustix::{fs::OFlags, process::setpriority_process, thread::gettid};
+use store::{BucketError, Objects};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout},

@@ -23,6 +23,7 @@ use fp_guest::channel::{
     link::Stream,
     message::{Continue, Exec, FromProgram, Received, ToProgram, program::End},
     mux::Broken,
+    resumable::RESUME_TIMEOUT,
 };
 use fp_guest::temporary::Purpose;
 use rustix::process::Signal;
@@ -48,8 +49,6 @@ pub use self::calls::Calls;
 
 /// How long a program waits for its stream to be continued while the host's agent is there.
 const RETURN: Duration = Duration::from_secs(30);
-/// How long a program waits for the host's agent. An upgrade of the agent takes less.
-const RESTART: Duration = Duration::from_secs(120);
 const INCOMPLETE: &str = "fpguest: warning: the output may be incomplete, because a background process that reads from a pipe \
                           still runs; `wait` for it, or redirect its output\n";
 /// The largest piece of output in bytes.
@@ -218,7 +217,7 @@ pub(super) async fn given_up(agent: &Agent) -> Broken {
     loop {
         let timeout = match *link.borrow_and_update() {
             Some(_) => RETURN,
-            None => RESTART,
+            None => RESUME_TIMEOUT,
         };
         tokio::select! {
             _changed = link.changed() => {}

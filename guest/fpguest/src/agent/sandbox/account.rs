@@ -69,7 +69,7 @@ impl Account {
             return Ok(());
         }
         if folder.exists() {
-            return Err(at(folder)(invalid("is not a folder")));
+            return Err(at(folder)(invalid("is not a directory")));
         }
         self.make_parents(folder)?;
         fs::create_dir_all(folder).map_err(at(folder))?;

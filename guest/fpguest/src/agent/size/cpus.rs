@@ -16,15 +16,13 @@ pub fn resize(count: u32) -> io::Result<()> {
         match fs::read_to_string(&file) {
             Ok(current) if current.trim() == state => {}
             Ok(_) => fs::write(&file, state).map_err(|error| {
-                io::Error::other(format!(
-                    "its kernel cannot {verb} processor {number}: {error}"
-                ))
+                io::Error::other(format!("its kernel cannot {verb} CPU {number}: {error}"))
             })?,
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Err(_) if number >= count => break,
             Err(_) => {
                 return Err(io::Error::other(format!(
-                    "its kernel does not know processor {number}; it needs CONFIG_HOTPLUG_CPU, and no nr_cpus= or nosmp"
+                    "its kernel does not know CPU {number}; it needs CONFIG_HOTPLUG_CPU, and no nr_cpus= or nosmp"
                 )));
             }
         }

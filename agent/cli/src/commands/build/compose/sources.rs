@@ -78,10 +78,10 @@ impl Sources {
             let below = below.iter().map(|child| real.join(child));
             self.entries.extend(below);
         } else if !real.is_file() {
-            return Err(io::Error::other("only files and folders can be copied"));
+            return Err(io::Error::other("only files and directories can be copied"));
         }
         if self.entries.insert(real.clone()) && !real.starts_with(&self.folder) {
-            eprintln!("from outside the project's folder: {real:?}");
+            eprintln!("from outside the project's directory: {real:?}");
         }
         Ok(())
     }

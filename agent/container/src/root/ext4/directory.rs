@@ -66,7 +66,7 @@ pub(super) fn content(entries: &mut [FolderEntry<'_>]) -> io::Result<Vec<u8>> {
             .collect();
     }
     if index.len() > ROOT_ENTRIES {
-        return Err(invalid("a folder has more entries than ext4 allows"));
+        return Err(invalid("a directory has more entries than ext4 allows"));
     }
 
     // hash_version, info_length, indirect_levels

@@ -13,7 +13,7 @@ const SECRET_LENGTH: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
-    #[error("a store is s3://BUCKET/PREFIX, or the absolute path of a folder")]
+    #[error("a store is s3://BUCKET/PREFIX, or the absolute path of a directory")]
     BadLocation,
     #[error(
         "an endpoint is http://HOST[:PORT] or https://HOST[:PORT], without a user or a password"
@@ -40,7 +40,7 @@ pub enum BucketError {
     #[error("the object {0} is damaged in the store")]
     Damaged(String),
     #[error(
-        "the store does not have this cluster's objects; check its location, and that a folder is mounted"
+        "the store does not have this cluster's objects; check its location, and that a directory is mounted"
     )]
     Unclaimed,
     #[error("a cluster that was restored from the store has taken it over")]

@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use bucket::{BucketError, Objects};
 use common::cluster::Cluster;
 use domain::{BucketFile, Holding, LoseUploads, State, UploadId, UploadIds};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use storage::transfer::{Depth, StoredError, check_upload};
+use store::{BucketError, Objects};
 use tokio::time::{Instant, error::Elapsed, timeout};
 
 /// Time limit for the check of one file, or for a proposal.

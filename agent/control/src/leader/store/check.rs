@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
-use bucket::BucketError;
 use client::failure::chain;
-use common::{bucket_contents, cluster::Cluster};
+use common::{cluster::Cluster, store_contents};
 use domain::{
     Actor, BackupId, Bucket, BucketFile, BucketIds, Collector, Owned as _, State, UploadId,
     UploadIds,
@@ -15,6 +14,7 @@ use domain::{
 use futures::{StreamExt as _, stream};
 use proto::v1::{CheckStoreRequest, StoreCheck};
 use storage::transfer::{Depth, check_upload};
+use store::BucketError;
 use tokio::sync::watch;
 
 use super::{errors::UpkeepError, session::Session};
@@ -48,7 +48,7 @@ pub async fn check(
     };
     check.require_bucket().await?;
 
-    check.collector.seen = bucket_contents::list_ids(&check.session.objects).await?;
+    check.collector.seen = store_contents::list_ids(&check.session.objects).await?;
     let bucket = check.session.latest().await?;
     check.read_backups(&bucket).await?;
     check.read_uploads(&bucket, request.read_data).await?;
@@ -98,7 +98,7 @@ impl Check<'_> {
 
     async fn read_backups(&mut self, bucket: &Bucket) -> Result<(), UpkeepError> {
         for id in self.collector.unread(bucket) {
-            match bucket_contents::read_backup(&self.session.objects, id).await {
+            match store_contents::read_backup(&self.session.objects, id).await {
                 Ok(backup) => self.collector.note_backup(id, &backup.state),
                 Err(error) if error.is_damage() => {
                     self.bad_backups.insert(id, error.to_string());
@@ -128,7 +128,7 @@ impl Check<'_> {
             .buffer_unordered(if read_data {
                 READS
             } else {
-                bucket_contents::REQUESTS
+                store_contents::REQUESTS
             });
 
         while let Some((id, outcome)) = outcomes.next().await {
@@ -149,19 +149,19 @@ impl Check<'_> {
             .backups
             .iter()
             .copied()
-            .map(bucket_contents::backup_folder)
+            .map(store_contents::backup_folder)
             .collect();
         folders.extend(
             garbage
                 .uploads
                 .iter()
                 .copied()
-                .map(bucket_contents::upload_folder),
+                .map(store_contents::upload_folder),
         );
 
         let mut sizes = stream::iter(folders)
-            .map(|folder| bucket_contents::folder_bytes(&self.session.objects, folder))
-            .buffer_unordered(bucket_contents::REQUESTS);
+            .map(|folder| store_contents::folder_bytes(&self.session.objects, folder))
+            .buffer_unordered(store_contents::REQUESTS);
         while let Some(bytes) = sizes.next().await.transpose()? {
             self.report
                 .send_modify(|report| report.unreferenced_bytes += bytes);
@@ -225,7 +225,7 @@ impl Check<'_> {
         match self
             .session
             .objects
-            .has_version(&bucket_contents::backup_object(newest))
+            .has_version(&store_contents::backup_object(newest))
             .await
         {
             Ok(true) => self

@@ -1,7 +1,8 @@
-//! Writes and reads the marks in the text of a failure.
+//! The only place that draws conclusions from the wording of our own messages.
 //!
-//! Operations and their children store a typed cause, and the marks count only where that is missing: in the reason of a
-//! VM, and in reports of agents up to 0.5.0. Those agents and their clients also read the marks, so they must not change.
+//! Failures have typed causes. These functions are for what an older version has written: the reasons that agents up to
+//! 0.6.0 have stored, and the answers of the guest agents in old snapshots. Older agents and their clients also read the
+//! marks that [`Cause`] writes, so those must not change.
 
 use std::fmt;
 
@@ -69,6 +70,27 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.mark())
     }
+}
+
+/// True for a guest agent's refusal of a request that is newer than itself.
+pub fn is_unknown_request(refusal: &str) -> bool {
+    // The second text is that of the sandbox service, which fails to decode the request.
+    refusal.ends_with("does not support this request") || refusal.starts_with("unknown variant")
+}
+
+/// True for a line of a build's log that is a warning. The log is stored as text.
+pub fn is_warning(line: &str) -> bool {
+    line.starts_with("warning:")
+}
+
+/// True for a failure that offers to boot a snapshot's disk, because the host cannot load its memory.
+pub fn offers_disk_boot(reason: &str) -> bool {
+    reason.contains("--boot-disk boots its disk instead")
+}
+
+/// True if QEMU's output or an older reason names `ENOSPC`.
+pub fn names_full_disk(text: &str) -> bool {
+    text.contains(Cause::NoSpaceLeft.mark())
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ const BACKOFF: Backoff = Backoff::from_secs(1, 600);
 /// Maximum number of objects that one log entry marks.
 const MAX_MARKS: usize = 1000;
 
-pub struct ToBucket<'a> {
+pub struct ToStore<'a> {
     node: &'a Node,
     /// The state of the last round. `None` unless it has a bucket that the cluster may write.
     seen: Option<Arc<State>>,
@@ -45,7 +45,7 @@ pub struct ToBucket<'a> {
     backlog: Backlog,
 }
 
-/// Returns when the state differs from `seen`, the result of [`ToBucket::seen`].
+/// Returns when the state differs from `seen`, the result of [`ToStore::seen`].
 pub async fn until_news(node: &Node, seen: Option<Arc<State>>) {
     let Some(seen) = seen else {
         return pending().await;
@@ -59,7 +59,7 @@ pub async fn until_news(node: &Node, seen: Option<Arc<State>>) {
     );
 }
 
-impl<'a> ToBucket<'a> {
+impl<'a> ToStore<'a> {
     pub fn new(node: &'a Node) -> Self {
         Self {
             node,

@@ -2,10 +2,10 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use bucket::BucketError;
-use common::{blocking::blocking, bucket_contents, cluster::Cluster};
+use common::{blocking::blocking, cluster::Cluster, store_contents};
 use domain::{Bucket, BucketIds, BucketSettings, Collector, ReleaseFiles, ReportBackups};
 use os::ticks::next_tick;
+use store::BucketError;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -178,7 +178,7 @@ impl Upkeep {
         if let Some(id) = id
             && self.newest.is_none()
         {
-            match bucket_contents::read_backup(&session.objects, id).await {
+            match store_contents::read_backup(&session.objects, id).await {
                 Ok(backup) => self.set_newest(SavedState {
                     id,
                     state: Arc::new(backup.state),
@@ -220,7 +220,7 @@ impl Upkeep {
         // The state must be newer than the listing, or a new upload would look like garbage.
         let bucket = session.latest().await?;
         for id in self.collector.unread(&bucket) {
-            match bucket_contents::read_backup(&session.objects, id).await {
+            match store_contents::read_backup(&session.objects, id).await {
                 Ok(backup) => self.collector.note_backup(id, &backup.state),
                 Err(error) if error.is_damage() => {
                     return Err(UpkeepError::DeletionStopped(error));
@@ -243,7 +243,7 @@ impl Upkeep {
         let listing = self.listing.get_or_insert_with(|| {
             let objects = Arc::clone(&session.objects);
             AbortOnDropHandle::new(tokio::spawn(async move {
-                bucket_contents::list_ids(&objects).await
+                store_contents::list_ids(&objects).await
             }))
         });
         let Ok(ended) = timeout(limit, listing).await else {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use bucket::{BucketError, Objects};
 use domain::{BucketSettings, ClusterId, State};
 use parking_lot::Mutex;
+use store::{BucketError, Objects};
 use trust::authority::Authority;
 
 use super::vault::OpenVault;

@@ -7,9 +7,9 @@ use std::{
     sync::Arc,
 };
 
-use bucket::{BucketError, Objects};
 use domain::{BackupId, Bucket, BucketFile, BucketIds, UploadId, UploadIds, Uploaded, Violation};
 use futures::{StreamExt as _, stream};
+use store::{BucketError, Objects};
 
 use crate::{
     backup::{Backup, BackupError},

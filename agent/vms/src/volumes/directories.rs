@@ -151,7 +151,7 @@ fn objection_to(path: &Path, own_folders: &[PathBuf]) -> io::Result<Option<Strin
         )));
     }
     if !real.is_dir() {
-        return Ok(Some("is not a folder".to_owned()));
+        return Ok(Some("is not a directory".to_owned()));
     }
 
     if ["/dev", "/proc", "/sys"]
@@ -164,7 +164,7 @@ fn objection_to(path: &Path, own_folders: &[PathBuf]) -> io::Result<Option<Strin
     let overlap = own_folders
         .iter()
         .find(|own| own.starts_with(&real) || real.starts_with(own));
-    Ok(overlap.map(|own| format!("overlaps with the agent's own folder {}", own.display())))
+    Ok(overlap.map(|own| format!("overlaps with the agent's own directory {}", own.display())))
 }
 
 fn objection_to_writing(path: &Path) -> io::Result<Option<String>> {

@@ -2,14 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bucket::{BucketError, Objects};
-use common::{backup::Backup, bucket_contents, cluster::Cluster};
+use common::{backup::Backup, cluster::Cluster, store_contents};
 use domain::{
     AdoptBackups, BackupId, BeginBackup, Bucket, BucketIds, BucketSettings, Command, ExpireBackups,
     FinishBackup, LoseUploads, Published, State, UploadIds,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use os::failpoint;
+use store::{BucketError, Objects};
 use tokio::time::Instant;
 use ulid::Ulid;
 
@@ -102,8 +102,8 @@ impl<'a> Session<'a> {
         }
         self.objects.check_owner().await?;
 
-        let missing = bucket_contents::missing_uploads(&self.objects, &bucket, || ()).await?;
-        let found = bucket_contents::list_backups(&self.objects).await?;
+        let missing = store_contents::missing_uploads(&self.objects, &bucket, || ()).await?;
+        let found = store_contents::list_backups(&self.objects).await?;
         // A folder that was unmounted meanwhile looks empty.
         self.objects.check_owner().await?;
 
@@ -137,7 +137,7 @@ impl<'a> Session<'a> {
         failpoint::reached("upkeep.backup-begun");
 
         let stored_bytes =
-            bucket_contents::write_backup(&self.objects, id, self.backup_of(&published)?).await?;
+            store_contents::write_backup(&self.objects, id, self.backup_of(&published)?).await?;
         failpoint::reached("upkeep.backup-written");
 
         // The backup is worthless if the bucket was unmounted, taken over or moved meanwhile.
@@ -231,7 +231,7 @@ impl<'a> Session<'a> {
             let folders = batch
                 .iter()
                 .copied()
-                .map(bucket_contents::backup_folder)
+                .map(store_contents::backup_folder)
                 .collect();
             self.delete_folders(folders).await?;
             for id in batch {
@@ -248,7 +248,7 @@ impl<'a> Session<'a> {
             let folders = batch
                 .iter()
                 .copied()
-                .map(bucket_contents::upload_folder)
+                .map(store_contents::upload_folder)
                 .collect();
             self.delete_folders(folders).await?;
             for id in batch {
@@ -269,7 +269,7 @@ impl<'a> Session<'a> {
         let deletions = stream::iter(folders)
             .map(|folder| async move { self.objects.delete_folder(&folder).await });
         Ok(deletions
-            .buffer_unordered(bucket_contents::REQUESTS)
+            .buffer_unordered(store_contents::REQUESTS)
             .try_collect()
             .await?)
     }

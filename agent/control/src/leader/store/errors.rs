@@ -2,11 +2,11 @@
 
 use std::io;
 
-use bucket::BucketError;
-use common::bucket_contents::StoredBackupError;
+use common::store_contents::StoredBackupError;
 use domain::Rejection;
 use raft::node::{ProposeError, Unavailable};
 use storage::transfer::StoredError;
+use store::BucketError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum UpkeepError {

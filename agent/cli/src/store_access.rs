@@ -2,9 +2,9 @@
 
 use std::{env, fs::File, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path};
 
-use bucket::{BucketError, Credentials, Key};
 use client::failure::Failure;
 use domain::BucketLocation;
+use store::{BucketError, Credentials, Key};
 use trust::{TrustError, files};
 use zeroize::Zeroizing;
 
@@ -34,7 +34,7 @@ pub(crate) fn location(args: &BucketArgs) -> Result<BucketLocation, Failure> {
         ));
     }
 
-    bucket::check_location(&location).map_err(|error| Failure::usage(error, ""))?;
+    store::check_location(&location).map_err(|error| Failure::usage(error, ""))?;
     Ok(location)
 }
 
