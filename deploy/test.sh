@@ -73,8 +73,7 @@ Other environment variables:
                    network namespaces, and limit the rate at which each of them sends to other nodes
   FP_TEST_GUESTS   guest image for tests that work with any image: tiny or debian. By default, each test
                    uses the smallest guest that it can; with --full, tiny
-  FP_RELEASED      directory with checks of the compatibility with released versions (default:
-                   ../shared/released, if it exists)
+  FP_RELEASED      directory with the agents of released versions: see deploy/released.sh --help
 
 The script tells the tests where the guest images are (FP_TEST_IMAGE, FP_TEST_DEBIAN and FP_TEST_CLOUD) and
 whether Node.js is missing (FP_TEST_WITHOUT_NODE). It sets TMPDIR to a new directory, which it deletes at the end.
@@ -231,10 +230,15 @@ check_releases() {
     # A network namespace of its own keeps the ports of a check free.
     apart() { FP_TEST_RUN=$work unshare --net sh -c 'ip link set lo up && exec "$@"' - "$@"; }
     local live status=0
-    apart "$released/check.sh" --live "$fpagent" &
-    live=$!
-    apart "$released/check.sh" "$fpagent" && "$released/cli.sh" "$fpagent" || status=1
-    wait "$live" || status=1
+    # The directory may have data that the releases have stored in their time, with scripts that check it.
+    if [ -x "$released/check.sh" ]; then
+        apart "$released/check.sh" --live "$fpagent" &
+        live=$!
+        apart "$released/check.sh" "$fpagent" && "$released/cli.sh" "$fpagent" || status=1
+        wait "$live" || status=1
+        is_complete || return $status
+    fi
+    FPAGENT=$fpagent apart "$repo/deploy/released.sh" check || status=1
     return $status
 }
 
@@ -251,18 +255,19 @@ failed=0 failed_steps=()
 step() { # NAME COMMAND...
     "${@:2}" > >(tee "$work/$1.log") 2>&1 || failed=1 failed_steps+=("$1")
 }
-# Development checkouts have the released programs and their data next to them.
-released=${FP_RELEASED:-$repo/../shared/released}
+released=$(released_dir)
 if [ "$size" = default ]; then
     released=''
 elif ! is_privileged; then
     released=''
     skip "the checks of released versions: they need all privileges of root" 'test(/^upgrades::released::/)'
-elif [ -d "$released" ]; then
-    released=$(cd "$released" && pwd)
+elif [ -d "$released" ] || is_complete; then
+    released=$(cd "$("$repo/deploy/released.sh" build)" && pwd)
     export FP_RELEASED=$released
+    [ -e "$released/a1c107c/data.tar.zst" ] ||
+        skip "container images of a1c107c: they need its guest in FP_RELEASED" 'test(/^upgrades::released::containers::/)'
 else
-    skip "the checks of released versions: $released does not exist (FP_RELEASED)" 'test(/^upgrades::released::/)'
+    skip "the checks of released versions: their agents are missing (deploy/released.sh build)" 'test(/^upgrades::released::/)'
 fi
 if is_complete && ! has_node; then
     skip "E2B's TypeScript client: it needs Node.js 20.18 or newer, with npm"
