@@ -59,7 +59,8 @@ def test_bisect_and_undo():
     with forkypig.Cluster() as cluster:
         vm = cluster.vm(listed.sandbox_id)
         killed = vm.bisect(FETCH).first_bad
-        dropped = vm.bisect(SQL).first_bad
+        # A test runs as the sandbox's user, who may not call chroot.
+        dropped = vm.bisect(SQL, user="root").first_bad
         assert (killed.back, killed.command) == (50, KILL)
         assert (dropped.back, dropped.command) == (127, DROP)
         assert ("removed", "8001/tcp") in [(one.change, one.name) for one in vm.step(50).diff()]
