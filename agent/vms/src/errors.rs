@@ -40,6 +40,8 @@ pub enum OperationError {
     AgentEnds,
     #[error("its VMs were given to another node")]
     Reassigned,
+    #[error("the files of its snapshot must be verified first")]
+    AwaitsVerification,
     #[error("it ended without this node")]
     EndedElsewhere,
     #[error("its node was away until the operation had expired")]

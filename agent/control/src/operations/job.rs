@@ -18,6 +18,7 @@ use os::failpoint;
 use qemu::hardware::Hardware;
 use storage::{
     Storage,
+    snapshots::Integrity,
     transfer::{SnapshotPin, Until},
 };
 use tokio::time::Instant;
@@ -233,6 +234,16 @@ impl<'a> Job<'a> {
     /// Begins the next phase of the operation.
     pub fn enter(&self, phase: Phase) {
         self.timeline.enter(phase);
+    }
+
+    /// True if this node holds the snapshot, and has yet to verify its files after a reboot.
+    pub fn awaits_verification(&self) -> bool {
+        let Services {
+            cluster, storage, ..
+        } = self.services;
+        let is_unverified = |content| storage.snapshots.inspect(content) == Integrity::Unverified;
+        self.snapshot.nodes.contains(&cluster.here())
+            && self.snapshot.content.as_ref().is_some_and(is_unverified)
     }
 
     /// Returns an error if the operation was cancelled. Also reads the latest state, because a fork can end before the

@@ -388,10 +388,13 @@ impl Operations {
             prepared.discard_children(services, *id).await;
         }
         self.destroy_deleted(&vms).await;
-        // After a reassignment, the reconciler starts the fork again if some children have stayed here.
+        // The reconciler starts the operation again once the files are verified, or if some children have stayed here.
         if let Err(problem) = &outcome
             && !self.cancel.is_cancelled()
-            && !matches!(problem, OperationError::Reassigned)
+            && !matches!(
+                problem,
+                OperationError::Reassigned | OperationError::AwaitsVerification
+            )
         {
             if operation.is_tentative() && !resume::is_claimed(services, operation.id) {
                 resume::pass_on(services, operation.id, problem).await;
@@ -456,6 +459,10 @@ impl Operations {
         let Some(job) = jobs.first() else {
             return Ok(());
         };
+        // The reconciler waits for this too, but its state may not have named this node as a holder yet.
+        if jobs.iter().any(Job::awaits_verification) {
+            return Err(OperationError::AwaitsVerification);
+        }
         if job.operation.group.is_some() {
             return GroupFork::new(&self.services, &jobs, prepared).run().await;
         }
