@@ -158,6 +158,9 @@ pub const RUNNING_STEPS: &str = "running-steps";
 /// Checkpoints are thinned for a full quota, a full disk, and the size of the state. Imports keep commands apart from messages.
 pub const YIELDING_CHECKPOINTS: &str = "yielding-checkpoints";
 
+/// A departure that a reboot has interrupted ends, and the node is as it was before. A cordon outlasts any drain.
+pub const RETURNING_NODES: &str = "returning-nodes";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    command::{DrainNode, ReportDrainCopies, ReportDrainVolumes},
-    features::SECOND_COPIES,
+    command::{DrainNode, ReportDrainCopies, ReportDrainVolumes, WakeNode},
+    features::{RETURNING_NODES, SECOND_COPIES},
     ids::NodeId,
     kind::ObjectKind,
     model::{Drain, DrainCopies, DrainHow, Millis, Node, State},
@@ -33,8 +33,10 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
     } else {
         DrainCopies::Complete
     };
+    let may_return = deadline.is_some() && state.has_feature(RETURNING_NODES);
     if let Some(node) = state.nodes.get_mut(&id) {
         let node = Arc::make_mut(node);
+        let schedulable_on_return = schedulable_after_reboot(node).filter(|_| may_return);
         let how = match (rest, node.drain.as_ref().map(|before| before.how)) {
             (false, _) => DrainHow::Move,
             (true, Some(same @ DrainHow::Rest { .. })) => same,
@@ -50,9 +52,29 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
             copies,
             volumes_stay: None,
             deadline,
+            schedulable_on_return,
         });
     }
     Ok(Response::Node(id))
+}
+
+/// Whether a node would accept VMs after a reboot of its host. `None` if it would still be drained.
+fn schedulable_after_reboot(node: &Node) -> Option<bool> {
+    match &node.drain {
+        None => Some(node.schedulable),
+        Some(drain) => match drain.how {
+            DrainHow::Rest { schedulable } => Some(schedulable),
+            DrainHow::Move => drain.schedulable_on_return,
+        },
+    }
+}
+
+/// Lets a cordon outlast the drain during which it was requested.
+pub(super) fn keep_cordon(drain: &mut Drain) {
+    if let DrainHow::Rest { schedulable } = &mut drain.how {
+        *schedulable = false;
+    }
+    drain.schedulable_on_return = drain.schedulable_on_return.and(Some(false));
 }
 
 /// Never refused: the drain may have ended, or may have been requested again.
@@ -83,17 +105,21 @@ fn moving_drain(state: &mut State, node: NodeId, since: Millis) -> Option<&mut D
         .filter(|drain| drain.since == since)
 }
 
-/// Ends the rest of a node. Never refused: it may have ended already.
-pub(super) fn wake(state: &mut State, id: NodeId) -> Outcome {
-    let rest = state.nodes.get(&id).and_then(|node| node.drain.as_ref());
-    if let Some(DrainHow::Rest { schedulable }) = rest.map(|drain| drain.how)
-        && let Some(node) = state.nodes.get_mut(&id)
+/// Ends the rest or the departure of a node. Never refused: it may have ended already, or been replaced by another drain.
+pub(super) fn wake(state: &mut State, command: &WakeNode) -> Outcome {
+    let is_meant = |drain: &Drain| match command.departure {
+        Some(since) => drain.how == DrainHow::Move && drain.since == since,
+        None => drain.how != DrainHow::Move,
+    };
+    if let Some(node) = state.nodes.get_mut(&command.node)
+        && node.drain.as_ref().is_some_and(is_meant)
+        && let Some(schedulable) = schedulable_after_reboot(node)
     {
         let node = Arc::make_mut(node);
         node.drain = None;
         node.schedulable = schedulable;
     }
-    Ok(Response::Node(id))
+    Ok(Response::Node(command.node))
 }
 
 impl State {

@@ -428,11 +428,14 @@ pub(super) fn label_node(
 
 pub(super) fn cordon_node(state: &mut State, node: &str, schedulable: bool) -> Outcome {
     let id = names::node(state, node)?.id;
+    let outlasts_drain = state.has_feature(crate::features::RETURNING_NODES);
     if let Some(node) = state.nodes.get_mut(&id) {
         let node = Arc::make_mut(node);
         node.schedulable = schedulable;
         if schedulable {
             node.drain = None;
+        } else if let Some(drain) = node.drain.as_mut().filter(|_| outlasts_drain) {
+            super::drain::keep_cordon(drain);
         }
     }
     Ok(Response::Node(id))

@@ -180,7 +180,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::CordonNode(c) => membership::cordon_node(state, &c.node, c.schedulable),
         Command::DrainNode(c) => drain::drain_node(state, now, c),
         Command::ReportDrainCopies(c) => drain::report_copies(state, c),
-        Command::WakeNode(c) => drain::wake(state, c.node),
+        Command::WakeNode(c) => drain::wake(state, c),
         Command::StayOnNode(c) => moving::stay_on_node(state, c.node, c.vm, &c.reason),
 
         Command::ImportImage(c) => image::import(state, by, now, c),

@@ -180,6 +180,8 @@ pub struct DrainNode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WakeNode {
     pub node: NodeId,
+    /// Ends the departure that was requested at this time instead: see [`crate::Drain::schedulable_on_return`].
+    pub departure: Option<Millis>,
 }
 
 /// Records that a VM could not be moved away from a drained node.
@@ -211,6 +213,6 @@ layouts! {
     struct LabelNode { node, set, remove }
     struct CordonNode { node, schedulable }
     struct DrainNode { node, voters, silent, force, rest; 1: deadline in "ephemeral-nodes" }
-    struct WakeNode { node }
+    struct WakeNode { node; 1: departure in "returning-nodes" }
     struct StayOnNode { node, vm, reason }
 }

@@ -70,6 +70,9 @@ pub struct Drain {
     pub volumes_stay: Option<String>,
     /// By when the node is to leave the cluster. VMs that cannot move in time are suspended.
     pub deadline: Option<Millis>,
+    /// Whether the node accepts new VMs if its host returns from this departure. `None` if the node then stays drained,
+    /// because it was drained before.
+    pub schedulable_on_return: Option<bool>,
 }
 
 /// How far a drain has copied the images and snapshots that only its node has.
@@ -272,6 +275,7 @@ layouts! {
         1: copies in "second-copies",
         2: volumes_stay in "volumes",
         3: deadline in "ephemeral-nodes",
+        4: schedulable_on_return in "returning-nodes",
     }
     enum DrainCopies { 0: Complete, 1: Pending, 2: Failing(reason) }
     struct RemovedNode { name, removed_at, vms, snapshots, images }

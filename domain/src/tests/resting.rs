@@ -61,7 +61,10 @@ fn what_is_suspended_for_that_is_known_until_it_goes_on() {
     let (running, paused) = (Some(Power::Running), Some(Power::Paused));
     assert_eq!(from(&world), [running, paused, None]);
 
-    world.ok(WakeNode { node: 1 });
+    world.ok(WakeNode {
+        node: 1,
+        departure: None,
+    });
     assert!(world.state.nodes[&1].schedulable && world.state.nodes[&1].drain.is_none());
     assert_eq!(from(&world), [running, paused, None]);
     // A user acts before the node resumes its VMs.
@@ -88,7 +91,10 @@ fn it_is_as_it_was_before_and_a_drain_is_not_woken() {
         node: "n1".into(),
         schedulable,
     };
-    let wake = WakeNode { node: 1 };
+    let wake = WakeNode {
+        node: 1,
+        departure: None,
+    };
     world.ok(cordon(false));
     world.rest("n1");
     world.rest("n1");
@@ -102,4 +108,68 @@ fn it_is_as_it_was_before_and_a_drain_is_not_woken() {
     world.ok(cordon(true));
     world.ok(wake);
     assert!(world.state.nodes[&1].schedulable);
+}
+
+/// Each sequence of an operator's requests, followed by a reboot of the host. `Some(schedulable)` if no drain remains.
+#[test]
+fn a_reboot_never_undoes_a_cordon_or_a_drain() {
+    let cases = [
+        ("leave", Some(true)),
+        ("leave leave", Some(true)),
+        ("rest leave", Some(true)),
+        ("cordon leave", Some(false)),
+        ("leave cordon", Some(false)),
+        ("leave cordon leave", Some(false)),
+        ("rest cordon", Some(false)),
+        ("drain leave", None),
+        ("leave drain", None),
+        ("drain leave cordon", None),
+    ];
+    for (requests, expected) in cases {
+        let mut world = world();
+        world.state.version = version::THIRD;
+        let needed = [features::EPHEMERAL_NODES, features::RETURNING_NODES];
+        world.state.features.extend(needed.map(str::to_owned));
+
+        for request in requests.split(' ') {
+            world.now += 1;
+            let node = "n1".to_owned();
+            if request == "cordon" {
+                world.ok(CordonNode {
+                    node,
+                    schedulable: false,
+                });
+                continue;
+            }
+            world.ok(DrainNode {
+                node,
+                voters: Vec::new(),
+                silent: Vec::new(),
+                force: true,
+                rest: request == "rest",
+                deadline: (request == "leave").then_some(world.now + 1_000),
+            });
+        }
+
+        // The end of an earlier departure arrives late.
+        let drain = world.state.nodes[&1].drain.clone().unwrap();
+        world.ok(WakeNode {
+            node: 1,
+            departure: Some(drain.since - 1),
+        });
+        assert_eq!(
+            world.state.nodes[&1].drain.as_ref(),
+            Some(&drain),
+            "{requests}"
+        );
+
+        let departure = (drain.how == DrainHow::Move).then_some(drain.since);
+        world.ok(WakeNode { node: 1, departure });
+        let node = &world.state.nodes[&1];
+        assert_eq!(
+            node.drain.is_none().then_some(node.schedulable),
+            expected,
+            "{requests}"
+        );
+    }
 }

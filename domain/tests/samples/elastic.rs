@@ -1,11 +1,11 @@
-//! Samples of the records that use the features `reassignment` and `ephemeral-nodes`.
+//! Samples of the records that use the features `reassignment`, `ephemeral-nodes` and `returning-nodes`.
 
 use domain::{
-    features::{EPHEMERAL_NODES, REASSIGNMENT},
+    features::{EPHEMERAL_NODES, REASSIGNMENT, RETURNING_NODES},
     *,
 };
 
-pub fn proposals() -> [(String, Proposal); 4] {
+pub fn proposals() -> [(String, Proposal); 5] {
     let claim = ClaimVms {
         node: 2,
         vms: vec![VmId(0x41)],
@@ -29,12 +29,17 @@ pub fn proposals() -> [(String, Proposal); 4] {
         rest: false,
         deadline: Some(120_000),
     };
+    let wake = WakeNode {
+        node: 2,
+        departure: Some(1_000),
+    };
 
     [
         (REASSIGNMENT, "claim", claim.into()),
         (REASSIGNMENT, "reassign", reassignment.into()),
         (EPHEMERAL_NODES, "token", token.into()),
         (EPHEMERAL_NODES, "drain", drain.into()),
+        (RETURNING_NODES, "wake", wake.into()),
     ]
     .map(|(feature, name, command)| {
         let proposal = Proposal {

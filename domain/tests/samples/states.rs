@@ -49,6 +49,7 @@ pub fn state() -> State {
                 stays: Default::default(),
                 volumes_stay: None,
                 deadline: None,
+                schedulable_on_return: None,
             }),
             capacity,
             ..Node::new(id, "", "", 0)

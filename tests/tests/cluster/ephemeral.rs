@@ -82,17 +82,23 @@ fn a_node_that_leaves_moves_or_suspends_its_vms() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Gives node2 a VM that no other node takes.
+fn create_stuck_vm(cluster: &Cluster) -> anyhow::Result<()> {
+    fp(
+        cluster,
+        "vm create stuck --image minimal --node node2 --wait",
+    )?;
+    fp(cluster, "vm stop --force stuck")?;
+    for node in ["node3", "node1"] {
+        fp(cluster, &format!("node drain {node} --suspend --force"))?;
+    }
+    Ok(())
+}
+
 #[test]
 fn a_node_that_cannot_save_a_vm_stays_and_names_it() -> anyhow::Result<()> {
     let (cluster, _) = start()?;
-    fp(
-        &cluster,
-        "vm create stuck --image minimal --node node2 --wait",
-    )?;
-    fp(&cluster, "vm stop --force stuck")?;
-    for node in ["node3", "node1"] {
-        fp(&cluster, &format!("node drain {node} --suspend --force"))?;
-    }
+    create_stuck_vm(&cluster)?;
 
     cluster
         .node(1)
@@ -226,14 +232,7 @@ fn only_a_reboot_ends_a_departure_that_has_failed() -> anyhow::Result<()> {
     cluster.node_mut(2).restart_with(&options)?;
     cluster.wait_online(3)?;
 
-    fp(
-        &cluster,
-        "vm create stuck --image minimal --node node2 --wait",
-    )?;
-    fp(&cluster, "vm stop --force stuck")?;
-    for node in ["node3", "node1"] {
-        fp(&cluster, &format!("node drain {node} --suspend --force"))?;
-    }
+    create_stuck_vm(&cluster)?;
     cluster
         .node(1)
         .fp(&["node", "leave", "node2", "--within", "5s"])?
@@ -242,7 +241,11 @@ fn only_a_reboot_ends_a_departure_that_has_failed() -> anyhow::Result<()> {
     let is_online =
         |cluster: &Cluster| anyhow::Ok(json(cluster, "node show node2")?["state"] == "online");
     cluster.node_mut(2).restart_with(&options)?;
-    std::thread::sleep(std::time::Duration::from_secs(3));
+    // The loop that would end the drain has run when it reports why the VM stays.
+    wait_for("the drain to give the VM up", TIMEOUT, || {
+        let stays = json(&cluster, "node show node2")?["drain"]["stays"][0].clone();
+        Ok((!stays.is_null()).then_some(()))
+    })?;
     assert!(!is_online(&cluster)?);
 
     fs::write(&boot_file, "second")?;

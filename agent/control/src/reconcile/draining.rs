@@ -19,10 +19,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, Candidate, CaptureMode, CordonNode, Drain, DrainHow, Ha, Holding, Millis, MoveVm,
-    Node as Member, NodeId, Operation, OperationId, OperationKind, OperationState, Phase, Power,
-    PowerAction, Rejection, ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource,
-    WakeNode, features::RESCUES,
+    Actor, Candidate, CaptureMode, Drain, DrainHow, Ha, Holding, Millis, MoveVm, Node as Member,
+    NodeId, Operation, OperationId, OperationKind, OperationState, Phase, Power, PowerAction,
+    Rejection, ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource, WakeNode,
+    features::RESCUES,
 };
 use os::{backoff::Backoff, sizing::Sizing};
 use qemu::{footprint, record::VmRecord, sparse::allocated_bytes};
@@ -93,13 +93,14 @@ pub async fn run(node: Arc<Node>) {
         let rests = drain.is_some_and(|drain| drain.how != DrainHow::Move);
         match drain_boot::was_restarted(&node, rests) {
             Ok(false) => {}
-            Ok(true) => wake(&node).await,
+            Ok(true) => wake(&node, None).await,
             Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
         }
-        if let Some(booted_at) = booted_at
-            && has_outlived_departure(&node, booted_at)
+        // Nobody looks after a host of a scaling group, which would otherwise stay idle after a power cut.
+        if let Some((drain, booted_at)) = drain.zip(booted_at)
+            && has_outlived(drain, booted_at, node.cluster.now())
         {
-            return_to_work(&node, booted_at).await;
+            wake(&node, Some(drain.since)).await;
         }
 
         let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
@@ -164,52 +165,23 @@ fn stays_paused(node: &Node, vm: &Vm) -> bool {
         })
 }
 
-/// True if this node's departure began before the host's boot, and its time is over.
-fn has_outlived_departure(node: &Node, booted_at: Millis) -> bool {
-    let state = node.cluster.state();
-    let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
-    drain.is_some_and(|drain| {
-        drain.since < booted_at && drain.deadline.is_some_and(|end| end < node.cluster.now())
-    })
+/// True for a departure that began before the host's boot, whose time is over, and from which the node may return.
+fn has_outlived(drain: &Drain, booted_at: Millis, now: Millis) -> bool {
+    drain.schedulable_on_return.is_some()
+        && drain.since < booted_at
+        && drain.deadline.is_some_and(|end| end < now)
 }
 
-/// Ends a departure that a power cut has interrupted. Nobody looks after a host of a scaling group, which would otherwise stay idle.
-async fn return_to_work(node: &Node, booted_at: Millis) {
-    // While the host was off, an operator may have replaced the departure by a cordon or a drain.
-    node.cluster.catch_up().await;
-    if !has_outlived_departure(node, booted_at) {
-        return;
-    }
-
-    let command = CordonNode {
-        node: node.cluster.identity.name.clone(),
-        schedulable: true,
-    };
-    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-    match node
-        .cluster
-        .propose_for(&Actor::cluster(), None, command.into(), deadline)
-        .await
-    {
-        Ok(_) => {
-            tracing::info!("the host is back before its node has left; the node takes VMs again")
-        }
-        Err(error) => tracing::debug!(%error, "cannot end the departure of this node yet"),
-    }
-}
-
-/// Asks the cluster to resume this node's VMs that were suspended for a reboot of the host.
-async fn wake(node: &Node) {
+/// Ends the drain that a reboot of the host has made pointless: a rest, or the `departure` of this time.
+async fn wake(node: &Node, departure: Option<Millis>) {
     let command = WakeNode {
         node: node.cluster.here(),
-    }
-    .into();
+        departure,
+    };
     let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-    match node.cluster.propose(None, command, deadline).await {
-        Ok(_) => {
-            tracing::info!("the host was restarted; resuming the VMs that were suspended for that")
-        }
-        Err(error) => tracing::debug!(%error, "cannot ask to resume the suspended VMs yet"),
+    match node.cluster.propose(None, command.into(), deadline).await {
+        Ok(_) => tracing::info!("the host was restarted; ending the drain of this node"),
+        Err(error) => tracing::debug!(%error, "cannot end the drain of this node yet"),
     }
 }
 

@@ -197,7 +197,13 @@ pub(super) fn moves() -> impl Strategy<Value = Command> {
         }
         .into()
     });
-    let wake = (1..4u64).prop_map(|node| WakeNode { node }.into());
+    let wake = (1..4u64).prop_map(|node| {
+        WakeNode {
+            node,
+            departure: None,
+        }
+        .into()
+    });
     prop_oneof![
         3 => begin,
         4 => arrive,

@@ -144,7 +144,14 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             }
             .into(),
         ),
-        ("wake-node", WakeNode { node: 2 }.into()),
+        (
+            "wake-node",
+            WakeNode {
+                node: 2,
+                departure: None,
+            }
+            .into(),
+        ),
         (
             "stay-on-node",
             StayOnNode {

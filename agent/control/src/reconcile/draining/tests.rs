@@ -18,6 +18,7 @@ fn state(vms: u128) -> State {
             stays: BTreeMap::new(),
             volumes_stay: None,
             deadline: None,
+            schedulable_on_return: None,
         }),
         ..Member::new(NODE, "n1", "h:1", 0)
     };
@@ -151,6 +152,7 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
             stays: BTreeMap::new(),
             volumes_stay: None,
             deadline: None,
+            schedulable_on_return: None,
         });
     };
     own(&mut state, Some(DrainHow::Rest { schedulable: true }));
