@@ -178,7 +178,10 @@ async fn keep_asking(
                 true
             }
             // The host has lost its data directory, and the leader has yet to remove its predecessor.
-            _ if failure.reason == Reason::NameTaken => true,
+            // A node that is online or permanent keeps its name.
+            _ if failure.reason == Reason::NameTaken => {
+                refused_for() < options.lost_after + options.remove_dead_after + ADDRESS_TIMEOUT
+            }
             _ if failure.reason == Reason::InvalidField => refused_for() < ADDRESS_TIMEOUT,
             _ => refused_for() < REFUSAL_TIMEOUT,
         };

@@ -8,7 +8,7 @@ use std::{
 use rustix::mount::{UnmountFlags, unmount};
 use ulid::Ulid;
 
-use super::{EPHEMERAL, KEPT, REMOVED, Reserved, StoredRemoval, outlives_node};
+use super::{CERTS, EPHEMERAL, KEPT, REMOVED, Reserved, StoredRemoval, outlives_node};
 use crate::{
     TrustError,
     files::{self, Readers},
@@ -21,6 +21,11 @@ const ARRIVING: &str = "arriving";
 /// The names that an agent creates. All others are kept.
 const OWN: &str = "arriving bases builds certs devices ephemeral founding identity.json images imports layers ports.json raft \
     run spare started starters streams trash unverified.json used.json vms volumes working-sets";
+/// The directories in which an operator may keep files of the same kind. The agent names its own by an id or a hash.
+const OF_OBJECTS: &str = "bases images layers streams vms volumes working-sets";
+/// The names that an agent creates in [`CERTS`] and its subdirectories.
+const OWN_CERTS: &str =
+    "admin next .next ca.pem ca.key.pem node.pem node.key.pem cert.pem key.pem replacement.json";
 
 impl Reserved {
     /// Fails if [`Self::clear_removed`] would.
@@ -54,9 +59,7 @@ impl Reserved {
                 entries(&path)?
                     .iter()
                     .try_for_each(|(_, path)| delete(path))?;
-            } else if is_dispensable && is_own(&name) {
-                delete(&path)?;
-            } else {
+            } else if !(is_dispensable && is_own(&name) && delete_own(&name, &path)?) {
                 files::private_folder(&kept)?;
                 files::rename(&path, &kept.join(name))?;
             }
@@ -82,7 +85,43 @@ fn is_own(name: &str) -> bool {
         Some((stem @ (LOG | "started"), id)) if id.parse::<Ulid>().is_ok() => stem,
         _ => name,
     };
-    OWN.split_whitespace().any(|own| own == without_incarnation)
+    is_among(OWN, without_incarnation)
+}
+
+fn is_among(names: &str, name: &str) -> bool {
+    names.split_whitespace().any(|own| own == name)
+}
+
+/// True if a name begins with an id or a hash, or is one of the directories beside the volumes.
+fn is_of_object(name: &str) -> bool {
+    let stem = name
+        .trim_start_matches('.')
+        .split(['.', '-'])
+        .next()
+        .unwrap_or(name);
+    matches!(name, ARRIVING | "trash")
+        || stem.parse::<Ulid>().is_ok()
+        || stem.len() == 64 && stem.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Deletes what the agent has created at or in `path`, whose name is `name`. Returns false if other files remain.
+fn delete_own(name: &str, path: &Path) -> Result<bool, TrustError> {
+    let has_certs = name == CERTS || is_among(OWN_CERTS, name);
+    if path.is_dir() && !path.is_symlink() && (has_certs || is_among(OF_OBJECTS, name)) {
+        let mut is_empty = true;
+        for (name, path) in list(path)? {
+            let is_own = if has_certs {
+                is_among(OWN_CERTS, &name)
+            } else {
+                is_of_object(&name)
+            };
+            is_empty &= is_own && delete_own(&name, &path)?;
+        }
+        if !is_empty {
+            return Ok(false);
+        }
+    }
+    delete(path).map(|()| true)
 }
 
 /// Refuses a directory with a link or a mount other than the log's, such as volumes that all hosts share. Returns true if
@@ -118,11 +157,17 @@ fn check_layout(root: &Path) -> Result<bool, TrustError> {
 
 /// The names and paths of the entries that belong to the node.
 fn entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, TrustError> {
+    let mut found = list(directory)?;
+    found.retain(|(name, _)| !outlives_node(name));
+    Ok(found)
+}
+
+fn list(directory: &Path) -> Result<Vec<(String, PathBuf)>, TrustError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).map_err(TrustError::file("read", directory))? {
         let entry = entry.map_err(TrustError::file("read", directory))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        found.extend((!outlives_node(&name)).then(|| (name, entry.path())));
+        found.push((name, entry.path()));
     }
     Ok(found)
 }

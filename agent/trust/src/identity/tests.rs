@@ -284,7 +284,15 @@ fn a_successor_deletes_no_foreign_file_and_replaces_no_link() {
     let parent = tempfile::tempdir().unwrap();
     let dir = DataDir::new(parent.path());
     dir.prepare(&node(2, "old").0, None).unwrap();
-    let foreign = ["notes", "vms.tar.gz", "raft-backup"];
+    fs::create_dir(dir.images()).unwrap();
+    fs::write(dir.images().join("f".repeat(64)), "an image").unwrap();
+    let foreign = [
+        "notes",
+        "vms.tar.gz",
+        "raft-backup",
+        "certs/gateway.pem",
+        "images/debian.qcow2",
+    ];
     for name in foreign.into_iter().chain(["audit.log"]) {
         fs::write(dir.root().join(name), "mine").unwrap();
     }
@@ -299,6 +307,9 @@ fn a_successor_deletes_no_foreign_file_and_replaces_no_link() {
     for name in foreign {
         assert_eq!(fs::read_to_string(kept.join(name)).unwrap(), "mine");
     }
+    for directory in ["certs", "images"] {
+        assert_eq!(fs::read_dir(kept.join(directory)).unwrap().count(), 1);
+    }
     assert!(dir.root().join("audit.log").exists());
 }
 
@@ -309,7 +320,8 @@ fn a_successor_deletes_only_files_that_the_cluster_has_too() {
         let dir = DataDir::new(parent.path());
         dir.prepare(&node(2, "old").0, None).unwrap();
         fs::create_dir(dir.vms()).unwrap();
-        fs::write(dir.vms().join("disk"), "rows").unwrap();
+        let vm = Path::new("vms").join(Ulid(1).to_string());
+        fs::write(dir.root().join(&vm), "rows").unwrap();
         dir.mark_removed(is_dispensable).unwrap();
 
         let reserved = dir.reserve().unwrap();
@@ -319,7 +331,7 @@ fn a_successor_deletes_only_files_that_the_cluster_has_too() {
 
         assert_eq!(dir.load().unwrap().identity.name, "new");
         assert!(!dir.vms().exists());
-        let disk = kept.map(|kept| fs::read_to_string(kept.join("vms/disk")).unwrap());
+        let disk = kept.map(|kept| fs::read_to_string(kept.join(vm)).unwrap());
         assert_eq!(disk.as_deref(), (!is_dispensable).then_some("rows"));
     }
 }
