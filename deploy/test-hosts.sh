@@ -259,6 +259,7 @@ fi
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
     gather "$work/in" fp-qemu:engine:{forks,layers,sharing,chains,stream,echo}:: fp-tests:guests:lifecycle::a_ \
+        fp-qemu:engine:exact::copies fp-tests:forking:fork_servers::a_fork \
         fp-tests:forking:zygotes::copies fp-tests:guests:{sizes::one_snapshot,volumes::open_files::a_fork} \
         fp-tests:guests:screens::{a_picture,a_cd,fast_typing,the_pointer,watching}
     for name in noble trixie sid; do

@@ -50,6 +50,7 @@ These environment variables say how much the tests do:
   FP_SPREAD                 3      30  forks that one request creates on three hosts
   FP_MAP                    8     200  items that `fpagent map` processes while a host is killed
   FP_SANDBOXES             12     100  sandboxes that E2B's client uses while the leader is killed
+  FP_GENERATIONS            6     200  generations of busy copies of a fork server
   FP_DESKTOPS               4      20  forks of a desktop that each submit a form
   FP_STACKS                 1       4  tasks of Harbor and of Inspect with a database, beside twice as many without
   FP_DRAIN                  4      50  VMs on a node that is drained
@@ -73,6 +74,8 @@ Other environment variables:
                    network namespaces, and limit the rate at which each of them sends to other nodes
   FP_TEST_GUESTS   guest image for tests that work with any image: tiny or debian. By default, each test
                    uses the smallest guest that it can; with --full, tiny
+  FP_TEST_COPIES   if set, the agents keep fork servers, as they do for users without KVM. By default, tests
+                   load their forks, as under KVM
   FP_RELEASED      directory with the agents of released versions: see deploy/released.sh --help
 
 The script tells the tests where the guest images are (FP_TEST_IMAGE, FP_TEST_DEBIAN and FP_TEST_CLOUD) and
@@ -110,7 +113,7 @@ if [ "$size" = full ]; then
     export FP_HISTORY=${FP_HISTORY:-3000} FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
     export FP_TEST_GUESTS=${FP_TEST_GUESTS:-tiny} FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
-    export FP_PAUSED=${FP_PAUSED:-50} FP_SUSPENSIONS=${FP_SUSPENSIONS:-200} FP_DESKTOPS=${FP_DESKTOPS:-20} FP_STACKS=${FP_STACKS:-4}
+    export FP_GENERATIONS=${FP_GENERATIONS:-200} FP_PAUSED=${FP_PAUSED:-50} FP_SUSPENSIONS=${FP_SUSPENSIONS:-200} FP_DESKTOPS=${FP_DESKTOPS:-20} FP_STACKS=${FP_STACKS:-4}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
     say "FP_SEED=$FP_SEED"
 fi
@@ -320,6 +323,10 @@ fi
 if [ $# = 0 ] && is_complete && ! has_kvm && has_part kvm; then
     step "the test in an emulated host with KVM" \
         env FP_TEST_RUN="$work" TMPDIR="$work" FPAGENT="$fpagent" "$repo/deploy/test-hosts.sh" kvm --quick
+fi
+if [ $# = 0 ] && is_complete && ! has_kvm && has_part guests; then
+    FP_TEST_COPIES=1 step "the tests with fork servers" run "running tests of guests with fork servers" \
+        -E 'binary(guests) and test(/^(history_model|identity|layers|network|screens|selffork|sizes)::/)'
 fi
 if [ "$size" = full ]; then
     FP_TEST_GUESTS=debian step "the tests with the Debian image" run "running the tests of guests with the Debian image" \

@@ -9,9 +9,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 13] = [
+const SOURCES: [&str; 17] = [
     "preload/start.c",
+    "preload/request.c",
     "preload/zygote.c",
+    "preload/fork_server.c",
+    "preload/threads.c",
+    "preload/descriptors.c",
     "preload/confinement.c",
     "preload/system_calls.c",
     "preload/loans.c",
@@ -24,7 +28,11 @@ const SOURCES: [&str; 13] = [
     "preload/kvm_clocks.c",
     "preload/kvm_first_run.c",
 ];
-const INCLUDES: [&str; 2] = ["preload/library.h", "preload/allowed_calls.h"];
+const INCLUDES: [&str; 3] = [
+    "preload/library.h",
+    "preload/request.h",
+    "preload/allowed_calls.h",
+];
 
 /// The generated headers, each with the Rust file that defines its constants.
 const HEADERS: [(&str, &str); 3] = [

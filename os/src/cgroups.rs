@@ -80,6 +80,17 @@ fn cpu_quota(value: &str) -> Option<u64> {
     quota.parse().ok()
 }
 
+/// Kills the processes that remain in a group. Does nothing before Linux 5.14, or if the group is gone.
+pub fn kill_all(group: &Path) {
+    let file = File::options().write(true).open(group.join("cgroup.kill"));
+    match file.and_then(|mut file| io::Write::write_all(&mut file, b"1")) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(%error, group = %group.display(), "cannot end the processes of a control group");
+        }
+        _ => {}
+    }
+}
+
 /// Changes or removes the limit of a group's processor time. Returns false if the group has no controller for that.
 pub fn set_cpu_limit(group: &Path, percent: Option<u32>) -> io::Result<bool> {
     let file = group.join("cpu.max");

@@ -11,8 +11,8 @@ use std::{
 
 use rustix::{
     process::{
-        Gid, Pid, PidfdFlags, Resource, Rlimit, Signal, Uid, WaitId, WaitIdOptions, getrlimit,
-        pidfd_open, pidfd_send_signal, prlimit, waitid,
+        Gid, Pid, PidfdFlags, Resource, Rlimit, Signal, Uid, WaitId, WaitIdOptions,
+        getpriority_user, getrlimit, pidfd_open, pidfd_send_signal, prlimit, waitid,
     },
     thread::{set_thread_res_gid, set_thread_res_uid},
 };
@@ -194,6 +194,12 @@ fn open(pid: u32) -> io::Result<OwnedFd> {
         .and_then(Pid::from_raw)
         .ok_or_else(|| io::Error::other("invalid process id"))?;
     Ok(pidfd_open(raw, PidfdFlags::NONBLOCK)?)
+}
+
+/// True unless it is certain that no process has this real user id. Unlike a search of /proc, this misses no process that
+/// keeps forking.
+pub fn has_processes(uid: u32) -> bool {
+    getpriority_user(Uid::from_raw(uid)) != Err(rustix::io::Errno::SRCH)
 }
 
 pub(crate) fn is_alive(id: ProcessId) -> bool {

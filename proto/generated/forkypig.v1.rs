@@ -10477,6 +10477,9 @@ pub struct OperationPhase {
     /// True if the operation is in this phase now.
     #[prost(bool, tag = "4")]
     pub current: bool,
+    /// For people: in the phase `load`, how many emulated guests were copied from a fork server, and why others were loaded.
+    #[prost(string, tag = "5")]
+    pub note: ::prost::alloc::string::String,
 }
 /// Progress of a node that fetches files from other nodes.
 #[derive(serde::Serialize)]

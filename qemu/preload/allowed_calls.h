@@ -9,13 +9,13 @@
 #ifndef KVM_PRE_FAULT_MEMORY
 #define KVM_PRE_FAULT_MEMORY _IOWR(KVMIO, 0xd5, char[64])
 #endif
+#ifndef UFFD_USER_MODE_ONLY
+#define UFFD_USER_MODE_ONLY 1
+#endif
 #ifndef MADV_GUARD_INSTALL
 #define MADV_GUARD_INSTALL 102
 #endif
 
-#define THREAD_FLAGS                                                                                  \
-    (CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM | CLONE_SETTLS | \
-     CLONE_PARENT_SETTID | CLONE_CHILD_CLEARTID)
 #define HARMLESS_OPEN_FLAGS (O_ACCMODE | O_CLOEXEC | O_DIRECTORY | O_NOCTTY | O_NOFOLLOW | O_NONBLOCK)
 
 static const struct rule RULES[] = {
@@ -104,3 +104,14 @@ static const struct rule RULES[] = {
     RULE(REFUSED, prlimit64, 1, ~0u, RLIMIT_FSIZE),
     ALLOW_IF(prlimit64, 0, 0),
 };
+
+/* These come first in an emulated process that can be copied (fork_server.c). Copies inherit the filter. */
+static const struct rule COPY_RULES[] = {
+    ALLOW_IF(clone, 0, CLONE_PARENT), ALLOW(setsid), ALLOW_IF(prctl, 0, PR_SET_MM),
+    /* A filter cannot name the ids of later copies. The kernel confines signals to their common user. */
+    ALLOW(tgkill),
+    ALLOW_IF(userfaultfd, 0, O_CLOEXEC | O_NONBLOCK | UFFD_USER_MODE_ONLY), ALLOW_IF(ioctl, 1, UFFDIO_API),
+    /* Copies share their epoll instances, so these must stay empty. QEMU then uses ppoll(2). */
+    DECLINE(epoll_ctl),
+};
+static const struct rule HAND_OVER_RULE = ALLOW_IF(prctl, 0, PR_SET_DUMPABLE);

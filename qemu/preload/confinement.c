@@ -88,10 +88,12 @@ void confine(void)
     close(loans);
     if (getenv(HAND_OVER_VARIABLE))
         require(open_own_memory(), "open its memory for the agent");
+    /* If this fails, the agent learns it at each capture, and loads the forks. */
+    int allows_copies = getenv(COPYABLE_VARIABLE) && prepare_for_copies();
 
     if (mounts >= 0)
         enter_namespaces(mounts);
     set_limits(max_file_bytes);
     drop_privileges(uid, gid);
-    require(restrict_system_calls(settings + length), "restrict the system calls");
+    require(restrict_system_calls(settings + length, allows_copies), "restrict the system calls");
 }

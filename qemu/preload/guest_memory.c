@@ -4,6 +4,7 @@
  * FP_MEMORY is "BYTES SOCKET SHARED": the size of the memory, a listening socket for the agent's requests, and a file
  * that the guest uses as shared memory, or -1. */
 #define _GNU_SOURCE
+#include <endian.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
@@ -44,6 +45,9 @@ struct limit { uint32_t page, note; };
  * stored in the window's first page, so that the guest can read it and snapshots contain it. */
 struct limit_request { uint32_t window_page, window_pages; struct limit limit; };
 _Static_assert(sizeof(struct limit_request) == sizeof(struct extent), "a limit does not fit into an extent");
+/* Takes the place of the only extent for THAW. A stream has `count` pages at `offset`, each after its address. */
+struct thaw_request { uint64_t offset; uint32_t count, listeners; };
+_Static_assert(sizeof(struct thaw_request) == sizeof(struct extent), "the request does not fit into an extent");
 /* Followed by the state of each block for STATUS and TAKE_STATUS, by a uint32_t for GET_VERSION, and by the limit for
  * LOAD_LIMIT. */
 struct answer { int32_t error, is_shared; };
@@ -56,6 +60,8 @@ static int listener = -1, shared_file, is_shared;
 static struct limit limit;
 /* Both are 0 while there is no limit. */
 static size_t window_start, window_end;
+/* The page tables from before the memory was sealed, until there is time to take them down. */
+static char *aside = MAP_FAILED;
 
 static int advise(void *address, size_t length, int advice)
 {
@@ -136,10 +142,11 @@ static int map(const struct extent *extents, size_t count, const int *files, siz
  *
  * The old page tables are moved to `aside`, which has room for an aligned copy of the memory. Taking them down in place
  * would take 50 ms per GiB of small pages, while the guest is paused. */
-static int seal(const struct extent *holes, size_t count, int file, char *aside)
+static int seal(const struct extent *holes, size_t count, int file)
 {
     if (!is_shared)
         return EINVAL;
+    aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     /* mremap() needs a single mapping, which a limit has split. If it fails, as before Linux 5.13, the page tables are
      * taken down in place. */
     if (aside != MAP_FAILED && !protect(0, size, PROT_READ | PROT_WRITE))
@@ -153,6 +160,63 @@ static int seal(const struct extent *holes, size_t count, int file, char *aside)
 
     int limit_error = enforce_limit(0, size);
     return error ? error : limit_error;
+}
+
+static void drop_aside(void)
+{
+    if (aside != MAP_FAILED)
+        munmap(aside, size + BLOCK);
+    aside = MAP_FAILED;
+}
+
+/* New mappings lack the advice, so it is given again for each copy. */
+int hide_guest_memory(void)
+{
+    return !advise(memory, size, MADV_DONTFORK) && (aside == MAP_FAILED || !advise(aside, size + BLOCK, MADV_DONTFORK));
+}
+
+int forget_guest_memory(void)
+{
+    if (shared_file >= 0)
+        close(shared_file);
+    shared_file = -1;
+    aside = MAP_FAILED;
+    is_shared = 0;
+    window_start = window_end = 0;
+    memset(blocks, 0, block_count);
+    return replace(0, size, MAP_PRIVATE, -1, 0);
+}
+
+/* Writes the pages that a snapshot has in its stream, as a load would. */
+static int read_pages(int stream, off_t offset, uint32_t count)
+{
+    struct { uint64_t address; char content[PAGE]; } *slots = malloc(16 * sizeof *slots);
+    int error = slots ? 0 : ENOMEM;
+    while (count && !error) {
+        uint32_t batch = MIN(count, 16);
+        ssize_t length = batch * sizeof *slots;
+        if (pread(stream, slots, length, offset) != length)
+            error = EIO;
+        for (uint32_t i = 0; i < batch && !error; i++) {
+            uint64_t at = be64toh(slots[i].address) / PAGE * PAGE;
+            if (at < size)
+                memcpy(memory + at, slots[i].content, PAGE);
+            else
+                error = EINVAL;
+        }
+        offset += length;
+        count -= batch;
+    }
+    free(slots);
+    return error;
+}
+
+static int complete_copy(const struct extent *extent, int stream)
+{
+    struct thaw_request request;
+    memcpy(&request, extent, sizeof request);
+    int error = read_pages(stream, request.offset, request.count);
+    return error ? error : thaw(request.listeners);
 }
 
 static long disk_reads(void)
@@ -298,7 +362,10 @@ static void carry_out(int agent, const struct request *request, const struct ext
     if (!answer)
         return;
 
-    char *aside = MAP_FAILED;
+    /* The guest is still paused when its fork server starts. */
+    if (request->operation != SERVE_FORKS)
+        drop_aside();
+
     int handed_over = -1;
     pthread_mutex_lock(&lock);
     if (request->operation == GET_VERSION) {
@@ -325,8 +392,12 @@ static void carry_out(int agent, const struct request *request, const struct ext
     } else if (request->operation == HAND_OVER && request->extents == 1) {
         handed_over = offered_descriptor(extents->page);
     } else if (request->operation == SEAL && file_count == 1) {
-        aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-        answer->error = seal(extents, request->extents, files[0], aside);
+        answer->error = seal(extents, request->extents, files[0]);
+    } else if (request->operation == SERVE_FORKS && file_count == 1) {
+        /* Each copy returns here, too. Its connections have ended, so it answers nobody. */
+        answer->error = has_hung_up(agent) ? EPIPE : start_fork_server(files[0], listener);
+    } else if (request->operation == THAW && request->extents == 1 && file_count == 1 && is_waiting_to_thaw()) {
+        answer->error = complete_copy(extents, files[0]);
     } else {
         answer->error = EINVAL;
     }
@@ -336,12 +407,6 @@ static void carry_out(int agent, const struct request *request, const struct ext
     /* If the agent has ended, the next one asks for the status. */
     send_answer(agent, answer, length, handed_over);
     free(answer);
-
-    if (aside != MAP_FAILED) {
-        /* Leaves the processor to the rest of the capture, unless the agent waits. */
-        poll(&(struct pollfd){.fd = listener, .events = POLLIN}, 1, 20);
-        munmap(aside, size + BLOCK);
-    }
 }
 
 /* A request is read completely before it is carried out, so an agent that ends in the middle changes nothing. */
@@ -366,7 +431,12 @@ void answer_request(int agent)
 static void *serve(void *unused)
 {
     for (;;) {
-        poll(&(struct pollfd){.fd = listener, .events = POLLIN}, 1, -1);
+        /* Leaves the processor to the rest of a capture for a moment, unless the agent waits. */
+        if (!poll(&(struct pollfd){.fd = listener, .events = POLLIN}, 1, aside == MAP_FAILED ? -1 : 20)) {
+            drop_aside();
+            continue;
+        }
+
         int agent = accept4(listener, NULL, NULL, SOCK_CLOEXEC);
         if (agent < 0) {
             usleep(1000);
@@ -415,6 +485,9 @@ __attribute__((visibility("default"))) int madvise(void *address, size_t length,
 {
     if (advice == MADV_DONTFORK && !memory)
         notice(address, length);
+    /* A copy needs the firmware and the screen. */
+    if (advice == MADV_DONTFORK && is_copyable())
+        return 0;
     size_t at = (uintptr_t)address - (uintptr_t)memory;
     if (advice != MADV_DONTNEED || !memory || at >= size || length > size - at)
         return advise(address, length, advice);

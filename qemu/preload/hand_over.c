@@ -3,13 +3,22 @@
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <linux/capability.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
 #include "library.h"
 #include "memory_protocol.h"
 
-static int own_memory = -1, own_pagemap = -1;
+static int own_memory = -1, own_pagemap = -1, hands_over;
+
+static int open_files(void)
+{
+    hands_over = 1;
+    own_memory = open("/proc/self/mem", O_RDONLY | O_CLOEXEC);
+    own_pagemap = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC);
+    return own_memory >= 0 && own_pagemap >= 0;
+}
 
 int open_own_memory(void)
 {
@@ -23,9 +32,22 @@ int open_own_memory(void)
     if (syscall(SYS_capset, &version, reduced))
         return 0;
 
-    own_memory = open("/proc/self/mem", O_RDONLY | O_CLOEXEC);
-    own_pagemap = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC);
-    return own_memory >= 0 && own_pagemap >= 0 && !syscall(SYS_capset, &version, held);
+    return open_files() && !syscall(SYS_capset, &version, held);
+}
+
+void close_own_memory(void)
+{
+    if (hands_over) {
+        close(own_memory);
+        close(own_pagemap);
+    }
+    own_memory = own_pagemap = -1;
+}
+
+int reopen_own_memory(void)
+{
+    /* The files of a process that must not dump core belong to root. */
+    return !hands_over || (!prctl(PR_SET_DUMPABLE, 1, 0, 0, 0) && open_files() && !prctl(PR_SET_DUMPABLE, 0, 0, 0, 0));
 }
 
 int offered_descriptor(uint32_t name)

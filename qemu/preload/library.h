@@ -7,11 +7,43 @@
 
 typedef int main_function(int, char **, char **);
 
+/* The flags with which glibc creates a thread. */
+#define THREAD_FLAGS                                                                                  \
+    (CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM | CLONE_SETTLS | \
+     CLONE_PARENT_SETTID | CLONE_CHILD_CLEARTID)
+
 /* confinement.c: takes everything from the process that its VM does not need. Ends the process if that fails. */
 void confine(void);
 
 /* descriptor_table.c */
 void enlarge_descriptor_table(void);
+
+/* descriptors.c, in a fork server: lets go of all that is writable, except `kept`. QEMU was started with the numbers up
+ * to `last_inherited`. Returns an error number, as the next two do. */
+int give_up_descriptors(int last_inherited, int kept);
+
+/* descriptors.c, in a copy: `inherited` has its log and then its sockets. `ended` replaces all connections. */
+int renew_descriptors(const int *inherited, int ended);
+
+/* descriptors.c, in a copy: continues the connections of the sockets in this bit set with those that wait there. */
+int take_connections(uint32_t listeners);
+
+/* fork_server.c: must be called before the process is confined. Returns whether it can be copied. */
+int prepare_for_copies(void);
+int is_copyable(void);
+
+/* fork_server.c: returns an error number in this process, and 0 in each copy that the server makes for `agent`. */
+int start_fork_server(int agent, int last_inherited);
+
+/* fork_server.c: lets QEMU continue in a copy. For `listeners`, see `take_connections`. Returns an error number. */
+int is_waiting_to_thaw(void);
+int thaw(uint32_t listeners);
+
+/* guest_memory.c: keeps the guest's memory out of copies. Returns whether that worked. */
+int hide_guest_memory(void);
+
+/* guest_memory.c, in a fork server: makes the memory that of a new process. Returns an error number. */
+int forget_guest_memory(void);
 
 /* guest_memory.c: reads one request of the agent from a socket, and carries it out. */
 void answer_request(int agent);
@@ -22,6 +54,10 @@ int start_thread(void *(*run)(void *));
 /* hand_over.c: opens the process's memory for the agent. Only possible before the process changes its user. Returns
  * whether that worked. */
 int open_own_memory(void);
+
+/* hand_over.c: a fork server closes the original's memory, and a copy opens its own. */
+void close_own_memory(void);
+int reopen_own_memory(void);
 
 /* hand_over.c: returns the descriptor that a HAND_OVER request names, or -1. */
 int offered_descriptor(uint32_t name);
@@ -39,10 +75,22 @@ void prepare_first_run(int vcpu);
 int replace_loans(const char *names, size_t length, const int *files, size_t count);
 
 /* system_calls.c: allows only the calls that QEMU needs, and those in `more`. Returns whether that worked. */
-int restrict_system_calls(const char *more);
+int restrict_system_calls(const char *more, int allows_copies);
+
+/* threads.c: keeps a list of the threads from now on. There must be only one. Returns whether that worked. */
+int note_threads(void);
+
+/* threads.c: stops all other threads until `release_threads`. Returns whether that worked. */
+int park_threads(void);
+void release_threads(void);
+
+/* threads.c, in a copy: corrects the id of the only thread, and later starts the others. Returns an error number. */
+void adopt_own_thread(void);
+int restart_threads(void);
 
 /* write_tracking.c */
 void open_tracking(void);
+void close_tracking(void);
 
 /* write_tracking.c: returns the userfaultfd, or -1. */
 int tracking_descriptor(void);

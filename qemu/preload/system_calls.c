@@ -11,6 +11,7 @@
 #include <linux/futex.h>
 #include <linux/kvm.h>
 #include <linux/seccomp.h>
+#include <linux/userfaultfd.h>
 #include <linux/vfio.h>
 #include <netinet/in.h>
 #include <sched.h>
@@ -197,7 +198,7 @@ int pthread_sigmask(int how, const sigset_t *signals, sigset_t *before)
     return real(how, &others, before);
 }
 
-int restrict_system_calls(const char *more)
+int restrict_system_calls(const char *more, int allows_copies)
 {
     struct filter filter;
     filter.length = 0;
@@ -207,6 +208,10 @@ int restrict_system_calls(const char *more)
     load(&filter, offsetof(struct seccomp_data, nr));
 
     int is_valid = add_more(&filter, more);
+    for (size_t i = 0; allows_copies && i < COUNT(COPY_RULES); i++)
+        add_rule(&filter, &COPY_RULES[i]);
+    if (allows_copies && getenv(HAND_OVER_VARIABLE))
+        add_rule(&filter, &HAND_OVER_RULE);
     for (size_t i = 0; i < COUNT(RULES); i++)
         add_rule(&filter, &RULES[i]);
     decide(&filter, REFUSED);

@@ -26,17 +26,22 @@
 
 static int uffd = -1;
 
-/* A userfaultfd belongs to the process that opened it, so each copy of a zygote calls this again. */
+/* A userfaultfd belongs to the process that opened it, so each copy calls this again. */
 __attribute__((constructor)) void open_tracking(void)
 {
     uffd = syscall(SYS_userfaultfd, O_CLOEXEC | O_NONBLOCK | UFFD_USER_MODE_ONLY);
     if (uffd < 0)
         return;
     struct uffdio_api api = {.api = UFFD_API, .features = UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED};
-    if (ioctl(uffd, UFFDIO_API, &api) < 0) {
+    if (ioctl(uffd, UFFDIO_API, &api) < 0)
+        close_tracking();
+}
+
+void close_tracking(void)
+{
+    if (uffd >= 0)
         close(uffd);
-        uffd = -1;
-    }
+    uffd = -1;
 }
 
 int tracking_descriptor(void)

@@ -37,7 +37,7 @@ use crate::{
     program::Program,
 };
 
-pub(crate) use self::protocol::SETTINGS_VARIABLE;
+pub(crate) use self::protocol::{COPYABLE_VARIABLE, SETTINGS_VARIABLE};
 
 /// How long a file may stay open for writing after its last writer has closed it. A process that the agent is starting
 /// has copies of all the agent's descriptors until it executes its program.
@@ -146,14 +146,18 @@ impl Confinement {
         let more_calls = self.more_calls.join(" ");
         let settings = format!("{uid} {gid} {max_file_bytes} {mounts} {loans} {more_calls}");
         spawn.env.push((SETTINGS_VARIABLE, settings.into()));
+        self.mark(spawn);
+        Ok(())
+    }
 
+    /// Appends the argument by which a confined process is recognized.
+    pub(crate) fn mark(&self, spawn: &mut Spawn) {
         if Privilege::SysPtrace.is_held() {
             spawn.args.push(MARKER.into());
         } else {
             spawn.env.push((HAND_OVER_VARIABLE, "1".into()));
             spawn.args.push(marker_with_directory(&self.data));
         }
-        Ok(())
     }
 }
 

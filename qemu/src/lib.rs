@@ -14,6 +14,7 @@ pub mod device_state;
 pub mod disk;
 pub mod exits;
 pub mod footprint;
+pub mod fork_server;
 pub mod hardware;
 pub mod host;
 pub mod kvm;

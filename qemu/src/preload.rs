@@ -34,6 +34,7 @@ use crate::{
     loan::Loan,
     memory_map::{self, MemoryMap},
     page_set::push,
+    stream::PagesInStream,
 };
 
 const _: () = assert!(memory_map::MAX_FILES <= MAX_FILES);
@@ -60,6 +61,8 @@ enum Operation {
     Lend = protocol::LEND,
     FreezeClock = protocol::FREEZE_CLOCK,
     HandOver = protocol::HAND_OVER,
+    ServeForks = protocol::SERVE_FORKS,
+    Thaw = protocol::THAW,
 }
 
 /// A descriptor that a process can hand over.
@@ -245,6 +248,34 @@ impl Library {
     pub fn freeze_clock(&self, nanoseconds: u64) -> io::Result<()> {
         let request = [nanoseconds as u32, (nanoseconds >> 32) as u32, 0, 0];
         self.call(Operation::FreezeClock, vec![request], &[])
+            .map(drop)
+    }
+
+    /// Makes a [fork server](crate::fork_server) that reads its requests from `socket`. The guest must be paused. Returns
+    /// false if a thread of QEMU did not come to rest.
+    pub(crate) fn serve_forks(&self, socket: OwnedFd) -> io::Result<bool> {
+        match self.call(Operation::ServeForks, Vec::new(), &[socket.as_fd()]) {
+            Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(false),
+            answer => answer.map(|_| true),
+        }
+    }
+
+    /// Gives a fork server's copy the `pages` of its stream, and lets QEMU continue. The connections that wait at the
+    /// sockets with the numbers `continued` replace the parent's.
+    pub(crate) fn thaw(
+        &self,
+        stream: &File,
+        pages: PagesInStream,
+        continued: Range<RawFd>,
+    ) -> io::Result<()> {
+        let listeners = continued.map(|number| 1 << number).sum();
+        let request = [
+            pages.offset as u32,
+            (pages.offset >> 32) as u32,
+            pages.count,
+            listeners,
+        ];
+        self.call(Operation::Thaw, vec![request], &[stream.as_fd()])
             .map(drop)
     }
 

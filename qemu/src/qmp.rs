@@ -274,7 +274,13 @@ impl Qmp {
         let greet = async {
             let (read, write) = UnixStream::connect(socket).await?.into_split();
             let mut lines = FramedRead::new(read, LinesCodec::new_with_max_length(LINE_BYTES));
-            let greeting: Greeting = serde_json::from_str(&next_line(&mut lines).await?)?;
+            let mut line = next_line(&mut lines).await?;
+            // QEMU forgets the last client's session only when it greets the next, and sends events until then.
+            while line.starts_with(r#"{"timestamp""#) {
+                tracing::debug!(line, "ignoring an event of an earlier session");
+                line = next_line(&mut lines).await?;
+            }
+            let greeting: Greeting = serde_json::from_str(&line)?;
             io::Result::Ok((lines, write, greeting.qmp.version.qemu))
         };
         let (lines, write, version) = tokio::time::timeout(timeout, greet)

@@ -50,6 +50,12 @@ pub struct VmRecord {
     pub host_boot: String,
     /// User id and group id of the process. The group is the one of the VM's lineage.
     pub user: Option<(u32, u32)>,
+    /// The user id that the process has instead, because it is the copy of a [fork server](crate::fork_server).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runs_as: Option<u32>,
+    /// Set if the process can become a fork server: a hash of its QEMU, its library and the node's settings for both.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copyable_as: Option<String>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
     /// The oldest file of the snapshot that the guest was loaded from; `None` for a guest that was booted.
@@ -175,6 +181,12 @@ pub enum RecordError {
 }
 
 impl VmRecord {
+    /// The user id and group id that the process really has. The VM's files belong to [`Self::user`] in any case.
+    pub fn process_user(&self) -> Option<(u32, u32)> {
+        self.user
+            .map(|(uid, gid)| (self.runs_as.unwrap_or(uid), gid))
+    }
+
     /// Group of the VM's lineage. It may read the files that the VM shares with its forks.
     pub fn lineage(&self) -> Option<u32> {
         self.user.map(|(_, gid)| gid)
@@ -288,6 +300,8 @@ mod tests {
             process: Some(process),
             host_boot: "boot".to_owned(),
             user: None,
+            runs_as: None,
+            copyable_as: None,
             hardware: Hardware {
                 machine: MachineType::Microvm,
                 accelerator: Accelerator::Tcg,

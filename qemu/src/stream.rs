@@ -170,7 +170,21 @@ pub struct Stream<'a> {
     tail: Vec<u8>,
 }
 
+/// Where a stream has its pages of main memory. Each follows a word with its address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PagesInStream {
+    pub offset: u64,
+    pub count: u32,
+}
+
 impl Stream<'_> {
+    pub fn pages(&self) -> PagesInStream {
+        PagesInStream {
+            offset: self.head.len() as u64,
+            count: (self.pages.len() / SLOT) as u32,
+        }
+    }
+
     /// Appends the map of the memory over which the stream is loaded.
     pub fn add_map(&mut self, map: &MemoryMap) {
         self.tail.extend(map_trailer(map));

@@ -5,7 +5,7 @@
 //! warm for the next owner who needs one.
 
 mod protocol;
-mod request;
+pub(crate) mod request;
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +30,11 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::{confinement::SETTINGS_VARIABLE, preload, program::Program};
+use crate::{
+    confinement::{COPYABLE_VARIABLE, SETTINGS_VARIABLE},
+    preload,
+    program::Program,
+};
 
 /// How long an owner uses a zygote, even if it is busy. Its successor has another layout.
 const LIFETIME: Duration = Duration::from_secs(10);
@@ -208,6 +212,7 @@ fn start_process(program: &Program, model: &Spawn, socket: OwnedFd) -> io::Resul
             preload::VARIABLE,
             preload::LATE_HUGE_PAGES_VARIABLE,
             SETTINGS_VARIABLE,
+            COPYABLE_VARIABLE,
         ]
         .contains(name)
     });

@@ -216,6 +216,7 @@ fn observe_here(observer: &Observer, request: &ObserveRequest) -> ObserveRespons
         name: time.phase.name().to_owned(),
         duration_ms: time.duration.as_secs_f64() * 1e3,
         current: time.is_current,
+        note: time.note,
     });
 
     let pools = observer.pool.ready().into_iter();

@@ -284,6 +284,16 @@ pub struct RunOptions {
     /// already. This halves their start. VMs of one owner that start within ten seconds then share a memory layout.
     #[arg(long, value_enum, default_value_t = Switch::On)]
     pub zygotes: Switch,
+    /// How many recent snapshots of emulated guests keep a fork server, a paused copy of their QEMU process. Their forks
+    /// are copies of it, and need not translate the guest's code again, but share a user and a memory layout with their
+    /// parent. With 0, all forks load their snapshot, as they always do under KVM.
+    #[arg(
+        long,
+        value_name = "COUNT",
+        env = "FPAGENT_FORK_SERVERS",
+        default_value_t = 32
+    )]
+    pub fork_servers: usize,
     /// System calls that QEMU processes may make beyond the built-in list, as `fpagent doctor` names them. Applies to
     /// processes that are started from now on.
     #[arg(long, value_name = "CALL", value_delimiter = ',', value_parser = system_call)]

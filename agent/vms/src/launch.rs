@@ -345,6 +345,7 @@ pub(super) fn skeleton(
         boot_size: None,
         start: Start::Incoming,
         stream: None,
+        copy_of: None,
         layers: vec![],
         disk_bytes: 0,
         new_layer: true,

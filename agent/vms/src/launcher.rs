@@ -11,8 +11,9 @@ use futures::future::{BoxFuture, FutureExt as _, Shared};
 use os::sizing::Sizing;
 use qemu::{
     checksum::{BadStream, CheckedStream},
+    fork_server::NoCopy,
     hardware::Hardware,
-    machine::StartPriority,
+    machine::{Launch, StartPriority, fork_server_for},
     names::{DiskLayerName, StreamName},
 };
 use storage::{Storage, lineages::NoUser, names};
@@ -40,6 +41,14 @@ pub struct Backing {
     pub layers: Vec<DiskLayerName>,
 }
 
+/// How a child got its process.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProcessOrigin {
+    /// As a copy of its snapshot's fork server.
+    Copied,
+    Loaded(NoCopy),
+}
+
 /// A child's process that is being started. It will wait for its stream.
 #[derive(Debug)]
 pub struct Starting {
@@ -50,19 +59,19 @@ pub struct Starting {
     /// The owner that the child was expected to have, if one was announced.
     pub owner: Option<String>,
     /// Ends when the process waits.
-    pub started: AbortOnDropHandle<Result<(), OperationError>>,
+    pub started: AbortOnDropHandle<Result<ProcessOrigin, OperationError>>,
 }
 
 impl Starting {
-    /// Waits for the start. Returns whether the process can load the snapshot that was really captured.
-    async fn turns_out_usable(self, child: &Child, captured: &Backing) -> bool {
+    /// Waits for the start. Returns its origin if the process can load the snapshot that was really captured.
+    async fn turns_out_usable(self, child: &Child, captured: &Backing) -> Option<ProcessOrigin> {
         let has_other_owner = self.owner.is_some() && self.owner != child.owner;
         // The parent may have been resized between the start of the process and the operation.
         if self.backing != *captured || self.disk_bytes != child.spec.disk_bytes || has_other_owner
         {
             tracing::debug!(vm = %child.id, expected = ?self.backing, ?captured, "restarting a child");
             drop(self.started.await);
-            return false;
+            return None;
         }
 
         let started = self.started.await.map_err(OperationError::from).flatten();
@@ -70,12 +79,16 @@ impl Starting {
             let problem = problem.reason();
             tracing::warn!(vm = %child.id, problem, "a child's process did not start; starting another");
         }
-        started.is_ok()
+        started.ok()
     }
 }
 
 /// The verification of a stream, shared by all children that load the stream.
-pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<BadStream>>>>;
+#[derive(Clone)]
+pub struct StreamCheck {
+    stream: StreamName,
+    pub result: Shared<BoxFuture<'static, Result<CheckedStream, Arc<BadStream>>>>,
+}
 
 /// Makes processes for children: forks, ready forks, and VMs that are reset or move here.
 #[derive(Debug)]
@@ -121,7 +134,10 @@ impl Launcher {
                 .inspect_err(|error| storage.snapshots.note_bad_stream(error))
                 .map_err(Arc::new)
         };
-        check.boxed().shared()
+        StreamCheck {
+            stream: names::stream_name(content.stream),
+            result: check.boxed().shared(),
+        }
     }
 
     /// Starts a child's process, which then waits for its stream. `stream` is given if all files of the
@@ -132,7 +148,7 @@ impl Launcher {
         hardware: Hardware,
         backing: &Backing,
         stream: Option<StreamName>,
-    ) -> Result<(), OperationError> {
+    ) -> Result<ProcessOrigin, OperationError> {
         let _turn = self.wait_for_turn().await;
         self.spawn(child, hardware, backing, stream, StartPriority::Awaited)
             .await
@@ -147,9 +163,11 @@ impl Launcher {
     ) -> Result<(), OperationError> {
         self.spawn(child, hardware, backing, None, StartPriority::Normal)
             .await
+            .map(drop)
     }
 
-    /// Loads one child, and starts a process for it if none is waiting. Returns a child that already runs unchanged.
+    /// Loads one child, and starts a process for it if none is waiting. Returns a child that already runs unchanged, without
+    /// an origin.
     pub async fn load(
         &self,
         child: &Child,
@@ -157,37 +175,86 @@ impl Launcher {
         backing: &Backing,
         check: StreamCheck,
         starting: Option<Starting>,
-    ) -> Result<VmHandle, OperationError> {
+    ) -> Result<(VmHandle, Option<ProcessOrigin>), OperationError> {
         if let Some(handle) = self.vms.get(child.id).filter(VmHandle::has_started) {
-            return Ok(handle);
+            return Ok((handle, None));
         }
 
-        let is_waiting = match starting {
+        let servers = &self.vms.engine().fork_servers;
+        let can_copy = || {
+            servers.check_hardware(&hardware).and_then(|()| {
+                servers
+                    .find(&check.stream, child.owner.as_deref())
+                    .map(drop)
+            })
+        };
+        let waiting = match starting {
             Some(starting) => starting.turns_out_usable(child, backing).await,
-            None => false,
+            None => None,
         };
         let is_damaged = self
             .vms
             .get(child.id)
             .is_some_and(|handle| self.storage.damaged.is_open_in(handle.pid()));
-        let start = async {
-            if !is_waiting || is_damaged {
-                self.storage.fetch_image_disk(child.spec.image).await?;
-                self.start(child, hardware, backing, None).await?;
+        let mut waiting = match waiting.filter(|_| !is_damaged) {
+            // It was started before its snapshot or its owner was known.
+            Some(ProcessOrigin::Loaded(NoCopy::NoServer | NoCopy::OtherOwner)) => {
+                can_copy().err().map(ProcessOrigin::Loaded)
             }
-            Ok::<_, OperationError>(())
+            other => other,
         };
-        let (checked, started) = tokio::join!(check, start);
-        started?;
 
-        let loaded = match checked {
-            Ok(stream) => self.load_stream(child.id, stream).await,
-            Err(error) => Err(error.into()),
-        };
-        if loaded.is_err() {
+        // The second round has no fork server.
+        loop {
+            let start = async {
+                if let Some(origin) = waiting.take() {
+                    return Ok(origin);
+                }
+                self.storage.fetch_image_disk(child.spec.image).await?;
+                let stream = can_copy().is_ok().then(|| check.stream.clone());
+                match self.start(child, hardware.clone(), backing, stream).await? {
+                    ProcessOrigin::Loaded(NoCopy::NoServer) => Ok(ProcessOrigin::Loaded(
+                        can_copy().err().unwrap_or(NoCopy::NoServer),
+                    )),
+                    origin => Ok::<_, OperationError>(origin),
+                }
+            };
+            let (checked, started) = tokio::join!(check.result.clone(), start);
+            let origin = started?;
+
+            let problem = match checked {
+                Ok(stream) => match self.load_stream(child.id, stream).await {
+                    Ok(handle) => return Ok((handle, Some(origin))),
+                    Err(problem)
+                        if origin == ProcessOrigin::Copied
+                            && self.give_up_server(&check.stream, &problem) =>
+                    {
+                        continue;
+                    }
+                    Err(problem) => problem,
+                },
+                Err(error) => error.into(),
+            };
             self.vms.destroy(child.id).await;
+            return Err(problem);
         }
-        loaded
+    }
+
+    /// Ends a fork server whose copy has failed. Returns false if the child was deleted instead.
+    fn give_up_server(&self, stream: &StreamName, problem: &OperationError) -> bool {
+        if matches!(
+            problem,
+            OperationError::ChildDeleted | OperationError::Gone(_)
+        ) {
+            return false;
+        }
+        let problem = problem.reason();
+        tracing::warn!(%stream, problem, "cannot copy a fork server; the forks of its snapshot will be loaded");
+        self.vms
+            .engine()
+            .fork_servers
+            .remove(stream, NoCopy::Failed(problem));
+        true
     }
 
     async fn load_stream(
@@ -247,7 +314,7 @@ impl Launcher {
         backing: &Backing,
         stream: Option<StreamName>,
         priority: StartPriority,
-    ) -> Result<(), OperationError> {
+    ) -> Result<ProcessOrigin, OperationError> {
         let handle = self.vms.get_or_create(child.id, backing.lineage)?;
         let mut launch = Box::new(launch::restore(
             &self.cluster.state(),
@@ -256,10 +323,47 @@ impl Launcher {
             handle.place(),
             &backing.layers,
         )?);
-        launch.stream = stream;
+        launch.stream.clone_from(&stream);
         launch.priority = priority;
-        Ok(handle
-            .ask(|done| VmCommand::Prestart { launch, done })
-            .await??)
+
+        let engine = self.vms.engine();
+        let stream = engine
+            .fork_servers
+            .check_hardware(&launch.hardware)
+            .and(stream.ok_or(NoCopy::NoServer));
+        let reason = match stream
+            .and_then(|stream| Ok((fork_server_for(engine, &launch, &stream)?, stream)))
+        {
+            Ok((server, stream)) => {
+                let copy = Launch {
+                    copy_of: Some(server),
+                    ..(*launch).clone()
+                };
+                match prestart(&handle, Box::new(copy)).await {
+                    Ok(()) => return Ok(ProcessOrigin::Copied),
+                    Err(problem) if self.give_up_server(&stream, &problem) => {
+                        // The copy has left its overlay behind.
+                        return Box::pin(self.spawn(
+                            child,
+                            launch.hardware,
+                            backing,
+                            Some(stream),
+                            priority,
+                        ))
+                        .await;
+                    }
+                    Err(problem) => return Err(problem),
+                }
+            }
+            Err(reason) => reason,
+        };
+        prestart(&handle, launch).await?;
+        Ok(ProcessOrigin::Loaded(reason))
     }
+}
+
+async fn prestart(handle: &VmHandle, launch: Box<Launch>) -> Result<(), OperationError> {
+    Ok(handle
+        .ask(|done| VmCommand::Prestart { launch, done })
+        .await??)
 }

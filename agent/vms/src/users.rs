@@ -37,7 +37,12 @@ impl Vms {
         let Some(mut numbers) = self.numbers() else {
             return Ok(None);
         };
-        let uid = Some(handles.free_user(*numbers.start())).filter(|uid| numbers.contains(uid));
+        let mut uid = handles.free_user(*numbers.start());
+        // The copies of a deleted VM's process keep its user, also those that its guest has made it create.
+        while numbers.contains(&uid) && os::process::has_processes(uid) {
+            uid = handles.free_user(uid + 1);
+        }
+        let uid = Some(uid).filter(|uid| numbers.contains(uid));
         let gid = match lineage {
             Some(gid) => Some(gid),
             None => {

@@ -16,7 +16,7 @@ static void restrict_with_log(const char *more)
 {
     log_file = memfd_create("log", 0);
     test_output = dup(STDERR_FILENO);
-    CHECK(dup3(log_file, STDERR_FILENO, 0) >= 0 && restrict_system_calls(more));
+    CHECK(dup3(log_file, STDERR_FILENO, 0) >= 0 && restrict_system_calls(more, 0));
 }
 
 /* Returns the log, and lets CHECK print to the test's output again. */
@@ -67,7 +67,7 @@ static void a_thread_that_blocks_all_signals_survives_a_refusal(void)
 
 static void the_administrator_can_allow_more(void)
 {
-    CHECK(!restrict_system_calls(" no_such_call") && errno == EINVAL);
+    CHECK(!restrict_system_calls(" no_such_call", 0) && errno == EINVAL);
     restrict_with_log(" getsid 111 ioctl:0x5452");
     int works = syscall(SYS_getsid, 0) >= 0 && syscall(SYS_getpgrp) >= 0;
     int reaches_kernel = syscall(SYS_ioctl, -1, FIOASYNC) < 0 && errno == EBADF;

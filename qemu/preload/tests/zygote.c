@@ -21,6 +21,7 @@ static int has_run_fork_handler;
 
 /* The other files of the library have tests of their own. */
 int open_own_memory(void) { return 1; }
+int prepare_for_copies(void) { return 0; }
 void open_tracking(void) {}
 void enlarge_descriptor_table(void) {}
 void answer_request(int agent) { (void)agent; }

@@ -9,6 +9,8 @@ pub const MARKER: &str = "--needs-forkypig-library";
 pub const SETTINGS_VARIABLE: &str = "FP_CONFINEMENT";
 /// If this variable is set, the process hands its descriptors over to the agent on request.
 pub const HAND_OVER_VARIABLE: &str = "FP_HAND_OVER";
+/// If this variable is set, the process may become a fork server.
+pub const COPYABLE_VARIABLE: &str = "FP_COPYABLE";
 /// The user id of a process that keeps the agent's user.
 pub const SAME_USER: u32 = 0xffffffff;
 

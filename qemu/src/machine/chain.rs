@@ -92,7 +92,7 @@ impl DiskChain {
 
         if vm.record.is_confined {
             let limit = disk::max_file_bytes(&vm.engine.layout, vm.record.layers.first(), size);
-            let limited = vm.process.limit_file_size(vm.record.user, limit);
+            let limited = vm.process.limit_file_size(vm.record.process_user(), limit);
             limited.map_err(system("cannot let QEMU grow its disk"))?;
         }
 

@@ -50,6 +50,10 @@ pub(super) async fn wait(vm: &mut Instance) -> Result<Ending, MachineError> {
     vm.drain_events();
     let out_of_memory = out_of_memory(vm, exit);
     if let Some(cgroup) = &vm.cgroup {
+        // A guest that controls such a process can have made it fork.
+        if vm.record.copyable_as.is_some() || vm.record.runs_as.is_some() {
+            cgroups::kill_all(cgroup);
+        }
         vm.engine.cgroups.remove(cgroup);
     }
     Ok(Ending {

@@ -20,6 +20,7 @@ use crate::{
     bases::Bases,
     confinement::Confinement,
     disk::Overlays,
+    fork_server::ForkServers,
     layer_use::MemoryLayerUse,
     layout::Layout,
     memory::Tracking,
@@ -53,6 +54,8 @@ pub struct Engine {
     pub qemu: Qemu,
     /// Creates QEMU processes that need not be linked. `None` to execute QEMU for each process.
     pub zygotes: Option<Zygotes>,
+    /// Creates the processes of emulated forks, with their parents' translated code.
+    pub fork_servers: ForkServers,
     /// How the kernel tracks writes to guests' memory. `None` if it does not.
     pub tracking: Option<Tracking>,
     /// Whether the kernel may merge equal pages of processes that are started from now on.

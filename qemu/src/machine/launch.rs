@@ -6,13 +6,15 @@ use os::cgroups::Limits;
 
 use crate::{
     console::{ReadyLine, Wire},
+    disk,
     exits::ExitHistory,
+    fork_server::ForkServer,
     hardware::Hardware,
     memory_slots::GuestSize,
     names::{DiskLayerName, StreamName, VmName},
     network_link::NetworkLink,
     port::Line,
-    spec::{NetworkLine, Start},
+    spec::{DiskNode, NetworkLine, Start},
 };
 
 /// Parameters for starting a machine.
@@ -40,6 +42,8 @@ pub struct Launch {
     pub start: Start,
     /// The stream that the process will load, if it exists already. Its memory is then mapped while QEMU starts.
     pub stream: Option<StreamName>,
+    /// The fork server of `stream`, if the process is to be its copy: see [`super::fork_server_for`].
+    pub copy_of: Option<Arc<ForkServer>>,
     /// Content of a disk that is attached only while the guest boots for the first time.
     pub seed: Option<Arc<Vec<u8>>>,
     /// SHA-256 of the image's file that is in the CD drive.
@@ -66,6 +70,13 @@ pub struct Launch {
     pub network_link: NetworkLink,
     /// Receives the connection to the agent in the guest. With `None` the port is not connected.
     pub port: Option<Line>,
+}
+
+impl Launch {
+    /// The block nodes of the disk, the writable one first.
+    pub(super) fn disk_chain(&self) -> Vec<DiskNode> {
+        disk::chain(&self.layers, self.image_disk.as_deref(), &self.image_layers)
+    }
 }
 
 /// How urgent the start of a process is.

@@ -41,6 +41,11 @@ impl AppLayerFiles {
         }
     }
 
+    /// True if the device certainly has the empty node with which a process starts.
+    pub fn is_untouched(&self) -> bool {
+        !self.has_window && self.current.as_ref().is_some_and(AppLayerDisk::is_empty)
+    }
+
     /// Does nothing in a machine from an older agent, which has no layer disk. Its guest reports that.
     pub async fn set(&mut self, vm: &Instance, files: &AppLayerDisk) -> Result<(), MachineError> {
         if self.current.as_ref() != Some(files) && vm.has_device(Device::AppLayerDisk) {

@@ -6,6 +6,7 @@ use os::{failpoint, process::Paging};
 use tokio::time::Instant;
 
 use super::{
+    copy,
     errors::{LoadProblem, MachineError, in_thread, system},
     instance::{Instance, log_tail},
     size,
@@ -13,6 +14,7 @@ use super::{
 use crate::{
     bases::Bases,
     checksum::CheckedStream,
+    fork_server::Captured,
     hardware::Device,
     layout,
     loan::{Loan, Mode},
@@ -35,15 +37,18 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Loader {
     /// The memory that was mapped before the stream is loaded: see [`super::Launch::stream`].
     mapped_ahead: Option<MemoryMap>,
+    /// What the process has of its parent, if it is a copy. It then needs only its own disk.
+    pub copied: Option<Captured>,
     /// The memory into which a stream was loaded.
     pub memory: Option<MainMemory>,
 }
 
 impl Loader {
     /// For a new process, with the result of [`map_ahead`].
-    pub fn new(mapped_ahead: Option<MemoryMap>) -> Self {
+    pub fn new(mapped_ahead: Option<MemoryMap>, copied: Option<Captured>) -> Self {
         Self {
             mapped_ahead,
+            copied,
             memory: None,
         }
     }
@@ -71,8 +76,13 @@ impl Loader {
         self.map_memory(vm, stream).await?;
         tracing::debug!(dir = %vm.dir.path().display(), took = ?begun.elapsed(), "mapped the memory");
 
-        let (blocks, started) =
-            tokio::join!(biased; vm.qmp.run(QueryRamblock), start_migration(vm, stream));
+        let starting = async {
+            match &self.copied {
+                Some(copied) => copy::take_disk(vm, copied, stream.name()).await,
+                None => start_migration(vm, stream).await,
+            }
+        };
+        let (blocks, started) = tokio::join!(biased; vm.qmp.run(QueryRamblock), starting);
         started?;
         let memory = MainMemory::open(vm.process_memory().await?, &blocks?.human_readable_text);
         self.memory = Some(memory.map_err(system("cannot open the guest's memory"))?);
@@ -81,14 +91,17 @@ impl Loader {
         vm.save_record()?;
         failpoint::reached_by("restore.loading", vm.pid());
 
-        wait_for_migration(vm).await?;
+        let is_loaded = self.copied.is_none();
+        if is_loaded {
+            wait_for_migration(vm).await?;
+        }
         vm.loaded_clock = stream.kvmclock;
         failpoint::reached_by("restore.loaded", vm.pid());
 
         if vm.has_device(Device::MemorySlots) {
             vm.grant = Some(size::load_grant(vm).await?);
         }
-        if vm.supports.set_active && !vm.record.layers.is_empty() {
+        if is_loaded && vm.supports.set_active && !vm.record.layers.is_empty() {
             activate_disk(&vm.qmp).await?;
         }
         Ok(())

@@ -7,6 +7,7 @@
 pub mod capture;
 mod chain;
 mod claim;
+mod copy;
 mod devices;
 mod disk_rates;
 mod end;
@@ -79,6 +80,7 @@ use crate::{
 };
 
 pub use self::{
+    copy::fork_server_for,
     end::{Ending, kill_recorded},
     engine::Engine,
     errors::{LoadProblem, MachineError, NotReady},
@@ -268,6 +270,18 @@ impl Machine {
     pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
         self.loader.load(&mut self.vm, stream).await?;
 
+        // The window of a copy's parent shows what that VM reads from its volumes.
+        if self
+            .loader
+            .copied
+            .take()
+            .is_some_and(|copied| copied.has_layer_files)
+        {
+            self.layer_files = AppLayerFiles::new(None);
+            self.layer_files
+                .set(&self.vm, &AppLayerDisk::default())
+                .await?;
+        }
         if let Some(memory) = self.loader.memory.take() {
             self.recorder = Recorder::after_load(&self.vm, stream.name(), memory);
         }
@@ -388,9 +402,16 @@ impl Machine {
         is_running: bool,
     ) -> Result<Captured, CaptureError> {
         let stream = request.stream.clone();
+        let has_layer_files = !self.layer_files.is_untouched();
         let captured = self
             .capturer
-            .capture(&mut self.vm, &mut self.disk, request, is_running)
+            .capture(
+                &mut self.vm,
+                &mut self.disk,
+                request,
+                is_running,
+                has_layer_files,
+            )
             .await?;
         self.merger.pin(stream, captured.layer_bytes > 0);
         Ok(captured)

@@ -15,13 +15,14 @@ use os::{
 };
 
 use super::{
+    copy,
     engine::Engine,
     errors::{MachineError, in_thread, system},
     launch::Launch,
     network,
 };
 use crate::{
-    confinement::{Rights, add_descriptor, ensure_no_writers},
+    confinement::{COPYABLE_VARIABLE, Rights, add_descriptor, ensure_no_writers},
     disk,
     hardware::{Accelerator, Device},
     kvm,
@@ -31,7 +32,7 @@ use crate::{
     network_link, preload,
     program::Program,
     shared_memory::Tmpfs,
-    spec::{self, CommandLine, Descriptors, DiskNode, Start},
+    spec::{self, CommandLine, Descriptors, Start},
 };
 
 /// Name of the socket of a machine's serial port.
@@ -64,6 +65,7 @@ pub(super) async fn spawn(
     launch: &Launch,
     sockets: &Sockets,
     tmpfs: Option<&Tmpfs>,
+    is_copyable: bool,
 ) -> Result<(Process, Option<PathBuf>), MachineError> {
     let output = File::options()
         .append(true)
@@ -83,6 +85,9 @@ pub(super) async fn spawn(
         spawn
             .env
             .push((preload::LATE_HUGE_PAGES_VARIABLE, "1".into()));
+    }
+    if is_copyable {
+        spawn.env.push((COPYABLE_VARIABLE, "1".into()));
     }
 
     let (cgroup, procs) = engine
@@ -118,6 +123,10 @@ fn start_confined(
     rights: Rights,
     cgroup: Option<&Path>,
 ) -> io::Result<Process> {
+    if let Some(server) = &launch.copy_of {
+        return copy::spawn(engine, server, spawn);
+    }
+
     // Confined processes take no locks, so QEMU would not notice a second writer.
     if !launch.new_layer
         && let Some(layer) = launch.layers.first()
@@ -139,7 +148,7 @@ fn start_confined(
 
 /// Returns the user of the process, and the files that [`arguments`] names.
 fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
-    let mut disk = disk_chain(launch).into_iter().map(|node| node.path);
+    let mut disk = launch.disk_chain().into_iter().map(|node| node.path);
     let mut loans = Vec::from_iter(disk.next().map(|top| Loan::once(top, Mode::ReadWrite)));
 
     let mut read_only: Vec<String> = disk.collect();
@@ -171,14 +180,6 @@ fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
     }
 }
 
-fn disk_chain(launch: &Launch) -> Vec<DiskNode> {
-    disk::chain(
-        &launch.layers,
-        launch.image_disk.as_deref(),
-        &launch.image_layers,
-    )
-}
-
 fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
     let hardware = &launch.hardware;
     let has_group_card = hardware.devices.contains(&Device::GroupNetwork);
@@ -187,7 +188,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         name: &format!("fp-{}", launch.vm),
         hardware,
         start: launch.start.clone(),
-        disk: &disk_chain(launch),
+        disk: &launch.disk_chain(),
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
         cdrom: launch.cdrom.as_deref().map(layout::image),
         network: launch.network,

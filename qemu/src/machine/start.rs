@@ -20,8 +20,9 @@ use os::{
 use tokio::time::{Instant, sleep};
 
 use super::{
+    copy,
     engine::Engine,
-    errors::{MachineError, in_thread, system},
+    errors::{LoadProblem, MachineError, in_thread, system},
     initrd,
     instance::{Connections, DiskRates, Instance, log_tail},
     launch::{Launch, StartPriority},
@@ -34,6 +35,7 @@ use crate::{
     console::{Console, ReadyLine, Wire},
     hardware::{Device, Hardware},
     layout::VmDir,
+    memory_map::MemoryMap,
     memory_slots::Grant,
     names::VmName,
     network_link::{Card, NetworkLink},
@@ -73,7 +75,9 @@ pub(super) async fn launch(
     size::add_kernel_words(launch);
 
     let sockets = Sockets::of(&dir)?;
-    let (process, cgroup) = spawn(engine, &program, &dir, launch, &sockets, tmpfs).await?;
+    let is_copyable = record.copyable_as.is_some();
+    let (process, cgroup) =
+        spawn(engine, &program, &dir, launch, &sockets, tmpfs, is_copyable).await?;
     let pid = process.id().pid;
     let raised_priority = set_start_priority(engine, launch.priority, &process, cgroup.as_deref());
     let resident = bind_to_numa_node(engine, pid, &record);
@@ -83,13 +87,8 @@ pub(super) async fn launch(
     record.save(&dir)?;
     failpoint::reached_by("restore.process-saved", pid);
 
-    // Connect before a stream is loaded: a guest that was captured with a full console buffer waits until its console
-    // is read.
-    let connecting = connect(&dir, &sockets, launch, process.id());
-    let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
-    let mapping = map_ahead(&engine.bases, library, launch.stream.clone());
     let connected = tokio::select! {
-        connected = try_join(connecting, mapping) => connected,
+        connected = connect_and_map(engine, &dir, &sockets, launch, process.id()) => connected,
         never = raise_when_starved(engine, &process, cgroup.as_deref()) => match never {},
     };
     failpoint::reached_by("restore.connected", pid);
@@ -99,14 +98,19 @@ pub(super) async fn launch(
             let mut vm = Instance::new(engine, dir, record, process, connections, cgroup);
             vm.raised_priority = raised_priority;
             vm.resident = resident;
-            vm.disk_rates = Some(DiskRates::default());
+            let copied = launch
+                .copy_of
+                .as_ref()
+                .map(|server| server.captured.clone());
+            let has_rates = copied.as_ref().is_some_and(|copied| copied.has_disk_rates);
+            vm.disk_rates = (!has_rates).then(DiskRates::default);
             vm.supports = program.supports;
             size::weigh_at_start(&vm, launch);
             if launch.start.boots() {
                 // Now, so that the first fork need not wait for it.
                 vm.learn_cpu_features().await;
             }
-            Ok((vm, Loader::new(mapped)))
+            Ok((vm, Loader::new(mapped, copied)))
         }
         Err(error) => {
             process
@@ -211,6 +215,11 @@ pub fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> Vm
         process: None,
         host_boot: engine.host_boot.clone(),
         user: launch.user,
+        runs_as: launch
+            .copy_of
+            .as_ref()
+            .and_then(|server| Some(server.captured.user?.0)),
+        copyable_as: copy::copyable_as(engine, launch),
         hardware: launch.hardware.clone(),
         base: None,
         mapped: None,
@@ -326,11 +335,45 @@ async fn raise_when_starved(
     std::future::pending().await
 }
 
+/// Connects to a new process. Also returns the memory that it has mapped, if its stream is known.
+async fn connect_and_map(
+    engine: &Engine,
+    dir: &VmDir,
+    sockets: &Sockets,
+    launch: &Launch,
+    process: ProcessId,
+) -> Result<(Connections, Option<MemoryMap>), MachineError> {
+    let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
+    let mapping = map_ahead(&engine.bases, library.clone(), launch.stream.clone());
+    let Some(server) = &launch.copy_of else {
+        return try_join(
+            connect(dir, sockets, launch, process, async { Ok(()) }),
+            mapping,
+        )
+        .await;
+    };
+
+    // The devices of a copy use the guest's memory as soon as its threads run.
+    let mut mapped = None;
+    let thawing = async {
+        mapped = mapping.await?;
+        if mapped.is_none() {
+            return Err(MachineError::Load(LoadProblem::OtherMemory));
+        }
+        copy::thaw(engine, library, launch, &server.captured).await
+    };
+    let connections = connect(dir, sockets, launch, process, thawing).await?;
+    Ok((connections, mapped))
+}
+
+/// Connects before a stream is loaded: a guest that was captured with a full console buffer waits until its console is
+/// read. `before_qmp` runs when all other connections are made.
 async fn connect(
     dir: &VmDir,
     sockets: &Sockets,
     launch: &Launch,
     process: ProcessId,
+    before_qmp: impl Future<Output = Result<(), MachineError>>,
 ) -> Result<Connections, MachineError> {
     let log = dir.console_log();
     let console = Console::open(
@@ -343,8 +386,9 @@ async fn connect(
     .map_err(system("cannot open the console"))?;
     let port = connect_port(dir, &launch.hardware, launch.port.as_ref()).await?;
     let card = connect_card(dir, launch, process)?;
+    before_qmp.await?;
     let (qmp, events) = Qmp::connect(sockets.qmp.path(), process.pid, START_TIMEOUT).await?;
-    if card.is_some() {
+    if card.is_some() && launch.copy_of.is_none() {
         wait_until_card_listens(&qmp).await?;
     }
 

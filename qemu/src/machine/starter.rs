@@ -124,6 +124,7 @@ async fn boot_and_capture(
     // With a paused guest, all memory gets into the base.
     machine.pause().await?;
     let request = CaptureRequest {
+        served_for: None,
         stream: stream.clone(),
         layer: DiskLayerName(stream.0.clone()),
         disk_bytes: 0,

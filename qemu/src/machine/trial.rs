@@ -106,6 +106,7 @@ fn trial_engine(node: &Engine, program: &Program, folder: PathBuf) -> io::Result
         overlays: node.overlays.in_layout(layout.clone()),
         qemu: Qemu::new(&program.path),
         zygotes: None,
+        fork_servers: Default::default(),
         tracking: node.tracking,
         merge_memory: node.merge_memory,
         aslr: node.aslr,
@@ -164,6 +165,7 @@ fn launch(program: &Program, accelerator: Accelerator, user: (u32, u32)) -> Laun
         limits: Limits::default(),
         start: Start::Firmware,
         stream: None,
+        copy_of: None,
         seed: None,
         cdrom: None,
         priority: StartPriority::Normal,
@@ -220,6 +222,7 @@ async fn run_and_capture(parent: &mut Machine) -> Result<StreamRef, TrialError> 
     parent.open_window().await?;
 
     let request = CaptureRequest {
+        served_for: None,
         stream: StreamName(PARENT.to_owned()),
         layer: DiskLayerName("trial-next".to_owned()),
         disk_bytes: DISK_BYTES,

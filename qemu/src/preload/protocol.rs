@@ -4,7 +4,7 @@
 //! A process keeps its library through upgrades of the agent. So a new version only adds operations.
 
 /// The version of this build's library.
-pub const VERSION: u32 = 8;
+pub const VERSION: u32 = 9;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
@@ -38,6 +38,9 @@ pub const LEND: u32 = 10;
 pub const FREEZE_CLOCK: u32 = 11;
 /// Since version 8.
 pub const HAND_OVER: u32 = 12;
+// Operations of version 9.
+pub const SERVE_FORKS: u32 = 13;
+pub const THAW: u32 = 14;
 
 // What a [`HAND_OVER`] request can name, beside the number of a descriptor.
 pub const OWN_MEMORY: u32 = 0x80000000;

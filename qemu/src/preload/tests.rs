@@ -58,6 +58,10 @@ fn test_with_sanitizers(sources: &[&str]) {
 fn the_library_maps_seals_and_frees_memory() {
     test_with_sanitizers(&[
         "guest_memory.c",
+        "descriptors.c",
+        "fork_server.c",
+        "request.c",
+        "threads.c",
         "hand_over.c",
         "huge_pages.c",
         "kvm_clocks.c",
@@ -84,7 +88,7 @@ fn the_library_restricts_and_logs_system_calls() {
 
 #[test]
 fn a_zygote_makes_confined_copies() {
-    test_with_sanitizers(&["zygote.c", "confinement.c", "system_calls.c"]);
+    test_with_sanitizers(&["zygote.c", "request.c", "confinement.c", "system_calls.c"]);
 }
 
 fn read_word(socket: &mut UnixStream) -> io::Result<u32> {

@@ -1,11 +1,11 @@
-//! Asks a zygote for one process. `preload/zygote.c` is the other side.
+//! Asks a zygote or a fork server for one process. `preload/request.c` is the other side.
 
 use std::{
     fs::File,
     io::{self, IoSlice, Read as _},
     mem::MaybeUninit,
     os::{
-        fd::{AsFd, BorrowedFd},
+        fd::{AsFd, BorrowedFd, OwnedFd},
         unix::{ffi::OsStrExt as _, net::UnixStream},
     },
     path::Path,
@@ -22,7 +22,7 @@ use super::protocol::{HAS_CGROUP, HUGE_PAGES, MAX_DESCRIPTORS, MAX_STRING_BYTES}
 
 /// A zygote has created no process.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ZygoteError {
+pub(crate) enum ZygoteError {
     #[error("the zygote has ended")]
     Ended,
     #[error("the command line does not fit into a request")]
@@ -38,15 +38,23 @@ pub(super) fn fork(
     cgroup: Option<&Path>,
 ) -> Result<Process, ZygoteError> {
     let (replies, far_end) = UnixStream::pair()?;
+    send_spawn(zygote, far_end.into(), spawn, cgroup)?;
+    receive(replies)
+}
+
+/// Sends a request, whose replies go to `replies`.
+pub(crate) fn send_spawn(
+    server: BorrowedFd<'_>,
+    replies: OwnedFd,
+    spawn: &Spawn,
+    cgroup: Option<&Path>,
+) -> Result<(), ZygoteError> {
     let cgroup = cgroup.map(File::open).transpose()?;
 
-    let mut fds = vec![far_end.as_fd(), spawn.output.as_fd()];
+    let mut fds = vec![replies.as_fd(), spawn.output.as_fd()];
     fds.extend(spawn.fds.iter().map(AsFd::as_fd));
     fds.extend(cgroup.as_ref().map(AsFd::as_fd));
-    send(zygote, &encode(spawn, cgroup.is_some())?, &fds)?;
-
-    drop(far_end);
-    receive(replies)
+    send(server, &encode(spawn, cgroup.is_some())?, &fds)
 }
 
 /// Returns a `struct request`.

@@ -166,6 +166,7 @@ async fn a_guest_as_old_as_its_new_process_keeps_its_time_stamp_counter() -> any
 
     let stream = host.checked("young", &captured).await?;
     let expected = Expected {
+        can_be_served: false,
         layers: captured.layers.clone(),
         hardware: captured.hardware.clone(),
     };

@@ -81,6 +81,7 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
         .await?;
     let held = Instant::now();
     let made_of = Expected {
+        can_be_served: false,
         layers: captured.layers.clone(),
         hardware: captured.hardware.clone(),
     };

@@ -7,15 +7,18 @@
 //! After each capture the memory and firmware of the child must equal the parent's byte for byte, before the child
 //! runs. Then both continue. Neither may ever have a missing, repeated or incomplete record, or a damaged file system.
 //!
+//! Where forks are copies of a fork server, each must also equal a loaded fork of its snapshot, byte for byte.
+//!
 //! `FP_EXACT_ROUNDS` sets the number of captures per guest (default 6). `FP_SEED` repeats the random choices of a run.
 
 use std::time::Duration;
 
 use qemu::{
-    hardware::MachineType,
+    fork_server::NoCopy,
+    hardware::{Accelerator, MachineType},
     machine::{
         Machine,
-        capture::{AfterCapture, Mode},
+        capture::{AfterCapture, Captured, Mode},
     },
 };
 
@@ -52,6 +55,7 @@ struct Lineage {
     new_bases: u32,
     /// Number of merge steps for its disk while it ran.
     merges: u32,
+    copies: u32,
 }
 
 fn rounds() -> anyhow::Result<u32> {
@@ -62,8 +66,8 @@ fn rounds() -> anyhow::Result<u32> {
 }
 
 impl Lineage {
-    async fn new(topology: Topology, flags: &str, tracked: bool) -> anyhow::Result<Self> {
-        let mut host = Host::with_tracking(tracked)?;
+    async fn new(mut host: Host, topology: Topology, flags: &str) -> anyhow::Result<Self> {
+        let tracked = host.engine.tracking.is_some();
         host.disk = DISK + RAW_DISK;
         let what = format!(
             "{} with {} processors",
@@ -87,6 +91,7 @@ impl Lineage {
             tracked,
             new_bases: 0,
             merges: 0,
+            copies: 0,
         })
     }
 
@@ -122,7 +127,7 @@ impl Lineage {
             )
             .await?;
         self.new_bases += u32::from(captured.report.new_base);
-        let mut child = self.host.load(&child_name, &captured, &snapshot).await?;
+        let mut child = self.fork(&child_name, &captured, &snapshot).await?;
         let next = self.random.choose(&[
             Next::ParentStays,
             Next::ChildTakesOver,
@@ -145,6 +150,31 @@ impl Lineage {
         exact(&mut self.vm, &mut child).await?;
         let moment = records::in_memory(&child.main_memory().await?)?;
         self.resume(child, child_name, next, &moment).await
+    }
+
+    /// Returns a copy if the snapshot has a fork server, and otherwise a loaded fork.
+    async fn fork(
+        &mut self,
+        name: &str,
+        captured: &Captured,
+        snapshot: &str,
+    ) -> anyhow::Result<Machine> {
+        let mut copy = match self.host.copy(name, captured, snapshot).await? {
+            Ok(copy) => copy,
+            Err(NoCopy::Off | NoCopy::Kvm | NoCopy::Merging | NoCopy::Busy) => {
+                return self.host.load(name, captured, snapshot).await;
+            }
+            Err(reason) => return Err(reason.into()),
+        };
+        self.copies += 1;
+
+        let mut loaded = self
+            .host
+            .load(&format!("{name}-loaded"), captured, snapshot)
+            .await?;
+        exact(&mut loaded, &mut copy).await?;
+        loaded.kill().await?;
+        Ok(copy)
     }
 
     async fn resume(
@@ -205,10 +235,10 @@ async fn exact(parent: &mut Machine, child: &mut Machine) -> anyhow::Result<()> 
 async fn exact_at_random_moments(
     topology: Topology,
     flags: &str,
-    tracked: bool,
+    host: Host,
     bases: u32,
 ) -> anyhow::Result<Lineage> {
-    let mut lineage = Lineage::new(topology, flags, tracked).await?;
+    let mut lineage = Lineage::new(host, topology, flags).await?;
     let begun = Instant::now();
     let mut rounds = rounds()?;
     let mut round = 0;
@@ -245,31 +275,51 @@ const WILD: &str = "fp.churn=48";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_microvm_with_one_processor() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(topology(MachineType::Microvm, 1), CALM, true, 0).await?;
+    let lineage =
+        exact_at_random_moments(topology(MachineType::Microvm, 1), CALM, Host::new()?, 0).await?;
     lineage.end().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_microvm_with_four_processors_and_new_bases() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(topology(MachineType::Microvm, 4), WILD, true, 2).await?;
+    let lineage =
+        exact_at_random_moments(topology(MachineType::Microvm, 4), WILD, Host::new()?, 2).await?;
     lineage.end().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_q35_with_one_processor_and_new_bases() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(topology(q35(), 1), WILD, true, 2).await?;
+    let lineage = exact_at_random_moments(topology(q35(), 1), WILD, Host::new()?, 2).await?;
     lineage.end().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_q35_with_four_processors() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(topology(q35(), 4), CALM, true, 0).await?;
+    let lineage = exact_at_random_moments(topology(q35(), 4), CALM, Host::new()?, 0).await?;
     lineage.end().await
 }
 
 /// Simulates a host whose kernel cannot track writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_q35_whose_writes_are_not_tracked() -> anyhow::Result<()> {
-    let lineage = exact_at_random_moments(topology(q35(), 1), CALM, false, 0).await?;
+    let lineage =
+        exact_at_random_moments(topology(q35(), 1), CALM, Host::with_tracking(false)?, 0).await?;
     lineage.end().await
+}
+
+async fn copies_are_exact(topology: Topology, flags: &str) -> anyhow::Result<()> {
+    let lineage = exact_at_random_moments(topology, flags, Host::with_fork_servers()?, 0).await?;
+    let is_emulated = lineage.vm.record().hardware.accelerator == Accelerator::Tcg;
+    assert_eq!(lineage.copies > 0, is_emulated);
+    lineage.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_a_microvm_with_one_processor() -> anyhow::Result<()> {
+    copies_are_exact(topology(MachineType::Microvm, 1), CALM).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_a_q35_with_four_processors() -> anyhow::Result<()> {
+    copies_are_exact(topology(q35(), 4), WILD).await
 }

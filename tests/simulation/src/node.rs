@@ -140,6 +140,7 @@ impl Start {
             overlays: Overlays::new(layout.clone(), options.qemu_img.clone()),
             qemu: Qemu::simulated(VERSION, &DEVICES),
             zygotes: None,
+            fork_servers: Default::default(),
             tracking: None,
             merge_memory: false,
             aslr: true,

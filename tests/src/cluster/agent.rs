@@ -24,6 +24,8 @@ use crate::{
 
 /// Option of `fpagent run`: with 0, the node keeps no spare zygote.
 const WAITING: &str = "--waiting-processes";
+/// Option of `fpagent run`: with 0, all forks are loaded.
+const FORK_SERVERS: &str = "--fork-servers";
 
 /// Environment variable with a transfer rate per second, such as `119M` for 1 Gbit/s. If set, the agents of each
 /// cluster run on separate hosts, and each agent sends at most at this rate.
@@ -99,6 +101,10 @@ impl Agent {
             true => &[],
             false => &[WAITING, "0"],
         };
+        // Users with KVM run the load path, so tests take it unless they ask for copies. Released agents lack the option.
+        let wants_copies = std::env::var_os("FP_TEST_COPIES").is_some()
+            || self.options.iter().any(|option| option == FORK_SERVERS);
+        let fork_servers = (!wants_copies).then_some(("FPAGENT_FORK_SERVERS", "0"));
         let rate = if self.options.iter().any(|option| option == RATE) {
             None
         } else {
@@ -118,6 +124,7 @@ impl Agent {
             .arg(self.socket())
             .args(&self.options)
             .args(waiting_processes)
+            .envs(fork_servers)
             .args(timeouts.flatten())
             .args(rate.into_iter().flatten())
             .env(

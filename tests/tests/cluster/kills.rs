@@ -24,7 +24,7 @@ use anyhow::Context as _;
 use harness::failpoints;
 
 /// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
-const FIXED: [&str; 32] = [
+const FIXED: [&str; 33] = [
     "authority.asked",
     "authority.in-place",
     "capture.base-copied",
@@ -32,6 +32,7 @@ const FIXED: [&str; 32] = [
     "capture.layer-written",
     "capture.sealed",
     "capture.stopped",
+    "copy.thawed",
     "early.named",
     "group.captured",
     "merge.job-finalized",
@@ -82,6 +83,8 @@ enum Trigger {
     /// `snapshot create`.
     Capture,
     ForkVm,
+    /// The fork of a VM on a node with fork servers.
+    CopyVm,
     ForkGroup,
     ForkSnapshot,
     /// `fork @SNAPSHOT` with ready forks.
@@ -141,6 +144,7 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
         _ => match failpoint.split_once('.')?.0 {
             "capture" | "secure" => Trigger::Capture,
             "operation" => Trigger::ForkVm,
+            "copy" => Trigger::CopyVm,
             "group" => Trigger::ForkGroup,
             "restore" => Trigger::ForkSnapshot,
             "early" => Trigger::CopyEarly,

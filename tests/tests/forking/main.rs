@@ -6,6 +6,7 @@ mod chains;
 mod density;
 mod early;
 mod faults;
+mod fork_servers;
 mod forks;
 mod groups;
 mod keep;

@@ -38,6 +38,8 @@ pub struct PhaseView {
     pub name: String,
     pub duration_ms: f64,
     pub current: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub note: String,
 }
 
 impl From<v1::OperationPhase> for PhaseView {
@@ -47,6 +49,7 @@ impl From<v1::OperationPhase> for PhaseView {
             name: phase.name,
             duration_ms: (phase.duration_ms * 10.0).round() / 10.0,
             current: phase.current,
+            note: phase.note,
         }
     }
 }

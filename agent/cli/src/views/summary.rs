@@ -214,9 +214,13 @@ impl Summary for super::operation::OperationView {
     fn groups(&self) -> Vec<Group> {
         let phases = self.phases.iter().map(|phase| {
             let so_far = if phase.current { " so far" } else { "" };
+            let colon = if phase.note.is_empty() { "" } else { ": " };
             (
                 phase.name.as_str(),
-                format!("{:>9.1} ms on {}{so_far}", phase.duration_ms, phase.node),
+                format!(
+                    "{:>9.1} ms on {}{so_far}{colon}{}",
+                    phase.duration_ms, phase.node, phase.note
+                ),
             )
         });
         vec![

@@ -9,6 +9,7 @@ use domain::{
 };
 use os::failpoint;
 use qemu::{
+    fork_server::ServedFor,
     machine::capture::{AfterCapture, CaptureRequest, Captured, Ticket},
     names::StreamName,
 };
@@ -77,6 +78,11 @@ pub(super) async fn capture(
         disk_bytes: vm.spec.disk_bytes,
         mode: engine_mode(job.operation.mode),
         after_capture,
+        // A suspension is to free memory, and a VM that moves is not forked here.
+        served_for: (after_capture == AfterCapture::Resume).then(|| ServedFor {
+            owner: vm.ownership.owner.clone(),
+            snapshot: job.snapshot.id.to_string(),
+        }),
         ticket: with,
         cancel: cancel.clone(),
     };

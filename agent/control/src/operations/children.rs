@@ -9,8 +9,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use vms::{
-    VmHandle, command::AfterLoad, errors::OperationError,
-    guest::pending_identities::PendingIdentity, launch::Child, launcher::STALL,
+    VmHandle,
+    command::AfterLoad,
+    errors::OperationError,
+    guest::pending_identities::PendingIdentity,
+    launch::Child,
+    launcher::{ProcessOrigin, STALL},
 };
 
 use super::{
@@ -30,15 +34,18 @@ pub(super) struct Loaded {
     /// True if its guest must stay paused.
     pub paused: bool,
     pub handle: VmHandle,
+    /// `None` for a process that was there before the operation.
+    origin: Option<ProcessOrigin>,
 }
 
 impl Loaded {
-    fn new(number: u32, vm: &Vm, handle: VmHandle) -> Self {
+    fn new(number: u32, vm: &Vm, handle: VmHandle, origin: Option<ProcessOrigin>) -> Self {
         Self {
             number,
             id: vm.id,
             paused: vm.power == Power::Paused,
             handle,
+            origin,
         }
     }
 
@@ -113,7 +120,7 @@ impl Loading {
                 continue;
             };
             if let Some(handle) = prepared.take_ready(services, vm.id) {
-                batch.loaded.push(Loaded::new(number, &vm, handle));
+                batch.loaded.push(Loaded::new(number, &vm, handle, None));
                 continue;
             }
             let hardware = match &hardware {
@@ -129,10 +136,10 @@ impl Loading {
             let backing = launcher.backing(content);
             let check = check.clone();
             let load = async move {
-                let handle = launcher
+                let (handle, origin) = launcher
                     .load(&Child::of(&vm), hardware, &backing?, check, starting)
                     .await?;
-                Ok(Loaded::new(number, &vm, handle))
+                Ok(Loaded::new(number, &vm, handle, origin))
             };
             tasks.spawn(async move { (number, load.await) });
         }
@@ -156,7 +163,11 @@ impl Loading {
                 }
             };
             match next.transpose()? {
-                Some((number, outcome)) => self.batch.add(number, outcome),
+                Some((number, mut outcome)) => {
+                    job.timeline
+                        .note_origin(outcome.as_mut().ok().and_then(|child| child.origin.take()));
+                    self.batch.add(number, outcome);
+                }
                 None => return Ok(mem::take(&mut self.batch)),
             }
         }

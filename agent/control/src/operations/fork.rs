@@ -183,8 +183,12 @@ impl<'a> Fork<'a> {
         if job.operation.vm.is_none() && self.prepared.ready.is_none() {
             // The fork of a snapshot was not announced to this node.
             let missing = numbers.len().saturating_sub(self.prepared.starting.len());
-            self.prepared
-                .reserve_ready(job.services, job.snapshot.id, missing);
+            self.prepared.reserve_ready(
+                job.services,
+                job.snapshot,
+                Some(&job.operation.owner),
+                missing,
+            );
         }
         job.check_cancelled()?;
 

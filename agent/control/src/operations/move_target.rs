@@ -245,7 +245,10 @@ impl<'a> MoveTarget<'a> {
         };
         let backing = launcher.backing(content)?;
         let check = launcher.check_stream(content);
-        launcher.load(&child, hardware, &backing, check, None).await
+        Ok(launcher
+            .load(&child, hardware, &backing, check, None)
+            .await?
+            .0)
     }
 
     /// Places the console output from the source before the output on this node. A failure is only logged, because the

@@ -5,8 +5,10 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration}
 use common::metrics;
 use domain::{KEPT_OPERATIONS, OperationId, OperationKind};
 use parking_lot::Mutex;
+use qemu::fork_server::NoCopy;
 use tokio::time::{Instant, sleep};
 use tracing::Span;
+use vms::launcher::ProcessOrigin;
 
 /// Time after which an operation is logged as slow.
 const SLOW: Duration = Duration::from_secs(10);
@@ -45,12 +47,14 @@ impl Phase {
 }
 
 /// The time that an operation has spent in one phase.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PhaseTime {
     pub phase: Phase,
     pub duration: Duration,
     /// True if the operation is in this phase now.
     pub is_current: bool,
+    /// How the node went about it. Often empty.
+    pub note: String,
 }
 
 /// The phases of one operation.
@@ -70,6 +74,8 @@ struct Progress {
     updated: Instant,
     /// The span of the current phase.
     span: Span,
+    /// How many emulated guests got their processes in each way.
+    origins: BTreeMap<ProcessOrigin, u32>,
 }
 
 impl Progress {
@@ -107,8 +113,10 @@ impl Timeline {
                 phase: Phase::Commit,
                 duration: Duration::ZERO,
                 is_current: true,
+                note: String::new(),
             }],
             updated: begun,
+            origins: BTreeMap::new(),
             span: tracing::debug_span!("phase", name = Phase::Commit.name()),
         };
         Self {
@@ -130,14 +138,32 @@ impl Timeline {
                 phase,
                 duration: Duration::ZERO,
                 is_current: true,
+                note: String::new(),
             }),
+        }
+    }
+
+    pub fn note_origin(&self, origin: Option<ProcessOrigin>) {
+        // Under KVM there is no choice.
+        if let Some(origin) = origin.filter(|origin| *origin != ProcessOrigin::Loaded(NoCopy::Kvm))
+        {
+            *self.progress.lock().origins.entry(origin).or_default() += 1;
         }
     }
 
     fn times(&self) -> Vec<PhaseTime> {
         let mut progress = self.progress.lock();
         progress.update();
-        progress.times.clone()
+
+        let mut times = progress.times.clone();
+        if let Some(load) = times.iter_mut().find(|time| time.phase == Phase::Load) {
+            let notes = progress.origins.iter().map(|(origin, count)| match origin {
+                ProcessOrigin::Copied => format!("{count} copied from a fork server"),
+                ProcessOrigin::Loaded(reason) => format!("{count} loaded, because {reason}"),
+            });
+            load.note = Vec::from_iter(notes).join("; ");
+        }
+        times
     }
 
     /// Logs the current phase once the operation is slow, and then at doubling intervals.

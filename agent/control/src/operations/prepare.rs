@@ -9,10 +9,12 @@ use std::{
 };
 
 use domain::{
-    CaptureMode, DERIVED_IDS, FileId, MAX_CHILDREN, OperationId, SnapshotId, State, VmId, VmSpec,
+    CaptureMode, DERIVED_IDS, FileId, MAX_CHILDREN, OperationId, Snapshot, SnapshotId, State, VmId,
+    VmSpec,
 };
 use os::{failpoint, priority::RaisedPriority};
 use qemu::{
+    fork_server::NoCopy,
     hardware::Hardware,
     machine::capture::{Mode, PrepareRequest},
     names::StreamName,
@@ -170,6 +172,18 @@ impl Prepared {
         };
         handle.tell(VmCommand::Prepare(request)).await?;
 
+        // Children that will be copies of the parent's process cannot start before its capture.
+        let are_copies = expected.can_be_served
+            && children
+                .owner
+                .as_ref()
+                .is_none_or(|owner| *owner == vm.ownership.owner);
+        let numbers = if are_copies {
+            &[][..]
+        } else {
+            &children.numbers
+        };
+
         let template = ChildTemplate {
             operation,
             spec: &vm.spec,
@@ -184,7 +198,7 @@ impl Prepared {
         Ok(Self {
             capture: Some(capture),
             parent_priority,
-            starting: template.start_all(services, &children.numbers),
+            starting: template.start_all(services, numbers),
             ..Self::default()
         })
     }
@@ -209,6 +223,13 @@ impl Prepared {
             return Ok(Self::default());
         }
 
+        // Only the operation will know whether its child can be a copy.
+        let stream = names::stream_name(content.stream);
+        let server = services.vms.engine().fork_servers.find(&stream, None);
+        if children.owner.is_none() && matches!(server, Err(NoCopy::OtherOwner)) {
+            return Ok(Self::default());
+        }
+
         services.storage.snapshots.check_usable(id, content)?;
         let template = ChildTemplate {
             operation,
@@ -216,25 +237,38 @@ impl Prepared {
             owner: children.owner.clone(),
             hardware: launch::snapshot_hardware(spec, content, &services.host.fitness.now())?,
             backing: services.launcher.backing(content)?,
-            stream: Some(names::stream_name(content.stream)),
+            stream: Some(stream),
         };
 
         // Ready forks take the highest child numbers; processes are started for the rest.
         let mut prepared = Self::default();
         let numbers = &children.numbers;
-        let ready = prepared.reserve_ready(services, id, numbers.len());
+        let ready =
+            prepared.reserve_ready(services, snapshot, children.owner.as_deref(), numbers.len());
         let rest = &numbers[..numbers.len().saturating_sub(ready)];
         prepared.starting = template.start_all(services, rest);
         Ok(prepared)
     }
 
-    /// Reserves up to `count` ready forks of a snapshot. Returns how many the pool had.
+    /// Reserves up to `count` ready forks of a snapshot. Returns how many the pool had. Takes none if `owner` can have
+    /// copies of a fork server, which answer sooner.
     pub fn reserve_ready(
         &mut self,
         services: &Services,
-        snapshot: SnapshotId,
+        snapshot: &Snapshot,
+        owner: Option<&str>,
         count: usize,
     ) -> usize {
+        let servers = &services.vms.engine().fork_servers;
+        let stream = snapshot
+            .content
+            .as_ref()
+            .map(|content| names::stream_name(content.stream));
+        if stream.is_some_and(|stream| servers.find(&stream, owner).is_ok()) {
+            return 0;
+        }
+
+        let snapshot = snapshot.id;
         let forks = services.pool.take(snapshot, count as u32);
         let reserved = forks.len();
         self.ready = Some((snapshot, forks));

@@ -151,7 +151,8 @@ impl<'a> Reset<'a> {
 
         if self.prepared.ready.is_none() && self.prepared.starting.is_empty() {
             // The operation was not announced to this node.
-            self.prepared.reserve_ready(services, snapshot.id, 1);
+            self.prepared
+                .reserve_ready(services, snapshot, Some(&self.job.operation.owner), 1);
         }
         if let Some(handle) = self.prepared.take_ready(services, self.temporary) {
             return Ok(handle);
@@ -173,9 +174,11 @@ impl<'a> Reset<'a> {
         let backing = launcher.backing(content)?;
         let check = launcher.check_stream(content);
         let starting = self.prepared.starting.remove(&0);
-        launcher
+        let (handle, origin) = launcher
             .load(&child, hardware, &backing, check, starting)
-            .await
+            .await?;
+        self.job.timeline.note_origin(origin);
+        Ok(handle)
     }
 
     /// Ends a reset whose snapshot could not be loaded.

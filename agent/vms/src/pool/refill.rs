@@ -108,11 +108,26 @@ impl Refill {
 
         let missing = pool.compare(&targets);
         self.keep_spare_zygote(state, room > 0);
+        self.tidy_fork_servers(state);
         if pool.end_leaving().await {
             // Files that were pinned may now be removed.
             self.wake.notify_one();
         }
         missing
+    }
+
+    fn tidy_fork_servers(&self, state: &State) {
+        let is_here = |id: &str| {
+            let snapshot = id.parse().ok().and_then(|id| state.snapshots.get(&id));
+            // A capture is reported after its fork server has started.
+            snapshot.is_some_and(|snapshot| {
+                snapshot.content.is_none() || snapshot.nodes.contains(&self.cluster.here())
+            })
+        };
+        self.vms
+            .engine()
+            .fork_servers
+            .tidy(self.host.density.is_short(), is_here);
     }
 
     /// Keeps a spare zygote once the cluster has anything to fork, and while memory is not short.
@@ -183,7 +198,7 @@ impl Refill {
 
         let loaded = async {
             let (stream, ()) = tokio::try_join!(
-                async { Ok(self.launcher.check_stream(content).await?) },
+                async { Ok(self.launcher.check_stream(content).result.await?) },
                 self.launcher.start_new(&child, hardware, &backing),
             )?;
             let handle = self.vms.get(child.id).ok_or(OperationError::SnapshotGone)?;

@@ -66,7 +66,13 @@ use self::{
     throttle::Throttle,
     together::{Stage, wait_for_others},
 };
-use super::{chain::DiskChain, engine::Engine, errors::NotReady, instance::Instance};
+use super::{
+    chain::DiskChain,
+    copy::{self, PlannedServer},
+    engine::Engine,
+    errors::NotReady,
+    instance::{DiskRates, Instance},
+};
 use crate::{
     names::{BaseName, StreamName},
     record::VmRecord,
@@ -139,6 +145,7 @@ impl Capturer {
         disk: &mut DiskChain,
         request: CaptureRequest,
         is_running: bool,
+        has_layer_files: bool,
     ) -> Result<Captured, CaptureError> {
         disk.ensure_size(vm, request.disk_bytes).await?;
         self.prepare(vm, disk, request.preparation()).await?;
@@ -157,14 +164,38 @@ impl Capturer {
         if request.after_capture == AfterCapture::StayPaused {
             vm.update_record(|record| record.stays_paused = true)?;
         }
+        let server = match request
+            .served_for
+            .map(|served_for| (served_for, copy::check_source(vm)))
+        {
+            Some((served_for, Ok(build))) if prepared.draft.target.has_layers => {
+                Some(PlannedServer {
+                    served_for,
+                    disk_bytes: if vm.record.layers.is_empty() {
+                        0
+                    } else {
+                        disk.size(vm).await?
+                    },
+                    has_layer_files,
+                    has_disk_rates: vm.disk_rates != Some(DiskRates::default()),
+                    build,
+                })
+            }
+            Some((_, Err(reason))) => {
+                vm.engine.fork_servers.remove(&request.stream, reason);
+                None
+            }
+            _ => None,
+        };
         let pause = Pause {
+            starts_server: server.is_some(),
             ticket: request.ticket,
             resumes: is_running && request.after_capture == AfterCapture::Resume,
         };
 
         let mut throttle = Throttle::default();
         let captured = self
-            .complete(vm, disk, prepared, pause, &mut throttle)
+            .complete(vm, disk, prepared, pause, &mut throttle, server)
             .await;
         if let Err(error) = throttle.release(vm).await {
             tracing::warn!(%error, "a VM's disks stay slow after its capture");
@@ -186,17 +217,30 @@ impl Capturer {
         prepared: Prepared,
         pause: Pause,
         throttle: &mut Throttle,
+        server: Option<PlannedServer>,
     ) -> Result<Captured, CaptureError> {
         prepare::lend_files_for_pause(vm).await?;
         let ticket = pause.ticket.as_ref();
         let (prepared, port) = catch_up::run(vm, &self.memory, prepared, throttle, ticket).await?;
 
-        let state = pause.run(vm, disk, &self.memory, prepared, port).await?;
+        let mut state = pause.run(vm, disk, &self.memory, prepared, port).await?;
 
         let file = state.prepared.draft.target.name.clone();
-        let captured = snapshot::save(vm, &mut self.memory, state).await?;
+        let stream = state.prepared.stream.clone();
+        let server = server.zip(state.server.take());
+        let (captured, pages) = snapshot::save(vm, &mut self.memory, state).await?;
         self.sharing.note_capture(vm, file);
         self.early_base.note_capture(&vm.record);
+
+        if let Some((mut planned, started)) = server {
+            planned.has_disk_rates |= throttle.has_limited_disks();
+            let offering =
+                async { copy::offer_server(vm, planned, started?, &stream, pages).await };
+            if let Err(reason) = offering.await {
+                tracing::warn!(%stream, %reason, "the forks of a snapshot will be loaded");
+                vm.engine.fork_servers.remove(&stream, reason);
+            }
+        }
         Ok(captured)
     }
 

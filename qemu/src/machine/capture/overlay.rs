@@ -4,7 +4,7 @@ use super::{
     errors::{CaptureError, memory},
     request::Expected,
 };
-use crate::machine::{chain::DiskChain, instance::Instance};
+use crate::machine::{chain::DiskChain, copy, instance::Instance};
 
 /// Returns the expected result of a capture. Returns quickly.
 pub(in crate::machine) fn expected(vm: &Instance) -> Result<Expected, CaptureError> {
@@ -14,7 +14,11 @@ pub(in crate::machine) fn expected(vm: &Instance) -> Result<Expected, CaptureErr
         vm.record.layers.clone()
     };
     let hardware = vm.record.hardware.clone();
-    Ok(Expected { layers, hardware })
+    Ok(Expected {
+        layers,
+        hardware,
+        can_be_served: copy::check_source(vm).is_ok(),
+    })
 }
 
 /// Returns whether nothing was written to the topmost layer. The layer can then be left out of the snapshot.

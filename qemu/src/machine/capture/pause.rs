@@ -19,7 +19,13 @@ use super::{
     together::{Stage, Ticket, wait_for_others},
 };
 use crate::{
-    machine::{chain::DiskChain, errors::MachineError, instance::Instance},
+    fork_server::NoCopy,
+    machine::{
+        chain::DiskChain,
+        copy::{PendingServer, start_server},
+        errors::MachineError,
+        instance::Instance,
+    },
     memory::Memory,
     names::DiskLayerName,
     port::PortBlock,
@@ -38,6 +44,8 @@ pub(super) struct Pause {
     pub ticket: Option<Ticket>,
     /// Whether the guest continues afterwards.
     pub resumes: bool,
+    /// Whether the process is copied, for a fork server.
+    pub starts_server: bool,
 }
 
 /// The state of a machine at the instant of its capture.
@@ -52,6 +60,8 @@ pub(super) struct PausedState {
     pub layers: Vec<DiskLayerName>,
     /// Whether the guest wrote the first of `layers` until now.
     pub has_new_layer: bool,
+    /// The fork server, if one was to be started.
+    pub server: Option<Result<PendingServer, NoCopy>>,
 }
 
 /// Result of [`stop_and_read_memory`].
@@ -83,7 +93,10 @@ impl Pause {
         let raised_priority = vm.raise_priority();
 
         let begun = Instant::now();
-        let state = stop_and_save(vm, disk, guest, prepared).await;
+        let mut state = stop_and_save(vm, disk, guest, prepared).await;
+        if let (Ok(state), true) = (&mut state, self.starts_server) {
+            state.server = Some(start_server(vm, &state.prepared.stream).await);
+        }
         drop(port);
 
         let before_others = Instant::now();
@@ -166,6 +179,7 @@ async fn stop_and_save(
         firmware: memory.firmware,
         layers: vm.record.frozen_layers().to_vec(),
         has_new_layer,
+        server: None,
     })
 }
 

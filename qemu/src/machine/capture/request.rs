@@ -5,6 +5,7 @@ use tokio_util::sync::CancellationToken;
 use super::{report::Report, together::Ticket};
 use crate::{
     checksum::Checksum,
+    fork_server::ServedFor,
     hardware::Hardware,
     names::{BaseName, DiskLayerName, StreamName},
 };
@@ -20,6 +21,8 @@ pub struct CaptureRequest {
     pub disk_bytes: u64,
     pub mode: Mode,
     pub after_capture: AfterCapture,
+    /// Asks for a [fork server](crate::fork_server). A capture succeeds without one, too.
+    pub served_for: Option<ServedFor>,
     /// The machine's part in a joint capture: either all its machines are captured at the same instant, or none.
     pub ticket: Option<Ticket>,
     /// Makes the capture fail soon, unless all memory is read already.
@@ -74,6 +77,8 @@ pub struct Expected {
     pub layers: Vec<DiskLayerName>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
+    /// Whether the snapshot can get a [fork server](crate::fork_server).
+    pub can_be_served: bool,
 }
 
 /// Result of a capture: the content of the snapshot.

@@ -28,7 +28,7 @@ use crate::{
     names::{BaseName, DiskLayerName, StreamName},
     page_set::page_count,
     sparse::{self, allocated_bytes},
-    stream::{self, Block},
+    stream::{self, Block, PagesInStream},
 };
 
 /// Upper limit for the size of the device state, bytes. Typical are a few hundred KiB.
@@ -39,13 +39,13 @@ pub(super) async fn save(
     vm: &mut Instance,
     memory: &mut GuestMemory,
     state: PausedState,
-) -> Result<Captured, CaptureError> {
+) -> Result<(Captured, PagesInStream), CaptureError> {
     let begun = Instant::now();
     let guest = memory.opened()?;
     let writer = SnapshotWriter::new(vm, &guest.lock());
     let writing = blocking(move || writer.write_files(state));
     let (written, verified) = tokio::join!(writing, memory.verify_seal(vm));
-    let (mut captured, draft) = written?;
+    let (mut captured, draft, pages) = written?;
     verified?;
 
     let mut record = vm.record.clone();
@@ -63,7 +63,7 @@ pub(super) async fn save(
 
     captured.report.write = begun.elapsed();
     captured.report.note = explain(&captured.report);
-    Ok(captured)
+    Ok((captured, pages))
 }
 
 /// Removes the files of a failed capture. The operation fails as well, and so do the forks that wait for it.
@@ -107,7 +107,10 @@ impl SnapshotWriter {
     }
 
     /// Completes the memory, writes the stream, and freezes the disk's layers.
-    fn write_files(self, mut state: PausedState) -> Result<(Captured, Draft), CaptureError> {
+    fn write_files(
+        self,
+        mut state: PausedState,
+    ) -> Result<(Captured, Draft, PagesInStream), CaptureError> {
         let draft = &mut state.prepared.draft;
         if self.is_merged {
             draft
@@ -116,7 +119,7 @@ impl SnapshotWriter {
         }
         draft.finish().map_err(write("memory"))?;
 
-        let (stream_bytes, stream_checksum) = self.save_stream(&state)?;
+        let (stream_bytes, stream_checksum, pages) = self.save_stream(&state)?;
         let layer_sizes = self
             .freeze_layers(&state.layers)
             .map_err(write("disk layer"))?;
@@ -144,11 +147,14 @@ impl SnapshotWriter {
             stream_checksum,
             report: state.prepared.report,
         };
-        Ok((captured, draft))
+        Ok((captured, draft, pages))
     }
 
-    /// Writes the stream, and lets the lineage read it. Returns its size and its checksum.
-    fn save_stream(&self, state: &PausedState) -> Result<(u64, Checksum), CaptureError> {
+    /// Writes the stream, and lets the lineage read it. Returns its size, its checksum and the place of its pages.
+    fn save_stream(
+        &self,
+        state: &PausedState,
+    ) -> Result<(u64, Checksum, PagesInStream), CaptureError> {
         let draft = &state.prepared.draft;
         let devices = untrusted::read(&state.devices, self.owner, MAX_DEVICE_STATE)
             .map_err(memory("read the devices' state"))?;
@@ -169,7 +175,7 @@ impl SnapshotWriter {
 
         share(&path, draft.target.lineage).map_err(write("stream"))?;
         failpoint::reached("capture.stream-shared");
-        Ok((content.len(), checksum))
+        Ok((content.len(), checksum, content.pages()))
     }
 
     /// Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that is not frozen

@@ -118,6 +118,10 @@ impl Throttle {
         Ok(true)
     }
 
+    pub fn has_limited_disks(&self) -> bool {
+        self.is_disk_limited
+    }
+
     /// Restores the limits of the disks. After a crash of the agent, the next one sets them.
     pub async fn release(self, vm: &mut Instance) -> Result<(), MachineError> {
         if self.is_disk_limited

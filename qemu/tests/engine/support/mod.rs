@@ -24,9 +24,11 @@ use qemu::{
     console::{ReadyLine, Wire},
     disk::Overlays,
     exits::ExitHistory,
+    fork_server::{ForkServers, NoCopy, ServedFor},
     hardware::{Accelerator, Device, Hardware, MachineType},
     kvm,
     layout::Layout,
+    machine::fork_server_for,
     machine::{
         Engine, Launch, Machine, MachineEvent,
         capture::{
@@ -140,6 +142,15 @@ impl Host {
         Self::with(track_writes, false)
     }
 
+    /// A host whose captures start fork servers, unless its guests run under KVM.
+    pub fn with_fork_servers() -> anyhow::Result<Self> {
+        let mut host = Self::new()?;
+        Arc::get_mut(&mut host.engine)
+            .context("the engine is shared")?
+            .fork_servers = ForkServers::new(2);
+        Ok(host)
+    }
+
     /// A host in a cluster whose other nodes cannot load memory layers.
     pub fn flat() -> anyhow::Result<Self> {
         let host = Self::new()?;
@@ -187,6 +198,7 @@ impl Host {
             layout,
             qemu: Qemu::new("qemu-system-x86_64"),
             zygotes: Some(Default::default()),
+            fork_servers: Default::default(),
             tracking: track_writes.then(tracking),
             merge_memory,
             aslr: true,
@@ -235,6 +247,7 @@ impl Host {
             user: Some((uid, GID)),
             owner: Some("test".to_owned()),
             stream: None,
+            copy_of: None,
             hardware: Hardware {
                 machine: topology.machine,
                 accelerator: *ACCELERATOR,
@@ -333,6 +346,10 @@ impl Host {
         after_capture: AfterCapture,
     ) -> Result<Captured, qemu::machine::capture::CaptureError> {
         let request = CaptureRequest {
+            served_for: Some(ServedFor {
+                owner: "test".to_owned(),
+                snapshot: name.to_owned(),
+            }),
             stream: StreamName(name.into()),
             layer: DiskLayerName(format!("after-{name}")),
             disk_bytes: self.disk,
@@ -351,6 +368,7 @@ impl Host {
         stream: &str,
     ) -> anyhow::Result<Machine> {
         let expected = Expected {
+            can_be_served: false,
             layers: captured.layers.clone(),
             hardware: captured.hardware.clone(),
         };
@@ -362,6 +380,32 @@ impl Host {
         let stream = self.checked(stream, captured).await?;
         child.load(&stream).await?;
         Ok(child)
+    }
+
+    /// Starts a fork as a copy of its snapshot's fork server.
+    pub async fn copy(
+        &self,
+        name: &str,
+        captured: &Captured,
+        stream: &str,
+    ) -> anyhow::Result<Result<Machine, NoCopy>> {
+        let topology = Topology {
+            machine: captured.hardware.machine.clone(),
+            cpus: captured.hardware.cpus,
+        };
+        let mut launch = self.launch(name, topology);
+        launch.layers.extend(captured.layers.clone());
+
+        let stream_name = StreamName(stream.into());
+        match fork_server_for(&self.engine, &launch, &stream_name) {
+            Ok(server) => launch.copy_of = Some(server),
+            Err(reason) => return Ok(Err(reason)),
+        }
+        launch.stream = Some(stream_name);
+
+        let mut child = Machine::launch(&self.engine, launch).await?;
+        child.load(&self.checked(stream, captured).await?).await?;
+        Ok(Ok(child))
     }
 
     /// Starts a fork from a stream that the test has written or changed.

@@ -315,6 +315,7 @@ impl Machine {
     pub fn expected_capture(&self) -> Result<Expected, MachineError> {
         let skipped = usize::from(self.is_top_untouched().map_err(failed)?);
         Ok(Expected {
+            can_be_served: false,
             layers: self.record.layers.iter().skip(skipped).cloned().collect(),
             hardware: self.record.hardware.clone(),
         })

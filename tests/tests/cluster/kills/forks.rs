@@ -29,6 +29,22 @@ fn a_fork_survives_a_kill_at_each_step() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_copied_fork_survives_a_kill_at_each_step() -> anyhow::Result<()> {
+    let Some(mut node) = Node::with_fork_servers()? else {
+        return Ok(());
+    };
+
+    // Fork servers end with their agent, so each round captures the parent.
+    for name in failpoints_of(&[Trigger::CopyVm, Trigger::ForkVm, Trigger::ForkSnapshot])? {
+        // A copy's disk is never inactive.
+        if name != "restore.disk-active" {
+            node.survive_kill_at(&name, &["fork", "parent", "-n", "2", "--name", "child"])?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn ready_forks_and_deletions_survive_a_kill_at_each_step() -> anyhow::Result<()> {
     let mut node = Node::start(&[])?;
     for name in failpoints_of(&[Trigger::Warm])? {

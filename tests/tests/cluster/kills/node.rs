@@ -26,6 +26,14 @@ impl Node {
 
     /// Like [`Node::start`], with this value of `--merge-memory`.
     pub(super) fn start_with(merge_memory: &str, first: &[String]) -> anyhow::Result<Self> {
+        Self::start_with_options(merge_memory, &[], first)
+    }
+
+    fn start_with_options(
+        merge_memory: &str,
+        more: &[&str],
+        first: &[String],
+    ) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(1)?;
         cluster.import_minimal("fp.pulse")?;
         let boot = cluster.folder().join("boot");
@@ -44,7 +52,7 @@ impl Node {
             "--host-boot-file",
             &boot,
         ];
-        agent.set_options(&options);
+        agent.set_options(&[&options, more].concat());
         restart_with_failpoints(agent)?;
         cluster.wait_online(1)?;
         let create = ["vm", "create", "parent", "--image", "minimal", "--wait"];
@@ -72,6 +80,15 @@ impl Node {
         let node = Self { cluster, ground };
         node.check(&Acknowledged::default())?;
         Ok(node)
+    }
+
+    /// Like [`Node::start`], but forks are copies of a fork server. `None` if the guests run under KVM.
+    pub(super) fn with_fork_servers() -> anyhow::Result<Option<Self>> {
+        let node = Self::start_with_options("off", &["--fork-servers", "4"], &[])?;
+        let is_emulated = node.cluster.vm(1, "parent")?["emulated"]
+            .as_bool()
+            .context("the VM does not say how it runs")?;
+        Ok(is_emulated.then_some(node))
     }
 
     /// Checks that everything is usable now, and that nothing is left after all test objects were deleted.

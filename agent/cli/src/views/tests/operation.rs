@@ -14,6 +14,7 @@ fn an_operation_is_printed() {
             name: "load".to_owned(),
             duration_ms: 1.26,
             current: true,
+            note: String::new(),
         }],
         id: "01O".into(),
         kind: v1::OperationKind::Fork.into(),
