@@ -201,18 +201,21 @@ impl Overlays {
             && NEW_L1_OFFSET + table_bytes == file.metadata()?.len())
     }
 
+    pub fn is_frozen(&self, name: &DiskLayerName) -> io::Result<bool> {
+        let file = fs::metadata(self.layout.layer(name))?;
+        Ok(file.uid() == rustix::process::geteuid().as_raw() && file.mode() & 0o7777 == FROZEN)
+    }
+
     /// Makes the agent the owner of a layer and the layer read-only. Fails if a process can still write to it. Freezing
     /// a frozen layer has no effect. Blocks.
     pub fn freeze(&self, name: &DiskLayerName) -> io::Result<()> {
-        let path = self.layout.layer(name);
-        let ours = rustix::process::geteuid().as_raw();
-        let now = fs::metadata(&path)?;
-        if now.uid() == ours && now.mode() & 0o7777 == FROZEN {
+        if self.is_frozen(name)? {
             return Ok(());
         }
 
+        let path = self.layout.layer(name);
         ensure_no_writers(&File::open(&path)?)?;
-        chown(&path, Some(ours), None)?;
+        chown(&path, Some(rustix::process::geteuid().as_raw()), None)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(FROZEN))
     }
 }

@@ -181,6 +181,13 @@ pub enum RecordError {
 }
 
 impl VmRecord {
+    /// Makes the saved record survive a power failure. Necessary before others may use a layer that an earlier record calls
+    /// writable: with that record, the VM would boot and write to the layer again. Blocks.
+    pub fn sync(dir: &VmDir) -> io::Result<()> {
+        fs::File::open(dir.record())?.sync_all()?;
+        fs::File::open(dir.path())?.sync_all()
+    }
+
     /// The user id and group id that the process really has. The VM's files belong to [`Self::user`] in any case.
     pub fn process_user(&self) -> Option<(u32, u32)> {
         self.user

@@ -2,7 +2,7 @@
 
 use super::{
     Engine,
-    errors::{MachineError, system},
+    errors::{MachineError, in_thread, system},
 };
 use crate::{
     names::{DiskLayerName, VmName},
@@ -36,6 +36,7 @@ pub async fn freeze_disk(
     // Save the record before freezing: otherwise a VM that is started after a crash of the agent would have no writable
     // layer.
     record.save(&dir)?;
+    in_thread("cannot sync the VM's record", move || VmRecord::sync(&dir)).await?;
     for layer in &layers {
         let frozen = engine.overlays.freeze(layer);
         frozen.map_err(system("cannot freeze a layer of the VM's disk"))?;

@@ -22,11 +22,12 @@ use super::{
 use crate::{
     checksum::{self, Checksum},
     hardware::Hardware,
-    layout::share,
+    layout::{VmDir, share},
     machine::{engine::Engine, errors::MachineError, instance::Instance},
     memory::{Delta, Memory},
     names::{BaseName, DiskLayerName, StreamName},
     page_set::page_count,
+    record::VmRecord,
     sparse::{self, allocated_bytes},
     stream::{self, Block, PagesInStream},
 };
@@ -85,6 +86,7 @@ pub(super) fn discard(vm: &Instance, stream: &StreamName) {
 /// What the thread that writes a snapshot knows of the machine.
 struct SnapshotWriter {
     engine: Arc<Engine>,
+    dir: VmDir,
     hardware: Hardware,
     qemu_version: String,
     /// User id of the process.
@@ -98,6 +100,7 @@ impl SnapshotWriter {
     fn new(vm: &Instance, guest: &Memory) -> Self {
         Self {
             engine: Arc::clone(&vm.engine),
+            dir: vm.dir.clone(),
             hardware: vm.record.hardware.clone(),
             qemu_version: vm.qmp.version().to_owned(),
             owner: vm.record.user.map(|(uid, _)| uid),
@@ -181,6 +184,13 @@ impl SnapshotWriter {
     /// Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that is not frozen
     /// yet. Returns the disk space of each, bytes.
     fn freeze_layers(&self, layers: &[DiskLayerName]) -> io::Result<Vec<u64>> {
+        if let Some(newest) = layers.first()
+            && !self.engine.overlays.is_frozen(newest)?
+        {
+            // It has named the next overlay since before the pause.
+            VmRecord::sync(&self.dir)?;
+        }
+
         let mut sizes = Vec::new();
         for layer in layers {
             self.engine.overlays.freeze(layer)?;

@@ -82,7 +82,7 @@ pub fn add_layer(
     changed.layers.insert(0, name.clone());
     changed.save(dir)?;
     *record = changed;
-    Ok(())
+    VmRecord::sync(dir).map_err(failed)
 }
 
 impl Machine {
