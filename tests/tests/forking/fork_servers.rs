@@ -87,6 +87,19 @@ fn servers(cluster: &Cluster) -> anyhow::Result<Vec<u32>> {
     Ok(all)
 }
 
+/// Captures the VM `child` until its snapshot has a fork server, for the same reasons as [`copy`].
+fn snapshot_with_server(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    wait_for("a fork server", TIMEOUT, || {
+        let before = servers(cluster)?;
+        fp(cluster, &format!("snapshot create child {name}"))?;
+        if servers(cluster)?.iter().any(|pid| !before.contains(pid)) {
+            return Ok(Some(()));
+        }
+        fp(cluster, &format!("snapshot rm {name}"))?;
+        Ok(None)
+    })
+}
+
 fn wait_for_servers(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
     wait_for("fork servers to end", TIMEOUT, || {
         Ok((servers(cluster)?.len() == count).then_some(()))
@@ -215,7 +228,7 @@ fn a_fork_server_is_only_a_cache_and_serves_one_owner() -> anyhow::Result<()> {
         users.json(
             cluster.node(1),
             "ann",
-            &["fork", "admin/child", "--name", name],
+            &["fork", "@admin/saved", "--name", name],
         )?;
         user_of(cluster, &format!("ann/{name}"))
     };
@@ -223,7 +236,7 @@ fn a_fork_server_is_only_a_cache_and_serves_one_owner() -> anyhow::Result<()> {
     copy(&cluster, "parent", "child")?;
     let shared_user = user_of(&cluster, "parent")?;
     assert_eq!(user_of(&cluster, "child")?, shared_user);
-    fp(&cluster, "snapshot create child saved")?;
+    snapshot_with_server(&cluster, "saved")?;
     fp(&cluster, "vm reset child --to saved")?;
     assert_eq!(origin(&cluster)?, COPIED);
 
@@ -233,10 +246,9 @@ fn a_fork_server_is_only_a_cache_and_serves_one_owner() -> anyhow::Result<()> {
     wait_for("the parent's end", TIMEOUT, || {
         Ok((!processes::is_alive(parent)).then_some(()))
     })?;
-    fp(&cluster, "share vm child --with ann")?;
+    fp(&cluster, "share snapshot saved --with ann")?;
     assert_ne!(fork_for_ann(&cluster, "hers")?, shared_user);
     assert!(origin(&cluster)?.ends_with("another owner"));
-    wait_for_servers(&cluster, 2)?;
 
     // A capture that fails after its pause.
     cluster.node(1).arm("capture.stream-written", FULL)?;
@@ -252,10 +264,10 @@ fn a_fork_server_is_only_a_cache_and_serves_one_owner() -> anyhow::Result<()> {
     })?;
 
     // A fork server that hangs.
-    fp(&cluster, "snapshot create child hanging")?;
+    snapshot_with_server(&cluster, "hanging")?;
+    wait_for_servers(&cluster, 2)?;
     for server in servers(&cluster)? {
-        // One of them is about to end.
-        let _ended = processes::signal(server, Signal::STOP);
+        processes::signal(server, Signal::STOP)?;
     }
     fp(&cluster, "fork @hanging --name loaded")?;
     assert!(origin(&cluster)?.contains("has failed"));
@@ -279,7 +291,7 @@ fn a_fork_server_is_only_a_cache_and_serves_one_owner() -> anyhow::Result<()> {
         exec(&cluster, 1, "grandchild", &["hostname"])?.trim(),
         "grandchild"
     );
-    fp(&cluster, "snapshot create child last")?;
+    snapshot_with_server(&cluster, "last")?;
     wait_for_servers(&cluster, 2)?;
     fp(&cluster, "snapshot rm last")?;
     wait_for_servers(&cluster, 1)
