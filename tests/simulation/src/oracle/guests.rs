@@ -36,7 +36,12 @@ struct History {
     /// The moment of its last capture.
     saved: u64,
     /// The targets of resets that have not reached the guest.
-    targets: Vec<Moment>,
+    targets: Vec<Target>,
+}
+
+struct Target {
+    moment: Moment,
+    boots_disk: bool,
 }
 
 impl Guests {
@@ -52,7 +57,10 @@ impl Guests {
                 && let (OperationKind::Reset, Some(vm)) = (reset.kind, reset.vm)
                 && consent.has(Wish::Reset(vm))
             {
-                let target = self.moment_of(state, reset.snapshot);
+                let boots_disk = reset.boots_disk;
+                let target = self
+                    .moment_of(state, reset.snapshot)
+                    .map(|moment| Target { moment, boots_disk });
                 self.histories.entry(vm).or_default().targets.extend(target);
             }
         }
@@ -114,7 +122,13 @@ impl History {
         // After a power failure, the memory is gone either way. The disk is not.
         let is_repeated = self.has_lost_memory && moment.id == self.started;
 
-        if let Some(index) = self.targets.iter().position(continues) {
+        // A guest that has written nothing since a snapshot boots with that snapshot's disk after a power failure. A reset
+        // that is to load the snapshot has not happened then.
+        let is_reboot = has_booted && self.latest.as_ref().is_some_and(continues);
+        let is_reached =
+            |target: &Target| continues(&target.moment) && (target.boots_disk || !is_reboot);
+
+        if let Some(index) = self.targets.iter().position(is_reached) {
             Mark::Reset.count();
             self.targets.drain(..=index);
         } else if let Some(latest) = &self.latest {
