@@ -304,6 +304,7 @@ fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) ->
         .networks
         .switch
         .problem(vm.id)
+        .filter(|_| vm.group.is_some())
         .map(|error| chain(&error));
     warnings
         .extend(problem.map(|why| format!("it is not connected to its group's network: {why}")));

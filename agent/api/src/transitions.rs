@@ -230,18 +230,20 @@ impl Transitions {
         };
 
         let committed = room.commit(command.into()).await?;
+        let until_commit = arrived.elapsed();
         let ended = self
             .coordinator
             .wait_for_result(committed, deadline)
             .await?;
 
+        // The node counts from the moment at which it has learned of the reset: by the notice, or else from the log.
         let result = ended.results.get(&0);
         let running = result.map_or(0, |result| result.running_us);
         let node_delay = match notified {
             Some(notified) => notified
                 .await
-                .map_or_else(|_| arrived.elapsed(), |at: Instant| at - arrived),
-            None => arrived.elapsed(),
+                .map_or(until_commit, |at: Instant| at - arrived),
+            None => until_commit,
         };
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         Ok(ResetVmResponse {

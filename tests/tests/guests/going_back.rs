@@ -303,3 +303,42 @@ fn an_undo_displaces_no_scheduled_snapshot_that_is_still_right() -> anyhow::Resu
     assert_eq!(scheduled()?, 1);
     Ok(())
 }
+
+#[test]
+fn a_disk_grows_although_its_paused_vm_was_captured_first() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(&cluster, "fork work --name paused --paused --disk 2G")?;
+    ok(&cluster, "fork paused --name forked")?;
+    ok(&cluster, "vm suspend paused")?;
+    ok(&cluster, "vm resume paused")?;
+
+    for vm in ["forked", "paused"] {
+        let is_grown =
+            format!("exec {vm} -- test $(df -m / | awk 'NR == 2 {{ print $2 }}') -gt 1800");
+        wait_for("a larger file system", TIMEOUT, || {
+            Ok(ok(&cluster, &is_grown).ok())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn no_start_hides_that_a_volume_is_not_mounted() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(&cluster, "volume create data")?;
+    ok(&cluster, "fork work --name user --volume /data=data")?;
+    ok(
+        &cluster,
+        "exec user -- echo shared >/data/note; umount /data",
+    )?;
+    ok(&cluster, "fork user --name child")?;
+    assert_eq!(ok(&cluster, "exec child -- cat /data/note")?, "shared");
+
+    ok(&cluster, "exec work -- touch /data; sync")?;
+    ok(&cluster, "snapshot create work blocked")?;
+    fp(&cluster, "vm reset child --to @blocked")?
+        .refused(&["has not mounted its volumes", "/data"])?;
+    ok(&cluster, "vm stop child --force")?;
+    fp(&cluster, "vm start child")?.refused(&["has not mounted its volumes"])?;
+    Ok(())
+}

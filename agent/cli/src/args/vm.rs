@@ -178,9 +178,9 @@ Examples:
   fpagent vm move demo --node host-b
 
 The VM is copied while it runs, and is paused briefly at the end; the answer says for how
-long. Programs started by `exec`, consoles, copies and forwarded or published connections
-are closed. If the move fails, the VM continues on its node. Stopped and suspended VMs can
-be moved, too.")]
+long. Commands, copies and consoles continue, but forwarded or published connections are
+closed. If the move fails, the VM continues on its node. Stopped and suspended VMs can be
+moved, too.")]
     Move {
         /// Name or id of the VM.
         vm: String,

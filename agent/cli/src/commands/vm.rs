@@ -1,10 +1,11 @@
 //! `fpagent vm`: creates, shows, changes and deletes VMs.
 
 use container::image::Location;
+use guest::channel::message::VOLUMES_STEP;
 use proto::v1::{
     CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, MoveVmRequest,
     OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest, ResizeVmRequest,
-    SetVmPowerRequest, SuspendVmRequest,
+    SetVmPowerRequest, SuspendVmRequest, VmState, WaitFor, WaitVmRequest,
 };
 use serde::Serialize;
 
@@ -200,8 +201,49 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
             let problem = format!("{} runs, but its setup has failed: {step}", created.name);
             Failure::refused(problem, "`fpagent logs` shows the guest's output")
         });
+    let mounted = if request.wait {
+        check_volumes(context, &created).await
+    } else {
+        Ok(())
+    };
     context.one(created)?;
-    failure.map_or(Ok(()), Err)
+    failure.map_or(mounted, Err)
+}
+
+/// Fails if the guest of a VM that has just started has not mounted its volumes. Its programs would write to its own disk.
+async fn check_volumes(context: &Context, vm: &VmView) -> Result<(), Failure> {
+    if vm.volumes.is_empty() || vm.state != VmState::Running.word() {
+        return Ok(());
+    }
+
+    // The state gets the guest's report only after the start.
+    let request = WaitVmRequest {
+        vm: vm.id.clone(),
+        until: WaitFor::Ready.into(),
+        port: 0,
+    };
+    let ready = match ask!(context.reach()?, vms.wait_vm, request.clone()) {
+        Ok(ready) => ready,
+        Err(failure) => {
+            eprintln!(
+                "warning: {}: cannot tell whether its volumes are mounted: {}",
+                vm.name,
+                failure.message()
+            );
+            return Ok(());
+        }
+    };
+
+    let mut steps = ready
+        .failed_steps
+        .iter()
+        .filter_map(|step| step.split_once(": "));
+    steps.find(|(step, _)| *step == VOLUMES_STEP).map_or(Ok(()), |(_, problem)| {
+        Err(Failure::refused(
+            format!("{} runs, but has not mounted its volumes: {problem}", vm.name),
+            "what it writes there stays on its own disk: correct that in the guest, and restart the VM",
+        ))
+    })
 }
 
 async fn send_create(context: &Context, request: &CreateVmRequest) -> Result<VmView, Failure> {
@@ -249,15 +291,17 @@ async fn reset(context: &Context, request: ResetVmRequest) -> Result<(), Failure
         running_ms: answer.running_ms,
         vm: VmView::from(answer.vm.unwrap_or_default()),
     };
+    let vm = &view.vm;
     if context.for_people() {
-        let vm = &view.vm;
         let ms = view.running_ms;
-        return context.say(format_args!(
+        context.say(format_args!(
             "{} is {} with the state of {}, after {ms:.1} ms",
             vm.name, vm.state, request.snapshot
-        ));
+        ))?;
+    } else {
+        context.data(&view)?;
     }
-    context.data(&view)
+    check_volumes(context, vm).await
 }
 
 /// The result of `vm move`, for JSON and YAML.
@@ -321,8 +365,15 @@ async fn set_power(
 ) -> Result<(), Failure> {
     let _progress = Progress::spinner(format!("{doing} {}", request.vm));
     let reach = context.reach_queued(request.queue_ms)?;
-    let changed = change!(reach, vms.set_vm_power, request)?;
-    context.one(VmView::from(changed))
+    let changed = VmView::from(change!(reach, vms.set_vm_power, request)?);
+
+    let mounted = if request.no_wait {
+        Ok(())
+    } else {
+        check_volumes(context, &changed).await
+    };
+    context.one(changed)?;
+    mounted
 }
 
 async fn remove(

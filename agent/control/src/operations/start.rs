@@ -177,8 +177,10 @@ impl GuestStart<'_> {
             ..
         } = *self;
         let has_other_size = vm.spec.size() != job.snapshot.spec.size();
-        let has_larger_disk =
-            policy.grows_disk && vm.spec.disk_bytes > job.snapshot.spec.disk_bytes;
+        let snapshot_bytes = job.snapshot.spec.disk_bytes;
+        let has_larger_disk = policy.grows_disk
+            && (vm.spec.disk_bytes > snapshot_bytes
+                || disk::was_captured_behind(handle.guest(), snapshot_bytes));
 
         let resized = tokio::select! {
             biased;

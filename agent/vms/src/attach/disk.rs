@@ -18,19 +18,28 @@ use crate::{
 
 /// Maximum length of a guest's error, in characters.
 const MAX_PROBLEM: usize = 400;
+/// A guest may see less of a disk than it has, by less than this many bytes.
+const ROUNDING: u64 = 1 << 20;
 /// How long a fork waits for its file system.
 const FORK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// True for a VM with a larger disk than the snapshot that it continues from, as after a fork or an undo. Its guest may
-/// remember the old size.
-pub fn exceeds_snapshot(state: &State, vm: &Vm) -> bool {
+/// True if a guest that continues from a snapshot may remember a smaller disk than its VM has, as after a fork or an undo.
+pub(super) fn is_behind(state: &State, vm: &Vm, guest: &Guest) -> bool {
     let VmSource::Snapshot(source) = vm.source else {
         return false;
     };
-    state
-        .snapshots
-        .get(&source)
-        .is_some_and(|source| source.spec.disk_bytes < vm.spec.disk_bytes)
+    state.snapshots.get(&source).is_some_and(|source| {
+        source.spec.disk_bytes < vm.spec.disk_bytes
+            || was_captured_behind(guest, source.spec.disk_bytes)
+    })
+}
+
+/// True if a guest has never learned the size that its snapshot states. A paused guest cannot, and may be captured so.
+pub fn was_captured_behind(guest: &Guest, snapshot_bytes: u64) -> bool {
+    let known = guest
+        .session()
+        .map_or(0, |session| session.welcome.disk_bytes);
+    known != 0 && known.saturating_add(ROUNDING) <= snapshot_bytes
 }
 
 /// True if [`grow_fork`] can succeed, and has not been called.

@@ -96,13 +96,13 @@ impl Attacher {
 
     /// Starts tasks that give a running VM its processors, memory and disk, if it may lack them.
     fn reconcile_size(&self, state: &State, vm: &Vm) {
-        let has_larger_disk = disk::exceeds_snapshot(state, vm);
-        if vm.is_going_back || !(has_larger_disk || vm.spec.maxima.is_some()) {
-            return;
-        }
         let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot)) else {
             return;
         };
+        let has_larger_disk = disk::is_behind(state, vm, handle.guest());
+        if vm.is_going_back || !(has_larger_disk || vm.spec.maxima.is_some()) {
+            return;
+        }
 
         let id = vm.id;
         if size::is_due(state, vm, &handle) {

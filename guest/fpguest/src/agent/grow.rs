@@ -7,7 +7,10 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -26,6 +29,13 @@ use super::kernel::{resize_btrfs, resize_ext4, resize_xfs};
 const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two checks of a disk's size.
 const SIZE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Travels with the guest's memory, so it shows whether a snapshot was taken before the guest learned of a larger disk.
+static KNOWN_DISK_BYTES: AtomicU64 = AtomicU64::new(0);
+
+pub fn known_disk_bytes() -> u64 {
+    KNOWN_DISK_BYTES.load(Relaxed)
+}
 
 /// Grows the root file system when the agent starts. Returns the failed step, if any. A layout that
 /// cannot grow is no failure here, because the disk may have the size of its image.
@@ -92,12 +102,16 @@ fn root(disk_bytes: u64) -> io::Result<()> {
         return Err(unsupported("it is on LVM or an encrypted volume"));
     }
 
-    match device.parent() {
-        Some(disk) if device.join("partition").exists() => {
-            wait_for_size(disk, disk_bytes)?;
-            partition::grow(disk, &device)?;
-        }
-        _ => wait_for_size(&device, disk_bytes)?,
+    let partitioned = device
+        .parent()
+        .filter(|_| device.join("partition").exists());
+    let disk = partitioned.unwrap_or(&device);
+    wait_for_size(disk, disk_bytes)?;
+    if !device.join("dm").exists() {
+        KNOWN_DISK_BYTES.store(number(disk, "size")? * SECTOR, Relaxed);
+    }
+    if partitioned.is_some() {
+        partition::grow(disk, &device)?;
     }
 
     let blocks = number(&device, "size")? * SECTOR / mounted.f_bsize.max(SECTOR);

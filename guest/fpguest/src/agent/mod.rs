@@ -238,6 +238,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         mounts_volumes: true,
         max_streams: HOST_STREAMS as u32,
         resumes_streams: true,
+        disk_bytes: grow::known_disk_bytes(),
         follows_steps: true,
     };
     let answer = Frame {

@@ -55,7 +55,11 @@ impl Mounts {
     pub fn apply(&mut self, desired: &[VolumeMount]) -> Applied {
         let mut warnings = Vec::new();
         let mut result = Ok(());
-        for old in self.all.extract_if(.., |old| !desired.contains(&old.spec)) {
+
+        // A user may have unmounted a volume in the snapshot. Writes to its path would then go to the VM's own disk.
+        let is_outdated =
+            |old: &mut Mounted| !desired.contains(&old.spec) || !old.folder.is_mounted();
+        for old in self.all.extract_if(.., is_outdated) {
             warnings.extend(old.folder.occupants().map(|programs| {
                 format!(
                     "these programs worked in the source's volume at {}, and get errors until they are restarted: {programs}",
@@ -189,7 +193,12 @@ fn remove(shared: &Shared, mounted: &Mounted) -> io::Result<()> {
             volume.device.purge_pages(file, 0, 0);
         }
     }
-    unmount(&mounted.spec.path)
+
+    // A user may have mounted something else in its place.
+    if mounted.folder.is_mounted() {
+        unmount(&mounted.spec.path)?;
+    }
+    Ok(())
 }
 
 fn unmount(path: &str) -> io::Result<()> {

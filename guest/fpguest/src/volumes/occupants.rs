@@ -26,6 +26,20 @@ impl Folder {
         })
     }
 
+    /// True unless the file system was unmounted from this path. It may be covered by another one.
+    pub fn is_mounted(&self) -> bool {
+        if device_of(&self.path).is_ok_and(|device| device == self.device) {
+            return true;
+        }
+
+        let device = format!("{}:{}", self.device.0, self.device.1);
+        let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
+        String::from_utf8_lossy(&mounts).lines().any(|line| {
+            matches!(line.split(' ').collect::<Vec<_>>()[..], [_, _, mounted, _, path, ..]
+                if mounted == device && self.path == Path::new(&path.replace("\\040", " ")))
+        })
+    }
+
     /// Names the programs whose working folder is in this one, or that have one of its files open for writing. Asks no
     /// volume.
     pub fn occupants(&self) -> Option<String> {

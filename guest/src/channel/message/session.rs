@@ -194,6 +194,9 @@ pub struct Welcome {
     /// False in an older agent, which refuses [`super::AwaitStep`].
     #[prost(bool, tag = "15")]
     pub follows_steps: bool,
+    /// The size of the root disk when its file system last grew, or at the boot. 0 if that is unknown.
+    #[prost(uint64, tag = "16")]
+    pub disk_bytes: u64,
 }
 
 /// A step that failed while a guest applied its identity.
