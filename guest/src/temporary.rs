@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// The argument of `fpguest survey`. It changes with the protocol, so that a host brings its own program to other guests.
-pub const SURVEY_PROTOCOL: &str = "serve-2";
+/// The argument of `fpguest survey`. It changes with its protocol and with that of `fpguest tree`, so that a host brings its own program to other guests.
+pub const SURVEY_PROTOCOL: &str = "serve-3";
 const SETTING: &str = "forkypig.temporary";
 
 /// What a temporary fork is for. In all of them, the image's hooks do not run, and a waiting mark does not return.

@@ -9547,6 +9547,184 @@ pub struct BisectTest {
     #[prost(string, tag = "4")]
     pub output: ::prost::alloc::string::String,
 }
+/// The changes between a base and a source, at or below a path.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeSource {
+    /// The VM or snapshot.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    /// The absolute path of a directory or a file.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// The base. The default is the newest snapshot that the source has in common with a target VM, or else the earlier side
+    /// of a `Diff`.
+    #[prost(string, tag = "3")]
+    pub since: ::prost::alloc::string::String,
+    /// Only the changes of the source's last step. Excludes `since`.
+    #[prost(bool, tag = "4")]
+    pub step: bool,
+}
+/// How changes are applied.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApplyOptions {
+    /// What to do about conflicts.
+    #[prost(enumeration = "OnConflict", tag = "1")]
+    pub on_conflict: i32,
+    /// Only return the plan.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Also apply what Git ignores in the target.
+    #[prost(bool, tag = "3")]
+    pub include_ignored: bool,
+    /// Also apply what earlier calls have applied.
+    #[prost(bool, tag = "4")]
+    pub again: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApplyRequest {
+    /// What to apply.
+    #[prost(message, optional, tag = "1")]
+    pub changes: ::core::option::Option<ChangeSource>,
+    /// Name or id of the target VM.
+    #[prost(string, tag = "2")]
+    pub vm: ::prost::alloc::string::String,
+    /// The absolute path in the target.
+    #[prost(string, tag = "3")]
+    pub path: ::prost::alloc::string::String,
+    /// How to apply it.
+    #[prost(message, optional, tag = "4")]
+    pub options: ::core::option::Option<ApplyOptions>,
+    /// Take no snapshot of a VM without checkpoints. An undo then takes back more than the apply.
+    #[prost(bool, tag = "5")]
+    pub no_snapshot: bool,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ApplyResponse {
+    /// The next changes, in the order of their paths. They are only a plan unless `written` is set.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<FileChange>,
+    /// The number of changes whose action is `conflict`.
+    #[prost(uint32, tag = "2")]
+    pub conflicts: u32,
+    /// True if files of the target have changed.
+    #[prost(bool, tag = "3")]
+    pub written: bool,
+    /// Id of the base.
+    #[prost(string, tag = "4")]
+    pub base: ::prost::alloc::string::String,
+    /// Id of the snapshot from before the apply, if the VM has no checkpoints. It is kept for a day.
+    #[prost(string, tag = "5")]
+    pub saved: ::prost::alloc::string::String,
+    /// What the user should know, such as programs that have a changed file open.
+    #[prost(string, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What an apply does at one path.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileChange {
+    /// `added`, `changed`, `merged`, `deleted`, `conflict`, `ignored` (by Git) or `skipped`.
+    #[prost(string, tag = "1")]
+    pub action: ::prost::alloc::string::String,
+    /// The path below the target. That of a directory ends with `/`. A byte that is not UTF-8 is written as `\xNN`.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// The reason, or a change of permissions, for people.
+    #[prost(string, tag = "3")]
+    pub detail: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenChangesRequest {
+    /// What to list.
+    #[prost(message, optional, tag = "1")]
+    pub changes: ::core::option::Option<ChangeSource>,
+    /// The VM for which the changes are meant, if any. It only selects the default base.
+    #[prost(string, tag = "2")]
+    pub target_vm: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenChangesResponse {
+    /// Only in the first message.
+    #[prost(message, optional, tag = "1")]
+    pub forks: ::core::option::Option<FrozenForks>,
+    /// The next absolute paths that differ. Those of directories end with `/`.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub paths: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// True in the last message.
+    #[prost(bool, tag = "3")]
+    pub complete: bool,
+}
+/// Two temporary forks whose programs are stopped.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FrozenForks {
+    /// Id of the base.
+    #[prost(string, tag = "1")]
+    pub base: ::prost::alloc::string::String,
+    /// Id of the source.
+    #[prost(string, tag = "2")]
+    pub source: ::prost::alloc::string::String,
+    /// The requested path in its normal form.
+    #[prost(string, tag = "3")]
+    pub path: ::prost::alloc::string::String,
+    /// Id of the base's fork.
+    #[prost(string, tag = "4")]
+    pub before_vm: ::prost::alloc::string::String,
+    /// The path of `fpguest` in it.
+    #[prost(string, tag = "5")]
+    pub before_program: ::prost::alloc::string::String,
+    /// Id of the source's fork.
+    #[prost(string, tag = "6")]
+    pub after_vm: ::prost::alloc::string::String,
+    /// The path of `fpguest` in it.
+    #[prost(string, tag = "7")]
+    pub after_program: ::prost::alloc::string::String,
+    /// The lease that keeps the forks. A client ends it when it is done.
+    #[prost(string, tag = "8")]
+    pub lease: ::prost::alloc::string::String,
+    /// The other steps whose changes are included, for people.
+    #[prost(string, repeated, tag = "9")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What to do where both sides have changed the same thing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OnConflict {
+    /// Change nothing at all.
+    Unspecified = 0,
+    /// Write Git's conflict markers into text files. Other paths with a conflict stay as they are.
+    Markers = 1,
+    /// Keep the target's version of the lines or the file.
+    Target = 2,
+    /// Take the source's version.
+    Source = 3,
+}
+impl OnConflict {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ON_CONFLICT_UNSPECIFIED",
+            Self::Markers => "ON_CONFLICT_MARKERS",
+            Self::Target => "ON_CONFLICT_TARGET",
+            Self::Source => "ON_CONFLICT_SOURCE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ON_CONFLICT_UNSPECIFIED" => Some(Self::Unspecified),
+            "ON_CONFLICT_MARKERS" => Some(Self::Markers),
+            "ON_CONFLICT_TARGET" => Some(Self::Target),
+            "ON_CONFLICT_SOURCE" => Some(Self::Source),
+            _ => None,
+        }
+    }
+}
 crate::rpc::codec::payload!(GetHistoryRequest);
 crate::rpc::codec::payload!(History);
 crate::rpc::codec::payload!(DiffRequest);
@@ -9557,6 +9735,10 @@ crate::rpc::codec::payload!(UndoRequest);
 crate::rpc::codec::payload!(UndoResponse);
 crate::rpc::codec::payload!(BisectRequest);
 crate::rpc::codec::payload!(BisectResponse);
+crate::rpc::codec::payload!(ApplyRequest);
+crate::rpc::codec::payload!(ApplyResponse);
+crate::rpc::codec::payload!(OpenChangesRequest);
+crate::rpc::codec::payload!(OpenChangesResponse);
 pub mod history_service_client {
     crate::rpc::client::client!(HistoryServiceClient);
 
@@ -9612,6 +9794,28 @@ pub mod history_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
+        /// Merges the files that a source has changed into a path of a VM, as one step. Reads them as `Diff` does. Each answer has
+        /// a part of the changes, and the last one has the other fields. A conflict is an answer, not an error.
+        pub fn apply(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyRequest>,
+        ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ApplyResponse>> {
+            self.0.call_for_stream(
+                "/forkypig.v1.HistoryService/Apply",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
+        /// Lists the paths that a source has changed, and keeps its temporary forks until the call is cancelled, for an hour at
+        /// most. With this call, `fpagent` applies changes to its own computer.
+        pub fn open_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OpenChangesRequest>,
+        ) -> crate::rpc::Reply<'_, tonic::Streaming<super::OpenChangesResponse>> {
+            self.0.call_for_stream(
+                "/forkypig.v1.HistoryService/OpenChanges",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
     }
 }
 pub mod history_service_server {
@@ -9647,6 +9851,20 @@ pub mod history_service_server {
             &self,
             request: tonic::Request<super::BisectRequest>,
         ) -> impl Future<Output = Result<crate::rpc::Answers<super::BisectResponse>, tonic::Status>> + Send;
+        /// Merges the files that a source has changed into a path of a VM, as one step. Reads them as `Diff` does. Each answer has
+        /// a part of the changes, and the last one has the other fields. A conflict is an answer, not an error.
+        fn apply(
+            &self,
+            request: tonic::Request<super::ApplyRequest>,
+        ) -> impl Future<Output = Result<crate::rpc::Answers<super::ApplyResponse>, tonic::Status>> + Send;
+        /// Lists the paths that a source has changed, and keeps its temporary forks until the call is cancelled, for an hour at
+        /// most. With this call, `fpagent` applies changes to its own computer.
+        fn open_changes(
+            &self,
+            request: tonic::Request<super::OpenChangesRequest>,
+        ) -> impl Future<
+            Output = Result<crate::rpc::Answers<super::OpenChangesResponse>, tonic::Status>,
+        > + Send;
     }
 
     pub const SERVICE_NAME: &str = "forkypig.v1.HistoryService";
@@ -9690,6 +9908,20 @@ pub mod history_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::bisect(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::many(answer)))
+                    })
+                }))
+            }
+            "/forkypig.v1.HistoryService/Apply" => call.receive_message(Box::new(move |request| {
+                Box::pin(async move {
+                    let answer = T::apply(&service, server::decode(request)?).await?;
+                    Ok(tonic::Response::new(server::many(answer)))
+                })
+            })),
+            "/forkypig.v1.HistoryService/OpenChanges" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::open_changes(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::many(answer)))
                     })
                 }))

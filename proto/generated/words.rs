@@ -590,6 +590,23 @@ impl serde::Serialize for FileKind {
         serializer.serialize_str(self.word())
     }
 }
+impl OnConflict {
+    /// Returns the word that `fpagent` prints for this value.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Unspecified => "stop",
+            Self::Markers => "markers",
+            Self::Target => "target",
+            Self::Source => "source",
+        }
+    }
+}
+
+impl serde::Serialize for OnConflict {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.word())
+    }
+}
 impl MapState {
     /// Returns the word that `fpagent` prints for this value.
     pub fn word(self) -> &'static str {

@@ -1,5 +1,6 @@
-//! The history of VMs and snapshots: shows, compares, bisects and undoes its steps.
+//! The history of VMs and snapshots: shows, compares, bisects, undoes and applies its steps.
 
+mod changes;
 mod side;
 mod target;
 mod undo;
@@ -8,17 +9,18 @@ use std::{sync::Arc, time::Duration};
 
 use client::{bisect::Bisection, diff::Comparison, failure::Failure, reach::Reach};
 use control::{builds::Builds, node::Settings};
-use domain::{ObjectName, Owned as _, Role, SetCheckpoints, names};
+use domain::{Actor, ObjectName, Owned as _, Role, SetCheckpoints, State, names};
 use futures::{Stream, StreamExt as _, stream};
 use proto::{
     rpc::Answers,
     v1::{
-        BisectRequest, BisectResponse, CheckpointPolicy, DiffRequest, DiffResponse,
-        GetHistoryRequest, History, SetCheckpointsRequest, UndoRequest, UndoResponse,
+        ApplyRequest, ApplyResponse, BisectRequest, BisectResponse, ChangeSource, CheckpointPolicy,
+        DiffRequest, DiffResponse, GetHistoryRequest, History, OpenChangesRequest,
+        OpenChangesResponse, SetCheckpointsRequest, UndoRequest, UndoResponse,
         history_service_server::HistoryService,
     },
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
@@ -36,6 +38,8 @@ use crate::{
 
 /// Time limit for each call of a comparison or a bisection. A fork may have to copy a large guest's memory first.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time limit for an apply, whose guests may never answer.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Number of differences in a message, unless they have patches.
 const BATCH: usize = 128;
 /// Number of tests that a bisection may run at once.
@@ -129,7 +133,6 @@ impl HistoryService for HistoryApi {
                 ..request
             },
             guest_program: self.settings.guest_program.clone(),
-            results,
         };
 
         let parts = stream::iter(other_steps)
@@ -138,7 +141,7 @@ impl HistoryService for HistoryApi {
             .map(|differences| DiffResponse { differences });
         let parts = parts.chain(stream::iter([DiffResponse::default()]));
         Ok(self.as_client(caller, parts, async move |reach| {
-            comparison.run(reach).await
+            comparison.describe(reach, &results).await
         }))
     }
 
@@ -240,9 +243,91 @@ impl HistoryService for HistoryApi {
             }),
         )
     }
+
+    async fn apply(
+        &self,
+        request: Request<ApplyRequest>,
+    ) -> Result<Answers<ApplyResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let caller = caller(&request)?;
+        let mut request = request.into_inner();
+        let changes = request.changes.clone().unwrap_or_default();
+        audit::about(|| format!("{} and VM {}", changes.source, request.vm));
+
+        // Bad requests fail before anything runs in the target. The name may mean another VM later.
+        changes::check_options(request.options.unwrap_or_default())?;
+        request.path = changes::normal_path("path", &request.path)?;
+        let state = self
+            .read_histories(&by, &changes, &request.vm, deadline)
+            .await?;
+        request.vm = names::vm(&state, &by, &request.vm)
+            .map_err(ApiError::from)?
+            .id
+            .to_string();
+        changes::resolve(&state, &by, &changes, &request.vm)?;
+
+        let fpguest = self.settings.guest_program.clone();
+        let (result, results) = mpsc::channel(1);
+        let parts =
+            ReceiverStream::new(results).flat_map(|whole| stream::iter(changes::in_parts(whole)));
+        Ok(self.as_client(caller, parts, async move |reach| {
+            let applying = apply::into_vm(reach, &request, &fpguest, result.closed());
+            let applied = tokio::time::timeout(APPLY_TIMEOUT, applying).await;
+            let applied = applied.map_err(|_| {
+                Failure::refused("the apply has taken an hour", "name a smaller directory")
+            })??;
+            let _client_may_be_gone = result.send(applied).await;
+            Ok(())
+        }))
+    }
+
+    async fn open_changes(
+        &self,
+        request: Request<OpenChangesRequest>,
+    ) -> Result<Answers<OpenChangesResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let caller = caller(&request)?;
+        let OpenChangesRequest { changes, target_vm } = request.into_inner();
+        let changes = changes.unwrap_or_default();
+        audit::about(|| format!("changes of {}", changes.source));
+
+        let state = self
+            .read_histories(&by, &changes, &target_vm, deadline)
+            .await?;
+        let resolved = changes::resolve(&state, &by, &changes, &target_vm)?;
+        let comparison = Comparison {
+            request: resolved.request,
+            parted: resolved.parted / 1000,
+            guest_program: self.settings.guest_program.clone(),
+        };
+
+        let (results, parts) = mpsc::channel(1);
+        Ok(
+            self.as_client(caller, ReceiverStream::new(parts), async move |reach| {
+                comparison.list(reach, resolved.forks, &results).await
+            }),
+        )
+    }
 }
 
 impl HistoryApi {
+    /// Returns the state once it has the last steps of all that an apply names.
+    async fn read_histories(
+        &self,
+        by: &Actor,
+        changes: &ChangeSource,
+        target_vm: &str,
+        deadline: Instant,
+    ) -> Result<Arc<State>, ApiError> {
+        self.cluster
+            .settle_name(by, &changes.since, deadline)
+            .await?;
+        self.cluster.settle_name(by, target_vm, deadline).await?;
+        self.cluster
+            .read_history(by, &changes.source, deadline)
+            .await
+    }
+
     /// Runs `work` as a client with the rights of `caller`. Answers with its `results`, and then with its failure.
     fn as_client<A: Send + 'static>(
         &self,

@@ -39,7 +39,7 @@ const GROUPS: [(&str, &[&str]); 11] = [
     ),
     (
         "go back and compare",
-        &["checkpoints", "log", "diff", "undo", "bisect"],
+        &["checkpoints", "log", "diff", "undo", "bisect", "apply"],
     ),
     ("ship", &["push", "pull", "layer", "template"]),
     (

@@ -12,8 +12,10 @@ use tokio::{
     sync::Mutex,
     time::{Instant, sleep},
 };
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
+
+use crate::gateway::Connection;
 
 /// Time that the nodes of a new or just upgraded cluster get to report their features.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,11 +26,11 @@ const THIRD: u32 = 3;
 /// Asks one agent for the features of all. A feature is never lost again, so each is asked for once.
 #[derive(Debug)]
 struct AgentFeatures {
-    agent: Channel,
+    agent: Connection,
     confirmed: Mutex<BTreeSet<&'static str>>,
 }
 
-pub(crate) fn check_through(agent: &Channel) -> Arc<dyn FeatureCheck> {
+pub(crate) fn check_through(agent: &Connection) -> Arc<dyn FeatureCheck> {
     Arc::new(AgentFeatures {
         agent: agent.clone(),
         confirmed: Mutex::default(),

@@ -181,6 +181,10 @@ impl From<ConnectError> for Failure {
                 FailureKind::Unreachable,
                 "check that the agent runs, or name another one with --addr or FPAGENT_ADDR",
             ),
+            ConnectError::Gateway { .. } => (
+                FailureKind::Unreachable,
+                "check its address, and name a private certificate authority in SSL_CERT_FILE",
+            ),
             ConnectError::Untrusted { .. } => (
                 FailureKind::Refused,
                 "this may be another cluster, or the cluster's authority was replaced: check the address, \

@@ -44,6 +44,7 @@ use trust::{
 use super::{
     compatibility::check_through,
     failure::{Failure, FailureKind},
+    gateway::{self, Connection, without_key},
     retry::{CallFailure, RetryBudget, RetryDecision, classify},
 };
 
@@ -105,7 +106,7 @@ impl FromStr for Address {
 /// The agents that can be called.
 #[derive(Debug)]
 pub struct Reach {
-    agents: Vec<Channel>,
+    agents: Vec<Connection>,
     /// One for each agent. Empty if the agent is this program, which knows all fields.
     checks: Vec<Arc<dyn FeatureCheck>>,
     /// Index of the agent that answered last. It is called first.
@@ -118,7 +119,7 @@ pub struct Reach {
 /// One try of a call.
 #[derive(Debug, Clone)]
 pub struct Attempt {
-    channel: Channel,
+    channel: Connection,
     check: Option<Arc<dyn FeatureCheck>>,
     remaining: Duration,
 }
@@ -306,16 +307,21 @@ impl Reach {
                     tls_target(address, config)
                 }
             };
-            agents.push(channel(target));
+            agents.push(without_key(channel(target)));
         }
         Ok(Self::new(agents, timeout))
+    }
+
+    /// Connects to an HTTP gateway with an API key.
+    pub fn through_gateway(url: &str, key: &str, timeout: Duration) -> Result<Self, Failure> {
+        Ok(Self::new(vec![gateway::connection(url, key)?], timeout))
     }
 
     /// Uses an existing connection, with which the agent calls its own API for a user.
     pub fn within(agent: Channel, timeout: Duration) -> Self {
         Self {
             checks: Vec::new(),
-            ..Self::new(vec![agent], timeout)
+            ..Self::new(vec![without_key(agent)], timeout)
         }
     }
 
@@ -325,12 +331,12 @@ impl Reach {
         let agents = token
             .addresses
             .iter()
-            .map(|address| channel(tls_target(address, config.clone())))
+            .map(|address| without_key(channel(tls_target(address, config.clone()))))
             .collect();
         Ok(Self::new(agents, timeout))
     }
 
-    fn new(agents: Vec<Channel>, timeout: Duration) -> Self {
+    fn new(agents: Vec<Connection>, timeout: Duration) -> Self {
         Self {
             checks: agents.iter().map(check_through).collect(),
             agents,

@@ -11,6 +11,8 @@ use crate::{
 
 /// Bytes of differences that an assistant is shown.
 const DIFF_BYTES: usize = 50_000;
+/// Number of applied changes that an assistant is shown.
+const SHOWN_CHANGES: usize = 300;
 /// Number of steps that an assistant is shown.
 const LOG_STEPS: usize = 100;
 /// A cancelled call cannot delete its fork, which ends this many seconds after the command's time limit.
@@ -32,6 +34,43 @@ pub(crate) struct Diff {
     path: Option<String>,
     /// Also return the changed lines of text files.
     patch: Option<bool>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Apply {
+    /// What has the changes: a VM, a step such as `VM~3`, or `@` and the name of a snapshot.
+    source: String,
+    /// The absolute path of a directory or a file in the source.
+    path: String,
+    /// Name of the VM that gets the changes.
+    vm: String,
+    /// The absolute path in that VM. Default: the same as in the source.
+    target_path: Option<String>,
+    /// Apply the changes since this snapshot. Default: the one that both come from.
+    since: Option<String>,
+    /// Apply only the changes of the source's last step.
+    #[serde(default)]
+    step: bool,
+    /// Default: a conflict changes nothing.
+    on_conflict: Option<OnConflict>,
+    /// Only return the plan.
+    #[serde(default)]
+    dry_run: bool,
+    /// Also apply what Git ignores in the target.
+    #[serde(default)]
+    include_ignored: bool,
+    /// Also apply what an earlier call has brought.
+    #[serde(default)]
+    again: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+enum OnConflict {
+    Markers,
+    Ours,
+    Theirs,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -122,6 +161,40 @@ pub(crate) async fn diff(api: &Api, args: Diff) -> Result<Value, Error> {
     })
     .await?;
     Ok(json!({"differences": shown, "omitted": omitted}))
+}
+
+pub(crate) async fn apply(api: &Api, args: Apply) -> Result<Value, Error> {
+    let on_conflict = args.on_conflict.map(|policy| match policy {
+        OnConflict::Markers => "ON_CONFLICT_MARKERS",
+        OnConflict::Ours => "ON_CONFLICT_TARGET",
+        OnConflict::Theirs => "ON_CONFLICT_SOURCE",
+    });
+    let request = json!({
+        "changes": {"source": args.source, "path": args.path, "since": args.since, "step": args.step},
+        "vm": args.vm,
+        "path": args.target_path.as_ref().unwrap_or(&args.path),
+        "options": {"onConflict": on_conflict, "dryRun": args.dry_run, "includeIgnored": args.include_ignored, "again": args.again},
+    });
+
+    let mut changes = Vec::new();
+    let mut last = json!({});
+    api.stream("HistoryService/Apply", &[request], &mut |part| {
+        changes.extend(part["changes"].as_array().into_iter().flatten().cloned());
+        last = part;
+    })
+    .await?;
+
+    // Conflicts come first, since the end of a long list is left out.
+    changes.sort_by_key(|change| change["action"] != "conflict");
+    let omitted = changes.len().saturating_sub(SHOWN_CHANGES);
+    changes.truncate(SHOWN_CHANGES);
+    Ok(json!({
+        "written": last["written"] == true,
+        "conflicts": last["conflicts"].as_u64().unwrap_or(0),
+        "warnings": last["warnings"],
+        "changes": changes,
+        "omitted": omitted,
+    }))
 }
 
 pub(crate) async fn set_checkpoints(api: &Api, args: SetCheckpoints) -> Result<Value, Error> {

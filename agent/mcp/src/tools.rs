@@ -218,6 +218,13 @@ impl Tools {
         Ok(history::diff(&self.0, args).await?.to_string())
     }
 
+    /// Merges the files that a fork has changed into another VM, as `git merge` would. `undo` takes it back. Check `written`
+    /// and `conflicts`.
+    #[tool]
+    async fn apply(&self, Parameters(args): Parameters<history::Apply>) -> Result<String, Error> {
+        Ok(history::apply(&self.0, args).await?.to_string())
+    }
+
     /// Makes a VM save its state after each `run`, `write_file` and `input`, for `undo`, `bisect` and `diff`.
     #[tool(annotations(destructive_hint = false))]
     async fn set_checkpoints(

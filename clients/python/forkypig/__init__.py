@@ -3,11 +3,11 @@
 from ._egress import Egress
 from ._projects import Compose, Dockerfile
 from ._rates import Rates
-from ._results import BuildError, ClusterError, CommandError, Error, Output, Result
+from ._results import BuildError, ClusterError, CommandError, ConflictError, Error, Output, Result
 from ._screen import Screenshot
 from ._sync import Cluster, Group, Screen, Snapshot, Vm, Volume
 
 __all__ = [
-    "BuildError", "Cluster", "ClusterError", "CommandError", "Compose", "Dockerfile", "Egress", "Error", "Group",
-    "Output", "Rates", "Result", "Screen", "Screenshot", "Snapshot", "Vm", "Volume",
+    "BuildError", "Cluster", "ClusterError", "CommandError", "Compose", "ConflictError", "Dockerfile", "Egress",
+    "Error", "Group", "Output", "Rates", "Result", "Screen", "Screenshot", "Snapshot", "Vm", "Volume",
 ]

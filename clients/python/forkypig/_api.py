@@ -89,13 +89,13 @@ class Api:
         if parts.scheme == "https":
             self._tls = ssl.create_default_context()
             self._tls.set_alpn_protocols(["h2"])
-        self._url, self._key = url, key
+        self.url, self.key = url, key
         self._host, self._port = parts.hostname, parts.port or (443 if self._tls else 80)
         self._channels: dict[asyncio.AbstractEventLoop, Channel] = {}
         self._features: set[str] = set()
 
     def __reduce__(self) -> tuple[Callable[[str, str], "Api"], tuple[str, str]]:
-        return _unpickled, (self._url, self._key)
+        return _unpickled, (self.url, self.key)
 
     @property
     def channel(self) -> Channel:
@@ -105,7 +105,7 @@ class Api:
             for closed in [other for other in list(self._channels) if other.is_closed()]:
                 self._channels.pop(closed, None)
             self._channels[loop] = _Channel(self, self._host, self._port, self._tls)
-            listen(self._channels[loop], SendRequest, partial(_authorize, self._key))
+            listen(self._channels[loop], SendRequest, partial(_authorize, self.key))
         return self._channels[loop]
 
     async def check_features(self, request: object) -> None:

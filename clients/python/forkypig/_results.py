@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from .v1 import errors_pb2, vm_pb2
+from .v1 import errors_pb2, history_pb2, vm_pb2
 
 
 class Output(bytes):
@@ -55,6 +55,18 @@ class CommandError(Error):
     def __reduce__(self) -> tuple[type["CommandError"], tuple[Result]]:
         # A pool of `multiprocessing` hangs if it cannot rebuild the exception of a worker.
         return CommandError, (self.result,)
+
+
+class ConflictError(Error):
+    """An apply has conflicts. `result.written` says whether the other changes were made."""
+
+    def __init__(self, result: history_pb2.ApplyResponse) -> None:
+        paths = [change.path for change in result.changes if change.action == "conflict"]
+        super().__init__(f"conflicts in {paths[:10]}{' and more' if paths[10:] else ''}", "CONFLICT")
+        self.result = result
+
+    def __reduce__(self) -> tuple[type["ConflictError"], tuple[history_pb2.ApplyResponse]]:
+        return ConflictError, (self.result,)
 
 
 def fork_error(child: vm_pb2.ForkedVm) -> Error:

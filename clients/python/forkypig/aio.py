@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol, Self
 
-from . import _archives, _egress, _images, _loopback, _projects, _rates, _streams, _volumes
+from . import _apply, _archives, _egress, _images, _loopback, _projects, _rates, _streams, _volumes
 from ._api import Api, call
 from ._egress import Egress
 from ._rates import Rates
@@ -305,6 +305,32 @@ class Source(Object):
         other = before if isinstance(before, str) else before.id
         request = history_pb2.DiffRequest(before=other, after=self._PREFIX + self.id, path=path, patch=patch)
         return [one for part in await call(self._api.history.Diff, request) for one in part.differences]
+
+    async def apply(
+        self, path: str, target: str | Path, *, vm: Identified | str = "", since: Identified | str = "",
+        step: bool = False, on_conflict: _apply.OnConflict = "stop", dry_run: bool = False,
+        include_ignored: bool = False, again: bool = False, snapshot: bool = True,
+    ) -> history_pb2.ApplyResponse:
+        """Merges what has changed at `path` into `target`, which is a path in `vm`, or else a local directory.
+
+        The options are those of `fpagent apply`, and a local target needs that program. Raises ConflictError if
+        conflicts remain.
+        """
+        if on_conflict not in _apply.POLICIES:
+            raise ValueError(f"on_conflict must be one of {', '.join(_apply.POLICIES)}")
+        changes = history_pb2.ChangeSource(
+            source=self._PREFIX + self.id, path=path, since=since if isinstance(since, str) else since.id, step=step,
+        )
+        options = history_pb2.ApplyOptions(
+            on_conflict=_apply.POLICIES[on_conflict], dry_run=dry_run, include_ignored=include_ignored, again=again,
+        )
+        request = history_pb2.ApplyRequest(changes=changes, options=options, no_snapshot=not snapshot)
+        if not vm:
+            return _apply.checked(await _apply.into_directory(self._api, request, os.fspath(target)))
+
+        request.vm = vm if isinstance(vm, str) else vm.id
+        request.path = os.fspath(target)
+        return _apply.checked(await _apply.into_vm(self._api, request))
 
     async def map(
         self, command: Command, inputs: Iterable[str | bytes], *, parallel: int = 8, spread: bool = False,

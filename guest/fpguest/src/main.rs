@@ -13,12 +13,16 @@ mod survey;
 mod volumes;
 
 use std::{
+    io,
     os::unix::process::CommandExt as _,
     process::{Command, ExitCode},
 };
 
 /// Commands that `fptest` carries out.
 const TEST_COMMANDS: [&str; 6] = ["beat", "churn", "echo", "fill", "hostile", "pulse"];
+
+/// Where a VM remembers what was applied to it. `fpagent diff` leaves this directory out.
+const APPLIED: &str = "/var/lib/forkypig/applied";
 
 const USAGE: &str = "\
 usage: fpguest agent
@@ -78,6 +82,7 @@ fn main() -> ExitCode {
         options::Command::Record { program } => record::run(&program, &rest[1..]),
         options::Command::Sftp => sftp::run(),
         options::Command::Survey => survey::run(rest),
+        options::Command::Tree => serve_tree(rest),
         options::Command::Volumes => volumes::run(),
         options::Command::Up => ask::wait_until_known(),
     });
@@ -92,4 +97,14 @@ fn main() -> ExitCode {
             ExitCode::from(2)
         }
     }
+}
+
+/// Reads and changes a directory for `fpagent apply`.
+fn serve_tree(words: &[String]) -> io::Result<()> {
+    if words != [tree::PROTOCOL] {
+        return Err(io::Error::other(
+            "only the `fpagent apply` of this version runs this command",
+        ));
+    }
+    tree::Tree::new(APPLIED.into()).serve(io::stdin().lock(), io::stdout().lock())
 }

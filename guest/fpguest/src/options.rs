@@ -19,6 +19,8 @@ pub enum Command {
     Sftp,
     /// `fpguest survey`, which reads its own arguments
     Survey,
+    /// `fpguest tree`, likewise
+    Tree,
     /// `fpguest volumes`
     Volumes,
 }
@@ -56,6 +58,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
             return Ok(Command::Record { program });
         }
         "survey" => return Ok(Command::Survey),
+        "tree" => return Ok(Command::Tree),
         "fork" => parse_fork(words)?,
         "checkpoint" => parse_checkpoint(words)?,
         "exit" => {

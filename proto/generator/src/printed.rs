@@ -9,6 +9,7 @@ use prost_types::{
 
 /// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.
 const MESSAGES: &[&str] = &[
+    "ApplyResponse",
     "BisectResponse",
     "BisectTest",
     "CheckpointPolicy",
@@ -19,6 +20,7 @@ const MESSAGES: &[&str] = &[
     "EndLeaseResponse",
     "Ending",
     "Event",
+    "FileChange",
     "Group",
     "GroupMember",
     "GuestInfo",
@@ -130,6 +132,7 @@ fn unspecified(enumeration: &str) -> &'static str {
         "NetworkKind" => "user",
         // A node that joined but never started has no role. Its state shows the difference from a learner.
         "NodeRole" => "learner",
+        "OnConflict" => "stop",
         "RestartPolicy" => "never",
         "SpaceKind" => "other",
         "Unready" => "run",

@@ -142,6 +142,10 @@ def test_an_assistant_finds_and_undoes_its_bad_step(key):
             assert (await call("read_file", vm=vm, path="/note"))["text"] == "kept"
             await call("undo", vm=vm, redo=True)
             assert "No such file" in await call("read_file", vm=vm, path="/note")
+
+            applied = await call("apply", source=f"{vm}~2", path="/note", vm=vm, step=True)
+            assert applied["written"] and applied["changes"] == [{"action": "added", "path": "note"}]
+            assert (await call("read_file", vm=vm, path="/note"))["text"] == "kept"
             await call("delete", name=vm)
 
     asyncio.run(main())

@@ -265,6 +265,15 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         }
         "HistoryService/Undo" => vec![json!({"vm": vm}), json!({"vm": "mine", "snapshot": of_vm})],
         "HistoryService/Diff" => vec![json!({"after": vm}), json!({"before": vm, "after": "mine"})],
+        "HistoryService/OpenChanges" => vec![
+            json!({"changes": {"source": vm, "path": "/"}}),
+            json!({"changes": {"source": "mine", "path": "/", "since": of_vm}}),
+            json!({"changes": {"source": "mine", "path": "/"}, "targetVm": vm}),
+        ],
+        "HistoryService/Apply" => vec![
+            json!({"changes": {"source": vm, "path": "/"}, "vm": "mine", "path": "/"}),
+            json!({"changes": {"source": "mine", "path": "/"}, "vm": vm, "path": "/"}),
+        ],
         "TemplateService/DeleteTemplate" => vec![json!({"template": vm})],
         "TemplateService/UploadArchive"
         | "TemplateService/StartBuild"

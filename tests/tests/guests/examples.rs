@@ -49,7 +49,7 @@ fn the_best_attempt_wins() -> anyhow::Result<()> {
     let examples = Examples::start("tiny", Image::Tiny)?;
     let printed = examples.run(&["best_of_n.py"])?;
     assert!(
-        printed.ends_with("best: sort -n | tail -n 1\n"),
+        printed.ends_with("merged largest\n#!/bin/sh -e\n\nsort -n | tail -n 1\n"),
         "{printed}"
     );
     assert!(items(&examples.gateways.cluster, "vm")?.is_empty());

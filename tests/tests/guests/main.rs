@@ -1,6 +1,7 @@
 //! Tests of running guests, and of working in them.
 
 mod agent_restart;
+mod applying;
 mod bench;
 mod checkpoints;
 mod clocks;

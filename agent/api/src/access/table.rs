@@ -258,6 +258,8 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("SetCheckpoints", OPERATOR),
             ("Undo", OPERATOR),
             ("Bisect", OPERATOR),
+            ("Apply", OPERATOR),
+            ("OpenChanges", OPERATOR),
         ],
     ),
     (

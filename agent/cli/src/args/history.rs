@@ -1,4 +1,6 @@
-//! Arguments of `checkpoints`, `log`, `diff`, `undo` and `bisect`.
+//! Arguments of `checkpoints`, `log`, `diff`, `undo`, `bisect` and `apply`.
+
+use std::ffi::OsString;
 
 use clap::{Args, Subcommand, value_parser};
 use client::throwaway::Effects;
@@ -21,6 +23,7 @@ Examples:
   fpagent diff web-1 web-2
   fpagent diff web-1~3              # what one step has changed
   fpagent diff @golden web-1 /etc -p
+  fpagent diff web-1 /src --git | git apply
 
 Two temporary forks without a network do the reading, so neither side changes.";
 
@@ -37,6 +40,58 @@ pub struct DiffArgs {
     /// Also show the changed lines of text files.
     #[arg(short, long)]
     pub patch: bool,
+    /// Print only a patch for `git apply`, with binary files, and with names relative to PATH.
+    #[arg(long, conflicts_with = "patch")]
+    pub git: bool,
+}
+
+pub const APPLY_EXAMPLES: &str = "\
+Examples:
+  fpagent apply try-3:/src .                      # what try-3 has changed since its fork
+  fpagent apply try-1:/src main:/src --dry-run
+  fpagent apply try-2~4:/etc main:/etc --step     # only what that step did
+
+Your own changes in the target stay. Text files that both sides have changed are merged by
+lines. If anything conflicts, the command lists it, changes nothing, and exits with 1.
+Applying again brings only what is new. In a VM, `undo` takes an apply back.";
+
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// VM:PATH, VM~N:PATH or @SNAPSHOT:PATH, with the absolute path of a directory or a file.
+    pub source: OsString,
+    /// A directory of this computer, or VM:PATH.
+    pub target: OsString,
+    /// Apply the changes since this snapshot [default: the one that the source has in common with a target VM, or else the
+    /// one that it comes from].
+    #[arg(long, value_name = "SNAPSHOT")]
+    pub since: Option<String>,
+    /// Apply only the changes of the source's last step.
+    #[arg(long, conflicts_with = "since")]
+    pub step: bool,
+    /// Only show what would change.
+    #[arg(long, short = 'n')]
+    pub dry_run: bool,
+    /// Apply in spite of conflicts, and write Git's conflict markers into text files. Still exits with 1.
+    #[arg(long, group = "conflicts")]
+    pub markers: bool,
+    /// In a conflict, keep the target's lines or file.
+    #[arg(long, group = "conflicts")]
+    pub ours: bool,
+    /// In a conflict, take the source's lines or file.
+    #[arg(long, group = "conflicts")]
+    pub theirs: bool,
+    /// Also apply what Git ignores in the target.
+    #[arg(long)]
+    pub include_ignored: bool,
+    /// Also apply what an earlier apply has brought.
+    #[arg(long)]
+    pub again: bool,
+    /// Do not take the snapshot that `undo` needs in a target VM without checkpoints.
+    #[arg(long)]
+    pub no_snapshot: bool,
+    /// Call this HTTP gateway with the key in FORKYPIG_KEY, instead of --addr.
+    #[arg(long)]
+    pub url: Option<String>,
 }
 
 pub const CHECKPOINTS_EXAMPLES: &str = "\

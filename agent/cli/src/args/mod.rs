@@ -433,6 +433,9 @@ The link works once, within 15 minutes. The session has your role, and lasts 12 
     /// Find the step since which a test fails.
     #[command(after_help = history::BISECT_EXAMPLES)]
     Bisect(history::BisectArgs),
+    /// Merge the files that a fork has changed into a directory, here or in another VM.
+    #[command(after_help = history::APPLY_EXAMPLES)]
+    Apply(history::ApplyArgs),
     /// Send a snapshot to a container registry. It contains all that was in the guest's memory.
     #[command(after_help = archive::PUSH_EXAMPLES)]
     Push(archive::PushArgs),

@@ -2,8 +2,8 @@
 
 use client::{ask, change, failure::Failure, progress::Progress};
 use proto::v1::{
-    BisectRequest, CheckpointPolicy, DiffRequest, GetHistoryRequest, SetCheckpointsRequest,
-    UndoRequest, undo_request::Target,
+    BisectRequest, ChangeSource, CheckpointPolicy, DiffRequest, GetHistoryRequest,
+    SetCheckpointsRequest, UndoRequest, undo_request::Target,
 };
 use serde_json::json;
 
@@ -89,6 +89,7 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
         mut second,
         path,
         patch,
+        git,
     } = args;
     let path = path
         .or_else(|| second.take_if(|word| word.starts_with('/')))
@@ -97,6 +98,21 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
         Some(second) => (first, second),
         None => (String::new(), first),
     };
+    if git {
+        let path = if path.is_empty() {
+            "/".to_owned()
+        } else {
+            path
+        };
+        let changes = ChangeSource {
+            source: after,
+            path,
+            since: before,
+            step: false,
+        };
+        return super::apply::print_patch(context, &changes).await;
+    }
+
     let request = DiffRequest {
         before,
         after,

@@ -1,6 +1,7 @@
 //! Implements the commands: one file for each command, or for all commands about one kind of
 //! object.
 
+mod apply;
 mod archive;
 pub mod authority;
 pub mod backup;
@@ -129,6 +130,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Checkpoints(command) => history::checkpoints(&context, command).await,
         CliCommand::Undo(args) => history::undo(&context, args).await,
         CliCommand::Bisect(args) => history::bisect(&context, args).await,
+        CliCommand::Apply(args) => apply::run(&context, args).await,
         CliCommand::Push(args) => archive::push(&context, args).await,
         CliCommand::Pull(args) => archive::pull(&context, args).await,
         CliCommand::Keep(args) => keep::keep(&context, args).await,

@@ -119,7 +119,7 @@ pub fn bisection_text(result: &v1::BisectResponse) -> String {
     lines.join("\n")
 }
 
-/// One line, and those of the patch. Of the guest's control characters, only tabs in a patch stay.
+/// One line, and those of the patch.
 pub fn difference_text(difference: &v1::Difference) -> String {
     let mut text = format!(
         "{:8} {:8} {}",
@@ -130,14 +130,24 @@ pub fn difference_text(difference: &v1::Difference) -> String {
     if !difference.detail.is_empty() {
         text += &format!(" ({})", difference.detail);
     }
-    for line in difference.patch.lines() {
-        text += &format!(
-            "\n{}",
-            line.split('\t')
-                .map(printable)
-                .collect::<Vec<_>>()
-                .join("\t")
-        );
+    if !difference.patch.is_empty() {
+        text += &format!("\n{}", patch_text(&difference.patch));
     }
     text
+}
+
+/// Of the guest's control characters, only tabs and the ends of lines stay.
+pub fn patch_text(patch: &str) -> String {
+    let lines = patch
+        .lines()
+        .map(|line| Vec::from_iter(line.split('\t').map(printable)).join("\t"));
+    Vec::from_iter(lines).join("\n")
+}
+
+pub fn change_text(change: &v1::FileChange) -> String {
+    let text = format!("{:9} {}", change.action, printable(&change.path));
+    match change.detail.as_str() {
+        "" => text,
+        detail => format!("{text} ({detail})"),
+    }
 }

@@ -47,6 +47,12 @@ impl Entry {
         })
     }
 
+    /// The path, with a final slash for a directory.
+    pub fn marked_path(&self) -> Vec<u8> {
+        let slash: &[u8] = if self.kind() == "folder" { b"/" } else { b"" };
+        [self.path.as_os_str().as_bytes(), slash].concat()
+    }
+
     fn kind(&self) -> &'static str {
         match self.mode >> 12 {
             0o10 => "file",

@@ -1,20 +1,23 @@
-//! Compares two VMs or snapshots, for `HistoryService.Diff`. Both guests list their files in one order, and the lists
+//! Compares two VMs or snapshots, for `Diff` and `OpenChanges` of `HistoryService`. Both guests list their files in one order, and the lists
 //! are merged as they arrive, so memory does not grow with the number of files. Related guests list only the
 //! [`suspects`].
 
 mod entry;
+mod program;
 mod survey;
 mod suspects;
 
 use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, path::PathBuf, time::Duration};
 
-use proto::v1::{DiffRequest, Difference};
+use proto::v1::{DiffRequest, Difference, FrozenForks, OpenChangesResponse};
 use similar::TextDiff;
 use tokio::{sync::mpsc, try_join};
 
+pub use self::program::{Program, with_fpguest};
 use self::{
     entry::Pair,
-    survey::{Sides, Survey, garbled},
+    program::garbled,
+    survey::{Sides, Survey},
     suspects::NoSuspects,
 };
 use crate::{failure::Failure, map::lease::Lease, reach::Reach, throwaway};
@@ -32,72 +35,121 @@ pub struct Comparison {
     pub parted: u64,
     /// The node's `fpguest`.
     pub guest_program: PathBuf,
-    /// Closing the receiver ends the comparison.
-    pub results: mpsc::Sender<Difference>,
 }
 
 impl Comparison {
-    pub async fn run(&self, reach: &Reach) -> Result<(), Failure> {
+    /// Sends the differences to `results`. Closing the receiver ends the comparison.
+    pub async fn describe(
+        &self,
+        reach: &Reach,
+        results: &mpsc::Sender<Difference>,
+    ) -> Result<(), Failure> {
         // Two forks of one state could differ by what their programs do before they are stopped.
         if self.request.before == self.request.after {
             return Ok(());
         }
 
+        self.with_sides(reach, results, async |sides, _| {
+            let path = &self.request.path;
+            let root = if path.is_empty() { "/" } else { path };
+            self.files(sides, root, async |sides, changed| {
+                if self.request.patch {
+                    return send_patches(sides, changed, results).await;
+                }
+                for pair in changed {
+                    send(results, pair.describe()).await;
+                }
+                Ok(())
+            })
+            .await?;
+
+            if path.is_empty() {
+                send_activity(&sides.old.activity, &sides.new.activity, results).await;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Sends `forks` with the names of the temporary forks, and then the paths that differ. The forks stay until the receiver
+    /// is closed.
+    pub async fn list(
+        &self,
+        reach: &Reach,
+        forks: FrozenForks,
+        results: &mpsc::Sender<OpenChangesResponse>,
+    ) -> Result<(), Failure> {
+        self.with_sides(reach, results, async |sides, lease| {
+            let forks = Some(FrozenForks {
+                before_vm: sides.old.vm.clone(),
+                before_program: sides.old.fpguest.to_owned(),
+                after_vm: sides.new.vm.clone(),
+                after_program: sides.new.fpguest.to_owned(),
+                lease: lease.id().to_owned(),
+                ..forks
+            });
+            send(
+                results,
+                OpenChangesResponse {
+                    forks,
+                    ..Default::default()
+                },
+            )
+            .await;
+
+            self.files(sides, &self.request.path, async |_, changed| {
+                let paths = changed
+                    .iter()
+                    .map(|pair| pair.entry().marked_path().into())
+                    .collect();
+                send(
+                    results,
+                    OpenChangesResponse {
+                        paths,
+                        ..Default::default()
+                    },
+                )
+                .await;
+                Ok(())
+            })
+            .await?;
+
+            send(
+                results,
+                OpenChangesResponse {
+                    complete: true,
+                    ..Default::default()
+                },
+            )
+            .await;
+            std::future::pending().await
+        })
+        .await
+    }
+
+    /// Runs `work` with a frozen fork of each side, unless `results` is closed first.
+    async fn with_sides<T>(
+        &self,
+        reach: &Reach,
+        results: &mpsc::Sender<T>,
+        work: impl AsyncFnOnce(&mut Sides, &Lease<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         throwaway::with_lease(reach, async |lease| {
+            let working = async {
+                let (old, new) = try_join!(
+                    Survey::begin(reach, lease, &self.request.before, &self.guest_program),
+                    Survey::begin(reach, lease, &self.request.after, &self.guest_program)
+                )?;
+                work(&mut Sides { old, new }, lease).await
+            };
             tokio::select! {
-                compared = self.compare(reach, lease) => compared,
-                () = self.results.closed() => Ok(()),
+                worked = working => worked,
+                () = results.closed() => Ok(()),
                 () = tokio::time::sleep(TIME_LIMIT) => {
                     Err(Failure::refused("the comparison has taken an hour", "narrow it with a path"))
                 }
             }
         }).await
-    }
-
-    async fn compare(&self, reach: &Reach, lease: &Lease<'_>) -> Result<(), Failure> {
-        let DiffRequest {
-            before,
-            after,
-            path,
-            ..
-        } = &self.request;
-        let (old, new) = try_join!(
-            Survey::begin(reach, lease, before, &self.guest_program),
-            Survey::begin(reach, lease, after, &self.guest_program)
-        )?;
-
-        let mut sides = Sides { old, new };
-
-        if !path.is_empty() {
-            return self.files(&mut sides, path).await;
-        }
-        self.files(&mut sides, "/").await?;
-        self.activity(&sides.old.activity, &sides.new.activity)
-            .await;
-        Ok(())
-    }
-
-    /// Sends the programs and listening ports that only one side has.
-    async fn activity(&self, old: &BTreeSet<String>, new: &BTreeSet<String>) {
-        for kind in ["program", "port"] {
-            for line in old.symmetric_difference(new) {
-                let Some(name) = line.strip_prefix(kind) else {
-                    continue;
-                };
-                let change = if new.contains(line) {
-                    "added"
-                } else {
-                    "removed"
-                };
-                self.send(Difference {
-                    kind: kind.into(),
-                    change: change.into(),
-                    name: name.trim().into(),
-                    ..Default::default()
-                })
-                .await;
-            }
-        }
     }
 
     /// Tells the guests which files to list. Returns true if these are all files below `root`.
@@ -113,7 +165,13 @@ impl Comparison {
         }
     }
 
-    async fn files(&self, sides: &mut Sides, root: &str) -> Result<(), Failure> {
+    /// Calls `report` with each batch of the files that differ.
+    async fn files(
+        &self,
+        sides: &mut Sides,
+        root: &str,
+        report: impl AsyncFn(&mut Sides, &[Pair]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let lists_all = self.select(sides, root).await?;
         let (mut old, mut new) = try_join!(sides.old.next_file(), sides.new.next_file())?;
         if lists_all && old.is_none() && new.is_none() {
@@ -133,7 +191,7 @@ impl Comparison {
                 (Some(old), Some(new)) => Pair::Both(old, new),
                 (Some(old), None) => Pair::Removed(old),
                 (None, Some(new)) => Pair::Added(new),
-                (None, None) => return self.report(sides, batch).await,
+                (None, None) => break,
             };
 
             match pair {
@@ -148,13 +206,20 @@ impl Comparison {
                 batch.push(pair);
             }
             if batch.len() == BATCH {
-                self.report(sides, std::mem::take(&mut batch)).await?;
+                self.keep_different(sides, &mut batch).await?;
+                report(sides, &std::mem::take(&mut batch)).await?;
             }
         }
+        self.keep_different(sides, &mut batch).await?;
+        report(sides, &batch).await
     }
 
-    /// Sends those of `batch` that really differ.
-    async fn report(&self, sides: &mut Sides, mut batch: Vec<Pair>) -> Result<(), Failure> {
+    /// Removes from `batch` the files whose contents turn out to be equal.
+    async fn keep_different(
+        &self,
+        sides: &mut Sides,
+        batch: &mut Vec<Pair>,
+    ) -> Result<(), Failure> {
         let undecided = paths(
             batch
                 .iter()
@@ -163,45 +228,72 @@ impl Comparison {
         let [old, new] = sides.ask("sums", &undecided).await?.ok_or_else(garbled)?;
         let mut are_equal = old.iter().zip(&new).map(|(old, new)| old == new);
         batch.retain(|pair| pair.differs(self.parted).is_some() || are_equal.next() != Some(true));
-
-        if self.request.patch {
-            return self.send_patches(sides, &batch).await;
-        }
-        for pair in batch {
-            self.send(pair.describe()).await;
-        }
         Ok(())
     }
+}
 
-    async fn send_patches(&self, sides: &mut Sides, changed: &[Pair]) -> Result<(), Failure> {
-        let paths = paths(changed.iter());
-        sides.old.request("texts", &paths).await;
-        sides.new.request("texts", &paths).await;
+async fn send_patches(
+    sides: &mut Sides,
+    changed: &[Pair],
+    results: &mpsc::Sender<Difference>,
+) -> Result<(), Failure> {
+    let paths = paths(changed.iter());
+    sides.old.request("texts", &paths).await;
+    sides.new.request("texts", &paths).await;
 
-        let mut changed = changed.iter();
-        loop {
-            match (
-                changed.next(),
-                sides.old.record().await?,
-                sides.new.record().await?,
-            ) {
-                (Some(pair), Some(old), Some(new)) => {
-                    let patch = patch(&old, &new);
-                    self.send(Difference {
+    let mut changed = changed.iter();
+    loop {
+        match (
+            changed.next(),
+            sides.old.record().await?,
+            sides.new.record().await?,
+        ) {
+            (Some(pair), Some(old), Some(new)) => {
+                let patch = patch(&old, &new);
+                send(
+                    results,
+                    Difference {
                         patch,
                         ..pair.describe()
-                    })
-                    .await;
-                }
-                (None, None, None) => return Ok(()),
-                _ => return Err(garbled()),
+                    },
+                )
+                .await;
             }
+            (None, None, None) => return Ok(()),
+            _ => return Err(garbled()),
         }
     }
+}
 
-    async fn send(&self, difference: Difference) {
-        let _run_notices = self.results.send(difference).await;
+/// Sends the programs and listening ports that only one side has.
+async fn send_activity(
+    old: &BTreeSet<String>,
+    new: &BTreeSet<String>,
+    results: &mpsc::Sender<Difference>,
+) {
+    for kind in ["program", "port"] {
+        for line in old.symmetric_difference(new) {
+            let Some(name) = line.strip_prefix(kind) else {
+                continue;
+            };
+            let change = if new.contains(line) {
+                "added"
+            } else {
+                "removed"
+            };
+            let difference = Difference {
+                kind: kind.into(),
+                change: change.into(),
+                name: name.trim().into(),
+                ..Default::default()
+            };
+            send(results, difference).await;
+        }
     }
+}
+
+async fn send<T>(results: &mpsc::Sender<T>, result: T) {
+    let _with_sides_notices = results.send(result).await;
 }
 
 fn paths<'a>(pairs: impl Iterator<Item = &'a Pair>) -> Vec<Vec<u8>> {

@@ -5,36 +5,31 @@ use std::{
     path::Path,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use guest::temporary::{Purpose, SURVEY_PROTOCOL};
-use proto::v1::{
-    ExecRequest, ExecStart, ForkRequest, exec_end::How, exec_request::Part as In,
-    exec_response::Part as Out,
-};
+use proto::v1::ForkRequest;
 
-use super::entry::Entry;
+use super::{
+    entry::Entry,
+    program::{Program, garbled, with_fpguest},
+};
 use crate::{
-    exec,
     failure::Failure,
     map::lease::Lease,
     reach::Reach,
     throwaway::{self, Effects},
 };
 
-/// The running agent's own program.
-const OWN: &str = "/proc/self/exe";
-/// Where the node's `fpguest` is put into a guest whose agent is of another release.
-const COPY: &str = "/dev/.fpsurvey";
-/// The guest of a container image has this, even if the image has no shell.
-const BUSYBOX: &str = "/dev/.forkypig/busybox";
-/// Limit for one record, bytes.
-const MAX_RECORD: usize = 2 << 20;
 /// Limit for an answer that is kept as a whole, bytes.
 const MAX_ANSWER: usize = 32 << 20;
 
 /// A request has records as its arguments, and records as its answer. Both end with an empty one.
 pub struct Survey {
-    program: Records,
+    program: Program,
+    /// The id of the fork.
+    pub vm: String,
+    /// The path of `fpguest` in the fork.
+    pub fpguest: &'static str,
     /// The programs and listening ports, each after its kind.
     pub activity: BTreeSet<String>,
     /// The rest of the latest page of files.
@@ -56,23 +51,17 @@ impl Survey {
         };
         let vm = throwaway::fork(reach, request).await?;
 
-        let failure = match Self::freeze(reach, &vm, OWN).await {
-            Ok(survey) => return Ok(survey),
-            Err(failure) => failure,
-        };
-        let program = std::fs::read(fpguest).map_err(|error| {
-            failure.and(&format!(
-                "an older guest needs the node's {}: {error}",
-                fpguest.display()
-            ))
-        })?;
-        install(reach, &vm, &program).await?;
-        Self::freeze(reach, &vm, COPY).await
+        let frozen = with_fpguest(reach, &vm, fpguest, async |program| {
+            Self::freeze(reach, &vm, program).await
+        });
+        Ok(frozen.await?.0)
     }
 
-    async fn freeze(reach: &Reach, vm: &str, program: &str) -> Result<Self, Failure> {
+    async fn freeze(reach: &Reach, vm: &str, fpguest: &'static str) -> Result<Self, Failure> {
         let mut survey = Self {
-            program: Records::start(reach, vm, &[program, "survey", SURVEY_PROTOCOL]).await?,
+            program: Program::start(reach, vm, &[fpguest, "survey", SURVEY_PROTOCOL], "").await?,
+            vm: vm.to_owned(),
+            fpguest,
             activity: BTreeSet::new(),
             files: VecDeque::new(),
         };
@@ -95,7 +84,7 @@ impl Survey {
 
     /// Returns the next record of an answer, or `None` at its end.
     pub async fn record(&mut self) -> Result<Option<Bytes>, Failure> {
-        let record = self.program.next().await?.ok_or_else(garbled)?;
+        let record = self.program.read_record().await?;
         Ok((!record.is_empty()).then_some(record))
     }
 
@@ -147,116 +136,4 @@ impl Sides {
             tokio::try_join!(self.old.ask(name, arguments), self.new.ask(name, arguments))?;
         Ok(old.zip(new).map(Into::into))
     }
-}
-
-/// Copies `fpguest` into a guest.
-async fn install(reach: &Reach, vm: &str, program: &[u8]) -> Result<(), Failure> {
-    let with_shell = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
-    let with_busybox = [
-        BUSYBOX,
-        "sh",
-        "-c",
-        r#""$1" cat >"$0" && "$1" chmod 700 "$0""#,
-        COPY,
-        BUSYBOX,
-    ];
-    match run_with_input(reach, vm, &with_shell, program).await {
-        Ok(()) => Ok(()),
-        Err(failure) => run_with_input(reach, vm, &with_busybox, program)
-            .await
-            .or(Err(failure)),
-    }
-}
-
-async fn run_with_input(
-    reach: &Reach,
-    vm: &str,
-    words: &[&str],
-    input: &[u8],
-) -> Result<(), Failure> {
-    let mut shell = Records::start(reach, vm, words).await?;
-    shell.write(input).await;
-    shell.send(In::InputEnd(true)).await;
-    shell.next().await.map(drop)
-}
-
-/// A program whose output consists of records that end with a NUL.
-struct Records {
-    call: exec::Opened,
-    buffer: BytesMut,
-    errors: String,
-}
-
-impl Records {
-    async fn start(reach: &Reach, vm: &str, words: &[&str]) -> Result<Self, Failure> {
-        let start = ExecStart {
-            vm: vm.to_owned(),
-            argv: words.iter().map(|word| word.to_string().into()).collect(),
-            cwd: "/".into(),
-            input: true,
-            ..ExecStart::default()
-        };
-        Ok(Self {
-            call: exec::open(reach, start).await?,
-            buffer: BytesMut::new(),
-            errors: String::new(),
-        })
-    }
-
-    async fn write(&self, input: &[u8]) {
-        for piece in input.chunks(64 << 10) {
-            self.send(In::Input(Bytes::copy_from_slice(piece))).await;
-        }
-    }
-
-    async fn send(&self, part: In) {
-        // If the call has ended, its answers carry the reason.
-        let _ended = self.call.0.send(ExecRequest { part: Some(part) }).await;
-    }
-
-    /// Returns `None` when the program has succeeded.
-    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
-        loop {
-            if let Ok(length) =
-                std::ffi::CStr::from_bytes_until_nul(&self.buffer).map(|text| text.count_bytes())
-            {
-                return Ok(Some(
-                    self.buffer.split_to(length + 1).freeze().slice(..length),
-                ));
-            }
-
-            let answer = self.call.1.message().await?;
-            if self.buffer.len() >= MAX_RECORD {
-                return Err(garbled());
-            }
-            match answer.ok_or_else(garbled)?.part {
-                Some(Out::Output(bytes)) => self.buffer.extend_from_slice(&bytes),
-                Some(Out::Errors(bytes)) => {
-                    self.errors = format!(
-                        "{:.300}",
-                        self.errors.clone() + &String::from_utf8_lossy(&bytes)
-                    )
-                }
-                Some(Out::End(end)) => {
-                    let why = match &end.how {
-                        Some(How::Code(0)) => return Ok(None),
-                        Some(How::NotStarted(why)) => why,
-                        _ => self.errors.lines().next().unwrap_or("its survey was ended"),
-                    };
-                    return Err(Failure::refused(
-                        format!("cannot read the guest: {why}"),
-                        "",
-                    ));
-                }
-                _ => {}
-            }
-        }
-    }
-}
-
-pub fn garbled() -> Failure {
-    Failure::refused(
-        "the guest's description of itself is incomplete or invalid",
-        "",
-    )
 }

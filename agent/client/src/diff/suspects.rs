@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::survey::{Sides, garbled};
+use super::{program::garbled, survey::Sides};
 use crate::failure::Failure;
 
 /// Why there is no list of suspects.

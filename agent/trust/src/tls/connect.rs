@@ -84,6 +84,14 @@ pub enum ConnectError {
         #[source]
         source: Arc<io::Error>,
     },
+    /// The connection to an HTTP gateway failed.
+    #[error("cannot connect to the gateway {target}")]
+    Gateway {
+        /// The gateway's URL.
+        target: String,
+        #[source]
+        source: Arc<io::Error>,
+    },
     /// The agent does not accept the client's certificate or token.
     #[error("{target} refuses this certificate or token")]
     Refused {

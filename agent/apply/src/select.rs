@@ -1,0 +1,140 @@
+//! Selects the paths that an apply looks at.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::failure::Failure;
+use tree::{Applied, names};
+
+use crate::{handle::Handle, source::Source};
+
+/// Limits for the selected paths with their directories: their number, and their bytes.
+const MAX_PATHS: usize = 100_000;
+const MAX_PATH_BYTES: usize = 16 << 20;
+/// Each temporary fork has its own name in this file, so its versions cannot be compared.
+const HOSTS: &[u8] = b"/etc/hosts";
+
+/// Why a change of the source is left out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeftOut {
+    Ignored,
+    Reserved,
+    Hosts,
+    Special,
+    EscapingLink,
+}
+
+impl LeftOut {
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Ignored => "Git ignores it",
+            Self::Reserved => "nothing is written into .git, or to the names of staged files",
+            Self::Hosts => "it contains each fork's own name",
+            Self::Special => "it is a device, a socket or a pipe",
+            Self::EscapingLink => "the link points out of the target",
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Selection {
+    /// With each path, all its ancestors.
+    paths: BTreeSet<Vec<u8>>,
+    bytes: usize,
+    pub left_out: BTreeMap<Vec<u8>, LeftOut>,
+}
+
+impl Selection {
+    /// Selects the changes of `source`, without what Git ignores in `ignoring`.
+    pub async fn of(source: &Source, ignoring: Option<&mut Handle>) -> Result<Self, Failure> {
+        let mut selection = Self::default();
+        let mut candidates = Vec::new();
+        for (path, &is_directory) in &source.changed {
+            let absolute = [
+                source.root.strip_suffix(b"/").unwrap_or(&source.root),
+                b"/",
+                path,
+            ]
+            .concat();
+            if let Some(reserved) = names::reserved_part(path) {
+                selection.leave_out(reserved, LeftOut::Reserved);
+            } else if absolute == HOSTS {
+                selection.leave_out(path, LeftOut::Hosts);
+            } else {
+                candidates.push((path, is_directory));
+            }
+        }
+
+        let ignored = match ignoring {
+            Some(target) if !candidates.is_empty() => {
+                let with_slash = |&(path, is_directory): &(&Vec<u8>, bool)| {
+                    [path.as_slice(), if is_directory { b"/" } else { b"" }].concat()
+                };
+                target
+                    .ignored(candidates.iter().map(with_slash).collect())
+                    .await?
+            }
+            _ => vec![false; candidates.len()],
+        };
+
+        for ((path, _), is_ignored) in candidates.into_iter().zip(ignored) {
+            if is_ignored {
+                selection.leave_out(path, LeftOut::Ignored);
+            } else {
+                selection.add(path)?;
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Notes a path that is left out, unless a directory above it is.
+    fn leave_out(&mut self, path: &[u8], why: LeftOut) {
+        if !names::with_ancestors(path).any(|part| self.left_out.contains_key(part)) {
+            self.left_out.insert(path.to_vec(), why);
+        }
+    }
+
+    fn add(&mut self, path: &[u8]) -> Result<(), Failure> {
+        for part in names::with_ancestors(path) {
+            if !self.paths.insert(part.to_vec()) {
+                break;
+            }
+            self.bytes += part.len();
+        }
+
+        if self.paths.len() > MAX_PATHS || self.bytes > MAX_PATH_BYTES {
+            let problem =
+                "the changes have more than 100,000 paths, or their names have more than 16 MiB";
+            return Err(Failure::refused(problem, "name a smaller directory"));
+        }
+        Ok(())
+    }
+
+    /// Reads the `count` entries of the target's record. Their paths are selected too: the source may have taken back a
+    /// change that was applied, and then no longer differs from the base there.
+    pub async fn add_applied(
+        &mut self,
+        source: &Source,
+        target: &mut Handle,
+        count: usize,
+    ) -> Result<BTreeMap<Vec<u8>, Applied>, Failure> {
+        let mut applied = BTreeMap::new();
+        while applied.len() < count {
+            for one in target.applied(applied.len(), count).await? {
+                let is_left_out =
+                    source.changed.contains_key(&one.path) && !self.paths.contains(&one.path);
+                if !is_left_out {
+                    self.add(&one.path)?;
+                }
+                if applied.insert(one.path.clone(), one).is_some() {
+                    return Err(crate::handle::garbled());
+                }
+            }
+        }
+        Ok(applied)
+    }
+
+    /// The selected paths, in order.
+    pub fn paths(&self) -> Vec<Vec<u8>> {
+        self.paths.iter().cloned().collect()
+    }
+}

@@ -1,0 +1,168 @@
+//! The base and the source of an apply, and the paths in which they differ.
+
+use std::{
+    collections::BTreeMap, ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path, time::Duration,
+};
+
+use client::{failure::Failure, map::lease::Lease, reach::Reach};
+use proto::v1::{ChangeSource, FrozenForks, OpenChangesRequest, OpenChangesResponse};
+use tokio::try_join;
+use tonic::Streaming;
+use tree::{Kind, names};
+
+use crate::handle::{Handle, garbled};
+
+/// Limits for the changed paths, including those that are then left out: their number, and their bytes.
+const MAX_LISTED: usize = 500_000;
+const MAX_LISTED_BYTES: usize = 64 << 20;
+
+pub struct Source {
+    /// The base's directory.
+    pub before: Handle,
+    /// The source's directory.
+    pub after: Handle,
+    /// The paths that differ, each with whether it is a directory. The empty path is the root.
+    pub changed: BTreeMap<Vec<u8>, bool>,
+    /// The absolute path of the root in both guests.
+    pub root: Vec<u8>,
+    /// The source as the user has named it.
+    pub name: String,
+    /// The id of the base.
+    pub base: String,
+    /// Is the same for all applies of this source, base and path.
+    pub key: String,
+    /// What the changes include against the user's expectation.
+    pub warnings: Vec<String>,
+}
+
+/// Runs `work` with the frozen forks of `changes`, and then deletes them. `target_vm` is empty for a local target.
+pub async fn with_source<T>(
+    reach: &Reach,
+    changes: &ChangeSource,
+    target_vm: &str,
+    work: impl AsyncFnOnce(&mut Source) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let request = OpenChangesRequest {
+        changes: Some(changes.clone()),
+        target_vm: target_vm.to_owned(),
+    };
+    let mut answers = reach
+        .call(async |attempt| attempt.history().open_changes(request.clone()).await)
+        .await?;
+    let forks = answers
+        .message()
+        .await?
+        .and_then(|first| first.forks)
+        .ok_or_else(garbled)?;
+
+    let outcome = match Source::read(reach, changes, &forks, &mut answers).await {
+        Ok(mut source) => work(&mut source).await,
+        Err(failure) => Err(failure),
+    };
+
+    // The end of the call deletes the forks too, but the user's next command could still find them in its quota.
+    let _else_the_agent_does = Lease::existing(reach, forks.lease, String::new(), Duration::ZERO)
+        .end()
+        .await;
+    outcome
+}
+
+impl Source {
+    async fn read(
+        reach: &Reach,
+        changes: &ChangeSource,
+        forks: &FrozenForks,
+        answers: &mut Streaming<OpenChangesResponse>,
+    ) -> Result<Self, Failure> {
+        let root = forks.path.as_bytes();
+        let (before, after, changed) = try_join!(
+            Handle::start(reach, &forks.before_vm, &forks.before_program, ""),
+            Handle::start(reach, &forks.after_vm, &forks.after_program, ""),
+            read_paths(answers, root),
+        )?;
+
+        Ok(Self {
+            before,
+            after,
+            changed,
+            root: root.to_vec(),
+            name: changes.source.clone(),
+            base: forks.base.clone(),
+            key: format!("{} {} {}", forks.source, forks.base, forks.path),
+            warnings: forks.warnings.clone(),
+        })
+    }
+
+    /// Opens both directories. If the source has a file at the root, or if `wants_parent`, opens their parents instead
+    /// and makes the paths relative to that.
+    pub async fn open(&mut self, wants_parent: bool) -> Result<(), Failure> {
+        let ((before, _), (after, _)) =
+            try_join!(self.before.open(&self.root), self.after.open(&self.root))?;
+        if after == Kind::Missing && before != Kind::File {
+            let root = names::show(&self.root);
+            return Err(Failure::refused(
+                format!("{} has no {root}", self.name),
+                "to apply its deletion, name the directory above it",
+            ));
+        }
+        if after == Kind::Directory && !wants_parent {
+            if before != Kind::Directory {
+                self.before = Handle::Empty;
+            }
+            self.changed.remove(b"".as_slice());
+            return Ok(());
+        }
+
+        let (parent, name) = parent_and_name(&self.root).ok_or_else(garbled)?;
+        let ((before, _), _) = try_join!(self.before.open(&parent), self.after.open(&parent))?;
+        if before != Kind::Directory {
+            self.before = Handle::Empty;
+        }
+        let changed = std::mem::take(&mut self.changed).into_iter();
+        self.changed = changed
+            .map(|(path, is_directory)| (names::join(&name, &path), is_directory))
+            .collect();
+        self.root = parent;
+        Ok(())
+    }
+}
+
+/// Splits a path that a user has named. `None` if it does not end with a name.
+pub(crate) fn parent_and_name(path: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    let path = Path::new(OsStr::from_bytes(path));
+    let parent = path.parent().map(|parent| parent.as_os_str().as_bytes())?;
+    let parent = if parent.is_empty() { b"." } else { parent };
+    Some((parent.to_vec(), path.file_name()?.as_bytes().to_vec()))
+}
+
+async fn read_paths(
+    answers: &mut Streaming<OpenChangesResponse>,
+    root: &[u8],
+) -> Result<BTreeMap<Vec<u8>, bool>, Failure> {
+    let root = Path::new(OsStr::from_bytes(root));
+    let mut changed = BTreeMap::new();
+    let mut bytes = 0;
+
+    loop {
+        let answer = answers.message().await?.ok_or_else(garbled)?;
+        for path in &answer.paths {
+            let relative = Path::new(OsStr::from_bytes(path))
+                .strip_prefix(root)
+                .map_err(|_| garbled())?;
+            let relative = relative.as_os_str().as_bytes();
+            if !relative.is_empty() && !names::is_valid(relative) {
+                return Err(garbled());
+            }
+            bytes += path.len();
+            changed.insert(relative.to_vec(), path.ends_with(b"/"));
+        }
+
+        if changed.len() > MAX_LISTED || bytes > MAX_LISTED_BYTES {
+            let problem = "the source has more than 500,000 changed paths, or their names have more than 64 MiB";
+            return Err(Failure::refused(problem, "name a smaller directory"));
+        }
+        if answer.complete {
+            return Ok(changed);
+        }
+    }
+}

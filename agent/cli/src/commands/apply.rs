@@ -1,0 +1,217 @@
+//! `fpagent apply`, and `fpagent diff --git`.
+
+use std::{
+    env,
+    ffi::OsStr,
+    io::{self, BufWriter, IsTerminal as _, Write as _},
+    path::PathBuf,
+};
+
+use client::{failure::Failure, progress::Progress, reach::Reach};
+use proto::v1::{ApplyOptions, ApplyRequest, ApplyResponse, ChangeSource, OnConflict};
+
+use crate::{
+    args::{
+        history::ApplyArgs,
+        work::{CopySide, Remote},
+    },
+    context::Context,
+    output::printable,
+    views::history::{change_text, patch_text},
+};
+
+pub(super) async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
+    let (source, path) = in_vm(&args.source)?;
+    let changes = ChangeSource {
+        source,
+        path,
+        since: args.since.clone().unwrap_or_default(),
+        step: args.step,
+    };
+    let options = ApplyOptions {
+        on_conflict: on_conflict(&args).into(),
+        dry_run: args.dry_run,
+        include_ignored: args.include_ignored,
+        again: args.again,
+    };
+
+    let reach = reach(context, args.url.as_deref())?;
+    let progress = Progress::spinner(format!("applying {}", changes.source));
+    let mut vm = String::new();
+    let applied = if let CopySide::Here(directory) = CopySide::of(&args.target) {
+        apply::into_directory(&reach, &changes, &directory, records()?, options).await?
+    } else {
+        let path;
+        (vm, path) = in_vm(&args.target)?;
+        let request = ApplyRequest {
+            changes: Some(changes),
+            vm: vm.clone(),
+            path,
+            options: Some(options),
+            no_snapshot: args.no_snapshot,
+        };
+        into_vm(&reach, &request).await?
+    };
+    drop(progress);
+
+    // A closed pipe must not hide a conflict.
+    let printed = if context.for_people() {
+        print(context, &applied, &vm)
+    } else {
+        context.data(&applied)
+    };
+    outcome(&applied, options).and(printed)
+}
+
+fn in_vm(text: &OsStr) -> Result<(String, String), Failure> {
+    if let CopySide::In {
+        remote: Remote::Vm(vm),
+        path,
+    } = CopySide::of(text)
+        && let Ok(path) = String::from_utf8(path)
+        && path.starts_with('/')
+    {
+        return Ok((vm, path));
+    }
+    Err(Failure::usage(
+        format!("{} is not an absolute path in a VM", text.display()),
+        "write it as in try-1:/src",
+    ))
+}
+
+fn on_conflict(args: &ApplyArgs) -> OnConflict {
+    match args {
+        ApplyArgs { markers: true, .. } => OnConflict::Markers,
+        ApplyArgs { ours: true, .. } => OnConflict::Target,
+        ApplyArgs { theirs: true, .. } => OnConflict::Source,
+        _ => OnConflict::Unspecified,
+    }
+}
+
+fn reach(context: &Context, url: Option<&str>) -> Result<Reach, Failure> {
+    let Some(url) = url else {
+        return context.reach();
+    };
+    let key = env::var("FORKYPIG_KEY")
+        .map_err(|_| Failure::usage("--url needs an API key", "set FORKYPIG_KEY"))?;
+    Reach::through_gateway(url, &key, context.global.timeout())
+}
+
+/// Where this user's computer remembers what was applied to it.
+fn records() -> Result<PathBuf, Failure> {
+    let state = env::var_os("XDG_STATE_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute());
+    let state = state.or_else(|| Some(env::home_dir()?.join(".local/state")));
+    let state = state
+        .ok_or_else(|| Failure::usage("this user has no home directory", "set XDG_STATE_HOME"))?;
+    Ok(state.join("forkypig/applied"))
+}
+
+async fn into_vm(reach: &Reach, request: &ApplyRequest) -> Result<ApplyResponse, Failure> {
+    let mut parts = reach
+        .call(async |attempt| attempt.history().apply(request.clone()).await)
+        .await?;
+    let mut whole = ApplyResponse::default();
+    while let Some(mut part) = parts.message().await? {
+        whole.changes.append(&mut part.changes);
+        whole = ApplyResponse {
+            changes: whole.changes,
+            ..part
+        };
+    }
+    Ok(whole)
+}
+
+fn print(context: &Context, applied: &ApplyResponse, vm: &str) -> Result<(), Failure> {
+    let (ignored, shown): (Vec<_>, Vec<_>) = applied
+        .changes
+        .iter()
+        .partition(|change| change.action == "ignored");
+    for change in &shown {
+        context.say(change_text(change))?;
+    }
+
+    let mut notes = applied.warnings.clone();
+    if let Some(first) = ignored.first() {
+        let more = if ignored.len() > 1 {
+            format!(" and {} more", ignored.len() - 1)
+        } else {
+            String::new()
+        };
+        notes.push(format!(
+            "Git ignores {}{more}; --include-ignored applies that too",
+            first.path
+        ));
+    }
+    if applied.written && !applied.saved.is_empty() {
+        notes.push(format!(
+            "`fpagent undo {vm} @{}` takes this back, for a day",
+            applied.saved
+        ));
+    }
+    if shown.is_empty() {
+        notes.push(format!(
+            "there is nothing new to apply since {}",
+            applied.base
+        ));
+    }
+    notes.iter().for_each(|text| note(text));
+    Ok(())
+}
+
+fn note(text: &str) {
+    eprintln!("fpagent: note: {}", printable(text));
+}
+
+fn outcome(applied: &ApplyResponse, options: ApplyOptions) -> Result<(), Failure> {
+    let conflicts = match applied.conflicts {
+        0 => return Ok(()),
+        1 => "1 path conflicts".to_owned(),
+        count => format!("{count} paths conflict"),
+    };
+    if applied.written {
+        return Err(Failure::refused(
+            format!("{conflicts}, and the rest was applied"),
+            "resolve that in the target",
+        ));
+    }
+
+    let hint = match options.on_conflict() {
+        OnConflict::Unspecified => {
+            "pass --markers to resolve that in the target, or --ours or --theirs to prefer a side"
+        }
+        _ => "resolve that in the target, and repeat the command",
+    };
+    Err(Failure::refused(
+        format!("{conflicts}, and nothing was changed"),
+        hint,
+    ))
+}
+
+pub(super) async fn print_patch(context: &Context, changes: &ChangeSource) -> Result<(), Failure> {
+    if !context.for_people() {
+        return Err(Failure::usage(
+            "a patch for Git is neither JSON nor YAML",
+            "leave out -o or --git",
+        ));
+    }
+
+    let reach = context.reach()?;
+    let notes = apply::with_source(&reach, changes, "", async |source| {
+        source.open(false).await?;
+        if !io::stdout().is_terminal() {
+            let mut out = BufWriter::new(io::stdout());
+            let notes = apply::write_patch(source, &mut out).await?;
+            return Ok(out.flush().and(Ok(notes))?);
+        }
+
+        let mut patch = Vec::new();
+        let notes = apply::write_patch(source, &mut patch).await?;
+        context
+            .say(patch_text(&String::from_utf8_lossy(&patch)))
+            .and(Ok(notes))
+    });
+    notes.await?.iter().for_each(|text| note(text));
+    Ok(())
+}

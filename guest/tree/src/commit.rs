@@ -1,0 +1,364 @@
+//! Writes the changes of an apply.
+//!
+//! A file system has no transactions, so all that can fail or take long happens before the tree changes:
+//!
+//! 1. The record notes the commit, so that the next apply can find out how far an interrupted one has come.
+//! 2. Each new content is *staged*: written and synced under a hidden name, in the nearest directory that exists. A full
+//!    disk or a missing permission shows here.
+//! 3. Each path is compared with what the plan has seen. If one was edited meanwhile, the commit ends without a change.
+//! 4. Entries are removed, the deepest first. Then directories are created, and staged files are renamed into place. Each
+//!    of these calls is atomic, and is preceded by a last look for an edit.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{self, Read as _},
+    sync::Arc,
+};
+
+use rustix::{
+    fs::{
+        AtFlags, Gid, Mode, OFlags, Stat, Uid, chownat, fchmod, fstat, mkdirat, openat, renameat,
+        symlinkat, unlinkat,
+    },
+    io::Errno,
+    process::geteuid,
+};
+
+use crate::{
+    Change, Commit, Kind, about,
+    names::{self, STAGED, split},
+    record::Record,
+    root::{Root, look_up},
+};
+
+/// Changes whenever a file is written or replaced. `None` for a missing one.
+type Stamp = Option<[i128; 4]>;
+
+/// Returns the indexes of the writes whose paths were edited since the plan. If there are any, nothing was written.
+pub fn run(root: &mut Root, record: &mut Record, commit: &Commit) -> io::Result<Vec<usize>> {
+    let writes = &commit.writes;
+    if let Some(change) = writes.iter().find(|change| !is_allowed(change)) {
+        return Err(about(&change.path, io::Error::other("may not be written")));
+    }
+    root.lock()?;
+    remove_staged(root, &record.interrupted)?;
+    record.begin(commit)?;
+
+    let checked = stage_all(root, record, writes).and_then(|()| check(root, writes));
+    let stamps = match checked {
+        Ok(Checked::Unchanged(stamps)) => stamps,
+        Ok(Checked::Edited(indexes)) => return give_up(root, record, writes).and(Ok(indexes)),
+        Err(error) => {
+            give_up(root, record, writes)?;
+            return Err(io::Error::other(format!("{error}; nothing was changed")));
+        }
+    };
+
+    if let Err(error) = replace_all(root, writes, &stamps) {
+        remove_staged(root, writes)?;
+        return Err(io::Error::other(format!(
+            "{error}; other files may have been changed, and repeating the command completes it"
+        )));
+    }
+    record.finish(commit)?;
+    Ok(Vec::new())
+}
+
+fn is_allowed(
+    Change {
+        path,
+        before,
+        after,
+        ..
+    }: &Change,
+) -> bool {
+    let new_bits = if after.is_directory() && before.is_directory() {
+        after.mode & !before.mode
+    } else {
+        after.mode
+    };
+    names::is_valid(path)
+        && names::reserved_part(path).is_none()
+        && after.kind != Kind::Special
+        && new_bits & !0o1777 == 0
+}
+
+fn give_up(root: &mut Root, record: &mut Record, writes: &[Change]) -> io::Result<()> {
+    remove_staged(root, writes)?;
+    record.abandon()
+}
+
+fn staged_name(path: &[u8]) -> String {
+    format!("{STAGED}{:.16}", blake3::hash(path).to_hex().as_str())
+}
+
+/// The existing directories above `path`, the nearest first.
+fn directories_above(root: &mut Root, path: &[u8]) -> io::Result<Vec<Arc<File>>> {
+    let ancestors = names::with_ancestors(path).map(|part| root.directory(split(part).0));
+    ancestors.filter_map(Result::transpose).collect()
+}
+
+/// The nearest existing directory above `path` that `is_right`.
+fn nearest(
+    root: &mut Root,
+    path: &[u8],
+    is_right: impl Fn(&File) -> io::Result<bool>,
+) -> io::Result<Arc<File>> {
+    for part in names::with_ancestors(path) {
+        if let Some(directory) = root.directory(split(part).0)?
+            && is_right(&directory)?
+        {
+            return Ok(directory);
+        }
+    }
+    Err(edited())
+}
+
+fn remove_staged(root: &mut Root, writes: &[Change]) -> io::Result<()> {
+    root.forget_directories();
+    for change in writes.iter().filter(|change| change.needs_content()) {
+        let name = staged_name(&change.path);
+        for directory in directories_above(root, &change.path)? {
+            if look_up(&directory, name.as_bytes())?.is_some() {
+                unlinkat(&*directory, &name, AtFlags::empty())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn stage_all(root: &mut Root, record: &Record, writes: &[Change]) -> io::Result<()> {
+    for change in writes {
+        stage(root, record, change).map_err(|error| about(&change.path, error))?;
+    }
+    Ok(())
+}
+
+fn stage(root: &mut Root, record: &Record, change: &Change) -> io::Result<()> {
+    let directory = nearest(root, &change.path, |_| Ok(true))?;
+    if !change.needs_content() {
+        // A deletion or a new directory that is going to fail must do so now.
+        let is_in_place = change.before.kind == change.after.kind;
+        let access = rustix::fs::Access::WRITE_OK;
+        return if is_in_place {
+            Ok(())
+        } else {
+            Ok(rustix::fs::accessat(
+                &*directory,
+                ".",
+                access,
+                AtFlags::empty(),
+            )?)
+        };
+    }
+
+    // Another apply that was interrupted may have left this name.
+    let name = staged_name(&change.path);
+    if look_up(&directory, name.as_bytes())?.is_some() {
+        unlinkat(&*directory, &name, AtFlags::empty())?;
+    }
+
+    let mut content = record.content(&change.after.hash)?;
+    if change.after.kind == Kind::Link {
+        let mut target = Vec::new();
+        content.read_to_end(&mut target)?;
+        symlinkat(target, &*directory, &name)?;
+        return set_owner(&directory, name.as_bytes(), change);
+    }
+
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let mut file = File::from(openat(&*directory, &name, flags, Mode::RUSR | Mode::WUSR)?);
+    io::copy(&mut content, &mut file)?;
+    set_owner(&directory, name.as_bytes(), change)?;
+    set_mode(&file, change)?;
+    file.sync_all()
+}
+
+fn set_mode(file: &File, change: &Change) -> io::Result<()> {
+    Ok(fchmod(file, Mode::from_raw_mode(change.after.mode))?)
+}
+
+fn set_owner(directory: &File, name: &[u8], change: &Change) -> io::Result<()> {
+    let (user, group) = match change.inherits_owner {
+        // The system's own choice is right for ordinary users.
+        true if !geteuid().is_root() => return Ok(()),
+        true => fstat(directory).map(|stat| (stat.st_uid, stat.st_gid))?,
+        false => change.after.owner,
+    };
+
+    let (user, group) = (
+        Uid::from_raw_unchecked(user),
+        Gid::from_raw_unchecked(group),
+    );
+    match chownat(
+        directory,
+        name,
+        Some(user),
+        Some(group),
+        AtFlags::SYMLINK_NOFOLLOW,
+    ) {
+        // Only root can give files away, and some file systems have no owners.
+        Err(Errno::PERM | Errno::NOTSUP) => Ok(()),
+        changed => Ok(changed?),
+    }
+}
+
+enum Checked {
+    /// One stamp for each write.
+    Unchanged(Vec<Stamp>),
+    Edited(Vec<usize>),
+}
+
+fn check(root: &mut Root, writes: &[Change]) -> io::Result<Checked> {
+    root.forget_directories();
+    let removed = BTreeSet::from_iter(
+        writes
+            .iter()
+            .filter(|change| !change.after.exists())
+            .map(|change| &change.path),
+    );
+    let mut stamps = Vec::new();
+    let mut edited = Vec::new();
+
+    for (
+        index,
+        Change {
+            path,
+            before,
+            after,
+            ..
+        },
+    ) in writes.iter().enumerate()
+    {
+        // The stamp is older than the hash, so that no edit can fall between the two.
+        let entry = root.entry(path)?;
+        stamps.push(entry.as_ref().map(|entry| stamp(&entry.stat)));
+        let mut is_edited = entry
+            .map(|entry| entry.node())
+            .transpose()?
+            .unwrap_or_default()
+            != *before;
+
+        if before.is_directory() && !after.is_directory() {
+            is_edited |= root
+                .names(path)?
+                .iter()
+                .any(|name| !removed.contains(&names::join(path, name)));
+        }
+        edited.extend(is_edited.then_some(index));
+    }
+    Ok(if edited.is_empty() {
+        Checked::Unchanged(stamps)
+    } else {
+        Checked::Edited(edited)
+    })
+}
+
+fn stamp(stat: &Stat) -> [i128; 4] {
+    [
+        stat.st_ino.into(),
+        stat.st_size.into(),
+        stat.st_mtime.into(),
+        stat.st_mtime_nsec.into(),
+    ]
+}
+
+fn replace_all(root: &mut Root, writes: &[Change], stamps: &[Stamp]) -> io::Result<()> {
+    let is_removed = |Change { before, after, .. }: &Change| {
+        before.exists() && (!after.exists() || before.is_directory() != after.is_directory())
+    };
+
+    for (change, stamp) in writes
+        .iter()
+        .zip(stamps)
+        .rev()
+        .filter(|(change, _)| is_removed(change))
+    {
+        remove(root, change, *stamp).map_err(|error| about(&change.path, error))?;
+    }
+    root.forget_directories();
+
+    for (change, stamp) in writes
+        .iter()
+        .zip(stamps)
+        .filter(|(change, _)| change.after.exists())
+    {
+        let stamp = stamp.filter(|_| !is_removed(change));
+        create(root, change, stamp).map_err(|error| about(&change.path, error))?;
+    }
+
+    // A directory may lose the permission to write to it, so this comes last.
+    for change in writes
+        .iter()
+        .rev()
+        .filter(|change| change.after.is_directory())
+    {
+        let directory = root.directory(&change.path)?.ok_or_else(edited);
+        directory
+            .and_then(|directory| set_mode(&directory, change))
+            .map_err(|error| about(&change.path, error))?;
+    }
+    Ok(())
+}
+
+/// Opens the directory of a path that must still have the stamp `expected`.
+fn unedited<'a>(
+    root: &mut Root,
+    change: &'a Change,
+    expected: Stamp,
+) -> io::Result<(Arc<File>, &'a [u8])> {
+    let (parent, name) = split(&change.path);
+    let directory = root.directory(parent)?.ok_or_else(edited)?;
+
+    // This commit itself changes the times of directories.
+    let found = look_up(&directory, name)?.as_ref().map(stamp);
+    let is_kept_directory = change.before.is_directory() && expected.is_some();
+    if found != expected && !is_kept_directory {
+        return Err(edited());
+    }
+    Ok((directory, name))
+}
+
+fn remove(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
+    let (directory, name) = unedited(root, change, stamp)?;
+    let flags = if change.before.is_directory() {
+        AtFlags::REMOVEDIR
+    } else {
+        AtFlags::empty()
+    };
+    Ok(unlinkat(&*directory, name, flags)?)
+}
+
+fn create(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
+    if change.needs_content() {
+        let staged = staged_name(&change.path);
+        let from = nearest(root, &change.path, |directory| {
+            Ok(look_up(directory, staged.as_bytes())?.is_some())
+        })?;
+        let (directory, name) = unedited(root, change, stamp)?;
+        return Ok(renameat(&*from, staged, &*directory, name)?);
+    }
+
+    let (directory, name) = unedited(root, change, stamp)?;
+    if !change.after.is_directory() {
+        return set_mode(
+            &root.entry(&change.path)?.ok_or_else(edited)?.open()?,
+            change,
+        );
+    }
+    if stamp.is_none() {
+        mkdirat(
+            &*directory,
+            name,
+            Mode::from_raw_mode(change.after.mode) | Mode::RWXU,
+        )?;
+        root.forget_directories();
+        set_owner(&directory, name, change)?;
+    }
+    Ok(())
+}
+
+fn edited() -> io::Error {
+    io::Error::other("was edited while the changes were written")
+}

@@ -1,0 +1,196 @@
+//! The requests to a [`crate::Tree`], and its replies. Paths are relative to the tree's root, and have `/` between names.
+
+use std::{io, ops::Range};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// Limit for all contents of one apply, bytes.
+pub const MAX_BYTES: u64 = 2 << 30;
+/// Limit for a file that is merged by lines, bytes.
+pub const MAX_TEXT: u64 = 4 << 20;
+/// An encoded message begins with its length, in this many bytes.
+pub const LENGTH: usize = size_of::<u32>();
+
+/// The BLAKE3 hash of a content.
+pub type Hash = [u8; 32];
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Kind {
+    /// Also for a path that leads through a link or a file.
+    #[default]
+    Missing,
+    File,
+    /// Its content is its target.
+    Link,
+    Directory,
+    /// A device, a socket or a pipe.
+    Special,
+}
+
+/// What a tree has at a path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub kind: Kind,
+    /// The permission bits. 0 for a link.
+    pub mode: u32,
+    /// User and group.
+    pub owner: (u32, u32),
+    pub size: u64,
+    /// Zeros for a file beyond [`MAX_BYTES`].
+    pub hash: Hash,
+    /// True for a file within [`MAX_TEXT`] that Git would not call binary.
+    pub is_text: bool,
+}
+
+impl Node {
+    pub fn exists(&self) -> bool {
+        self.kind != Kind::Missing
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.kind == Kind::Directory
+    }
+
+    pub fn has_content(&self) -> bool {
+        matches!(self.kind, Kind::File | Kind::Link)
+    }
+
+    /// The node as Git sees it, for which directories do not exist.
+    pub fn leaf(self) -> Self {
+        if self.is_directory() {
+            Self::default()
+        } else {
+            self
+        }
+    }
+
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        (self.kind, self.size, self.hash) == (other.kind, other.size, other.hash)
+            && self.size <= MAX_BYTES
+    }
+
+    /// True if Git would find no difference. Other permissions often differ between computers, because of the umask.
+    pub fn is_like(&self, other: &Self) -> bool {
+        self.has_content_of(other) && (self.mode ^ other.mode) & 0o100 == 0
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Selects the root. This path may lead through links, since a user has named it.
+    Open(Vec<u8>),
+    Stat(Vec<Vec<u8>>),
+    /// Lists directories.
+    List(Vec<Vec<u8>>),
+    /// Asks which paths Git ignores. Those of directories end with `/`.
+    Ignored(Vec<Vec<u8>>),
+    /// Asks which of the files programs have open.
+    OpenFiles(Vec<Vec<u8>>),
+    /// Returns the pieces, one after another.
+    Read(Vec<Piece>),
+    /// Selects the record of earlier applies from the source with this key.
+    Recall(String),
+    /// Returns a part of the record.
+    Applied(Range<usize>),
+    /// Stores contents for the next commit, outside the tree.
+    Put(Vec<Chunk>),
+    Commit(Commit),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Reply {
+    Failed(String),
+    Done,
+    Opened {
+        kind: Kind,
+        ignores_case: bool,
+    },
+    Nodes(Vec<Node>),
+    Names(Vec<Vec<Vec<u8>>>),
+    Flags(Vec<bool>),
+    /// Paths, each with a description of a program.
+    OpenFiles(Vec<(Vec<u8>, String)>),
+    Bytes(Bytes),
+    Recalled {
+        count: usize,
+        was_interrupted: bool,
+    },
+    Applied(Vec<Applied>),
+    /// The indexes of the writes whose paths have changed since they were planned. If there are any, nothing was written.
+    Edited(Vec<usize>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Piece {
+    pub place: Place,
+    pub range: Range<u64>,
+}
+
+/// Where a content is.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Place {
+    Path(Vec<u8>),
+    /// A text that the record has kept.
+    Recorded(Hash),
+}
+
+/// A part of a content. The parts come in order, and an empty content has one.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Chunk {
+    pub hash: Hash,
+    pub offset: u64,
+    pub bytes: Bytes,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Commit {
+    /// In the order of their paths, so that a directory comes before its entries.
+    pub writes: Vec<Change>,
+    /// The new record, in the order of its paths.
+    pub applied: Vec<Applied>,
+}
+
+/// A change of one path.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Change {
+    pub path: Vec<u8>,
+    pub before: Node,
+    pub after: Node,
+    /// True if a new entry belongs to the owner of its directory, and not to that of `after`.
+    pub inherits_owner: bool,
+}
+
+impl Change {
+    /// True if a file or a link is written, rather than deleted or given other permissions.
+    pub fn needs_content(&self) -> bool {
+        self.after.has_content() && !self.after.has_content_of(&self.before)
+    }
+}
+
+/// What earlier applies from one source have done at a path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    pub path: Vec<u8>,
+    /// The source's version at the last apply, which is the base of the next.
+    pub source: Node,
+    /// The target's version before the first apply.
+    pub original: Node,
+    /// The target's version after the last apply.
+    pub result: Node,
+}
+
+/// Encodes a message, after its length.
+pub fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; LENGTH];
+    bincode::serialize_into(&mut bytes, message).map_err(io::Error::other)?;
+
+    let length = u32::try_from(bytes.len() - LENGTH).map_err(io::Error::other)?;
+    bytes[..LENGTH].copy_from_slice(&length.to_le_bytes());
+    Ok(bytes)
+}
+
+/// Decodes a message without its length.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    bincode::deserialize(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}

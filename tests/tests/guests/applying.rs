@@ -1,0 +1,143 @@
+//! `fpagent apply` with real guests. `agent/apply/tests` compares the merge itself with Git's.
+
+use std::{fs, path::Path, process::Command};
+
+use harness::{
+    cluster::Cluster,
+    fpagent::{self, Answer},
+    soundness::items,
+};
+
+use crate::checkpoints::{fp, log, ok, peek, start};
+
+const PROJECT: &str =
+    "mkdir -p src/lib; cd src; seq 9 >parser; echo old >old; echo 1 >lib/kind; echo 1 >run";
+const ATTEMPT: &str = r#"cd /src; sed -i s/^1$/one/ parser; rm old lib/kind; mkdir lib/kind; chmod +x run; ln -s run link
+    head -c 3000000 /dev/urandom >lib/kind/large; printf 'a\r\nb' >"$(printf 'odd \033[2J\377')""#;
+/// Prints the names, types, permissions and contents below the current directory.
+const LISTING: &str = "find . -exec stat -c '%a %F' {} ';' -exec md5sum {} ';' 2>/dev/null | cut -c -32 | LC_ALL=C sort | md5sum";
+
+fn shell(directory: &Path, script: &str) -> anyhow::Result<String> {
+    let mut shell = Command::new("sh");
+    let answer = Answer::from(
+        shell
+            .args(["-c", &format!("umask 22; {script}")])
+            .current_dir(directory)
+            .output()?,
+    );
+    answer.success()?;
+    Ok(Vec::from_iter(answer.out.split_whitespace()).join(" "))
+}
+
+/// Runs `fpagent` through the last node, in the cluster's directory, which also gets the records of applies.
+fn local(cluster: &Cluster, line: &str) -> anyhow::Result<Answer> {
+    let address = cluster.node(cluster.agents.len()).address();
+    let mut command = fpagent::command(None, Some(&address), &Vec::from_iter(line.split(' ')));
+    command
+        .current_dir(cluster.folder())
+        .env("XDG_STATE_HOME", cluster.folder());
+    Ok(command.output()?.into())
+}
+
+#[test]
+fn the_changes_of_a_fork_arrive_here_and_in_its_parent() -> anyhow::Result<()> {
+    let cluster = start(2)?;
+    let project = cluster.folder().join("src");
+    shell(cluster.folder(), &format!("{PROJECT}; cp -a . ../patched"))?;
+    ok(&cluster, &format!("exec work -- cd /; {PROJECT}"))?;
+    ok(&cluster, "fork work --name try")?;
+    ok(&cluster, &format!("exec try -- {ATTEMPT}"))?;
+    let attempted = ok(&cluster, &format!("exec try -- cd /src; {LISTING}"))?;
+
+    let patch = local(&cluster, "diff try /src --git")?;
+    fs::write(cluster.folder().join("patch"), patch.out + "\n")?;
+    assert_eq!(
+        shell(
+            cluster.folder(),
+            &format!("cd patched; git apply ../patch; {LISTING}")
+        )?,
+        attempted
+    );
+
+    // A conflict changes nothing.
+    shell(&project, "sed -i s/^1$/mine/ parser")?;
+    let before = shell(&project, LISTING)?;
+    let refused = local(&cluster, "apply try:/src src")?;
+    assert!(
+        refused.code == 1 && refused.out.contains("conflict  parser"),
+        "{}{}",
+        refused.out,
+        refused.err
+    );
+    assert!(!refused.out.contains('\x1b'));
+    assert_eq!(shell(&project, LISTING)?, before);
+
+    shell(&project, "seq 10 >parser")?;
+    local(&cluster, "apply try:/src src")?.success()?;
+    assert_eq!(
+        shell(&project, &format!("sed -i /^10$/d parser && {LISTING}"))?,
+        attempted
+    );
+
+    // In a VM, it is one step. The undo also takes back the memory of what was applied.
+    let before = peek(&cluster, &format!("cd /src; {LISTING}"))?;
+    let steps = log(&cluster, "command")?.len();
+    for _ in 0..2 {
+        ok(&cluster, "apply try:/src work:/src --dry-run")?;
+        assert!(ok(&cluster, "apply try:/src/ work:/src")?.contains("deleted old"));
+        assert_eq!(ok(&cluster, "apply try:/src work:/src")?, "");
+        assert_eq!(peek(&cluster, &format!("cd /src; {LISTING}"))?, attempted);
+        assert_eq!(log(&cluster, "command")?.len(), steps + 1);
+
+        ok(&cluster, "undo work")?;
+        assert_eq!(peek(&cluster, &format!("cd /src; {LISTING}"))?, before);
+    }
+    assert_eq!(items(&cluster, "vm")?.len(), 2);
+    Ok(())
+}
+
+#[test]
+fn the_base_is_where_two_forks_have_parted() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(&cluster, "checkpoints off work")?;
+    ok(
+        &cluster,
+        "exec work -- mkdir /src; cd /src; touch dropped; echo 1 >version",
+    )?;
+    ok(&cluster, "fork work --name early --checkpoints")?;
+    ok(
+        &cluster,
+        "exec work -- cd /src; rm dropped; echo 2 >version",
+    )?;
+    ok(&cluster, "fork work --name late")?;
+    for script in ["touch /src/first", "touch /src/second", "touch /src/third"] {
+        ok(&cluster, &format!("exec early -- {script}"))?;
+    }
+
+    assert_eq!(
+        ok(&cluster, "apply early~1:/src late:/src --step")?,
+        "added second"
+    );
+    assert_eq!(
+        ok(&cluster, "apply early:/src/third late:/src")?,
+        "added third"
+    );
+    assert_eq!(ok(&cluster, "apply early:/src late:/src")?, "added first");
+    assert_eq!(
+        ok(&cluster, "apply work:/src early:/src")?,
+        "deleted dropped changed version"
+    );
+
+    // A VM without checkpoints gets a snapshot for the undo.
+    ok(&cluster, "apply early:/src work:/src")?;
+    assert_eq!(
+        peek(&cluster, "cd /src; ls; cat version")?,
+        "first second third version 2"
+    );
+    ok(&cluster, "undo work")?;
+    assert_eq!(peek(&cluster, "ls /src")?, "version");
+
+    fp(&cluster, "apply early:/missing work:/src")?.refused(&["/missing"])?;
+    fp(&cluster, "apply early:/src work:/other")?.refused(&["no directory /other"])?;
+    Ok(())
+}
