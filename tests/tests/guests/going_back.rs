@@ -329,10 +329,23 @@ fn no_start_hides_that_a_volume_is_not_mounted() -> anyhow::Result<()> {
     ok(&cluster, "fork work --name user --volume /data=data")?;
     ok(
         &cluster,
-        "exec user -- echo shared >/data/note; umount /data",
+        "exec user -- echo shared >/data/note; umount /data; sleep 1; mount -t tmpfs t /data",
     )?;
     ok(&cluster, "fork user --name child")?;
     assert_eq!(ok(&cluster, "exec child -- cat /data/note")?, "shared");
+
+    ok(&cluster, "exec child -- mount -t tmpfs t /data")?;
+    assert!(
+        fp(&cluster, "fork child")?
+            .err
+            .contains("/data no longer leads to its volume")
+    );
+
+    ok(&cluster, "fork work --name paused --paused")?;
+    assert_eq!(
+        fp(&cluster, "fork paused --volume /etc/passwd=data")?.code,
+        1
+    );
 
     ok(&cluster, "exec work -- touch /data; sync")?;
     ok(&cluster, "snapshot create work blocked")?;

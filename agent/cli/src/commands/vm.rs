@@ -1,5 +1,7 @@
 //! `fpagent vm`: creates, shows, changes and deletes VMs.
 
+use std::time::Duration;
+
 use container::image::Location;
 use guest::channel::message::VOLUMES_STEP;
 use proto::v1::{
@@ -20,10 +22,14 @@ use crate::{
     },
     context::Context,
     first_boot,
+    output::printable,
     signals::interruptible,
     views::{resources::rates_text, vm::VmView},
 };
 use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
+
+/// How long a start waits for the guest's report about its mounts.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
     match command {
@@ -189,11 +195,6 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     };
     drop(progress);
 
-    if request.wait {
-        for warning in &created.warnings {
-            eprintln!("warning: {}: {warning}", created.name);
-        }
-    }
     let mut failed = created.failed_steps.iter();
     let failure = failed
         .find(|step| step.starts_with("cloud-init"))
@@ -202,7 +203,7 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
             Failure::refused(problem, "`fpagent logs` shows the guest's output")
         });
     let mounted = if request.wait {
-        check_volumes(context, &created).await
+        check_start(context, &created).await
     } else {
         Ok(())
     };
@@ -210,9 +211,12 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     failure.map_or(mounted, Err)
 }
 
-/// Fails if the guest of a VM that has just started has not mounted its volumes. Its programs would write to its own disk.
-async fn check_volumes(context: &Context, vm: &VmView) -> Result<(), Failure> {
-    if vm.volumes.is_empty() || vm.state != VmState::Running.word() {
+/// Prints what has gone wrong in the start of a VM. Fails if the guest has not mounted its volumes, because its programs would
+/// write to its own disk.
+async fn check_start(context: &Context, vm: &VmView) -> Result<(), Failure> {
+    let warn = |warning: &str| eprintln!("warning: {}: {}", vm.name, printable(warning));
+    vm.warnings.iter().for_each(|warning| warn(warning));
+    if vm.volumes.is_empty() && vm.layers.is_empty() || vm.state != VmState::Running.word() {
         return Ok(());
     }
 
@@ -222,28 +226,39 @@ async fn check_volumes(context: &Context, vm: &VmView) -> Result<(), Failure> {
         until: WaitFor::Ready.into(),
         port: 0,
     };
-    let ready = match ask!(context.reach()?, vms.wait_vm, request.clone()) {
+    let reach = context.reach_for(context.global.timeout().min(REPORT_TIMEOUT))?;
+    let ready = match ask!(reach, vms.wait_vm, request.clone()) {
         Ok(ready) => ready,
         Err(failure) => {
-            eprintln!(
-                "warning: {}: cannot tell whether its volumes are mounted: {}",
-                vm.name,
+            warn(&format!(
+                "cannot tell whether its volumes and layers are mounted: {}",
                 failure.message()
-            );
+            ));
             return Ok(());
         }
     };
-
-    let mut steps = ready
-        .failed_steps
+    ready
+        .warnings
         .iter()
-        .filter_map(|step| step.split_once(": "));
-    steps.find(|(step, _)| *step == VOLUMES_STEP).map_or(Ok(()), |(_, problem)| {
-        Err(Failure::refused(
-            format!("{} runs, but has not mounted its volumes: {problem}", vm.name),
-            "what it writes there stays on its own disk: correct that in the guest, and restart the VM",
-        ))
-    })
+        .filter(|warning| !vm.warnings.contains(warning))
+        .for_each(|warning| warn(warning));
+
+    let mut outcome = Ok(());
+    for step in &ready.failed_steps {
+        match step.split_once(": ") {
+            Some((VOLUMES_STEP, problem)) => {
+                outcome = Err(Failure::refused(
+                    format!(
+                        "{} runs, but has not mounted its volumes: {problem}",
+                        vm.name
+                    ),
+                    "what it writes there stays on its own disk: correct that in the guest, and restart the VM",
+                ));
+            }
+            _ => warn(step),
+        }
+    }
+    outcome
 }
 
 async fn send_create(context: &Context, request: &CreateVmRequest) -> Result<VmView, Failure> {
@@ -301,7 +316,7 @@ async fn reset(context: &Context, request: ResetVmRequest) -> Result<(), Failure
     } else {
         context.data(&view)?;
     }
-    check_volumes(context, vm).await
+    check_start(context, vm).await
 }
 
 /// The result of `vm move`, for JSON and YAML.
@@ -370,7 +385,7 @@ async fn set_power(
     let mounted = if request.no_wait {
         Ok(())
     } else {
-        check_volumes(context, &changed).await
+        check_start(context, &changed).await
     };
     context.one(changed)?;
     mounted

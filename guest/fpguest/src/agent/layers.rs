@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use fp_guest::channel::message::{Mount, Mounted, Mounts};
 use prost::Message as _;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use self::layer_disk::AppLayerDisk;
 pub use self::stack::load_module;
@@ -52,9 +53,9 @@ impl AppLayers {
             .collect()
     }
 
-    /// Mounts and unmounts layers. Makes no system call if nothing has changed. A failure at one path does not affect
-    /// others.
+    /// Mounts and unmounts layers. A failure at one path does not affect others.
     pub fn apply(&mut self, desired: &[Mount]) -> Result<(), AppLayerError> {
+        self.mounted.all.retain(|mount| is_mount_point(&mount.path));
         let before = self.mounted.all.clone();
         let removed = before
             .iter()
@@ -99,4 +100,12 @@ impl AppLayers {
         }
         self.layer_disk.as_ref().ok_or(AppLayerError::NoLayerDisk)
     }
+}
+
+/// False if a user has unmounted a path, or has put something else there. Kernels before 5.8 cannot tell.
+fn is_mount_point(path: &str) -> bool {
+    statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|found| {
+        let root = StatxAttributes::MOUNT_ROOT;
+        found.stx_attributes.contains(root) || !found.stx_attributes_mask.contains(root)
+    })
 }

@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     io,
     os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
+    path::Path,
     sync::{Arc, mpsc},
 };
 
@@ -58,7 +59,7 @@ impl Mounts {
 
         // A user may have unmounted a volume in the snapshot. Writes to its path would then go to the VM's own disk.
         let is_outdated =
-            |old: &mut Mounted| !desired.contains(&old.spec) || !old.folder.is_mounted();
+            |old: &mut Mounted| !desired.contains(&old.spec) || !old.folder.is_mounted_volume();
         for old in self.all.extract_if(.., is_outdated) {
             warnings.extend(old.folder.occupants().map(|programs| {
                 format!(
@@ -67,6 +68,17 @@ impl Mounts {
                 )
             }));
             result = result.and(remove(&self.shared, &old).map_err(at(&old.spec)));
+        }
+
+        // Programs may still use such a mount, and the user may have meant it.
+        for Mounted { spec, folder, .. } in &self.all {
+            let path = Path::new(&spec.path);
+            if folder.visible_at(path) != Some(path) {
+                warnings.push(format!(
+                    "{} no longer leads to its volume, because the guest has covered or moved the mount: what is written there stays in the VM",
+                    spec.path
+                ));
+            }
         }
 
         for spec in desired {
@@ -148,7 +160,7 @@ fn add(
 fn prepare_folder(path: &str) -> io::Result<bool> {
     // A client that was killed has left its mount.
     if matches!(statfs(path), Err(Errno::NOTCONN)) {
-        unmount(path)?;
+        unmount(Path::new(path))?;
     }
 
     let has_existed = fs::exists(path)?;
@@ -194,14 +206,14 @@ fn remove(shared: &Shared, mounted: &Mounted) -> io::Result<()> {
         }
     }
 
-    // A user may have mounted something else in its place.
-    if mounted.folder.is_mounted() {
-        unmount(&mounted.spec.path)?;
-    }
-    Ok(())
+    // A user may have mounted something else over it, or in its place.
+    mounted
+        .folder
+        .visible_at(Path::new(&mounted.spec.path))
+        .map_or(Ok(()), unmount)
 }
 
-fn unmount(path: &str) -> io::Result<()> {
+fn unmount(path: &Path) -> io::Result<()> {
     match mount::unmount(path, UnmountFlags::FORCE | UnmountFlags::DETACH) {
         // A user has unmounted it already.
         Err(Errno::INVAL | Errno::NOENT) => Ok(()),

@@ -26,18 +26,21 @@ impl Folder {
         })
     }
 
-    /// True unless the file system was unmounted from this path. It may be covered by another one.
-    pub fn is_mounted(&self) -> bool {
-        if device_of(&self.path).is_ok_and(|device| device == self.device) {
-            return true;
-        }
-
+    /// True if a volume's file system is still mounted anywhere. Once it is not, another one can get its number.
+    pub fn is_mounted_volume(&self) -> bool {
         let device = format!("{}:{}", self.device.0, self.device.1);
         let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
         String::from_utf8_lossy(&mounts).lines().any(|line| {
-            matches!(line.split(' ').collect::<Vec<_>>()[..], [_, _, mounted, _, path, ..]
-                if mounted == device && self.path == Path::new(&path.replace("\\040", " ")))
+            line.split(' ').nth(2) == Some(&device) && line.contains(" - fuse.forkypig ")
         })
+    }
+
+    /// Returns the path at which a volume's file system is visible: `named`, or else the one at which it was mounted.
+    pub fn visible_at<'a>(&'a self, named: &'a Path) -> Option<&'a Path> {
+        let mut paths = [named, &self.path].into_iter();
+        paths
+            .find(|path| device_of(path).is_ok_and(|device| device == self.device))
+            .filter(|_| self.is_mounted_volume())
     }
 
     /// Names the programs whose working folder is in this one, or that have one of its files open for writing. Asks no
