@@ -9663,9 +9663,9 @@ pub struct FrozenForks {
     /// Id of the base.
     #[prost(string, tag = "1")]
     pub base: ::prost::alloc::string::String,
-    /// Id of the source.
+    /// Id of the source, or of the VM that it is a snapshot of.
     #[prost(string, tag = "2")]
-    pub source: ::prost::alloc::string::String,
+    pub source_vm: ::prost::alloc::string::String,
     /// The requested path in its normal form.
     #[prost(string, tag = "3")]
     pub path: ::prost::alloc::string::String,
@@ -9684,7 +9684,7 @@ pub struct FrozenForks {
     /// The lease that keeps the forks. A client ends it when it is done.
     #[prost(string, tag = "8")]
     pub lease: ::prost::alloc::string::String,
-    /// The other steps whose changes are included, for people.
+    /// What the changes include or lack against expectation, for people.
     #[prost(string, repeated, tag = "9")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }

@@ -16,6 +16,8 @@ pub struct Entry {
     pub base: Node,
     pub target: Node,
     pub source: Node,
+    /// True if the content of `base` is in a record of earlier applies, and not in the base's fork.
+    pub is_base_recorded: bool,
     /// The number of names in the target's directory. Known only if the source has removed that directory.
     pub target_names: usize,
     /// What the target is to have.
@@ -57,7 +59,7 @@ impl Conflict {
             Self::Case => {
                 "the target's file system takes this name for another one in its directory"
             }
-            Self::Edited => "it was edited during the apply",
+            Self::Edited => "it was edited during the apply: repeat the command",
         }
     }
 }

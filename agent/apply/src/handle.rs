@@ -1,6 +1,6 @@
 //! Sends requests to a [`Tree`], here or in a guest, and checks the form of its replies.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use client::{diff::Program, failure::Failure, reach::Reach};
@@ -11,6 +11,8 @@ use tree::{
 
 /// Limit for a guest's reply, bytes.
 const MAX_REPLY: usize = 8 << 20;
+/// Limit for a record of earlier applies, bytes.
+const MAX_RECORD: usize = 64 << 20;
 /// Number of paths in a request whose reply grows with them.
 const BATCH: usize = 1000;
 /// Bytes of content in one message.
@@ -24,6 +26,12 @@ macro_rules! ask {
             _ => return Err(garbled()),
         }
     };
+}
+
+#[derive(Default)]
+pub(crate) struct Recalled {
+    pub applied: BTreeMap<Vec<u8>, Applied>,
+    pub was_interrupted: bool,
 }
 
 pub enum Handle {
@@ -97,12 +105,6 @@ impl Handle {
     }
 
     pub(crate) async fn stat(&mut self, paths: &[Vec<u8>]) -> Result<Vec<Node>, Failure> {
-        let is_sane = |node: &Node| {
-            node.mode <= 0o7777
-                && (!node.is_text || node.kind == Kind::File && node.size <= MAX_TEXT)
-                && (node.kind == Kind::File || node.size <= 4096)
-        };
-
         let mut all = Vec::new();
         for batch in paths.chunks(BATCH) {
             let request = Request::Stat(batch.to_vec());
@@ -143,28 +145,38 @@ impl Handle {
         )
     }
 
-    /// Selects the record of the source `key`. Returns its length, and whether its last commit was interrupted.
-    pub(crate) async fn recall(&mut self, key: &str) -> Result<(usize, bool), Failure> {
-        let request = Request::Recall(key.to_owned());
-        Ok(
-            ask!(self, request, Reply::Recalled { count, was_interrupted } => (count, was_interrupted)),
-        )
-    }
-
-    /// Returns the next entries of a record of `count`, from the index `start`.
-    pub(crate) async fn applied(
-        &mut self,
-        start: usize,
-        count: usize,
-    ) -> Result<Vec<Applied>, Failure> {
-        let range = start..count.min(start + BATCH);
-        let length = range.len();
-        let is_sane = |one: &Applied| {
-            names::is_valid(&one.path) && (!one.source.is_text || one.source.size <= MAX_TEXT)
+    /// Selects and reads the record of the source `key` and its directory `from`.
+    pub(crate) async fn recall(&mut self, key: &str, from: &[u8]) -> Result<Recalled, Failure> {
+        let request = Request::Recall {
+            key: key.to_owned(),
+            from: from.to_vec(),
         };
-        Ok(
-            ask!(self, Request::Applied(range), Reply::Applied(page) if page.len() == length && page.iter().all(is_sane) => page),
-        )
+        let (count, was_interrupted) = ask!(self, request, Reply::Recalled { count, was_interrupted } => (count, was_interrupted));
+        let is_sane = |one: &Applied| {
+            names::is_valid(&one.path) && is_sane(&one.source) && is_sane(&one.base)
+        };
+
+        let mut applied = BTreeMap::new();
+        let mut bytes = 0;
+        for start in (0..count).step_by(BATCH) {
+            let range = start..count.min(start + BATCH);
+            let length = range.len();
+            for one in ask!(self, Request::Applied(range), Reply::Applied(page) if page.len() == length && page.iter().all(is_sane) => page)
+            {
+                bytes += one.path.len() + size_of::<Applied>();
+                applied.insert(one.path.clone(), one);
+            }
+            if bytes > MAX_RECORD {
+                return Err(Failure::refused(
+                    "the record of earlier applies is too large",
+                    "name a smaller directory",
+                ));
+            }
+        }
+        Ok(Recalled {
+            applied,
+            was_interrupted,
+        })
     }
 
     async fn read_pieces(&mut self, pieces: Vec<Piece>) -> Result<Bytes, Failure> {
@@ -253,6 +265,12 @@ impl Handle {
             ask!(self, Request::Commit(commit), Reply::Edited(edited) if edited.iter().all(|index| *index < count) => edited),
         )
     }
+}
+
+fn is_sane(node: &Node) -> bool {
+    node.mode <= 0o7777
+        && (!node.is_text || node.kind == Kind::File && node.size <= MAX_TEXT)
+        && (node.kind == Kind::File || node.size <= 4096)
 }
 
 /// Divides a content into chunks. An empty content has one.

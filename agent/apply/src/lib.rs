@@ -16,6 +16,7 @@
 //! bounded and checked. For a local target this runs in the command line, and for a VM in an agent ([`into_vm`]).
 
 mod decide;
+mod earlier;
 mod handle;
 mod lines;
 mod patch;

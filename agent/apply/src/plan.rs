@@ -11,7 +11,8 @@ use unicode_normalization::UnicodeNormalization as _;
 
 use crate::{
     decide::{Conflict, Entries, Entry, Rules, keep_tree, settle_directories},
-    handle::Handle,
+    earlier::{self, Record},
+    handle::{Handle, Recalled},
     lines,
     select::{LeftOut, Selection},
     source::Source,
@@ -27,7 +28,9 @@ pub struct Plan {
     entries: Entries,
     left_out: BTreeMap<Vec<u8>, LeftOut>,
     /// The target's record of earlier applies.
-    applied: BTreeMap<Vec<u8>, Applied>,
+    applied: Record,
+    /// See [`Source::at`].
+    at: u128,
     was_interrupted: bool,
     base: String,
     warnings: Vec<String>,
@@ -41,13 +44,27 @@ impl Plan {
         target: &mut Target,
         options: ApplyOptions,
     ) -> Result<Self, Failure> {
-        let (count, was_interrupted) = target.handle.recall(&source.key).await?;
+        let Recalled {
+            applied,
+            was_interrupted,
+        } = target
+            .handle
+            .recall(&source.key(&source.vm), &source.root)
+            .await?;
+        let sent = match target.vm.as_ref().filter(|vm| **vm != source.vm) {
+            Some(vm) => {
+                source
+                    .after
+                    .recall(&source.key(vm), &target.root)
+                    .await?
+                    .applied
+            }
+            None => Record::new(),
+        };
 
         let ignoring = (!options.include_ignored).then_some(&mut target.handle);
         let mut selection = Selection::of(source, ignoring).await?;
-        let applied = selection
-            .add_applied(source, &mut target.handle, count)
-            .await?;
+        selection.add_recorded(source, applied.keys().chain(sent.keys()))?;
 
         let mut plan = Self {
             options,
@@ -55,13 +72,14 @@ impl Plan {
             entries: look_at(selection.paths(), source, &mut target.handle).await?,
             left_out: selection.left_out,
             applied,
+            at: source.at,
             was_interrupted,
             base: source.base.clone(),
             warnings: source.warnings.clone(),
             is_written: false,
         };
-        plan.continue_earlier_applies();
-        plan.leave_out_unsafe(source).await?;
+        plan.continue_earlier_applies(&sent);
+        plan.leave_out_unsafe(source, target).await?;
         plan.merge(source, &mut target.handle).await?;
 
         plan.check_size()?;
@@ -80,44 +98,40 @@ impl Plan {
         }
     }
 
-    /// Replaces the base of each path with what the last apply has seen in the source.
-    fn continue_earlier_applies(&mut self) {
-        let is_written = |one: &&Applied| !one.result.leaf().is_like(&one.original.leaf());
-        let is_reverted = |one: &&Applied| {
-            self.entries
-                .get(&one.path)
-                .is_some_and(|entry| entry.target.leaf().is_like(&one.original.leaf()))
-        };
-        let written = self.applied.values().filter(is_written);
-        let reverted = Vec::from_iter(written.clone().filter(is_reverted));
-
-        // A user who has discarded all of an apply, as with `git stash -u`, expects the next one to bring it back.
-        if self.options.again || !reverted.is_empty() && reverted.len() == written.count() {
-            return self.applied.clear();
+    fn continue_earlier_applies(&mut self, sent: &Record) {
+        if self.options.again {
+            return self
+                .applied
+                .retain(|path, _| !self.entries.contains_key(path));
         }
-        if let Some(first) = reverted.first() {
+
+        if let [first, others @ ..] =
+            &earlier::forget_discarded(&mut self.applied, &self.entries)[..]
+        {
             self.warnings.push(format!(
                 "the target has taken back what an earlier apply did to {}{}; --again repeats it",
-                names::show(&first.path),
-                and_more(reverted.len() - 1),
+                names::show(first),
+                and_more(others.len()),
             ));
         }
-
-        for (path, entry) in &mut self.entries {
-            if let Some(earlier) = self.applied.get(path) {
-                entry.base = earlier.source;
-            }
-        }
+        earlier::advance_bases(&mut self.entries, &self.applied, sent);
     }
 
-    async fn leave_out_unsafe(&mut self, source: &mut Source) -> Result<(), Failure> {
+    async fn leave_out_unsafe(
+        &mut self,
+        source: &mut Source,
+        target: &Target,
+    ) -> Result<(), Failure> {
         for (path, entry) in &mut self.entries {
             let why = match entry.source.kind {
                 _ if entry.source.has_content_of(&entry.base) => continue,
                 Kind::Special => LeftOut::Special,
                 Kind::Link if self.is_local => {
-                    let depth = names::with_ancestors(path).count() - 1;
-                    if stays_within(depth, &source.after.read_frozen(path, &entry.source).await?) {
+                    let depth = names::with_ancestors(path)
+                        .count()
+                        .checked_sub(1 + usize::from(target.is_parent));
+                    let link = source.after.read_frozen(path, &entry.source).await?;
+                    if depth.is_some_and(|depth| stays_within(depth, &link)) {
                         continue;
                     }
                     LeftOut::EscapingLink
@@ -135,8 +149,7 @@ impl Plan {
         let mut merged_bytes = 0;
         for (path, entry) in &mut self.entries {
             if entry.merge_leaf(rules) {
-                let is_recorded = self.applied.contains_key(path);
-                merge_lines(path, entry, is_recorded, source, target, rules).await?;
+                merge_lines(path, entry, source, target, rules).await?;
             }
 
             merged_bytes += entry.merged.as_ref().map_or(0, Vec::len);
@@ -334,6 +347,7 @@ impl Plan {
         let edited = target
             .commit(Commit {
                 writes: self.writes().collect(),
+                earlier: self.applied.values().cloned().collect(),
                 applied: self.new_record(),
             })
             .await?;
@@ -360,8 +374,11 @@ impl Plan {
                 path.clone(),
                 Applied {
                     path: path.clone(),
+                    at: self.at,
+                    base: entry.base,
                     source: entry.source,
                     original,
+                    before: entry.target,
                     result: entry.result,
                 },
             );
@@ -437,18 +454,19 @@ async fn look_at(
 async fn merge_lines(
     path: &[u8],
     entry: &mut Entry,
-    is_recorded: bool,
     source: &mut Source,
     target: &mut Handle,
     rules: Rules,
 ) -> Result<(), Failure> {
-    let base = match (entry.base.is_text, is_recorded) {
+    let base = match (entry.base.is_text, entry.is_base_recorded) {
         (false, _) => Vec::new(),
         (true, false) => source.before.read_frozen(path, &entry.base).await?,
         (true, true) => {
-            let recorded = target
-                .read(Place::Recorded(entry.base.hash), &entry.base)
-                .await;
+            let place = Place::Recorded(entry.base.hash);
+            let recorded = match target.read(place.clone(), &entry.base).await {
+                Err(_) => source.after.read(place, &entry.base).await,
+                found => found,
+            };
             let damaged = || Failure::refused("the record of the last apply is damaged", "");
             recorded
                 .and_then(|text| text.ok_or_else(damaged))

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::failure::Failure;
-use tree::{Applied, names};
+use tree::names;
 
 use crate::{handle::Handle, source::Source};
 
@@ -109,28 +109,23 @@ impl Selection {
         Ok(())
     }
 
-    /// Reads the `count` entries of the target's record. Their paths are selected too: the source may have taken back a
-    /// change that was applied, and then no longer differs from the base there.
-    pub async fn add_applied(
+    /// Selects the paths of earlier applies too. The source may have taken back a change that was applied, and then no longer
+    /// differs from the base there.
+    pub fn add_recorded<'a>(
         &mut self,
         source: &Source,
-        target: &mut Handle,
-        count: usize,
-    ) -> Result<BTreeMap<Vec<u8>, Applied>, Failure> {
-        let mut applied = BTreeMap::new();
-        while applied.len() < count {
-            for one in target.applied(applied.len(), count).await? {
-                let is_left_out =
-                    source.changed.contains_key(&one.path) && !self.paths.contains(&one.path);
-                if !is_left_out {
-                    self.add(&one.path)?;
-                }
-                if applied.insert(one.path.clone(), one).is_some() {
-                    return Err(crate::handle::garbled());
-                }
-            }
+        paths: impl Iterator<Item = &'a Vec<u8>>,
+    ) -> Result<(), Failure> {
+        let is_asked_for = |path: &[u8]| {
+            source
+                .only
+                .as_ref()
+                .is_none_or(|only| names::with_ancestors(path).last() == Some(only))
+        };
+        for path in paths.filter(|path| is_asked_for(path) && !source.changed.contains_key(*path)) {
+            self.add(path)?;
         }
-        Ok(applied)
+        Ok(())
     }
 
     /// The selected paths, in order.

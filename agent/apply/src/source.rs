@@ -9,6 +9,7 @@ use proto::v1::{ChangeSource, FrozenForks, OpenChangesRequest, OpenChangesRespon
 use tokio::try_join;
 use tonic::Streaming;
 use tree::{Kind, names};
+use ulid::Ulid;
 
 use crate::handle::{Handle, garbled};
 
@@ -25,12 +26,16 @@ pub struct Source {
     pub changed: BTreeMap<Vec<u8>, bool>,
     /// The absolute path of the root in both guests.
     pub root: Vec<u8>,
+    /// Set if the root is the parent of what the user has named: that name.
+    pub only: Option<Vec<u8>>,
     /// The source as the user has named it.
     pub name: String,
     /// The id of the base.
     pub base: String,
-    /// Is the same for all applies of this source, base and path.
-    pub key: String,
+    /// The id of the source's VM, also if the source is a snapshot of it.
+    pub vm: String,
+    /// Greater than for all earlier applies.
+    pub at: u128,
     /// What the changes include against the user's expectation.
     pub warnings: Vec<String>,
 }
@@ -88,9 +93,16 @@ impl Source {
             root: root.to_vec(),
             name: changes.source.clone(),
             base: forks.base.clone(),
-            key: format!("{} {} {}", forks.source, forks.base, forks.path),
+            vm: forks.source_vm.clone(),
+            at: Ulid::from_string(&forks.lease).map_err(|_| garbled())?.0,
+            only: None,
             warnings: forks.warnings.clone(),
         })
+    }
+
+    /// The key of the record of applies from `vm` with this base.
+    pub(crate) fn key(&self, vm: &str) -> String {
+        format!("{vm} {}", self.base)
     }
 
     /// Opens both directories. If the source has a file at the root, or if `wants_parent`, opens their parents instead
@@ -123,6 +135,7 @@ impl Source {
             .map(|(path, is_directory)| (names::join(&name, &path), is_directory))
             .collect();
         self.root = parent;
+        self.only = Some(name);
         Ok(())
     }
 }

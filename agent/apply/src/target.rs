@@ -23,7 +23,11 @@ const SAVED_FOR: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Target {
     pub handle: Handle,
-    root: Vec<u8>,
+    /// The id of the VM, if the target is in one.
+    pub vm: Option<String>,
+    pub(crate) root: Vec<u8>,
+    /// True if the root is the parent of what the user has named.
+    pub(crate) is_parent: bool,
     /// What the user has named.
     kind: Kind,
     pub(crate) ignores_case: bool,
@@ -34,7 +38,9 @@ impl Target {
         let (kind, ignores_case) = handle.open(path).await?;
         Ok(Self {
             handle,
+            vm: None,
             root: path.to_vec(),
+            is_parent: false,
             kind,
             ignores_case,
         })
@@ -62,6 +68,7 @@ impl Target {
         }
 
         (self.root, _) = parent_and_name(&self.root).ok_or_else(|| not_a_directory(&self.root))?;
+        self.is_parent = true;
         (self.kind, self.ignores_case) = self.handle.open(&self.root).await?;
         if self.kind != Kind::Directory {
             return Err(not_a_directory(&self.root));
@@ -117,6 +124,7 @@ pub async fn into_vm(
         .await
     })
     .await?;
+    target.vm = Some(vm.clone());
     target.check(changes.path.as_bytes())?;
 
     with_source(reach, &changes, vm, async |source| {
@@ -139,7 +147,7 @@ pub async fn into_vm(
 
         let mut writer = Handle::start(reach, vm, program, &step).await?;
         writer.open(&target.root).await?;
-        writer.recall(&source.key).await?;
+        writer.recall(&source.key(&source.vm), &source.root).await?;
         let written = plan.write(source, &mut writer).await;
         written.and(writer.close().await)?;
         Ok(ApplyResponse {

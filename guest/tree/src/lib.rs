@@ -81,8 +81,10 @@ impl Tree {
             Request::Read(pieces) => {
                 Reply::Bytes(read(root, record.ok().as_deref(), &pieces)?.into())
             }
-            Request::Recall(key) => {
-                let record = self.record.insert(Record::load(&self.records, &key, root)?);
+            Request::Recall { key, from } => {
+                let record = self
+                    .record
+                    .insert(Record::load(&self.records, &key, &from, root)?);
                 Reply::Recalled {
                     count: record.applied.len(),
                     was_interrupted: record.was_interrupted(),

@@ -89,8 +89,11 @@ pub enum Request {
     OpenFiles(Vec<Vec<u8>>),
     /// Returns the pieces, one after another.
     Read(Vec<Piece>),
-    /// Selects the record of earlier applies from the source with this key.
-    Recall(String),
+    /// Selects the record of earlier applies from the source with this key, and from its directory `from`.
+    Recall {
+        key: String,
+        from: Vec<u8>,
+    },
     /// Returns a part of the record.
     Applied(Range<usize>),
     /// Stores contents for the next commit, outside the tree.
@@ -147,6 +150,8 @@ pub struct Chunk {
 pub struct Commit {
     /// In the order of their paths, so that a directory comes before its entries.
     pub writes: Vec<Change>,
+    /// The record on which the plan rests. It lacks what the user has discarded.
+    pub earlier: Vec<Applied>,
     /// The new record, in the order of its paths.
     pub applied: Vec<Applied>,
 }
@@ -172,10 +177,16 @@ impl Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     pub path: Vec<u8>,
+    /// Identifies the last apply. A later one has a greater number.
+    pub at: u128,
+    /// The base of the last apply.
+    pub base: Node,
     /// The source's version at the last apply, which is the base of the next.
     pub source: Node,
     /// The target's version before the first apply.
     pub original: Node,
+    /// The target's version before the last apply.
+    pub before: Node,
     /// The target's version after the last apply.
     pub result: Node,
 }

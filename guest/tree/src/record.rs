@@ -1,10 +1,13 @@
 //! What earlier applies from one source have brought into a tree, so that the next one brings only what is new. Git
 //! keeps that knowledge in the parents of a merge. Here the target keeps it, so that an `undo` of a VM takes it back too.
 //!
+//! Applies of `/src` to `project`, and of `/src/lib` to `project/lib`, must know of each other. So a record belongs to the
+//! two directories without the names that both end with, and an apply sees the part of it below these names.
+//!
 //! | in the record's directory | content |
 //! |---|---|
 //! | `applied` | An [`Applied`] for each path |
-//! | `pending` | The [`Commit`] that is being written, or was interrupted |
+//! | `pending-HASH` | The [`Commit`] that is being written, or was interrupted |
 //! | `contents/HASH` | The source's texts, which are the bases of later merges. During a commit also all else that it needs |
 //! | `incoming/HASH` | Contents that are not verified yet |
 
@@ -25,6 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Applied, Change, Chunk, Commit, Hash, LENGTH, PROTOCOL, about, decode, encode,
+    names::{join, split},
     root::{Root, read_range},
 };
 
@@ -33,6 +37,11 @@ const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
 pub struct Record {
     directory: PathBuf,
+    /// The path of the root in the stored record.
+    prefix: Vec<u8>,
+    /// The stored entries that are not below the root.
+    others: Vec<Applied>,
+    /// Relative to the root.
     pub applied: Vec<Applied>,
     /// The writes of an interrupted commit, whose staged files may still exist.
     pub interrupted: Vec<Change>,
@@ -40,26 +49,63 @@ pub struct Record {
 }
 
 impl Record {
-    /// Reads the record of the source `key` for `root`. Changes nothing.
-    pub fn load(records: &Path, key: &str, root: &mut Root) -> io::Result<Self> {
-        let name = [
-            PROTOCOL.as_bytes(),
-            key.as_bytes(),
-            root.path().as_os_str().as_bytes(),
-        ]
-        .join(&0);
+    /// Reads the record of the source `key` and its directory `from` for `root`. Changes nothing.
+    pub fn load(records: &Path, key: &str, from: &[u8], root: &mut Root) -> io::Result<Self> {
+        let (mut from, mut to) = (from, root.path().as_os_str().as_bytes());
+        let mut prefix = Vec::new();
+        while split(from).1 == split(to).1 && !split(to).1.is_empty() {
+            prefix = join(split(to).1, &prefix);
+            (from, to) = (split(from).0, split(to).0);
+        }
+
+        let [from, to] = [from, to].map(|path| path.strip_prefix(b"/").unwrap_or(path));
+        let name = [PROTOCOL.as_bytes(), key.as_bytes(), from, to].join(&0);
         let mut record = Self {
             directory: records.join(hex(blake3::hash(&name).as_bytes())),
+            prefix,
+            others: Vec::new(),
             applied: Vec::new(),
             interrupted: Vec::new(),
             incoming: BTreeSet::new(),
         };
 
-        record.applied = record.read_file("applied")?.unwrap_or_default();
-        if let Some(pending) = record.read_file("pending")? {
+        let start = if record.prefix.is_empty() {
+            Vec::new()
+        } else {
+            [&record.prefix, b"/".as_slice()].concat()
+        };
+        for one in record
+            .read_file::<Vec<Applied>>("applied")?
+            .unwrap_or_default()
+        {
+            match one.path.strip_prefix(start.as_slice()) {
+                Some(path) => record.applied.push(Applied {
+                    path: path.to_vec(),
+                    ..one
+                }),
+                None => record.others.push(one),
+            }
+        }
+        if let Some(pending) = record.read_file(&record.pending_name())? {
             record.add_interrupted(pending, root)?;
         }
         Ok(record)
+    }
+
+    fn pending_name(&self) -> String {
+        format!("pending-{}", hex(blake3::hash(&self.prefix).as_bytes()))
+    }
+
+    fn save(&mut self, applied: &[Applied]) -> io::Result<()> {
+        self.applied = applied.to_vec();
+        let own = applied.iter().map(|one| Applied {
+            path: join(&self.prefix, &one.path),
+            ..*one
+        });
+        self.write_file(
+            "applied",
+            &Vec::from_iter(self.others.iter().cloned().chain(own)),
+        )
     }
 
     /// Counts as applied what an interrupted commit has written.
@@ -133,8 +179,8 @@ impl Record {
                 .iter()
                 .try_for_each(|hash| self.accept(hash))?;
             // The new commit replaces the note of an interrupted one.
-            self.write_file("applied", &self.applied)?;
-            self.write_file("pending", commit)
+            self.save(&commit.earlier)?;
+            self.write_file(&self.pending_name(), commit)
         });
         begun.map_err(|error| self.failure(error))
     }
@@ -155,8 +201,7 @@ impl Record {
 
     /// Ends a commit that has written all its changes.
     pub fn finish(&mut self, commit: &Commit) -> io::Result<()> {
-        self.applied.clone_from(&commit.applied);
-        self.write_file("applied", &self.applied)
+        self.save(&commit.applied)
             .map_err(|error| self.failure(error))?;
         self.abandon()
     }
@@ -169,11 +214,19 @@ impl Record {
     }
 
     fn tidy(&self) -> io::Result<()> {
-        fs::remove_file(self.directory.join("pending"))?;
+        fs::remove_file(self.directory.join(self.pending_name()))?;
         fs::remove_dir_all(self.directory.join("incoming"))?;
 
-        let texts = self.applied.iter().filter(|one| one.source.is_text);
-        let needed = BTreeSet::from_iter(texts.map(|one| hex(&one.source.hash)));
+        let versions = self
+            .others
+            .iter()
+            .chain(&self.applied)
+            .flat_map(|one| [one.base, one.source]);
+        let needed = BTreeSet::from_iter(
+            versions
+                .filter(|node| node.is_text)
+                .map(|node| hex(&node.hash)),
+        );
         for content in fs::read_dir(self.directory.join("contents"))? {
             let content = content?;
             if !needed.contains(&*content.file_name().to_string_lossy()) {

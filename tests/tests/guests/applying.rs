@@ -137,6 +137,29 @@ fn the_base_is_where_two_forks_have_parted() -> anyhow::Result<()> {
     ok(&cluster, "undo work")?;
     assert_eq!(peek(&cluster, "ls /src")?, "version");
 
+    // `after` has never had what its parent did before the undo.
+    ok(&cluster, "exec work -- touch /src/undone")?;
+    ok(&cluster, "fork work --name before")?;
+    ok(&cluster, "undo work")?;
+    ok(&cluster, "fork work --name after")?;
+    ok(
+        &cluster,
+        "exec after -- mkdir /src/out; cd /src/out; touch x y; ln -s ../version link",
+    )?;
+    assert_eq!(
+        ok(&cluster, "apply after:/src before:/src")?,
+        "added out/link added out/x added out/y"
+    );
+
+    // One record serves a new directory, a snapshot, and the directory above.
+    fs::create_dir(cluster.folder().join("here"))?;
+    local(&cluster, "apply after:/src/out here/out")?.success()?;
+    assert_eq!(shell(cluster.folder(), "ls here/out")?, "x y");
+    ok(&cluster, "exec after -- rm /src/out/y")?;
+    ok(&cluster, "snapshot create after done")?;
+    local(&cluster, "apply @done:/src here")?.success()?;
+    assert_eq!(shell(cluster.folder(), "ls here/out")?, "link x");
+
     fp(&cluster, "apply early:/missing work:/src")?.refused(&["/missing"])?;
     fp(&cluster, "apply early:/src work:/other")?.refused(&["no directory /other"])?;
     Ok(())

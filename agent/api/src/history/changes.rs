@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use domain::{Actor, Millis, SnapshotId, State, VmId};
+use domain::{Actor, Millis, Snapshot, SnapshotId, State, VmId};
 use proto::v1::{ApplyOptions, ApplyResponse, ChangeSource, DiffRequest, FrozenForks, OnConflict};
 
 use super::side::Side;
@@ -38,15 +38,16 @@ pub fn resolve(
         return Err(invalid("since", "cannot be combined with step"));
     }
 
-    let common = target
-        .filter(|_| !changes.step)
-        .and_then(|target| common_ancestor(&source, &target));
+    let mut warnings = volume_warnings(&source, &path)?;
+    let common = target.filter(|_| !changes.step && changes.since.is_empty());
+    let common = common.and_then(|target| common_ancestor(state, &source, &target, &mut warnings));
     let (base, mut other_steps) = match (changes.since.as_str(), common) {
         ("", Some(common)) => (format!("@{common}"), Vec::new()),
         ("", None) => {
             let origin = source.origin().ok_or_else(|| {
                 invalid("since", "the source comes from no snapshot: name a base")
             })?;
+            warnings.extend(earlier_work(&source, origin).filter(|_| !changes.step));
             (format!("@{origin}"), source.skipped_steps())
         }
         (since, _) => (since.to_owned(), Vec::new()),
@@ -64,8 +65,8 @@ pub fn resolve(
             step.name, step.change, step.detail
         )
     };
-    let warnings = Vec::from_iter(other_steps.iter().map(describe));
-    if let Some(first) = warnings.first().filter(|_| changes.step) {
+    warnings.extend(other_steps.iter().map(describe));
+    if let Some(first) = other_steps.first().filter(|_| changes.step).map(describe) {
         return Err(invalid(
             "step",
             &format!(
@@ -74,12 +75,14 @@ pub fn resolve(
         ));
     }
 
-    let id = |side: &Side<'_>| side.source.trim_start_matches('@').to_owned();
     Ok(Resolved {
         parted: base.parted(&source),
         forks: FrozenForks {
-            base: id(&base),
-            source: id(&source),
+            base: base.source.trim_start_matches('@').to_owned(),
+            source_vm: departures(&source)
+                .first()
+                .map(|own| own.vm.to_string())
+                .unwrap_or_default(),
             path: path.clone(),
             warnings,
             ..FrozenForks::default()
@@ -93,29 +96,141 @@ pub fn resolve(
     })
 }
 
+/// Snapshots do not contain volumes, so their changes cannot be applied.
+fn volume_warnings(source: &Side<'_>, path: &str) -> Result<Vec<String>, ApiError> {
+    let mounts = Vec::from_iter(source.spec.attachments.volumes.keys().map(Path::new));
+    if mounts
+        .iter()
+        .any(|mount| Path::new(path).starts_with(mount))
+    {
+        return Err(invalid(
+            "path",
+            "is in a volume, which forks share: use `fpagent cp`",
+        ));
+    }
+    let below = mounts.iter().filter(|mount| mount.starts_with(path));
+    Ok(below
+        .map(|mount| format!("the volume at {} is left out", mount.display()))
+        .collect())
+}
+
+/// Points out that a source has done more since its fork than since `base`.
+fn earlier_work(source: &Side<'_>, base: SnapshotId) -> Option<String> {
+    let past = departures(source);
+    let own = past.first()?.vm;
+    let origin = past
+        .iter()
+        .find(|one| one.vm != own)?
+        .snapshot
+        .filter(|origin| origin.id != base)?;
+    Some(format!(
+        "these are only the changes since @{base}; --since @{} gives all since the fork",
+        origin.id
+    ))
+}
+
+/// The point at which a side has left a VM of its past.
+#[derive(Clone, Copy)]
+struct Departure<'a> {
+    vm: VmId,
+    /// `None` if the side is that VM itself.
+    snapshot: Option<&'a Snapshot>,
+    boot: Option<u64>,
+    /// The snapshot from which the VM had last started.
+    parent: Option<SnapshotId>,
+}
+
+impl<'a> Departure<'a> {
+    fn at(snapshot: &'a Snapshot) -> Self {
+        Self {
+            vm: snapshot.vm.vm,
+            snapshot: Some(snapshot),
+            boot: snapshot.boot,
+            parent: snapshot.parent,
+        }
+    }
+
+    /// True if it is certain that the VM has come here from its `earlier` snapshot, and was not set back to before that.
+    fn follows(mut self, state: &'a State, earlier: &Snapshot) -> bool {
+        loop {
+            let Some(parent) = self
+                .parent
+                .filter(|_| self.boot.is_none() || self.boot != earlier.boot)
+            else {
+                return true;
+            };
+            match state.snapshots.get(&parent) {
+                Some(parent) if parent.vm.vm == self.vm && parent.id >= earlier.id => {
+                    self = Self::at(parent)
+                }
+                _ => return false,
+            }
+            if parent == earlier.id {
+                return true;
+            }
+        }
+    }
+}
+
 /// The newest snapshot that both sides come from.
 ///
 /// A VM's line does not list the snapshots from which others were forked, so the lines need not share that snapshot. They
 /// do share the VM of which it was taken. Each side has left that VM at some snapshot, or is the VM itself, and the earlier
-/// of these is the ancestor. If the VM was set back meanwhile, this still brings only the fork's own changes.
-fn common_ancestor(source: &Side<'_>, target: &Side<'_>) -> Option<SnapshotId> {
-    let theirs = departures(target);
-    departures(source).into_iter().find_map(|(vm, ours)| {
-        let (_, theirs) = theirs.iter().find(|(other, _)| *other == vm)?;
-        ours.into_iter().chain(*theirs).min()
-    })
-}
+/// of these is the ancestor, unless the VM was set back between the two.
+fn common_ancestor(
+    state: &State,
+    source: &Side<'_>,
+    target: &Side<'_>,
+    warnings: &mut Vec<String>,
+) -> Option<SnapshotId> {
+    let targets = departures(target);
+    let (ours, theirs) = departures(source)
+        .into_iter()
+        .find_map(|ours| Some((ours, *targets.iter().find(|theirs| theirs.vm == ours.vm)?)))?;
 
-/// The VMs in a side's past, newest first, each with a snapshot of it. `None` stands for the present.
-fn departures(side: &Side<'_>) -> Vec<(VmId, Option<SnapshotId>)> {
-    let past = side
+    // From the source's own departure, only its own changes come, wherever the target has been.
+    let Some(earlier) = theirs
+        .snapshot
+        .filter(|theirs| ours.snapshot.is_none_or(|ours| theirs.id < ours.id))
+    else {
+        return ours.snapshot.map(|snapshot| snapshot.id);
+    };
+    if ours.follows(state, earlier) {
+        return Some(earlier.id);
+    }
+
+    warnings.push(format!(
+        "the source's history was reset or restarted after the target's fork, so the base is older than that fork; \
+         --since @{} compares with it",
+        earlier.id
+    ));
+    let is_in_target = |id| {
+        targets
+            .iter()
+            .any(|one| one.snapshot.is_some_and(|snapshot| snapshot.id == id))
+    };
+    source
         .line
         .snapshots()
-        .map(|(_, snapshot)| (snapshot.vm.vm, Some(snapshot.id)));
-    side.vm
-        .map(|vm| (vm.id, None))
+        .map(|(_, snapshot)| snapshot.id)
+        .find(|id| is_in_target(*id))
+}
+
+/// A side's past, newest first.
+fn departures<'a>(side: &Side<'a>) -> Vec<Departure<'a>> {
+    let present = side.vm.map(|vm| Departure {
+        vm: vm.id,
+        snapshot: None,
+        boot: Some(vm.boot),
+        parent: vm.source.snapshot(),
+    });
+    present
         .into_iter()
-        .chain(past)
+        .chain(
+            side.line
+                .snapshots()
+                .map(|(_, snapshot)| Departure::at(snapshot)),
+        )
         .collect()
 }
 

@@ -82,6 +82,34 @@ fn an_apply_that_was_discarded_comes_again() {
 }
 
 #[test]
+fn the_last_apply_comes_again_if_only_that_was_discarded() {
+    let triple = fork(&[("f", "1 2 3 4 5")]);
+    write(&triple.source, &[("f", "first 2 3 4 5"), ("kept", "x")]);
+    triple.apply(ALL);
+    write(&triple.source, &[("f", "second 2 3 4 5")]);
+    write(&triple.target, &[("f", "first 2 3 4 uncommitted")]);
+    triple.apply(ALL);
+
+    write(&triple.target, &[("f", "first 2 3 4 5")]);
+    triple.apply(ALL);
+    assert_eq!(trees::read(&triple.target), trees::read(&triple.source));
+}
+
+#[test]
+fn applying_back_does_not_repeat_what_came_from_the_target() {
+    let mut triple = fork(&[("f", "1 2 3 4 5")]);
+    write(&triple.source, &[("f", "debug 2 3 4 5"), ("debug", "x")]);
+    triple.apply(ALL);
+
+    std::mem::swap(&mut triple.source, &mut triple.target);
+    fs::remove_file(triple.target.join("debug")).unwrap();
+    write(&triple.target, &[("f", "1 2 3 4 5")]);
+    write(&triple.source, &[("f", "debug 2 3 4 work")]);
+    triple.apply(ALL);
+    assert_eq!(trees::read(&triple.target), tree(&[("f", "1 2 3 4 work")]));
+}
+
+#[test]
 fn markers_are_written_once_and_other_conflicts_stay_open() {
     let triple = fork(&[("f", "1 2 3"), ("gone", "x")]);
     write(

@@ -154,10 +154,12 @@ impl Triple {
             before,
             after,
             changed: changed.collect(),
-            root: b"/src".to_vec(),
+            root: self.source.as_os_str().as_bytes().to_vec(),
             name: "fork".to_owned(),
             base: String::new(),
-            key: "fork".to_owned(),
+            vm: self.source.display().to_string(),
+            at: ulid::Ulid::new().0,
+            only: None,
             warnings: Vec::new(),
         }
     }
@@ -176,6 +178,7 @@ impl Triple {
             let mut source = self.open_source().await;
             let mut target =
                 Target::open(self.handle(), self.target.as_os_str().as_bytes()).await?;
+            target.vm = Some(self.target.display().to_string());
             let mut plan = Plan::new(&mut source, &mut target, options).await?;
             meanwhile();
             plan.write(&mut source, &mut target.handle).await?;
