@@ -202,3 +202,26 @@ fn mistakes_are_refused_before_a_vm_is_created() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn what_a_guest_has_mounted_in_a_layers_place_is_reported_and_kept() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    build(&cluster, "v1", "")?;
+    boot(&cluster, 1, &[("web", &["--layer", "/srv/app=v1"])])?;
+    shell(
+        &cluster,
+        1,
+        "web",
+        "umount /srv/app; mount -t tmpfs t /srv/app; touch /srv/app/own",
+    )?;
+
+    let forked = fp(&cluster, "fork web")?;
+    assert!(
+        forked.err.contains("unmounted or covered its layers"),
+        "{}",
+        forked.err
+    );
+    fp(&cluster, "layer unmount web /srv/app")?.success()?;
+    assert_eq!(in_app(&cluster, "web", "ls")?, "own");
+    Ok(())
+}

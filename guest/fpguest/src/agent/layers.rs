@@ -7,19 +7,24 @@ use std::{fs, io};
 
 use fp_guest::channel::message::{Mount, Mounted, Mounts};
 use prost::Message as _;
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statfs, statx};
 
 use self::layer_disk::AppLayerDisk;
 pub use self::stack::load_module;
 
 /// Lists the mounts for an agent that is restarted.
 const RECORD: &str = "/run/forkypig/mounts";
+const EROFS_MAGIC: libc::c_long = 0xe0f5_e1e2;
 
 /// Why layers are not as they should be.
 #[derive(Debug, thiserror::Error)]
 pub enum AppLayerError {
     #[error("the guest was booted without a disk for layers: restart it")]
     NoLayerDisk,
+    #[error(
+        "{0}: the guest has unmounted or covered its layers: restart it, or use `fpagent layer unmount`"
+    )]
+    Unmounted(String),
     #[error("{0}: {1}")]
     At(String, io::Error),
     #[error(transparent)]
@@ -55,7 +60,6 @@ impl AppLayers {
 
     /// Mounts and unmounts layers. A failure at one path does not affect others.
     pub fn apply(&mut self, desired: &[Mount]) -> Result<(), AppLayerError> {
-        self.mounted.all.retain(|mount| is_mount_point(&mount.path));
         let before = self.mounted.all.clone();
         let removed = before
             .iter()
@@ -65,7 +69,14 @@ impl AppLayers {
             .map(|old| (&old.path, None))
             .chain(added.map(|new| (&new.path, Some(new))));
         let results: Vec<_> = changes.map(|(path, to)| self.change(path, to)).collect();
-        results.into_iter().collect()
+        results.into_iter().collect::<Result<(), _>>()?;
+
+        // Programs may still use the old mount, and a second overlay on its upper directory would lose their writes.
+        let mut kept = desired.iter().filter(|new| before.contains(new));
+        match kept.find(|mount| !shows_layers(&mount.path)) {
+            Some(mount) => Err(AppLayerError::Unmounted(mount.path.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Applies the host's request, and finds the slots that are still in use.
@@ -82,10 +93,12 @@ impl AppLayers {
     }
 
     fn change(&mut self, path: &str, to: Option<&Mount>) -> Result<(), AppLayerError> {
-        let replaces = self.mounted.all.iter().any(|old| old.path == path);
+        // Whatever else a user has mounted there must stay.
+        let replaces = self.mounted.all.iter().any(|old| old.path == path) && shows_layers(path);
         let changed = match to {
             Some(mount) => stack::mount(self.layer_disk()?, mount, replaces),
-            None => stack::unmount(path),
+            None if replaces => stack::unmount(path),
+            None => Ok(()),
         };
         changed.map_err(|error| AppLayerError::At(path.to_owned(), error))?;
         self.mounted.all.retain(|old| old.path != path);
@@ -102,10 +115,15 @@ impl AppLayers {
     }
 }
 
-/// False if a user has unmounted a path, or has put something else there. Kernels before 5.8 cannot tell.
-fn is_mount_point(path: &str) -> bool {
-    statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|found| {
-        let root = StatxAttributes::MOUNT_ROOT;
-        found.stx_attributes.contains(root) || !found.stx_attributes_mask.contains(root)
-    })
+/// False if a user has unmounted the layers at `path`, or has put something else there.
+fn shows_layers(path: &str) -> bool {
+    // Kernels before 5.8 cannot tell whether a path is a mount point.
+    let root = StatxAttributes::MOUNT_ROOT;
+    let is_mount =
+        statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|found| {
+            found.stx_attributes.contains(root) || !found.stx_attributes_mask.contains(root)
+        });
+    is_mount
+        && statfs(path)
+            .is_ok_and(|found| [libc::OVERLAYFS_SUPER_MAGIC, EROFS_MAGIC].contains(&found.f_type))
 }
