@@ -9556,8 +9556,8 @@ pub struct ChangeSource {
     /// The absolute path of a directory or a file.
     #[prost(string, tag = "2")]
     pub path: ::prost::alloc::string::String,
-    /// The base. The default is the newest snapshot that the source has in common with a target VM, or else the earlier side
-    /// of a `Diff`.
+    /// The base. The default is the newest snapshot that the source has in common with a target VM. Otherwise it is the snapshot
+    /// from which a VM was forked, or the one before a snapshot.
     #[prost(string, tag = "3")]
     pub since: ::prost::alloc::string::String,
     /// Only the changes of the source's last step. Excludes `since`.
@@ -9645,7 +9645,7 @@ pub struct OpenChangesRequest {
     #[prost(string, tag = "2")]
     pub target_vm: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OpenChangesResponse {
     /// Only in the first message.
     #[prost(message, optional, tag = "1")]
@@ -9658,7 +9658,7 @@ pub struct OpenChangesResponse {
     pub complete: bool,
 }
 /// Two temporary forks whose programs are stopped.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FrozenForks {
     /// Id of the base.
     #[prost(string, tag = "1")]
@@ -9687,6 +9687,19 @@ pub struct FrozenForks {
     /// What the changes include or lack against expectation, for people.
     #[prost(string, repeated, tag = "9")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The other VMs between the source and the base, nearest first, and 16 at most.
+    #[prost(message, repeated, tag = "10")]
+    pub ancestors: ::prost::alloc::vec::Vec<AncestorVm>,
+}
+/// A VM from which another one comes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AncestorVm {
+    /// Id of the VM.
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    /// Id of its snapshot that was forked.
+    #[prost(string, tag = "2")]
+    pub snapshot: ::prost::alloc::string::String,
 }
 /// What to do where both sides have changed the same thing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -16,8 +16,8 @@ pub struct Entry {
     pub base: Node,
     pub target: Node,
     pub source: Node,
-    /// True if the content of `base` is in a record of earlier applies, and not in the base's fork.
-    pub is_base_recorded: bool,
+    /// What the base's fork has. Earlier applies replace `base`.
+    pub true_base: Node,
     /// The number of names in the target's directory. Known only if the source has removed that directory.
     pub target_names: usize,
     /// What the target is to have.
@@ -27,6 +27,8 @@ pub struct Entry {
     pub conflict: Option<Conflict>,
     /// True if the source's change stays out, and so must be offered again by the next apply.
     pub is_withheld: bool,
+    /// True if the user's preference for the target has dropped a change of the source.
+    pub is_overruled: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,7 +166,7 @@ impl Entry {
     fn choose_side(&mut self, conflict: Conflict, rules: Rules) {
         match rules.on_conflict {
             OnConflict::Source => self.take_source(rules),
-            OnConflict::Target => {}
+            OnConflict::Target => self.is_overruled = true,
             OnConflict::Unspecified | OnConflict::Markers => self.withhold(conflict),
         }
     }
@@ -269,6 +271,7 @@ pub fn keep_tree(entries: &mut Entries, path: &[u8], conflict: Option<Conflict>)
     if let Some(entry) = entries.get_mut(path) {
         entry.keep_target();
         entry.conflict = conflict;
+        entry.is_overruled = conflict.is_none();
         entry.is_withheld = conflict.is_some();
     }
 }

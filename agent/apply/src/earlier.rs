@@ -2,24 +2,39 @@
 //!
 //! After an apply, the target has the source's version of a path among its ancestors. That version is the right base for the
 //! next apply, and also for one in the opposite direction. Each side records what it has received, and the later record wins.
+//!
+//! Unlike Git, we do not see whether a user has reverted a change or has discarded the merge, so we choose what loses no work:
+//!
+//! | a side lacks what it has received | the next apply to it | an apply from it |
+//! |---|---|---|
+//! | All of the last apply, or of all applies | Brings that again | Leaves the other side's work alone, and says so |
+//! | Only a part | Respects that, and says so once | Likewise |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tree::{Applied, Node};
 
 use crate::decide::Entries;
 
 pub type Record = BTreeMap<Vec<u8>, Applied>;
+/// The texts that were edited after an apply, and lack lines that it has brought.
+pub type Lacking = BTreeSet<Vec<u8>>;
 
 fn is_like(one: Node, other: Node) -> bool {
     one.leaf().is_like(&other.leaf())
 }
 
-/// Removes from the target's record what its user has discarded as a whole, as with `git stash -u`: all applies, or the last
-/// one. The next apply then brings that back. Returns the other paths that have lost a change, which is taken as intended.
-///
-/// `entries` still have the true bases.
-pub fn forget_discarded(record: &mut Record, entries: &Entries) -> Vec<Vec<u8>> {
+/// True if only the lines can tell whether a text that is `now` still has the change of its last apply.
+pub fn needs_lines(one: &Applied, now: Node) -> bool {
+    let is_known = [one.result, one.source, one.before, one.base]
+        .iter()
+        .any(|known| known.has_content_of(&now));
+    now.is_text && one.source.is_text && one.base.is_text && !is_known
+}
+
+/// Removes from the target's record what its user has discarded as a whole, as with `git stash -u`. Returns the other paths
+/// that have lost a change, which from now on counts as intended. `entries` still have the true bases.
+pub fn forget_discarded(record: &mut Record, entries: &Entries, lacking: &Lacking) -> Vec<Vec<u8>> {
     let selected = Vec::from_iter(
         record
             .values()
@@ -50,41 +65,67 @@ pub fn forget_discarded(record: &mut Record, entries: &Entries) -> Vec<Vec<u8>> 
             .filter(|(one, _)| !is_like(one.result, one.before)),
     );
     let last = written.iter().map(|(one, _)| one.at).max();
-    let (lost, kept): (Vec<_>, Vec<_>) = written
-        .into_iter()
-        .partition(|(one, entry)| is_back_at(one, entry.target, [one.before, one.base]));
+    let (lost, kept): (Vec<_>, Vec<_>) = written.into_iter().partition(|(one, entry)| {
+        is_back_at(one, entry.target, [one.before, one.base]) || lacking.contains(&one.path)
+    });
     let is_last_discarded = kept.iter().all(|(one, _)| Some(one.at) != last);
+    let lost = BTreeSet::from_iter(
+        lost_all
+            .into_iter()
+            .copied()
+            .chain(lost)
+            .map(|(one, _)| &one.path),
+    );
 
-    let comes_again = |one: &Applied| is_last_discarded && Some(one.at) == last;
-    for one in record
-        .values_mut()
-        .filter(|one| comes_again(one) && entries.contains_key(&one.path))
-    {
-        one.source = one.base;
-        one.result = one.before;
+    let mut intended = Vec::new();
+    for (path, one) in record {
+        let Some(entry) = entries.get(path) else {
+            continue;
+        };
+        if is_last_discarded && Some(one.at) == last {
+            one.source = one.base;
+            one.result = one.before;
+        } else if lost.contains(path) {
+            [one.original, one.before, one.result] = [entry.target; 3];
+            intended.push(path.clone());
+        }
     }
-
-    let lost = lost_all
-        .into_iter()
-        .copied()
-        .chain(lost)
-        .filter(|(one, _)| !comes_again(one));
-    let mut paths = Vec::from_iter(lost.map(|(one, _)| one.path.clone()));
-    paths.sort();
-    paths.dedup();
-    paths
+    intended
 }
 
-/// Replaces the bases. `received` is the target's record, and `sent` the source's record of applies from the target.
-pub fn advance_bases(entries: &mut Entries, received: &Record, sent: &Record) {
+/// For `--again`. What the target still has stays recorded, so that the source can take it back.
+pub fn forget_changed(record: &mut Record, entries: &Entries) {
+    record.retain(|path, one| {
+        entries.get(path).is_none_or(|entry| {
+            is_like(entry.target, one.result) && !is_like(one.result, one.original)
+        })
+    });
+}
+
+/// Removes from the source's record of applies from the target what the source no longer has, and returns these paths. The
+/// apply would otherwise delete the target's own work.
+pub fn forget_unkept(sent: &mut Record, entries: &Entries, lacking: &Lacking) -> Vec<Vec<u8>> {
+    let is_unkept = |path: &Vec<u8>, one: &mut Applied| {
+        entries.get(path).is_some_and(|entry| {
+            let is_back = [one.base, one.before, one.original, entry.base]
+                .iter()
+                .any(|old| is_like(entry.source, *old));
+            is_back && !is_like(entry.source, one.source) || lacking.contains(path)
+        })
+    };
+    sent.extract_if(.., is_unkept)
+        .map(|(path, _)| path)
+        .collect()
+}
+
+/// Replaces each base with the version in the latest of `records`.
+pub fn advance_bases(entries: &mut Entries, records: &[&Record]) {
     for (path, entry) in entries {
-        let last = received
-            .get(path)
-            .into_iter()
-            .chain(sent.get(path))
-            .max_by_key(|one| one.at);
-        if let Some(last) = last {
-            entry.is_base_recorded = !last.source.has_content_of(&entry.base);
+        if let Some(last) = records
+            .iter()
+            .filter_map(|record| record.get(path))
+            .max_by_key(|one| one.at)
+        {
             entry.base = last.source;
         }
     }

@@ -21,14 +21,17 @@ mod handle;
 mod lines;
 mod patch;
 mod plan;
+mod run;
 mod select;
 mod source;
 mod target;
+mod texts;
 
 pub use self::{
     handle::Handle,
     patch::write_patch,
     plan::Plan,
+    run::{into_directory, into_vm},
     source::{Source, with_source},
-    target::{Target, into_directory, into_vm},
+    target::Target,
 };

@@ -6,17 +6,17 @@ use client::failure::Failure;
 use guest::files::check::stays_within;
 use proto::v1::{ApplyOptions, ApplyResponse, FileChange, OnConflict};
 use tokio::try_join;
-use tree::{Applied, Change, Chunk, Commit, Kind, MAX_BYTES, MAX_TEXT, Node, Place, names};
+use tree::{Applied, Change, Chunk, Commit, Kind, MAX_BYTES, Node, names};
 use unicode_normalization::UnicodeNormalization as _;
 
 use crate::{
     decide::{Conflict, Entries, Entry, Rules, keep_tree, settle_directories},
     earlier::{self, Record},
     handle::{Handle, Recalled},
-    lines,
     select::{LeftOut, Selection},
     source::Source,
     target::Target,
+    texts::{Receiver, Texts},
 };
 
 /// Limit for the texts that were merged by lines, which stay in memory until they are written.
@@ -44,6 +44,16 @@ impl Plan {
         target: &mut Target,
         options: ApplyOptions,
     ) -> Result<Self, Failure> {
+        // The last record that the target recalls is the one that it writes.
+        let mut inherited = Record::new();
+        for (vm, left_at) in source.ancestors.iter().rev() {
+            let record = target
+                .handle
+                .recall(&source.key(vm), &source.root)
+                .await?
+                .applied;
+            inherited.extend(record.into_iter().filter(|(_, one)| one.at < *left_at));
+        }
         let Recalled {
             applied,
             was_interrupted,
@@ -64,7 +74,10 @@ impl Plan {
 
         let ignoring = (!options.include_ignored).then_some(&mut target.handle);
         let mut selection = Selection::of(source, ignoring).await?;
-        selection.add_recorded(source, applied.keys().chain(sent.keys()))?;
+        selection.add_recorded(
+            source,
+            applied.keys().chain(sent.keys()).chain(inherited.keys()),
+        )?;
 
         let mut plan = Self {
             options,
@@ -78,7 +91,15 @@ impl Plan {
             warnings: source.warnings.clone(),
             is_written: false,
         };
-        plan.continue_earlier_applies(&sent);
+        plan.continue_earlier_applies(
+            Texts {
+                source,
+                target: &mut target.handle,
+            },
+            inherited,
+            sent,
+        )
+        .await?;
         plan.leave_out_unsafe(source, target).await?;
         plan.merge(source, &mut target.handle).await?;
 
@@ -98,23 +119,44 @@ impl Plan {
         }
     }
 
-    fn continue_earlier_applies(&mut self, sent: &Record) {
+    /// `inherited` is the target's record of the VMs that the source comes from, and `sent` the source's record of the target.
+    async fn continue_earlier_applies(
+        &mut self,
+        mut texts: Texts<'_>,
+        mut inherited: Record,
+        mut sent: Record,
+    ) -> Result<(), Failure> {
+        // What the target no longer has of another VM is offered again.
+        earlier::forget_changed(&mut inherited, &self.entries);
+
         if self.options.again {
-            return self
-                .applied
-                .retain(|path, _| !self.entries.contains_key(path));
+            earlier::forget_changed(&mut self.applied, &self.entries);
+        } else {
+            let lacking = texts
+                .lacking(&self.applied, &self.entries, Receiver::Target)
+                .await?;
+            if let Some(paths) = listed(&earlier::forget_discarded(
+                &mut self.applied,
+                &self.entries,
+                &lacking,
+            )) {
+                self.warnings.push(format!("the target has taken back what an earlier apply did to {paths}; --again repeats it"));
+            }
         }
 
-        if let [first, others @ ..] =
-            &earlier::forget_discarded(&mut self.applied, &self.entries)[..]
-        {
+        // A later apply in this direction has superseded these.
+        sent.retain(|path, one| self.applied.get(path).is_none_or(|later| later.at < one.at));
+        let lacking = texts
+            .lacking(&sent, &self.entries, Receiver::Source)
+            .await?;
+        if let Some(paths) = listed(&earlier::forget_unkept(&mut sent, &self.entries, &lacking)) {
             self.warnings.push(format!(
-                "the target has taken back what an earlier apply did to {}{}; --again repeats it",
-                names::show(first),
-                and_more(others.len()),
+                "the source has not kept the target's changes to {paths}; the target keeps them"
             ));
         }
-        earlier::advance_bases(&mut self.entries, &self.applied, sent);
+
+        earlier::advance_bases(&mut self.entries, &[&inherited, &self.applied, &sent]);
+        Ok(())
     }
 
     async fn leave_out_unsafe(
@@ -149,7 +191,9 @@ impl Plan {
         let mut merged_bytes = 0;
         for (path, entry) in &mut self.entries {
             if entry.merge_leaf(rules) {
-                merge_lines(path, entry, source, target, rules).await?;
+                Texts { source, target }
+                    .merge(path, entry, rules.on_conflict)
+                    .await?;
             }
 
             merged_bytes += entry.merged.as_ref().map_or(0, Vec::len);
@@ -411,7 +455,7 @@ impl Plan {
         for (path, entry) in &self.entries {
             let is_implied = parents.contains(path.as_slice())
                 && (!entry.target.exists() || !entry.result.exists());
-            if entry.conflict.is_some() || entry.is_written() && !is_implied {
+            if entry.conflict.is_some() || entry.is_overruled || entry.is_written() && !is_implied {
                 changes.insert(path.clone(), describe(path, entry));
             }
         }
@@ -444,58 +488,12 @@ async fn look_at(
     let versions = bases.into_iter().zip(sources).zip(targets);
     let entries = versions.map(|((base, source), target)| Entry {
         base,
+        true_base: base,
         target,
         source,
         ..Entry::default()
     });
     Ok(paths.into_iter().zip(entries).collect())
-}
-
-async fn merge_lines(
-    path: &[u8],
-    entry: &mut Entry,
-    source: &mut Source,
-    target: &mut Handle,
-    rules: Rules,
-) -> Result<(), Failure> {
-    let base = match (entry.base.is_text, entry.is_base_recorded) {
-        (false, _) => Vec::new(),
-        (true, false) => source.before.read_frozen(path, &entry.base).await?,
-        (true, true) => {
-            let place = Place::Recorded(entry.base.hash);
-            let recorded = match target.read(place.clone(), &entry.base).await {
-                Err(_) => source.after.read(place, &entry.base).await,
-                found => found,
-            };
-            let damaged = || Failure::refused("the record of the last apply is damaged", "");
-            recorded
-                .and_then(|text| text.ok_or_else(damaged))
-                .map_err(|failure| failure.and("--again does without it"))?
-        }
-    };
-    let (ours, theirs) = try_join!(
-        target.read(Place::Path(path.to_vec()), &entry.target),
-        source.after.read_frozen(path, &entry.source)
-    )?;
-    let Some(ours) = ours else {
-        entry.withhold(Conflict::Edited);
-        return Ok(());
-    };
-
-    let merged = lines::merge([&base, &ours, &theirs], rules.on_conflict, &source.name);
-    if merged.has_conflict
-        && matches!(
-            rules.on_conflict,
-            OnConflict::Unspecified | OnConflict::Markers
-        )
-    {
-        entry.conflict = Some(Conflict::Lines);
-    }
-    entry.result.size = merged.text.len() as u64;
-    entry.result.hash = blake3::hash(&merged.text).into();
-    entry.result.is_text = entry.result.size <= MAX_TEXT;
-    entry.merged = (merged.text != ours && merged.text != theirs).then_some(merged.text);
-    Ok(())
 }
 
 fn describe(path: &[u8], entry: &Entry) -> FileChange {
@@ -511,6 +509,7 @@ fn describe(path: &[u8], entry: &Entry) -> FileChange {
         .all(|side| side.kind == Kind::File && !side.has_content_of(base));
     let action = match (target.exists(), result.exists()) {
         _ if entry.conflict.is_some() => "conflict",
+        _ if !entry.is_written() => "skipped",
         (false, _) => "added",
         (_, false) => "deleted",
         _ if has_both && !result.has_content_of(source) => "merged",
@@ -519,6 +518,7 @@ fn describe(path: &[u8], entry: &Entry) -> FileChange {
 
     let detail = match entry.conflict {
         Some(conflict) => conflict.reason().to_owned(),
+        None if entry.is_overruled => "the target wins its conflict".to_owned(),
         None if target.kind == result.kind && target.mode != result.mode => {
             format!("mode {:o} -> {:o}", target.mode, result.mode)
         }
@@ -539,9 +539,11 @@ fn describe(path: &[u8], entry: &Entry) -> FileChange {
     }
 }
 
-fn and_more(others: usize) -> String {
-    match others {
-        0 => String::new(),
-        _ => format!(" and {others} more"),
-    }
+/// Names the first of `paths`, and counts the others.
+fn listed(paths: &[Vec<u8>]) -> Option<String> {
+    let (first, others) = paths.split_first()?;
+    Some(match others.len() {
+        0 => names::show(first),
+        count => format!("{} and {count} more", names::show(first)),
+    })
 }

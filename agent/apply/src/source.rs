@@ -34,6 +34,8 @@ pub struct Source {
     pub base: String,
     /// The id of the source's VM, also if the source is a snapshot of it.
     pub vm: String,
+    /// The VMs between the source and the base, nearest first. Each has the [`Self::at`] of the moment when it was left.
+    pub ancestors: Vec<(String, u128)>,
     /// Greater than for all earlier applies.
     pub at: u128,
     /// What the changes include against the user's expectation.
@@ -94,7 +96,12 @@ impl Source {
             name: changes.source.clone(),
             base: forks.base.clone(),
             vm: forks.source_vm.clone(),
-            at: Ulid::from_string(&forks.lease).map_err(|_| garbled())?.0,
+            ancestors: forks
+                .ancestors
+                .iter()
+                .map(|one| Ok((one.vm.clone(), moment(&one.snapshot)?)))
+                .collect::<Result<_, Failure>>()?,
+            at: moment(&forks.lease)?,
             only: None,
             warnings: forks.warnings.clone(),
         })
@@ -138,6 +145,11 @@ impl Source {
         self.only = Some(name);
         Ok(())
     }
+}
+
+/// Ids begin with the time at which they were made.
+fn moment(id: &str) -> Result<u128, Failure> {
+    Ok(Ulid::from_string(id).map_err(|_| garbled())?.0)
 }
 
 /// Splits a path that a user has named. `None` if it does not end with a name.

@@ -36,7 +36,9 @@ pub(crate) struct Diff {
     patch: Option<bool>,
 }
 
+// A misspelt `dry_run` must not write.
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Apply {
     /// What has the changes: a VM, a step such as `VM~3`, or `@` and the name of a snapshot.
     source: String,

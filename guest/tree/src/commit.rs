@@ -26,8 +26,8 @@ use rustix::{
 };
 
 use crate::{
-    Change, Commit, Kind, about,
-    names::{self, STAGED, split},
+    message::{Change, Commit, Kind},
+    names::{self, STAGED, about, split},
     record::Record,
     root::{Root, look_up},
 };

@@ -9,7 +9,8 @@ use std::{
 };
 
 use crate::{
-    Kind, names,
+    message::Kind,
+    names,
     root::{Root, kind_of},
 };
 

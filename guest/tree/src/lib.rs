@@ -20,17 +20,15 @@ use std::{
 };
 
 pub use self::message::*;
-use self::{git::Git, record::Record, root::Root};
-
-/// The argument of `fpguest tree`. It changes with the messages.
-pub const PROTOCOL: &str = "tree-1";
+use self::{git::Git, names::about, record::Record, root::Root};
 
 /// A directory, once it has been opened.
 pub struct Tree {
     /// The directory of all [records](record).
     records: PathBuf,
     root: Option<Root>,
-    record: Option<Record>,
+    /// The last one is written. The others only provide their texts.
+    recalled: Vec<Record>,
     git: Git,
 }
 
@@ -40,7 +38,7 @@ impl Tree {
         Self {
             records,
             root: None,
-            record: None,
+            recalled: Vec::new(),
             git: Git::default(),
         }
     }
@@ -70,7 +68,7 @@ impl Tree {
         }
         let root = self.root.as_mut().ok_or_else(out_of_order)?;
         root.forget_directories();
-        let record = self.record.as_mut().ok_or_else(out_of_order);
+        let record = self.recalled.last_mut().ok_or_else(out_of_order);
 
         Ok(match request {
             Request::Open(_) => return Err(out_of_order()),
@@ -78,17 +76,15 @@ impl Tree {
             Request::List(paths) => Reply::Names(each(&paths, |path| root.names(path))?),
             Request::Ignored(paths) => Reply::Flags(self.git.ignored(root, &paths)?),
             Request::OpenFiles(paths) => Reply::OpenFiles(open_files::among(root.path(), &paths)),
-            Request::Read(pieces) => {
-                Reply::Bytes(read(root, record.ok().as_deref(), &pieces)?.into())
-            }
+            Request::Read(pieces) => Reply::Bytes(read(root, &self.recalled, &pieces)?.into()),
             Request::Recall { key, from } => {
-                let record = self
-                    .record
-                    .insert(Record::load(&self.records, &key, &from, root)?);
-                Reply::Recalled {
+                let record = Record::load(&self.records, &key, &from, root)?;
+                let reply = Reply::Recalled {
                     count: record.applied.len(),
                     was_interrupted: record.was_interrupted(),
-                }
+                };
+                self.recalled.push(record);
+                reply
             }
             Request::Applied(range) => Reply::Applied(
                 record?
@@ -124,14 +120,17 @@ impl Tree {
     }
 }
 
-fn read(root: &mut Root, record: Option<&Record>, pieces: &[Piece]) -> io::Result<Vec<u8>> {
+fn read(root: &mut Root, recalled: &[Record], pieces: &[Piece]) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for Piece { place, range } in pieces {
         match place {
             Place::Path(path) => root
                 .read(path, range, &mut bytes)
                 .map_err(|error| about(path, error))?,
-            Place::Recorded(hash) => record
+            Place::Recorded(hash) => recalled
+                .iter()
+                .find(|record| record.content(hash).is_ok())
+                .or(recalled.last())
                 .ok_or_else(out_of_order)?
                 .read(hash, range, &mut bytes)?,
         }
@@ -144,10 +143,6 @@ fn each<T>(paths: &[Vec<u8>], mut look: impl FnMut(&[u8]) -> io::Result<T>) -> i
         .iter()
         .map(|path| look(path).map_err(|error| about(path, error)))
         .collect()
-}
-
-fn about(path: &[u8], error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", names::show(path)))
 }
 
 fn out_of_order() -> io::Error {

@@ -5,6 +5,8 @@ use std::{io, ops::Range};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+/// The argument of `fpguest tree`. It changes with the messages.
+pub const PROTOCOL: &str = "tree-1";
 /// Limit for all contents of one apply, bytes.
 pub const MAX_BYTES: u64 = 2 << 30;
 /// Limit for a file that is merged by lines, bytes.

@@ -1,6 +1,6 @@
 //! The rules for paths below a tree's root.
 
-use std::{fmt::Write as _, iter::successors};
+use std::{fmt::Write as _, io, iter::successors};
 
 /// The beginning of the names of files that wait beside their destinations.
 pub(crate) const STAGED: &str = ".fpapply-";
@@ -63,6 +63,11 @@ pub fn show(path: &[u8]) -> String {
         }
     }
     text
+}
+
+/// Adds a path to an error.
+pub(crate) fn about(path: &[u8], error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", show(path)))
 }
 
 #[cfg(test)]

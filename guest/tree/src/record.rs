@@ -27,8 +27,8 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    Applied, Change, Chunk, Commit, Hash, LENGTH, PROTOCOL, about, decode, encode,
-    names::{join, split},
+    message::{Applied, Change, Chunk, Commit, Hash, LENGTH, PROTOCOL, decode, encode},
+    names::{about, join, split},
     root::{Root, read_range},
 };
 

@@ -20,7 +20,7 @@ use rustix::{
 };
 
 use crate::{
-    Kind, MAX_BYTES, MAX_TEXT, Node,
+    message::{Kind, MAX_BYTES, MAX_TEXT, Node},
     names::{self, split},
 };
 

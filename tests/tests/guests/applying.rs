@@ -151,6 +151,13 @@ fn the_base_is_where_two_forks_have_parted() -> anyhow::Result<()> {
         "added out/link added out/x added out/y"
     );
 
+    ok(&cluster, "fork after --name child")?;
+    ok(&cluster, "exec child -- rm /src/out/x")?;
+    assert_eq!(
+        ok(&cluster, "apply child:/src before:/src")?,
+        "deleted out/x"
+    );
+
     // One record serves a new directory, a snapshot, and the directory above.
     fs::create_dir(cluster.folder().join("here"))?;
     local(&cluster, "apply after:/src/out here/out")?.success()?;

@@ -3,13 +3,17 @@
 use std::path::{Component, Path, PathBuf};
 
 use domain::{Actor, Millis, Snapshot, SnapshotId, State, VmId};
-use proto::v1::{ApplyOptions, ApplyResponse, ChangeSource, DiffRequest, FrozenForks, OnConflict};
+use proto::v1::{
+    AncestorVm, ApplyOptions, ApplyResponse, ChangeSource, DiffRequest, FrozenForks, OnConflict,
+};
 
 use super::side::Side;
 use crate::errors::{ApiError, invalid};
 
 /// Number of changes in a message. With the longest paths, it stays below gRPC's usual limit.
 const BATCH: usize = 128;
+/// Number of ancestors whose earlier applies are looked up.
+const MAX_ANCESTORS: usize = 16;
 
 pub struct Resolved {
     /// Names both sides by their ids.
@@ -44,7 +48,8 @@ pub fn resolve(
     let (base, mut other_steps) = match (changes.since.as_str(), common) {
         ("", Some(common)) => (format!("@{common}"), Vec::new()),
         ("", None) => {
-            let origin = source.origin().ok_or_else(|| {
+            let forked = fork_origin(&source).filter(|_| source.vm.is_some());
+            let origin = forked.or(source.origin()).ok_or_else(|| {
                 invalid("since", "the source comes from no snapshot: name a base")
             })?;
             warnings.extend(earlier_work(&source, origin).filter(|_| !changes.step));
@@ -85,6 +90,7 @@ pub fn resolve(
                 .unwrap_or_default(),
             path: path.clone(),
             warnings,
+            ancestors: ancestors(&source, &base),
             ..FrozenForks::default()
         },
         request: DiffRequest {
@@ -114,19 +120,35 @@ fn volume_warnings(source: &Side<'_>, path: &str) -> Result<Vec<String>, ApiErro
         .collect())
 }
 
+/// The snapshot of another VM from which a side comes.
+fn fork_origin(side: &Side<'_>) -> Option<SnapshotId> {
+    let past = departures(side);
+    let own = past.first()?.vm;
+    Some(past.iter().find(|one| one.vm != own)?.snapshot?.id)
+}
+
 /// Points out that a source has done more since its fork than since `base`.
 fn earlier_work(source: &Side<'_>, base: SnapshotId) -> Option<String> {
-    let past = departures(source);
-    let own = past.first()?.vm;
-    let origin = past
-        .iter()
-        .find(|one| one.vm != own)?
-        .snapshot
-        .filter(|origin| origin.id != base)?;
+    let origin = fork_origin(source).filter(|origin| *origin != base)?;
     Some(format!(
-        "these are only the changes since @{base}; --since @{} gives all since the fork",
-        origin.id
+        "these are only the changes since @{base}; --since @{origin} gives all since the fork"
     ))
+}
+
+/// What was applied from these VMs is also in the source.
+fn ancestors(source: &Side<'_>, base: &Side<'_>) -> Vec<AncestorVm> {
+    let mut past = departures(source);
+    past.dedup_by_key(|one| one.vm);
+    let forked = past.iter().skip(1).filter_map(|one| one.snapshot);
+    let later = forked
+        .take_while(|snapshot| format!("@{}", snapshot.id) != base.source)
+        .take(MAX_ANCESTORS);
+    later
+        .map(|snapshot| AncestorVm {
+            vm: snapshot.vm.vm.to_string(),
+            snapshot: snapshot.id.to_string(),
+        })
+        .collect()
 }
 
 /// The point at which a side has left a VM of its past.

@@ -89,11 +89,6 @@ fn random_trees_merge_as_in_git() {
 }
 
 #[test]
-fn a_thousand_random_trees_merge_as_in_git() {
-    random_triples(1000, OnConflict::Unspecified);
-}
-
-#[test]
 #[ignore = "needs Git 2.43"]
 fn a_preferred_side_wins_as_in_git() {
     random_triples(80, OnConflict::Target);

@@ -132,3 +132,8 @@ fn edited(content: &[u8], rng: &mut Rng) -> Vec<u8> {
     lines.splice(start..end, new);
     lines.concat()
 }
+
+#[test]
+fn a_thousand_random_trees_merge_as_in_git() {
+    crate::random_triples(1000, proto::v1::OnConflict::Unspecified);
+}

@@ -110,6 +110,64 @@ fn applying_back_does_not_repeat_what_came_from_the_target() {
 }
 
 #[test]
+fn applying_back_after_a_discard_deletes_no_work() {
+    let mut triple = fork(&[("f", "1 2 3 4 5")]);
+    write(&triple.source, &[("f", "work 2 3 4 5"), ("work", "x")]);
+    triple.apply(ALL);
+    fs::remove_file(triple.target.join("work")).unwrap();
+    write(&triple.target, &[("f", "1 2 3 4 other")]);
+
+    std::mem::swap(&mut triple.source, &mut triple.target);
+    let report = triple.apply(ALL);
+    assert_eq!(
+        trees::read(&triple.target),
+        tree(&[("f", "work 2 3 4 other"), ("work", "x")])
+    );
+    assert!(report.warnings[0].contains("has not kept"), "{report:?}");
+}
+
+#[test]
+fn a_rejected_file_stays_out_until_again_and_again_forgets_nothing() {
+    let triple = fork(&[("f", "1")]);
+    write(
+        &triple.source,
+        &[("junk", "x"), ("short", "x"), ("long", "x")],
+    );
+    triple.apply(ALL);
+    fs::remove_file(triple.target.join("junk")).unwrap();
+
+    fs::remove_file(triple.source.join("short")).unwrap();
+    assert_eq!(lines(&triple.apply(ALL)), ["deleted short"]);
+    fs::remove_file(triple.source.join("long")).unwrap();
+    assert_eq!(
+        lines(&triple.apply(ApplyOptions {
+            dry_run: true,
+            again: true,
+            ..ALL
+        })),
+        ["added junk", "deleted long"]
+    );
+    assert_eq!(lines(&triple.apply(ALL)), ["deleted long"]);
+    assert_eq!(lines(&triple.apply(ALL)), [""; 0]);
+}
+
+#[test]
+fn a_discard_is_told_from_a_partial_revert_by_lines() {
+    for (edited, expected) in [
+        ("1 2 3 mine 5 6 7", "a 2 3 mine 5 6 b"),
+        ("a 2 3 mine 5 6 7", "a 2 3 mine 5 6 7"),
+    ] {
+        let triple = fork(&[("f", "1 2 3 4 5 6 7")]);
+        write(&triple.source, &[("f", "a 2 3 4 5 6 b")]);
+        triple.apply(ALL);
+
+        write(&triple.target, &[("f", edited)]);
+        triple.apply(ALL);
+        assert_eq!(trees::read(&triple.target), tree(&[("f", expected)]));
+    }
+}
+
+#[test]
 fn markers_are_written_once_and_other_conflicts_stay_open() {
     let triple = fork(&[("f", "1 2 3"), ("gone", "x")]);
     write(

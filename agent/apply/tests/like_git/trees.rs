@@ -160,6 +160,7 @@ impl Triple {
             vm: self.source.display().to_string(),
             at: ulid::Ulid::new().0,
             only: None,
+            ancestors: Vec::new(),
             warnings: Vec::new(),
         }
     }

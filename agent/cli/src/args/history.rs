@@ -83,7 +83,7 @@ pub struct ApplyArgs {
     /// Also apply what Git ignores in the target.
     #[arg(long)]
     pub include_ignored: bool,
-    /// Also apply what an earlier apply has brought.
+    /// Also apply what an earlier apply has brought, and the target no longer has.
     #[arg(long)]
     pub again: bool,
     /// Do not take the snapshot that `undo` needs in a target VM without checkpoints.
