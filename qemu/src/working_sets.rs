@@ -15,14 +15,36 @@ use tokio::sync::broadcast;
 
 use crate::{
     layout::{self, Layout, write_whole},
-    names::StreamName,
+    memory_map::MemoryMap,
+    names::{BaseName, StreamName},
     working_set::{Faults, WorkingSet},
 };
 
 /// Number of new sets by which a subscriber may lag.
 const BACKLOG: usize = 1024;
-/// Number of streams whose [`Faults`] are kept. Each takes about 10 KiB.
-const KEPT_FAULTS: usize = 256;
+/// Number of entries of a [`Recent`]. Each takes about 10 KiB.
+const KEPT: usize = 256;
+
+/// What the latest forks have shown, the most recently used first. Only in memory: the next fork records it again.
+#[derive(Debug)]
+struct Recent<K, V>(Mutex<VecDeque<(K, Arc<V>)>>);
+
+impl<K: PartialEq, V> Recent<K, V> {
+    fn get(&self, key: &K) -> Option<Arc<V>> {
+        let mut kept = self.0.lock();
+        let position = kept.iter().position(|(other, _)| other == key)?;
+        let (key, value) = kept.remove(position)?;
+        kept.push_front((key, Arc::clone(&value)));
+        Some(value)
+    }
+
+    fn set(&self, key: K, value: V) {
+        let mut kept = self.0.lock();
+        kept.retain(|(other, _)| *other != key);
+        kept.push_front((key, Arc::new(value)));
+        kept.truncate(KEPT);
+    }
+}
 
 /// The folder of working sets.
 #[derive(Debug)]
@@ -31,8 +53,9 @@ pub struct WorkingSets {
     /// Forks of one snapshot offer their sets at the same moment.
     writing: Mutex<()>,
     recorded: broadcast::Sender<StreamName>,
-    /// The most recently used first. Only in memory: the next fork records them again.
-    faults: Mutex<VecDeque<(StreamName, Arc<Faults>)>>,
+    faults: Recent<StreamName, Faults>,
+    /// The first pages of the latest fork that has mapped a base.
+    of_bases: Recent<BaseName, WorkingSet>,
 }
 
 impl WorkingSets {
@@ -42,7 +65,8 @@ impl WorkingSets {
             layout,
             writing: Mutex::default(),
             recorded: broadcast::Sender::new(BACKLOG),
-            faults: Mutex::default(),
+            faults: Recent(Mutex::default()),
+            of_bases: Recent(Mutex::default()),
         }
     }
 
@@ -72,19 +96,25 @@ impl WorkingSets {
 
     /// The faults of an earlier fork of `stream` on this node.
     pub fn faults(&self, stream: &StreamName) -> Option<Arc<Faults>> {
-        let mut kept = self.faults.lock();
-        let position = kept.iter().position(|(name, _)| name == stream)?;
-        let (name, faults) = kept.remove(position)?;
-        kept.push_front((name, Arc::clone(&faults)));
-        Some(faults)
+        self.faults.get(stream)
     }
 
     /// Keeps the faults of a fork, unless those of an earlier one are known.
     pub(crate) fn offer_faults(&self, stream: &StreamName, faults: Faults) {
-        let mut kept = self.faults.lock();
-        if kept.iter().all(|(name, _)| name != stream) {
-            kept.push_front((stream.clone(), Arc::new(faults)));
-            kept.truncate(KEPT_FAULTS);
+        if self.faults.get(stream).is_none() {
+            self.faults.set(stream.clone(), faults);
+        }
+    }
+
+    /// The first pages of the latest fork on this node whose memory has the same base as `map`.
+    pub(crate) fn of_relative(&self, map: &MemoryMap) -> Option<Arc<WorkingSet>> {
+        self.of_bases.get(map.files().first()?)
+    }
+
+    /// Keeps the first pages of a fork that has mapped `map`, for later snapshots of its parent.
+    pub(crate) fn note_relative(&self, map: &MemoryMap, set: &WorkingSet) {
+        if let Some(base) = map.files().first() {
+            self.of_bases.set(base.clone(), set.clone());
         }
     }
 

@@ -417,8 +417,8 @@ impl Machine {
         Ok(captured)
     }
 
-    /// Stores the [working set](crate::working_set) for `stream`, which is the latest capture. Does nothing for a guest
-    /// that was booted.
+    /// Stores the [working set](crate::working_set) for `stream`, which is the latest capture. A guest that was booted
+    /// gets that of an earlier fork, if there was one.
     pub async fn save_working_set(&mut self, stream: StreamName) -> Result<(), MachineError> {
         self.recorder.save(&self.vm, stream).await
     }

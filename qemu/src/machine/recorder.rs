@@ -68,6 +68,7 @@ impl Sample {
                 Faults::new(&touched, self.memory.resident_pages()?),
             );
         }
+        sets.note_relative(&self.mapped, set);
         sets.offer(&self.stream, self.mapped.pages(), set)
     }
 }
@@ -135,11 +136,11 @@ impl Recorder {
 
     /// Stores the set for `stream`, which is the machine's latest capture.
     pub async fn save(&self, vm: &Instance, stream: StreamName) -> Result<(), MachineError> {
-        // A guest that has booted has touched all of its memory. The first fork of its snapshot will know better.
+        // A guest that has booted has touched all of its memory. Only its forks know better.
         let has_booted = vm.has_starter && !vm.record.stays_paused;
         let mapped = match &vm.record.mapped {
             Some(mapped) if !has_booted => mapped,
-            _ => return Ok(()),
+            _ => return Self::save_of_earlier_fork(vm, stream).await,
         };
         let loaded = mapped.stored_pages();
         let captured = vm.record.captured.as_ref().unwrap_or(mapped).stored_pages();
@@ -162,6 +163,20 @@ impl Recorder {
             set.add_later(&inherited.first);
             set.add_later(&touched);
             set.add_allocated(allocated.runs());
+            engine.working_sets.offer(&stream, pages, &set)
+        })
+        .await
+    }
+
+    async fn save_of_earlier_fork(vm: &Instance, stream: StreamName) -> Result<(), MachineError> {
+        let engine = Arc::clone(&vm.engine);
+        let captured = vm.record.captured.as_ref();
+        let Some(set) = captured.and_then(|map| engine.working_sets.of_relative(map)) else {
+            return Ok(());
+        };
+
+        let pages = vm.record.memory_pages();
+        in_thread("cannot record a working set", move || {
             engine.working_sets.offer(&stream, pages, &set)
         })
         .await

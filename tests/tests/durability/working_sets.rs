@@ -84,3 +84,20 @@ fn a_template_learns_from_its_first_fork_and_a_damaged_set_does_no_harm() -> any
     wait_sets(&cluster, 1, 0)?;
     wait_sets(&cluster, 2, 0)
 }
+
+#[test]
+fn a_fork_on_an_empty_host_learns_from_an_earlier_fork_of_its_booted_parent() -> anyhow::Result<()>
+{
+    let cluster = Cluster::with_guests(2)?;
+    guests::boot(&cluster, 1, &[("booted", &["--node", "node2"])])?;
+    json(&cluster, "fork booted --name near --node node2")?;
+    wait_sets(&cluster, 2, 1)?;
+    let digest = memory::write(&cluster, "booted", "work", 8)?;
+
+    json(&cluster, "fork booted --name far --node node1")?;
+    let fetches = EarlyFetches::of(&cluster)?;
+    assert!(fetches.awaited < fetches.predicted, "{fetches:?}");
+    wait_sets(&cluster, 2, 2)?;
+    assert_eq!(memory::digest(&cluster, "far")?, digest);
+    Ok(())
+}

@@ -89,11 +89,17 @@ pub(super) async fn capture(
     let captured = capture_while_wanted(job, vm.id, &handle, request).await?;
     metrics::capture(&captured.report);
 
-    // The VM's task does this while the operation continues. The snapshots of forks and moves are used at once.
-    if matches!(
+    // The VM's task does this while the operation continues. Only a guest that starts without its files gains from it.
+    let here = job.services.cluster.here();
+    let may_start_elsewhere = matches!(
         job.operation.kind,
         OperationKind::Snapshot | OperationKind::Suspend
-    ) {
+    ) || job
+        .state
+        .vms
+        .made_from(job.snapshot.id)
+        .any(|child| child.node != here);
+    if may_start_elsewhere {
         let _gone = handle.tell(VmCommand::SaveWorkingSet(stream.clone())).await;
     }
 
@@ -101,7 +107,7 @@ pub(super) async fn capture(
     let mut content = content_of(
         &captured,
         stream,
-        handle.guest().answers(),
+        has_agent(job, vm, &handle),
         fitness.processor.to_string(),
     )
     .ok_or(OperationError::InvalidCaptureName)?;
@@ -114,6 +120,16 @@ pub(super) async fn capture(
             .collect();
     }
     Ok(content)
+}
+
+/// A guest that has been paused since its start has not been able to answer, but has the agent of its snapshot.
+fn has_agent(job: &Job<'_>, vm: &domain::Vm, handle: &VmHandle) -> bool {
+    let source = vm
+        .source
+        .snapshot()
+        .and_then(|id| job.state.snapshots.get(&id)?.content.as_ref());
+    handle.guest().answers()
+        || vm.phase == domain::Phase::Paused && source.is_some_and(|content| content.agent)
 }
 
 /// Asks the VM's task for a capture, and stops it if the operation is cancelled or the VM is deleted.

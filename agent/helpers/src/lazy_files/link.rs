@@ -461,6 +461,13 @@ impl Served {
         self.file.next_missing(&self.file.predicted).await
     }
 
+    /// Makes `bytes` the next range of [`Self::predicted`].
+    pub fn predict_next(&self, bytes: Range<u64>) {
+        let predicted = &self.file.predicted;
+        predicted.ranges.lock().push_front(bytes);
+        predicted.added.notify_one();
+    }
+
     /// The missing ranges within `bytes`, ascending.
     pub fn lacking_of(&self, bytes: Range<u64>) -> Vec<Range<u64>> {
         self.file.here.lock().lacking(bytes)

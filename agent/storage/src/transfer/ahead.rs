@@ -41,8 +41,12 @@ struct Request {
 }
 
 impl Storage {
-    /// Fetches the working set of a snapshot, if a source has one.
-    pub(super) async fn fetch_working_set(self: &Arc<Self>, snapshot: SnapshotId, stream: FileId) {
+    /// Fetches the working set of a snapshot. Returns whether a source had one.
+    pub(super) async fn fetch_working_set(
+        self: &Arc<Self>,
+        snapshot: SnapshotId,
+        stream: FileId,
+    ) -> bool {
         let wanted = Wanted {
             file: FileName::WorkingSet(stream),
             expected: Expected::Parts,
@@ -53,12 +57,13 @@ impl Storage {
             early: None,
         };
         match timeout(TIMEOUT, self.ensure_file(&wanted, &Progress::default())).await {
-            Ok(Ok(())) => {}
+            Ok(Ok(())) => return true,
             Ok(Err(error)) => {
                 tracing::debug!(%snapshot, error = %chain(&error), "no source has a working set")
             }
             Err(_) => tracing::debug!(%snapshot, "no working set has arrived in time"),
         }
+        false
     }
 
     /// Passes the working set of a stream to the files that are arriving, whichever snapshot they are fetched for.

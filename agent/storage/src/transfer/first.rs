@@ -1,11 +1,15 @@
 //! Fetches the parts of a file in use that cannot wait for their [lane](super::lanes): pages for which a guest waits, and
-//! pages that it [will probably need](super::ahead).
+//! pages that it will probably need.
+//!
+//! A guest that has just started takes its faults one after another, so each costs a whole round trip. Two kinds of
+//! prediction save most of them: the snapshot's [working set](super::ahead), and the neighbours of pages that the guest
+//! has missed, which need no knowledge of the guest.
 
 use std::ops::Range;
 
 use client::failure::chain;
 use common::metrics;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, future::Either, stream::FuturesUnordered};
 use helpers::lazy_files::Served;
 use os::PAGE;
 use parking_lot::Mutex;
@@ -14,7 +18,7 @@ use tokio::time::sleep;
 
 use super::{
     part::Part,
-    queue::{Queue, Segment, bytes_of},
+    queue::{Queue, Segment, bytes_of, join_adjacent},
     receive::{Fetch, PAUSE},
     source::Source,
     window::{Need, Turn, Window},
@@ -22,6 +26,14 @@ use super::{
 
 /// Maximum number of concurrent requests for awaited pages.
 const MAX_AWAITED: usize = 16;
+/// Size of the regions of a file. A fault in a region predicts the rest of it.
+const REGION: u64 = 1 << 20;
+/// Size of a request to a node for predicted pages, and the number of such requests at once. An awaited page queues
+/// behind them, for at most 80 ms at 100 Mbit/s.
+const PREFETCH_REQUEST: u64 = 512 << 10;
+const MAX_PREFETCHES: usize = 2;
+/// Predicted bytes of a file that are fetched from nodes ahead of the lanes. Further ones only move up in the queue.
+const PREFETCH_BUDGET: u64 = 64 << 20;
 
 /// Hands out each missing page of a file once.
 struct Unrequested<'a> {
@@ -52,6 +64,30 @@ impl Unrequested<'_> {
         self.queue.lock().leave_out(&bytes);
         (!segment.is_empty()).then_some(segment)
     }
+
+    /// Takes the beginning of `range`, and of further predictions that are waiting, for one request to a node. Returns the
+    /// rest to the front of the predictions.
+    fn take_predicted(&self, range: Range<u64>) -> Segment {
+        let mut segment = Segment::new();
+        let mut next = Some(range);
+        while let Some(range) = next {
+            let end = range
+                .end
+                .min(range.start + PREFETCH_REQUEST - bytes_of(&segment));
+            segment.extend(self.take(range.start..end).into_iter().flatten());
+            if end < range.end {
+                self.served.predict_next(end..range.end);
+            }
+
+            let has_room = bytes_of(&segment) < PREFETCH_REQUEST;
+            next = has_room
+                .then(|| self.served.predicted().now_or_never())
+                .flatten();
+        }
+        segment.sort_by_key(|range| range.start);
+        join_adjacent(&mut segment);
+        segment
+    }
 }
 
 fn pages_of(ranges: &[Range<u64>]) -> Vec<Range<u32>> {
@@ -81,6 +117,11 @@ impl Fetch<'_> {
         loop {
             tokio::select! {
                 range = unrequested.served.wanted(), if fetching.len() < MAX_AWAITED => {
+                    if !self.is_from_bucket() {
+                        let start = range.start / REGION * REGION;
+                        unrequested.served.predict_next(start..start + REGION);
+                    }
+
                     for segment in self.take_blocks(unrequested, range) {
                         metrics::fetched_early("awaited");
                         tracing::trace!(file = self.wanted.file.relative(), ?segment, "a process waits for pages");
@@ -110,20 +151,41 @@ impl Fetch<'_> {
 
     async fn predicted_parts(&self, part: &Part, unrequested: &Unrequested<'_>) {
         let mut fetching = FuturesUnordered::new();
+        let mut budget = PREFETCH_BUDGET;
         loop {
-            tokio::select! {
-                range = unrequested.served.predicted() => fetching.push(self.predicted_part(part, unrequested, range)),
-                Some(()) = fetching.next() => {}
+            // The bucket's window limits the requests to it.
+            let has_room = fetching.len() < MAX_PREFETCHES || self.is_from_bucket();
+            let range = tokio::select! {
+                range = unrequested.served.predicted(), if has_room => range,
+                Some(()) = fetching.next() => continue,
+            };
+
+            if self.is_from_bucket() {
+                fetching.push(Either::Left(self.predicted_blocks(
+                    part,
+                    unrequested,
+                    range,
+                )));
+            } else if budget == 0 {
+                unrequested.queue.lock().prefer(&range);
+            } else {
+                let segment = unrequested.take_predicted(range);
+                if !segment.is_empty() {
+                    budget = budget.saturating_sub(bytes_of(&segment));
+                    metrics::fetched_early("predicted");
+                    self.note_wait();
+                    fetching.push(Either::Right(self.first_part(part, segment)));
+                }
             }
         }
     }
 
-    async fn predicted_part(&self, part: &Part, unrequested: &Unrequested<'_>, range: Range<u64>) {
-        // A node answers so quickly that predictions would only delay awaited pages.
-        if !self.is_from_bucket() {
-            return unrequested.queue.lock().prefer(&range);
-        }
-
+    async fn predicted_blocks(
+        &self,
+        part: &Part,
+        unrequested: &Unrequested<'_>,
+        range: Range<u64>,
+    ) {
         // Take the pages only now: until their turn, a guest that waits for them gets a request of its own.
         let turn = self
             .window()

@@ -12,7 +12,7 @@ use super::{
     file::FileName,
     pack::find_data,
     part::Part,
-    queue::{Queue, Segment, bytes_of},
+    queue::{Queue, Segment, bytes_of, join_adjacent},
     quiet::Quiet,
     receive::Fetch,
     source::Source,
@@ -70,13 +70,7 @@ impl Fetch<'_> {
     fn queue_of_data(&self, size: u64) -> Queue {
         let whole = 0..size;
         let mut data = self.bucket_parts().unwrap_or_else(|| vec![whole]);
-        data.dedup_by(|next, last| {
-            let is_adjacent = last.end == next.start;
-            if is_adjacent {
-                last.end = next.end;
-            }
-            is_adjacent
-        });
+        join_adjacent(&mut data);
 
         self.progress
             .done

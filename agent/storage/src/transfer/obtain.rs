@@ -63,9 +63,13 @@ impl SnapshotDownload {
         let count = self.files.len();
 
         let ahead = async {
-            storage.fetch_working_set(id, stream).await;
+            let has_set = storage.fetch_working_set(id, stream).await;
             if let Some(usable) = early {
                 usable.until(count).await;
+                // The parent's node writes the set of a fork's snapshot while this node fetches the stream.
+                if !has_set {
+                    storage.fetch_working_set(id, stream).await;
+                }
                 storage.predict_reads(stream).await;
             }
             pending().await

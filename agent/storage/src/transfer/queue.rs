@@ -16,6 +16,17 @@ pub fn bytes_of(segment: &Segment) -> u64 {
     segment.iter().map(|range| range.end - range.start).sum()
 }
 
+/// Joins ascending ranges that touch. A sender does so too, and its answer must lie within one requested range.
+pub fn join_adjacent(ranges: &mut Vec<Range<u64>>) {
+    ranges.dedup_by(|next, last| {
+        let is_adjacent = last.end == next.start;
+        if is_adjacent {
+            last.end = next.end;
+        }
+        is_adjacent
+    });
+}
+
 /// Segments that no lane has taken.
 #[derive(Debug, Default)]
 pub struct Queue {
