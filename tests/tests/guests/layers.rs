@@ -217,9 +217,9 @@ fn what_a_guest_has_mounted_in_a_layers_place_is_reported_and_kept() -> anyhow::
 
     let forked = fp(&cluster, "fork web")?;
     assert!(
-        forked.err.contains("unmounted or covered its layers"),
+        forked.out.contains("unmounted or covered its layers"),
         "{}",
-        forked.err
+        forked.out
     );
     fp(&cluster, "layer unmount web /srv/app")?.success()?;
     assert_eq!(in_app(&cluster, "web", "ls")?, "own");

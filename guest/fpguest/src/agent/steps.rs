@@ -1,7 +1,7 @@
 //! The steps that the host has sent. The host asks for the end of one whose call it has lost.
 
 use std::{
-    collections::BTreeMap,
+    collections::VecDeque,
     os::unix::process::ExitStatusExt as _,
     process::ExitStatus,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
@@ -16,6 +16,8 @@ use tokio::sync::watch;
 
 /// Exit code for a program that a signal ended, plus the signal's number.
 const BY_SIGNAL: i32 = 128;
+/// Number of ended steps whose exit codes are remembered.
+const KEPT_ENDS: usize = 256;
 
 /// A step ends when its program exits, or when neither a request nor a process holds it any more.
 #[derive(Debug, Default)]
@@ -40,10 +42,19 @@ impl Step {
 }
 
 #[derive(Debug, Default)]
-pub struct Steps(Mutex<BTreeMap<String, Weak<Step>>>);
+pub struct Steps(Mutex<VecDeque<Known>>);
+
+/// The exit code outlives its step, because the host may ask only after the end.
+#[derive(Debug)]
+struct Known {
+    id: String,
+    step: Weak<Step>,
+    exit_code: watch::Receiver<Option<i32>>,
+}
 
 impl Steps {
-    fn by_id(&self) -> MutexGuard<'_, BTreeMap<String, Weak<Step>>> {
+    /// The newest first.
+    fn all(&self) -> MutexGuard<'_, VecDeque<Known>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -53,22 +64,37 @@ impl Steps {
             return None;
         }
 
-        let mut all = self.by_id();
-        all.retain(|_, step| step.strong_count() > 0);
-        let step = all.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            Arc::new(Step {
-                id: id.clone(),
-                ..Step::default()
-            })
+        let mut all = self.all();
+        if let Some(step) = all
+            .iter()
+            .find(|known| known.id == id)
+            .and_then(|known| known.step.upgrade())
+        {
+            return Some(step);
+        }
+
+        let mut ended = 0;
+        all.retain(|known| {
+            let is_running = known.step.strong_count() > 0;
+            ended += usize::from(!is_running);
+            is_running || ended <= KEPT_ENDS
         });
-        all.insert(id, Arc::downgrade(&step));
+        let step = Arc::new(Step {
+            id: id.clone(),
+            ..Step::default()
+        });
+        all.push_front(Known {
+            id,
+            step: Arc::downgrade(&step),
+            exit_code: step.exit_code.subscribe(),
+        });
         Some(step)
     }
 
     /// The step that has started a process, unless the process has left its group and its session.
     pub fn of_process(&self, pid: Pid) -> Option<String> {
         let leaders = [getpgid(Some(pid)).ok(), getsid(Some(pid)).ok()];
-        self.by_id().iter().find_map(|(id, step)| {
+        self.all().iter().find_map(|Known { id, step, .. }| {
             let leader = *step.upgrade()?.leader.get()?;
             leaders.contains(&Some(leader)).then(|| id.clone())
         })
@@ -76,8 +102,11 @@ impl Steps {
 
     /// Answers when the step has ended.
     pub async fn report_end(&self, id: &str, stream: Stream) {
-        let step = self.by_id().get(id).and_then(Weak::upgrade);
-        let exit = step.map(|step| step.exit_code.subscribe());
+        let exit = self
+            .all()
+            .iter()
+            .find(|known| known.id == id)
+            .map(|known| known.exit_code.clone());
         let ended = async { *exit?.wait_for(Option::is_some).await.ok()? };
 
         let exit_code = tokio::select! {
