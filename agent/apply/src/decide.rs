@@ -29,6 +29,8 @@ pub struct Entry {
     pub is_withheld: bool,
     /// True if the user's preference for the target has dropped a change of the source.
     pub is_overruled: bool,
+    /// True if the source seems to have dropped a change that it had received from the target.
+    pub may_drop_work: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +43,7 @@ pub enum Conflict {
     Kinds,
     FileAndDirectory,
     Case,
+    Dropped,
     Edited,
 }
 
@@ -60,6 +63,9 @@ impl Conflict {
             }
             Self::Case => {
                 "the target's file system takes this name for another one in its directory"
+            }
+            Self::Dropped => {
+                "the source has reverted or discarded a change that it had from the target"
             }
             Self::Edited => "it was edited during the apply: repeat the command",
         }
@@ -169,6 +175,19 @@ impl Entry {
             OnConflict::Target => self.is_overruled = true,
             OnConflict::Unspecified | OnConflict::Markers => self.withhold(conflict),
         }
+    }
+
+    /// Lets only the user decide that the source takes the target's own work away. Call this when `result` is complete.
+    pub fn protect_work(&mut self, rules: Rules) {
+        if !self.may_drop_work
+            || self.result == self.target.leaf()
+            || rules.on_conflict == OnConflict::Source
+        {
+            return;
+        }
+        self.merged = None;
+        self.result = self.target.leaf();
+        self.choose_side(Conflict::Dropped, rules);
     }
 
     pub fn withhold(&mut self, conflict: Conflict) {

@@ -104,6 +104,11 @@ impl Handle {
         )
     }
 
+    /// Waits for other applies to this directory, and keeps them out until the handle ends.
+    pub(crate) async fn lock(&mut self) -> Result<(), Failure> {
+        ask!(self, Request::Lock, Reply::Done => Ok(()))
+    }
+
     pub(crate) async fn stat(&mut self, paths: &[Vec<u8>]) -> Result<Vec<Node>, Failure> {
         let mut all = Vec::new();
         for batch in paths.chunks(BATCH) {

@@ -11,7 +11,7 @@ use unicode_normalization::UnicodeNormalization as _;
 
 use crate::{
     decide::{Conflict, Entries, Entry, Rules, keep_tree, settle_directories},
-    earlier::{self, Record},
+    earlier::{self, Missing, Record},
     handle::{Handle, Recalled},
     select::{LeftOut, Selection},
     source::Source,
@@ -44,6 +44,9 @@ impl Plan {
         target: &mut Target,
         options: ApplyOptions,
     ) -> Result<Self, Failure> {
+        // A plan that is made during another apply would only find conflicts.
+        target.handle.lock().await?;
+
         // The last record that the target recalls is the one that it writes.
         let mut inherited = Record::new();
         for (vm, left_at) in source.ancestors.iter().rev() {
@@ -127,21 +130,23 @@ impl Plan {
         mut sent: Record,
     ) -> Result<(), Failure> {
         // What the target no longer has of another VM is offered again.
-        earlier::forget_changed(&mut inherited, &self.entries);
+        let lacking = texts
+            .lacking(&inherited, &self.entries, Receiver::Target)
+            .await?;
+        earlier::forget_missing(&mut inherited, &self.entries, &lacking);
 
+        let lacking = texts
+            .lacking(&self.applied, &self.entries, Receiver::Target)
+            .await?;
         if self.options.again {
-            earlier::forget_changed(&mut self.applied, &self.entries);
+            earlier::forget_missing(&mut self.applied, &self.entries, &lacking);
         } else {
-            let lacking = texts
-                .lacking(&self.applied, &self.entries, Receiver::Target)
-                .await?;
-            if let Some(paths) = listed(&earlier::forget_discarded(
-                &mut self.applied,
-                &self.entries,
-                &lacking,
-            )) {
-                self.warnings.push(format!("the target has taken back what an earlier apply did to {paths}; --again repeats it"));
-            }
+            let Missing {
+                discarded,
+                reverted,
+            } = earlier::forget_discarded(&mut self.applied, &self.entries, &lacking);
+            self.warnings.extend(listed(&discarded).map(|paths| format!("the target has discarded an earlier apply to {paths}, which therefore comes again")));
+            self.warnings.extend(listed(&reverted).map(|paths| format!("the target has taken back what an earlier apply did to {paths}; --again repeats it")));
         }
 
         // A later apply in this direction has superseded these.
@@ -149,11 +154,7 @@ impl Plan {
         let lacking = texts
             .lacking(&sent, &self.entries, Receiver::Source)
             .await?;
-        if let Some(paths) = listed(&earlier::forget_unkept(&mut sent, &self.entries, &lacking)) {
-            self.warnings.push(format!(
-                "the source has not kept the target's changes to {paths}; the target keeps them"
-            ));
-        }
+        earlier::mark_dropped(&mut self.entries, &sent, &lacking);
 
         earlier::advance_bases(&mut self.entries, &[&inherited, &self.applied, &sent]);
         Ok(())
@@ -195,6 +196,7 @@ impl Plan {
                     .merge(path, entry, rules.on_conflict)
                     .await?;
             }
+            entry.protect_work(rules);
 
             merged_bytes += entry.merged.as_ref().map_or(0, Vec::len);
             if merged_bytes > MAX_MERGED {

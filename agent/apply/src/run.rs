@@ -70,6 +70,7 @@ pub async fn into_vm(
             return Ok(plan.report());
         }
 
+        target.handle.close().await?;
         let step = format!("(apply) {}:{} {path}", changes.source, changes.path);
         let saved = if request.no_snapshot {
             String::new()
@@ -82,10 +83,18 @@ pub async fn into_vm(
         writer.recall(&source.key(&source.vm), &source.root).await?;
         let written = plan.write(source, &mut writer).await;
         written.and(writer.close().await)?;
-        Ok(ApplyResponse {
-            saved,
-            ..plan.report()
-        })
+        let report = plan.report();
+        if report.written || saved.is_empty() {
+            return Ok(ApplyResponse { saved, ..report });
+        }
+
+        // An undo must not stop at the snapshot of an apply that has done nothing.
+        change!(
+            reach,
+            snapshots.delete_snapshot,
+            DeleteSnapshotRequest { snapshot: saved }
+        )?;
+        Ok(report)
     })
     .await
 }

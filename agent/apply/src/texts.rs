@@ -1,5 +1,7 @@
 //! Reads the versions of a text, to merge it or to find out whether it still has a change.
 
+use std::collections::BTreeSet;
+
 use client::failure::Failure;
 use proto::v1::OnConflict;
 use tokio::try_join;
@@ -52,7 +54,7 @@ impl Texts<'_> {
             .map_err(|failure| failure.and("delete it to apply without it"))
     }
 
-    /// Finds the texts of `receiver` to which their last apply could be applied once more.
+    /// Finds the texts of `receiver` that lack some of their last apply.
     pub async fn lacking(
         &mut self,
         record: &Record,
@@ -80,13 +82,13 @@ impl Texts<'_> {
                 continue;
             };
             let applied = self.read_earlier(path, entry, &one.source).await?;
-            let would_change =
-                |from, to| lines::merge([from, &text, to], OnConflict::Target, "").text != text;
-
-            // A target that has kept some of the lines has not discarded the apply.
-            let has_kept_some =
-                matches!(receiver, Receiver::Target) && would_change(&applied, &base);
-            if would_change(&base, &applied) && !has_kept_some {
+            // A conflict hides the answer. Lines that the change had removed then give it away.
+            let again = lines::merge([&base, &text, &applied], OnConflict::Target, "");
+            let [old, now, new] =
+                [&base, &text, &applied].map(|text| BTreeSet::from_iter(lines::split(text)));
+            let has_old_lines =
+                again.has_conflict && old.difference(&new).any(|line| now.contains(line));
+            if again.text != text || has_old_lines {
                 lacking.insert(path.clone());
             }
         }

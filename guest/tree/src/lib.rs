@@ -72,6 +72,7 @@ impl Tree {
 
         Ok(match request {
             Request::Open(_) => return Err(out_of_order()),
+            Request::Lock => root.lock().map(|()| Reply::Done)?,
             Request::Stat(paths) => Reply::Nodes(each(&paths, |path| root.node(path))?),
             Request::List(paths) => Reply::Names(each(&paths, |path| root.names(path))?),
             Request::Ignored(paths) => Reply::Flags(self.git.ignored(root, &paths)?),

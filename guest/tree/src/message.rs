@@ -82,6 +82,8 @@ impl Node {
 pub enum Request {
     /// Selects the root. This path may lead through links, since a user has named it.
     Open(Vec<u8>),
+    /// Waits until no other tree has locked the root. A write does so by itself.
+    Lock,
     Stat(Vec<Vec<u8>>),
     /// Lists directories.
     List(Vec<Vec<u8>>),

@@ -111,19 +111,21 @@ fn applying_back_does_not_repeat_what_came_from_the_target() {
 
 #[test]
 fn applying_back_after_a_discard_deletes_no_work() {
-    let mut triple = fork(&[("f", "1 2 3 4 5")]);
-    write(&triple.source, &[("f", "work 2 3 4 5"), ("work", "x")]);
-    triple.apply(ALL);
-    fs::remove_file(triple.target.join("work")).unwrap();
-    write(&triple.target, &[("f", "1 2 3 4 other")]);
+    for edited in ["1 2 3 4 other", "1 other 3 4 5"] {
+        let mut triple = fork(&[("f", "1 2 3 4 5")]);
+        write(&triple.source, &[("f", "work 2 3 4 5"), ("work", "x")]);
+        triple.apply(ALL);
+        fs::remove_file(triple.target.join("work")).unwrap();
+        write(&triple.target, &[("f", edited)]);
 
-    std::mem::swap(&mut triple.source, &mut triple.target);
-    let report = triple.apply(ALL);
-    assert_eq!(
-        trees::read(&triple.target),
-        tree(&[("f", "work 2 3 4 other"), ("work", "x")])
-    );
-    assert!(report.warnings[0].contains("has not kept"), "{report:?}");
+        std::mem::swap(&mut triple.source, &mut triple.target);
+        assert_eq!(lines(&triple.apply(ALL)), ["conflict f", "conflict work"]);
+        triple.apply(ApplyOptions {
+            on_conflict: OnConflict::Source.into(),
+            ..ALL
+        });
+        assert_eq!(trees::read(&triple.target), trees::read(&triple.source));
+    }
 }
 
 #[test]
@@ -152,19 +154,28 @@ fn a_rejected_file_stays_out_until_again_and_again_forgets_nothing() {
 }
 
 #[test]
-fn a_discard_is_told_from_a_partial_revert_by_lines() {
-    for (edited, expected) in [
-        ("1 2 3 mine 5 6 7", "a 2 3 mine 5 6 b"),
-        ("a 2 3 mine 5 6 7", "a 2 3 mine 5 6 7"),
-    ] {
-        let triple = fork(&[("f", "1 2 3 4 5 6 7")]);
-        write(&triple.source, &[("f", "a 2 3 4 5 6 b")]);
+fn lines_that_the_target_has_reverted_or_moved_are_named_and_not_repeated() {
+    for edited in ["1 2 3 mine 5 6", "1 2 3 4 5 new 6"] {
+        let triple = fork(&[("f", "1 2 3 4 5 6")]);
+        write(&triple.source, &[("f", "1 new 2 3 4 5 6")]);
         triple.apply(ALL);
 
         write(&triple.target, &[("f", edited)]);
-        triple.apply(ALL);
-        assert_eq!(trees::read(&triple.target), tree(&[("f", expected)]));
+        assert!(triple.apply(ALL).warnings[0].contains("--again"));
+        assert_eq!(trees::read(&triple.target), tree(&[("f", edited)]));
     }
+}
+
+#[test]
+fn again_keeps_track_of_a_text_that_the_target_has_edited_elsewhere() {
+    let triple = fork(&[("f", "1 2 3 4")]);
+    write(&triple.source, &[("f", "debug 2 3 4")]);
+    triple.apply(ALL);
+
+    write(&triple.target, &[("f", "debug 2 3 mine")]);
+    write(&triple.source, &[("f", "1 2 3 4")]);
+    triple.apply(ApplyOptions { again: true, ..ALL });
+    assert_eq!(trees::read(&triple.target), tree(&[("f", "1 2 3 mine")]));
 }
 
 #[test]
