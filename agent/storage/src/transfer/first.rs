@@ -3,9 +3,10 @@
 //!
 //! A guest that has just started takes its faults one after another, so each costs a whole round trip. Two kinds of
 //! prediction save most of them: the snapshot's [working set](super::ahead), and the neighbours of pages that the guest
-//! has missed, which need no knowledge of the guest.
+//! has missed, which need no knowledge of the guest. Both fetch several times what the guest reads, so from a node they
+//! only pay while round trips cost more than bytes.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use client::failure::chain;
 use common::metrics;
@@ -14,7 +15,7 @@ use helpers::lazy_files::Served;
 use os::PAGE;
 use parking_lot::Mutex;
 use qemu::{page_set::PageSet, sparse};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     part::Part,
@@ -28,12 +29,14 @@ use super::{
 const MAX_AWAITED: usize = 16;
 /// Size of the regions of a file. A fault in a region predicts the rest of it.
 const REGION: u64 = 1 << 20;
-/// Size of a request to a node for predicted pages, and the number of such requests at once. An awaited page queues
-/// behind them, for at most 80 ms at 100 Mbit/s.
+/// Size of a request to a node for predicted pages, and the number of such requests at once.
 const PREFETCH_REQUEST: u64 = 512 << 10;
 const MAX_PREFETCHES: usize = 2;
 /// Predicted bytes of a file that are fetched from nodes ahead of the lanes. Further ones only move up in the queue.
 const PREFETCH_BUDGET: u64 = 64 << 20;
+/// A prefetch that takes longer shows a slow or busy link, on which it has delayed awaited pages. It costs half of the
+/// budget, so that a single hiccup does not end the predictions.
+const SLOW_PREFETCH: Duration = Duration::from_millis(20);
 
 /// Hands out each missing page of a file once.
 struct Unrequested<'a> {
@@ -88,6 +91,12 @@ impl Unrequested<'_> {
         join_adjacent(&mut segment);
         segment
     }
+}
+
+async fn timed(work: impl Future<Output = ()>) -> Duration {
+    let begun = Instant::now();
+    work.await;
+    begun.elapsed()
 }
 
 fn pages_of(ranges: &[Range<u64>]) -> Vec<Range<u32>> {
@@ -157,15 +166,20 @@ impl Fetch<'_> {
             let has_room = fetching.len() < MAX_PREFETCHES || self.is_from_bucket();
             let range = tokio::select! {
                 range = unrequested.served.predicted(), if has_room => range,
-                Some(()) = fetching.next() => continue,
+                Some(took) = fetching.next() => {
+                    if took > SLOW_PREFETCH {
+                        budget = budget.saturating_sub(PREFETCH_BUDGET / 2);
+                    }
+                    continue;
+                }
             };
 
             if self.is_from_bucket() {
-                fetching.push(Either::Left(self.predicted_blocks(
+                fetching.push(timed(Either::Left(self.predicted_blocks(
                     part,
                     unrequested,
                     range,
-                )));
+                ))));
             } else if budget == 0 {
                 unrequested.queue.lock().prefer(&range);
             } else {
@@ -174,7 +188,7 @@ impl Fetch<'_> {
                     budget = budget.saturating_sub(bytes_of(&segment));
                     metrics::fetched_early("predicted");
                     self.note_wait();
-                    fetching.push(Either::Right(self.first_part(part, segment)));
+                    fetching.push(timed(Either::Right(self.first_part(part, segment))));
                 }
             }
         }
