@@ -15,6 +15,7 @@ With a benchmark, runs only that one, and prints its results. To measure an exis
 
 Benchmarks of the page, with their minutes on two CPUs:
   forks      3   forks of a small idle guest, beside its boot
+  copies     6   emulated forks that copy their parent's process, beside loaded ones; 1,000 at once
   kvm       60   forks beside microsandbox and smolvm, under KVM. Without KVM, all run in an emulated host
   work      10   forks and snapshots of busy guests
   episodes   8   100 episodes of E2B's client at once
@@ -29,6 +30,8 @@ Benchmarks of the page, with their minutes on two CPUs:
   raft       2   writes, beside etcd
   failover   3   writes while agents fail
   state      2   a cluster with 10,000 VMs
+
+These load their forks, except for copies. episodes-copies and desktop-copies repeat a benchmark with copied forks.
 
 Benchmarks that check a mechanism:
   soak      55   episodes on three nodes, with killed agents in the second half. Fails if a call fails or a
@@ -54,7 +57,7 @@ Options:
   --again              first discard earlier results. kvm also keeps each of its passes
   --quick              measure fewer rounds where that saves much, and do not write the page
   --beside PROGRAM     with start: the other fpagent. With upgrade: the one to begin with. With kvm: an
-                       earlier release, which gets a column of its own
+                       earlier release, which gets a column of its own. With copies: the one that loads
   --beside-images DIR  with start: the other program's own images tiny and debian
   --at-once N          with soak and churn: the most episodes at once (default: 12 and 6)
   --interval SECONDS   with soak and churn: the least time between the starts of two episodes (default: 0)
@@ -70,7 +73,8 @@ Environment:
 USAGE
 }
 
-of_page=(forks kvm work episodes steps trials desktop images hosts bucket volumes network raft failover state)
+of_page=(forks copies kvm work episodes{,-copies} steps trials desktop{,-copies} images hosts bucket volumes network raft
+    failover state)
 of_mechanisms=(soak churn upgrade start paused store planner rates egress)
 is_among() { [[ " ${*:2} " == *" $1 "* ]]; } # WORD LIST...
 
@@ -93,7 +97,7 @@ while [ $# -gt 0 ]; do
         *--out) out=${2:?--out needs a directory}; shift ;;
         --only | kvm--only | work--only | start--only) only=${2:?--only needs a name}; shift ;;
         --again | kvm--again) mode=again ;;
-        --beside | kvm--beside | start--beside | upgrade--beside) beside=$(realpath "${2:?--beside needs a program}"); shift ;;
+        --beside | copies--beside | kvm--beside | start--beside | upgrade--beside) beside=$(realpath "${2:?--beside needs a program}"); shift ;;
         start--beside-images) beside_images=${2:?--beside-images needs a directory}; shift ;;
         soak--at-once | soak--interval | churn--at-once | churn--interval) soak_options+=("$1" "${2:?$1 needs a number}"); shift ;;
         --prototypes | egress--beside) say "$1 no longer has an effect"; shift ;;
@@ -115,8 +119,8 @@ prepare() { # BENCHMARK...
     local name programs=() needs=()
     for name; do
         case $name in
-            work | episodes | steps | volumes | start | rates) needs+=(debian) ;;
-            trials | desktop | images) needs+=(container) ;;
+            copies | work | episodes* | steps | volumes | start | rates) needs+=(debian) ;;
+            trials | desktop* | images) needs+=(container) ;;
             bucket) needs+=(debian harness) ;;
             hosts | raft | failover | state | store | planner) needs+=(harness) ;;
         esac
@@ -171,10 +175,13 @@ work_under_kvm() ( # BENCHMARK IMAGE
 run() { # BENCHMARK [ONLY]
     local part=(${2:+--only "$2"})
     export FPAGENT=$fpagent
-    case $1 in
+    if [[ $1 != *copies ]] && is_among "$1" "${of_page[@]}"; then export FPAGENT_FORK_SERVERS=0; fi
+
+    case ${1%-copies} in
         kvm) compare_with_peers "${2:-}" ;;
         volumes) work_under_kvm volumes debian ;;
         network) work_under_kvm network tiny ;;
+        copies) FP_BESIDE=$beside apart python3 -Bu -m work copies "$fpagent" "$images" "$out" ;;
         forks | work | images) apart python3 -Bu -m work "$1" "$fpagent" "$images" "$out" "${part[@]}" ;;
         start) apart python3 -Bu -m work.start "$fpagent" "$images" "$beside" "${beside_images:-$images}" "$out" "${part[@]}" ;;
         rates) apart python3 -Bu -m work.rates "$fpagent" "$images" "$out" ;;

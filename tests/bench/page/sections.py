@@ -12,7 +12,7 @@ SEPARATOR = " | "
 
 
 def replace(page: str, name: str, conditions: list[str], content: str) -> str:
-    place = re.search(rf"<!-- bench\.sh {name}\b[^\n]*-->\n.*?{END}", page, re.DOTALL)
+    place = re.search(rf"<!-- bench\.sh {name} [^\n]*-->\n.*?{END}", page, re.DOTALL)
     if not place:
         sys.exit(f"the page has no place for this table; add the lines\n<!-- bench.sh {name} -->\n{END}")
 

@@ -3,11 +3,12 @@
 import argparse
 from pathlib import Path
 
-from . import busy, forks, images, network, volumes
+from . import busy, copies, forks, images, network, volumes
 from .node import running
 
 BENCHMARKS = {
     "forks": [forks.idle],
+    "copies": [copies.tiny, copies.debian],
     "work": [busy.job, busy.first, busy.writer, busy.history],
     "images": [images.tasks],
     "volumes": [volumes.files],

@@ -34,8 +34,9 @@ def import_command(image: Path) -> list[str]:
 class Node:
     """An agent with the data directory `data`."""
 
-    def __init__(self, program: Path, data: Path) -> None:
+    def __init__(self, program: Path, data: Path, logs: Path) -> None:
         self.program = program
+        self.logs = logs
         self.data = data
         self.pid = 0
         self.socket = data.parent / "agent.sock"
@@ -111,19 +112,21 @@ def kibibytes(path: Path, names: str) -> int:
 
 
 @contextmanager
-def running(program: Path, folder: Path, port: int = 7881) -> Iterator[Node]:
+def running(program: Path, folder: Path, port: int = 7881, **variables: str) -> Iterator[Node]:
     """Runs an agent that logs to `folder`. Ready forks are off, so that every fork maps its memory."""
     # /tmp may be in memory. Guests run as other users, and must be able to reach their files.
     with tempfile.TemporaryDirectory(prefix="fpb.", dir="/var/tmp") as home:
         os.chmod(home, 0o711)
-        node = Node(program, Path(home) / "data")
+        node = Node(program, Path(home) / "data", folder)
         where = ["--data-dir", str(node.data)]
         create = [str(program), "init", *where, "--name", "bench", "--listen", f"127.0.0.1:{port}"]
         subprocess.run(create, check=True, capture_output=True)
         command = [str(program), "run", *where, "--socket", str(node.socket), "--ready-forks", "0"]
         with (
             (folder / "work.log").open("a") as log,
-            subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True) as agent,
+            subprocess.Popen(
+                command, stdout=log, stderr=log, start_new_session=True, env=os.environ | variables,
+            ) as agent,
         ):
             node.pid = agent.pid
             try:

@@ -4,6 +4,7 @@ As a program, runs many at once, beside single ones.
 """
 
 import itertools
+import os
 import re
 import statistics
 import sys
@@ -28,6 +29,7 @@ HTTP = httpx.Client(headers={"X-API-Key": use_new_key()})
 BROKEN = re.compile(r"connect|broke|reset|closed|unavailable|error sending request|reading a body", re.IGNORECASE)
 BURST = 100
 BURST_TIMEOUT = 600
+"""For loaded forks. Copied ones get the client's default."""
 
 
 class EpisodeFailed(Exception):
@@ -162,7 +164,7 @@ def measure_burst() -> None:
     cluster.make_template("debian", "512M")
     alone = Stage("alone", BURST_TIMEOUT)
     alone.run(iter(range(2 * len(URLS))), 1, 0)
-    burst = Stage("burst", BURST_TIMEOUT)
+    burst = Stage("burst", BURST_TIMEOUT) if os.environ.get("FPAGENT_FORK_SERVERS") == "0" else Stage("burst")
     burst.run(iter(range(BURST)), BURST, 0)
     alone.report()
     burst.report()
