@@ -6,7 +6,8 @@ use std::{fs, path::PathBuf};
 use crate::repository;
 
 /// Folders of the tests whose modules the filters name.
-const PROGRAMS: [&str; 8] = [
+const PROGRAMS: [&str; 9] = [
+    "agent/apply/tests/like_git",
     "qemu/src",
     "qemu/tests/engine",
     "raft/tests/consensus",
