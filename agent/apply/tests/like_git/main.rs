@@ -89,8 +89,18 @@ fn random_trees_merge_as_in_git() {
 }
 
 #[test]
-#[ignore = "needs Git 2.43"]
 fn a_preferred_side_wins_as_in_git() {
+    // Debian 12's own Git is older.
+    let version = Git::new().text(&["version"]);
+    let numbers = version
+        .split([' ', '.'])
+        .filter_map(|word| word.parse::<u32>().ok());
+    if numbers.lt([2, 43]) {
+        return eprintln!(
+            "skipped: `git merge-tree` can prefer a side only since 2.43, and this is {version}"
+        );
+    }
+
     random_triples(80, OnConflict::Target);
     random_triples(80, OnConflict::Source);
 }
