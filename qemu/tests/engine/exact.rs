@@ -7,7 +7,7 @@
 //! After each capture the memory and firmware of the child must equal the parent's byte for byte, before the child
 //! runs. Then both continue. Neither may ever have a missing, repeated or incomplete record, or a damaged file system.
 //!
-//! Where forks are copies of a fork server, each must also equal a loaded fork of its snapshot, byte for byte.
+//! Where forks are copies of a fork server, each must also equal a loaded fork of its snapshot, in its memory and its devices.
 //!
 //! `FP_EXACT_ROUNDS` sets the number of captures per guest (default 6). `FP_SEED` repeats the random choices of a run.
 
@@ -23,7 +23,7 @@ use qemu::{
 };
 
 use crate::support::{
-    DISK, Host, Topology,
+    DISK, Host, Topology, devices,
     memory::{compare, compare_firmware},
     merge, preparation, q35,
     random::Random,
@@ -173,6 +173,20 @@ impl Lineage {
             .load(&format!("{name}-loaded"), captured, snapshot)
             .await?;
         exact(&mut loaded, &mut copy).await?;
+
+        // Saving the devices is a capture, which would change what the lineage continues with. So a twin is captured.
+        let twin = self
+            .host
+            .copy(&format!("{name}-twin"), captured, snapshot)
+            .await;
+        let mut twin = twin??;
+        let of_loaded =
+            devices::saved(&self.host, &mut loaded, &format!("{snapshot}-loaded")).await?;
+        let of_twin = devices::saved(&self.host, &mut twin, &format!("{snapshot}-twin")).await?;
+        let differences = devices::differences(&of_loaded, &of_twin);
+        anyhow::ensure!(differences.is_empty(), "devices differ: {differences:#?}");
+
+        twin.kill().await?;
         loaded.kill().await?;
         Ok(copy)
     }

@@ -1,5 +1,6 @@
 //! A host for test machines: temporary directories and the guest image.
 
+pub mod devices;
 pub mod echo;
 pub mod memory;
 pub mod planted;
