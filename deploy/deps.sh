@@ -4,7 +4,7 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/deps.sh [--test-default | --lint | --test] [--bench] [--release]
+usage: deploy/deps.sh [--test-default | --lint | --test] [--bench] [--release] [--macos]
        deploy/deps.sh --run
 
 Installs the packages that building and running Forky Pig needs, if they are missing: QEMU 8.2 or newer,
@@ -33,10 +33,12 @@ Options:
            .local/etcd instead of installing it, because the package would start a service
   --release
            also install what deploy/release.sh needs: Python's venv, buildah and mmdebstrap
+  --macos  also install what `deploy/build-client.sh macos` needs: conda-forge's Rust with the standard library for
+           Apple silicon (in .local/macos), and Zig as its linker (in .local/zig). Needs micromamba
 USAGE
 }
 
-with_build=1 with_tests=0 with_linters=0 with_all_tests=0 with_bench=0 with_release=0
+with_build=1 with_tests=0 with_linters=0 with_all_tests=0 with_bench=0 with_release=0 with_macos=0
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
@@ -46,6 +48,7 @@ while [ $# -gt 0 ]; do
         --test) with_tests=1 with_linters=1 with_all_tests=1 ;;
         --bench) with_bench=1 ;;
         --release) with_release=1 ;;
+        --macos) with_macos=1 ;;
         *) usage >&2; exit 2 ;;
     esac
     shift
@@ -65,7 +68,8 @@ if [ "$with_release" = 1 ]; then needed+=(buildah:buildah); fi
 if [ "$with_all_tests" = 1 ] || [ "$with_release" = 1 ]; then
     needed+=(mmdebstrap:mmdebstrap /usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring)
 fi
-if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
+if [ "$with_macos" = 1 ]; then needed+=(jq:jq); fi
+if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ] || [ "$with_macos" = 1 ]; then
     python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi
 if [ "$with_all_tests" = 1 ]; then
@@ -270,5 +274,14 @@ install_frameworks() (
     touch "$stamp"
 )
 if [ "$with_all_tests" = 1 ]; then install_frameworks; fi
+if [ "$with_macos" = 1 ]; then
+    # conda-forge has no such library for the version in rust-toolchain.toml.
+    install_from_conda_forge macos rustc --no-deps rust{,-std-x86_64-unknown-linux-gnu,-std-aarch64-apple-darwin}=1.96.0
+    [ -x "$repo/.local/macos/bin/rustc" ] || die "a build for macOS needs micromamba"
+    if [ ! -x "$repo/.local/zig/bin/cargo-zigbuild" ]; then
+        python3 -m venv "$repo/.local/zig"
+        "$repo/.local/zig/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.17.1
+    fi
+fi
 if [ "$with_bench" = 1 ]; then unpack_server etcd etcd-server; fi
 say "all required packages are installed"

@@ -1,13 +1,10 @@
 //! Interfaces of the host system that depend on neither the fork engine nor the cluster: processes, cgroups, KSM, files
 //! and timers.
 
-pub mod backoff;
 pub mod cgroups;
-pub mod compression;
 pub mod cpu;
 pub mod environment;
 pub mod failpoint;
-pub mod files;
 pub mod jail;
 pub mod ksm;
 pub mod lines;
@@ -27,5 +24,4 @@ pub mod untrusted;
 pub mod vfio;
 pub mod write_back;
 
-/// Size of a page in bytes, in hosts and in guests: 4 KiB on x86.
-pub const PAGE: usize = 4096;
+pub use portable::{PAGE, backoff, compression, files};

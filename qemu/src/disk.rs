@@ -2,11 +2,7 @@
 //!
 //! [`format`] and [`import`] handle the disks that users import.
 
-mod complete;
-mod errors;
-pub mod format;
 pub mod import;
-pub mod partitions;
 
 use std::{
     fs::{self, File},
@@ -17,6 +13,8 @@ use std::{
     sync::Arc,
 };
 
+use formats::disk::complete;
+pub use formats::disk::{format, partitions};
 use os::{PAGE, sizing::Sizing};
 use tokio::{
     process::Command,

@@ -24,9 +24,7 @@ pub mod layout;
 mod loan;
 pub mod machine;
 pub mod memory;
-pub mod memory_map;
 pub mod memory_slots;
-pub mod names;
 pub mod network_link;
 pub mod port;
 pub mod preload;
@@ -46,7 +44,7 @@ pub mod working_set;
 pub mod working_sets;
 pub mod zygote;
 
-pub use bulk::page_set;
+pub use formats::{memory_map, names, page_set};
 
 /// Shared library that is preloaded into QEMU. It confines the process, maps the guest's memory, and opens the
 /// userfaultfd through which the agent tracks writes.

@@ -9,6 +9,7 @@ mod table;
 
 use std::ops::Range;
 
+pub use formats::sizes::{SLOT_BYTES, ram_bytes};
 use os::PAGE;
 use serde::{Deserialize, Serialize};
 
@@ -17,8 +18,6 @@ use crate::{
     hardware::{Device, Hardware},
 };
 
-/// Size of a slot. It is the smallest unit of memory that Linux adds and removes.
-pub const SLOT_BYTES: u64 = 128 << 20;
 /// The largest initrd that leaves room for the register and the tables in the firmware block.
 pub(crate) const MAX_INITRD_BYTES: u64 = SLOT_BYTES - (8 << 20);
 
@@ -29,11 +28,6 @@ const HIGH_MEMORY: u64 = 4 << 30;
 const MIN_FIXED: u32 = 4;
 /// A kernel that boots with 64 GiB would choose a larger unit than [`SLOT_BYTES`].
 const MAX_FIXED: u32 = 256;
-
-/// Returns the size of QEMU's RAM for a guest with this maximum.
-pub fn ram_bytes(max_memory_bytes: u64) -> u64 {
-    (max_memory_bytes.div_ceil(SLOT_BYTES) + 1).saturating_mul(SLOT_BYTES)
-}
 
 /// The part of its machine that a guest uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ use std::{
     os::unix::fs::{FileExt as _, MetadataExt as _},
 };
 
+pub use formats::sizes::bytes;
 use os::PAGE;
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, seek},
@@ -26,11 +27,6 @@ pub const CHUNK_PAGES: u32 = 256;
 /// returned to its hypervisor, large pages are slow to allocate: writing 92 MiB took 250 ms in writes of 4 MiB, but
 /// 24 ms in writes of this size.
 const PIECE: usize = 64 << 10;
-
-/// The offset of a page, or the size of that many pages, bytes.
-pub fn bytes(pages: u32) -> u64 {
-    u64::from(pages) * PAGE as u64
-}
 
 /// Length of a file, pages.
 pub fn length(file: &File) -> io::Result<u32> {

@@ -5,14 +5,12 @@ use std::{
     ops::Range,
 };
 
-use os::PAGE;
-use qemu::{
-    hardware::Device,
+use formats::{
     memory_map::{MemoryMap, PageSource},
-    memory_slots,
     page_set::PageSet,
-    sparse,
+    sizes,
 };
+use portable::PAGE;
 use serde::{Deserialize, Serialize};
 
 use crate::{errors::BadArchive, part};
@@ -30,6 +28,10 @@ const MAX_EXTENTS: usize = 1 << 16;
 const MAX_DISK_LAYERS: usize = 64;
 const MAX_IMAGE_LAYERS: usize = 24;
 const MAX_FILES: usize = 400;
+
+/// The names in [`Machine::devices`] on which other fields depend.
+const CDROM: &str = "cdrom";
+const MEMORY_SLOTS: &str = "memory-slots";
 
 /// Names a file. A file keeps its key in all clusters, so that a receiver can find the parts that it already has.
 pub type Key = u64;
@@ -325,7 +327,7 @@ impl Manifest {
     fn check_image(&self) -> Result<(), &'static str> {
         let image = &self.image;
         let mut devices = self.machine.devices.iter();
-        let has_drive = devices.any(|device| *device == Device::Cdrom.name());
+        let has_drive = devices.any(|device| device == CDROM);
         require(
             has_drive == image.hardware.contains(&PlainHardware::Cdrom)
                 && !(has_drive && image.is_layered()),
@@ -351,7 +353,7 @@ impl Manifest {
     fn check_memory(&self) -> Result<(), &'static str> {
         for (key, runs) in self.used_pages().0 {
             let size = self.files[&key].size;
-            let is_inside = runs.iter().all(|run| sparse::bytes(run.end) <= size);
+            let is_inside = runs.iter().all(|run| sizes::bytes(run.end) <= size);
             require(
                 is_inside && size.is_multiple_of(PAGE as u64),
                 "its memory is outside its files",
@@ -373,7 +375,7 @@ impl Manifest {
             .machine
             .devices
             .iter()
-            .any(|device| *device == Device::MemorySlots.name());
+            .any(|device| device == MEMORY_SLOTS);
         require(
             has_slots == self.machine.resizable.is_some(),
             "it needs both maxima and memory slots, or neither",
@@ -382,14 +384,14 @@ impl Manifest {
         let maximum = self.machine.resizable.map(|size| size.max_memory_bytes);
         require(
             maximum.is_none_or(|bytes| {
-                bytes <= MAX_MEMORY && memory_slots::ram_bytes(bytes) == self.memory_bytes()
+                bytes <= MAX_MEMORY && sizes::ram_bytes(bytes) == self.memory_bytes()
             }),
             "its memory does not match its maximum",
         )
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        sparse::bytes(self.memory.pages())
+        sizes::bytes(self.memory.pages())
     }
 
     /// The files of the memory, oldest first.

@@ -2,8 +2,11 @@
 
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
-use os::PAGE;
-use qemu::{page_set::push, sparse};
+use formats::{
+    page_set::{PageSet, page_count, push},
+    sizes,
+};
+use portable::PAGE;
 
 use crate::errors::BadArchive;
 
@@ -21,10 +24,10 @@ impl Part {
     /// Reads the pages `used` of the part `index`, counted from its start. Only the first `size` bytes of the file
     /// count.
     pub fn read(file: &File, size: u64, index: u32, used: &[Range<u32>]) -> io::Result<Self> {
-        let mut data = vec![0; BITMAP + qemu::page_set::page_count(used) * PAGE];
+        let mut data = vec![0; BITMAP + page_count(used) * PAGE];
         let mut end = BITMAP;
         for run in used {
-            let offset = u64::from(index) * BYTES + sparse::bytes(run.start);
+            let offset = u64::from(index) * BYTES + sizes::bytes(run.start);
             let start = end;
             let length = size.saturating_sub(offset).min((run.len() * PAGE) as u64) as usize;
             file.read_exact_at(&mut data[start..start + length], offset)?;
@@ -46,11 +49,11 @@ impl Part {
         let runs = data
             .get(..BITMAP)
             .map(runs_of)
-            .filter(|runs| data.len() == BITMAP + qemu::page_set::page_count(runs) * PAGE);
+            .filter(|runs| data.len() == BITMAP + page_count(runs) * PAGE);
         let runs = runs.ok_or(BadArchive::Damaged("a part has the wrong length"))?;
 
         data[..BITMAP].fill(0);
-        let used = qemu::page_set::PageSet::of(used);
+        let used = PageSet::of(used);
         let mut end = BITMAP;
         for (page, at) in runs.into_iter().flatten().zip((BITMAP..).step_by(PAGE)) {
             if used.contains(page) {
@@ -74,14 +77,18 @@ impl Part {
         blake3::hash(&self.0).to_hex().to_string()
     }
 
-    /// Writes the pages into holes of a file, but nothing beyond `size`.
-    pub fn write(&self, file: &File, size: u64, index: u32) -> io::Result<()> {
+    /// Calls `write` with each run of pages and its offset in the file. Leaves out what is beyond `size`.
+    pub fn write(
+        &self,
+        size: u64,
+        index: u32,
+        write: impl Fn(&[u8], u64) -> io::Result<()>,
+    ) -> io::Result<()> {
         let (bitmap, mut rest) = self.0.split_at(BITMAP);
         for run in runs_of(bitmap) {
-            let offset = u64::from(index) * BYTES + sparse::bytes(run.start);
+            let offset = u64::from(index) * BYTES + sizes::bytes(run.start);
             let length = run.len() * PAGE;
-            sparse::write(
-                file,
+            write(
                 &rest[..size.saturating_sub(offset).min(length as u64) as usize],
                 offset,
             )?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use os::PAGE;
+use portable::PAGE;
 use proptest::prelude::*;
 
 use crate::{
@@ -188,7 +188,7 @@ proptest! {
         let part = Part::decompress(&whole.compress().unwrap(), &used).unwrap();
         prop_assert_eq!(part.hash(), Part::read(from.as_file(), size, 0, &used).unwrap().hash());
         to.as_file().set_len(size).unwrap();
-        part.write(to.as_file(), size, 0).unwrap();
+        part.write(size, 0, |pages, offset| std::os::unix::fs::FileExt::write_all_at(to.as_file(), pages, offset)).unwrap();
         prop_assert!(fs::read(&to).unwrap() == content(false));
     }
 }

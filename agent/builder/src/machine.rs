@@ -14,7 +14,10 @@ use proto::v1::{
     ExecRequest, ExecStart, ReadLogsRequest, Reason, exec_end::How, exec_request::Part as In,
     exec_response::Part as Out,
 };
-use tokio::{io::AsyncReadExt as _, sync::mpsc};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _},
+    sync::mpsc,
+};
 
 /// Bytes of input in one message, the limit of agents.
 const PIECE: usize = 64 << 10;
@@ -119,8 +122,21 @@ impl<'a> RunningVm<'a> {
     /// Runs a program, which reads the file `input`. Shows its standard error.
     pub async fn exec(
         &self,
-        mut start: ExecStart,
+        start: ExecStart,
         input: Option<&Path>,
+        output: Output<'_>,
+    ) -> Result<How, Failure> {
+        let file = input.map(std::fs::File::open).transpose();
+        let file = file.map_err(|error| Failure::refused(error, ""))?;
+        self.exec_with(start, file.map(tokio::fs::File::from_std), output)
+            .await
+    }
+
+    /// Like [`Self::exec`], with any input.
+    pub async fn exec_with(
+        &self,
+        mut start: ExecStart,
+        input: Option<impl AsyncRead + Unpin>,
         output: Output<'_>,
     ) -> Result<How, Failure> {
         start.vm = self.id.clone();
@@ -179,16 +195,15 @@ fn append_text(text: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
     text.write_all(bytes)
 }
 
-/// Sends a file to a program. If the call ends meanwhile, its answers have the reason.
+/// Sends the input of a program. If the call ends meanwhile, its answers have the reason.
 async fn feed(
     requests: &mpsc::Sender<ExecRequest>,
-    input: Option<&Path>,
+    input: Option<impl AsyncRead + Unpin>,
 ) -> io::Result<Infallible> {
-    if let Some(path) = input {
-        let mut file = tokio::fs::File::open(path).await?;
+    if let Some(mut input) = input {
         loop {
             let mut piece = BytesMut::with_capacity(PIECE);
-            let is_end = file.read_buf(&mut piece).await? == 0;
+            let is_end = input.read_buf(&mut piece).await? == 0;
             let part = Some(if is_end {
                 In::InputEnd(true)
             } else {

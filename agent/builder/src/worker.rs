@@ -21,9 +21,8 @@ use crate::{
     cluster::CALL_TIMEOUT, import, pull::ImagePull, snapshots::registry, template, work::refused,
 };
 
-/// Reads a job from the socket that the process was given, and answers with its result.
-pub async fn run() -> Result<(), Failure> {
-    let mut agent = UnixStream::from(os::sys::spawn::given_descriptor()?);
+/// Reads a job from the socket of the agent, and answers with its result.
+pub async fn run(mut agent: UnixStream) -> Result<(), Failure> {
     let mut length = [0; 4];
     agent.read_exact(&mut length)?;
     let mut job = vec![0; u32::from_be_bytes(length) as usize];

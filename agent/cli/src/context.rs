@@ -21,34 +21,34 @@ pub struct Context {
 
 impl Context {
     /// Connects to the agents of `--addr`, with the time limit of `--timeout`.
-    pub(crate) fn reach(&self) -> Result<Reach, Failure> {
+    pub fn reach(&self) -> Result<Reach, Failure> {
         self.reach_for(self.global.timeout())
     }
 
     /// Like [`Self::reach`], for a request that may first wait `queue_ms` for room.
-    pub(crate) fn reach_queued(&self, queue_ms: u64) -> Result<Reach, Failure> {
+    pub fn reach_queued(&self, queue_ms: u64) -> Result<Reach, Failure> {
         let queue = Duration::from_millis(queue_ms);
         let reach = self.reach_for(self.global.timeout() + queue)?;
         Ok(reach.retrying_for(self.global.timeout.unwrap_or_default() + queue))
     }
 
     /// Connects to the agents of `--addr`, with the given time limit for each call.
-    pub(crate) fn reach_for(&self, timeout: Duration) -> Result<Reach, Failure> {
+    pub fn reach_for(&self, timeout: Duration) -> Result<Reach, Failure> {
         let reach = Reach::for_user(&self.global.addr, self.global.certs.as_deref(), timeout)?;
         Ok(reach.retrying_for(self.global.timeout.unwrap_or_default()))
     }
 
-    pub(crate) fn format(&self) -> Format {
+    pub fn format(&self) -> Format {
         self.global.output
     }
 
     /// True for tables, false for JSON and YAML.
-    pub(crate) fn for_people(&self) -> bool {
+    pub fn for_people(&self) -> bool {
         matches!(self.format(), Format::Table | Format::Wide)
     }
 
     /// Prints a list. On a terminal, a table has only the columns that fit.
-    pub(crate) fn list<T: Serialize + Row>(&self, items: &[T]) -> Result<(), Failure> {
+    pub fn list<T: Serialize + Row>(&self, items: &[T]) -> Result<(), Failure> {
         let mut out = io::stdout().lock();
         let width = rustix::termios::tcgetwinsize(&out).map_or(0, |size| size.ws_col);
         if self.format() != Format::Table || width == 0 {
@@ -63,7 +63,7 @@ impl Context {
     }
 
     /// Like [`Self::list`]. Unless `all` is set, a table leaves out the cache of builds.
-    pub(crate) fn list_with_cache<T: Serialize + Row>(
+    pub fn list_with_cache<T: Serialize + Row>(
         &self,
         mut items: Vec<T>,
         all: bool,
@@ -85,7 +85,7 @@ impl Context {
     }
 
     /// Prints one object: as a table with one row, or as JSON or YAML.
-    pub(crate) fn one<T: Serialize + Row>(&self, item: T) -> Result<(), Failure> {
+    pub fn one<T: Serialize + Row>(&self, item: T) -> Result<(), Failure> {
         if self.for_people() {
             self.list(&[item])
         } else {
@@ -94,7 +94,7 @@ impl Context {
     }
 
     /// Prints one object with all of its fields, or its summary on a terminal.
-    pub(crate) fn show<T: Summary>(&self, item: &T) -> Result<(), Failure> {
+    pub fn show<T: Summary>(&self, item: &T) -> Result<(), Failure> {
         if self.format() == Format::Table && io::stdout().is_terminal() {
             return Ok(output::summary(&mut io::stdout().lock(), item)?);
         }
@@ -105,12 +105,12 @@ impl Context {
         )?)
     }
 
-    pub(crate) fn data<T: Serialize>(&self, item: &T) -> Result<(), Failure> {
+    pub fn data<T: Serialize>(&self, item: &T) -> Result<(), Failure> {
         Ok(output::data(&mut io::stdout().lock(), self.format(), item)?)
     }
 
     /// Prints the next items of a stream: each as a line of `text`, a line of JSON, or a document of YAML.
-    pub(crate) fn stream<T: Serialize>(
+    pub fn stream<T: Serialize>(
         &self,
         items: impl Iterator<Item = T>,
         text: impl Fn(&T) -> String,
@@ -137,7 +137,7 @@ impl Context {
     }
 
     /// Prints lines of a name and a value. Only for tables.
-    pub(crate) fn lines(&self, lines: &[(&'static str, String)]) -> Result<(), Failure> {
+    pub fn lines(&self, lines: &[(&'static str, String)]) -> Result<(), Failure> {
         for (name, value) in lines {
             self.say(format_args!("{name:10}{value}"))?;
         }
@@ -145,7 +145,7 @@ impl Context {
     }
 
     /// Prints a line of text. Only for tables.
-    pub(crate) fn say(&self, line: impl std::fmt::Display) -> Result<(), Failure> {
+    pub fn say(&self, line: impl std::fmt::Display) -> Result<(), Failure> {
         Ok(writeln!(io::stdout().lock(), "{line}")?)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::io::{self, IsTerminal as _};
 
-use clap::{Args as _, Command, CommandFactory as _, Parser as _, error::ErrorKind};
+use clap::{Args as _, Command, FromArgMatches as _, Parser as _, error::ErrorKind};
 
 use crate::args::{Cli, Global, frequent::FrequentCli};
 
@@ -72,22 +72,28 @@ const GROUPS: [(&str, &[&str]); 11] = [
     ("tools", &["mcp", "completion", "help"]),
 ];
 
-/// Exits after help or the version, or at an error. `commit` is what the program was built from.
-pub fn parse(commit: Option<&str>) -> Cli {
+/// Reads the command line that `program` describes. `commit` is what the program was built from.
+///
+/// # Errors
+/// What to print instead of running a command: a mistake, help or the version.
+pub fn parse(program: fn() -> Command, commit: Option<&str>) -> Result<Cli, clap::Error> {
     if let Ok(frequent) = FrequentCli::try_parse() {
-        return frequent.into();
+        return Ok(frequent.into());
     }
 
-    Cli::try_parse().unwrap_or_else(|error| {
-        // The texts are laid out only now, so that ordinary commands do not pay for them.
-        let version: &str = version(commit).leak();
-        let mut program = with_groups(Cli::command(), None).version(version);
-        if error.kind() == ErrorKind::DisplayHelp && io::stdout().is_terminal() {
-            program = for_terminal(program);
-        }
+    let typed = program().try_get_matches();
+    typed
+        .and_then(|typed| Cli::from_arg_matches(&typed))
+        .map_err(|error| {
+            // The texts are laid out only now, so that ordinary commands do not pay for them.
+            let version: &str = version(commit).leak();
+            let mut program = with_groups(program(), None).version(version);
+            if error.kind() == ErrorKind::DisplayHelp && io::stdout().is_terminal() {
+                program = for_terminal(program);
+            }
 
-        program.try_get_matches().err().unwrap_or(error).exit()
-    })
+            program.try_get_matches().err().unwrap_or(error)
+        })
 }
 
 /// Returns what `--version` prints after the program's name. Scripts take the first word.
@@ -159,6 +165,8 @@ fn append(command: Command, globals: &str) -> Command {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
 
     #[test]

@@ -1,48 +1,46 @@
-//! The command line of `fpagent`: its options and settings, and all commands that are clients of an agent.
+//! The command line of `fpagent`: all of its options, and the commands that are clients of an agent. Works on Linux and on
+//! macOS. The crate `setup` adds the commands that need a host.
 
 pub mod args;
-mod commands;
-pub mod config;
-mod context;
+pub mod client_only;
+pub mod commands;
+pub mod context;
 mod diagram;
+mod environment;
 mod first_boot;
 mod follow;
 pub mod help;
 mod map;
-pub mod offline;
 pub mod output;
 mod secrets;
-mod signals;
-mod store_access;
+pub mod signals;
 mod talk;
 mod terminal;
-mod text;
+pub mod text;
 pub mod tree;
 pub mod views;
 
 use std::process::ExitCode;
 
+use client::failure::Failure;
 use tokio::runtime::Builder;
 
-use self::args::{CliCommand, Global};
-pub use self::commands::join_at_start::join_at_start;
+pub use self::environment::unset_empty_variables;
 
-/// Runs a command that is neither the daemon nor one of its helpers.
-pub fn run_client(global: Global, command: CliCommand) -> ExitCode {
-    let runtime = match Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("fpagent: cannot start: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    match runtime.block_on(commands::execute(global, command)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            if !failure.kind.is_silent() {
-                eprintln!("{}", failure.line());
-            }
-            ExitCode::from(failure.kind.exit_code())
-        }
+/// Runs a command to its end, and prints its failure.
+pub fn run(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+    match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime
+            .block_on(command)
+            .map_or_else(report, |()| ExitCode::SUCCESS),
+        Err(error) => report(Failure::refused(format!("cannot start: {error}"), "")),
     }
+}
+
+/// Prints a failure, and returns its exit code.
+pub fn report(failure: Failure) -> ExitCode {
+    if !failure.kind.is_silent() {
+        eprintln!("{}", failure.line());
+    }
+    ExitCode::from(failure.kind.exit_code())
 }

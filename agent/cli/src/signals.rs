@@ -1,8 +1,9 @@
 //! The signals that end a command.
 
-use std::{fs, io};
+use std::io;
 
 use client::failure::{Failure, FailureKind};
+use portable::sys::signals::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Waits for SIGHUP, SIGINT and SIGTERM. A signal that was ignored when the command started is still
@@ -17,11 +18,10 @@ pub struct Ending {
 impl Ending {
     /// Starts to handle the signals.
     pub fn new() -> io::Result<Self> {
-        let ignored = ignored(&fs::read_to_string("/proc/self/status")?);
         Ok(Self {
-            hangup: listen(SignalKind::hangup(), ignored)?,
-            interrupt: listen(SignalKind::interrupt(), ignored)?,
-            terminate: listen(SignalKind::terminate(), ignored)?,
+            hangup: listen(SignalKind::hangup())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
         })
     }
 
@@ -35,12 +35,12 @@ impl Ending {
     }
 }
 
-/// Starts to handle a signal, unless it is in the mask `ignored`.
-fn listen(kind: SignalKind, ignored: u64) -> io::Result<Option<Signal>> {
-    match ignored >> (kind.as_raw_value() - 1) & 1 {
-        0 => signal(kind).map(Some),
-        _ => Ok(None),
+/// Starts to handle a signal, unless it is ignored.
+fn listen(kind: SignalKind) -> io::Result<Option<Signal>> {
+    if is_ignored(kind.as_raw_value())? {
+        return Ok(None);
     }
+    signal(kind).map(Some)
 }
 
 /// Waits for a signal, and returns its number. Waits forever for one that is not handled.
@@ -50,13 +50,6 @@ async fn next(signal: &mut Option<Signal>, kind: SignalKind) -> i32 {
     };
     signal.recv().await;
     kind.as_raw_value()
-}
-
-/// Returns the mask of ignored signals in the text of `/proc/PID/status`; 0 if it is missing.
-fn ignored(status: &str) -> u64 {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .unwrap_or_default()
 }
 
 /// Drops `work` at SIGINT or SIGTERM, so that its temporary files are deleted.
@@ -71,17 +64,5 @@ pub async fn interruptible<T>(
             Err(Failure::new(FailureKind::Guest(code), "interrupted", ""))
         }
         done = work => done,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::ignored;
-
-    #[test]
-    fn the_mask_of_ignored_signals_is_read() {
-        let status = "Name:\tsh\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000000006\n";
-        assert_eq!(ignored(status), 6);
-        assert_eq!(ignored("Name:\tsh\n"), 0);
     }
 }

@@ -2,10 +2,10 @@
 
 use std::{fmt::Display, io};
 
+use credentials::{TrustError, connect::ConnectError};
 use proto::v1::Reason;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
-use trust::{TrustError, tls::connect::ConnectError};
 
 /// A command that failed.
 #[derive(Debug, Clone)]

@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use credentials::connect::{ConnectError, WINDOWS, endpoint};
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tokio::{
@@ -16,7 +17,6 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Uri},
 };
-use trust::tls::connect::{ConnectError, WINDOWS, endpoint};
 
 use crate::failure::Failure;
 

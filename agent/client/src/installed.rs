@@ -1,6 +1,6 @@
 //! Finds the files for guests, which a release has beside the program.
 
-use std::{env, path::PathBuf};
+use std::path::PathBuf;
 
 /// What to do if the files are missing, as after `cargo install`.
 pub const HOW_TO_GET: &str = "the package fpagent has the files for guests. Without it, copy usr/share/fpagent from this \
@@ -22,7 +22,7 @@ fn folder() -> PathBuf {
 }
 
 fn beside_program() -> Option<PathBuf> {
-    let program = env::current_exe().ok()?;
+    let program = portable::sys::program::own_path().ok()?;
     let prefix = program.parent()?.parent()?;
     Some(prefix.join("share/fpagent")).filter(|folder| folder.is_dir())
 }

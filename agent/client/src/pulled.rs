@@ -109,7 +109,7 @@ mod tests {
 
         for file in ["/", "/_ä", &"X.".repeat(99)] {
             let name = NamePrefix::of_file(file.as_ref(), None).name(id);
-            trust::names::check_name(&format!("{name}-1000")).unwrap();
+            credentials::names::check_name(&format!("{name}-1000")).unwrap();
         }
     }
 }

@@ -10,6 +10,10 @@ use std::{
     time::Duration,
 };
 
+use credentials::{
+    connect::{Target, channel},
+    names::{self, AGENT_SERVER_NAME},
+};
 use futures::future::LocalBoxFuture;
 use proto::rpc::FeatureCheck;
 use proto::v1::{
@@ -32,14 +36,6 @@ use proto::v1::{
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
 use tonic::{Request, Response, Status, Streaming, transport::Channel};
-use trust::{
-    names,
-    tls::{
-        AGENT_SERVER_NAME, client,
-        connect::{Target, channel},
-    },
-    token::JoinToken,
-};
 
 use super::{
     compatibility::check_through,
@@ -325,15 +321,13 @@ impl Reach {
         }
     }
 
-    /// Connects with a join token, to the addresses in it.
-    pub fn for_joiner(token: &JoinToken, timeout: Duration) -> Result<Self, Failure> {
-        let config = client::for_joiner(token)?;
-        let agents = token
-            .addresses
+    /// Connects with the TLS settings of a join token, to the addresses in it.
+    pub fn for_joiner(addresses: &[String], config: &Arc<ClientConfig>, timeout: Duration) -> Self {
+        let agents = addresses
             .iter()
             .map(|address| without_key(channel(tls_target(address, config.clone()))))
             .collect();
-        Ok(Self::new(agents, timeout))
+        Self::new(agents, timeout)
     }
 
     fn new(agents: Vec<Connection>, timeout: Duration) -> Self {
@@ -505,7 +499,7 @@ fn tls_target(address: &str, config: Arc<ClientConfig>) -> Target {
 fn user_tls(certs: Option<&Path>) -> Result<Arc<ClientConfig>, Failure> {
     let hint = "name the directory with --certs or FPAGENT_CERTS; `fpagent init` creates DATA_DIR/certs/admin";
     let certs = certs.ok_or_else(|| Failure::usage("an https address needs certificates", hint))?;
-    client::for_user(certs).map_err(Failure::from)
+    credentials::tls::for_user(certs).map_err(Failure::from)
 }
 
 #[cfg(test)]

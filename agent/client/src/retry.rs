@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use os::backoff::Backoff;
+use credentials::connect::ConnectError;
+use portable::backoff::Backoff;
 use proto::v1::Reason;
 use tonic::{Code, Status};
-use trust::tls::connect::ConnectError;
 
 use super::failure::reason_of;
 

@@ -35,7 +35,7 @@ pub enum WriteTracking {
     Off,
 }
 
-/// The accelerator of a node or a VM.
+/// The accelerator of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Accel {
     /// KVM if it can run a vCPU, and otherwise software emulation.

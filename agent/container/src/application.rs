@@ -160,6 +160,11 @@ fn unpack_entry(root: &Path, path: &Path, entry: &mut archive::Entry<'_, '_>) ->
         Ok(old) if old.is_symlink() && kind.is_dir() => {
             return Err(archive::invalid("is both a link and a directory"));
         }
+        Ok(_) if !is_listed(&place)? => {
+            return Err(archive::invalid(
+                "differs from another path only in case: set TMPDIR to a directory on a case-sensitive volume",
+            ));
+        }
         Ok(_) if !kind.is_dir() => fs::remove_file(&place)?,
         _ => {}
     }
@@ -186,6 +191,12 @@ fn unpack_entry(root: &Path, path: &Path, entry: &mut archive::Entry<'_, '_>) ->
             "only files, directories and links can be copied from a VM",
         )),
     }
+}
+
+/// True if the folder has an entry with exactly this name. On macOS, other spellings usually exist too.
+fn is_listed(path: &Path) -> io::Result<bool> {
+    let mut entries = fs::read_dir(path.parent().unwrap_or(path))?.flatten();
+    Ok(entries.any(|entry| Some(&*entry.file_name()) == path.file_name()))
 }
 
 /// Joins a clean `path` to `root`. Fails if the way there leads through a link.

@@ -3,15 +3,11 @@
 use std::{
     fs::{self, File, Permissions},
     io,
-    os::{
-        fd::AsRawFd as _,
-        unix::fs::{PermissionsExt as _, symlink},
-    },
+    os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
 };
 
 use glob::Pattern;
-use rustix::fs::{Mode, OFlags};
 use tar::EntryType;
 
 use crate::{
@@ -162,10 +158,21 @@ fn unpack(file: &Path, root: &Path, scratch: &Scratch) -> io::Result<()> {
         .try_for_each(|(target, path)| symlink(target, path))
 }
 
-/// Like `canonicalize`, but needs no rights for the folders above.
+/// Like `canonicalize`. With `/proc`, it needs no rights for the folders above, which a build worker lacks.
 fn real_path(path: &Path) -> io::Result<PathBuf> {
-    let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
+    #[cfg(target_os = "linux")]
+    {
+        use std::os::fd::AsRawFd as _;
+
+        use rustix::fs::{Mode, OFlags};
+
+        let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        match fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => return result,
+        }
+    }
+    path.canonicalize()
 }
 
 #[cfg(test)]

@@ -7,9 +7,6 @@
 
 use std::{fs, path::Path};
 
-use clap::Parser as _;
-use cli::args::Cli;
-
 /// Words that end a command in a shell.
 const ENDS: [&str; 7] = ["&&", "||", "|", ";", "<", ">", ">>"];
 
@@ -45,6 +42,7 @@ fn every_documented_command_is_accepted() {
     pages.retain(|page| page.extension().is_some_and(|ending| ending == "md"));
     let mut count = 0;
     let mut wrong = Vec::new();
+    let mut program = setup::program();
     for page in pages {
         for (line, command) in commands(&fs::read_to_string(&page).unwrap()) {
             count += 1;
@@ -52,7 +50,7 @@ fn every_documented_command_is_accepted() {
             let words = words
                 .iter()
                 .take_while(|word| !ENDS.contains(&word.as_str()));
-            let Err(error) = Cli::try_parse_from(words) else {
+            let Err(error) = program.try_get_matches_from_mut(words) else {
                 continue;
             };
             // --help and --version are errors for clap.

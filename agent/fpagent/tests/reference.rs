@@ -7,8 +7,7 @@
 
 use std::{env, fmt::Write as _, fs, path::Path};
 
-use clap::{Command, CommandFactory as _};
-use cli::args::Cli;
+use clap::Command;
 
 /// Columns of the page.
 const WIDTH: usize = 100;
@@ -57,7 +56,7 @@ fn describe(command: &Command, path: &str, page: &mut String) {
 fn the_reference_of_commands_is_up_to_date() {
     let mut page = INTRODUCTION.to_owned();
     // Not built: a built command repeats the global options under every subcommand.
-    let program = cli::help::with_groups(Cli::command(), Some(WIDTH));
+    let program = cli::help::with_groups(setup::program(), Some(WIDTH));
     describe(&program, "fpagent", &mut page);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cli.md");
     if env::var_os("FP_WRITE_DOCS").is_some() {

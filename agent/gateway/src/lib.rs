@@ -20,11 +20,12 @@ mod options;
 mod ports;
 mod route;
 mod sandbox;
-pub mod secret;
 mod server;
 mod tls;
 mod token;
 mod tunnel;
+
+use credentials::api_key as secret;
 
 pub use self::{
     agent::Agent,

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The file's name in the data directory.
-pub const FILE: &str = crate::files::AUDIT_LOG;
+pub const FILE: &str = crate::AUDIT_LOG;
 /// Size at which the file is rotated, bytes.
 const MAX_BYTES: u64 = 16 << 20;
 /// Number of rotated files that are kept.

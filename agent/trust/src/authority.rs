@@ -4,12 +4,11 @@
 //! subject contains the cluster (O), the role (OU) and the name of the node or user (CN). A node's certificate also
 //! contains its TLS server names.
 
-mod certificate;
-mod credentials;
 mod subject;
 
 use std::{path::Path, time::SystemTime};
 
+use credentials::certificate::parse;
 use domain::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
@@ -20,24 +19,22 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use time::{Duration, OffsetDateTime};
 use ulid::Ulid;
 
-use self::{
-    certificate::parse,
-    subject::{new_subject, new_user_subject},
-};
+use self::subject::{new_subject, new_user_subject};
 use crate::{
     TrustError,
     names::{AGENT_SERVER_NAME, node_server_name},
 };
 
-pub(crate) use self::certificate::spki_of;
-pub use self::{
+pub(crate) use credentials::certificate::spki_of;
+pub use credentials::{
     certificate::{
         certificate_pem, expiry, expiry_millis, fingerprint, key_hash, load_certificate,
         load_certificates, save_certificate, valid_from,
     },
-    credentials::{Credentials, certificate_request},
-    subject::{NODE_ROLE, Subject, User, subject_of, unit_of, user, user_of},
+    keys::{Credentials, certificate_request},
 };
+
+pub use self::subject::{NODE_ROLE, Subject, User, subject_of, unit_of, user, user_of};
 
 /// Lifetime of an authority's certificate, days.
 const AUTHORITY_DAYS: i64 = 3_650;

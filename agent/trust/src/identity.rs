@@ -410,7 +410,7 @@ impl DataDir {
 
 /// True for an entry of the data directory that belongs to no node, or to an earlier one. A successor continues the audit log.
 fn outlives_node(name: &str) -> bool {
-    name == "lost+found" || name.starts_with(files::AUDIT_LOG) || name.starts_with(KEPT)
+    name == "lost+found" || name.starts_with(crate::AUDIT_LOG) || name.starts_with(KEPT)
 }
 
 /// True if a directory is missing, or as empty as a new file system.

@@ -188,7 +188,7 @@ impl Walk {
         Piece {
             path: self.path.clone(),
             kind: kind.into(),
-            mode: stat.st_mode & 0o7777,
+            mode: permissions(stat),
             modified_ns: modified_ns(stat),
             bytes: None,
             target: Vec::new(),
@@ -236,6 +236,12 @@ impl Walk {
             }
         }
     }
+}
+
+/// Returns the permission bits.
+#[allow(clippy::useless_conversion, reason = "a mode has 16 bits on macOS")]
+pub(super) fn permissions(stat: &Stat) -> u32 {
+    u32::from(stat.st_mode) & 0o7777
 }
 
 /// Returns the modification time in nanoseconds since the epoch.

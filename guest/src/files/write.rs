@@ -6,6 +6,7 @@
 //! tree. (`openat2` with `RESOLVE_BENEATH` and `RESOLVE_NO_SYMLINKS` does the same for whole paths,
 //! but needs Linux 5.6.)
 
+mod case;
 mod destination;
 mod incoming;
 mod place;
@@ -25,7 +26,7 @@ use super::{
     Content, CopyError, Ends, Limits, Meter, Piece, PieceKind, Reply, SenderMessage, Wanted, part,
     protocol::{self, Destination, Peer as _, Root, run_blocking},
     shown,
-    walk::modified_ns,
+    walk::{modified_ns, permissions},
 };
 
 /// The destination of a copy.
@@ -90,10 +91,12 @@ impl Destination for LocalTree {
             folder: Rc::clone(&folder.folder),
             name: name.to_vec(),
             path: shown(&folder.path, &[name.to_vec()]),
+            twin: folder.names.borrow_mut().add(name),
         }
     }
 
     async fn enter_folder(&mut self, place: Place, piece: &Piece) -> Result<Folder, CopyError> {
+        place.check_case()?;
         place.enter_folder(piece)
     }
 
@@ -102,6 +105,7 @@ impl Destination for LocalTree {
     }
 
     async fn create_link(&mut self, place: Place, piece: &Piece) -> Result<(), CopyError> {
+        place.check_case()?;
         place.create_link(piece)
     }
 
@@ -110,6 +114,7 @@ impl Destination for LocalTree {
         place: Place,
         piece: &Piece,
     ) -> Result<Option<(Incoming, Wanted)>, CopyError> {
+        place.check_case()?;
         let existing = place.existing_entry()?;
         let replaced = existing.filter(|old| FileType::from_raw_mode(old.st_mode).is_file());
         if let Some(old) = replaced
@@ -131,7 +136,7 @@ impl Destination for LocalTree {
             part,
             // A stream has neither a size nor a mode of its own.
             mode: match replaced {
-                Some(old) if piece.bytes.is_none() => old.st_mode & self.modes,
+                Some(old) if piece.bytes.is_none() => permissions(&old) & self.modes,
                 _ => piece.mode,
             },
             owner: replaced.map(|old| (Uid::from_raw(old.st_uid), Gid::from_raw(old.st_gid))),

@@ -13,15 +13,20 @@ mod request;
 
 use std::os::fd::AsFd;
 
-use rustix::fs::{fdatasync, fstatfs};
-
 pub use self::{reply::*, request::*};
 
 /// Waits until the writes to a file have arrived, if it is in a volume. Otherwise only close(2) would report a full
 /// volume, and Rust ignores its result.
+#[cfg(target_os = "linux")]
 pub fn confirm_writes(file: impl AsFd) -> rustix::io::Result<()> {
-    if fstatfs(&file)?.f_type == libc::FUSE_SUPER_MAGIC {
-        fdatasync(file)?;
+    if rustix::fs::fstatfs(&file)?.f_type == libc::FUSE_SUPER_MAGIC {
+        rustix::fs::fdatasync(file)?;
     }
+    Ok(())
+}
+
+/// Only Linux mounts volumes.
+#[cfg(not(target_os = "linux"))]
+pub fn confirm_writes(_file: impl AsFd) -> rustix::io::Result<()> {
     Ok(())
 }

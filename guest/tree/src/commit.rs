@@ -176,7 +176,10 @@ fn stage(root: &mut Root, record: &Record, change: &Change) -> io::Result<()> {
 }
 
 fn set_mode(file: &File, change: &Change) -> io::Result<()> {
-    Ok(fchmod(file, Mode::from_raw_mode(change.after.mode))?)
+    Ok(fchmod(
+        file,
+        Mode::from_raw_mode(change.after.mode as rustix::fs::RawMode),
+    )?)
 }
 
 fn set_owner(directory: &File, name: &[u8], change: &Change) -> io::Result<()> {
@@ -351,7 +354,7 @@ fn create(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
         mkdirat(
             &*directory,
             name,
-            Mode::from_raw_mode(change.after.mode) | Mode::RWXU,
+            Mode::from_raw_mode(change.after.mode as rustix::fs::RawMode) | Mode::RWXU,
         )?;
         root.forget_directories();
         set_owner(&directory, name, change)?;

@@ -186,7 +186,8 @@ impl Entry<'_> {
     pub fn node(&self) -> io::Result<Node> {
         let mut node = Node {
             kind: kind_of(&self.stat),
-            mode: self.stat.st_mode & 0o7777,
+            #[allow(clippy::useless_conversion, reason = "a mode has 16 bits on macOS")]
+            mode: u32::from(self.stat.st_mode) & 0o7777,
             owner: (self.stat.st_uid, self.stat.st_gid),
             ..Node::default()
         };

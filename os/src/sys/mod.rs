@@ -4,10 +4,11 @@ pub mod boot_clock;
 pub mod cpuid;
 pub mod file_handle;
 pub mod icmp_errors;
-pub mod loopback;
 pub mod range_lock;
 pub mod readiness;
 pub mod shared_words;
 pub mod spawn;
 pub mod write_back;
 pub mod writers;
+
+pub use portable::sys::loopback;

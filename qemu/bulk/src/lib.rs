@@ -3,6 +3,5 @@
 //! They have their own crate so that development builds can optimize them without optimizing the whole engine. Keep generic
 //! functions off hot paths: they are compiled in the caller's crate, at its optimization level.
 
-pub mod page_set;
 pub mod pagemap;
 pub mod pixels;

@@ -11,9 +11,8 @@ use std::{
     os::unix::fs::FileExt,
 };
 
+use formats::page_set::push;
 use os::PAGE;
-
-use crate::page_set::push;
 
 const MARKED: u64 = 1 << 55;
 const PROTECTED: u64 = 1 << 57;

@@ -17,8 +17,7 @@ const QEMU_KEY_EVENT: u8 = 0;
 
 const MAX_ENCODINGS: usize = 256;
 
-/// QEMU's server shows only this many rows of a screen.
-pub const MAX_ROWS: u32 = 2160;
+pub use formats::sizes::MAX_VNC_ROWS as MAX_ROWS;
 const MAX_COLUMNS: u32 = 5120;
 /// QEMU's server rounds the width of a screen up to a multiple of this.
 const COLUMN_GROUP: u32 = 16;

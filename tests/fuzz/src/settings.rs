@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, fmt::Write as _};
 
-use cli::config;
+use setup::config;
 
 use crate::input::Input;
 

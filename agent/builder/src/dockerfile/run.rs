@@ -1,14 +1,11 @@
 //! The step `RUN`, with its mounts.
 
-use std::{fs::File, io::Write as _, os::fd::AsRawFd as _};
-
 use client::failure::Failure;
 use container::{
     digest,
     dockerfile::{Mount, MountKind, Run, Scope, Transfer, TransferSource},
 };
 use proto::v1::ExecStart;
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::json;
 
 use super::secrets::Secrets;
@@ -153,11 +150,6 @@ async fn write_secret(
     mount: &Mount,
     secret: &[u8],
 ) -> Result<(), Failure> {
-    let memory = memfd_create("secret", MemfdFlags::CLOEXEC);
-    let mut file = File::from(memory.map_err(std::io::Error::from)?);
-    file.write_all(secret)?;
-
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let write = tool(&[SCRIPT, "secret", &mount.target, &mount.owner, &mount.mode]);
-    check(machine.exec(write, Some(path.as_ref()), &mut show).await?)
+    check(machine.exec_with(write, Some(secret), &mut show).await?)
 }

@@ -16,9 +16,9 @@ use std::{
 use async_compression::tokio::bufread::{BzDecoder, GzipDecoder, XzDecoder, ZstdDecoder};
 use bytes::{Bytes, BytesMut};
 use client::failure::{Failure, chain};
-use os::compression::Compression;
+use formats::disk::format::{BEGINNING, Format, NotADisk};
+use portable::compression::Compression;
 use proto::v1::ImageFileKind;
-use qemu::disk::format::{BEGINNING, Format, NotADisk};
 use rustix::{fs::SeekFrom, io::Errno};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, BufReader, ReadBuf},

@@ -1,7 +1,6 @@
 //! Choices and sizes in the arguments of several commands.
 
 use clap::ValueEnum;
-pub use common::options::Accel;
 use proto::v1;
 use units::parse_size;
 
@@ -66,6 +65,18 @@ impl From<MachineArg> for v1::Machine {
             MachineArg::Q35 => Self::Q35,
         }
     }
+}
+
+/// The accelerator of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum Accel {
+    /// KVM if it can run a vCPU, and otherwise software emulation.
+    #[default]
+    Auto,
+    /// KVM. Fails if the host lacks it.
+    Kvm,
+    /// Software emulation. KVM is not used.
+    Tcg,
 }
 
 /// Converts the value of `--accel` for the API.

@@ -39,7 +39,6 @@ pub mod work;
 
 use std::{path::PathBuf, time::Duration};
 
-use ::common::options::RunOptions;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::reach::Address;
 
@@ -170,6 +169,19 @@ pub struct DoctorArgs {
     pub guest: PathBuf,
 }
 
+impl DoctorArgs {
+    /// The value of `--qemu`, unless it is a version.
+    pub fn qemu_program(&self) -> Option<&str> {
+        let is_version = |text: &str| {
+            !text.is_empty()
+                && text
+                    .bytes()
+                    .all(|byte| byte.is_ascii_digit() || byte == b'.')
+        };
+        self.qemu.as_deref().filter(|text| !is_version(text))
+    }
+}
+
 /// All commands. Each visible one also needs a place in a group of [`crate::help`].
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
@@ -184,7 +196,8 @@ Examples:
 SIGTERM shuts the agent down. Its VMs keep running, and the next start takes them over.
 After the host's address changed, start the agent once with --listen or --advertise: the
 other nodes learn the new address, and the node's certificate stays valid.")]
-    Run(Box<RunOptions>),
+    // `setup::program` adds the options, which belong to the daemon.
+    Run,
     /// Serve files while they are still being fetched from other nodes. Started by the agent.
     #[command(
         hide = true,

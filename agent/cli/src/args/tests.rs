@@ -33,7 +33,6 @@ fn every_command_has_examples() {
 #[test]
 fn the_contract() {
     for line in [
-        "run --data-dir D --config F",
         "init --data-dir D --name N --listen 1.2.3.4:5 --advertise h:5",
         "join --data-dir D --name N --listen 1.2.3.4:5 --token T",
         "token create --ttl 1h",

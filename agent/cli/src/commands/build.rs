@@ -223,7 +223,7 @@ fn name(args: &BuildArgs, default: &str) -> Result<String, Failure> {
         .name
         .clone()
         .unwrap_or_else(|| default.to_lowercase().replace(['_', '.', ' '], "-"));
-    trust::names::check_name(&name)
+    credentials::names::check_name(&name)
         .map_err(|error| Failure::usage(error, "choose a name with -t"))?;
     Ok(name)
 }

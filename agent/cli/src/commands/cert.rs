@@ -2,15 +2,16 @@
 
 use std::{fs::DirBuilder, io, os::unix::fs::DirBuilderExt as _, path::Path};
 
+use credentials::{
+    TrustError,
+    certificate::save_certificate,
+    keys::{Credentials, certificate_request},
+    names,
+};
 use proto::v1::{
     self, CreateCertificateRequest, ListCertificatesRequest, RevokeCertificateRequest,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use trust::{
-    TrustError,
-    authority::{Credentials, certificate_request, save_certificate},
-    names,
-};
 
 use crate::{
     args::cluster::CertCommand,

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, rc::Rc};
 
-use os::sys::loopback::listen_privately;
+use portable::sys::loopback::listen_privately;
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
     forward_response::Part as Out,

@@ -4,6 +4,7 @@ use client::{
     ask, change,
     failure::{Failure, FailureKind, chain},
 };
+use credentials::api_key;
 use proto::v1::{
     self, CreateKeyRequest, CreateLinkRequest, GetSessionRequest, ListKeysRequest,
     RevokeKeyRequest, SetServingRequest, set_serving_request::Change as Serving,
@@ -48,9 +49,9 @@ pub(super) async fn open(context: &Context, url: Option<String>) -> Result<(), F
         ));
     }
 
-    let key = gateway::secret::new_key()?;
+    let key = api_key::new_key()?;
     let request = CreateLinkRequest {
-        sha256: gateway::secret::sha256(key.as_bytes()).to_vec().into(),
+        sha256: api_key::sha256(key.as_bytes()).to_vec().into(),
         request_id: Ulid::new().to_string(),
     };
     ask!(reach, sessions.create_link, request.clone())?;
@@ -73,12 +74,12 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
             ttl,
             e2b,
         } => {
-            let key = gateway::secret::new_key()?;
+            let key = api_key::new_key()?;
             let request = CreateKeyRequest {
                 name,
                 role: v1::Role::from(role).into(),
                 ttl_seconds: ttl.as_secs().max(1),
-                sha256: gateway::secret::sha256(key.as_bytes()).to_vec().into(),
+                sha256: api_key::sha256(key.as_bytes()).to_vec().into(),
                 owner: owner.unwrap_or_default(),
                 request_id: Ulid::new().to_string(),
             };
@@ -111,7 +112,7 @@ fn print_new_key(
     e2b: Option<String>,
 ) -> Result<(), Failure> {
     let key = if e2b.is_some() {
-        gateway::secret::for_e2b(&key)
+        api_key::for_e2b(&key)
     } else {
         key
     };

@@ -124,7 +124,7 @@ pub(super) async fn list(reach: &Reach, layers: bool) -> Result<Vec<ImageView>, 
 }
 
 /// Finds an image. With `layer`, it must be an application layer.
-pub(super) async fn get(reach: &Reach, image: String, layer: bool) -> Result<ImageView, Failure> {
+pub async fn get(reach: &Reach, image: String, layer: bool) -> Result<ImageView, Failure> {
     let request = GetImageRequest { image, layer };
     let found = ask!(reach, images.get_image, request.clone())?;
     Ok(found.into())
@@ -160,7 +160,7 @@ pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<Strin
         return Ok(args.image.clone());
     };
     // The agent would refuse the name only after the import.
-    trust::names::check_name(&args.name).map_err(|error| Failure::usage(error, ""))?;
+    credentials::names::check_name(&args.name).map_err(|error| Failure::usage(error, ""))?;
 
     let image = ImagePull {
         location,
@@ -173,7 +173,7 @@ pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<Strin
 }
 
 async fn for_cd(context: &Context, args: &CreateArgs, path: &Path) -> Result<String, Failure> {
-    trust::names::check_name(&args.name).map_err(|error| Failure::usage(error, ""))?;
+    credentials::names::check_name(&args.name).map_err(|error| Failure::usage(error, ""))?;
     let file = LocalFile::check(ImageFileKind::Cdrom, path).await?;
     let sha256 = checksum::hex(checksum::of(&file).await?);
 

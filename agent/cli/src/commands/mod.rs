@@ -4,7 +4,6 @@
 mod apply;
 mod archive;
 pub mod authority;
-pub mod backup;
 mod bench;
 mod boot_progress;
 mod build;
@@ -24,11 +23,8 @@ mod gateway;
 pub mod group;
 mod history;
 pub mod image;
-pub mod init;
 mod input;
 mod isolation;
-pub mod join;
-pub mod join_at_start;
 pub mod keep;
 mod layer;
 pub mod logs;
@@ -36,10 +32,7 @@ pub mod maps;
 pub mod node;
 pub mod operation;
 pub mod owner;
-mod quickstart;
-pub mod recover;
 mod removal;
-pub mod restore;
 mod screenshot;
 mod secret;
 mod service;
@@ -47,9 +40,7 @@ pub mod snapshot;
 mod space;
 mod ssh;
 pub mod status;
-mod store;
-mod store_restore;
-mod subprocess;
+pub mod store;
 mod template;
 pub mod token;
 mod top;
@@ -61,36 +52,35 @@ pub mod wait;
 
 use std::io::{self, Write as _};
 
-use clap::CommandFactory as _;
+use clap::Command;
 use client::failure::Failure;
 
-use crate::{
-    args::{Cli, CliCommand, Global},
-    context::Context,
-    map,
-};
+use crate::{args::CliCommand, client_only::needs_host, context::Context, map};
 
-/// Runs a client command.
+/// Runs a client command. `program` describes the command line, for completions and manual pages.
 ///
 /// # Errors
 /// The failure to print; its kind gives the exit code.
-pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure> {
-    let context = Context { global };
+pub async fn execute(
+    context: Context,
+    command: CliCommand,
+    program: fn() -> Command,
+) -> Result<(), Failure> {
     match command {
-        CliCommand::Run(_)
+        // The full program takes these before they get here.
+        CliCommand::Run
         | CliCommand::PageServer { .. }
         | CliCommand::Watchdog
         | CliCommand::EgressProxy { .. }
         | CliCommand::VolumeServer { .. }
-        | CliCommand::Switch { .. } => {
-            Err(Failure::usage("this command belongs to the daemon", ""))
-        }
-        CliCommand::Quickstart(args) => quickstart::run(&context, args).await,
-        CliCommand::Init(args) => init::run(&context, args),
-        CliCommand::Join(args) => join::run(&context, args).await,
-        CliCommand::Recover(args) => recover::run(&context, args),
-        CliCommand::Backup(args) => backup::run(&context, args).await,
-        CliCommand::Restore(args) => restore::run(&context, args),
+        | CliCommand::Switch { .. }
+        | CliCommand::BuildWorker
+        | CliCommand::Quickstart(_)
+        | CliCommand::Init(_)
+        | CliCommand::Join(_)
+        | CliCommand::Recover(_)
+        | CliCommand::Backup(_)
+        | CliCommand::Restore(_) => Err(needs_host("this command")),
         CliCommand::Store(command) => store::run(&context, command).await,
         CliCommand::Authority(command) => authority::run(&context, command).await,
         CliCommand::Cert(command) => cert::run(&context, command).await,
@@ -141,18 +131,17 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Limit(command) => egress::limit(&context, command).await,
         CliCommand::Secret(command) => secret::run(&context, command).await,
         CliCommand::Template(command) => template::run(&context, command).await,
-        CliCommand::BuildWorker => builder::worker::run().await,
         CliCommand::Op(command) => operation::run(&context, command).await,
         CliCommand::Events(args) => events::run(&context, args).await,
         CliCommand::Logs(args) => logs::run(&context, args).await,
         CliCommand::Console(args) => console::run(&context, args).await,
         CliCommand::Man { folder } => {
             std::fs::create_dir_all(&folder)?;
-            Ok(clap_mangen::generate_to(Cli::command(), folder)?)
+            Ok(clap_mangen::generate_to(program(), folder)?)
         }
         CliCommand::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "fpagent", &mut script);
+            clap_complete::generate(shell, &mut program(), "fpagent", &mut script);
             Ok(io::stdout().lock().write_all(&script)?)
         }
     }

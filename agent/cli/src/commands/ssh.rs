@@ -6,7 +6,7 @@ mod server;
 mod session;
 mod tunnel;
 
-use std::{env, ffi::OsString, os::unix::process::CommandExt as _, path, process::Command};
+use std::{ffi::OsString, os::unix::process::CommandExt as _, path, process::Command};
 
 use client::failure::Failure;
 use sha2::{Digest as _, Sha256};
@@ -91,7 +91,7 @@ fn host_name(vm: &str, proxy: &str) -> String {
 }
 
 pub(crate) fn config(context: &Context, args: &ConfigArgs) -> Result<(), Failure> {
-    trust::names::check_name(&args.domain)
+    credentials::names::check_name(&args.domain)
         .map_err(|error| Failure::usage(error, "choose another --domain"))?;
 
     let proxy = proxy_command(context, "'%n'")?;
@@ -104,7 +104,7 @@ pub(crate) fn config(context: &Context, args: &ConfigArgs) -> Result<(), Failure
 
 /// Returns the setting that starts the server. Editors run it without the user's variables and folder.
 fn proxy_command(context: &Context, host: &str) -> Result<String, Failure> {
-    let program = quoted(&env::current_exe()?.to_string_lossy())?;
+    let program = quoted(&portable::sys::program::own_path()?.to_string_lossy())?;
     let addresses = context.global.addr.iter().map(ToString::to_string);
     let addresses = quoted(&Vec::from_iter(addresses).join(","))?;
 

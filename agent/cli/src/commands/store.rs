@@ -1,6 +1,6 @@
-//! `fpagent store`, apart from `restore`.
+//! `fpagent store`, apart from `set` and `restore`, which are in the crate `setup`.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use client::{
     ask, change,
@@ -10,22 +10,20 @@ use client::{
     retry::{CallFailure, classify},
 };
 use proto::v1::{
-    CheckStoreRequest, GetStoreRequest, Reason, SecondCopies, SetSecondCopiesRequest,
-    SetStoreRequest, Store, StoreCheck, StoreLocation, StoreSecrets, SyncStoreRequest,
-    UnsetStoreRequest,
+    CheckStoreRequest, GetStoreRequest, Reason, SecondCopies, SetSecondCopiesRequest, Store,
+    StoreCheck, SyncStoreRequest, UnsetStoreRequest,
 };
-use store::{Credentials, Key};
 use tokio::time::timeout;
 use tonic::Streaming;
 
 use crate::{
     args::{
         Change,
-        store::{CopyScope, SetStoreArgs, StoreCommand},
+        store::{CopyScope, StoreCommand},
     },
+    client_only::needs_host,
     context::Context,
     output::printable,
-    store_access,
     views::store::{StoreView, check_lines},
 };
 
@@ -34,104 +32,28 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(crate) async fn run(context: &Context, command: StoreCommand) -> Result<(), Failure> {
     match command {
-        StoreCommand::Set(args) => set(context, args).await,
+        StoreCommand::Set(_) => Err(needs_host("`fpagent store set`")),
         StoreCommand::Show => print(context, get(&context.reach()?).await?),
         StoreCommand::Sync => sync(context).await,
         StoreCommand::Check { read_data, repair } => {
             check(context, CheckStoreRequest { read_data, repair }).await
         }
-        StoreCommand::Restore(args) => super::store_restore::run(context, *args).await,
+        StoreCommand::Restore(_) => Err(needs_host("`fpagent store restore`")),
         StoreCommand::Unset { force, change } => unset(context, force, change).await,
         StoreCommand::Copies { scope, change } => copies(context, scope, change).await,
     }
 }
 
-async fn get(reach: &Reach) -> Result<Store, Failure> {
+pub async fn get(reach: &Reach) -> Result<Store, Failure> {
     ask!(reach, store.get_store, GetStoreRequest {})
 }
 
-fn print(context: &Context, store: Store) -> Result<(), Failure> {
+pub fn print(context: &Context, store: Store) -> Result<(), Failure> {
     let view = StoreView::from(store);
     if context.for_people() {
         context.lines(&view.lines())
     } else {
         context.data(&view)
-    }
-}
-
-async fn set(context: &Context, args: SetStoreArgs) -> Result<(), Failure> {
-    let location = store_access::location(&args.bucket)?;
-    let credentials = store_access::credentials(&args.bucket)?;
-    let reach = context.reach()?;
-    let key = read_or_create_key(&reach, &args.bucket.key_file).await?;
-
-    let secrets = secrets(&key, credentials);
-    if !secrets.session_token.is_empty() {
-        eprintln!(
-            "these credentials expire: repeat the command in time, or use --host-credentials"
-        );
-    }
-    let request = SetStoreRequest {
-        location: Some(StoreLocation {
-            url: location.url,
-            endpoint: location.endpoint.unwrap_or_default(),
-            region: location.region.unwrap_or_default(),
-        }),
-        secrets: Some(secrets),
-        host_credentials: args.bucket.host_credentials,
-        backup_every_ms: args.backup_every.map_or(0, units::millis),
-        keep_backups_ms: args.keep_backups.map_or(0, units::millis),
-        request_id: args.change.id(),
-    };
-
-    let progress = Progress::spinner("trying the store on each node");
-    let store = change!(reach, store.set_store, request)?;
-    drop(progress);
-    print(context, store)
-}
-
-/// A new key is on disk before the cluster gets it, so nothing is ever encrypted with a key that nobody has.
-async fn read_or_create_key(reach: &Reach, file: &Path) -> Result<Key, Failure> {
-    if file.exists() {
-        return store_access::read_key(file);
-    }
-
-    let store = get(reach).await?;
-    if store.location.is_some() {
-        return Err(Failure::refused(
-            format!(
-                "{} does not exist, and the cluster's store has a key already",
-                file.display()
-            ),
-            &format!("name the file of the key with the id {}", store.key_id),
-        ));
-    }
-
-    let key = store_access::create_key(file)?;
-    eprintln!(
-        "created the key {}: keep a copy outside the cluster, because nothing can be restored without it",
-        file.display()
-    );
-    Ok(key)
-}
-
-fn secrets(key: &Key, credentials: Credentials) -> StoreSecrets {
-    let key = key.to_text().to_string();
-    match credentials {
-        Credentials::None | Credentials::OfHost => StoreSecrets {
-            key,
-            ..StoreSecrets::default()
-        },
-        Credentials::Static {
-            access_key_id,
-            secret_access_key,
-            session_token,
-        } => StoreSecrets {
-            key,
-            access_key_id,
-            secret_access_key,
-            session_token: session_token.unwrap_or_default(),
-        },
     }
 }
 

@@ -3,9 +3,9 @@
 use std::{net::Ipv4Addr, rc::Rc};
 
 use client::{ask, failure::Failure, reach::Reach};
-use os::sys::loopback::listen_privately;
+use formats::sizes::MAX_VNC_ROWS;
+use portable::sys::loopback::listen_privately;
 use proto::v1::{GetVmRequest, VncRequest, VncResponse};
-use qemu::screen::rfb::MAX_ROWS;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpStream, tcp::OwnedReadHalf},
@@ -56,9 +56,9 @@ pub(crate) async fn run(context: &Context, args: VncArgs) -> Result<(), Failure>
 async fn warn_if_cut(reach: &Reach, vm: &str) -> Result<(), Failure> {
     let request = GetVmRequest { vm: vm.to_owned() };
     let screen = ask!(reach, vms.get_vm, request.clone())?.screen;
-    if screen.is_some_and(|screen| screen.height > MAX_ROWS) {
+    if screen.is_some_and(|screen| screen.height > MAX_VNC_ROWS) {
         eprintln!(
-            "fpagent: warning: viewers show only the top {MAX_ROWS} rows; `screenshot` and `input` reach the whole screen"
+            "fpagent: warning: viewers show only the top {MAX_VNC_ROWS} rows; `screenshot` and `input` reach the whole screen"
         );
     }
     Ok(())

@@ -1,9 +1,9 @@
 //! The certificate authority of the cluster, as it is printed.
 
+use credentials::certificate::certificate_pem;
 use proto::v1;
 use rustls::pki_types::CertificateDer;
 use serde::Serialize;
-use trust::authority::certificate_pem;
 
 use super::{TimeView, time, time_text};
 

@@ -24,12 +24,10 @@ pub mod memory;
 pub mod node;
 pub mod operation;
 pub mod owner;
-pub mod recovery;
 pub mod resources;
 pub mod snapshot;
 pub mod space;
 pub mod store;
-pub mod store_restore;
 mod summary;
 pub mod template;
 pub mod vm;
@@ -66,7 +64,7 @@ impl Serialize for TimeView {
     }
 }
 
-fn time(timestamp: Option<Timestamp>) -> Option<TimeView> {
+pub fn time(timestamp: Option<Timestamp>) -> Option<TimeView> {
     timestamp.map(TimeView)
 }
 
@@ -76,7 +74,7 @@ pub fn time_text(time: Option<impl Into<Timestamp>>) -> String {
 }
 
 /// Returns the time since `time`, for a table.
-fn age(time: Option<impl Into<Timestamp>>) -> String {
+pub fn age(time: Option<impl Into<Timestamp>>) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_secs());

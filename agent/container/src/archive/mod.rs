@@ -10,7 +10,7 @@ use std::{
 };
 
 use flate2::bufread::GzDecoder;
-use os::compression::Compression;
+use portable::compression::Compression;
 
 use self::content::{Content, Input};
 pub(crate) use self::{

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use os::compression::Compression;
+use portable::compression::Compression;
 
 use super::{documents::Descriptor, errors::ImageError};
 use crate::{

@@ -1,15 +1,12 @@
 //! Tests of what the program says about itself: help, version, completions and manual pages.
 
-use clap::CommandFactory as _;
-use cli::args::Cli;
-
 use crate::program::fpagent;
 
 /// None of these commands calls an agent.
 const NO_AGENT: &str = "unix:///nonexistent";
 
 fn visible_commands() -> Vec<String> {
-    Cli::command()
+    setup::program()
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
         .map(|command| command.get_name().to_owned())

@@ -173,7 +173,9 @@ impl Staging {
             ))?;
         }
 
-        part.write(&self.files[&file], self.manifest.files[&file].size, index)?;
+        part.write(self.manifest.files[&file].size, index, |pages, offset| {
+            qemu::sparse::write(&self.files[&file], pages, offset)
+        })?;
         if self
             .unwritten
             .get(&file)

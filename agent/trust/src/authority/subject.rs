@@ -6,8 +6,8 @@ use rustls::pki_types::CertificateDer;
 use ulid::Ulid;
 use x509_parser::{asn1_rs::Oid, certificate::X509Certificate, x509::AttributeTypeAndValue};
 
-use super::certificate::{expiry_seconds, malformed, parse};
 use crate::TrustError;
+use credentials::certificate::{expiry_seconds, malformed, parse};
 
 /// The organizational unit in a node's certificate.
 pub const NODE_ROLE: &str = "node";

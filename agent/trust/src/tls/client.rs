@@ -1,26 +1,21 @@
 //! The client side of TLS: which servers it trusts, and which certificate it shows.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
+pub use credentials::tls::for_user;
+use credentials::tls::{finish, trusting};
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::{
-        Resumption, WantsClientCert, WebPkiServerVerifier,
+        WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     pki_types::{CertificateDer, ServerName, UnixTime},
     time_provider::TimeProvider,
 };
 
-use super::{
-    ALPN_BULK, ALPN_HTTP2, own::OwnCertificate, provider, signatures, trusted::TrustedServers,
-};
-use crate::{
-    TrustError,
-    authority::{Credentials, fingerprint, load_certificates},
-    token::JoinToken,
-};
+use super::{ALPN_BULK, own::OwnCertificate, provider, signatures, trusted::TrustedServers};
+use crate::{TrustError, authority::fingerprint, token::JoinToken};
 
 /// Configures TLS for calls to other nodes. The node's current certificate and trusted authorities apply to each new
 /// connection.
@@ -34,15 +29,6 @@ pub fn for_node(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(own);
-    Ok(finish(config))
-}
-
-/// Configures TLS for a user's calls to agents. `folder` contains `ca.pem` (with one or more authorities), `cert.pem`
-/// and `key.pem`, as written by `fpagent init`.
-pub fn for_user(folder: &Path) -> Result<Arc<ClientConfig>, TrustError> {
-    let authorities = load_certificates(&folder.join("ca.pem"))?;
-    let own = Credentials::load(&folder.join("cert.pem"), &folder.join("key.pem"))?;
-    let config = trusting(authorities)?.with_client_auth_cert(vec![own.certificate], own.key)?;
     Ok(finish(config))
 }
 
@@ -70,24 +56,6 @@ pub fn for_probe(authority: CertificateDer<'static>) -> Result<Arc<ClientConfig>
 pub fn for_bulk(config: &ClientConfig) -> Arc<ClientConfig> {
     let mut config = config.clone();
     config.alpn_protocols.insert(0, ALPN_BULK.to_vec());
-    Arc::new(config)
-}
-
-fn trusting(
-    authorities: Vec<CertificateDer<'static>>,
-) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TrustError> {
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority)?;
-    }
-    Ok(ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots))
-}
-
-fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
-    config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
-    config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 

@@ -8,28 +8,20 @@
 
 pub mod accept;
 pub mod client;
-pub mod connect;
 pub mod own;
 pub mod server;
 mod signatures;
 pub mod trusted;
 pub mod within;
 
-use std::sync::Arc;
-
-use rustls::crypto::CryptoProvider;
+pub use credentials::connect;
+use credentials::tls::{ALPN_HTTP2, provider};
 
 use crate::names::node_of_server_name;
 pub use crate::names::{AGENT_SERVER_NAME, node_server_name};
 
-/// The application protocol of both sides.
-const ALPN_HTTP2: &[u8] = b"h2";
 /// HTTP/2 as well, for a connection that carries much data. Older agents choose [`ALPN_HTTP2`] instead.
 const ALPN_BULK: &[u8] = b"forkypig-bulk";
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 #[cfg(test)]
 mod tests;

@@ -46,6 +46,7 @@ pub(super) fn resolve(
         folder: Rc::new(open_folder(folder)?),
         name: name.as_bytes().to_vec(),
         path: bytes.to_vec(),
+        twin: None,
     }))
 }
 
@@ -64,6 +65,7 @@ fn resolve_in_folder(
                 folder: Rc::new(folder),
                 final_attributes: None,
                 is_new: false,
+                names: Default::default(),
             })),
             _ => Err(CopyError::at(
                 bytes,
@@ -79,6 +81,7 @@ fn resolve_in_folder(
         folder: Rc::new(folder),
         name: name.to_vec(),
         path: shown(bytes, &[name.to_vec()]),
+        twin: None,
     }))
 }
 

@@ -1,6 +1,6 @@
 //! Operations on one name in an open folder. They never follow a link.
 
-use std::{os::fd::OwnedFd, rc::Rc};
+use std::{cell::RefCell, os::fd::OwnedFd, rc::Rc};
 
 use rustix::{
     fs::{
@@ -11,7 +11,8 @@ use rustix::{
     io::Errno,
 };
 
-use crate::files::{CopyError, Have, Piece, part};
+use super::case::{self, Names};
+use crate::files::{CopyError, Have, Piece, part, walk::permissions};
 
 /// Free disk space is checked before a transfer of at least this many bytes. For a smaller one, a
 /// failed write reports a full disk soon enough.
@@ -23,11 +24,27 @@ pub(super) struct Place {
     pub(super) name: Vec<u8>,
     /// The path for display.
     pub(super) path: Vec<u8>,
+    /// An earlier name of this copy in the folder that differs only in case.
+    pub(super) twin: Option<String>,
 }
 
 impl Place {
     fn failed(&self, error: Errno) -> CopyError {
         CopyError::io(&self.path, error)
+    }
+
+    /// Fails if the file system would take this name for an earlier one of the copy.
+    pub(super) fn check_case(&self) -> Result<(), CopyError> {
+        let Some(twin) = &self.twin else {
+            return Ok(());
+        };
+        if !case::is_ignored_in(&self.folder).map_err(|error| self.failed(error))? {
+            return Ok(());
+        }
+        let problem = format!(
+            "this file system ignores case, so this would replace {twin:?}: copy one of them by itself"
+        );
+        Err(CopyError::at(&self.path, problem))
     }
 
     /// Returns the attributes of the existing file or link of this name, or `None` if there is
@@ -56,7 +73,7 @@ impl Place {
 
     /// Sets the mode of an existing file if it differs. Returns `false` if that is not possible.
     pub(super) fn ensure_mode(&self, there: &Stat, mode: u32) -> Result<bool, CopyError> {
-        if there.st_mode & 0o7777 == mode {
+        if permissions(there) == mode {
             return Ok(true);
         }
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -125,6 +142,7 @@ impl Place {
             folder: Rc::new(folder),
             final_attributes: Some((piece.mode, piece.modified_ns)),
             is_new,
+            names: RefCell::default(),
         })
     }
 
@@ -169,6 +187,7 @@ pub(super) struct Folder {
     pub(super) final_attributes: Option<(u32, i64)>,
     /// Whether this copy created the folder.
     pub(super) is_new: bool,
+    pub(super) names: RefCell<Names>,
 }
 
 impl Folder {

@@ -11,6 +11,7 @@ use std::{
 
 use client::{ask, failure::Failure, reach::Reach};
 use proto::v1::{ForwardStart, GetVmRequest};
+use ring::rand;
 use russh::{
     Channel, ChannelId, Pty, Sig, SshId,
     keys::ssh_key::private::Ed25519Keypair,
@@ -18,7 +19,6 @@ use russh::{
         Auth, ChannelOpenHandle, Config, Handler, Msg, Session, VerifiedPublicKey, run_stream,
     },
 };
-use rustix::rand::{GetRandomFlags, getrandom};
 use tokio::{
     net::unix::pipe::{Receiver, Sender},
     sync::mpsc,
@@ -92,8 +92,10 @@ fn vm_of(host: &str) -> String {
 }
 
 fn config() -> io::Result<Arc<Config>> {
-    let mut seed = [0; 32];
-    getrandom(&mut seed, GetRandomFlags::empty())?;
+    let seed = rand::generate(&rand::SystemRandom::new());
+    let seed = seed
+        .map_err(|_| io::Error::other("cannot get random numbers"))?
+        .expose();
 
     let mut config = Config::default();
     config.keys.push(Ed25519Keypair::from_seed(&seed).into());

@@ -135,9 +135,10 @@ impl Inode {
             _ => content_blocks * BLOCK_BYTES,
         };
         let mut bytes = [0; INODE_BYTES];
+        // Linux and macOS have the same bits for the types of files, in integers of different sizes.
         bytes.set16(
             0x00,
-            (node.kind.file_type().as_raw_mode() | node.mode).into(),
+            u64::from(node.kind.file_type().as_raw_mode()) | u64::from(node.mode),
         );
         bytes.set32(0x04, size);
         bytes.set32(0x6c, size >> 32);

@@ -1,0 +1,4 @@
+//! What the commands of this crate print.
+
+pub mod recovery;
+pub mod store_restore;
