@@ -20,13 +20,13 @@ Options:
            also install what deploy/test.sh needs without options: cargo-nextest, E2B's Python client (in
            .local/python), ip for network namespaces, strace to record disk writes, and a few small tools
   --lint   like --test-default, and what deploy/lint.sh needs: linters for shell scripts and Python and, if this
-           machine has Node.js 20.18 or newer, the tools of the web console
+           machine has Node.js 20.18 or newer, the tools of the web console and of the TypeScript package
   --test   also install what all tests need: mmdebstrap for the Debian guest image and for hosts with other
            QEMU versions, GRUB and OVMF for cloud disks, skopeo, umoci and a registry (in .local/docker-registry)
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
-           promtool in .local, for the alert rules and the dashboard, and Squid as an upstream proxy. If this
+           promtool in .local, for the alert rules and the dashboard, and nginx and Squid as proxies. If this
            machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local), and
            Python 3.12 with Harbor, Inspect and LangChain (in .local/frameworks)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
@@ -74,7 +74,7 @@ if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ] || [ "$with_macos" = 1 ]; th
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        nft:nftables rsync:rsync runc:runc sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
+        nft:nftables openssl:openssl rsync:rsync runc:runc sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
     # Ubuntu has Chromium only as a snap.
@@ -126,10 +126,12 @@ install_clients() (
         npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
         touch "tests/clients/node_modules/.clients-$sum"
     fi
-    if [ "$with_linters" = 1 ] && has_node && ! cmp -s agent/console/{package-lock.json,node_modules/.installed}; then
-        say "installing the tools of the web console"
-        (cd agent/console && npm ci --loglevel error >/dev/null && cp package-lock.json node_modules/.installed)
-    fi
+    [ "$with_linters" = 1 ] && has_node || return 0
+    for folder in agent/console clients/typescript; do
+        ! cmp -s $folder/{package-lock.json,node_modules/.installed} || continue
+        say "installing the tools of $folder"
+        (cd $folder && npm ci --ignore-scripts --loglevel error >/dev/null && cp package-lock.json node_modules/.installed)
+    done
 )
 
 case $(codename) in
@@ -250,6 +252,7 @@ if [ "$with_all_tests" = 1 ]; then
     install_from_conda_forge linters cargo-deny actionlint=1.7.12 cargo-deny=0.19.0
     unpack_server docker-registry docker-registry
     unpack_server squid squid libecap3 libltdl7 libnetfilter-conntrack3 libnfnetlink0
+    unpack_server nginx nginx
     unpack_server prometheus prometheus
     # Since Debian 13, promtool has a package of its own.
     [ -x "$repo/.local/prometheus/usr/bin/promtool" ] || unpack_server promtool promtool

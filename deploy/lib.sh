@@ -24,11 +24,12 @@ export FP_BEGUN
 say() { printf '==> %d:%02d %s\n' $(((EPOCHSECONDS - FP_BEGUN) / 60)) $(((EPOCHSECONDS - FP_BEGUN) % 60)) "$*" >&2; }
 die() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
 
-# Prints the version in Cargo.toml. Fails if the Python package has another one.
+# Prints the version in Cargo.toml. Fails if a client package has another one.
 product_version() {
     local line
     line=$(grep -m 1 '^version = ' "$repo/Cargo.toml")
     grep -qFx "$line" "$repo/clients/python/pyproject.toml" || die "set $line in clients/python/pyproject.toml"
+    grep -qFx "  \"version\": ${line#* = }," "$repo/clients/typescript/package.json" || die "set $line in clients/typescript/package.json"
     cut -d '"' -f 2 <<<"$line"
 }
 
@@ -117,7 +118,7 @@ return_build_to_owner() {
     local path
     [ "$EUID" = 0 ] && [ ! -O "$repo" ] || return 0
     [ ! -d "$repo/.local" ] || chown --reference "$repo" "$repo/.local"
-    for path in "$repo"/{target,.local/{busybox,cache,image,python},clients/python/forkypig}; do
+    for path in "$repo"/{target,.local/{busybox,cache,image,python},clients/python/forkypig,clients/typescript}; do
         [ ! -e "$path" ] || chown -R --no-dereference --from root --reference "$repo" "$path"
     done
 }

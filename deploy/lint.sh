@@ -6,7 +6,7 @@ usage() {
     cat <<'USAGE'
 usage: deploy/lint.sh
 
-Runs rustfmt, clippy, shellcheck, flake8, mypy and the checks of the web console, and checks that generated
+Runs rustfmt, clippy, shellcheck, flake8, mypy, tsc, Biome and the tests of the web console, and checks that generated
 files match their sources. First installs missing linters (deploy/deps.sh --lint). Changes no source file.
 USAGE
 }
@@ -28,14 +28,15 @@ lint_scripts() {
     product_version >/dev/null
 }
 
-lint_console() (
+lint_typescript() (
     cd agent/console
     sha256sum --check --quiet --strict dist/SHA256SUMS ||
         die "the web console's bundle does not match its sources: run 'npm run build' in agent/console"
     if has_node; then
         npm run --silent check
+        npm run --silent --prefix "$repo/clients/typescript" check
     else
-        say "skipped the linter and unit tests of the web console: they need Node.js 20.18 or newer, with npm"
+        say "skipped the checks of the web console and of the TypeScript package: they need Node.js 20.18 or newer, with npm"
     fi
 )
 
@@ -62,7 +63,7 @@ trap 'wait; return_build_to_owner' EXIT
     # Our lints do not apply to cargo-nextest, which this may build.
     env -u RUSTC_WORKSPACE_WRAPPER deploy/deps.sh --lint
     lint_scripts
-    lint_console
+    lint_typescript
 ) &
 others=$!
 lint_rust

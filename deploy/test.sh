@@ -26,6 +26,7 @@ Options:
   --part   run one part of --all. Together, these parts are all of it:
              units      tests without agents and guests, the examples in doc comments, cargo-deny and actionlint
              released   the checks of released versions
+             client     the client-only programs for Linux and macOS, and a laptop with the static one
              kvm        a guest's life in an emulated host with KVM
              engine, access, cluster, durability, forking, guests    the test program of this name
   --full   test before a release: like --all, but repeat random tests more often, fuzz all parsers, and also
@@ -68,6 +69,7 @@ These environment variables say how much the tests do:
 
 Other environment variables:
   FPAGENT          the agent's program to test (default: target/debug/fpagent, built with debug assertions)
+  FPAGENT_CLIENT   the client-only program to test (default: target/debug/fpagent-client)
   FP_SEED          seed of the tests' random numbers (default: 1; with --full, a random one, which the
                    script prints)
   FP_LINK          bytes per second, such as 119M for 1 Gbit/s: run the agents of each test cluster in
@@ -99,7 +101,7 @@ if [ "${1:-}" = --part ]; then
     case $part in
         engine | access | cluster | durability | forking | guests) selected="binary(=$part)" ;;
         units) selected='not binary(/^(engine|access|cluster|durability|forking|guests)$/)' ;;
-        released | kvm) selected='' ;;
+        released | client | kvm) selected='' ;;
         *) die "there is no part '$part'; deploy/test.sh --help lists the parts" ;;
     esac
 fi
@@ -273,7 +275,7 @@ else
     skip "the checks of released versions: their agents are missing (deploy/released.sh build)" 'test(/^upgrades::released::/)'
 fi
 if is_complete && ! has_node; then
-    skip "E2B's TypeScript client: it needs Node.js 20.18 or newer, with npm"
+    skip "the TypeScript package and E2B's TypeScript client: they need Node.js 20.18 or newer, with npm"
     export FP_TEST_WITHOUT_NODE=1
 fi
 if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then
@@ -319,6 +321,19 @@ sync
 if [ $# = 0 ] && [ -d "$released" ] && has_part released; then
     say "checking the compatibility with released versions"
     step "the checks of released versions" check_releases
+fi
+check_static_client() {
+    local client
+    client=$("$repo/deploy/build-client.sh" linux) &&
+        FPAGENT_CLIENT=$client run "running a laptop with the static client" -E 'test(=gateway::a_laptop_works_through_proxies)'
+}
+if [ $# = 0 ] && is_complete && has_part client; then
+    step "the client for Linux" check_static_client
+    if command -v micromamba >/dev/null; then
+        step "the client for macOS" "$repo/deploy/build-client.sh" macos
+    else
+        skip "the client for macOS: it needs micromamba"
+    fi
 fi
 if [ $# = 0 ] && is_complete && ! has_kvm && has_part kvm; then
     step "the test in an emulated host with KVM" \

@@ -36,6 +36,21 @@ jobs:
       - name: Give root's files back to the runner, which saves the cache
         run: sudo chown -R "$USER" . "$HOME/.cache/forkypig"
 
+  mac:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      # The tests of the other client crates use programs of Linux.
+      - name: Build the client, and run its unit tests
+        run: >-
+          cargo test --locked --no-fail-fast --package fpagent-client --package fp-cli --package fp-client
+          --package fp-credentials --package fp-formats --package fp-portable --package fp-archive
+
   nightly:
     if: github.event_name == 'schedule'
     name: nightly (${{ matrix.name }})

@@ -676,6 +676,24 @@ pub struct ReadOutlineResponse {
     pub chunk: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadGuestFilesRequest {
+    /// The digests of the sets of files that the client has. If the node's is among them, only that digest is sent.
+    #[prost(string, repeated, tag = "1")]
+    pub known: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadGuestFilesResponse {
+    /// In the first message: the SHA-256 of the contents of all files in their order, lowercase hex.
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+    /// In the other messages: the name of a file.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Next bytes of that file.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub chunk: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitImageRequest {
     /// Name of the new image.
     #[prost(string, tag = "1")]
@@ -926,6 +944,8 @@ crate::rpc::codec::payload!(FindImageFilesRequest);
 crate::rpc::codec::payload!(FindImageFilesResponse);
 crate::rpc::codec::payload!(ReadOutlineRequest);
 crate::rpc::codec::payload!(ReadOutlineResponse);
+crate::rpc::codec::payload!(ReadGuestFilesRequest);
+crate::rpc::codec::payload!(ReadGuestFilesResponse);
 crate::rpc::codec::payload!(CommitImageRequest);
 crate::rpc::codec::payload!(ListImagesRequest);
 crate::rpc::codec::payload!(ListImagesResponse);
@@ -969,6 +989,17 @@ pub mod image_service_client {
         ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadOutlineResponse>> {
             self.0.call_for_stream(
                 "/forkypig.v1.ImageService/ReadOutline",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
+        /// Returns the kernel, the initrd and the modules with which the answering node boots container images. A client that
+        /// lacks them needs them for an import or a build. NOT_FOUND if the node has none.
+        pub fn read_guest_files(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadGuestFilesRequest>,
+        ) -> crate::rpc::Reply<'_, tonic::Streaming<super::ReadGuestFilesResponse>> {
+            self.0.call_for_stream(
+                "/forkypig.v1.ImageService/ReadGuestFiles",
                 request.into_request().map(crate::rpc::client::one),
             )
         }
@@ -1061,6 +1092,14 @@ pub mod image_service_server {
         ) -> impl Future<
             Output = Result<crate::rpc::Answers<super::ReadOutlineResponse>, tonic::Status>,
         > + Send;
+        /// Returns the kernel, the initrd and the modules with which the answering node boots container images. A client that
+        /// lacks them needs them for an import or a build. NOT_FOUND if the node has none.
+        fn read_guest_files(
+            &self,
+            request: tonic::Request<super::ReadGuestFilesRequest>,
+        ) -> impl Future<
+            Output = Result<crate::rpc::Answers<super::ReadGuestFilesResponse>, tonic::Status>,
+        > + Send;
         /// Creates an image from the disk of a snapshot. Kernel, initrd and all settings are those of the snapshot's image.
         /// Data that the guest had not written to its disk is not included. The answering node stores the new image, which
         /// depends neither on the snapshot nor on the snapshot's image.
@@ -1123,6 +1162,15 @@ pub mod image_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::read_outline(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::many(answer)))
+                    })
+                }))
+            }
+            "/forkypig.v1.ImageService/ReadGuestFiles" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer =
+                            T::read_guest_files(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::many(answer)))
                     })
                 }))

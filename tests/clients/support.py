@@ -1,6 +1,7 @@
 """The cluster under test, which tests/src/gateway.rs starts. It has the images `tiny` and `debian`.
 
 FPAGENT is the program, FPAGENT_ADDR and FP_DATA_DIR belong to node1, and FP_GATEWAYS lists each node's HOST:PORT.
+FPAGENT_CLIENT is the client-only program.
 """
 
 import json
@@ -11,6 +12,7 @@ import uuid
 from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
+CLIENT = os.environ.get("FPAGENT_CLIENT") or str(REPOSITORY / "target/debug/fpagent-client")
 ADDRESSES = os.environ["FP_GATEWAYS"].split()
 URLS = [f"http://{address}" for address in ADDRESSES]
 URL = URLS[-1]

@@ -1,12 +1,14 @@
 //! Images: imports, commits, lists, changes and deletes them.
 
 pub(super) mod commit;
+mod guest_files;
 mod known;
 pub(super) mod upload;
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use common::host::Host;
+use control::node::Settings;
 use domain::{
     Actor, DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
     SetBootTimeout, State, features::DISK_LAYERS, names, version::SECOND,
@@ -19,9 +21,9 @@ use proto::{
     v1::{
         CommitImageRequest, DeleteImageRequest, DeleteImageResponse, FindImageFilesRequest,
         FindImageFilesResponse, GetImageRequest, Image, ImportImageHeader, ImportImageRequest,
-        ListImagesRequest, ListImagesResponse, ReadOutlineRequest, ReadOutlineResponse,
-        ReplicateImageRequest, UpdateImageRequest, image_service_server::ImageService,
-        import_image_request::Part,
+        ListImagesRequest, ListImagesResponse, ReadGuestFilesRequest, ReadGuestFilesResponse,
+        ReadOutlineRequest, ReadOutlineResponse, ReplicateImageRequest, UpdateImageRequest,
+        image_service_server::ImageService, import_image_request::Part,
     },
 };
 use sha2::{Digest as _, Sha256};
@@ -69,6 +71,7 @@ from_node! {
         committer: Committer,
         known: KnownFiles,
         replicator: Replicator,
+        settings: Arc<Settings>,
     }
 }
 
@@ -136,6 +139,13 @@ impl ImageService for ImageApi {
         Ok(chunks
             .map(|chunk| Ok(ReadOutlineResponse { chunk: chunk? }))
             .boxed())
+    }
+
+    async fn read_guest_files(
+        &self,
+        request: Request<ReadGuestFilesRequest>,
+    ) -> Result<Answers<ReadGuestFilesResponse>, Status> {
+        guest_files::read(&self.settings.guest, &request.get_ref().known).await
     }
 
     async fn commit_image(&self, request: Request<CommitImageRequest>) -> Result<Image, Status> {

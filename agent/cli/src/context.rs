@@ -1,6 +1,7 @@
 //! Reaches agents and prints results as the global options say.
 
 use std::{
+    cell::OnceCell,
     io::{self, IsTerminal as _, Write as _},
     time::Duration,
 };
@@ -10,6 +11,7 @@ use serde::Serialize;
 
 use crate::{
     args::{Format, Global},
+    destination::Destination,
     output::{self, Row, Summary},
 };
 
@@ -17,10 +19,27 @@ use crate::{
 pub struct Context {
     /// The global options.
     pub global: Global,
+    /// Decided once, so that a command stays with its cluster when another one switches the login.
+    destination: OnceCell<Result<Destination, Failure>>,
 }
 
 impl Context {
-    /// Connects to the agents of `--addr`, with the time limit of `--timeout`.
+    pub fn new(global: Global) -> Self {
+        Self {
+            global,
+            destination: OnceCell::new(),
+        }
+    }
+
+    /// The cluster that this command calls.
+    pub fn destination(&self) -> Result<&Destination, Failure> {
+        let destination = self
+            .destination
+            .get_or_init(|| Destination::of(&self.global));
+        destination.as_ref().map_err(Failure::clone)
+    }
+
+    /// Connects to the cluster, with the time limit of `--timeout`.
     pub fn reach(&self) -> Result<Reach, Failure> {
         self.reach_for(self.global.timeout())
     }
@@ -32,9 +51,14 @@ impl Context {
         Ok(reach.retrying_for(self.global.timeout.unwrap_or_default() + queue))
     }
 
-    /// Connects to the agents of `--addr`, with the given time limit for each call.
+    /// Connects to the cluster, with the given time limit for each call.
     pub fn reach_for(&self, timeout: Duration) -> Result<Reach, Failure> {
-        let reach = Reach::for_user(&self.global.addr, self.global.certs.as_deref(), timeout)?;
+        let reach = match self.destination()? {
+            Destination::Agents(addresses) => {
+                Reach::for_user(addresses, self.global.certs.as_deref(), timeout)?
+            }
+            Destination::Gateway { gateway, .. } => Reach::through_gateway(gateway, timeout)?,
+        };
         Ok(reach.retrying_for(self.global.timeout.unwrap_or_default()))
     }
 

@@ -45,7 +45,7 @@ const GROUPS: [(&str, &[&str]); 11] = [
     (
         "access and limits",
         &[
-            "share", "unshare", "secret", "key", "cert", "quota", "limit",
+            "login", "logout", "share", "unshare", "secret", "key", "cert", "quota", "limit",
         ],
     ),
     (

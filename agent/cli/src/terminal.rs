@@ -48,6 +48,33 @@ pub fn size() -> (u32, u32) {
     }
 }
 
+/// Asks for a line, and does not show what is typed. Ctrl-C is read as a key, so that the terminal is always restored.
+pub fn ask_secretly(prompt: &str, line: &mut Vec<u8>) -> io::Result<()> {
+    const INTERRUPT: u8 = 0x03;
+    const END: u8 = 0x04;
+    const BACKSPACE: u8 = 0x08;
+    const KILL_LINE: u8 = 0x15;
+    const DELETE: u8 = 0x7f;
+
+    let _raw = Raw::enter()?;
+    eprint!("{prompt}");
+    let mut outcome = Ok(());
+    for key in io::stdin().lock().bytes() {
+        match key? {
+            b'\r' | b'\n' | END => break,
+            INTERRUPT => {
+                outcome = Err(io::Error::other("interrupted"));
+                break;
+            }
+            BACKSPACE | DELETE => drop(line.pop()),
+            KILL_LINE => line.clear(),
+            key => line.push(key),
+        }
+    }
+    eprint!("\r\n");
+    outcome
+}
+
 /// Raw mode of the terminal: every key is passed on. Ends when this is dropped.
 pub struct Raw(Termios);
 

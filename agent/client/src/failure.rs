@@ -179,12 +179,13 @@ impl From<ConnectError> for Failure {
         let (kind, hint) = match &error {
             ConnectError::Unreachable { .. } | ConnectError::TimedOut { .. } => (
                 FailureKind::Unreachable,
-                "check that the agent runs, or name another one with --addr or FPAGENT_ADDR",
+                "check that the agent runs, or name another one with --addr or FPAGENT_ADDR, or use `fpagent login`",
             ),
             ConnectError::Gateway { .. } => (
                 FailureKind::Unreachable,
-                "check its address, and name a private certificate authority in SSL_CERT_FILE",
+                "check its address, and that its agent runs with --http",
             ),
+            ConnectError::GatewayRefused { hint, .. } => (FailureKind::Refused, *hint),
             ConnectError::Untrusted { .. } => (
                 FailureKind::Refused,
                 "this may be another cluster, or the cluster's authority was replaced: check the address, \

@@ -6,6 +6,9 @@ use std::path::PathBuf;
 pub const HOW_TO_GET: &str = "the package fpagent has the files for guests. Without it, copy usr/share/fpagent from this \
      version's archive to /usr/share. In a checkout, `deploy/build-image.sh tiny DIR` builds them for --guest DIR";
 
+/// The files of the tiny image that container images need.
+pub const CONTAINER_FILES: [&str; 4] = ["image.env", "vmlinuz", "initrd", "modules.tar.zst"];
+
 /// The folder of the tiny image.
 pub fn tiny_image() -> PathBuf {
     folder().join("tiny")

@@ -8,7 +8,7 @@ mod compatibility;
 pub mod diff;
 pub mod exec;
 pub mod failure;
-mod gateway;
+pub mod gateway;
 pub mod installed;
 pub mod map;
 pub mod progress;

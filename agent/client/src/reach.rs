@@ -40,7 +40,7 @@ use tonic::{Request, Response, Status, Streaming, transport::Channel};
 use super::{
     compatibility::check_through,
     failure::{Failure, FailureKind},
-    gateway::{self, Connection, without_key},
+    gateway::{Connection, Gateway, without_key},
     retry::{CallFailure, RetryBudget, RetryDecision, classify},
 };
 
@@ -309,8 +309,8 @@ impl Reach {
     }
 
     /// Connects to an HTTP gateway with an API key.
-    pub fn through_gateway(url: &str, key: &str, timeout: Duration) -> Result<Self, Failure> {
-        Ok(Self::new(vec![gateway::connection(url, key)?], timeout))
+    pub fn through_gateway(gateway: &Gateway, timeout: Duration) -> Result<Self, Failure> {
+        Ok(Self::new(vec![gateway.connection()?], timeout))
     }
 
     /// Uses an existing connection, with which the agent calls its own API for a user.

@@ -92,6 +92,15 @@ pub enum ConnectError {
         #[source]
         source: Arc<io::Error>,
     },
+    /// The gateway, or a proxy on the way, will refuse another attempt too.
+    #[error("cannot use the gateway {target}: {problem}")]
+    GatewayRefused {
+        /// The gateway's URL.
+        target: String,
+        problem: String,
+        /// What to change.
+        hint: &'static str,
+    },
     /// The agent does not accept the client's certificate or token.
     #[error("{target} refuses this certificate or token")]
     Refused {
@@ -118,7 +127,10 @@ impl ConnectError {
 
     /// Returns true if one side does not trust the other: then a retry is useless.
     pub fn is_about_trust(&self) -> bool {
-        matches!(self, Self::Untrusted { .. } | Self::Refused { .. })
+        matches!(
+            self,
+            Self::Untrusted { .. } | Self::Refused { .. } | Self::GatewayRefused { .. }
+        )
     }
 
     fn new(target: &str, source: io::Error) -> Self {

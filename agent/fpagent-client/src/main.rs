@@ -12,7 +12,7 @@ fn main() -> ExitCode {
 
     match cli::help::parse(client_only::program, option_env!("FP_COMMIT")) {
         Ok(Cli { global, command }) => {
-            cli::run(execute(Context { global }, command, client_only::program))
+            cli::run(execute(Context::new(global), command, client_only::program))
         }
         Err(error) => match client_only::refusal() {
             Some(failure) if error.use_stderr() => cli::report(failure),

@@ -1,4 +1,4 @@
-//! The HTTP gateway of `fpagent run --http`: the web console, the API as JSON, E2B's API, and web addresses of ports.
+//! The HTTP gateway of `fpagent run --http`: the web console, the API as JSON, MCP, E2B's API, and web addresses of ports.
 //!
 //! The gateway is a client of its own agent. It changes nothing and reaches no guest except through calls of the API
 //! with the rights of a key, so the agent's access table and audit log apply. It reads the replicated state directly,

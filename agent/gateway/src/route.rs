@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use client::gateway::websocket;
 use hyper::StatusCode;
 use prost_reflect::{DescriptorError, DescriptorPool};
 use tokio::time::sleep;
@@ -85,6 +86,12 @@ impl Gateway {
                 StatusCode::FORBIDDEN,
                 "web pages cannot call this API, except the console",
             ),
+            None if path == websocket::PATH => {
+                connect::nested::accept(unauthenticated, request).await
+            }
+            None if path == connect::mcp::PATH => {
+                connect::mcp::answer(unauthenticated, &self.api, request).await
+            }
             None if path.starts_with("/forkypig.") => {
                 connect::answer(unauthenticated, &self.api, request).await
             }

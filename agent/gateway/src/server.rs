@@ -2,6 +2,8 @@
 
 use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use client::gateway::websocket;
+use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::{Request, body::Incoming, service::service_fn};
 use hyper_util::{
@@ -20,10 +22,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
+use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     agent::Agent,
+    connect::nested::Nested,
     draining::Draining,
     limits,
     options::{Options, StartError},
@@ -121,6 +125,7 @@ async fn accept(
                     gateway: Arc::clone(&gateway),
                     from,
                     place: Arc::new(place),
+                    is_nested: false,
                 };
                 tokio::spawn(client.open(stream, tls.as_ref().map(|tls| tls.borrow().clone())));
             }
@@ -133,10 +138,13 @@ async fn accept(
 }
 
 /// The other end of a connection.
+#[derive(Clone)]
 struct Client {
     gateway: Arc<Gateway>,
     from: SocketAddr,
     place: Arc<OwnedSemaphorePermit>,
+    /// True inside a WebSocket, where there is no further one. Each level would deepen the stack.
+    is_nested: bool,
 }
 
 impl Client {
@@ -155,18 +163,38 @@ impl Client {
         }
     }
 
+    /// Serves the connection inside a WebSocket, which outlives the task of the one around it.
+    fn serve_nested(self, Nested(upgrade): Nested) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            if !self.is_nested
+                && let Ok(upgraded) = upgrade.await
+            {
+                let stream = websocket::bytes(upgraded, Role::Server).await;
+                Self {
+                    is_nested: true,
+                    ..self
+                }
+                .serve(stream)
+                .await;
+            }
+        })
+    }
+
     async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let requests = watch::Sender::new(0);
         let count = requests.subscribe();
         let from = self.from;
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Draining::from);
-            let gateway = Arc::clone(&self.gateway);
+            let client = self.clone();
             let open = Open::new(&requests);
             // A WebSocket outlives this task, and still counts as a connection.
             request.extensions_mut().insert(Arc::clone(&self.place));
             async move {
-                let answer = Box::pin(gateway.answer(from, request)).await;
+                let mut answer = Box::pin(client.gateway.answer(from, request)).await;
+                if let Some(nested) = answer.extensions_mut().remove() {
+                    tokio::spawn(client.serve_nested(nested));
+                }
                 Ok::<_, Infallible>(answer.map(|body| {
                     body.map_err(move |error| {
                         // The stream owns this closure, and so keeps `open` alive.

@@ -1,14 +1,14 @@
-//! Calls the gateway's JSON API.
+//! Calls the JSON API, and repeats calls where that is safe.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use futures::{TryStreamExt as _, stream::BoxStream};
 use rmcp::model::{ContentBlock, IntoContents};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
-/// Time limit for connecting to the gateway.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The deadline that agents give a call without one.
 const DEFAULT_SECONDS: u32 = 60;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -67,30 +67,31 @@ impl IntoContents for Error {
     }
 }
 
-/// A gateway and a key for it.
+/// The answers of a call, each a JSON object. That of a failure has the field `error`.
+pub type Answers = BoxStream<'static, Result<Bytes, Error>>;
+
+/// The way to the API, with the rights of one key.
+pub trait Transport: Send + Sync + 'static {
+    /// Sends JSON `requests` to a path such as `/forkypig.v1.VmService/Fork`. Dropping the answers cancels the call.
+    fn call(&self, path: String, requests: Vec<String>, timeout_ms: Option<u64>) -> Answers;
+}
+
 #[derive(Clone)]
 pub(crate) struct Api {
-    http: reqwest::Client,
-    url: String,
-    key: String,
+    transport: Arc<dyn Transport>,
     /// The deadline of each call. By default, the agent chooses one.
     seconds: Option<u32>,
 }
 
 impl Api {
-    pub fn new(url: &str, key: &str) -> Result<Self, Error> {
-        let _selected_earlier = rustls::crypto::ring::default_provider().install_default();
-        Ok(Self {
-            http: reqwest::Client::builder()
-                .connect_timeout(CONNECT_TIMEOUT)
-                .build()?,
-            url: url.trim().trim_end_matches('/').to_owned(),
-            key: key.trim().to_owned(),
+    pub fn new(transport: impl Transport) -> Self {
+        Self {
+            transport: Arc::new(transport),
             seconds: None,
-        })
+        }
     }
 
-    /// The same gateway, for calls that may take this long.
+    /// The same API, for calls that may take this long.
     pub fn within(&self, seconds: u32) -> Self {
         Self {
             seconds: Some(seconds),
@@ -140,41 +141,23 @@ impl Api {
         requests: &[Value],
         take: &mut (dyn FnMut(Value) + Send),
     ) -> Result<(), Error> {
-        let lines: Vec<String> = requests.iter().map(Value::to_string).collect();
-        let mut request = self
-            .http
-            .post(format!("{}/forkypig.v1.{method}", self.url))
-            .bearer_auth(&self.key);
-        if let Some(seconds) = self.seconds {
-            request = request.header("connect-timeout-ms", u64::from(seconds) * 1000);
-        }
-        let mut response = request
-            .header("content-type", "application/json")
-            .body(lines.join("\n"))
-            .send()
-            .await?;
-        if !response.status().is_success() {
-            return Err(refusal(&serde_json::from_slice(&response.bytes().await?)?));
-        }
-
-        let mut line = Vec::new();
-        while let Some(chunk) = response.chunk().await? {
-            for part in chunk.split_inclusive(|byte| *byte == b'\n') {
-                line.extend_from_slice(part);
-                if line.ends_with(b"\n") {
-                    let answer: Value = serde_json::from_slice(&std::mem::take(&mut line))?;
-                    if answer["error"].is_object() {
-                        return Err(refusal(&answer["error"]));
-                    }
-                    take(answer);
-                }
+        let mut answers = self.transport.call(
+            format!("/forkypig.v1.{method}"),
+            requests.iter().map(Value::to_string).collect(),
+            self.seconds.map(|seconds| u64::from(seconds) * 1000),
+        );
+        while let Some(json) = answers.try_next().await? {
+            let answer: Value = serde_json::from_slice(&json)?;
+            if answer["error"].is_object() {
+                return Err(refusal(&answer["error"]));
             }
+            take(answer);
         }
         Ok(())
     }
 }
 
-fn refusal(error: &Value) -> Error {
+pub(crate) fn refusal(error: &Value) -> Error {
     let message = error["message"]
         .as_str()
         .map_or_else(|| error.to_string(), str::to_owned);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    api::{Api, Error},
+    api::{Api, Error, Transport},
     command::{MOST, TIMEOUT, run},
     history,
     screen::{self, Input, Screenshot},
@@ -200,8 +200,15 @@ struct Delete {
     name: String,
 }
 
+/// The server of one assistant.
 #[derive(Clone)]
-pub(crate) struct Tools(pub Api);
+pub struct Tools(pub(crate) Api);
+
+impl Tools {
+    pub fn new(transport: impl Transport) -> Self {
+        Self(Api::new(transport))
+    }
+}
 
 #[tool_router]
 impl Tools {

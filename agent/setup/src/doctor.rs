@@ -17,6 +17,7 @@ use cli::{
     args::DoctorArgs,
     commands::doctor::{host, other_qemu, report},
     context::Context,
+    destination::Destination,
     signals::Ending,
 };
 use client::{
@@ -63,10 +64,18 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<HostCheck>, Fa
     // From here on, a signal only ends the steps. Their VMs and the test's own agent must still be removed.
     let mut ending = Ending::new()?;
 
-    if let Ok(mut checks) = host(&context.reach_for(IS_THERE)?).await {
-        checks.extend(try_out(&guest, &Fpagent::of(context, STEP_TIMEOUT)?, &mut ending).await);
-        return Ok(checks);
+    match host(&context.reach_for(IS_THERE)?).await {
+        Ok(mut checks) => {
+            checks.extend(try_out(&guest, &Fpagent::of(context, STEP_TIMEOUT)?, &mut ending).await);
+            return Ok(checks);
+        }
+        // A test on this computer would say nothing about the cluster of a login.
+        Err(failure) if matches!(context.destination()?, Destination::Gateway { .. }) => {
+            return Err(failure);
+        }
+        Err(_) => {}
     }
+
     let node = OwnNode::start().await?;
     let checked = async {
         let own = [Address::Unix(node.folder.join(SOCKET))];
@@ -172,7 +181,7 @@ impl OwnNode {
         let data = folder.join("node").display().to_string();
         let socket = folder.join(SOCKET).display().to_string();
         let fpagent = Fpagent {
-            address: format!("unix://{socket}"),
+            destination: ["--addr".to_owned(), format!("unix://{socket}")],
             certs: None,
             timeout: STEP_TIMEOUT,
         };

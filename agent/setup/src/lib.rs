@@ -7,6 +7,7 @@ mod doctor;
 mod init;
 mod join;
 mod join_at_start;
+mod kernel;
 mod offline;
 mod program;
 mod quickstart;
@@ -31,9 +32,10 @@ pub use self::{join_at_start::join_at_start, program::program};
 /// # Errors
 /// The failure to print; its kind gives the exit code.
 pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure> {
-    let context = Context { global };
+    let context = Context::new(global);
     match command {
-        CliCommand::Quickstart(args) => quickstart::run(&context, args).await,
+        CliCommand::Quickstart(args) => quickstart::run(context.global, args).await,
+        CliCommand::CheckKernel => kernel::check(),
         CliCommand::Init(args) => init::run(&context, args),
         CliCommand::Join(args) => join::run(&context, args).await,
         CliCommand::Recover(args) => recover::run(&context, args),

@@ -5,11 +5,21 @@ mod node;
 use std::time::Duration;
 
 use builder::tiny::Tiny;
-use client::{ask, failure::Failure, reach::Reach};
+use client::{
+    ask,
+    failure::Failure,
+    reach::{Address, Reach},
+};
 use proto::v1::{GetSessionRequest, GetVmRequest, Reason, VmState};
 
 use crate::subprocess::Fpagent;
-use cli::{args::quickstart::QuickstartArgs, commands::image, context::Context};
+use cli::{
+    args::Global,
+    args::quickstart::QuickstartArgs,
+    commands::image,
+    context::Context,
+    destination::{Destination, SERVICE_SOCKET},
+};
 
 const IMAGE: &str = "tiny";
 const PARENT: &str = "parent";
@@ -25,7 +35,8 @@ Next steps:
   fpagent top                         watch the hosts and the tree
   fpagent doctor                      check this host";
 
-pub(crate) async fn run(context: &Context, args: QuickstartArgs) -> Result<(), Failure> {
+pub(crate) async fn run(global: Global, args: QuickstartArgs) -> Result<(), Failure> {
+    let context = &for_this_host(global);
     if !context.for_people() {
         return Err(Failure::usage(
             "quickstart prints only text",
@@ -54,6 +65,22 @@ pub(crate) async fn run(context: &Context, args: QuickstartArgs) -> Result<(), F
     fpagent.demonstrate(&["tree"]).await?;
 
     print_next_steps(context, &reach).await
+}
+
+/// Only an option leads the quickstart to another cluster.
+fn for_this_host(mut global: Global) -> Context {
+    if global.addr.is_empty() && global.gateway.is_none() {
+        if let Ok(Destination::Gateway {
+            login: Some(name), ..
+        }) = Destination::of(&global)
+        {
+            eprintln!(
+                "fpagent: warning: other commands use the login {name}, until you run `fpagent login local`"
+            );
+        }
+        global.addr.push(Address::Unix(SERVICE_SOCKET.into()));
+    }
+    Context::new(global)
 }
 
 async fn run_parent(reach: &Reach, fpagent: &Fpagent, node: Option<&str>) -> Result<(), Failure> {

@@ -42,9 +42,10 @@ impl CallError {
     }
 }
 
-/// This program as a subprocess, with the address of one agent.
+/// This program as a subprocess, for one cluster.
 pub(super) struct Fpagent {
-    pub address: String,
+    /// The options that name the cluster.
+    pub destination: [String; 2],
     pub certs: Option<PathBuf>,
     /// Time limit for each command.
     pub timeout: Duration,
@@ -54,9 +55,8 @@ impl Fpagent {
     /// `timeout` applies unless the user has given one.
     pub fn of(context: &Context, timeout: Duration) -> Result<Self, Failure> {
         let global = &context.global;
-        let address = global.addr.first().map(ToString::to_string);
         Ok(Self {
-            address: address.ok_or_else(|| Failure::usage("--addr names no agent", ""))?,
+            destination: context.destination()?.options(),
             certs: global.certs.clone(),
             timeout: global.timeout.unwrap_or(timeout),
         })
@@ -65,8 +65,8 @@ impl Fpagent {
     pub fn command(&self, words: &[impl AsRef<OsStr>]) -> io::Result<Command> {
         let mut command = Command::new(env::current_exe()?);
         command
+            .args(&self.destination)
             .args(words)
-            .env("FPAGENT_ADDR", &self.address)
             .stdin(Stdio::null());
         if let Some(certs) = &self.certs {
             command.env("FPAGENT_CERTS", certs);

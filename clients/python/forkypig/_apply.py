@@ -36,7 +36,7 @@ async def into_directory(api: Api, request: history_pb2.ApplyRequest, directory:
     }
     try:
         process = await asyncio.create_subprocess_exec(
-            os.environ.get("FPAGENT") or "fpagent", "apply", "-o", "json", f"--url={api.url}",
+            os.environ.get("FPAGENT") or "fpagent", "apply", "-o", "json", f"--gateway={api.url}",
             *(switch for switch, is_set in switches.items() if is_set),
             "--", f"{changes.source}:{changes.path}", os.path.join(os.getcwd(), directory),
             env={**os.environ, "FORKYPIG_KEY": api.key},

@@ -6,6 +6,7 @@ pub mod file_handle;
 pub mod icmp_errors;
 pub mod range_lock;
 pub mod readiness;
+pub mod seccomp;
 pub mod shared_words;
 pub mod spawn;
 pub mod write_back;

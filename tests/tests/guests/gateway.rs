@@ -60,6 +60,25 @@ fn json_ports_sleep_the_python_package_and_mcp_work() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_client_only_program_works_with_keys() -> anyhow::Result<()> {
+    let gateways = Gateways::start(2, &[])?;
+    gateways.cluster.import("tiny", "")?;
+    gateways.pytest(&["test_login.py"])
+}
+
+#[test]
+fn a_laptop_works_through_proxies() -> anyhow::Result<()> {
+    with_debian()?.pytest(&["laptop"])
+}
+
+#[test]
+fn both_packages_and_mcp_over_http_work() -> anyhow::Result<()> {
+    let gateways = Gateways::start(2, &[])?;
+    gateways.cluster.import("tiny", "")?;
+    gateways.pytest(&["packages"])
+}
+
+#[test]
 fn sandboxes_wait_for_room_and_prometheus_sees_it() -> anyhow::Result<()> {
     let gateways = Gateways::start(2, &[])?;
     gateways.cluster.import("tiny", "")?;

@@ -62,6 +62,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("ImportImage", OPERATOR),
             ("FindImageFiles", OPERATOR),
             ("ReadOutline", OPERATOR),
+            ("ReadGuestFiles", OPERATOR),
             ("CommitImage", OPERATOR),
             ("ListImages", VIEWER),
             ("GetImage", VIEWER),

@@ -24,6 +24,7 @@ Examples:
 #[derive(Debug, Args)]
 pub struct TinyArg {
     /// Directory with the kernel and initrd for container images, as built by `deploy/build-image.sh tiny`.
+    /// If the default is missing, they are fetched from the cluster.
     #[arg(
         long = "guest",
         value_name = "DIR",

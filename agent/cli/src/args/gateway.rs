@@ -19,10 +19,11 @@ cannot have the same name. Replacing the cluster's authority revokes both.";
 /// Help of `mcp`.
 pub const MCP_EXAMPLES: &str = "\
 Examples:
+  fpagent mcp
   fpagent mcp --url http://127.0.0.1:7480
 
-The variable FORKYPIG_KEY holds the API key, from `fpagent key create`. The assistant has
-the rights of this key. SSL_CERT_FILE names the authority of a private TLS certificate.";
+The assistant has the rights of the login's key, or of the one in FORKYPIG_KEY. An assistant
+that speaks HTTP needs no program: the gateway serves the same tools at /mcp.";
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
@@ -85,9 +86,9 @@ fn gateway_url(text: &str) -> Result<String, super::error::ValueError> {
 /// Arguments of `mcp`.
 #[derive(Debug, Args)]
 pub struct McpArgs {
-    /// Address of an HTTP gateway.
+    /// Address of an HTTP gateway [default: that of the login].
     #[arg(long, env = "FORKYPIG_URL")]
-    pub url: String,
+    pub url: Option<String>,
 }
 
 /// Arguments of `vm expose`.

@@ -89,9 +89,6 @@ pub struct ApplyArgs {
     /// Do not take the snapshot that `undo` needs in a target VM without checkpoints.
     #[arg(long)]
     pub no_snapshot: bool,
-    /// Call this HTTP gateway with the key in FORKYPIG_KEY, instead of --addr.
-    #[arg(long)]
-    pub url: Option<String>,
 }
 
 pub const CHECKPOINTS_EXAMPLES: &str = "\

@@ -21,6 +21,7 @@ pub mod image;
 pub mod isolation;
 pub mod keep;
 pub mod layer;
+pub mod login;
 pub mod map;
 pub mod owner;
 pub mod quickstart;
@@ -92,19 +93,21 @@ pub struct Cli {
 #[derive(Debug, Clone, Args)]
 pub struct Global {
     /// Addresses of agents, comma-separated: unix:///PATH or https://HOST:PORT. The client tries
-    /// them in order.
+    /// them in order [default: the cluster of `fpagent login`, or unix:///run/fpagent/agent.sock].
     #[arg(
         long,
         global = true,
         env = "FPAGENT_ADDR",
         value_name = "ADDR",
-        value_delimiter = ',',
-        default_value = "unix:///run/fpagent/agent.sock"
+        value_delimiter = ','
     )]
     pub addr: Vec<Address>,
     /// Directory with ca.pem, cert.pem and key.pem, for https addresses.
     #[arg(long, global = true, env = "FPAGENT_CERTS", value_name = "DIR")]
     pub certs: Option<PathBuf>,
+    /// Use another login, or the HTTP gateway at a URL with the key in FORKYPIG_KEY. FORKYPIG_URL also names one.
+    #[arg(long, global = true, value_name = "NAME|URL")]
+    pub gateway: Option<String>,
     /// Output format.
     #[arg(
         long,
@@ -279,6 +282,18 @@ Examples:
 Expects a socket with its job as file descriptor 3."
     )]
     BuildWorker,
+    /// Fail if no VM could start on this computer. The container image runs this first.
+    #[command(hide = true, after_help = "Examples:\n  fpagent check-kernel")]
+    CheckKernel,
+    /// Save the address of a cluster with an API key, or switch between clusters.
+    #[command(after_help = login::LOGIN_EXAMPLES)]
+    Login(login::LoginArgs),
+    /// Forget a login and its key.
+    #[command(after_help = login::LOGOUT_EXAMPLES)]
+    Logout {
+        /// Name of the login [default: the current one].
+        name: Option<String>,
+    },
     /// Go from a fresh host to a running node and the first forks.
     #[command(after_help = quickstart::EXAMPLES)]
     Quickstart(quickstart::QuickstartArgs),
@@ -424,7 +439,7 @@ Examples:
 
 The link works once, within 15 minutes. The session has your role, and lasts 12 hours.")]
     Open {
-        /// Address of an HTTP gateway [default: that of the agent].
+        /// Address of an HTTP gateway [default: that of the login, or of the agent].
         #[arg(long, env = "FORKYPIG_URL")]
         url: Option<String>,
     },

@@ -35,7 +35,7 @@ pub(super) async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failur
         again: args.again,
     };
 
-    let reach = reach(context, args.url.as_deref())?;
+    let reach = context.reach()?;
     let progress = Progress::spinner(format!("applying {}", changes.source));
     let mut vm = String::new();
     let applied = if let CopySide::Here(directory) = CopySide::of(&args.target) {
@@ -86,15 +86,6 @@ fn on_conflict(args: &ApplyArgs) -> OnConflict {
         ApplyArgs { theirs: true, .. } => OnConflict::Source,
         _ => OnConflict::Unspecified,
     }
-}
-
-fn reach(context: &Context, url: Option<&str>) -> Result<Reach, Failure> {
-    let Some(url) = url else {
-        return context.reach();
-    };
-    let key = env::var("FORKYPIG_KEY")
-        .map_err(|_| Failure::usage("--url needs an API key", "set FORKYPIG_KEY"))?;
-    Reach::through_gateway(url, &key, context.global.timeout())
 }
 
 /// Where this user's computer remembers what was applied to it.

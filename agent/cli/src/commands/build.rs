@@ -20,6 +20,7 @@ use serde_json::json;
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
     context::Context,
+    guest_files,
     signals::interruptible,
     text,
     views::{image::ImageView, snapshot::SnapshotView},
@@ -30,7 +31,7 @@ const LEASE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
     let inputs = if args.compose.is_empty() {
-        Inputs::Dockerfile(read_inputs(&args)?.into())
+        Inputs::Dockerfile(read_inputs(context, &args).await?.into())
     } else {
         let (project, bundle) = compose::read_project(&args, arguments(&args.arguments))?;
         let files = interruptible(ProjectFiles::pack(|_| Ok(bundle))).await?;
@@ -44,7 +45,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
                 "variables": config.env,
             }));
         }
-        Inputs::Compose(read_compose(&args, project, files)?.into())
+        Inputs::Compose(read_compose(context, &args, project, files).await?.into())
     };
     let lease_reach = context.reach()?;
     let reach = context.reach_for(CALL_TIMEOUT)?;
@@ -78,7 +79,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     }
 }
 
-/// All that the options name. It is read before any agent is called.
+/// All that the options name. It is read before the cluster is changed.
 enum Inputs {
     Dockerfile(Box<DockerfileBuild>),
     Compose(Box<ComposeBuild>),
@@ -96,7 +97,8 @@ impl Inputs {
     }
 }
 
-fn read_compose(
+async fn read_compose(
+    context: &Context,
     args: &BuildArgs,
     project: Project,
     files: ProjectFiles,
@@ -106,7 +108,7 @@ fn read_compose(
         project,
         files,
         ready: String::new(),
-        tiny: kernel(&args.tiny.folder)?,
+        tiny: kernel(&guest_files::folder(context, &args.tiny).await?)?,
         pull: pull(&args.tiny.mirrors, args.pull),
         vm: vm_options(args),
         cache: cache_options(args),
@@ -115,7 +117,7 @@ fn read_compose(
     })
 }
 
-fn read_inputs(args: &BuildArgs) -> Result<DockerfileBuild, Failure> {
+async fn read_inputs(context: &Context, args: &BuildArgs) -> Result<DockerfileBuild, Failure> {
     let folder = args.context.as_deref().unwrap_or(Path::new("."));
     let path = args
         .file
@@ -151,7 +153,7 @@ fn read_inputs(args: &BuildArgs) -> Result<DockerfileBuild, Failure> {
                 .unwrap_or_default()
                 .to_string_lossy(),
         )?,
-        tiny: kernel(&args.tiny.folder)?,
+        tiny: kernel(&guest_files::folder(context, &args.tiny).await?)?,
         file,
         path: path.display().to_string(),
         target,

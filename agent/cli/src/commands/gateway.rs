@@ -18,6 +18,8 @@ use crate::{
         gateway::{ExposeArgs, KeyCommand, McpArgs, SleepArgs},
     },
     context::Context,
+    destination::Destination,
+    logins::Logins,
     views::{cluster::CertificateView, time_text, vm::VmView},
 };
 
@@ -40,7 +42,10 @@ pub(super) async fn open(context: &Context, url: Option<String>) -> Result<(), F
                 "begin it with https:// or http://",
             ));
         }
-        None => ask!(reach, sessions.get_session, GetSessionRequest {})?.url,
+        None => match context.destination()? {
+            Destination::Gateway { gateway, .. } => gateway.url.to_string(),
+            Destination::Agents(_) => ask!(reach, sessions.get_session, GetSessionRequest {})?.url,
+        },
     };
     if url.is_empty() {
         return Err(Failure::refused(
@@ -172,15 +177,21 @@ async fn set(
     Ok(changed.into())
 }
 
-pub(super) async fn mcp(args: McpArgs) -> Result<(), Failure> {
-    // There is no option for the key: other users can read command lines.
-    let key = std::env::var("FORKYPIG_KEY").map_err(|_| {
-        Failure::usage(
-            "FORKYPIG_KEY is not set",
-            "`fpagent key create` prints a key",
-        )
-    })?;
-    mcp::serve(&args.url, &key)
+/// MCP needs a gateway, so `--addr` and the socket do not count here.
+pub(super) async fn mcp(context: &Context, args: McpArgs) -> Result<(), Failure> {
+    let destination = match context.global.gateway.as_ref().or(args.url.as_ref()) {
+        Some(gateway) => Some(Destination::named(gateway)?),
+        None => Destination::default_gateway(&Logins::read()?)?,
+    };
+    let Some(Destination::Gateway { gateway, .. }) = destination else {
+        return Err(Failure::usage(
+            "MCP needs a gateway",
+            "use `fpagent login`, or set FORKYPIG_URL and FORKYPIG_KEY",
+        ));
+    };
+
+    let tls = gateway.tls()?;
+    async { mcp::serve(mcp::Http::new(gateway.url, &gateway.key, tls)?).await }
         .await
         .map_err(|error| match error {
             mcp::Error::Unreachable(_) => Failure::new(

@@ -22,6 +22,7 @@ use crate::{
         vm::CreateArgs,
     },
     context::Context,
+    guest_files,
     signals::interruptible,
     views::image::ImageView,
 };
@@ -165,7 +166,7 @@ pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<Strin
     let image = ImagePull {
         location,
         pull: pull(&args.tiny.mirrors, args.pull),
-        guest: &args.tiny.folder,
+        guest: &guest_files::folder(context, &args.tiny).await?,
         owner: &args.owner.owner,
     };
     let pulled = image.run(&context.reach_for(COPIED_WITHIN)?).await;
@@ -262,7 +263,7 @@ async fn import_container(
     location: &Location,
     options: &crate::args::build::TinyArg,
 ) -> Result<ImageView, Failure> {
-    let tiny = kernel(&options.folder)?;
+    let tiny = kernel(&guest_files::folder(context, options).await?)?;
     let reach = context.reach_for(COPIED_WITHIN)?;
     let container = Container::find(location, pull(&options.mirrors, true)).await?;
     let config = &container.image.config;

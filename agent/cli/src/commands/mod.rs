@@ -27,6 +27,7 @@ mod input;
 mod isolation;
 pub mod keep;
 mod layer;
+mod login;
 pub mod logs;
 pub mod maps;
 pub mod node;
@@ -75,17 +76,20 @@ pub async fn execute(
         | CliCommand::VolumeServer { .. }
         | CliCommand::Switch { .. }
         | CliCommand::BuildWorker
+        | CliCommand::CheckKernel
         | CliCommand::Quickstart(_)
         | CliCommand::Init(_)
         | CliCommand::Join(_)
         | CliCommand::Recover(_)
         | CliCommand::Backup(_)
         | CliCommand::Restore(_) => Err(needs_host("this command")),
+        CliCommand::Login(args) => login::login(&context, args).await,
+        CliCommand::Logout { name } => login::logout(&context, name),
         CliCommand::Store(command) => store::run(&context, command).await,
         CliCommand::Authority(command) => authority::run(&context, command).await,
         CliCommand::Cert(command) => cert::run(&context, command).await,
         CliCommand::Key(command) => gateway::key(&context, command).await,
-        CliCommand::Mcp(args) => gateway::mcp(args).await,
+        CliCommand::Mcp(args) => gateway::mcp(&context, args).await,
         CliCommand::Token(command) => token::run(&context, command).await,
         CliCommand::Status => status::status(&context).await,
         CliCommand::Doctor(args) => doctor::run(&context, args).await,

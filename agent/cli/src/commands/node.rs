@@ -16,6 +16,7 @@ use crate::{
         cluster::{LabelChange, NodeCommand},
     },
     context::Context,
+    destination::Destination,
     views::node::{NodeView, leave_lines, removal_lines},
 };
 use client::{
@@ -233,7 +234,8 @@ fn check_leave_time(within: Duration) -> Result<(), Failure> {
 
 /// The name of this host's node. Over the network, a command might reach any node.
 async fn own_node(context: &Context, within: Duration) -> Result<String, Failure> {
-    if !matches!(context.global.addr[..], [Address::Unix(_)]) {
+    if !matches!(context.destination()?, Destination::Agents(agents) if matches!(agents[..], [Address::Unix(_)]))
+    {
         return Err(Failure::usage(
             "name the node that leaves",
             "the name can be left out only with the Unix socket of one agent",

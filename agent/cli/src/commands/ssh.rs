@@ -1,5 +1,5 @@
 //! `fpagent ssh` and `ssh-config`: set OpenSSH up to start [`server`] as its proxy command. SSH then never leaves this
-//! computer: the server turns it into calls of the API, with the caller's certificate.
+//! computer: the server turns it into calls of the API, with the caller's certificate or key.
 
 mod program;
 mod server;
@@ -15,6 +15,7 @@ pub(crate) use self::server::serve;
 use crate::{
     args::ssh::{ConfigArgs, SshArgs},
     context::Context,
+    destination::Destination,
 };
 
 /// The server is a child of `ssh`, and has a new key each time. There is nothing to verify, and nothing to remember.
@@ -94,6 +95,12 @@ pub(crate) fn config(context: &Context, args: &ConfigArgs) -> Result<(), Failure
     credentials::names::check_name(&args.domain)
         .map_err(|error| Failure::usage(error, "choose another --domain"))?;
 
+    if let Destination::Gateway { login: None, .. } = context.destination()? {
+        eprintln!(
+            "fpagent: warning: these settings need FORKYPIG_KEY, which editors lack; use `fpagent login` instead"
+        );
+    }
+
     let proxy = proxy_command(context, "'%n'")?;
     context.say(format_args!("Host *.{}\n    {proxy}", args.domain))?;
     for setting in [DEFAULT_USER].into_iter().chain(SETTINGS) {
@@ -105,10 +112,12 @@ pub(crate) fn config(context: &Context, args: &ConfigArgs) -> Result<(), Failure
 /// Returns the setting that starts the server. Editors run it without the user's variables and folder.
 fn proxy_command(context: &Context, host: &str) -> Result<String, Failure> {
     let program = quoted(&portable::sys::program::own_path()?.to_string_lossy())?;
-    let addresses = context.global.addr.iter().map(ToString::to_string);
-    let addresses = quoted(&Vec::from_iter(addresses).join(","))?;
+    let [option, cluster] = context.destination()?.options();
 
-    let mut setting = format!("ProxyCommand {program} ssh-server --addr {addresses}");
+    let mut setting = format!(
+        "ProxyCommand {program} ssh-server {option} {}",
+        quoted(&cluster)?
+    );
     if let Some(folder) = &context.global.certs {
         let folder = quoted(&path::absolute(folder)?.to_string_lossy())?;
         setting += &format!(" --certs {folder}");

@@ -58,6 +58,13 @@ impl image_service_server::ImageService for Shared {
         unused()
     }
 
+    async fn read_guest_files(
+        &self,
+        _request: Request<proto::v1::ReadGuestFilesRequest>,
+    ) -> Answer<Answers<proto::v1::ReadGuestFilesResponse>> {
+        unused()
+    }
+
     async fn list_images(
         &self,
         _request: Request<ListImagesRequest>,

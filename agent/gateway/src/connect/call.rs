@@ -3,7 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use prost_reflect::MethodDescriptor;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tokio::sync::mpsc;
 use tonic::{Status, client::Grpc};
 
@@ -12,6 +12,9 @@ use super::{
     wire::Messages,
 };
 use crate::{body::invalid, caller::Caller};
+
+/// The package whose services are offered.
+pub const PACKAGE: &str = "forkypig.v1";
 
 /// Returns the encoded answers. `timeout` is in milliseconds.
 pub async fn call(
@@ -69,4 +72,18 @@ pub async fn call(
         },
     );
     Ok(answers.boxed())
+}
+
+/// Finds the method of a request's path.
+pub fn method(api: &DescriptorPool, path: &str) -> Result<MethodDescriptor, Status> {
+    let found = path
+        .trim_start_matches('/')
+        .split_once('/')
+        .and_then(|(service, name)| {
+            let service = api
+                .get_service_by_name(service)
+                .filter(|service| service.package_name() == PACKAGE)?;
+            service.methods().find(|method| method.name() == name)
+        });
+    found.ok_or_else(|| Status::unimplemented("there is no such call: /openapi.json lists all"))
 }

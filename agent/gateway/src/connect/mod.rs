@@ -3,22 +3,26 @@
 
 mod call;
 mod codec;
+pub mod mcp;
+pub mod nested;
 mod socket;
 pub mod wire;
 
 use hyper::{Method, StatusCode};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use tonic::{Status, body::Body};
+use tonic::body::Body;
 
-use self::{call::call, codec::Encoding, wire::Framing};
+pub use self::call::PACKAGE;
+use self::{
+    call::{call, method},
+    codec::Encoding,
+    wire::Framing,
+};
 use crate::{
     admission::Unauthenticated,
     answer::{self, Answer},
     body::{Request, header, media_type},
 };
-
-/// The package whose services are offered.
-pub const PACKAGE: &str = "forkypig.v1";
 
 pub async fn answer(
     mut unauthenticated: Unauthenticated<'_>,
@@ -104,17 +108,4 @@ impl Format {
             content_type,
         })
     }
-}
-
-fn method(api: &DescriptorPool, path: &str) -> Result<MethodDescriptor, Status> {
-    let found = path
-        .trim_start_matches('/')
-        .split_once('/')
-        .and_then(|(service, name)| {
-            let service = api
-                .get_service_by_name(service)
-                .filter(|service| service.package_name() == PACKAGE)?;
-            service.methods().find(|method| method.name() == name)
-        });
-    found.ok_or_else(|| Status::unimplemented("there is no such call: /openapi.json lists all"))
 }

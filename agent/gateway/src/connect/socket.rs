@@ -74,7 +74,7 @@ pub async fn accept(
 }
 
 /// The answer that accepts a WebSocket whose client has sent `nonce`.
-fn handshake(nonce: &str) -> Result<Answer, Status> {
+pub(super) fn handshake(nonce: &str) -> Result<Answer, Status> {
     let challenge = format!("{nonce}{HANDSHAKE_SUFFIX}");
     let proof = BASE64_STANDARD.encode(digest::digest(
         &digest::SHA1_FOR_LEGACY_USE_ONLY,
@@ -89,7 +89,11 @@ fn handshake(nonce: &str) -> Result<Answer, Status> {
     );
     answer::set(&mut answer, header::CONNECTION, "upgrade");
     answer::set(&mut answer, header::UPGRADE, "websocket");
-    answer::set(&mut answer, header::SEC_WEBSOCKET_PROTOCOL, "forkypig.v1");
+    answer::set(
+        &mut answer,
+        header::SEC_WEBSOCKET_PROTOCOL,
+        client::gateway::websocket::PROTOCOL,
+    );
     Ok(answer)
 }
 

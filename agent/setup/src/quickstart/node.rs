@@ -16,9 +16,9 @@ use crate::config;
 use cli::{
     args::quickstart::{QuickstartArgs, SERVICE_DATA_DIR},
     context::Context,
+    destination::SERVICE_SOCKET,
 };
 
-const SERVICE_SOCKET: &str = "/run/fpagent/agent.sock";
 const SERVICE_SETTINGS: &str = "/etc/fpagent/fpagent.conf";
 
 /// Does nothing if the agent of `--addr` runs, or is on another host.
@@ -39,6 +39,8 @@ pub(super) async fn start_if_absent(
             "run `fpagent quickstart` as root, which starts one",
         ));
     }
+
+    crate::kernel::check()?;
 
     let is_new = !args.data_dir.join("identity.json").exists();
     if is_new {

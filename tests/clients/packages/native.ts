@@ -1,0 +1,132 @@
+// What only the TypeScript package has: streams, aborts and disposal.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { createHash, randomBytes } from "node:crypto";
+import { connect } from "node:net";
+import { Readable } from "node:stream";
+import { buffer } from "node:stream/consumers";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { inspect } from "node:util";
+import { Cluster, CommandError, type Vm } from "forkypig";
+import { VolumeService } from "forkypig/v1/volume";
+
+// Never closed: an idle connection must not keep the process alive.
+const cluster = new Cluster();
+const base = await cluster.snapshot("base");
+
+const fpagent = (line: string) => execFileSync(process.env.FPAGENT!, line.split(" ")).toString().trim();
+const names = async () => (await cluster.vms()).map((vm) => vm.name);
+
+async function ended(vm: Vm, pid: string) {
+  await vm.run(`while [ -e /proc/${pid.trim()} ]; do usleep 20000; done`, { timeoutMs: 60_000 });
+}
+
+test("await using deletes, also after an error and after delete()", async () => {
+  await assert.rejects(async () => {
+    await using vm = await base.fork({ name: "one" });
+    await using forks = await vm.fork(2);
+    await forks.pop()!.delete();
+    assert.deepEqual(await names(), ["one", "one-1"]);
+    await vm.run("false");
+  }, CommandError);
+  assert.deepEqual(await names(), []);
+});
+
+test("a program is a conversation, and ends with its loop or its signal", async () => {
+  await using vm = await base.fork();
+  const stdin = new Readable({ read() {} });
+  stdin.push("1\n");
+  let last = 0;
+  for await (const event of vm.stream("while read n; do echo $((n + 1)); done", { stdin })) {
+    if (event.type === "stdout") stdin.push((last = Number(`${event.data}`)) < 5 ? event.data : null);
+  }
+  assert.equal(last, 5);
+
+  let pid = "";
+  for await (const event of vm.stream("echo $$; exec sleep 900")) {
+    if (event.type === "stdout") pid = `${event.data}`;
+    break;
+  }
+  await ended(vm, pid);
+
+  const abort = new AbortController();
+  await assert.rejects(async () => {
+    for await (const event of vm.stream("echo $$; exec sleep 900", { signal: abort.signal })) {
+      if (event.type === "stdout") pid = `${event.data}`;
+      abort.abort(new Error("enough"));
+    }
+  }, /enough/);
+  await ended(vm, pid);
+});
+
+test("a failed input is no end of input", async () => {
+  await using vm = await base.fork();
+  async function* failing() {
+    yield "half";
+    await vm.run("until [ -s /part ]; do usleep 20000; done");
+    throw new Error("the source broke");
+  }
+  await assert.rejects(vm.run("echo $$ >/pid; cat >/part && touch /whole", { stdin: failing() }), /the source broke/);
+  await ended(vm, `${await vm.read("/pid")}`);
+  await vm.run("test ! -e /whole");
+});
+
+test("large files and connections arrive whole, beside a stream that nobody reads", async () => {
+  await using vm = await base.fork();
+  const unread = vm.stream("cat /dev/zero");
+  await unread.next();
+
+  const content = randomBytes(20 << 20);
+  const digest = (bytes: Buffer) => createHash("md5").update(bytes).digest("hex");
+  await vm.write("/tmp/large", Readable.from([content.subarray(0, 5), content.subarray(5)]));
+  assert.equal(digest(await buffer(vm.readStream("/tmp/large"))), digest(content));
+  await unread.return(undefined);
+
+  await vm.run("setsid busybox nc -ll -p 7 -e md5sum >/dev/null 2>&1 &");
+  await vm.waitForPort(7);
+  await using forwarded = await vm.forward(7);
+  const answer = await buffer(connect(forwarded.port, "127.0.0.1").end(content));
+  assert.equal(answer.toString().split(" ")[0], digest(content));
+
+  const errors: unknown[] = [];
+  await using closed = await vm.forward(9, { onError: (error) => errors.push(error) });
+  await assert.rejects(buffer(connect(closed.port, "127.0.0.1")), /ECONNRESET/);
+  assert.equal(errors.length, 1);
+});
+
+test("an aborted fork, boot or map leaves nothing", async () => {
+  for (const delay of [1, 30, 300]) {
+    const own = new Cluster();
+    const source = await own.snapshot("base");
+    const signal = AbortSignal.timeout(delay);
+    const calls = [
+      source.fork(8, { signal }).then((forks) => forks[Symbol.asyncDispose]()),
+      assert.rejects(own.create("booting", "tiny", { signal }), { name: "TimeoutError" }),
+      assert.rejects(source.map("sleep 900", ["", ""], { signal }), { name: "TimeoutError" }),
+    ];
+    await Promise.all([calls[0].catch((error) => assert.equal(error.name, "TimeoutError")), ...calls.slice(1)]);
+    await own.close();
+
+    for (let round = 0; round < 300 && (await names()).length > 0; round++) await sleep(100);
+    assert.deepEqual(await names(), []);
+  }
+});
+
+test("keys are checked, never printed, and end their streams when revoked", async () => {
+  await assert.rejects(new Cluster({ key: "fp_wrong" }).vms(), { reason: "UNAUTHENTICATED", message: /unknown API key/ });
+  assert.ok(!inspect([cluster, base], { depth: 9, showHidden: true }).includes(process.env.FORKYPIG_KEY!));
+
+  await using vm = await base.fork();
+  await using own = new Cluster({ key: fpagent("key create brief --role operator --owner admin") });
+  const events = (await own.vm(vm.id)).stream("echo; sleep 900");
+  await events.next();
+  fpagent("key revoke brief");
+  await assert.rejects(events.next(), { name: "ForkyPigError", message: /revoked/ });
+  await assert.rejects(own.vms(), { reason: "UNAUTHENTICATED" });
+});
+
+test("other calls have generated clients", async () => {
+  assert.equal((await cluster.client(VolumeService).createVolume({ name: "generated" })).name, "generated");
+});
