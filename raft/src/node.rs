@@ -303,18 +303,8 @@ impl Handle {
     }
 
     /// Waits for a condition that is rare and not urgent. A burst of entries wakes the caller only every 50 ms.
-    pub async fn eventually(&self, mut is_met: impl FnMut(&State) -> bool) {
-        let mut published = self.published();
-        let mut had_news = false;
-        while !is_met(&published.borrow_and_update().view) {
-            if had_news {
-                sleep(CHECK_INTERVAL).await;
-            }
-            if published.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-            had_news = true;
-        }
+    pub async fn eventually(&self, is_met: impl FnMut(&Arc<State>) -> bool) {
+        eventually(self.published(), is_met).await;
     }
 
     /// Returns the status of the consensus, as this node sees it.
@@ -371,5 +361,55 @@ impl Handle {
     /// Stops the member. Returns when its tasks have ended and the log is closed.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.shutdown())
+    }
+}
+
+async fn eventually(
+    mut published: watch::Receiver<Published>,
+    mut is_met: impl FnMut(&Arc<State>) -> bool,
+) {
+    let mut had_news = false;
+    loop {
+        // The channel's lock must be free during the check. If the check read the state again, it would wait behind the
+        // next publication, which waits for this reader.
+        let state = Arc::clone(&published.borrow_and_update().view);
+        if is_met(&state) {
+            return;
+        }
+
+        if had_news {
+            sleep(CHECK_INTERVAL).await;
+        }
+        if published.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        had_news = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_check_does_not_hold_up_the_next_state() {
+        let (sender, published) = watch::channel(Published {
+            index: 0,
+            view: Arc::new(State::new()),
+        });
+        let publish_meanwhile = |_: &Arc<State>| {
+            let sender = sender.clone();
+            let (report, done) = mpsc::channel();
+            thread::spawn(move || {
+                sender.send_modify(|published| published.index += 1);
+                report.send(())
+            });
+            done.recv_timeout(Duration::from_secs(30))
+                .expect("the publication waits for the check");
+            true
+        };
+        eventually(published, publish_meanwhile).await;
     }
 }

@@ -41,11 +41,10 @@ pub async fn learned(node: &Node) -> RemovalNotice {
     };
     let seen = async {
         let here = node.cluster.here();
-        let is_removed = |_: &State| {
-            let state = node.cluster.state();
+        let is_removed = |state: &Arc<State>| {
             let is_removed = state.was_removed(here);
             if !is_removed {
-                before = Some(state);
+                before = Some(Arc::clone(state));
             }
             is_removed
         };
