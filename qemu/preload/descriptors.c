@@ -37,7 +37,7 @@ enum kind {
     UNKNOWN,
 };
 
-static struct { enum kind kind; int flags, listener; } descriptors[MAX_NUMBER];
+static struct { enum kind kind; int flags, listener, held; } descriptors[MAX_NUMBER];
 static int signal_descriptor = -1, has_shared_mapping;
 static sigset_t signals;
 
@@ -130,6 +130,7 @@ int give_up_descriptors(int last_inherited, int kept)
             return EBADFD;
         descriptors[number].kind = kind;
         descriptors[number].flags = flags;
+        descriptors[number].held = find_held(number);
         descriptors[number].listener = kind == CONNECTION ? listener_of(number, last_inherited) : 0;
     }
 
@@ -151,6 +152,14 @@ static int replace(int number, int file)
     return error;
 }
 
+static int replace_by_scratch(int number)
+{
+    int error = replace(number, memfd_create("scratch", MFD_CLOEXEC));
+    if (descriptors[number].held >= 0)
+        renew_held(descriptors[number].held);
+    return error;
+}
+
 int renew_descriptors(const int *inherited, int ended)
 {
     int error = 0;
@@ -166,7 +175,7 @@ int renew_descriptors(const int *inherited, int ended)
         else if (kind == CONNECTION)
             error = dup3(ended, number, 0) < 0 ? errno : 0;
         else if (kind == SCRATCH)
-            error = replace(number, memfd_create("scratch", MFD_CLOEXEC));
+            error = replace_by_scratch(number);
     }
     return error;
 }

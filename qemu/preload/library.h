@@ -73,6 +73,10 @@ void prepare_first_run(int vcpu);
 
 /* loans.c: replaces the lent files. `names` has a text for each of them. Returns an error number. */
 int replace_loans(const char *names, size_t length, const int *files, size_t count);
+/* loans.c: QEMU may open a writable file again, and then gets a duplicate. These two keep that working when the file
+ * behind a descriptor is replaced. Call them only while the process has one thread. `find_held` returns -1 for others. */
+int find_held(int file);
+void renew_held(int entry);
 
 /* system_calls.c: allows only the calls that QEMU needs, and those in `more`. Returns whether that worked. */
 int restrict_system_calls(const char *more, int allows_copies);

@@ -108,6 +108,21 @@ static void note_held(const char *path, int file)
     }
 }
 
+int find_held(int file)
+{
+    for (int i = 0; i < MAX_HELD; i++)
+        if (held[i].file == file && is_still_held(&held[i]))
+            return i;
+    return -1;
+}
+
+void renew_held(int entry)
+{
+    struct stat about;
+    if (fstat(held[entry].file, &about) == 0)
+        held[entry] = (struct held){held[entry].path, held[entry].file, about.st_dev, about.st_ino};
+}
+
 /* After `blockdev-reopen`, QEMU forgets the mode of a writable layer's descriptor. It opens the layer again at the next
  * change of permissions, which the agent cannot foresee. A duplicate gives it nothing new. */
 static int duplicate_held(const char *path)

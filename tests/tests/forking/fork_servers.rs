@@ -221,6 +221,36 @@ fn copies_share_nothing_writable_and_run_only_their_own_code() -> anyhow::Result
 }
 
 #[test]
+fn a_parent_that_is_idle_after_a_merge_of_its_layers_is_copied() -> anyhow::Result<()> {
+    let cluster = cluster_with_parent()?;
+    for round in 0..=qemu::machine::merge::OWN_LIMIT {
+        shell(&cluster, 1, "parent", &format!("echo {round} >/mine; sync"))?;
+        fp(&cluster, &format!("snapshot create parent round-{round}"))?;
+    }
+
+    let record = cluster
+        .node(1)
+        .data
+        .join("vms")
+        .join(cluster.vm(1, "parent")?["id"].as_str().context("no id")?);
+    wait_for("a merge", TIMEOUT, || {
+        let record: Value = serde_json::from_slice(&fs::read(record.join("vm.json"))?)?;
+        let layers = record["layers"].as_array().context("no layers")?.len();
+        Ok((layers <= qemu::machine::merge::OWN_LIMIT).then_some(()))
+    })?;
+
+    copy(&cluster, "parent", "child")?;
+    shell(&cluster, 1, "child", "echo child >/mine; sync")?;
+    let from_disk = "echo 3 >/proc/sys/vm/drop_caches; cat /mine";
+    assert_eq!(shell(&cluster, 1, "child", from_disk)?, "child\n");
+    assert_eq!(
+        shell(&cluster, 1, "parent", from_disk)?.trim(),
+        qemu::machine::merge::OWN_LIMIT.to_string()
+    );
+    Ok(())
+}
+
+#[test]
 fn a_fork_server_is_only_a_cache_and_serves_one_owner() -> anyhow::Result<()> {
     let mut cluster = cluster_with_parent()?;
     let users = Users::of(&cluster, &[("ann", "operator", "ann")])?;
