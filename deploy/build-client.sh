@@ -16,9 +16,10 @@ On a Mac, use Cargo itself: cargo build --profile client --package fpagent-clien
 USAGE
 }
 
-case "${1:-}:$#" in
-    -h:* | --help:*) usage; exit 0 ;;
-    linux:[12] | macos:[12]) ;;
+case "$#:${1:-}:${2:-}" in
+    *:-h:* | *:--help:* | *:-h | *:--help) usage; exit 0 ;;
+    *:-*) usage >&2; exit 2 ;;
+    [12]:linux:* | [12]:macos:*) ;;
     *) usage >&2; exit 2 ;;
 esac
 out=$(realpath -m "${2:-$(target_dir)/client-files}")

@@ -60,8 +60,8 @@ impl image_service_server::ImageService for Shared {
 
     async fn read_guest_files(
         &self,
-        _request: Request<proto::v1::ReadGuestFilesRequest>,
-    ) -> Answer<Answers<proto::v1::ReadGuestFilesResponse>> {
+        _request: Request<ReadGuestFilesRequest>,
+    ) -> Answer<Answers<ReadGuestFilesResponse>> {
         unused()
     }
 
