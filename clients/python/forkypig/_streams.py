@@ -1,9 +1,11 @@
 """The calls that stream in both directions: programs and forwarded connections."""
 
 import asyncio
+import socket
+import struct
 import sys
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from typing import IO, Any
 
 from ._api import Api, translated
@@ -81,13 +83,22 @@ async def forward(api: Api, start: ForwardStart, reader: asyncio.StreamReader, w
         finally:
             await stream.end()
 
+    # Until the guest has ended its data, a close resets the connection. Otherwise a part would look complete.
+    _set_reset(writer, True)
     with closing(writer), translated():
         async with api.guests.Forward.open() as stream:
             await stream.send_message(ForwardRequest(start=start))
             async with _meanwhile(send()):
                 async for answer in stream:
                     if answer.end:
+                        _set_reset(writer, False)
                         writer.write_eof()
                     else:
                         writer.write(answer.data)
                         await writer.drain()
+
+
+def _set_reset(writer: asyncio.StreamWriter, is_reset: bool) -> None:
+    # The local program may have left already.
+    with suppress(OSError):
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_reset, 0))

@@ -17,7 +17,7 @@ export interface ForwardOptions extends CallOptions {
 /** A port on 127.0.0.1 that leads to a guest. */
 export interface ForwardedPort extends AsyncDisposable {
   readonly port: number;
-  /** Stops listening, and ends all connections. */
+  /** Stops listening, and resets the connections that are still open. */
   close(): Promise<void>;
 }
 
@@ -36,7 +36,7 @@ export async function forward(api: Api, vm: string, port: number, options: Forwa
   const close = async () => {
     signal?.removeEventListener("abort", close);
     const closed = new Promise((resolve) => server.close(resolve));
-    for (const socket of sockets) socket.destroy();
+    for (const socket of sockets) socket.writableFinished ? socket.destroy() : socket.resetAndDestroy();
     await closed;
   };
   const forwarded = { port: (server.address() as AddressInfo).port, close, [Symbol.asyncDispose]: close };

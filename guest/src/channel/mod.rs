@@ -11,6 +11,7 @@
 //! it had not read is cut off, and output that it had not finished may be cut off as well: see
 //! [`frame`]. Frames of a session other than the current one are ignored.
 
+pub mod abortive;
 pub mod check;
 pub mod frame;
 pub mod link;

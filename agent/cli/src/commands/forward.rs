@@ -2,6 +2,7 @@
 
 use std::{io, net::SocketAddr, rc::Rc};
 
+use guest::channel::abortive;
 use portable::sys::loopback::listen_privately;
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
@@ -127,11 +128,10 @@ async fn forward(
     target: ForwardStart,
     connection: TcpStream,
 ) -> Result<(), Failure> {
-    let opened = open(&reach, &target).await?;
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
-    let (from, to) = connection.into_split();
-    carry(opened, from, to).await
+    let (from, to) = abortive::split(connection);
+    carry(open(&reach, &target).await?, from, to).await
 }
 
 /// Carries one connection until both sides have closed it.

@@ -299,7 +299,7 @@ async fn carry(guest: &Guest, port: u16, connection: TcpStream) {
 
     // Forwarding also works if small packets are delayed.
     let _delayed = connection.set_nodelay(true);
-    let (from, to) = connection.into_split();
+    let (from, to) = guest::channel::abortive::split(connection);
     let network = &guest.limits().network;
     let carried = relay::carry_halves(&stream, network.throttle(from), network.throttle(to));
     if let Err(error) = carried.await {

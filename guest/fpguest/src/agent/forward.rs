@@ -9,6 +9,7 @@ use std::{
 };
 
 use fp_guest::channel::{
+    abortive,
     link::Stream,
     message::{Answer, Forward},
     relay,
@@ -68,7 +69,7 @@ async fn connect(Forward { host, port, user }: Forward) -> io::Result<Halves> {
 
     // Send small packets immediately. Forwarding also works if this option cannot be set.
     let _as_it_is = connection.set_nodelay(true);
-    let (from, to) = connection.into_split();
+    let (from, to) = abortive::split(connection);
     Ok((Box::new(from), Box::new(to)))
 }
 
