@@ -19,12 +19,14 @@ const LOG_STEPS: usize = 100;
 const FORK_SECONDS: u64 = 600;
 
 #[derive(Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Log {
     /// A VM, a step such as `VM~3`, or `@` and the name of a snapshot.
     source: String,
 }
 
 #[derive(Default, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Diff {
     /// A VM, a step such as `VM~3`, or `@` and the name of a snapshot.
     after: String,
@@ -36,7 +38,6 @@ pub(crate) struct Diff {
     patch: Option<bool>,
 }
 
-// A misspelt `dry_run` must not write.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Apply {
@@ -76,6 +77,7 @@ enum OnConflict {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct SetCheckpoints {
     /// A VM, or `@` and the name of a snapshot for its later forks.
     source: String,
@@ -86,6 +88,7 @@ pub(crate) struct SetCheckpoints {
 }
 
 #[derive(Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Undo {
     /// Name of the VM.
     vm: String,
@@ -120,6 +123,7 @@ pub(crate) struct InFork {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Bisect {
     #[serde(flatten)]
     test: InFork,
@@ -128,6 +132,7 @@ pub(crate) struct Bisect {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct DryRun {
     #[serde(flatten)]
     program: InFork,

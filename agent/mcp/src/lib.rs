@@ -1,6 +1,7 @@
 //! The tools of the Model Context Protocol. They call the JSON API, so they have exactly the rights of an API key.
 //!
-//! `fpagent mcp` offers them on standard input and output, and the gateway over HTTP.
+//! `fpagent mcp` offers them on standard input and output, and the gateway over HTTP. All tools refuse unknown arguments,
+//! because an assistant that guesses a name would otherwise believe in a restriction or a dry run that it has not got.
 
 mod api;
 mod command;

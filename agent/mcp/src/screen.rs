@@ -19,6 +19,7 @@ const STILL_TIMEOUT: u32 = 5;
 const INPUT_TIMEOUT: u32 = 600;
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Screenshot {
     /// Name of the VM.
     vm: String,
@@ -29,6 +30,7 @@ pub(crate) struct Screenshot {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Input {
     /// Name of the VM.
     vm: String,
@@ -40,6 +42,7 @@ pub(crate) struct Input {
 
 /// Points are `[x, y]` in the screenshot, from its top left.
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 #[schemars(inline)]
 struct Action {
     action: Kind,

@@ -32,6 +32,7 @@ const CONNECTIONS: usize = 50;
 const MINUTES: u32 = 60;
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Create {
     /// Name of the new VM: lower-case letters, digits and hyphens.
     name: String,
@@ -54,6 +55,7 @@ struct Create {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Wait {
     /// Name of the VM.
     vm: String,
@@ -64,6 +66,7 @@ struct Wait {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct CreateVolume {
     /// Name of the new volume: letters, digits and hyphens.
     name: String,
@@ -72,12 +75,14 @@ struct CreateVolume {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct DeleteVolume {
     /// Name of the volume.
     name: String,
 }
 
 #[derive(Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 #[schemars(inline)]
 struct Mount {
     /// Absolute path in the VM.
@@ -91,6 +96,7 @@ struct Mount {
 
 /// A rule is an address, a range, a name or `*.name`, with an optional `:port`.
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 #[schemars(inline)]
 struct Network {
     /// What is open without a rule. Default with `allow`: none.
@@ -126,6 +132,7 @@ impl Network {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct SetNetwork {
     /// Name of the VM.
     vm: String,
@@ -133,12 +140,14 @@ struct SetNetwork {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Connections {
     /// Name of the VM.
     vm: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Run {
     /// Name of the VM.
     vm: String,
@@ -149,6 +158,7 @@ struct Run {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Read {
     /// Name of the VM.
     vm: String,
@@ -159,6 +169,7 @@ struct Read {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Write {
     /// Name of the VM.
     vm: String,
@@ -169,6 +180,7 @@ struct Write {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Snapshot {
     /// Name of the VM.
     vm: String,
@@ -177,6 +189,7 @@ struct Snapshot {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Fork {
     /// Name of a VM, a step such as `VM~3`, or `@` and the name of a snapshot.
     source: String,
@@ -195,6 +208,7 @@ struct Fork {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Delete {
     /// Name of a VM, or `@` and the name of a snapshot.
     name: String,
