@@ -87,7 +87,6 @@ def laptop(tmp_path_factory):
     (folder / "home/bin").mkdir(parents=True)
     shutil.copy(CLIENT, folder / "home/bin/fpagent")
     shutil.copy(shutil.which("busybox"), folder)
-    shutil.copytree(REPOSITORY / "docs", folder / "home/docs")
     subprocess.run(["chown", "-R", f"{USER}:{USER}", folder / "home"], check=True)
 
     holder = ["unshare", "--net", "--mount", "sh", "-ec", PREPARE, REPOSITORY]

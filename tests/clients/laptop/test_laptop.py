@@ -31,7 +31,7 @@ def test_the_tutorial(ann):
     assert len(steps) > 15
     for command, shown in steps:
         output = ann.run(command.replace("node3", "node2"))
-        if re.search(r" -- (cat|hostname|wget)|^cat ", command):
+        if re.search(r"^fpagent (apply|diff|exec .* wget) ", command):
             assert output == shown
     ann.run("fpagent vm rm --force $(fpagent vm ls | awk 'NR > 1 { print $1 }')")
 

@@ -34,16 +34,19 @@ fn tutorial() -> anyhow::Result<()> {
     let (_, page) = Page::read("tutorial.md")?.split("fpagent node ls")?;
     let (page, _) = page.split("deploy/local-cluster.sh down")?;
     let printed = page
-        .before("fpagent cp", "mkdir docs; touch docs/page")?
         .replace(&[
             (
-                "fpagent exec try -it",
-                r"on_terminal 'exit\n' fpagent exec try -it",
+                "fpagent exec try-1 -it",
+                r"on_terminal 'exit\n' fpagent exec try-1 -it",
             ),
             ("fpagent console", r"on_terminal '\035' fpagent console"),
         ])?
         .run(&Cluster::with_image(3)?)?;
-    assert_eq!(printed.lines().filter(|line| *line == "hello").count(), 3);
+    assert!(printed.contains("first bad step: try-2~1  killall httpd\n"));
+    assert_eq!(
+        printed.lines().filter(|line| *line == "about us").count(),
+        2
+    );
     Ok(())
 }
 
