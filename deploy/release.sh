@@ -5,6 +5,7 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/release.sh [DIR]
+       deploy/release.sh --notes TAG
 
 Makes the files of a release in DIR (default: target/release-files), and prints their paths. Publishes nothing.
 
@@ -12,19 +13,43 @@ Makes the files of a release in DIR (default: target/release-files), and prints 
   fpagent-VERSION-x86_64-linux.tar.xz     the package's files, for any system with glibc 2.34 or newer
   fpagent-VERSION-image.tar.gz            the container image, for `docker load`. Left out without CAP_SYS_ADMIN
   Containerfile, compose.yaml             the image's recipe, and three nodes for Docker Compose
+  fpagent-VERSION-client-x86_64-linux     the client-only programs (deploy/build-client.sh). That for macOS is left
+  fpagent-VERSION-client-arm64-macos      out without micromamba or FPAGENT_MACOS
   forkypig-VERSION-py3-none-any.whl       the Python package
+  forkypig-VERSION.tgz                    the TypeScript package. Left out without Node.js 20.18 or newer
   SHA256SUMS                              their checksums, for `sha256sum --check`
 
 First installs missing packages (deploy/deps.sh). Run it on Debian 12, the oldest supported system: the agent
 does not run with an older C library than the one it was built with.
 
+--notes prints the changelog's section for a tag such as v1.2.3, and fails unless the sources have that version.
+
 Environment:
-  FPAGENT   the agent's program to release. By default, builds the optimized agent, which takes long
+  FPAGENT         the agent's program to release. By default, builds the optimized agent, which takes long
+  FPAGENT_MACOS   a client-only program that was built on a Mac
+  FP_COMPLETE     if set, fail instead of leaving a file out
 USAGE
+}
+
+print_notes() { # TAG
+    local version notes
+    version=$(product_version)
+    [ "$1" = "v$version" ] || die "the tag is $1, but the sources have version $version"
+
+    notes=$(awk -v version="$version" '/^## / { is_inside = $2 == version; next } is_inside' "$repo/CHANGELOG.md")
+    [ -n "$notes" ] || die "CHANGELOG.md has no section for $version"
+    # On the page of a release, relative links would lead nowhere.
+    sed -E "s,\]\(([^):#]+[)#]),](${GITHUB_SERVER_URL:-}/${GITHUB_REPOSITORY:-}/blob/$1/\1,g" <<<"$notes"
+}
+
+leave_out() { # WHAT_AND_WHY
+    [ -z "${FP_COMPLETE:-}" ] || die "cannot make $1"
+    say "warning: leaving out $1"
 }
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
+    --notes) print_notes "${2:?--notes needs a tag}"; exit ;;
     -*) usage >&2; exit 2 ;;
 esac
 [ $# -le 1 ] || { usage >&2; exit 2; }
@@ -58,7 +83,25 @@ cp "$repo"/deploy/docker/{Containerfile,compose.yaml} "$files/"
 if has_capability SYS_ADMIN; then
     "$repo/deploy/docker/build.sh" "$package" "$files/fpagent-$version-image.tar.gz"
 else
-    say "warning: leaving out the container image, whose build needs CAP_SYS_ADMIN"
+    leave_out "the container image, whose build needs CAP_SYS_ADMIN"
+fi
+
+say "building the client-only programs"
+"$repo/deploy/build-client.sh" linux "$files" >/dev/null
+if [ -n "${FPAGENT_MACOS:-}" ]; then
+    install -m 755 "$FPAGENT_MACOS" "$files/fpagent-$version-client-arm64-macos"
+elif command -v micromamba >/dev/null; then
+    "$repo/deploy/build-client.sh" macos "$files" >/dev/null
+else
+    leave_out "the client for macOS, whose build needs micromamba"
+fi
+
+if has_node; then
+    say "packing the TypeScript package"
+    cp "$repo/LICENSE" "$repo/clients/typescript/"
+    (cd "$repo/clients/typescript" && npm ci --ignore-scripts --loglevel error && npm pack --silent --pack-destination "$files") >&2
+else
+    leave_out "the TypeScript package, whose build needs Node.js 20.18 or newer, with npm"
 fi
 
 say "building the wheel"

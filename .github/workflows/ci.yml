@@ -1,5 +1,6 @@
-# Tests each change, runs the long tests each night, and makes the release files for a tag.
-# This workflow has not run on GitHub. `deploy/test.sh --all` checks it with actionlint.
+# Tests each change, runs the long tests each night, and publishes a release for a tag. Started by hand, it makes the
+# files of a release without publishing them.
+# These workflows have not run on GitHub. `deploy/test.sh --all` checks them with actionlint.
 name: CI
 
 on:
@@ -70,9 +71,6 @@ jobs:
               target/simulation/simulation "$((NIGHT * 1000000))" --search 1h
           - name: fuzzing
             command: deploy/deps.sh && deploy/fuzz.sh --time 3600s
-          # GitHub's runners have KVM.
-          - name: hardware report
-            command: deploy/hardware-report.sh
     steps:
       - uses: actions/checkout@v4
         with:
@@ -92,15 +90,44 @@ jobs:
           name: fuzzing
           path: .local/fuzz
           include-hidden-files: true
-      - uses: actions/upload-artifact@v4
-        if: always() && matrix.name == 'hardware report'
-        with:
-          name: hardware-report
-          path: target/hardware-report/report.md
 
-  release:
+  # Fails within seconds if the tag, the version and the changelog do not agree.
+  notes:
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: deploy/release.sh --notes "$GITHUB_REF_NAME" >notes.md
+      - uses: actions/upload-artifact@v4
+        with:
+          name: notes
+          path: notes.md
+
+  mac-client:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-    needs: test
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      # Without the variable, the program would need the liblzma of this runner's Homebrew.
+      - run: LZMA_API_STATIC=1 cargo build --locked --profile client --package fpagent-client
+      - name: Check that it runs, and needs only libraries of the system
+        run: |
+          target/client/fpagent-client --version
+          if otool -L target/client/fpagent-client | tail -n +2 | grep -vE '^[[:space:]]+/(usr/lib|System)/'; then exit 1; fi
+      - uses: actions/upload-artifact@v4
+        with:
+          name: mac-client
+          path: target/client/fpagent-client
+
+  files:
+    needs: mac-client
     runs-on: ubuntu-24.04
     # The supported system with the oldest C library.
     container:
@@ -117,11 +144,35 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 22
+      - uses: actions/download-artifact@v4
+        with:
+          name: mac-client
+          path: .local/mac-client
       - name: Make the release files
         # rustup expects the user's own home directory.
-        run: HOME=/root deploy/release.sh
+        run: HOME=/root FP_COMPLETE=1 FPAGENT_MACOS=.local/mac-client/fpagent-client deploy/release.sh
       - uses: actions/upload-artifact@v4
         with:
           name: release-files
           path: target/release-files
           if-no-files-found: error
+
+  publish:
+    needs: [test, notes, files]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+      - name: Check the files, and publish them
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          (cd release-files && sha256sum --check --strict SHA256SUMS)
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "Forky Pig ${GITHUB_REF_NAME#v}" \
+              --notes-file notes/notes.md release-files/*
