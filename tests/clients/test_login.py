@@ -3,8 +3,12 @@
 import json
 import os
 import pty
+import re
+import socket
 import subprocess
+from contextlib import contextmanager
 
+import forkypig
 import pytest
 
 from support import CLIENT, URL, URLS, data, fp, new_key, shell, unique, until
@@ -88,6 +92,10 @@ def test_options_come_before_variables_and_those_before_logins(user, key):
     assert user.sees_web(FORKYPIG_URL=URL, FORKYPIG_KEY=stranger, FPAGENT_ADDR=os.environ["FPAGENT_ADDR"])
     user.fails(2, "FORKYPIG_URL is not", "vm", "ls", FORKYPIG_KEY=key)
     user.fails(2, "exclude each other", "vm", "ls", "--gateway", "ours", "--addr", "unix:///a")
+    user.fails(2, "exclude each other", "vm", "ls", "--gateway", "ours", "--addr", "unix:///a",
+               FPAGENT_ADDR="unix:///b")
+    user.fails(2, "FORKYPIG_KEY is empty", "vm", "ls", FORKYPIG_URL=URL, FORKYPIG_KEY="")
+    user.fails(2, "logout NAME", "logout", "--gateway", "ours")
     # A saved key is sent only to its own address.
     user.fails(2, "no login for", "vm", "ls", FORKYPIG_URL="http://127.0.0.1:9")
 
@@ -116,6 +124,32 @@ def test_a_revoked_key_ends_open_streams(user):
         assert stream.returncode != 0 and b"revoked" in errors, (stream.args, errors)
     until(lambda: shell("web", f"test -e /proc/{int(first_lines[0])} || echo ended"))
     user.fails(1, "revoked", "vm", "ls")
+
+
+def test_a_cut_connection_is_reset_at_both_ends(user, key):
+    shell("web", r"""
+        printf '#!/bin/sh\necho part; cat >/dev/null && echo complete >/verdict || echo cut >/verdict' >/sink
+        chmod +x /sink; setsid busybox nc -ll -p 7 -e /sink >/dev/null 2>&1 &
+    """)
+    fp("vm", "wait", "web", "--for", "port:7")
+
+    @contextmanager
+    def with_program():
+        command = [CLIENT, "forward", "web", "0:7"]
+        with subprocess.Popen(command, env=user.env, stdout=subprocess.PIPE, text=True) as program:
+            yield int(re.search(r":(\d+)", program.stdout.readline())[1])
+            program.kill()
+
+    user.login("ours", key)
+    with forkypig.Cluster() as cluster:
+        for forwarding in with_program(), cluster.vm("web").forward(7):
+            with forwarding as port:
+                shell("web", "rm -f /verdict")
+                connection = socket.create_connection(("127.0.0.1", port))
+                assert connection.recv(10) == b"part\n"
+            with connection, pytest.raises(ConnectionResetError):
+                connection.recv(10)
+            assert until(lambda: shell("web", "cat /verdict 2>/dev/null || true")) == "cut\n"
 
 
 def test_a_viewers_key_does_what_a_viewers_certificate_does(user):

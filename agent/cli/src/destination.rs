@@ -51,7 +51,14 @@ pub(crate) fn is_administrator_of_host() -> bool {
 impl Destination {
     pub fn of(global: &Global) -> Result<Self, Failure> {
         if let Some(gateway) = &global.gateway {
-            if !global.addr.is_empty() && variable("FPAGENT_ADDR").is_none() {
+            // The option overrides the variable, but not another option.
+            let of_variable = variable("FPAGENT_ADDR").unwrap_or_default();
+            let of_variable = Vec::from_iter(
+                of_variable
+                    .split(',')
+                    .filter_map(|address| address.parse::<Address>().ok()),
+            );
+            if global.addr != of_variable {
                 return Err(Failure::usage(
                     "--gateway and --addr exclude each other",
                     "",
@@ -86,7 +93,7 @@ impl Destination {
         };
 
         // The key may be another cluster's, and the login may have more rights than the key.
-        if variable("FORKYPIG_KEY").is_some() {
+        if env::var_os("FORKYPIG_KEY").is_some() {
             let hint = format!("set both, or unset the key to use the login {name}");
             return Err(Failure::usage(
                 "FORKYPIG_KEY is set, but FORKYPIG_URL is not",
@@ -136,6 +143,10 @@ impl Destination {
         }
 
         match saved[..] {
+            _ if env::var_os("FORKYPIG_KEY").is_some() => Err(Failure::usage(
+                "FORKYPIG_KEY is empty",
+                "`fpagent key create` prints a key",
+            )),
             [(name, _)] => Self::of_login(logins, name),
             [] => Err(Failure::usage(
                 format!("FORKYPIG_KEY is not set, and there is no login for {url}"),

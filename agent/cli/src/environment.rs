@@ -23,6 +23,8 @@ pub fn unset_empty_variables() -> Result<(), Failure> {
             .iter()
             .any(|start| name.as_encoded_bytes().starts_with(start.as_bytes()))
     });
+    // That is the result of a failed `$(fpagent key create)`, and must not select the key of a login.
+    empty.retain(|name| name != "FORKYPIG_KEY");
     if empty.is_empty() {
         return Ok(());
     }

@@ -434,10 +434,10 @@ class Vm(Source):
 
     async def read(self, path: str) -> Output:
         """Returns the content of a file."""
-        return (await self.run(["cat", "--", path], env={_STEP: ""})).stdout
+        return (await self.run(["cat", "--", "./-" if path == "-" else path], env={_STEP: ""})).stdout
 
     async def write(self, path: str, content: str | bytes) -> None:
-        """Creates or replaces a file."""
+        """Creates or overwrites a file. After an error, it may have a part of the content."""
         await self.run(["sh", "-c", 'cat >"$0"', path], stdin=content, env={_STEP: f"(upload) {path}"})
 
     async def wait_for_port(self, port: int, timeout: float = 60) -> None:

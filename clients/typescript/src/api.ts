@@ -74,7 +74,7 @@ export class Api {
   ): Promise<MessageShape<O>> {
     const request = await this.#prepared(method.input, fields, limits);
     return repeated(limits, async (timeoutMs) => {
-      const answer = await this.transport.unary(method, limits.signal, timeoutMs, undefined, request);
+      const answer = await this.transport.unary(method, derived(limits.signal), timeoutMs, undefined, request);
       return answer.message;
     });
   }
@@ -101,11 +101,15 @@ export class Api {
   ): AsyncGenerator<MessageShape<O>> {
     signal?.throwIfAborted();
     const cancel = new AbortController();
-    const abort = () => cancel.abort();
-    signal?.addEventListener("abort", abort);
 
     try {
-      const answers = await this.transport.stream(method, cancel.signal, undefined, undefined, requests);
+      const answers = await this.transport.stream(
+        method,
+        derived(cancel.signal, signal),
+        undefined,
+        undefined,
+        requests,
+      );
       for await (const answer of answers.message) {
         signal?.throwIfAborted();
         yield answer;
@@ -113,8 +117,7 @@ export class Api {
     } catch (error) {
       throw translated(error, signal);
     } finally {
-      signal?.removeEventListener("abort", abort);
-      abort();
+      cancel.abort();
     }
   }
 
@@ -137,8 +140,9 @@ export class Api {
         const cleanup: Promise<unknown> = made.then(discard, () => {}).then(() => this.#cleanups.delete(cleanup), warn);
         this.#cleanups.add(cleanup);
       };
-      signal?.addEventListener("abort", abort, { once: true });
-      made.finally(() => signal?.removeEventListener("abort", abort)).then(resolve, reject);
+      const own = derived(signal);
+      own.addEventListener("abort", abort, { once: true });
+      made.finally(() => own.removeEventListener("abort", abort)).then(resolve, reject);
     });
   }
 
@@ -171,6 +175,11 @@ export class Api {
 
 export function warn(error: unknown): void {
   process.emitWarning(error instanceof Error ? error : String(error));
+}
+
+/** A signal that follows the others. Node.js warns of more than ten listeners on one, and users share theirs. */
+export function derived(...signals: (AbortSignal | undefined)[]): AbortSignal {
+  return AbortSignal.any(signals.filter((signal) => signal !== undefined));
 }
 
 async function* only<T>(request: T): AsyncIterable<T> {

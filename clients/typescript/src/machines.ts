@@ -336,7 +336,7 @@ export class Vm extends Source {
 }
 
 function reading(path: string): Command {
-  return ["cat", "--", path];
+  return ["cat", "--", path === "-" ? "./-" : path];
 }
 
 /** Disposing tries all VMs, also those that the user has taken out of the array, before it reports a failure. */

@@ -14,7 +14,7 @@ export interface MapOptions extends CallOptions {
   retries?: number;
   /** The time limit of each program. */
   timeoutMs?: number;
-  env?: Record<string, string>;
+  env?: Record<string, string | undefined>;
   user?: string;
   egress?: Egress;
 }

@@ -41,8 +41,9 @@ export function bytes(value: string | Uint8Array): Uint8Array {
   throw new TypeError("expected a string or a Uint8Array");
 }
 
-export function variables(env: Record<string, string> = {}): string[] {
-  return Object.entries(env).map(([name, value]) => `${name}=${value}`);
+/** Leaves out undefined values, as `child_process` does. */
+export function variables(env: Record<string, string | undefined> = {}): string[] {
+  return Object.entries(env).flatMap(([name, value]) => (value === undefined ? [] : [`${name}=${value}`]));
 }
 
 /** Checks a number for a field of 32 bits, before the encoder fails on it in the middle of a call. */

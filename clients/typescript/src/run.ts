@@ -1,7 +1,8 @@
 /** Runs programs in a VM. */
 
+import { EventEmitter } from "node:events";
 import type { MessageInitShape } from "@bufbuild/protobuf";
-import type { Api, CallOptions } from "./api.js";
+import { type Api, type CallOptions, derived } from "./api.js";
 import { CommandError, ForkyPigError, type Result } from "./errors.js";
 import { type ExecEnd, type ExecRequestSchema, GuestService } from "./gen/forkypig/v1/guest_pb.js";
 import { bytes, type Command, type Input, milliseconds, pieces, variables, words } from "./messages.js";
@@ -9,7 +10,7 @@ import { bytes, type Command, type Input, milliseconds, pieces, variables, words
 export interface RunOptions extends CallOptions {
   /** If a stream fails, the program is ended, and does not see an end of its input. */
   stdin?: Input;
-  env?: Record<string, string>;
+  env?: Record<string, string | undefined>;
   /** By default, the user's home directory. */
   cwd?: string;
   /** By default, root. */
@@ -72,19 +73,29 @@ async function* events(api: Api, vm: string, command: Command, options: RunOptio
   };
 
   const inputFailed = new AbortController();
-  async function* requests(): AsyncGenerator<MessageInitShape<typeof ExecRequestSchema>> {
-    yield { part: { case: "start", value: start } };
-    if (stdin === undefined) return;
+  // A stream can fail before the connection is open, and before anything reads it.
+  const fail = (error: Error) => {
+    // Node.js aborts a stream that is not read to its end, which is no failure of the program.
+    if (error.name !== "AbortError") inputFailed.abort(error);
+  };
+  if (stdin instanceof EventEmitter) stdin.on("error", fail);
+
+  async function* input(): AsyncGenerator<Uint8Array> {
     try {
-      for await (const value of pieces(stdin)) yield { part: { case: "input", value } };
+      for await (const piece of pieces(stdin ?? "")) yield piece;
     } catch (error) {
       inputFailed.abort(error);
       // The end of the requests would be the end of the input, and a part of it would look complete.
       await new Promise(() => {});
     }
   }
+  // Connect throws its own errors into this generator, which only closes `input`.
+  async function* requests(): AsyncGenerator<MessageInitShape<typeof ExecRequestSchema>> {
+    yield { part: { case: "start", value: start } };
+    for await (const value of input()) yield { part: { case: "input", value } };
+  }
 
-  const ended = AbortSignal.any(signal ? [signal, inputFailed.signal] : [inputFailed.signal]);
+  const ended = derived(signal, inputFailed.signal);
   for await (const { part } of api.stream(GuestService.method.exec, requests(), ended)) {
     if (part.case === "output") yield { type: "stdout", data: Buffer.from(part.value) };
     if (part.case === "errors") yield { type: "stderr", data: Buffer.from(part.value) };

@@ -3,7 +3,9 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
-import { connect } from "node:net";
+import { once } from "node:events";
+import { createReadStream } from "node:fs";
+import { type AddressInfo, connect, createServer } from "node:net";
 import { Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { test } from "node:test";
@@ -125,6 +127,26 @@ test("keys are checked, never printed, and end their streams when revoked", asyn
   fpagent("key revoke brief");
   await assert.rejects(events.next(), { name: "ForkyPigError", message: /revoked/ });
   await assert.rejects(own.vms(), { reason: "UNAUTHENTICATED" });
+});
+
+test("a broken input or connection is an ordinary error", async () => {
+  const gateway = new URL(process.env.FORKYPIG_URL!);
+  const relay = createServer((socket) => {
+    const onward = connect(Number(gateway.port), gateway.hostname);
+    for (const end of [socket, onward]) end.on("error", () => {});
+    socket.pipe(onward).pipe(socket);
+    socket.on("data", () => socket.bytesRead > 1 << 20 && [socket, onward].map((end) => end.destroy()));
+  });
+  await once(relay.listen(0, "127.0.0.1").unref(), "listening");
+
+  await using vm = await base.fork();
+  await using own = new Cluster({ url: `http://127.0.0.1:${(relay.address() as AddressInfo).port}` });
+  const relayed = await own.vm(vm.id);
+  await assert.rejects(relayed.write("/dev/null", Buffer.alloc(40 << 20)), { reason: "UNAVAILABLE" });
+  await assert.rejects(relayed.write("/dev/null", createReadStream("/missing")), { code: "ENOENT" });
+
+  await vm.write("-", "dash");
+  assert.equal(`${await relayed.read("-")}`, "dash");
 });
 
 test("other calls have generated clients", async () => {

@@ -54,6 +54,12 @@ def test_python(key, version):
             ran = await client.call_tool("run", {"vm": vm, "command": "wc -c </note"})
             assert json.loads(ran.content[0].text)["stdout"] == "200000\n"
 
+            guessed = {"fork": {"source": vm, "network": {"scope": "none"}},
+                       "run_in_fork": {"source": vm, "command": "true", "scope": "none"}}
+            for tool, arguments in guessed.items():
+                refused = await client.call_tool(tool, arguments)
+                assert refused.is_error and "unknown field `scope`" in refused.content[0].text
+
         async with assistant(new_key(role="viewer"), version) as viewer:
             assert vm in (await viewer.call_tool("list")).content[0].text
             refused = await viewer.call_tool("run", {"vm": vm, "command": "true"})

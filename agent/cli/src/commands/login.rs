@@ -43,6 +43,7 @@ impl Row for LoginView {
 }
 
 pub(super) async fn login(context: &Context, args: LoginArgs) -> Result<(), Failure> {
+    refuse_gateway_option(context, "login")?;
     let Some(target) = &args.target else {
         return list(context);
     };
@@ -62,6 +63,7 @@ pub(super) async fn login(context: &Context, args: LoginArgs) -> Result<(), Fail
 }
 
 pub(super) fn logout(context: &Context, name: Option<String>) -> Result<(), Failure> {
+    refuse_gateway_option(context, "logout")?;
     let name = Logins::change(|logins| {
         let name = name.or_else(|| logins.current.clone());
         let name = name.ok_or_else(|| {
@@ -75,6 +77,17 @@ pub(super) fn logout(context: &Context, name: Option<String>) -> Result<(), Fail
         Ok(name)
     })?;
     report(context, &format!("removed the login {name}"))
+}
+
+/// Ignoring it would change another login than the user means.
+fn refuse_gateway_option(context: &Context, command: &str) -> Result<(), Failure> {
+    match context.global.gateway {
+        Some(_) => Err(Failure::usage(
+            format!("`{command}` does not take --gateway"),
+            &format!("write `fpagent {command} NAME`"),
+        )),
+        None => Ok(()),
+    }
 }
 
 fn list(context: &Context) -> Result<(), Failure> {
@@ -159,6 +172,15 @@ async fn add(context: &Context, url: GatewayUrl, args: &LoginArgs) -> Result<Str
                 format!("the login {name} is for {}", other.url),
                 &hint,
             ));
+        }
+        if logins
+            .logins
+            .get(&name)
+            .is_some_and(|earlier| earlier.key != login.key)
+        {
+            eprintln!(
+                "fpagent: note: this replaces the earlier key of {name}; --name keeps several for one address"
+            );
         }
         logins.logins.insert(name.clone(), login);
         logins.current = Some(name);
