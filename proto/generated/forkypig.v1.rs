@@ -9220,7 +9220,7 @@ pub mod guest_service_client {
     impl GuestServiceClient {
         /// Runs a program in a VM. The first message describes the program; the following ones contain its input. When the
         /// call ends, the program is ended too (SIGTERM, then SIGKILL). When the VM is forked, the program continues in the
-        /// fork, without a client.
+        /// fork, without a client. Input that had not ended stays open there.
         pub fn exec(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ExecRequest>,
@@ -9287,7 +9287,7 @@ pub mod guest_service_server {
     pub trait GuestService: Send + Sync + 'static {
         /// Runs a program in a VM. The first message describes the program; the following ones contain its input. When the
         /// call ends, the program is ended too (SIGTERM, then SIGKILL). When the VM is forked, the program continues in the
-        /// fork, without a client.
+        /// fork, without a client. Input that had not ended stays open there.
         fn exec(
             &self,
             request: tonic::Request<tonic::Streaming<super::ExecRequest>>,

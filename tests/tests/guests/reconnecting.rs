@@ -123,6 +123,34 @@ fn the_end_of_a_forwarding_agent_is_not_the_end_of_the_input() -> anyhow::Result
 }
 
 #[test]
+fn a_fork_is_not_the_end_of_the_input() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("v", &[])])?;
+    let mut program = Program::start(&cluster, 1, "v", &[], &["sh", "-c", "cat && touch /whole"])?;
+    program.say("part")?;
+    assert_eq!(program.line()?, "part");
+
+    cluster
+        .node(1)
+        .fp(&["fork", "v", "--name", "child"])?
+        .success()?;
+    program.close_input();
+    assert_eq!(program.end()?, (Some(0), String::new()));
+    shell(&cluster, 1, "v", "test -e /whole")?;
+
+    // The guest's agent still holds the other end of the pipe.
+    let is_open =
+        "pipe=$(readlink /proc/$(pidof cat)/fd/0) && ls -l /proc/$PPID/fd | grep -F \"$pipe\"";
+    shell(
+        &cluster,
+        1,
+        "child",
+        &format!("{is_open} && test ! -e /whole"),
+    )?;
+    Ok(())
+}
+
+#[test]
 fn a_program_ends_with_its_client() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
     boot(&cluster, 1, &[("v", &[])])?;

@@ -59,6 +59,12 @@ for _ in {1..300}; do [ "$(fpagent vm show sleeper -o json | jq -r .state)" != s
 equal "$(fpagent vm show sleeper -o json | jq -r .state)" suspended
 equal "$(ssh sleeper.fp hostname)" sleeper
 
+# A fork does not take a part of a session's input for all of it.
+{ echo part; fpagent exec v -- sh -c 'until [ -s part ]; do sleep 0.1; done'; fpagent fork v --name cut >&2; } |
+    ssh v.fp 'cat >part && touch whole'
+ssh v.fp test -e whole
+ssh cut.fp 'ls -l /proc/$PPID/fd | grep -F "$(readlink /proc/$(pidof cat)/fd/0)" && test ! -e whole && pidof cat'
+
 # A client that is killed hangs up its terminal.
 ! timeout 5 ssh -tt -F config v.fp sleep 777 || false
 for _ in {1..50}; do ssh v.fp '! ps | grep "[s]leep 777"' && exit; sleep 0.2; done

@@ -96,7 +96,7 @@ impl Undoer {
             let continued = target.trail.iter().flat_map(|trail| &trail.running);
             warnings.extend(continued.map(|step| {
                 format!(
-                    "`{}` was running at the target, and continues",
+                    "`{}` was running at the target, and continues without further input; kill it if it waits for that",
                     step.command
                 )
             }));

@@ -61,6 +61,13 @@ impl Input {
         self.state().writing.abort_all();
     }
 
+    /// Returns the pipe's present state. While that lives, the program gets the bytes that have arrived, and an end of its
+    /// input only if the host has sent one.
+    pub fn freeze(&self) -> impl Send + use<> {
+        let mut state = self.state();
+        (state.sender.take(), std::mem::take(&mut state.writing))
+    }
+
     /// Returns a message with the number of bytes that have arrived.
     pub fn report(&self) -> FromProgram {
         FromProgram {

@@ -250,7 +250,10 @@ impl Call {
                 }
             }
             broken = &mut serving => {
-                if self.is_like_sshd || matches!(broken, Ok(Broken::Forked)) {
+                if matches!(broken, Ok(Broken::Forked)) {
+                    // The rest of the input goes to the parent. After an end of file, a part would look complete here.
+                    process.detach_keeping(self.input.freeze());
+                } else if self.is_like_sshd {
                     process.detach();
                 } else {
                     process.terminate_group().await;

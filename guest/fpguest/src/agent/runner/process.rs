@@ -88,8 +88,13 @@ impl Process {
     }
 
     /// Lets the process continue, and reaps it when it ends.
-    pub fn detach(mut self) {
-        tokio::spawn(async move { drop(self.reap().await) });
+    pub fn detach(self) {
+        self.detach_keeping(());
+    }
+
+    /// Like [`Self::detach`], and drops `kept` only then.
+    pub fn detach_keeping(mut self, kept: impl Send + 'static) {
+        tokio::spawn(async move { drop((self.reap().await, kept)) });
     }
 
     async fn reap(&mut self) -> io::Result<ExitStatus> {
