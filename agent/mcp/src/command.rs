@@ -47,6 +47,14 @@ pub(crate) async fn run(
         outcome.take(&answer)
     })
     .await?;
+
+    // An agent that stops ends the call without an error, and leaves the program running.
+    if outcome.end.is_null() {
+        return Err(Error::Unavailable(format!(
+            "an agent ended while the program ran, and the program may still run. Its output so far: {}",
+            outcome.report()
+        )));
+    }
     Ok(outcome)
 }
 
@@ -82,5 +90,28 @@ impl ProgramOutcome {
         } else {
             Err(Error::Refused(self.report().to_string()))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{StreamExt as _, stream};
+
+    use super::*;
+    use crate::api::{Answers, Transport};
+
+    /// Sends a part of the output, and no end.
+    struct StoppingAgent;
+
+    impl Transport for StoppingAgent {
+        fn call(&self, _path: String, _requests: Vec<String>, _timeout_ms: Option<u64>) -> Answers {
+            stream::iter([Ok(r#"{"output": "Zmlyc3Q="}"#.into())]).boxed()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_call_that_ends_before_its_program_fails() {
+        let outcome = run(&Api::new(StoppingAgent), "v", &["true"], "", b"", 1).await;
+        assert!(matches!(outcome, Err(Error::Unavailable(text)) if text.contains("first")));
     }
 }

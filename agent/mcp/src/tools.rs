@@ -33,6 +33,10 @@ const MINUTES: u32 = 60;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+struct List {}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Create {
     /// Name of the new VM: lower-case letters, digits and hyphens.
     name: String,
@@ -279,7 +283,7 @@ impl Tools {
 
     /// Lists the images, VMs, snapshots and volumes that you can use.
     #[tool(annotations(read_only_hint = true))]
-    async fn list(&self) -> Result<String, Error> {
+    async fn list(&self, Parameters(List {}): Parameters<List>) -> Result<String, Error> {
         let mut lists = json!({});
         for (method, field) in [
             ("ImageService/ListImages", "images"),
