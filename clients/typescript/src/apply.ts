@@ -78,7 +78,11 @@ export async function apply(
 /** The names and contents are hostile input, so there is one implementation that writes them. */
 async function withProgram(api: Api, words: string[], signal?: AbortSignal): Promise<ApplyResponse> {
   const program = spawn(process.env.FPAGENT || "fpagent", ["apply", "-o", "json", `--gateway=${api.url}`, ...words], {
-    env: { SSL_CERT_FILE: process.env.NODE_EXTRA_CA_CERTS, ...process.env, FORKYPIG_KEY: api.key },
+    env: {
+      ...process.env,
+      FORKYPIG_CA: process.env.FORKYPIG_CA || process.env.NODE_EXTRA_CA_CERTS,
+      FORKYPIG_KEY: api.key,
+    },
     stdio: ["ignore", "pipe", "pipe"],
     signal,
   });

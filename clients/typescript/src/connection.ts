@@ -131,21 +131,26 @@ class Session {
 async function dial(url: URL, key: string, authority: string): Promise<Session> {
   // A proxy's loopback address is not this computer's.
   const proxy = /^(localhost|127\.[\d.]+|\[::1\])$/.test(url.hostname) ? "" : getProxyForUrl(url.href);
-  if (proxy && !/^https?:/.test(proxy)) {
-    throw new ForkyPigError(
-      "the proxy in HTTPS_PROXY or ALL_PROXY must begin with http:// or https://",
-      "NOT_SUPPORTED",
-    );
+  if (proxy && !(/^https?:/i.test(proxy) && URL.canParse(proxy) && !/%(?![\da-f]{2})/i.test(proxy))) {
+    const form = "http://USER:PASSWORD@HOST:PORT, with %25 for a percent sign";
+    throw new ForkyPigError(`the proxy in HTTPS_PROXY or ALL_PROXY must look like ${form}`, "NOT_SUPPORTED");
   }
 
+  // The limit also covers the proxy, unlike the WebSocket's own.
+  const late = new AbortController();
   const webSocket = new WebSocket(`${url.href.replace(/\/+$/, "")}/grpc`, "forkypig.v1", {
-    agent: proxy ? new HttpsProxyAgent(proxy) : undefined,
+    agent: proxy ? new HttpsProxyAgent(proxy, { signal: late.signal }) : undefined,
     headers: { authorization: `Bearer ${key}` },
-    handshakeTimeout: CONNECT_TIMEOUT_MS,
     perMessageDeflate: false,
   });
 
-  return new Promise((resolve, reject) => {
+  const timer = setTimeout(() => late.abort(), CONNECT_TIMEOUT_MS);
+
+  const opened = new Promise<Session>((resolve, reject) => {
+    late.signal.addEventListener("abort", () => {
+      reject(unreachable(url, new Error(proxy ? "no answer from it or from the proxy" : "no answer")));
+      webSocket.terminate();
+    });
     webSocket.on("error", (cause: NodeJS.ErrnoException) => reject(unreachable(url, cause)));
     webSocket.once("unexpected-response", async (_: ClientRequest, answer: IncomingMessage) => {
       reject(await refusal(url, answer));
@@ -156,6 +161,7 @@ async function dial(url: URL, key: string, authority: string): Promise<Session> 
       webSocket.once("open", () => resolve(new Session(webSocket, socket, authority)));
     });
   });
+  return opened.finally(() => clearTimeout(timer));
 }
 
 function unreachable(url: URL, cause: NodeJS.ErrnoException): ForkyPigError {

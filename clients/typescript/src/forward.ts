@@ -68,7 +68,8 @@ async function carry(api: Api, vm: string, port: number, socket: Socket): Promis
       if (part.case === "data" && !socket.write(part.value)) await once(socket, "drain", { signal: broken.signal });
       if (part.case === "end") socket.end();
     }
-    socket.end();
+    // The guest has closed its socket. Like its kernel, refuse further data, but only after its answer has left.
+    socket.end(() => socket.destroy());
   } catch (error) {
     // The local program has left, which is no failure.
     if (broken.signal.aborted || socket.destroyed) return;

@@ -18,6 +18,7 @@ import { SnapshotService } from "./gen/forkypig/v1/snapshot_pb.js";
 import { type Vm as VmInfo, VmService, WaitFor } from "./gen/forkypig/v1/vm_pb.js";
 import { type MapOptions, map } from "./map.js";
 import {
+  begun,
   bytes,
   type Command,
   type Egress,
@@ -194,7 +195,10 @@ export abstract class Source implements AsyncDisposable {
     return last;
   }
 
-  /** Compares files, programs and ports with another VM or snapshot, by default with this one's origin. */
+  /**
+   * Compares files, programs and ports with another VM or snapshot, by default with this one's origin. If both have the
+   * name in `before`, it means the VM, and `@name` the snapshot.
+   */
   async diff(options: CallOptions & { before?: Named; path?: string; patch?: boolean } = {}): Promise<Difference[]> {
     const request = {
       before: idOf(options.before ?? ""),
@@ -265,12 +269,13 @@ export class Vm extends Source {
     }
   }
 
-  /** Creates or overwrites a file. After an error, it may have a part of the content. */
+  /**
+   * Creates a file or overwrites it in place, so `content` must not stream from the same file. After an error that follows
+   * the first bytes, the file may have a part of the content.
+   */
   async write(path: string, content: Input, { signal }: CallOptions = {}): Promise<void> {
-    const isInput =
-      typeof content === "string" || content instanceof Uint8Array || Symbol.asyncIterator in Object(content);
-    if (!isInput) throw new TypeError("the content must be a string, a Uint8Array or a stream");
-    await this.run(["sh", "-c", 'cat >"$0"', path], { stdin: content, env: { [STEP]: `(upload) ${path}` }, signal });
+    const stdin = await begun(content, signal);
+    await this.run(["sh", "-c", 'cat >"$0"', path], { stdin, env: { [STEP]: `(upload) ${path}` }, signal });
   }
 
   /** Waits until a program in the guest accepts connections, by default for a minute. */

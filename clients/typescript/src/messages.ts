@@ -1,5 +1,6 @@
 /** Turns arguments into the fields of requests. */
 
+import { Readable } from "node:stream";
 import { EgressScope } from "./gen/forkypig/v1/egress_policy_pb.js";
 
 /** A command line for `sh -c`, or a program with its arguments. */
@@ -68,7 +69,47 @@ export function keep(ttlMs: number | undefined) {
 /** The largest data in one message, in bytes. */
 const PIECE = 64 << 10;
 
+/** The streams that a call has begun to read. */
+const taken = new WeakSet<object>();
+
+/** Refuses what would silently be an empty or partial input. */
+export function checkInput(input: Input): void {
+  if (typeof input === "string" || input instanceof Uint8Array) return;
+  if (!(Symbol.asyncIterator in Object(input))) throw new TypeError("expected a string, a Uint8Array or a stream");
+  if (taken.has(input) || (input instanceof Readable && input.readableEnded)) {
+    throw new TypeError("this stream has been read already");
+  }
+}
+
+/** Waits for the first bytes of an input, so that one which cannot be read fails before anything is overwritten. */
+export async function begun(input: Input, signal?: AbortSignal): Promise<Input> {
+  signal?.throwIfAborted();
+  const rest = pieces(input);
+  const first = await new Promise<IteratorResult<Uint8Array>>((resolve, reject) => {
+    const own = AbortSignal.any(signal ? [signal] : []);
+    const abort = () => reject(own.reason);
+    own.addEventListener("abort", abort);
+    rest
+      .next()
+      .finally(() => own.removeEventListener("abort", abort))
+      .then(resolve, reject);
+  });
+
+  return (async function* () {
+    try {
+      if (!first.done) yield first.value;
+      yield* rest;
+    } finally {
+      await rest.return(undefined);
+    }
+  })();
+}
+
 export async function* pieces(input: Input): AsyncGenerator<Uint8Array> {
+  checkInput(input);
+  // Other iterables start from their beginning each time.
+  if (typeof input === "object" && ("next" in input || "pipe" in input || "getReader" in input)) taken.add(input);
+
   for await (const chunk of typeof input === "string" || input instanceof Uint8Array ? [input] : input) {
     const data = bytes(chunk);
     for (let at = 0; at < data.length; at += PIECE) yield data.subarray(at, at + PIECE);

@@ -5,7 +5,7 @@ import type { MessageInitShape } from "@bufbuild/protobuf";
 import { type Api, type CallOptions, derived } from "./api.js";
 import { CommandError, ForkyPigError, type Result } from "./errors.js";
 import { type ExecEnd, type ExecRequestSchema, GuestService } from "./gen/forkypig/v1/guest_pb.js";
-import { bytes, type Command, type Input, milliseconds, pieces, variables, words } from "./messages.js";
+import { bytes, type Command, checkInput, type Input, milliseconds, pieces, variables, words } from "./messages.js";
 
 export interface RunOptions extends CallOptions {
   /** If a stream fails, the program is ended, and does not see an end of its input. */
@@ -62,6 +62,7 @@ function checked(result: Result, { check = true }: RunOptions): Result {
 
 async function* events(api: Api, vm: string, command: Command, options: RunOptions): AsyncGenerator<RunEvent> {
   const { stdin, signal } = options;
+  checkInput(stdin ?? "");
   const start = {
     vm,
     argv: words(command).map(bytes),

@@ -92,6 +92,13 @@ test("large files and connections arrive whole, beside a stream that nobody read
   const answer = await buffer(connect(forwarded.port, "127.0.0.1").end(content));
   assert.equal(answer.toString().split(" ")[0], digest(content));
 
+  // A server that answers without reading must not leave the sender waiting.
+  await vm.run("setsid busybox nc -ll -p 8 -e echo no >/dev/null 2>&1 &");
+  await vm.waitForPort(8);
+  await using early = await vm.forward(8, { onError: () => {} });
+  const sender = connect({ port: early.port, host: "127.0.0.1", allowHalfOpen: true }).resume();
+  await new Promise((resolve) => sender.on("error", () => {}).once("close", resolve).end(content));
+
   const errors: unknown[] = [];
   await using closed = await vm.forward(9, { onError: (error) => errors.push(error) });
   await assert.rejects(buffer(connect(closed.port, "127.0.0.1")), /ECONNRESET/);
@@ -145,7 +152,16 @@ test("a broken input or connection is an ordinary error", async () => {
   await assert.rejects(relayed.write("/dev/null", Buffer.alloc(40 << 20)), { reason: "UNAVAILABLE" });
   await assert.rejects(relayed.write("/dev/null", createReadStream("/missing")), { code: "ENOENT" });
 
-  await vm.write("-", "dash");
+  const source = Readable.from(["dash"]);
+  await vm.write("-", source);
+  await assert.rejects(vm.write("-", source), /read already/);
+  await assert.rejects(vm.write("-", vm.readStream("/missing")), CommandError);
+  const generator = vm.readStream("-");
+  await vm.write("copy", generator);
+  await assert.rejects(vm.write("-", generator), /read already/);
+  const untouched = Readable.from(["da", "sh"]);
+  await assert.rejects(vm.write("-", untouched, { signal: AbortSignal.abort() }), { name: "AbortError" });
+  await vm.write("-", untouched);
   assert.equal(`${await relayed.read("-")}`, "dash");
 });
 
