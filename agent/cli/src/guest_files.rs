@@ -36,7 +36,11 @@ async fn fetch(reach: &Reach) -> Result<PathBuf, Failure> {
             .iter()
             .all(|name| entry.path().join(name).exists())
     });
-    let known = Vec::from_iter(complete.filter_map(|entry| entry.file_name().into_string().ok()));
+    let known = Vec::from_iter(
+        complete
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .filter(|name| installed::is_digest(name)),
+    );
 
     let request = ReadGuestFilesRequest { known };
     // Without a deadline, which would limit the whole download.

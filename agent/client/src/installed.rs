@@ -9,6 +9,14 @@ pub const HOW_TO_GET: &str = "the package fpagent has the files for guests. With
 /// The files of the tiny image that container images need.
 pub const CONTAINER_FILES: [&str; 4] = ["image.env", "vmlinuz", "initrd", "modules.tar.zst"];
 
+/// Whether `text` can be the digest of a set of [`CONTAINER_FILES`].
+pub fn is_digest(text: &str) -> bool {
+    text.len() == 64
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 /// The folder of the tiny image.
 pub fn tiny_image() -> PathBuf {
     folder().join("tiny")

@@ -3,12 +3,14 @@
 use std::{fs, io, path::Path};
 
 use bytes::Bytes;
-use client::installed::CONTAINER_FILES;
+use client::installed::{CONTAINER_FILES, is_digest};
 use futures::{StreamExt as _, stream};
 use proto::{rpc::Answers, v1::ReadGuestFilesResponse};
 use sha2::{Digest as _, Sha256};
 use tokio_util::io::ReaderStream;
 use tonic::Status;
+
+use crate::errors::invalid;
 
 /// Bytes in one message.
 const CHUNK: usize = 256 << 10;
@@ -17,6 +19,10 @@ pub(super) async fn read(
     folder: &Path,
     known: &[String],
 ) -> Result<Answers<ReadGuestFilesResponse>, Status> {
+    if !known.iter().all(|digest| is_digest(digest)) {
+        return Err(invalid("known", "must be SHA-256 digests in lowercase hex").into());
+    }
+
     let opened = tokio::task::spawn_blocking({
         let folder = folder.to_owned();
         move || open(&folder)
