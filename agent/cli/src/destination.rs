@@ -20,7 +20,7 @@ use rustix::fs::{Access, access};
 
 use crate::{
     args::{Global, quickstart::SERVICE_DATA_DIR},
-    logins::Logins,
+    logins::{Logins, read_authorities},
 };
 
 /// The socket of the agent that the package installs.
@@ -131,7 +131,10 @@ impl Destination {
                 .first()
                 .map(|(_, login)| login.gateway())
                 .transpose()?;
-            let authorities = saved.map(|gateway| gateway.authorities).unwrap_or_default();
+            let mut authorities = saved.map(|gateway| gateway.authorities).unwrap_or_default();
+            if let Some(file) = variable("FORKYPIG_CA") {
+                authorities.extend(read_authorities(file.as_ref())?);
+            }
             return Ok(Self::Gateway {
                 gateway: Gateway {
                     url,

@@ -1,6 +1,11 @@
 //! The saved logins of a user: `forkypig/logins.json` in `$XDG_CONFIG_HOME` or `~/.config`, which only the user can read.
 
-use std::{collections::BTreeMap, env, fs::File, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::File,
+    path::{Path, PathBuf},
+};
 
 use client::{
     failure::Failure,
@@ -47,6 +52,18 @@ impl Login {
             key: self.key.clone(),
             authorities,
         })
+    }
+}
+
+/// Returns the certificates of a file, which may also have a private key.
+pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+    let text = text::clean(files::read(file)?);
+    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+        Ok(all) if !all.is_empty() => Ok(all),
+        _ => Err(Failure::usage(
+            format!("{} has no certificate in PEM format", file.display()),
+            "convert one in DER format with `openssl x509 -inform der`",
+        )),
     }
 }
 

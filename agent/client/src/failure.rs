@@ -183,7 +183,7 @@ impl From<ConnectError> for Failure {
             ),
             ConnectError::Gateway { .. } => (
                 FailureKind::Unreachable,
-                "check its address, and that its agent runs with --http",
+                "check its address, any proxy on the way, and that its agent runs with --http",
             ),
             ConnectError::GatewayRefused { hint, .. } => (FailureKind::Refused, *hint),
             ConnectError::Untrusted { .. } => (

@@ -111,7 +111,7 @@ def test_tls_is_checked(laptop, nginx, key):
 
 def test_variables_and_https_proxy(laptop, nginx, squid, key):
     def vms(url, proxy):
-        return laptop.attempt(f"SSL_CERT_FILE=../ca.pem FORKYPIG_URL={url} FORKYPIG_KEY={key} {proxy} fpagent vm ls")
+        return laptop.attempt(f"FORKYPIG_CA=../ca.pem FORKYPIG_URL={url} FORKYPIG_KEY={key} {proxy} fpagent vm ls")
 
     inner = nginx["guide"].replace("vms.test", "inner.test")
     assert vms(f"{nginx['below a path']}/team", "").returncode == 0

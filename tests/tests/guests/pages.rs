@@ -19,6 +19,7 @@ fn every_guide_has_a_test() -> anyhow::Result<()> {
     let tests = concat!(
         include_str!("pages.rs"),
         include_str!("../../clients/frameworks/test_guide.py"),
+        include_str!("../../clients/laptop/conftest.py"),
         include_str!("../cluster/kills/devices.rs")
     );
     for entry in fs::read_dir(repository().join("docs/guides"))? {

@@ -171,8 +171,8 @@ impl ApiError {
             Self::NotAllowed(_) => Answer::new(
                 PermissionDenied,
                 Reason::NotAllowed,
-                "use a certificate with the necessary role (--certs); an administrator creates one with `fpagent cert \
-                 create`",
+                "use a key or a certificate with the necessary role; an administrator creates one with `fpagent key \
+                 create` or `fpagent cert create`",
             ),
             Self::NodeRemoved(_) => Answer::new(
                 PermissionDenied,

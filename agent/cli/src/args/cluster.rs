@@ -371,9 +371,9 @@ Examples:
   fpagent node rm host-b --force
 
 Refused if VMs, snapshots, images or volumes exist only on this node. --force gives them up.
-The node's agent and these VMs then end, and their files stay on the host. The data
-directory cannot be used again. To bring back a host that lost its disk, remove it with
---force, and let it join with a new token.
+The node's agent and these VMs then end, and their files stay on the host. The host can
+only return as a new node. To bring back one that lost its disk, remove it with --force, and
+let it join with a new token.
 
 Suspended VMs with a copy on another node or in the store are kept. Other VMs go back to
 their last suspension, if that has such a copy. Switch an unreachable host off first.")]

@@ -30,7 +30,7 @@ pub struct LoginArgs {
     /// Name of the new login [default: the address's host and port].
     #[arg(long, requires = "target")]
     pub name: Option<String>,
-    /// PEM file with a private certificate authority, which is saved with the login.
+    /// PEM file with a private certificate authority, which is saved with the login. By default, that in `FORKYPIG_CA`.
     #[arg(long, value_name = "FILE", requires = "target")]
     pub ca: Option<PathBuf>,
 }

@@ -136,9 +136,9 @@ Examples:
   fpagent vm reset demo --to @golden --paused
   fpagent vm reset demo --to @golden --boot-disk
 
-The snapshot must be of a VM with the same image, machine type, and size or maxima, and be
-on the VM's node. Its disk may be smaller. The files in volumes are not reset. If the reset
-fails, the VM continues unchanged.")]
+The snapshot must be of a VM with the same image, machine type, and size or maxima.
+Its disk may be smaller. The files in volumes are not reset. If the reset fails, the VM
+continues unchanged.")]
     Reset {
         /// Name or id of the VM.
         vm: String,

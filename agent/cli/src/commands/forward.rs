@@ -143,7 +143,7 @@ pub(super) async fn carry(
     let inward = async {
         let mut buffer = vec![0; READ];
         loop {
-            let part = match from.read(&mut buffer).await? {
+            let part = match from.read(&mut buffer).await.map_err(local_failure)? {
                 0 => In::End(true),
                 count => In::Data(buffer[..count].to_vec().into()),
             };
@@ -163,10 +163,10 @@ pub(super) async fn carry(
             match answers.message().await {
                 Ok(Some(ForwardResponse {
                     part: Some(Out::Data(bytes)),
-                })) => to.write_all(&bytes).await?,
+                })) => to.write_all(&bytes).await.map_err(local_failure)?,
                 Ok(Some(ForwardResponse {
                     part: Some(Out::End(_)),
-                })) => to.shutdown().await?,
+                })) => to.shutdown().await.map_err(local_failure)?,
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(()),
                 Err(status) => return Err(Failure::from(status)),
@@ -182,5 +182,16 @@ pub(super) async fn carry(
         // The local program closed the connection first.
         Err(failure) if failure.kind == FailureKind::NoReader => Ok(()),
         other => other,
+    }
+}
+
+fn local_failure(error: io::Error) -> Failure {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected};
+
+    match error.kind() {
+        BrokenPipe | ConnectionReset | NotConnected => {
+            Failure::new(FailureKind::NoReader, error, "")
+        }
+        _ => Failure::refused(format!("the local connection failed: {error}"), ""),
     }
 }

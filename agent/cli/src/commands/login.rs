@@ -1,21 +1,17 @@
 //! `fpagent login` and `logout`.
 
-use std::{
-    io::{self, IsTerminal as _, Read as _},
-    path::Path,
-};
+use std::io::{self, IsTerminal as _, Read as _};
 
 use client::{ask, failure::Failure, gateway::GatewayUrl, reach::Reach};
-use credentials::{api_key, certificate::certificate_pem, files};
+use credentials::{api_key, certificate::certificate_pem};
 use proto::v1::GetSessionRequest;
-use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde::Serialize;
 
 use crate::{
     args::login::LoginArgs,
     context::Context,
     destination::{is_administrator_of_host, variable},
-    logins::{Login, Logins},
+    logins::{Login, Logins, read_authorities},
     output::{Column, Row, column, printable},
     terminal, text,
 };
@@ -136,11 +132,15 @@ async fn add(context: &Context, url: GatewayUrl, args: &LoginArgs) -> Result<Str
         .at(&url)
         .first()
         .map(|(_, login)| login.authorities.clone());
-    let authorities = args
+    let file = args
         .ca
+        .clone()
+        .or_else(|| variable("FORKYPIG_CA").map(Into::into));
+    let authorities = file
         .as_deref()
         .map(read_authorities)
         .transpose()?
+        .map(|all| all.iter().map(certificate_pem).collect())
         .or(earlier)
         .unwrap_or_default();
     if url.is_exposed() {
@@ -212,18 +212,6 @@ fn check_name(name: &str) -> Result<(), Failure> {
         format!("{name:?} cannot name a login"),
         hint,
     ))
-}
-
-/// Returns only the certificates of a file, which may also have a private key.
-fn read_authorities(file: &Path) -> Result<String, Failure> {
-    let text = text::clean(files::read(file)?);
-    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
-        Ok(all) if !all.is_empty() => Ok(all.iter().map(certificate_pem).collect()),
-        _ => Err(Failure::usage(
-            format!("{} has no certificate in PEM format", file.display()),
-            "convert one in DER format with `openssl x509 -inform der`",
-        )),
-    }
 }
 
 /// There is no option for the key: other users can read command lines.

@@ -118,7 +118,7 @@ async fn through(
         }
         status if status.is_server_error() => return Err(DialError::Unavailable(status)),
         StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-            "write your login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT"
+            "write your login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT, with %40 for an @ in it"
         }
         _ => {
             "allow CONNECT to the gateway's host and port in the proxy, or name the host in NO_PROXY"
@@ -181,7 +181,7 @@ fn explain_tls(error: io::Error) -> DialError {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         ) => {
-            "name a private certificate authority with `fpagent login --ca FILE`, or in SSL_CERT_FILE"
+            "name a private certificate authority with `fpagent login --ca FILE`, or in FORKYPIG_CA"
         }
         rustls::Error::InvalidCertificate(_) => {
             "the server needs a current certificate for this name, which is not that of an authority (CA:FALSE)"

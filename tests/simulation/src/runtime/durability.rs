@@ -1,7 +1,7 @@
 //! Follows syncs and renames, to know what a power failure can undo.
 //!
-//! The content of a file is safe once the file is synced, and a rename once its target's directory is. The product never
-//! syncs the records of VMs. For these it relies on a journal, which commits changes in order and every few seconds.
+//! The content of a file is safe once the file is synced, and a rename once its target's directory is. The product syncs
+//! a VM's record only when it freezes a disk layer. Otherwise it relies on a journal, which commits changes in order and every few seconds.
 
 use std::{
     collections::BTreeMap,
