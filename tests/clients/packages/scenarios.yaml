@@ -28,7 +28,7 @@ forks:
   - {call: vm.write, args: [/note, warm]}
   - {call: vm.fork, args: [2], options: {ttlMs: 600000, settings: {role: b}, secrets: {token: s3cret}}, as: forks}
   - {call: forks.0.write, args: [/note, changed]}
-  - {call: forks.1.run, args: [cat /note; fpguest get token; fpguest get role], gives: {stdout: "warms3cret\nb\n"}}
+  - {call: forks.1.run, args: [cat /note; fpguest get token; fpguest get role], gives: {stdout: warms3cretb}}
   - {call: forks.0.delete}
   - {call: forks.0.info, throws: Error, gives: {reason: NOT_FOUND}}
   - {call: forks.1.info, gives: {state: VM_STATE_RUNNING}}
