@@ -6,9 +6,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use control::reconcile::eviction::CheckedUploads;
 use domain::{
-    Actor, DeleteNode, DrainCopies, DrainNode, EventKind, Millis, Node, NodeId, Power, Problem,
-    RequestKey, Response, State, Subject,
+    Actor, DeleteNode, DrainCopies, DrainNode, EventKind, Holding, Millis, Node, NodeId, Power,
+    Problem, RequestKey, Response, State, Subject,
 };
 use proto::v1::{DeleteNodeResponse, LeaveNodeRequest, LeaveNodeResponse};
 use sha2::{Digest as _, Sha256};
@@ -118,6 +119,48 @@ pub(super) fn check_dispensable(
     Err(ApiError::NodeStays {
         node: name.clone(),
         unsaved: describe_unsaved(node, dependents),
+    })
+}
+
+/// Asks the store for what only it will have once `node` is gone. The state may not know that a folder is not mounted,
+/// or that files were lost. Lost files are uploaded again.
+pub(super) async fn confirm_store(
+    cluster: &ClusterAccess,
+    state: &State,
+    node: &Node,
+) -> Result<(), ApiError> {
+    // A trial has put nothing there.
+    if state
+        .bucket
+        .as_ref()
+        .is_none_or(|bucket| bucket.settings.is_read_only)
+    {
+        return Ok(());
+    }
+    let is_last = |object: &Holding| {
+        state
+            .holders_of(*object)
+            .is_some_and(|holders| holders.len() == 1)
+    };
+    let last: BTreeSet<_> = state.holdings_of(node.id).filter(is_last).collect();
+    if last.is_empty() {
+        return Ok(());
+    }
+
+    let unsaved = match CheckedUploads::default()
+        .find_missing(cluster, state, last)
+        .await
+    {
+        Ok(missing) if missing.is_empty() => return Ok(()),
+        Ok(missing) => format!(
+            "images or snapshots whose files the store has lost ({})",
+            missing.len()
+        ),
+        Err(error) => format!("images or snapshots that the store does not confirm: {error}"),
+    };
+    Err(ApiError::NodeStays {
+        node: node.name.clone(),
+        unsaved,
     })
 }
 

@@ -109,9 +109,18 @@ impl NodeService for NodeApi {
         let key = request_key(&request, |request| &mut request.request_id);
 
         // In a repeated request, the named node is already gone: skip the check.
-        self.cluster.read(deadline).await?;
+        let state = self.cluster.read(deadline).await?;
         if !self.cluster.is_repeated(&by, &key) {
             self.check_majority_without(&request.node, deadline).await?;
+
+            // The command itself refuses a node that is still needed. One that is offline has no files to offer.
+            let node = names::node(&state, &request.node).map_err(ApiError::from)?;
+            if !request.force
+                && !self.cluster.heartbeats.is_offline(node.id)
+                && leave::check_dispensable(&self.cluster, &state, node).is_ok()
+            {
+                leave::confirm_store(&self.cluster, &state, node).await?;
+            }
         }
 
         let command = DeleteNode {
@@ -206,6 +215,7 @@ impl NodeApi {
             return Err(ApiError::WorkFailed(problem));
         }
         leave::check_dispensable(&self.cluster, &state, node)?;
+        leave::confirm_store(&self.cluster, &state, node).await?;
         self.check_majority_without(&node.name, deadline).await?;
 
         // Without a request id, because the state would repeat a refusal.

@@ -180,3 +180,35 @@ fn new_vms_fail_while_the_store_with_their_files_is_away() -> anyhow::Result<()>
     json(&cluster, "fork @gold --name child")?;
     continues(&cluster, "child")
 }
+
+#[test]
+fn a_node_stays_unless_the_store_confirms_its_last_copies() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let cluster = Cluster::with_minimal(2)?;
+    bucket.set(&cluster, &[])?;
+    json(
+        &cluster,
+        "vm create web --image minimal --node node2 --wait",
+    )?;
+    json(&cluster, "vm suspend web")?;
+    sync(&cluster)?;
+
+    let away = bucket.path().with_file_name("away");
+    fs::rename(bucket.path(), &away)?;
+    fs::create_dir(bucket.path())?;
+    let leave = ["node", "leave", "node2", "--within", "6s"];
+    cluster
+        .node(1)
+        .fp(&leave)?
+        .refused(&["the store does not confirm"])?;
+
+    cluster
+        .node(1)
+        .fp(&["node", "rm", "node2"])?
+        .refused(&["the store does not confirm"])?;
+
+    fs::remove_dir_all(bucket.path())?;
+    fs::rename(&away, bucket.path())?;
+    json(&cluster, "node leave node2")?;
+    json(&cluster, "vm resume web").map(drop)
+}

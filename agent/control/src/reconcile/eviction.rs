@@ -26,7 +26,7 @@ use raft::node::{ProposeError, Unavailable};
 use tokio::time::{Instant, sleep, timeout};
 use ulid::Ulid;
 
-use self::store::CheckedUploads;
+pub use self::store::{CheckedUploads, ConfirmError};
 use super::{
     survey::{OtherCopies, data_bytes, survey},
     sweep::{SweepError, sweep_in_turn},
