@@ -105,12 +105,53 @@ fn a_store_is_set_changed_moved_and_unset() -> anyhow::Result<()> {
             moved.join(&id).join(part),
         )?;
     }
+
+    // An interrupted copy has the folder of an upload, but not all that is in it.
+    let upload = fs::read_dir(moved.join(&id).join("files"))?
+        .next()
+        .context("no upload")??
+        .path();
+    let aside = moved.join("index");
+    fs::rename(upload.join("index"), &aside)?;
+    set_folder(&cluster, &moved, &key)?.refused(&["missing or incomplete"])?;
+    fs::rename(&aside, upload.join("index"))?;
+
     set_folder(&cluster, &moved, &key)?.success()?;
     assert_eq!(node.json(&["store", "check", "--read-data"])?["files"], 1);
 
     assert_eq!(node.json(&["store", "unset"])?["location"], "");
     set_folder(&cluster, &moved, &key)?.success()?;
     assert_eq!(node.json(&["store", "sync"])?["files"], 1);
+    Ok(())
+}
+
+#[test]
+fn a_restored_cluster_finds_its_moved_store() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let mut cluster = Cluster::start(1)?;
+    bucket.set(&cluster, &[])?;
+    import_stub(&cluster, 1, "stub")?;
+    buckets::sync(&cluster)?;
+    let backup = cluster.folder().join("backup").display().to_string();
+    cluster.node(1).fp(&["backup", &backup])?.success()?;
+
+    cluster.node_mut(1).terminate()?;
+    let moved = bucket.path().with_file_name("moved");
+    fs::rename(bucket.path(), &moved)?;
+    let data = cluster.node(1).data.display().to_string();
+    fpagent::run(None, &["restore", &backup, "--data-dir", &data, "--yes"])?.success()?;
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_answers()?;
+    cluster.wait_online(1)?;
+
+    set_folder(&cluster, &moved, &bucket.key_file())?.success()?;
+    wait_for("the store's adoption", TIMEOUT, || {
+        Ok(buckets::sync(&cluster).ok())
+    })?;
+    assert_eq!(
+        cluster.node(1).json(&["store", "check", "--read-data"])?["files"],
+        1
+    );
     Ok(())
 }
 

@@ -1,9 +1,9 @@
 //! Tries new settings of the store on all nodes, and then proposes them.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use common::store_contents::list_backups;
-use domain::{Actor, Bucket, BucketSettings, RequestKey, SetBucket, UploadId, features::BUCKET};
+use common::store_contents::{list_backups, missing_uploads};
+use domain::{Actor, Bucket, BucketSettings, RequestKey, SetBucket, features::BUCKET};
 use raft::node::ProposeError;
 use store::{BucketError, Objects};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -151,6 +151,15 @@ impl StoreSetup {
         let is_claimed = match in_time(objects.check_owner()).await {
             Ok(()) => true,
             Err(BucketError::Unclaimed | BucketError::Damaged(_)) => false,
+            // The leader has yet to adopt the store of the cluster from which this one was restored.
+            Err(BucketError::TakenOver)
+                if !bucket.backups.is_adopted
+                    && in_time(objects.owner())
+                        .await?
+                        .is_some_and(|owner| settings.succeeds(owner)) =>
+            {
+                true
+            }
             Err(error) => return Err(error.into()),
         };
         if !is_claimed {
@@ -182,24 +191,20 @@ impl StoreSetup {
         }
     }
 
-    /// Refuses a copy of the store that lacks files which the state had `before` the listing, and still has.
+    /// Refuses a copy of the store that lacks a part of the files which the state had `before` the listing, and still has.
     async fn check_copied(
         &self,
         before: &Bucket,
         objects: &Objects,
         deadline: Instant,
     ) -> Result<(), ApiError> {
-        let listed = timeout_at(deadline, objects.folders("files"))
+        let missing = timeout_at(deadline, missing_uploads(objects, before, || ()))
             .await
             .map_err(|_| BucketError::Silent)??;
-        let listed: BTreeSet<UploadId> =
-            listed.iter().filter_map(|name| name.parse().ok()).collect();
 
         let state = self.cluster.read(deadline).await?;
         let mut files = state.bucket.iter().flat_map(|bucket| bucket.files.iter());
-        if files.any(|(file, upload)| {
-            !listed.contains(&upload.id) && before.files.get(file) == Some(upload)
-        }) {
+        if files.any(|(file, upload)| missing.get(file) == Some(&upload.id)) {
             return Err(StoreError::NotCopied(self.cluster.id()).into());
         }
         Ok(())
