@@ -151,6 +151,10 @@ pub const DURABLE_COPIES: &str = "durable-copies";
 pub const RESCUES: &str = "rescues";
 inventory::submit!(Feature(RESCUES));
 
+/// The resumes and rollbacks of a group's member are counted, and its copy begins its steps as a single fork does.
+pub const GROUP_HISTORY: &str = "group-history";
+inventory::submit!(Feature(GROUP_HISTORY));
+
 /// A step is in the state from its beginning. An undo keeps the VM's disk size and layers, and the snapshots that the
 /// cluster takes for itself are not steps.
 pub const RUNNING_STEPS: &str = "running-steps";

@@ -5,12 +5,12 @@ use std::time::Duration;
 use client::failure::chain;
 use domain::{
     Actor, CreateVm, Fork, ForkSource, Holding, NodeId, ObjectKind, Problem, Rejection, Serving,
-    State, Vm, names,
+    State, Unknown, Vm, names,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster_access::ClusterAccess;
-use crate::errors::ApiError;
+use crate::errors::{ApiError, invalid};
 
 /// How long a request waits for an offline node, or for the bucket. An agent restarts in less.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,6 +45,9 @@ pub(super) async fn check_create(
     command: &CreateVm,
 ) -> Result<(), ApiError> {
     let state = cluster.state();
+    if let Some(group) = &command.group {
+        check_addresses_are_known(&state, by, group)?;
+    }
     let Ok(image) = names::image(&state, by, &command.image) else {
         return Ok(());
     };
@@ -65,6 +68,25 @@ pub(super) async fn check_create(
             .all(|node| cluster.heartbeats.is_offline(*node))
     {
         return check_bucket(cluster, ObjectKind::Image, &command.image).await;
+    }
+    Ok(())
+}
+
+/// A VM that a restored backup lacks may be a member, and a new one would take over its address.
+fn check_addresses_are_known(state: &State, by: &Actor, group: &str) -> Result<(), ApiError> {
+    let members = names::group(state, by, group).unwrap_or_default();
+    let mut own = members
+        .iter()
+        .filter(|member| member.ownership.owner == by.owner);
+    if own.any(|member| {
+        state
+            .unknown_on(member.node)
+            .any(|object| matches!(object, Unknown::Vm(_)))
+    }) {
+        return Err(invalid(
+            "group",
+            "is on a node with VMs that the restored backup lacks, and one may have the next address: see `fpagent doctor` there",
+        ));
     }
     Ok(())
 }

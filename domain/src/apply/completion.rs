@@ -54,11 +54,13 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     let stream_bytes = snapshot.stream_bytes();
     let failure = result.vm_failure(&state.features);
     let keeps_egress = state.has_feature(EGRESS);
+    let is_member = state.is_counted_member(vm);
     let before = state.vms.change(&vm, |vm| {
         if vm.power != Power::Suspended || vm.source != VmSource::Snapshot(snapshot.id) {
             trails::go_back(vm, &snapshot);
         }
-        vm.resumes += u64::from(vm.spec.has_volumes() && is_resume(vm, &operation) && !failed);
+        vm.resumes +=
+            u64::from((vm.spec.has_volumes() || is_member) && is_resume(vm, &operation) && !failed);
         let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
         if let Some(mut spec) = spec_after(vm, &snapshot, operation.undo) {

@@ -21,17 +21,25 @@ use super::{
 use crate::{
     MAX_MEMBERS,
     command::{Constraints, ForkGroup, Placing},
+    features::GROUP_HISTORY,
     ids::{NodeId, OperationId, VmId},
     kind::ObjectKind,
     model::{
         ChildResult, Content, Image, InGroup, Labels, Millis, OperationKind, Phase, Power, State,
-        Vm, VmSpec,
+        Trail, Vm, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
     response::{Outcome, Rejection, Response},
 };
+
+impl State {
+    /// True for a member of a group, if its [incarnation](Vm::incarnation) is counted.
+    pub(super) fn is_counted_member(&self, vm: VmId) -> bool {
+        self.has_feature(GROUP_HISTORY) && self.vms.get(&vm).is_some_and(|vm| vm.group.is_some())
+    }
+}
 
 /// The membership of a new VM.
 pub(super) struct Joined {
@@ -152,7 +160,7 @@ fn fork_member(
     };
     let places = placement::of_forks(state, &source, &Placing::WithSource, &demand)?;
 
-    let template = Vm {
+    let mut template = Vm {
         life: command.life,
         own_bytes: source.own_bytes(),
         power: match member.power {
@@ -161,6 +169,9 @@ fn fork_member(
         },
         ..origin.first_child(id, &by.owner, now)
     };
+    if template.spec.checkpoints.is_on() && state.has_feature(GROUP_HISTORY) {
+        template.trail = Some(Trail::to(template.source.snapshot()).into());
+    }
     state.check_quota(&by.owner, origin.usage(*count))?;
 
     let children = (0..*count).zip(places).zip(copies);

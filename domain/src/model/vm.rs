@@ -216,7 +216,7 @@ pub struct Vm {
     pub last_capture: Option<Arc<LastCapture>>,
     /// The labels that were required of the VM's first node. It resumes only on nodes that have them, or on its own.
     pub node_labels: Labels,
-    /// How many boots only resumed the suspended guest. Counted while the VM has volumes: see [`Vm::incarnation`].
+    /// How many boots only resumed the suspended guest. Counted while the VM has volumes or a group: see [`Vm::incarnation`].
     pub resumes: u64,
     /// How often the VM was set back to a saved state because a node was removed. Counted like `resumes`.
     pub rollbacks: u64,
@@ -413,7 +413,7 @@ impl Vm {
         }
     }
 
-    /// Numbers the unbroken runs of a guest with volumes; its locks belong to one of them. The number stays through a
+    /// Numbers the unbroken runs of a guest with volumes or a group; its locks and connections belong to one of them. The number stays through a
     /// suspension and a move, and grows with a requested start, a reset and a restore. The state learns of a guest's own
     /// reboot too late to count it.
     pub fn incarnation(&self) -> u64 {

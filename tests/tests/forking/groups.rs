@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, is_alive, signal},
+    fpagent,
     guests::{boot, put_script, ready, shell},
     lineage::fork,
     processes, wait_for,
@@ -322,6 +323,112 @@ fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result
     wait_for("all processes to end", TIMEOUT, || {
         Ok(cluster.processes()?.is_empty().then_some(()))
     })
+}
+
+#[test]
+fn a_reset_aborts_the_connections_that_a_suspension_keeps() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    let node = cluster.node(1);
+    boot(
+        &cluster,
+        1,
+        &[("db", &["--group", "app"]), ("web", &["--group", "app"])],
+    )?;
+    let detached = |vm, script| {
+        node.fp(&["exec", vm, "--detach", "--", "sh", "-c", script])?
+            .success()
+    };
+    detached("db", "sleep 9999 | busybox nc -l -p 7000 >/run/got")?;
+    shell(
+        &cluster,
+        1,
+        "db",
+        "until grep -q :1B58 /proc/net/tcp*; do sleep 0.1; done",
+    )?;
+    detached(
+        "web",
+        ": >>/run/out; tail -f /run/out | { busybox nc 10.87.0.1 7000; touch /run/ended; }",
+    )?;
+    let send = |line: &str| {
+        shell(&cluster, 1, "web", &format!("echo {line} >>/run/out"))?;
+        wait_for(line, TIMEOUT, || {
+            Ok(lines(&cluster, "db", "/run/got")?
+                .pop()
+                .filter(|last| last == line))
+        })
+    };
+
+    send("first")?;
+    node.json(&["snapshot", "create", "web", "early"])?;
+    send("undone")?;
+    node.json(&["vm", "reset", "web", "--to", "early"])?;
+    shell(
+        &cluster,
+        1,
+        "web",
+        "echo longer-than-what-was-undone >>/run/out",
+    )?;
+    wait_for("the connection's end", TIMEOUT, || {
+        assert_eq!(lines(&cluster, "db", "/run/got")?, ["first", "undone"]);
+        Ok(shell(&cluster, 1, "web", "test -e /run/ended").ok())
+    })?;
+
+    detached("db", "sleep 9999 | busybox nc -l -p 7001 >/run/got")?;
+    shell(
+        &cluster,
+        1,
+        "db",
+        "until grep -q :1B59 /proc/net/tcp*; do sleep 0.1; done",
+    )?;
+    detached("web", "tail -f /run/out | busybox nc 10.87.0.1 7001")?;
+    send("again")?;
+    node.json(&["vm", "suspend", "web"])?;
+    node.json(&["vm", "resume", "web"])?;
+    send("resumed").map(drop)
+}
+
+#[test]
+fn an_undo_in_a_copy_takes_back_the_last_step() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    let node = cluster.node(1);
+    boot(&cluster, 1, &[("db", &["--group", "app", "--checkpoints"])])?;
+    shell(&cluster, 1, "db", "echo 1 >/run/v")?;
+    shell(&cluster, 1, "db", "echo 2 >/run/v")?;
+    node.json(&["group", "fork", "app", "--name", "k"])?;
+
+    node.json(&["undo", "k-db"])?;
+    assert_eq!(lines(&cluster, "k-db", "/run/v")?, ["1"]);
+    let tried = node.fp(&["exec", "db", "--in-fork", "--network", "--", "true"])?;
+    assert!(
+        tried.err.contains("other members of group app"),
+        "{tried:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_new_member_takes_no_address_of_one_that_a_backup_lacks() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_minimal(1)?;
+    let create = |name| {
+        [
+            "vm", "create", name, "--image", "minimal", "--group", "app", "--wait",
+        ]
+    };
+    let backup = cluster.folder().join("backup").display().to_string();
+    cluster.node(1).json(&create("db"))?;
+    cluster.node(1).fp(&["backup", &backup])?.success()?;
+    cluster.node(1).json(&create("late"))?;
+
+    cluster.node_mut(1).terminate()?;
+    let data = cluster.node(1).data.display().to_string();
+    fpagent::run(None, &["restore", &backup, "--data-dir", &data, "--yes"])?.success()?;
+    cluster.node_mut(1).start()?;
+    cluster.node_mut(1).wait_answers()?;
+    cluster.wait_online(1)?;
+    cluster
+        .node(1)
+        .fp(&create("cache"))?
+        .refused(&["the restored backup lacks"])
 }
 
 #[test]

@@ -208,7 +208,7 @@ pub struct BisectArgs {
 
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct EffectArgs {
-    /// Let temporary forks use the network as their source may.
+    /// Let temporary forks use the network as their source may. They cannot reach other members of its group.
     #[arg(long)]
     pub network: bool,
     /// Let temporary forks write to the volumes of their source.

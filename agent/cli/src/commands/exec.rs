@@ -27,6 +27,9 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
     }
 
     let reach = context.reach_for(CALL_TIMEOUT)?;
+    if args.fork.effects.network {
+        super::history::warn_if_member(&reach, &args.vm).await;
+    }
     throwaway::with_lease(&reach, async |lease| {
         let request = throwaway::request(
             "fpexec",

@@ -3,6 +3,7 @@
 //! files.
 
 mod follow_up;
+mod group_streams;
 mod network;
 mod root;
 
@@ -15,7 +16,7 @@ use std::{
 };
 
 use fp_guest::{
-    channel::message::{ContainerSettings, Failed, Hello, Identity, Network},
+    channel::message::{ContainerSettings, Failed, Hello, Identity, Network, Origin},
     container::{CONFIG, Config},
 };
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
@@ -59,6 +60,8 @@ pub struct Tools {
     network: Option<Network>,
     /// The configuration of the card on the group's network.
     group: Option<Network>,
+    /// The VM and its [`Identity::group_run`] in which the connections to the group were made.
+    group_run: Option<(String, u64)>,
 }
 
 impl Tools {
@@ -73,6 +76,13 @@ impl Tools {
             steps.push(("network", self.set_network(Path::new(CARDS), network)));
         }
         if let Some(group) = &identity.group {
+            // All members of a group's copy continue from one instant.
+            let run = Some((identity.fork_id.clone(), identity.group_run));
+            let continues = std::mem::replace(&mut self.group_run, run) == self.group_run
+                || identity.origin() == Origin::Fork;
+            if !continues {
+                steps.push(("group-connections", group_streams::abort_all(group)));
+            }
             steps.push(("group-network", self.set_group(Path::new(CARDS), group)));
         }
         if let Some(settings) = &identity.container {
