@@ -151,7 +151,7 @@ fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Poi
 }
 
 /// Snapshots that the VM can continue from, newest first.
-fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
+pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
     let own = state.snapshots.captured_from(vm.id);
     let of_vm = own.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
     let ready = of_vm.filter_map(|snapshot| Some((snapshot, snapshot.content.as_ref()?)));

@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas, serving,
-    store, suspensions, trails, vm, volume_location,
+    eviction, ha, map, operation, preconditions::wrong_state, relocation, removal, replicas,
+    serving, store, suspensions, trails, vm, volume_location,
 };
 use crate::{
     KEPT_REMOVED,
@@ -250,6 +250,25 @@ fn use_restore_points(state: &mut State, now: Millis, node: NodeId, lost: &str) 
     }
 }
 
+/// Lets the VMs with a schedule continue from their newest snapshots in the bucket, once their nodes are removed. From
+/// an older state, their schedules would soon delete the newer snapshots.
+pub(crate) fn use_scheduled_snapshots(state: &mut State, now: Millis) {
+    let is_scheduled =
+        |vm: &&Arc<Vm>| vm.schedule.is_some() && vm.ha == Ha::Off && vm.power != Power::Suspended;
+    for vm in Vec::from_iter(state.vms.values().filter(is_scheduled).cloned()) {
+        let moments = ha::moments_of(state, &vm).into_iter();
+        let mut stored = moments.filter(|(snapshot, _)| state.is_whole_in_bucket(snapshot));
+        let Some(point) = stored.next().map(|(snapshot, _)| snapshot.id) else {
+            continue;
+        };
+
+        state
+            .vms
+            .change(&vm.id, |vm| vm.source = VmSource::Snapshot(point));
+        removal::collect(state, now, vm.source.snapshot());
+    }
+}
+
 /// Sets the VMs whose latest suspension is lost with `node` back to the one before, if that has a copy.
 fn use_fallbacks(state: &mut State, now: Millis, node: NodeId, lost: &str) {
     let doomed: Vec<_> = snapshots_of(state, node)
@@ -334,6 +353,7 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
         at: now,
     });
 
+    let is_member = state.is_counted_member(id);
     state.vms.change(&id, |vm| {
         // The VM may have got other hardware or less memory since it was saved.
         if let Some(saved) = source.as_ref().map(|source| &source.spec) {
@@ -344,7 +364,7 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
         if let Some(source) = &source {
             trails::go_back(vm, source);
         }
-        vm.rollbacks += u64::from(vm.spec.has_volumes());
+        vm.rollbacks += u64::from(vm.spec.has_volumes() || is_member);
 
         vm.power = Power::Suspended;
         vm.phase = Phase::Suspended;

@@ -96,6 +96,30 @@ fn a_cluster_is_rebuilt_from_a_moved_store() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_vm_with_a_schedule_returns_in_its_newest_snapshot() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let old = Cluster::with_guests(1)?;
+    bucket.set(&old, &[])?;
+    json(&old, "volume create data")?;
+    boot(&old, 1, &[("web", &["--snapshot-every", "1h"])])?;
+    json(&old, "vm suspend web")?;
+    json(&old, "vm resume web")?;
+    shell(&old, 1, "web", "echo late >/dev/note")?;
+    json(&old, "snapshot create web newest --wait")?;
+    sync(&old)?;
+
+    let preview = restore(&bucket, &old, &[])?;
+    let cluster = bucket.rebuild(1, &["--trial"])?;
+    json(&cluster, "vm resume web")?;
+    assert_eq!(shell(&cluster, 1, "web", "cat /dev/note")?.trim(), "late");
+    assert!(
+        preview.out.contains("data: it was on a node"),
+        "{preview:?}"
+    );
+    Ok(())
+}
+
+#[test]
 fn a_living_cluster_loses_its_store_only_by_force() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
     let old = Cluster::start(1)?;

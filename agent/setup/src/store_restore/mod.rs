@@ -10,7 +10,7 @@ use common::{
     cluster::{clock, vault::OpenVault},
     store_contents,
 };
-use domain::{BucketLocation, BucketSettings, State, Users};
+use domain::{BucketLocation, BucketSettings, State, Users, VolumeLocation};
 use futures::future::join_all;
 use store::{BucketError, Objects, Secrets};
 use trust::{
@@ -125,6 +125,17 @@ async fn restore(
     };
     offline::restore_new(&data, node, &backup, authority, None, users)?;
 
+    if args.trial
+        && rebuilt
+            .volumes
+            .values()
+            .any(|volume| matches!(volume.location, VolumeLocation::Shared { .. }))
+    {
+        eprintln!(
+            "fpagent: warning: start the trial without the old cluster's --volumes, or it changes and deletes that \
+             cluster's files"
+        );
+    }
     view.done = true;
     show(context, &view)?;
     say_what_is_next(context, args, &data)

@@ -1,6 +1,6 @@
 //! The backups in a store, and what a restore of one brings back.
 
-use domain::{Actor, BackupId, ClusterId, Owned, Power, State};
+use domain::{Actor, BackupId, ClusterId, Owned, Power, State, VolumeLocation};
 use serde::Serialize;
 
 use cli::output::{Column, Row, column};
@@ -99,11 +99,17 @@ impl RebuiltView {
                 (Power::Suspended, Some(restored)) if restored.source == vm.source => continue,
                 (Power::Suspended, None) => INCOMPLETE,
                 (_, Some(_)) => {
-                    "only its latest work; it is suspended in the last state that the store has"
+                    "only its latest work; it is suspended in an earlier state, whose age `fpagent vm show` prints"
                 }
                 (_, None) => "it was not suspended",
             };
             view.add_loss(&**vm, reason);
+        }
+
+        for volume in after.volumes.values() {
+            if matches!(volume.location, VolumeLocation::Lost { .. }) {
+                view.add_loss(&**volume, "it was on a node, and the store has no volumes");
+            }
         }
         view
     }
