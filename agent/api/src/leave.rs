@@ -137,11 +137,15 @@ pub(super) async fn confirm_store(
     {
         return Ok(());
     }
-    let is_last = |object: &Holding| {
-        state
-            .holders_of(*object)
-            .is_some_and(|holders| holders.len() == 1)
+    let stays = |holder: &NodeId| {
+        *holder != node.id
+            && !cluster.heartbeats.is_offline(*holder)
+            && state
+                .nodes
+                .get(holder)
+                .is_some_and(|other| !other.is_leaving())
     };
+    let is_last = |object: &Holding| !state.holders_of(*object).into_iter().flatten().any(stays);
     let last: BTreeSet<_> = state.holdings_of(node.id).filter(is_last).collect();
     if last.is_empty() {
         return Ok(());

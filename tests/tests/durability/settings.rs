@@ -115,6 +115,9 @@ fn a_store_is_set_changed_moved_and_unset() -> anyhow::Result<()> {
     fs::rename(upload.join("index"), &aside)?;
     set_folder(&cluster, &moved, &key)?.refused(&["missing or incomplete"])?;
     fs::rename(&aside, upload.join("index"))?;
+    fs::rename(moved.join(&id).join("backups"), &aside)?;
+    set_folder(&cluster, &moved, &key)?.refused(&["missing or incomplete"])?;
+    fs::rename(&aside, moved.join(&id).join("backups"))?;
 
     set_folder(&cluster, &moved, &key)?.success()?;
     assert_eq!(node.json(&["store", "check", "--read-data"])?["files"], 1);

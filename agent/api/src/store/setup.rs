@@ -202,6 +202,19 @@ impl StoreSetup {
             .await
             .map_err(|_| BucketError::Silent)??;
 
+        // Backups after the copy's newest one were made since it was taken.
+        let copied = in_time(list_backups(objects)).await?;
+        let newest = copied.keys().next_back();
+        let mut due = before
+            .backups
+            .kept
+            .keys()
+            .filter(|id| newest.is_none_or(|newest| *id <= newest));
+        // Until it is adopted, a restored state lists backups that have been deleted since.
+        if before.backups.is_adopted && due.any(|id| !copied.contains_key(id)) {
+            return Err(StoreError::NotCopied(self.cluster.id()).into());
+        }
+
         let state = self.cluster.read(deadline).await?;
         let mut files = state.bucket.iter().flat_map(|bucket| bucket.files.iter());
         if files.any(|(file, upload)| missing.get(file) == Some(&upload.id)) {
