@@ -36,7 +36,7 @@ use crate::{
 
 impl State {
     /// True for a member of a group, if its [incarnation](Vm::incarnation) is counted.
-    pub(super) fn is_counted_member(&self, vm: VmId) -> bool {
+    pub fn is_counted_member(&self, vm: VmId) -> bool {
         self.has_feature(GROUP_HISTORY) && self.vms.get(&vm).is_some_and(|vm| vm.group.is_some())
     }
 }
@@ -169,8 +169,12 @@ fn fork_member(
         },
         ..origin.first_child(id, &by.owner, now)
     };
-    if template.spec.checkpoints.is_on() && state.has_feature(GROUP_HISTORY) {
-        template.trail = Some(Trail::to(template.source.snapshot()).into());
+    if state.has_feature(GROUP_HISTORY) {
+        // The copy continues its source's incarnation, so its guest notices a reset that the source had yet to learn of.
+        template.rollbacks = member.incarnation() - 1;
+        if template.spec.checkpoints.is_on() {
+            template.trail = Some(Trail::to(template.source.snapshot()).into());
+        }
     }
     state.check_quota(&by.owner, origin.usage(*count))?;
 

@@ -124,7 +124,8 @@ pub struct Ending {
 ///   A resume is a reset, so it counts; a move keeps the number, and the guest its identity.
 /// - `restarts` is the only one that a node counts. It restarts a guest without asking the cluster, which may be away.
 /// - `resumes` and `rollbacks` correct `boot` for the locks of volumes. A resumed guest still has its locks, and one that was set
-///   back has not. Both count only while the VM has volumes.
+///   back has not. Both count only while the VM has volumes, or a group, whose connections are kept and lost in the same way.
+///   The copy of a member begins with the `rollbacks` that give it its source's incarnation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vm {
     pub id: VmId,

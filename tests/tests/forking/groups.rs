@@ -361,7 +361,14 @@ fn a_reset_aborts_the_connections_that_a_suspension_keeps() -> anyhow::Result<()
     send("first")?;
     node.json(&["snapshot", "create", "web", "early"])?;
     send("undone")?;
-    node.json(&["vm", "reset", "web", "--to", "early"])?;
+    node.json(&["vm", "reset", "web", "--to", "early", "--paused"])?;
+
+    // The copy is made before the guest has learnt of the reset.
+    node.json(&["group", "fork", "app", "--name", "k"])?;
+    for vm in ["k-web", "web"] {
+        node.json(&["vm", "resume", vm])?;
+        shell(&cluster, 1, vm, "! grep ':1B58 01' /proc/net/tcp*")?;
+    }
     shell(
         &cluster,
         1,

@@ -72,10 +72,9 @@ pub fn identity(
         volumes: volume_mounts(vm).map(|(mount, _)| mount).collect(),
         volume_incarnation: VolumeRoutes::of(state, vm, boot)
             .map_or(0, |routes| routes.fingerprint()),
-        group_run: vm
-            .group
-            .as_ref()
-            .map_or(0, |_| state.incarnation_in(vm, boot)),
+        group_run: state
+            .is_counted_member(vm.id)
+            .then(|| state.incarnation_in(vm, boot)),
         container: container_settings(vm),
         egress_authority: egress_authority(state, vm).unwrap_or_default(),
     }

@@ -76,11 +76,7 @@ impl Tools {
             steps.push(("network", self.set_network(Path::new(CARDS), network)));
         }
         if let Some(group) = &identity.group {
-            // All members of a group's copy continue from one instant.
-            let run = Some((identity.fork_id.clone(), identity.group_run));
-            let continues = std::mem::replace(&mut self.group_run, run) == self.group_run
-                || identity.origin() == Origin::Fork;
-            if !continues {
+            if self.has_gone_back(identity) {
                 steps.push(("group-connections", group_streams::abort_all(group)));
             }
             steps.push(("group-network", self.set_group(Path::new(CARDS), group)));
@@ -104,6 +100,24 @@ impl Tools {
             .into_iter()
             .filter_map(|(step, result)| Failed::of(step, result))
             .collect()
+    }
+
+    /// Whether the other members may have seen more of this guest than it remembers. Records the new run.
+    fn has_gone_back(&mut self, identity: &Identity) -> bool {
+        let is_fork = identity.origin() == Origin::Fork;
+        let now = identity
+            .group_run
+            .map(|run| (identity.fork_id.clone(), run));
+        match (
+            std::mem::replace(&mut self.group_run, now),
+            identity.group_run,
+        ) {
+            (Some((vm, before)), Some(run)) => {
+                before != run || !(is_fork || vm == identity.fork_id)
+            }
+            // This agent has restarted, or a host is too old to say. Only a copy of the group is certain to continue.
+            _ => !is_fork,
+        }
     }
 
     /// Opens what is not on the disk, so that the VMs of a starter inherit it.

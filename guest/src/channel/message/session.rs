@@ -104,9 +104,9 @@ pub struct Identity {
     /// See [`Greeting::incarnation`](crate::volume::port::Greeting::incarnation). 0 without volumes.
     #[prost(fixed64, tag = "21")]
     pub volume_incarnation: u64,
-    /// For a member of a group: stays through a suspension, and changes when the guest goes back in time.
-    #[prost(uint64, tag = "22")]
-    pub group_run: u64,
+    /// For a member of a group: stays through a suspension and a fork of the group, and changes when the guest goes back in time.
+    #[prost(uint64, optional, tag = "22")]
+    pub group_run: Option<u64>,
 }
 
 /// What a VM runs instead of the defaults of its container image.

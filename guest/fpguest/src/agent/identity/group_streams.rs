@@ -18,9 +18,10 @@ use rustix::{
 };
 
 use super::network::invalid;
+use crate::agent::tcp;
 
 /// Disconnects the sockets of all processes, also of those in containers. `SOCK_DESTROY` would be simpler, but needs
-/// kernel options and modules that many guests lack.
+/// kernel options and modules that many guests lack. Fails if a connection remains, because no process has it yet.
 pub(super) fn abort_all(group: &Network) -> io::Result<()> {
     let own: Ipv4Addr = group
         .address
@@ -47,7 +48,19 @@ pub(super) fn abort_all(group: &Network) -> io::Result<()> {
             }
         }
     }
-    Ok(())
+
+    let rest = tcp::sockets(Path::new("/proc/thread-self"));
+    match rest
+        .iter()
+        .find(|socket| socket.is_established() && is_member(socket.remote.ip()))
+    {
+        Some(socket) => Err(io::Error::other(format!(
+            "a connection from {} was waiting to be accepted, and may lose data: restart the server on port {}",
+            socket.remote.ip(),
+            socket.local.port()
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn number(entry: &fs::DirEntry) -> Option<i32> {
