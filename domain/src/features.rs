@@ -148,10 +148,12 @@ inventory::submit!(Feature(OLDEST_RECORDS));
 pub const DURABLE_COPIES: &str = "durable-copies";
 
 /// Quotas, cordons and groups do not keep the cluster from saving a VM, and a protected VM survives its node's departure.
+/// So does one with a schedule. Neither prefers a snapshot that a reset has discarded.
 pub const RESCUES: &str = "rescues";
 inventory::submit!(Feature(RESCUES));
 
-/// The resumes and rollbacks of a group's member are counted, and its copy begins its steps as a single fork does.
+/// The resumes and rollbacks of a group's member are counted. Its copy continues the count, and begins its steps as a single
+/// fork does.
 pub const GROUP_HISTORY: &str = "group-history";
 inventory::submit!(Feature(GROUP_HISTORY));
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use crate::{
     Actor, BuildId, ChildResult, Command, DeleteNode, LeaseId, Life, Logged, LoseUploads, MapState,
     Operation, Proposal, Unconfirmed, Vm, VmSource,
-    apply::{add_node, apply, end_map, fail_operation, revoke, use_scheduled_snapshots},
+    apply::{add_node, apply, end_map, fail_operation, revoke, use_stored_points},
     authority::Replacement,
     features::RESTORE_REVIEW,
     ids::{NodeId, OperationId},
@@ -323,7 +323,7 @@ impl State {
             Arc::make_mut(node).schedulable = false;
         }
 
-        use_scheduled_snapshots(self, now);
+        use_stored_points(self, now);
 
         // No node can have a name with a space.
         let number = add_node(self, now, &format!("new {name}"), address, None);

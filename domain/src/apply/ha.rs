@@ -150,13 +150,21 @@ fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Poi
         })
 }
 
-/// Snapshots that the VM can continue from, newest first.
+/// Snapshots that the VM can continue from, newest first. Those that a reset has discarded follow its target.
 pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
     let own = state.snapshots.captured_from(vm.id);
     let of_vm = own.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
     let ready = of_vm.filter_map(|snapshot| Some((snapshot, snapshot.content.as_ref()?)));
     let mut moments: Vec<_> = ready.collect();
-    moments.sort_by_key(|(snapshot, _)| std::cmp::Reverse((snapshot.created_at, snapshot.id)));
+    moments.sort_by_key(|(snapshot, _)| {
+        let is_on_course =
+            snapshot.boot == Some(vm.boot) || vm.source == VmSource::Snapshot(snapshot.id);
+        std::cmp::Reverse((
+            is_on_course && state.has_feature(RESCUES),
+            snapshot.created_at,
+            snapshot.id,
+        ))
+    });
     moments
 }
 

@@ -226,47 +226,58 @@ fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
     }
 }
 
-/// The snapshot from which a failover would continue a protected VM.
-fn restore_point(state: &State, vm: &Vm) -> Option<SnapshotId> {
+/// Whether a VM continues from its newest snapshot after the loss of its node. From an older state, its schedule would
+/// soon delete the newer snapshots.
+fn is_rescued(state: &State, vm: &Vm) -> bool {
     let is_saved = vm.power == Power::Suspended && survives(state, vm);
-    if vm.ha == Ha::Off || is_saved || !state.has_feature(RESCUES) {
-        return None;
-    }
-    Some(state.restore_point(vm)?.id)
+    (vm.ha != Ha::Off || vm.schedule.is_some()) && !is_saved && state.has_feature(RESCUES)
 }
 
-/// Sets the protected VMs of `node` back to their newest snapshots that have a copy.
+/// The snapshot from which a VM would continue without its node.
+fn restore_point(state: &State, vm: &Vm) -> Option<SnapshotId> {
+    is_rescued(state, vm)
+        .then(|| state.restore_point(vm))?
+        .map(|point| point.id)
+}
+
+/// Sets the VMs of `node` back to their restore points.
 fn use_restore_points(state: &mut State, now: Millis, node: NodeId, lost: &str) {
     for vm in Vec::from_iter(state.vms.of(node).cloned()) {
-        let Some(point) = restore_point(state, &vm) else {
-            continue;
-        };
-
-        state
-            .vms
-            .change(&vm.id, |vm| vm.source = VmSource::Snapshot(point));
-        roll_back(state, now, vm.id, node, lost);
-        removal::collect(state, now, vm.source.snapshot());
+        if let Some(point) = restore_point(state, &vm) {
+            set_back(state, now, &vm, point, lost);
+        }
     }
 }
 
-/// Lets the VMs with a schedule continue from their newest snapshots in the bucket, once their nodes are removed. From
-/// an older state, their schedules would soon delete the newer snapshots.
-pub(crate) fn use_scheduled_snapshots(state: &mut State, now: Millis) {
-    let is_scheduled =
-        |vm: &&Arc<Vm>| vm.schedule.is_some() && vm.ha == Ha::Off && vm.power != Power::Suspended;
-    for vm in Vec::from_iter(state.vms.values().filter(is_scheduled).cloned()) {
-        let moments = ha::moments_of(state, &vm).into_iter();
-        let mut stored = moments.filter(|(snapshot, _)| state.is_whole_in_bucket(snapshot));
-        let Some(point) = stored.next().map(|(snapshot, _)| snapshot.id) else {
-            continue;
-        };
-
+/// Like [`use_restore_points`], before all nodes are removed: only the bucket's copies count.
+pub(crate) fn use_stored_points(state: &mut State, now: Millis) {
+    for vm in Vec::from_iter(
         state
             .vms
-            .change(&vm.id, |vm| vm.source = VmSource::Snapshot(point));
-        removal::collect(state, now, vm.source.snapshot());
+            .values()
+            .filter(|vm| is_rescued(state, vm))
+            .cloned(),
+    ) {
+        let mut moments = ha::moments_of(state, &vm).into_iter();
+        let stored = moments.find(|(snapshot, _)| state.is_whole_in_bucket(snapshot));
+        if let Some(point) = stored.map(|(snapshot, _)| snapshot.id) {
+            set_back(
+                state,
+                now,
+                &vm,
+                point,
+                "the cluster was restored from its store",
+            );
+        }
     }
+}
+
+fn set_back(state: &mut State, now: Millis, vm: &Vm, point: SnapshotId, lost: &str) {
+    state
+        .vms
+        .change(&vm.id, |vm| vm.source = VmSource::Snapshot(point));
+    roll_back(state, now, vm.id, vm.node, lost);
+    removal::collect(state, now, vm.source.snapshot());
 }
 
 /// Sets the VMs whose latest suspension is lost with `node` back to the one before, if that has a copy.

@@ -88,7 +88,7 @@ pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub(super) use completion::forget_stay;
 pub use devices::find_device;
 pub use fork::{memory_of_children, places_of_fork};
-pub(super) use leaving::use_scheduled_snapshots;
+pub(super) use leaving::use_stored_points;
 pub(super) use map::end as end_map;
 pub(super) use membership::add_node;
 pub(super) use operation::fail_operation;

@@ -120,6 +120,33 @@ fn a_vm_with_a_schedule_returns_in_its_newest_snapshot() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_removed_node_brings_back_nothing_that_a_reset_has_discarded() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let cluster = Cluster::with_guests(2)?;
+    bucket.set(&cluster, &[])?;
+    let scheduled: &[&str] = &["--snapshot-every", "1h", "--node", "node2"];
+    boot(&cluster, 1, &[("kept", scheduled), ("reset", scheduled)])?;
+    for vm in ["kept", "reset"] {
+        for state in ["early", "late"] {
+            shell(&cluster, 1, vm, &format!("echo {state} >/dev/note"))?;
+            json(
+                &cluster,
+                &format!("snapshot create {vm} {vm}-{state} --wait"),
+            )?;
+        }
+    }
+    json(&cluster, "vm reset reset --to reset-early")?;
+    sync(&cluster)?;
+
+    json(&cluster, "node rm --force node2")?;
+    for (vm, state) in [("kept", "late"), ("reset", "early")] {
+        json(&cluster, &format!("vm resume {vm}"))?;
+        assert_eq!(shell(&cluster, 1, vm, "cat /dev/note")?.trim(), state);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_living_cluster_loses_its_store_only_by_force() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
     let old = Cluster::start(1)?;

@@ -376,7 +376,8 @@ only return as a new node. To bring back one that lost its disk, remove it with 
 let it join with a new token.
 
 Suspended VMs with a copy on another node or in the store are kept. Other VMs go back to
-their last suspension, if that has such a copy. Switch an unreachable host off first.")]
+their last suspension, or with a schedule to their newest snapshot, if that has such a copy.
+Switch an unreachable host off first.")]
     Rm {
         /// Name or id of the node.
         node: String,
