@@ -181,15 +181,21 @@ fn carry_out(shared: &Arc<Shared>, mut request: Line) -> io::Result<()> {
 
     let bandwidth = Bandwidth::default();
     bandwidth.join(rate.as_ref().map(|file| file.as_fd()))?;
-    plug(shared, segment, number, &bandwidth, socket)
+    plug(
+        shared,
+        segment,
+        number,
+        has_rate.then_some(bandwidth),
+        socket,
+    )
 }
 
-/// Connects a member through `socket`.
+/// Connects a member through `socket`. `bandwidth` is `None` for a member without a rate.
 fn plug(
     shared: &Arc<Shared>,
     segment: String,
     number: u8,
-    bandwidth: &Bandwidth,
+    bandwidth: Option<Bandwidth>,
     socket: OwnedFd,
 ) -> io::Result<()> {
     if socket_type(&socket)? != rustix::net::SocketType::SEQPACKET {
@@ -206,7 +212,7 @@ fn plug(
     let from = Arc::clone(shared);
     let own_socket = Arc::clone(&socket);
     let name = segment.clone();
-    let outbound = Credit::new(&bandwidth.outbound);
+    let outbound = Credit::new(&bandwidth.clone().unwrap_or_default().outbound);
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         read(&from, &name, number, &own_socket, outbound).await;
@@ -223,7 +229,7 @@ fn plug(
         from.changed.notify_one();
     });
 
-    let queue = bandwidth.inbound.get().map(|_| {
+    let queue = bandwidth.map(|bandwidth| {
         let inbound = Credit::new(&bandwidth.inbound);
         let (queue, frames) = mpsc::channel(QUEUE);
         tasks.spawn(deliver_queued(frames, Arc::clone(&socket), inbound));
@@ -345,14 +351,7 @@ mod tests {
             let mut qemus = Vec::new();
             for (segment, number) in [("a", 1), ("a", 2), ("b", 1), ("b", 2)] {
                 let (qemu, ours) = pair();
-                plug(
-                    &shared,
-                    segment.to_owned(),
-                    number,
-                    &Bandwidth::default(),
-                    ours,
-                )
-                .unwrap();
+                plug(&shared, segment.to_owned(), number, None, ours).unwrap();
                 qemus.push(qemu);
             }
             let write = |from: usize, frame: &[u8]| {
@@ -383,11 +382,11 @@ mod tests {
         local(async {
             let shared = Arc::new(Shared::default());
             let (sender, ours) = pair();
-            plug(&shared, "a".to_owned(), 1, &Bandwidth::default(), ours).unwrap();
+            plug(&shared, "a".to_owned(), 1, None, ours).unwrap();
             let (slow, ours) = pair();
-            plug(&shared, "a".to_owned(), 2, &Bandwidth::default(), ours).unwrap();
+            plug(&shared, "a".to_owned(), 2, None, ours).unwrap();
             let (other, ours) = pair();
-            plug(&shared, "a".to_owned(), 3, &Bandwidth::default(), ours).unwrap();
+            plug(&shared, "a".to_owned(), 3, None, ours).unwrap();
             for _ in 0..5_000 {
                 let _full = send(&sender, &frame(2, "x"), SendFlags::NOSIGNAL);
                 yield_now().await;
@@ -395,10 +394,29 @@ mod tests {
             send(&sender, &frame(3, "past it"), SendFlags::NOSIGNAL).unwrap();
             assert_eq!(came(&other).await, ["past it"]);
             let (new, ours) = pair();
-            plug(&shared, "a".to_owned(), 2, &Bandwidth::default(), ours).unwrap();
+            plug(&shared, "a".to_owned(), 2, None, ours).unwrap();
             send(&sender, &frame(2, "anew"), SendFlags::NOSIGNAL).unwrap();
             assert_eq!(came(&new).await, ["anew"]);
             assert_eq!(came(&slow).await.last().unwrap(), "end");
+        });
+    }
+
+    /// The agent's tasks write the shared rate from states of different ages, so it can be 0 for a moment.
+    #[test]
+    fn a_member_with_a_rate_gets_a_queue_whatever_its_bucket_says() {
+        local(async {
+            let bandwidth = Bandwidth::default();
+            let rate = bandwidth.share(1000).unwrap().unwrap();
+            bandwidth.set(0);
+
+            let shared = Arc::new(Shared::default());
+            let (_qemu, ours) = pair();
+            let request = Line {
+                text: br#"{"plug": {"segment": "a", "number": 1, "hasRate": true}}"#.into(),
+                files: vec![rate.try_clone().unwrap(), ours],
+            };
+            carry_out(&shared, request).unwrap();
+            assert!(shared.segments.read().get("a", 1).unwrap().queue.is_some());
         });
     }
 
@@ -409,7 +427,7 @@ mod tests {
             let flags = SocketFlags::CLOEXEC;
             let (stream, _other) =
                 socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).unwrap();
-            assert!(plug(&shared, "a".to_owned(), 1, &Bandwidth::default(), stream).is_err());
+            assert!(plug(&shared, "a".to_owned(), 1, None, stream).is_err());
             assert!(shared.segments.read().is_empty());
         });
     }
