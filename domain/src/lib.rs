@@ -141,6 +141,7 @@ impl Default for State {
             volumes: Default::default(),
             isolation_limits: Default::default(),
             review: Default::default(),
+            is_trial: false,
         }
     }
 }

@@ -309,7 +309,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 17] {
+fn third_states() -> [(String, State); 18] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -366,6 +366,7 @@ fn third_states() -> [(String, State); 17] {
             samples::gateway::with_kept_tokens(full.clone()),
         ),
         samples::review::state(),
+        samples::review::trial(),
         (
             features::YIELDING_CHECKPOINTS.to_owned(),
             samples::yielding::added_to(full.clone()),

@@ -67,7 +67,7 @@ layouts! {
         1: features in base, 2: egress_limits in "egress", 3: vault in "egress", 4: secrets in "egress",
         5: builds in "templates", 6: bucket in "bucket", 7: second_copies in "second-copies", 8: volumes in "volumes",
         9: isolation_limits in "isolation",
-        10: review in "restore-review",
+        10: review in "restore-review", 11: is_trial in "restore-review",
     }
     struct Forgotten { from, to }
     enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id), 4: Volume(id) in "volumes" }

@@ -88,6 +88,8 @@ pub struct State {
     pub isolation_limits: BTreeMap<String, IsolationLimit>,
     /// Empty unless the state was restored.
     pub review: Arc<Review>,
+    /// True for good after `store restore --trial`. The original cluster, which has the same id, may still run.
+    pub is_trial: bool,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.

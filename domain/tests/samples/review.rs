@@ -58,3 +58,12 @@ pub fn state() -> (String, State) {
     };
     (RESTORE_REVIEW.to_owned(), state)
 }
+
+pub fn trial() -> (String, State) {
+    let state = State {
+        version: 3,
+        is_trial: true,
+        ..State::new()
+    };
+    (format!("{RESTORE_REVIEW}.trial"), state)
+}

@@ -15,7 +15,7 @@ pub async fn check(node: &Node) -> Vec<HostCheck> {
     let local = local(node, &state).await.unwrap_or_else(unreadable);
     let mut checks = vec![local.named("volumes")];
 
-    let shared = match &node.volumes.servers.folders.shared {
+    let shared = match &node.volumes.servers.folders.shared(&state) {
         Some(folder) => shared(node, &state, folder)
             .await
             .unwrap_or_else(unreadable),
@@ -57,6 +57,14 @@ async fn shared(node: &Node, state: &State, folder: &SharedFolder) -> io::Result
     let mount = folder.mount.display();
     let hint = "mount the same file system there on all hosts, writable for root";
     let Some(id) = folder.id().await? else {
+        if state.is_trial {
+            let found = "a trial restore does not use the shared directory of its original";
+            let hint = format!(
+                "to try the volumes, copy that directory to {}",
+                folder.root.display()
+            );
+            return Ok(Verdict::warning(found, &hint));
+        }
         let found = format!(
             "{mount} lacks this cluster's directory: it is not mounted, or not the one that has the volumes"
         );

@@ -10,7 +10,7 @@ use common::{
     cluster::{clock, vault::OpenVault},
     store_contents,
 };
-use domain::{BucketLocation, BucketSettings, State, Users, VolumeLocation};
+use domain::{BucketLocation, BucketSettings, State, Users};
 use futures::future::join_all;
 use store::{BucketError, Objects, Secrets};
 use trust::{
@@ -99,6 +99,7 @@ async fn restore(
     let settings =
         replace_settings(&mut backup.state, access, &authority, args.trial).map_err(refused)?;
     forget_missing_files(&mut backup.state, &catalog.objects).await?;
+    backup.state.is_trial |= args.trial;
 
     let mut rebuilt = backup.state.clone();
     node.add_to(&mut rebuilt, clock::of_host())?;
@@ -125,17 +126,6 @@ async fn restore(
     };
     offline::restore_new(&data, node, &backup, authority, None, users)?;
 
-    if args.trial
-        && rebuilt
-            .volumes
-            .values()
-            .any(|volume| matches!(volume.location, VolumeLocation::Shared { .. }))
-    {
-        eprintln!(
-            "fpagent: warning: start the trial without the old cluster's --volumes, or it changes and deletes that \
-             cluster's files"
-        );
-    }
     view.done = true;
     show(context, &view)?;
     say_what_is_next(context, args, &data)

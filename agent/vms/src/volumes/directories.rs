@@ -17,7 +17,7 @@ use std::{
 };
 
 use common::blocking::blocking;
-use domain::VolumeId;
+use domain::{State, VolumeId};
 use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, getxattr, statvfs};
 
@@ -34,7 +34,7 @@ type CheckLock = Arc<tokio::sync::Mutex<()>>;
 pub struct Folders {
     data: PathBuf,
     pub local: PathBuf,
-    pub shared: Option<SharedFolder>,
+    shared: Option<SharedFolder>,
     checks: Arc<Mutex<BTreeMap<String, CheckLock>>>,
 }
 
@@ -49,6 +49,11 @@ impl Folders {
             shared,
             checks: Arc::default(),
         })
+    }
+
+    /// The cluster's folder below `--volumes`, if the agent has that option.
+    pub fn shared(&self, state: &State) -> Option<SharedFolder> {
+        Some(self.shared.as_ref()?.for_cluster(state))
     }
 
     pub fn of(&self, id: VolumeId) -> PathBuf {

@@ -28,7 +28,7 @@ pub(super) async fn purge(servers: &Servers, slot: &Slot) -> Result<(), VolumeEr
     let local = servers.folders.of(slot.id);
     if try_exists(&local).await? {
         directories::delete(&servers.folders.local, local).await?;
-    } else if let Some(shared) = &servers.folders.shared {
+    } else if let Some(shared) = servers.shared_folder() {
         shared.id().await?.ok_or(VolumeError::NoSharedFolder)?;
         directories::delete(&shared.root, shared.root.join(slot.id.to_string())).await?;
     }

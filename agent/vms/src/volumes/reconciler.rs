@@ -237,7 +237,7 @@ impl VolumeReconciler {
 
     /// A folder that is not mounted stays reported. Otherwise new volumes would silently go to single nodes.
     async fn watch_shared_folder(&self) {
-        let Some(shared) = &self.servers.folders.shared else {
+        let Some(shared) = self.servers.shared_folder() else {
             return self.report_folder(None).await;
         };
 
@@ -314,7 +314,7 @@ impl VolumeReconciler {
         }
 
         empty_trash(&folders.local).await?;
-        match &folders.shared {
+        match folders.shared(&state) {
             Some(shared) if shared.id().await?.is_some() => empty_trash(&shared.root).await,
             _ => Ok(()),
         }

@@ -18,6 +18,7 @@ use super::{
     access::{Client, find},
     directories::Folders,
     errors::VolumeError,
+    shared::SharedFolder,
     slots::{Seen, Slot, Slots},
 };
 
@@ -96,10 +97,14 @@ impl Servers {
         Ok(connection)
     }
 
+    pub(super) fn shared_folder(&self) -> Option<SharedFolder> {
+        self.folders.shared(&self.cluster.state())
+    }
+
     /// True if the state and the options let this node serve a volume.
     pub(super) fn is_responsible(&self, volume: &Volume) -> bool {
         match volume.location {
-            VolumeLocation::Shared { .. } => self.folders.shared.is_some(),
+            VolumeLocation::Shared { .. } => self.shared_folder().is_some(),
             _ => volume.node() == Some(self.cluster.here()),
         }
     }
@@ -199,11 +204,7 @@ impl Servers {
         match &volume.location {
             VolumeLocation::Node { .. } => self.folders.promote(volume.id).await?,
             VolumeLocation::Shared { folder } => {
-                let shared = self
-                    .folders
-                    .shared
-                    .as_ref()
-                    .ok_or(VolumeError::NoSharedFolder)?;
+                let shared = self.shared_folder().ok_or(VolumeError::NoSharedFolder)?;
                 if shared.id().await? != Some(*folder) {
                     return Err(VolumeError::NoSharedFolder);
                 }

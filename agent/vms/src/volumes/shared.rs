@@ -46,6 +46,15 @@ impl SharedFolder {
         })
     }
 
+    /// The folder that the cluster may use. A trial has the id of its original, whose files it would change and delete.
+    pub(super) fn for_cluster(&self, state: &State) -> Self {
+        let mut folder = self.clone();
+        if state.is_trial {
+            folder.root.set_extension("trial");
+        }
+        folder
+    }
+
     /// The id in the marker. `None` if there is no marker.
     pub async fn id(&self) -> io::Result<Option<u128>> {
         let marker = self.root.join(MARKER);

@@ -3,10 +3,12 @@
 use std::{
     fs,
     os::unix::fs::{chown, symlink},
+    process::Command,
 };
 
 use anyhow::Context as _;
 use harness::{
+    buckets::{TestBucket, sync},
     cluster::{Cluster, TIMEOUT, signal},
     fpagent, processes,
     small_disk::SmallDisk,
@@ -84,6 +86,41 @@ fn a_node_whose_shared_folder_is_not_mounted_relays_and_writes_nothing_there() -
         let is_deleted = !files.exists() && fs::read_dir(root.join("trash"))?.next().is_none();
         Ok((is_deleted && servers_in(&root)?.is_empty()).then_some(()))
     })
+}
+
+#[test]
+fn a_trial_restore_reaches_only_a_copy_of_the_shared_folder() -> anyhow::Result<()> {
+    let mut original = Cluster::start(1)?;
+    mount(&mut original, 1, "shared", "expected volumes")?;
+    run(&original, "volume create work")?;
+    upload(&original, "file", "original")?.success()?;
+    let bucket = TestBucket::folder()?;
+    bucket.set(&original, &[])?;
+    sync(&original)?;
+
+    let shared = original.folder().join("shared");
+    let mut trial = bucket.rebuild(1, &["--trial"])?;
+    symlink(&shared, trial.folder().join("shared"))?;
+    mount(&mut trial, 1, "shared", "a trial restore")?;
+    upload(&trial, "file", "changed")?.refused(&["shared directory"])?;
+
+    let root = fs::read_dir(&shared)?
+        .next()
+        .context("no directory")??
+        .path();
+    let copy = [root.clone(), root.with_extension("trial")];
+    assert!(Command::new("cp").arg("-a").args(&copy).status()?.success());
+    wait_finding(&trial, 1, "shared-volumes", "expected volumes")?;
+    assert_eq!(download(&trial, "file")?, "original");
+    upload(&trial, "file", "changed")?.success()?;
+
+    let files = copy[1].join(folder(&trial, 1)?.file_name().context("no name")?);
+    run(&trial, "volume rm work")?;
+    wait_for("the deletion", TIMEOUT, || {
+        Ok((!files.exists()).then_some(()))
+    })?;
+    assert_eq!(download(&original, "file")?, "original");
+    Ok(())
 }
 
 #[test]
