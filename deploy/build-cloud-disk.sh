@@ -152,13 +152,16 @@ chmod 600 "$root/etc/netplan/all.yaml"
 file_system
 disk "$out/plain.raw" bios
 
+# The next packages must match the disk's system, and not this one.
+use_debian_suite bookworm "$work"
+
 # Writes the disk from a copy of the system. The kernel for clouds has no drivers for plain hardware.
 sata_disk() {
     local system_root=$root root=$work/sata package version
     cp -a "$system_root" "$root"
     rm -r "$root"/boot/{vmlinuz,initrd.img,config,System.map}-* "$root"/usr/lib/modules/*
 
-    package=$(apt-cache depends linux-image-amd64/bookworm | awk '$1 == "Depends:" { print $2; exit }')
+    package=$(apt-cache depends linux-image-amd64 | awk '$1 == "Depends:" { print $2; exit }')
     version=${package#linux-image-}
     (cd "$root" && apt-get download -qq -o APT::Sandbox::User=root "$package")
     dpkg-deb --fsys-tarfile "$root/$package"_*.deb | tar -x --keep-directory-symlink -C "$root" \

@@ -19,7 +19,7 @@ Images:
                 host key when it first boots
 
 Files in OUT_DIR:
-  vmlinuz       this distribution's kernel for virtual machines, unpacked
+  vmlinuz       Debian's kernel for virtual machines, unpacked
   initrd        static busybox and the virtio modules; continues from the disk if there is one
   disk.qcow2    the root disk, with an ext4 file system
   modules.tar.zst
@@ -55,7 +55,8 @@ Environment:
   FP_CACHE   directory that keeps downloaded kernel packages, fpguest and mmdebstrap's result
              (default: .local/cache in the repository)
   FP_KERNEL_SUITE
-             the release of Debian whose kernel the tiny image gets, such as trixie (default: this system's)
+             the release of Debian whose kernel the tiny image gets, such as trixie (default: this system's,
+             or bookworm on another distribution)
   FP_PACKAGES
              further packages for the Debian image, such as postgresql
   TMPDIR     directory where the image is assembled (default: /tmp). The disk is a sparse file of 1 GiB,
@@ -75,6 +76,7 @@ mkdir -p "$2"
 out=$(cd "$2" && pwd)
 cache=${FP_CACHE:-$repo/.local/cache}
 mkdir -p "$cache"
+cache=$(realpath "$cache")
 . "$repo/deploy/image/common.sh"
 # shellcheck source=deploy/image/tiny.sh
 . "$repo/deploy/image/$kind.sh"
@@ -92,13 +94,12 @@ trap remove_work EXIT
 trap 'exit 130' INT TERM
 
 find_busybox
-mapfile -t debs < <(kernel_debs)
-[ ${#debs[@]} != 0 ] || exit 1
+kernel=$(kernel_deb)
 say "building fpguest"
 fpguest=$(build_fpguest)
 stamp=$({
-    basename -a "${debs[@]}"
-    cat "$0" "$repo"/deploy/image/{common,"$kind"}.sh "$fpguest" "${fpguest%/*}/fptest" "$busybox" "${debs[@]}"
+    basename "$kernel"
+    cat "$0" "$repo"/deploy/image/{common,"$kind"}.sh "$fpguest" "${fpguest%/*}/fptest" "$busybox" "$kernel"
     pack_sources initrd
     pack_sources "$kind"
 } | sha256sum | cut -d ' ' -f 1)
@@ -108,8 +109,8 @@ if [ "$(cat "$out/.stamp" 2>/dev/null)" = "$stamp" ] &&
     exit 0
 fi
 
-say "building the image from $(basename "${debs[0]}")"
-unpack_kernel "${debs[@]}"
+say "building the image from $(basename "$kernel")"
+unpack_kernel "$kernel"
 unpack_bzimage "$work"/kernel/boot/vmlinuz-* "$work/vmlinuz"
 build_image
 # Without KVM, a guest also needs tsc_early_khz=KHZ, the frequency of the host's time stamp counter. The agent adds it.

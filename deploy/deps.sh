@@ -58,16 +58,15 @@ done
 needed=(flock:util-linux mkfs.erofs:erofs-utils modprobe:kmod qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils)
 if [ "$with_build" = 1 ]; then
     needed+=(cc:build-essential cpio:cpio curl:curl lz4:lz4 mke2fs:e2fsprogs pkg-config:pkgconf zstd:zstd
-        /usr/include/lzma.h:liblzma-dev /usr/include/stdio.h:libc6-dev /usr/include/zstd.h:libzstd-dev)
+        /usr/include/lzma.h:liblzma-dev /usr/include/stdio.h:libc6-dev /usr/include/zstd.h:libzstd-dev
+        "$debian_keys:debian-archive-keyring")
 fi
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools git:git ip:iproute2 jq:jq ssh-keyscan:openssh-client strace:strace)
 fi
 if [ "$with_linters" = 1 ]; then needed+=(flake8:flake8 mypy:mypy shellcheck:shellcheck); fi
 if [ "$with_release" = 1 ]; then needed+=(buildah:buildah); fi
-if [ "$with_all_tests" = 1 ] || [ "$with_release" = 1 ]; then
-    needed+=(mmdebstrap:mmdebstrap /usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring)
-fi
+if [ "$with_all_tests" = 1 ] || [ "$with_release" = 1 ]; then needed+=(mmdebstrap:mmdebstrap); fi
 if [ "$with_macos" = 1 ]; then needed+=(jq:jq); fi
 if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ] || [ "$with_macos" = 1 ]; then
     python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)

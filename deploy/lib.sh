@@ -149,6 +149,20 @@ mirror() { # SUITE
     printf '%s\n' "${site:-http://deb.debian.org/debian}"
 }
 
+debian_keys=/usr/share/keyrings/debian-archive-keyring.gpg
+
+# Makes apt in this shell know only SUITE of Debian, whatever this system is. Keeps the package lists in DIR, and
+# downloads them the first time. The system's own lists stay as they are.
+use_debian_suite() { # SUITE DIR
+    local apt=$2/apt-$1
+    mkdir -p "$apt"/{lists,cache/archives}/partial
+    printf 'deb [signed-by=%s] %s %s main\n' "$debian_keys" "$(mirror "$1")" "$1" >"$apt/list"
+    printf '%s "%s";\n' APT::Sandbox::User root Dir::Etc::sourcelist "$apt/list" Dir::Etc::sourceparts - \
+        Dir::State::lists "$apt/lists" Dir::State::status /dev/null Dir::Cache "$apt/cache" >"$apt/config"
+    export APT_CONFIG=$apt/config
+    compgen -G "$apt/lists/*Packages*" >/dev/null || apt-get update -qq
+}
+
 # Prints the values of a string field in the JSON on standard input, one per line. Does not decode escape sequences, so
 # use it only for names, ids and states.
 json_strings() { # FIELD

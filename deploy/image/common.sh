@@ -15,43 +15,19 @@ screen_module=virtio_input
 # Loaded only for application layers. Which modules erofs needs depends on the kernel, so these may be missing.
 layer_modules="libcrc32c netfs erofs overlay"
 
-debian_keys=/usr/share/keyrings/debian-archive-keyring.gpg
+is_debian() { grep -qx ID=debian /etc/os-release; }
 
-# Makes apt in this shell know only SUITE of Debian. The system's own package lists stay as they are.
-use_debian_suite() { # SUITE
-    local apt=$work/apt-$1
-    mkdir -p "$apt"/{lists,cache/archives}/partial
-    printf 'deb [signed-by=%s] %s %s main\n' "$debian_keys" "$(mirror "$1")" "$1" >"$apt/list"
-    printf '%s "%s";\n' APT::Sandbox::User root Dir::Etc::sourcelist "$apt/list" Dir::Etc::sourceparts - \
-        Dir::State::lists "$apt/lists" Dir::Cache "$apt/cache" >"$apt/config"
-    export APT_CONFIG=$apt/config
-    apt-get update -qq
-}
-
-# Sets `busybox` to the path of a static busybox whose wget accepts a time limit: Debian 12's crashes for `wget -T`. In
-# that case, downloads the one of Debian 13, if this system has Debian's keys.
+# Sets `busybox` to the path of Debian's static busybox, since other distributions choose other commands. Downloads that of
+# Debian 13 in place of Debian 12's, which crashes for `wget -T`.
 find_busybox() {
     local status=0 deb
     has_static_busybox || die "a static busybox is missing; deploy/deps.sh provides it"
     busybox=$(command -v busybox)
     # No server listens on port 0.
     { "$busybox" wget -T 1 -O /dev/null http://127.0.0.1:0/; } 2>/dev/null || status=$?
-    [ "$status" = 139 ] || return 0
-    if [ ! -e "$debian_keys" ]; then
-        say "wget -T will crash in this image: install debian-archive-keyring to get Debian 13's busybox"
-        return
-    fi
-    deb=$(find "$cache" -name 'busybox-static_*.deb' | sort -V | tail -n 1)
-    if [ -z "$deb" ]; then
-        say "downloading Debian 13's busybox: wget -T crashes in this system's"
-        (
-            use_debian_suite trixie
-            cd "$work"
-            apt-get download -qq busybox-static
-            mv busybox-static_*.deb "$cache/"
-        )
-        deb=$(find "$cache" -name 'busybox-static_*.deb' | sort -V | tail -n 1)
-    fi
+    if is_debian && [ "$status" != 139 ]; then return; fi
+
+    deb=$(is_cached busybox-static || use_debian_suite trixie "$work"; fetch_package busybox-static)
     dpkg-deb -x "$deb" "$work/busybox"
     busybox=$work/busybox/usr/bin/busybox
 }
@@ -79,47 +55,41 @@ build_fpguest() {
     printf '%s\n' "$folder/fpguest"
 }
 
-# Prints the names of the packages that contain the newest kernel for virtual machines, or nothing if apt knows none.
-# Ubuntu has a separate package for the modules.
-kernel_packages() {
-    local newest
-    newest=$(apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/.*Depends: \(linux-image-[0-9].*\)/\1/p' | head -n 1)
-    if [ -n "$newest" ]; then
-        printf '%s\n' "$newest"
-        return
-    fi
-    newest=$(apt-cache depends linux-image-virtual 2>/dev/null | sed -n 's/.*Depends: linux-image-\([0-9].*\)/\1/p' | head -n 1)
-    [ -z "$newest" ] || printf '%s\n' "linux-image-$newest" "linux-modules-$newest"
+# Prints the name of the package with the newest kernel for virtual machines, or nothing if apt knows none.
+kernel_package() {
+    apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/.*Depends: \(linux-image-[0-9].*\)/\1/p' | head -n 1
 }
 
-# Prints the paths of the kernel's packages. Downloads those that the cache does not have.
-kernel_debs() {
-    local packages package deb
-    [ -z "${FP_KERNEL_SUITE:-}" ] || use_debian_suite "$FP_KERNEL_SUITE"
-    mapfile -t packages < <(kernel_packages)
-    if [ ${#packages[@]} = 0 ]; then
+# Prints the path of the kernel's package, and downloads it unless the cache has it. Guests get Debian's kernel on every
+# system: it is the tested one, and Ubuntu's package for virtual machines lacks modules that they need, such as pvpanic.
+kernel_deb() {
+    local suite=${FP_KERNEL_SUITE:-} package
+    is_debian || suite=${suite:-bookworm}
+    [ -z "$suite" ] || use_debian_suite "$suite" "$cache"
+
+    package=$(kernel_package)
+    if [ -z "$package" ] || ! fetch_package "$package"; then
+        # apt's package lists are missing, or name a version that the mirror no longer has.
         apt-get update -qq
-        mapfile -t packages < <(kernel_packages)
+        package=$(kernel_package)
+        [ -n "$package" ] && fetch_package "$package" || die "cannot download the kernel of linux-image-cloud-amd64"
     fi
-    [ ${#packages[@]} != 0 ] || die "apt knows neither linux-image-cloud-amd64 (Debian) nor linux-image-virtual (Ubuntu)"
-    for package in "${packages[@]}"; do
-        deb=$(find "$cache" -name "${package}_*.deb" | sort -V | tail -n 1)
-        if [ -z "$deb" ]; then
-            say "downloading $package"
-            # If the mirror no longer has the version in apt's package lists, update the lists and try again.
-            (cd "$work" && { apt-get download -qq -o APT::Sandbox::User=root "$package" 2>/dev/null ||
-                { apt-get update -qq && apt-get download -qq -o APT::Sandbox::User=root "$package"; }; })
-            mv "$work/$package"_*.deb "$cache/"
-            deb=$(find "$cache" -name "${package}_*.deb" | sort -V | tail -n 1)
-        fi
-        printf '%s\n' "$deb"
-    done
+}
+
+is_cached() { compgen -G "$cache/$1_*.deb" >/dev/null; }
+
+# Prints the path of a package in the cache, and downloads it if necessary.
+fetch_package() { # PACKAGE
+    if ! is_cached "$1"; then
+        say "downloading $1"
+        (cd "$work" && apt-get download -qq -o APT::Sandbox::User=root "$1") && mv "$work/$1"_*.deb "$cache/" || return
+    fi
+    printf '%s\n' "$cache/$1"_*.deb | sort -V | tail -n 1
 }
 
 # Unpacks the kernel into $work/kernel. Decompresses the modules, because busybox's insmod cannot.
-unpack_kernel() { # DEB...
-    local deb
-    for deb in "$@"; do dpkg-deb -x "$deb" "$work/kernel"; done
+unpack_kernel() { # DEB
+    dpkg-deb -x "$1" "$work/kernel"
     [ -e "$work/kernel/lib" ] || ln -s usr/lib "$work/kernel/lib"
     find "$work/kernel/" -name '*.ko.xz' -exec xz -d {} +
     find "$work/kernel/" -name '*.ko.zst' -exec zstd -q -d --rm {} +

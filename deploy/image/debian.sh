@@ -42,7 +42,7 @@ make_base() { # ROOT
         # Without the hook, apt would install Perl to merge /usr. Ubuntu's apt does not trust Debian's keys by itself.
         mmdebstrap --quiet --variant=minbase --include="${packages// /,}" --dpkgopt=force-unsafe-io \
             --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr bookworm "$root" \
-            "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $site bookworm main" </dev/null
+            "deb [signed-by=$debian_keys] $site bookworm main" </dev/null
         rm "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
         slim "$root"
         tar -c --zstd --numeric-owner --sort=name -f "$work/base.tar.zst" -C "$root" .
