@@ -93,7 +93,7 @@ jobs:
 
   # Fails within seconds if the tag, the version and the changelog do not agree.
   notes:
-    if: github.ref_type == 'tag'
+    if: github.event_name == 'push' && github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     steps:
