@@ -9,7 +9,7 @@ usage: deploy/test.sh [--ci | --all | --full] [NEXTEST_ARGUMENT...]
        deploy/test.sh --fast [NEXTEST_ARGUMENT...]
        deploy/test.sh --kvm
 
-Runs the unit and property tests, the simulation's fixed seeds, and a test of each main capability with real
+Runs the unit and property tests, short runs of the simulation, and a test of each main capability with real
 agents and QEMU guests. Needs root. First installs missing packages (deploy/deps.sh), and builds what
 deploy/quickstart.sh has not built yet. Exits with an error if anything fails, or if a test leaves a process
 running. Guests run under KVM if this machine has it. In a container, names the tests that it skips for lack
@@ -19,7 +19,8 @@ NEXTEST_ARGUMENTs are passed to `cargo nextest run`, whose last line is the numb
 With such arguments, only these tests run, without the checks of released versions and the emulated host.
 
 Options:
-  --ci     run what gates a change: also more tests of each capability, and the checks of released versions
+  --ci     run what gates a change: also more tests of each capability, the simulation's scenarios, and the
+           checks of released versions
   --all    run every test: also random faults, density, Debian and cloud guests, foreign clients, the guides,
            the examples, cargo-deny, actionlint, and a guest's life in an emulated host with KVM. Ends with
            a list of what it had to skip

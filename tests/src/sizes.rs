@@ -6,11 +6,12 @@ use std::{fs, path::PathBuf};
 use crate::repository;
 
 /// Folders of the tests whose modules the filters name.
-const PROGRAMS: [&str; 9] = [
+const PROGRAMS: [&str; 10] = [
     "agent/apply/tests/like_git",
     "qemu/src",
     "qemu/tests/engine",
     "raft/tests/consensus",
+    "tests/simulation/tests/seeds",
     "tests/tests/access",
     "tests/tests/cluster",
     "tests/tests/durability",

@@ -1,5 +1,7 @@
 //! Runs fixed seeds of the simulation.
 
+mod long_runs;
+
 use std::process::Command;
 
 /// Returns what a run that passes has printed.
@@ -34,50 +36,6 @@ fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
     let (one, other) = (simulate(1, &brief)?, simulate(2, &brief)?);
     assert!(one.lines().take(50).ne(other.lines().take(50)));
     Ok(())
-}
-
-#[test]
-fn answers_are_right_despite_faults() -> anyhow::Result<()> {
-    for seed in 3..=5 {
-        let printed = simulate(seed, &["--span=15s"])?;
-        assert!(printed.contains("unreached: []"), "{printed}");
-    }
-    Ok(())
-}
-
-/// Declares a test for each directed scenario. A scenario fails by itself unless it reaches its marks.
-macro_rules! scenarios {
-    ($($name:ident),*) => {
-        $(#[test]
-        fn $name() -> anyhow::Result<()> {
-            super::simulate(1, &["--scenario", &stringify!($name).replace('_', "-")]).map(drop)
-        })*
-
-        #[test]
-        fn every_scenario_has_a_test() {
-            let names = [$(stringify!($name)),*].join(", ").replace('_', "-");
-            let refusal = super::simulate(1, &["--scenario=unknown"]).unwrap_err().to_string();
-            assert!(refusal.contains(&format!("[possible values: {names}]")), "{refusal}");
-        }
-    };
-}
-
-mod directed {
-    scenarios!(
-        crashes,
-        deletions,
-        departure,
-        early_copy,
-        failover,
-        forced_removal,
-        lifetimes,
-        maintenance,
-        missed_deadline,
-        one_way_links,
-        reassignment,
-        restore,
-        second_copies
-    );
 }
 
 #[test]

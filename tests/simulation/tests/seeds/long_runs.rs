@@ -1,0 +1,47 @@
+//! Random faults and the directed scenarios. They take minutes, so CI runs them and the default set does not.
+
+use crate::simulate;
+
+#[test]
+fn answers_are_right_despite_faults() -> anyhow::Result<()> {
+    for seed in 3..=5 {
+        let printed = simulate(seed, &["--span=15s"])?;
+        assert!(printed.contains("unreached: []"), "{printed}");
+    }
+    Ok(())
+}
+
+/// Declares a test for each directed scenario. A scenario fails by itself unless it reaches its marks.
+macro_rules! scenarios {
+    ($($name:ident),*) => {
+        $(#[test]
+        fn $name() -> anyhow::Result<()> {
+            crate::simulate(1, &["--scenario", &stringify!($name).replace('_', "-")]).map(drop)
+        })*
+
+        #[test]
+        fn every_scenario_has_a_test() {
+            let names = [$(stringify!($name)),*].join(", ").replace('_', "-");
+            let refusal = crate::simulate(1, &["--scenario=unknown"]).unwrap_err().to_string();
+            assert!(refusal.contains(&format!("[possible values: {names}]")), "{refusal}");
+        }
+    };
+}
+
+mod directed {
+    scenarios!(
+        crashes,
+        deletions,
+        departure,
+        early_copy,
+        failover,
+        forced_removal,
+        lifetimes,
+        maintenance,
+        missed_deadline,
+        one_way_links,
+        reassignment,
+        restore,
+        second_copies
+    );
+}
