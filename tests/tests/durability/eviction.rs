@@ -182,6 +182,33 @@ fn new_vms_fail_while_the_store_with_their_files_is_away() -> anyhow::Result<()>
 }
 
 #[test]
+fn an_offline_holder_does_not_replace_the_confirmation_of_the_store() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let mut cluster = Cluster::with_minimal(4)?;
+    bucket.set(&cluster, &[])?;
+    json(
+        &cluster,
+        "vm create web --image minimal --node node2 --wait",
+    )?;
+    json(&cluster, "snapshot create web gold --wait")?;
+    json(&cluster, "fork @gold --name far --node node4")?;
+    json(&cluster, "vm rm far --force")?;
+    json(&cluster, "vm rm web --force")?;
+    sync(&cluster)?;
+
+    cluster.node_mut(4).terminate()?;
+    wait_for("node4 to be offline", TIMEOUT, || {
+        Ok((!cluster.is_online(4)?).then_some(()))
+    })?;
+    fs::rename(bucket.path(), bucket.path().with_file_name("away"))?;
+    fs::create_dir(bucket.path())?;
+    cluster
+        .node(1)
+        .fp(&["node", "rm", "node2"])?
+        .refused(&["the store does not confirm"])
+}
+
+#[test]
 fn a_node_stays_unless_the_store_confirms_its_last_copies() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
     let cluster = Cluster::with_minimal(2)?;
