@@ -213,6 +213,17 @@ impl HistoryService for HistoryApi {
             .into());
         }
 
+        // A test that needs another member would blame the step that began to use that member.
+        if request.network
+            && let Some(group) = side.vm.and_then(|vm| vm.group.as_ref())
+        {
+            let problem = format!(
+                "cannot connect the tests to the other members of group {}; if they need only the outside, bisect {}~0",
+                group.name, request.source
+            );
+            return Err(invalid("network", &problem).into());
+        }
+
         let oldest = match request.good.as_str() {
             "" => side.start(),
             good => Some(

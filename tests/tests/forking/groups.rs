@@ -395,6 +395,45 @@ fn a_reset_aborts_the_connections_that_a_suspension_keeps() -> anyhow::Result<()
 }
 
 #[test]
+fn a_reset_aborts_a_connection_that_waits_to_be_accepted() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    let node = cluster.node(1);
+    let member: &[&str] = &["--group", "app"];
+    boot(&cluster, 1, &[("db", member), ("web", member)])?;
+
+    // The server is stopped, so that it accepts nothing.
+    shell(
+        &cluster,
+        1,
+        "db",
+        "httpd -p 7000 -h / && killall -STOP httpd",
+    )?;
+    let client = "sleep 9999 | busybox nc 10.87.0.1 7000";
+    node.fp(&["exec", "web", "--detach", "--", "sh", "-c", client])?
+        .success()?;
+    let connected = "until grep -q ':1B58 .* 01 ' /proc/net/tcp*; do sleep 0.1; done";
+    shell(&cluster, 1, "db", connected)?;
+
+    node.json(&["snapshot", "create", "db", "waiting"])?;
+    let reset = node.fp(&["vm", "reset", "db", "--to", "waiting"])?;
+    assert_eq!((reset.code, reset.err.as_str()), (0, ""));
+    shell(
+        &cluster,
+        1,
+        "db",
+        "! grep ':1B58 .* 01 ' /proc/net/tcp* && killall -CONT httpd",
+    )?;
+    // The server still accepts.
+    shell(
+        &cluster,
+        1,
+        "web",
+        "wget -q -O /dev/null http://10.87.0.1:7000/etc/passwd",
+    )
+    .map(drop)
+}
+
+#[test]
 fn an_undo_in_a_copy_takes_back_the_last_step() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
     let node = cluster.node(1);
@@ -410,6 +449,9 @@ fn an_undo_in_a_copy_takes_back_the_last_step() -> anyhow::Result<()> {
         tried.err.contains("other members of group app"),
         "{tried:?}"
     );
+
+    let bisect = |source| node.fp(&["bisect", source, "--network", "--", "grep", "1", "/run/v"]);
+    bisect("db")?.refused(&["group app", "db~0"])?;
     Ok(())
 }
 

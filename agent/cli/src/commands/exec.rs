@@ -7,13 +7,13 @@ use std::{
     os::unix::ffi::OsStringExt as _,
 };
 
+use client::{ask, map::CALL_TIMEOUT, reach::Reach, throwaway};
 use client::{
     exec::{BY_SIGNAL, NOT_STARTED},
     failure::{Failure, FailureKind},
 };
-use client::{map::CALL_TIMEOUT, throwaway};
 use guest::steps::{LABEL, of_program};
-use proto::v1::{DiffRequest, ExecEnd, ExecStart, exec_end};
+use proto::v1::{DiffRequest, ExecEnd, ExecStart, GetVmRequest, exec_end};
 
 use self::standard::{Standard, size};
 use super::history::print_diff;
@@ -28,7 +28,7 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
 
     let reach = context.reach_for(CALL_TIMEOUT)?;
     if args.fork.effects.network {
-        super::history::warn_if_member(&reach, &args.vm).await;
+        warn_if_member(&reach, &args.vm).await;
     }
     throwaway::with_lease(&reach, async |lease| {
         let request = throwaway::request(
@@ -59,6 +59,22 @@ async fn run_and_compare(context: &Context, args: ExecArgs) -> Result<(), Failur
         interruptible(print_diff(context, request)).await?;
     }
     outcome
+}
+
+/// A command that needs the rest of a group fails in a fork, although it would work in the member.
+async fn warn_if_member(reach: &Reach, source: &str) {
+    let request = GetVmRequest {
+        vm: source.to_owned(),
+    };
+    // The source may be a snapshot. The command itself reports other errors.
+    if let Ok(vm) = ask!(reach, vms.get_vm, request.clone())
+        && !vm.group.is_empty()
+    {
+        eprintln!(
+            "fpagent: warning: temporary forks cannot reach the other members of group {}",
+            vm.group
+        );
+    }
 }
 
 async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure> {

@@ -1,8 +1,8 @@
 //! `fpagent checkpoints`, `log`, `diff`, `undo` and `bisect`.
 
-use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
+use client::{ask, change, failure::Failure, progress::Progress};
 use proto::v1::{
-    BisectRequest, ChangeSource, CheckpointPolicy, DiffRequest, GetHistoryRequest, GetVmRequest,
+    BisectRequest, ChangeSource, CheckpointPolicy, DiffRequest, GetHistoryRequest,
     SetCheckpointsRequest, UndoRequest, undo_request::Target,
 };
 use serde_json::json;
@@ -179,22 +179,6 @@ pub(super) async fn undo(context: &Context, args: UndoArgs) -> Result<(), Failur
     }
 }
 
-/// A test that needs the rest of a group fails in each fork, for a reason that is not in the history.
-pub(super) async fn warn_if_member(reach: &Reach, source: &str) {
-    let request = GetVmRequest {
-        vm: source.to_owned(),
-    };
-    // The source may be a snapshot. The command itself reports other errors.
-    if let Ok(vm) = ask!(reach, vms.get_vm, request.clone())
-        && !vm.group.is_empty()
-    {
-        eprintln!(
-            "fpagent: warning: temporary forks cannot reach the other members of group {}",
-            vm.group
-        );
-    }
-}
-
 pub(super) async fn bisect(context: &Context, args: BisectArgs) -> Result<(), Failure> {
     let request = BisectRequest {
         source: args.source,
@@ -213,9 +197,6 @@ pub(super) async fn bisect(context: &Context, args: BisectArgs) -> Result<(), Fa
     };
 
     let reach = context.reach()?;
-    if request.network {
-        warn_if_member(&reach, &request.source).await;
-    }
     let progress = Progress::spinner("bisecting");
     let mut answers = reach
         .call(async |attempt| attempt.history().bisect(request.clone()).await)

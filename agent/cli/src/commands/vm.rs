@@ -217,6 +217,7 @@ async fn check_start(context: &Context, vm: &VmView) -> Result<(), Failure> {
     let warn = |warning: &str| eprintln!("warning: {}: {}", vm.name, printable(warning));
     vm.warnings.iter().for_each(|warning| warn(warning));
     if vm.volumes.is_empty() && vm.layers.is_empty() || vm.state != VmState::Running.word() {
+        vm.failed_steps.iter().for_each(|step| warn(step));
         return Ok(());
     }
 

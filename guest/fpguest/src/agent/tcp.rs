@@ -7,6 +7,7 @@ use std::{
 };
 
 const ESTABLISHED: u8 = 1;
+const CLOSE_WAIT: u8 = 8;
 const LISTEN: u8 = 10;
 
 /// A socket. IPv4 addresses of IPv6 sockets are plain IPv4 addresses here.
@@ -20,6 +21,11 @@ pub struct Socket {
 impl Socket {
     pub fn is_established(&self) -> bool {
         self.state == ESTABLISHED
+    }
+
+    /// True unless this end has been closed.
+    pub fn can_send(&self) -> bool {
+        matches!(self.state, ESTABLISHED | CLOSE_WAIT)
     }
 
     pub fn listens(&self) -> bool {

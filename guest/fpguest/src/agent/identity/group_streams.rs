@@ -4,7 +4,7 @@
 //! those that the reset took back, drop them, and accept what follows: a gap in the stream that neither end notices.
 
 use std::{
-    fs, io,
+    fs, io, iter,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::fd::OwnedFd,
     path::Path,
@@ -12,16 +12,23 @@ use std::{
 
 use fp_guest::channel::message::Network;
 use rustix::{
+    fs::{OFlags, fcntl_getfl, fcntl_setfl},
     io::Errno,
-    net::{SocketType, connect_unspec, getpeername, sockopt::socket_type},
+    net::{
+        SocketFlags, SocketType, accept_with, connect_unspec, getpeername, getsockname,
+        sockopt::{socket_acceptconn, socket_type},
+    },
     process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open},
 };
 
 use super::network::invalid;
 use crate::agent::tcp;
 
-/// Disconnects the sockets of all processes, also of those in containers. `SOCK_DESTROY` would be simpler, but needs
-/// kernel options and modules that many guests lack. Fails if a connection remains, because no process has it yet.
+/// Ends the draining of a queue that clients keep filling. Sixteen times the kernel's default for its length.
+const MAX_QUEUE: usize = 1 << 16;
+
+/// Disconnects the sockets through the processes that have them. `SOCK_DESTROY` would be simpler, but needs kernel options
+/// and modules that many guests lack. Fails if a connection remains.
 pub(super) fn abort_all(group: &Network) -> io::Result<()> {
     let own: Ipv4Addr = group
         .address
@@ -33,34 +40,65 @@ pub(super) fn abort_all(group: &Network) -> io::Result<()> {
         IpAddr::V6(_) => false,
     };
 
-    for process in fs::read_dir("/proc")?.flatten() {
-        let Some(pid) = number(&process).and_then(Pid::from_raw) else {
-            continue;
-        };
-        for descriptor in socket_descriptors(&process.path()) {
-            let socket = match borrow(pid, descriptor) {
-                // The process has ended, or has closed the socket.
-                Err(Errno::SRCH | Errno::BADF) => continue,
-                socket => socket?,
-            };
-            if tcp_peer(&socket).is_some_and(is_member) {
-                connect_unspec(&socket)?;
-            }
-        }
-    }
+    let remaining = || {
+        let mut sockets = tcp::sockets(Path::new("/proc/thread-self"));
+        sockets.retain(|socket| socket.can_send() && is_member(socket.remote.ip()));
+        sockets
+    };
+    let abort_if_to_member = |socket: &OwnedFd| match tcp_peer(socket) {
+        Some(peer) if is_member(peer) => connect_unspec(socket),
+        _ => Ok(()),
+    };
+    for_each_socket(abort_if_to_member)?;
 
-    let rest = tcp::sockets(Path::new("/proc/thread-self"));
-    match rest
-        .iter()
-        .find(|socket| socket.is_established() && is_member(socket.remote.ip()))
-    {
+    // The rest belongs to no process yet, because it waits in the queue of a server.
+    let ports = Vec::from_iter(remaining().iter().map(|socket| socket.local.port()));
+    if ports.is_empty() {
+        return Ok(());
+    }
+    for_each_socket(|socket| match listening_port(socket) {
+        Some(port) if ports.contains(&port) => abort_queue(socket),
+        _ => Ok(()),
+    })?;
+    // The server may have accepted some of them meanwhile.
+    for_each_socket(abort_if_to_member)?;
+
+    match remaining().first() {
         Some(socket) => Err(io::Error::other(format!(
-            "a connection from {} was waiting to be accepted, and may lose data: restart the server on port {}",
+            "a connection to {} could not be aborted, and may lose data: restart the program on port {}",
             socket.remote.ip(),
             socket.local.port()
         ))),
         None => Ok(()),
     }
+}
+
+/// Accepts and aborts the connections that wait for a server. A queue cannot be searched, so this includes local ones.
+fn abort_queue(listener: &OwnedFd) -> Result<(), Errno> {
+    // The server shares these flags, and may take the last connection first.
+    let flags = fcntl_getfl(listener)?;
+    fcntl_setfl(listener, flags | OFlags::NONBLOCK)?;
+    let waiting = iter::from_fn(|| accept_with(listener, SocketFlags::CLOEXEC).ok());
+    let aborted = waiting.take(MAX_QUEUE).try_for_each(connect_unspec);
+    fcntl_setfl(listener, flags)?;
+    aborted
+}
+
+/// Visits the sockets of all processes, also of those in containers.
+fn for_each_socket(visit: impl Fn(&OwnedFd) -> Result<(), Errno>) -> io::Result<()> {
+    for process in fs::read_dir("/proc")?.flatten() {
+        let Some(pid) = number(&process).and_then(Pid::from_raw) else {
+            continue;
+        };
+        for descriptor in socket_descriptors(&process.path()) {
+            match borrow(pid, descriptor) {
+                // The process has ended, or has closed the socket.
+                Err(Errno::SRCH | Errno::BADF) => {}
+                socket => visit(&socket?)?,
+            }
+        }
+    }
+    Ok(())
 }
 
 fn number(entry: &fs::DirEntry) -> Option<i32> {
@@ -84,4 +122,9 @@ fn borrow(pid: Pid, descriptor: i32) -> Result<OwnedFd, Errno> {
 fn tcp_peer(socket: &OwnedFd) -> Option<IpAddr> {
     let peer = SocketAddr::try_from(getpeername(socket).ok()??).ok()?;
     (socket_type(socket).ok()? == SocketType::STREAM).then_some(peer.ip())
+}
+
+fn listening_port(socket: &OwnedFd) -> Option<u16> {
+    let address = SocketAddr::try_from(getsockname(socket).ok()?).ok()?;
+    socket_acceptconn(socket).ok()?.then_some(address.port())
 }
