@@ -152,6 +152,10 @@ pub const DURABLE_COPIES: &str = "durable-copies";
 pub const RESCUES: &str = "rescues";
 inventory::submit!(Feature(RESCUES));
 
+/// A change of the store's location closes the open uploads, and makes the leader compare the state with the new place.
+pub const STORE_MOVES: &str = "store-moves";
+inventory::submit!(Feature(STORE_MOVES));
+
 /// The resumes and rollbacks of a group's member are counted. Its copy continues the count, and begins its steps as a single
 /// fork does.
 pub const GROUP_HISTORY: &str = "group-history";

@@ -309,7 +309,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 18] {
+fn third_states() -> [(String, State); 19] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -367,6 +367,7 @@ fn third_states() -> [(String, State); 18] {
         ),
         samples::review::state(),
         samples::review::trial(),
+        samples::review::with_last_reset(full.clone()),
         (
             features::YIELDING_CHECKPOINTS.to_owned(),
             samples::yielding::added_to(full.clone()),

@@ -31,6 +31,7 @@ use crate::{
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
+    quotas::Usage,
     response::{Outcome, Rejection, Response},
 };
 
@@ -113,6 +114,14 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &ForkGro
     let found = members.first().and_then(|vm| vm.group.clone());
     let group = found.ok_or_else(|| names::not_found(ObjectKind::Group, group))?;
     let copies = copies(state, &by.owner, &group, &members, name.as_deref(), *count)?;
+
+    // The check for a single member would count the copies of the others as used.
+    if state.has_feature(GROUP_HISTORY) {
+        let usages = members
+            .iter()
+            .map(|member| Origin::of_vm(Arc::clone(member)).usage(*count));
+        state.check_quota(&by.owner, usages.fold(Usage::default(), Usage::plus))?;
+    }
 
     // Works on a copy of the state, for two reasons: each member sees the resources taken by the members before it, and
     // a refusal leaves the state unchanged.

@@ -4,7 +4,7 @@
 //! a watchdog, which stops them when the node has had no contact with a leader for some time. The leader proposes
 //! `RestoreVms` only after that time.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
 use super::{
     completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
@@ -15,8 +15,8 @@ use crate::{
     features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS, RESCUES},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
-        Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
-        Restored, Snapshot, State, Vm, VmSource,
+        Content, Ha, Labels, LastReset, Millis, ObjectId, OperationKind, OperationState, Phase,
+        Power, Restored, Snapshot, State, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -150,22 +150,34 @@ fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Poi
         })
 }
 
-/// Snapshots that the VM can continue from, newest first. Those that a reset has discarded follow its target.
+/// Snapshots that the VM can continue from, best first: those since its last reset, the reset's target, and the VM's past
+/// before the target. What the reset has discarded comes last, and only saves the VM from being lost.
 pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
-    let own = state.snapshots.captured_from(vm.id);
-    let of_vm = own.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
-    let ready = of_vm.filter_map(|snapshot| Some((snapshot, snapshot.content.as_ref()?)));
+    let target = vm
+        .last_reset
+        .and_then(|reset| state.snapshots.get(&reset.to));
+    let foreign_target = target.filter(|target| target.vm.vm != vm.id);
+    let all = state.snapshots.captured_from(vm.id).chain(foreign_target);
+    let fitting = all.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
+    let ready = fitting.filter_map(|snapshot| Some((snapshot, snapshot.content.as_ref()?)));
+
+    let rank = |snapshot: &Snapshot| match vm.last_reset {
+        None => 0,
+        Some(reset) if snapshot.boot > Some(reset.boot) => 0,
+        Some(reset) if snapshot.id == reset.to => 1,
+        Some(reset) if snapshot.id < reset.to && foreign_target.is_none() => 2,
+        Some(_) => 3,
+    };
     let mut moments: Vec<_> = ready.collect();
-    moments.sort_by_key(|(snapshot, _)| {
-        let is_on_course =
-            snapshot.boot == Some(vm.boot) || vm.source == VmSource::Snapshot(snapshot.id);
-        std::cmp::Reverse((
-            is_on_course && state.has_feature(RESCUES),
-            snapshot.created_at,
-            snapshot.id,
-        ))
-    });
     moments
+        .sort_by_key(|(snapshot, _)| (rank(snapshot), Reverse((snapshot.created_at, snapshot.id))));
+    moments
+}
+
+/// The value of [`Vm::last_reset`] for a VM that goes back to a snapshot now.
+pub(super) fn reset_of(state: &State, id: VmId, to: SnapshotId) -> Option<LastReset> {
+    let boot = state.vms.get(&id)?.boot;
+    state.has_feature(RESCUES).then_some(LastReset { boot, to })
 }
 
 /// Chooses a node that may run the VM, and holds the snapshot or gets it from the bucket. Nodes that still have files
@@ -214,7 +226,10 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     end_work_on(state, now, vm);
     moving::leave(state, now, vm, vm.node);
 
-    let mut spec = completion::with_settings_of(vm, &snapshot);
+    // The snapshot of another VM is the target of a reset, through which this VM has kept its own layers.
+    let after_reset =
+        completion::spec_after(vm, &snapshot, None).filter(|_| snapshot.vm.vm != vm.id);
+    let mut spec = after_reset.unwrap_or_else(|| completion::with_settings_of(vm, &snapshot));
     if state.has_feature(EGRESS) {
         spec.set_egress_policy(vm.spec.egress_policy());
     }
@@ -234,6 +249,7 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         restarts: 0,
         next_start: None,
         failed_steps: Vec::new(),
+        last_reset: reset_of(state, vm.id, snapshot.id),
         // `end_work_on` has ended an open reset, but `vm` is from before that.
         is_going_back: vm.is_going_back && !state.has_feature(ENDED_RESETS),
         restored: Some(Restored {

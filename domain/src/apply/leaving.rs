@@ -365,6 +365,9 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
     });
 
     let is_member = state.is_counted_member(id);
+    let reset = source
+        .as_ref()
+        .and_then(|source| ha::reset_of(state, id, source.id));
     state.vms.change(&id, |vm| {
         // The VM may have got other hardware or less memory since it was saved.
         if let Some(saved) = source.as_ref().map(|source| &source.spec) {
@@ -374,6 +377,7 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
         }
         if let Some(source) = &source {
             trails::go_back(vm, source);
+            vm.last_reset = reset;
         }
         vm.rollbacks += u64::from(vm.spec.has_volumes() || is_member);
 

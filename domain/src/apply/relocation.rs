@@ -235,9 +235,10 @@ impl State {
         let VmSource::Snapshot(id) = vm.source else {
             return None;
         };
+        let is_target = vm.last_reset.is_some_and(|reset| reset.to == id);
         self.snapshots
             .get(&id)
-            .filter(|snapshot| snapshot.vm.vm == vm.id)
+            .filter(|snapshot| snapshot.vm.vm == vm.id || is_target)
     }
 
     /// The suspension that still has the disk of a VM that was stopped while it was suspended.

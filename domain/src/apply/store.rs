@@ -7,11 +7,12 @@ use super::{backups, removal, suspensions};
 use crate::{
     Actor, BeginUploads, Bucket, BucketFile, BucketSettings, FinishUploads, Holding, Millis,
     NodeId, ObjectKind, Outcome, Problem, Rejection, Response, Safety, Snapshot, State, Upload,
-    UploadIds,
+    UploadIds, features::STORE_MOVES,
 };
 
 pub(super) fn set(state: &mut State, settings: &BucketSettings) -> Outcome {
     let settings = Arc::new(settings.clone());
+    let checks_moves = state.has_feature(STORE_MOVES);
 
     let Some(bucket) = &mut state.bucket else {
         state.bucket = Some(Bucket {
@@ -31,6 +32,11 @@ pub(super) fn set(state: &mut State, settings: &BucketSettings) -> Outcome {
         });
     }
 
+    if checks_moves && bucket.settings.location != settings.location {
+        // Open uploads have written to the old place, and so have the files and backups that ended after the copy was taken.
+        bucket.uploads = Default::default();
+        bucket.backups = Default::default();
+    }
     bucket.settings = settings;
     Ok(Response::Done)
 }

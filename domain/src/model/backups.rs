@@ -11,7 +11,7 @@ use crate::{
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backups {
-    /// False from `store set` or a restore until the leader has compared the state with the bucket. Meanwhile the state
+    /// False from `store set`, a move or a restore until the leader has compared the state with the bucket. Meanwhile the state
     /// may name objects that are gone, and the bucket may have other backups.
     pub is_adopted: bool,
     /// The complete backups. A later one has a greater id, whatever the clocks say.

@@ -229,6 +229,16 @@ pub struct Vm {
     pub tentative: Option<Arc<Tentative>>,
     /// Leads to the latest checkpoint. `None` if the VM has never had checkpoints or an undo.
     pub trail: Option<Arc<Trail>>,
+    /// Decides which of the VM's snapshots are its past. `None` if it has not gone back since [`crate::features::RESCUES`].
+    pub last_reset: Option<LastReset>,
+}
+
+/// The last time that a VM went back: by a reset, an undo, a failover or the loss of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastReset {
+    /// The boot that ended. Snapshots of later boots follow the reset.
+    pub boot: u64,
+    pub to: SnapshotId,
 }
 
 /// The parts of a request that are needed to place its VM again.
@@ -410,13 +420,14 @@ impl Vm {
             is_resizing_fork: false,
             tentative: None,
             trail: None,
+            last_reset: None,
             serving: Arc::default(),
         }
     }
 
-    /// Numbers the unbroken runs of a guest with volumes or a group; its locks and connections belong to one of them. The number stays through a
-    /// suspension and a move, and grows with a requested start, a reset and a restore. The state learns of a guest's own
-    /// reboot too late to count it.
+    /// Numbers the unbroken runs of a guest with volumes or a group; its locks and connections belong to one of them. The
+    /// number stays through a suspension and a move, and grows with a requested start, a reset and a restore. The state
+    /// learns of a guest's own reboot too late to count it.
     pub fn incarnation(&self) -> u64 {
         debug_assert!(
             self.resumes < self.boot,
@@ -520,7 +531,9 @@ layouts! {
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
         10: tentative in "reassignment", 11: trail in "checkpoints", 12: failure in "vm-failures",
+        13: last_reset in "rescues",
     }
+    struct LastReset { boot, to }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }

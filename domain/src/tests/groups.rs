@@ -355,3 +355,23 @@ fn a_group_is_its_owners() {
         .collect();
     assert_eq!(left, ["db-1"]);
 }
+
+#[test]
+fn a_quota_counts_all_members_as_asked_for() {
+    let mut world = World::upgraded();
+    world.member("db", "app");
+    world.member("web", "app");
+    world.ok(SetQuota {
+        owner: world.by.owner.clone(),
+        quota: Quota {
+            vms: Some(3),
+            ..Quota::default()
+        },
+    });
+    let copy = world.group_fork("app", 1, None);
+    let refusal = world.refused(copy).to_string();
+    assert!(
+        refusal.contains("2 of 3 VMs are used, and 2 more"),
+        "{refusal}"
+    );
+}

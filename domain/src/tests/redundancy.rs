@@ -362,3 +362,37 @@ fn a_drain_ends_with_the_report_on_its_copies() {
         assert_eq!(world.state.is_drained(&world.state.nodes[&1]), is_drained);
     }
 }
+
+#[test]
+fn an_upload_to_the_former_place_of_a_store_does_not_count() {
+    let mut world = World::upgraded();
+    let at = |url: &str| SetBucket {
+        settings: BucketSettings {
+            location: BucketLocation {
+                url: url.into(),
+                ..Default::default()
+            },
+            ..Default::default()
+        },
+    };
+    let (file, id) = (BucketFile::Image([1; 32]), UploadId(1));
+
+    world.ok(at("/old"));
+    world.ok(BeginUploads {
+        node: 1,
+        uploads: [(file, id)].into(),
+    });
+    world.ok(at("/new"));
+    world.ok(FinishUploads {
+        files: [(
+            file,
+            Uploaded {
+                id,
+                stored_bytes: 1,
+            },
+        )]
+        .into(),
+        objects: Vec::new(),
+    });
+    assert!(world.state.bucket.unwrap().files.is_empty());
+}

@@ -59,6 +59,17 @@ pub fn state() -> (String, State) {
     (RESTORE_REVIEW.to_owned(), state)
 }
 
+pub fn with_last_reset(mut state: State) -> (String, State) {
+    state.features.insert(features::RESCUES.to_owned());
+    let vm = state.vms.values().next().unwrap().id;
+    let reset = LastReset {
+        boot: 1,
+        to: SnapshotId(5),
+    };
+    state.vms.change(&vm, |vm| vm.last_reset = Some(reset));
+    (features::RESCUES.to_owned(), state)
+}
+
 pub fn trial() -> (String, State) {
     let state = State {
         version: 3,

@@ -125,8 +125,13 @@ fn a_removed_node_brings_back_nothing_that_a_reset_has_discarded() -> anyhow::Re
     let cluster = Cluster::with_guests(2)?;
     bucket.set(&cluster, &[])?;
     let scheduled: &[&str] = &["--snapshot-every", "1h", "--node", "node2"];
-    boot(&cluster, 1, &[("kept", scheduled), ("reset", scheduled)])?;
-    for vm in ["kept", "reset"] {
+    let vms = ["kept", "reset", "foreign", "restarted"];
+    boot(&cluster, 1, &vms.map(|vm| (vm, scheduled)))?;
+    // This suspension stays the VM's source, and is older than all its snapshots.
+    json(&cluster, "vm suspend restarted")?;
+    sync(&cluster)?;
+    json(&cluster, "vm resume restarted")?;
+    for vm in vms {
         for state in ["early", "late"] {
             shell(&cluster, 1, vm, &format!("echo {state} >/dev/note"))?;
             json(
@@ -136,10 +141,13 @@ fn a_removed_node_brings_back_nothing_that_a_reset_has_discarded() -> anyhow::Re
         }
     }
     json(&cluster, "vm reset reset --to reset-early")?;
+    json(&cluster, "vm reset foreign --to kept-early")?;
+    json(&cluster, "vm stop restarted --force")?;
+    json(&cluster, "vm start restarted")?;
     sync(&cluster)?;
 
     json(&cluster, "node rm --force node2")?;
-    for (vm, state) in [("kept", "late"), ("reset", "early")] {
+    for (vm, state) in vms.into_iter().zip(["late", "early", "early", "late"]) {
         json(&cluster, &format!("vm resume {vm}"))?;
         assert_eq!(shell(&cluster, 1, vm, "cat /dev/note")?.trim(), state);
     }

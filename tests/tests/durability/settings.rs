@@ -1,6 +1,6 @@
 //! `fpagent store`: what it refuses, what it keeps secret, and what users see of copies.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
 use anyhow::Context as _;
 use harness::{
@@ -125,6 +125,33 @@ fn a_store_is_set_changed_moved_and_unset() -> anyhow::Result<()> {
     assert_eq!(node.json(&["store", "unset"])?["location"], "");
     set_folder(&cluster, &moved, &key)?.success()?;
     assert_eq!(node.json(&["store", "sync"])?["files"], 1);
+    Ok(())
+}
+
+#[test]
+fn a_moved_store_does_without_the_backups_since_its_copy() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let cluster = Cluster::start(1)?;
+    let node = cluster.node(1);
+    bucket.set(&cluster, &[])?;
+    buckets::sync(&cluster)?;
+    let moved = bucket.path().with_file_name("moved");
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&bucket.path(), &moved])
+            .status()?
+            .success()
+    );
+
+    // The old place gets another backup.
+    node.json(&["quota", "set", "admin", "--vms", "3"])?;
+    buckets::sync(&cluster)?;
+    set_folder(&cluster, &moved, &bucket.key_file())?.success()?;
+
+    import_stub(&cluster, 1, "stub")?;
+    buckets::sync(&cluster)?;
+    assert_eq!(node.json(&["store", "check", "--read-data"])?["files"], 1);
     Ok(())
 }
 

@@ -85,25 +85,29 @@ impl StoreService for StoreApi {
         &self,
         request: Request<SyncStoreRequest>,
     ) -> Result<Answers<StoreSync>, Status> {
-        let state = self.cluster.read(deadline(&request)).await?;
+        self.cluster.read(deadline(&request)).await?;
         let objects = self.cluster.bucket().map_err(ApiError::from)?;
 
-        // After a restore, the store belongs to the former cluster until the leader has adopted it.
+        // After a move or a restore, the state may list files that the store lacks, until the leader has adopted the store.
+        // After a restore, it also belongs to the former cluster until then.
         let mut checked = in_time(objects.check_owner()).await;
-        if checked == Err(store::BucketError::TakenOver) {
+        if matches!(checked, Ok(()) | Err(store::BucketError::TakenOver)) {
+            let is_settled = |bucket: &Bucket| {
+                bucket.backups.is_adopted
+                    || bucket.settings.is_read_only
+                    || !bucket.backups.problem.is_empty()
+            };
             let adopted = self.cluster.wait_for(deadline(&request), |state| {
-                let bucket = state.bucket.as_ref();
-                bucket
-                    .is_none_or(|bucket| {
-                        bucket.backups.is_adopted || !bucket.backups.problem.is_empty()
-                    })
-                    .then_some(())
+                state.bucket.as_ref().is_none_or(is_settled).then_some(())
             });
-            let _else_it_is_refused = adopted.await;
+            adopted
+                .await
+                .ok_or(ApiError::from(store::BucketError::Silent))?;
             checked = in_time(objects.check_owner()).await;
         }
         checked.map_err(ApiError::from)?;
 
+        let state = self.cluster.state();
         let syncer = self.syncer.clone();
         let (progress, latest) = watch::channel(StoreSync::default());
         Ok(self.stream_progress(latest, async move {

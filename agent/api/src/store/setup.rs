@@ -192,6 +192,7 @@ impl StoreSetup {
     }
 
     /// Refuses a copy of the store that lacks a part of the files which the state had `before` the listing, and still has.
+    /// The leader finds those that were uploaded since, when it adopts the new place.
     async fn check_copied(
         &self,
         before: &Bucket,
