@@ -408,7 +408,10 @@ fn a_reset_aborts_a_connection_that_waits_to_be_accepted() -> anyhow::Result<()>
         "db",
         "httpd -p 7000 -h / && killall -STOP httpd",
     )?;
-    let client = "sleep 9999 | busybox nc 10.87.0.1 7000";
+    // Addresses that a user has added lead through the group's network, too.
+    shell(&cluster, 1, "db", "ip address add 192.168.5.1/24 dev eth1")?;
+    shell(&cluster, 1, "web", "ip address add 192.168.5.2/24 dev eth1")?;
+    let client = "sleep 9999 | busybox nc 192.168.5.1 7000";
     node.fp(&["exec", "web", "--detach", "--", "sh", "-c", client])?
         .success()?;
     let connected = "until grep -q ':1B58 .* 01 ' /proc/net/tcp*; do sleep 0.1; done";

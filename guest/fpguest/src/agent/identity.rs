@@ -3,6 +3,7 @@
 //! files.
 
 mod follow_up;
+mod group_routes;
 mod group_streams;
 mod network;
 mod root;
@@ -77,7 +78,10 @@ impl Tools {
         }
         if let Some(group) = &identity.group {
             if self.has_gone_back(identity) {
-                steps.push(("group-connections", group_streams::abort_all(group)));
+                steps.push((
+                    "group-connections",
+                    group_streams::abort_all(Path::new(CARDS)),
+                ));
             }
             steps.push(("group-network", self.set_group(Path::new(CARDS), group)));
         }

@@ -5,12 +5,11 @@
 
 use std::{
     fs, io, iter,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
     path::Path,
 };
 
-use fp_guest::channel::message::Network;
 use rustix::{
     fs::{OFlags, fcntl_getfl, fcntl_setfl},
     io::Errno,
@@ -21,7 +20,7 @@ use rustix::{
     process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open},
 };
 
-use super::network::invalid;
+use super::group_routes::GroupRoutes;
 use crate::agent::tcp;
 
 /// Ends the draining of a queue that clients keep filling. Sixteen times the kernel's default for its length.
@@ -29,24 +28,17 @@ const MAX_QUEUE: usize = 1 << 16;
 
 /// Disconnects the sockets through the processes that have them. `SOCK_DESTROY` would be simpler, but needs kernel options
 /// and modules that many guests lack. Fails if a connection remains.
-pub(super) fn abort_all(group: &Network) -> io::Result<()> {
-    let own: Ipv4Addr = group
-        .address
-        .parse()
-        .map_err(|_| invalid("the group's address is invalid"))?;
-    let mask = !u32::MAX.checked_shr(group.prefix).unwrap_or(0);
-    let is_member = |peer: IpAddr| match peer.to_canonical() {
-        IpAddr::V4(peer) => peer != own && peer.to_bits() & mask == own.to_bits() & mask,
-        IpAddr::V6(_) => false,
-    };
-
+pub(super) fn abort_all(cards: &Path) -> io::Result<()> {
+    let routes = GroupRoutes::open(cards)?;
     let remaining = || {
         let mut sockets = tcp::sockets(Path::new("/proc/thread-self"));
-        sockets.retain(|socket| socket.can_send() && is_member(socket.remote.ip()));
+        sockets.retain(|socket| {
+            socket.can_send() && routes.lead_to(socket.remote.ip()).unwrap_or(true)
+        });
         sockets
     };
     let abort_if_to_member = |socket: &OwnedFd| match tcp_peer(socket) {
-        Some(peer) if is_member(peer) => connect_unspec(socket),
+        Some(peer) if routes.lead_to(peer)? => Ok(connect_unspec(socket)?),
         _ => Ok(()),
     };
     for_each_socket(abort_if_to_member)?;
@@ -74,18 +66,18 @@ pub(super) fn abort_all(group: &Network) -> io::Result<()> {
 }
 
 /// Accepts and aborts the connections that wait for a server. A queue cannot be searched, so this includes local ones.
-fn abort_queue(listener: &OwnedFd) -> Result<(), Errno> {
+fn abort_queue(listener: &OwnedFd) -> io::Result<()> {
     // The server shares these flags, and may take the last connection first.
     let flags = fcntl_getfl(listener)?;
     fcntl_setfl(listener, flags | OFlags::NONBLOCK)?;
     let waiting = iter::from_fn(|| accept_with(listener, SocketFlags::CLOEXEC).ok());
     let aborted = waiting.take(MAX_QUEUE).try_for_each(connect_unspec);
     fcntl_setfl(listener, flags)?;
-    aborted
+    Ok(aborted?)
 }
 
 /// Visits the sockets of all processes, also of those in containers.
-fn for_each_socket(visit: impl Fn(&OwnedFd) -> Result<(), Errno>) -> io::Result<()> {
+fn for_each_socket(visit: impl Fn(&OwnedFd) -> io::Result<()>) -> io::Result<()> {
     for process in fs::read_dir("/proc")?.flatten() {
         let Some(pid) = number(&process).and_then(Pid::from_raw) else {
             continue;
