@@ -263,7 +263,8 @@ remove_vms() {
 end_volume_servers() {
     local file pid
     for file in "$dir"/node*/run/volume-server-*.pid; do
-        pid=$(sed -n 's/.*"pid":\([0-9]*\).*/\1/p' "$file" 2>/dev/null) || continue
+        # The record is the target of a link. Agents up to 0.5.0 wrote a file.
+        pid=$({ readlink "$file" || cat "$file"; } 2>/dev/null | sed -n 's/.*"pid":\([0-9]*\).*/\1/p') || continue
         serves_volume "$pid" || continue
         kill -KILL "$pid"
         wait_until 30 has_ended_serving "$pid" || die "the server of a volume (pid $pid) did not exit within 30 s"
