@@ -26,6 +26,11 @@ use crate::{
 const CREATE_TIMEOUT: u32 = 3600;
 /// Begins a script whose `$0` is a path: sets `$path`, with a leading `~` expanded as a shell does.
 const EXPAND_PATH: &str = r#"case $0 in "~" | "~/"*) path=$HOME${0#"~"} ;; *) path=$0 ;; esac"#;
+/// Writes the input to `$path`. All of it arrives in a nameless file first, so that a cancelled call leaves the old
+/// content. Copying that keeps the target's owner, mode and links, which a rename would not.
+const REPLACE_FILE: &str = r#"mkdir -p -- "$(dirname -- "$path")" &&
+    part=$(mktemp 2>/dev/null || mktemp -- "$path.XXXXXX") && exec 3>"$part" 4<"$part" && rm -- "$part" &&
+    cat >&3 && trap '' HUP INT TERM && cat <&4 >"$path""#;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
 /// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
@@ -428,8 +433,7 @@ impl Tools {
     /// Creates or replaces a text file in a VM. Creates missing directories.
     #[tool]
     async fn write_file(&self, Parameters(args): Parameters<Write>) -> Result<String, Error> {
-        let script =
-            format!(r#"{EXPAND_PATH}; mkdir -p -- "$(dirname -- "$path")" && cat >"$path""#);
+        let script = format!("{EXPAND_PATH}; {REPLACE_FILE}");
         let argv = ["sh", "-c", &script, &args.path];
         let step = format!("(upload) {}", args.path);
         run(
@@ -641,4 +645,41 @@ fn briefs(list: &Value) -> impl Iterator<Item = Value> {
             name.is_some_and(|name| !name.starts_with(proto::BUILD_PREFIX))
         })
         .map(brief)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs,
+        io::Write as _,
+        process::{Command, Stdio},
+    };
+
+    use super::REPLACE_FILE;
+
+    #[test]
+    fn a_file_is_replaced_only_by_a_complete_input() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("kept");
+        fs::write(&path, "old").unwrap();
+        // More than a pipe holds, so the script is reading when the write returns.
+        let text = "new".repeat(1 << 20);
+
+        for is_cancelled in [true, false] {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", REPLACE_FILE]).env("path", &path);
+            let mut shell = shell.stdin(Stdio::piped()).spawn().unwrap();
+            shell
+                .stdin
+                .as_mut()
+                .unwrap()
+                .write_all(text.as_bytes())
+                .unwrap();
+            if is_cancelled {
+                shell.kill().unwrap();
+            }
+            shell.wait().unwrap();
+            assert!(fs::read_to_string(&path).unwrap() == if is_cancelled { "old" } else { &text });
+        }
+    }
 }
