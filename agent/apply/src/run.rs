@@ -72,14 +72,16 @@ pub async fn into_vm(
 
         target.handle.close().await?;
         let step = format!("(apply) {}:{} {path}", changes.source, changes.path);
+        let mut writer = Handle::start(reach, vm, program, &step).await?;
+        writer.open(&target.root).await?;
+        // The lock comes before the snapshot. Otherwise an undo would also take back an apply that writes in between.
+        writer.lock().await?;
         let saved = if request.no_snapshot {
             String::new()
         } else {
             save(reach, vm, &step).await?
         };
 
-        let mut writer = Handle::start(reach, vm, program, &step).await?;
-        writer.open(&target.root).await?;
         writer.recall(&source.key(&source.vm), &source.root).await?;
         let written = plan.write(source, &mut writer).await;
         written.and(writer.close().await)?;

@@ -1,11 +1,12 @@
 //! `fpagent apply` with real guests. `agent/apply/tests` compares the merge itself with Git's.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path, process::Command, thread};
 
 use harness::{
     cluster::Cluster,
     fpagent::{self, Answer},
     soundness::items,
+    users::Users,
 };
 
 use crate::checkpoints::{fp, log, ok, peek, start};
@@ -169,5 +170,63 @@ fn the_base_is_where_two_forks_have_parted() -> anyhow::Result<()> {
 
     fp(&cluster, "apply early:/missing work:/src")?.refused(&["/missing"])?;
     fp(&cluster, "apply early:/src work:/other")?.refused(&["no directory /other"])?;
+    Ok(())
+}
+
+#[test]
+fn an_undo_takes_back_one_of_two_applies_at_once() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(&cluster, "checkpoints off work")?;
+    ok(&cluster, "exec work -- mkdir /src")?;
+    for fork in ["a", "b"] {
+        ok(&cluster, &format!("fork work --name {fork}"))?;
+        ok(
+            &cluster,
+            &format!("exec {fork} -- mkdir /src/{fork}; cd /src/{fork}; touch $(seq 200)"),
+        )?;
+    }
+    let apply = |fork| ok(&cluster, &format!("apply {fork}:/src work:/src"));
+
+    thread::scope(|scope| {
+        let other = scope.spawn(|| apply("a"));
+        apply("b").and(other.join().unwrap())
+    })?;
+    ok(&cluster, "undo work")?;
+    let undone = match peek(&cluster, "ls /src")?.as_str() {
+        "a" => "b",
+        "b" => "a",
+        other => anyhow::bail!("the undo has left {other:?}"),
+    };
+
+    // The snapshot was taken while an apply had the directory's lock.
+    apply(undone)?;
+    assert_eq!(peek(&cluster, "ls /src")?, "a b");
+    Ok(())
+}
+
+#[test]
+fn a_base_of_another_owner_is_not_replaced_by_an_older_one() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let users = Users::of(
+        &cluster,
+        &[("ann", "operator", "ann"), ("bob", "operator", "bob")],
+    )?;
+    let run = |user, line: &str| users.run(cluster.node(1), user, &Vec::from_iter(line.split(' ')));
+    ok(&cluster, "share snapshot dev --with ann")?;
+    for (user, line) in [
+        ("ann", "fork @admin/dev --name main"),
+        ("ann", "exec main -- mkdir -p /src/junk"),
+        ("ann", "share vm main --with bob"),
+        ("bob", "fork ann/main --name fix"),
+        ("bob", "exec fix -- touch /src/fix"),
+        ("bob", "share vm fix --with ann"),
+        ("ann", "exec main -- rmdir /src/junk"),
+    ] {
+        run(user, line)?.success()?;
+    }
+
+    run("ann", "apply bob/fix:/src main:/src")?.refused(&["not shared with you"])?;
+    run("bob", "apply fix:/src ann/main:/src --no-snapshot")?.success()?;
+    assert_eq!(run("ann", "exec main -- ls /src")?.out, "fix\n");
     Ok(())
 }

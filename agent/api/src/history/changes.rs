@@ -30,12 +30,31 @@ pub fn resolve(
     changes: &ChangeSource,
     target_vm: &str,
 ) -> Result<Resolved, ApiError> {
+    // A caller's own line lacks the snapshots of other owners. An older one in their place would be a wrong base.
+    let cluster = Actor::cluster();
+    let unfiltered = |side: &Side<'_>| Side::find(state, &cluster, &side.source);
+    let is_seen = |id: SnapshotId| {
+        state
+            .snapshots
+            .get(&id)
+            .is_some_and(|one| one.ownership.is_seen_by(by))
+    };
+
     let mut source = Side::find(state, by, &changes.source)?;
     if changes.step && source.vm.is_some() {
+        if let Some((_, last)) = unfiltered(&source)?.line.snapshots().next()
+            && !is_seen(last.id)
+        {
+            return Err(invalid(
+                "step",
+                "is not shared with you: ask the source's owner to share its checkpoint",
+            ));
+        }
         source = Side::find(state, by, &format!("{}~0", changes.source))?;
     }
+    let past = unfiltered(&source)?;
     let target = (!target_vm.is_empty())
-        .then(|| Side::find(state, by, target_vm))
+        .then(|| unfiltered(&Side::find(state, by, target_vm)?))
         .transpose()?;
     let path = normal_path("path", &changes.path)?;
     if changes.step && !changes.since.is_empty() {
@@ -44,16 +63,25 @@ pub fn resolve(
 
     let mut warnings = volume_warnings(&source, &path)?;
     let common = target.filter(|_| !changes.step && changes.since.is_empty());
-    let common = common.and_then(|target| common_ancestor(state, &source, &target, &mut warnings));
+    let common = common.and_then(|target| common_ancestor(state, &past, &target, &mut warnings));
+    let reference = |id: SnapshotId| match is_seen(id) {
+        true => Ok(format!("@{id}")),
+        false => Err(invalid(
+            "since",
+            &format!(
+                "the base is snapshot {id}, which is not shared with you: ask its owner to share it, or name another base"
+            ),
+        )),
+    };
     let (base, mut other_steps) = match (changes.since.as_str(), common) {
-        ("", Some(common)) => (format!("@{common}"), Vec::new()),
+        ("", Some(common)) => (reference(common)?, Vec::new()),
         ("", None) => {
-            let forked = fork_origin(&source).filter(|_| source.vm.is_some());
-            let origin = forked.or(source.origin()).ok_or_else(|| {
+            let forked = fork_origin(&past).filter(|_| source.vm.is_some());
+            let origin = forked.or(past.origin()).ok_or_else(|| {
                 invalid("since", "the source comes from no snapshot: name a base")
             })?;
-            warnings.extend(earlier_work(&source, origin).filter(|_| !changes.step));
-            (format!("@{origin}"), source.skipped_steps())
+            warnings.extend(earlier_work(&past, origin).filter(|_| !changes.step));
+            (reference(origin)?, source.skipped_steps())
         }
         (since, _) => (since.to_owned(), Vec::new()),
     };
@@ -84,7 +112,7 @@ pub fn resolve(
         parted: base.parted(&source),
         forks: FrozenForks {
             base: base.source.trim_start_matches('@').to_owned(),
-            source_vm: departures(&source)
+            source_vm: departures(&past)
                 .first()
                 .map(|own| own.vm.to_string())
                 .unwrap_or_default(),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use client::{failure::Failure, progress::Progress, reach::Reach};
-use proto::v1::{ApplyOptions, ApplyRequest, ApplyResponse, ChangeSource, OnConflict};
+use proto::v1::{ApplyOptions, ApplyRequest, ApplyResponse, ChangeSource, OnConflict, Reason};
 
 use crate::{
     args::{
@@ -104,7 +104,17 @@ async fn into_vm(reach: &Reach, request: &ApplyRequest) -> Result<ApplyResponse,
         .call(async |attempt| attempt.history().apply(request.clone()).await)
         .await?;
     let mut whole = ApplyResponse::default();
-    while let Some(mut part) = parts.message().await? {
+    let explain = |status: tonic::Status| {
+        // The agent's own errors have a reason. Without one, the connection broke.
+        let failure = Failure::from(status);
+        match failure.reason {
+            Reason::Unspecified if !request.options.is_some_and(|options| options.dry_run) => {
+                failure.and("the target may be partly written: repeat the command")
+            }
+            _ => failure,
+        }
+    };
+    while let Some(mut part) = parts.message().await.map_err(explain)? {
         whole.changes.append(&mut part.changes);
         whole = ApplyResponse {
             changes: whole.changes,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use guest::steps::LABEL;
+use guest::{channel::message::INPUT_ENDS_IN_FORKS, steps::LABEL};
 use proto::v1::{
     ExecRequest, ExecStart, exec_end::How, exec_request::Part as In, exec_response::Part as Out,
 };
@@ -27,16 +27,34 @@ pub struct Program {
 
 impl Program {
     /// `step` describes the program in the VM's history. If it is empty, the program is not a step.
+    ///
+    /// In a fork or a snapshot, the program's input ends, so that it exits and releases its locks. It must therefore
+    /// recognize a request that is cut short.
     pub async fn start(
         reach: &Reach,
         vm: &str,
         words: &[&str],
         step: &str,
     ) -> Result<Self, Failure> {
+        Self::start_with(
+            reach,
+            vm,
+            words,
+            &[&format!("{LABEL}={step:.1000}"), INPUT_ENDS_IN_FORKS],
+        )
+        .await
+    }
+
+    async fn start_with(
+        reach: &Reach,
+        vm: &str,
+        words: &[&str],
+        env: &[&str],
+    ) -> Result<Self, Failure> {
         let start = ExecStart {
             vm: vm.to_owned(),
             argv: words.iter().map(|word| word.to_string().into()).collect(),
-            env: vec![format!("{LABEL}={step:.1000}").into()],
+            env: env.iter().map(|entry| entry.to_string().into()).collect(),
             cwd: "/".into(),
             input: true,
             ..ExecStart::default()
@@ -93,7 +111,13 @@ impl Program {
 
     /// Waits for the next answer of the call. Returns false when the program has succeeded.
     async fn receive(&mut self) -> Result<bool, Failure> {
-        match self.call.1.message().await?.ok_or_else(garbled)?.part {
+        let cut = || {
+            Failure::refused(
+                "the agent has ended the call before the guest's answer",
+                "repeat the command",
+            )
+        };
+        match self.call.1.message().await?.ok_or_else(cut)?.part {
             Some(Out::Output(bytes)) => self.buffer.extend_from_slice(&bytes),
             Some(Out::Errors(bytes)) => {
                 self.errors = format!(
@@ -165,7 +189,7 @@ async fn run_with_input(
     words: &[&str],
     input: &[u8],
 ) -> Result<(), Failure> {
-    let shell = Program::start(reach, vm, words, "").await?;
+    let shell = Program::start_with(reach, vm, words, &[&format!("{LABEL}=")]).await?;
     shell.write(input).await;
     shell.finish().await
 }

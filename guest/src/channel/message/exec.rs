@@ -37,6 +37,9 @@ pub struct Exec {
     pub like_sshd: bool,
 }
 
+/// An entry of [`Exec::env`] for the product's own helpers: their unfinished input ends in a fork, instead of staying open.
+pub const INPUT_ENDS_IN_FORKS: &str = "FORKYPIG_INPUT_ENDS_IN_FORKS=1";
+
 /// Continues the stream of a program.
 #[derive(Clone, PartialEq, Message)]
 pub struct Continue {

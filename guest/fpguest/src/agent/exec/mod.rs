@@ -21,7 +21,9 @@ use std::{
 
 use fp_guest::channel::{
     link::Stream,
-    message::{Continue, Exec, FromProgram, Received, ToProgram, program::End},
+    message::{
+        Continue, Exec, FromProgram, INPUT_ENDS_IN_FORKS, Received, ToProgram, program::End,
+    },
     mux::Broken,
     resumable::RESUME_TIMEOUT,
 };
@@ -72,6 +74,7 @@ struct Call {
     pipes: Option<Pipes>,
     has_key: bool,
     is_like_sshd: bool,
+    input_ends_in_forks: bool,
 }
 
 /// Runs a program and reports its result to the host.
@@ -87,6 +90,10 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec, step: Opt
 
     let begun = Instant::now();
     let is_like_sshd = request.like_sshd;
+    let input_ends_in_forks = request
+        .env
+        .iter()
+        .any(|entry| entry == INPUT_ENDS_IN_FORKS.as_bytes());
     let limit = match request.timeout_ms {
         0 => Duration::MAX,
         ms => Duration::from_millis(ms),
@@ -121,6 +128,7 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec, step: Opt
         pipes,
         has_key,
         is_like_sshd,
+        input_ends_in_forks,
     });
     let serving = tokio::spawn(serve(agent, Arc::clone(&call), stream, registered));
 
@@ -250,10 +258,11 @@ impl Call {
                 }
             }
             broken = &mut serving => {
-                if matches!(broken, Ok(Broken::Forked)) {
+                let is_fork = matches!(broken, Ok(Broken::Forked));
+                if is_fork && !self.input_ends_in_forks {
                     // The rest of the input goes to the parent. After an end of file, a part would look complete here.
                     process.detach_keeping(self.input.freeze());
-                } else if self.is_like_sshd {
+                } else if is_fork || self.is_like_sshd {
                     process.detach();
                 } else {
                     process.terminate_group().await;
