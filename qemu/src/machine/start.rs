@@ -438,7 +438,7 @@ async fn wait_until_card_listens(qmp: &Qmp) -> Result<(), QmpError> {
     loop {
         let command_line = COMMAND.to_owned();
         let networks = qmp.run(HumanMonitorCommand { command_line }).await?;
-        if !networks.contains("initializing") {
+        if is_socket_ready(&networks) {
             return Ok(());
         }
         if Instant::now() > deadline {
@@ -449,6 +449,15 @@ async fn wait_until_card_listens(qmp: &Qmp) -> Result<(), QmpError> {
         }
         sleep(Duration::from_millis(1)).await;
     }
+}
+
+/// Reads the output of `info network`. QEMU 8.2 describes the socket only once it has accepted a connection, which
+/// [`connect_card`] has made.
+fn is_socket_ready(networks: &str) -> bool {
+    let mut sockets = networks
+        .lines()
+        .filter_map(|line| line.split_once("type=stream,"));
+    sockets.all(|(_, state)| !matches!(state.trim(), "" | "initializing"))
 }
 
 /// Connects to the serial ports, if the machine has any and `line` is given.
@@ -474,4 +483,20 @@ async fn connect_port(
         port.include(volume_port.map_err(system(cannot))?);
     }
     Ok(Some(port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socket_that_qemu_does_not_describe_is_not_ready() {
+        let is_ready = |state| {
+            is_socket_ready(&format!(
+                "card: index=0,type=nic\r\n \\ net: index=0,type=stream,{state}\r\n"
+            ))
+        };
+        assert!(!is_ready("") && !is_ready("initializing"));
+        assert!(is_ready("listening") && is_ready("unix:/run/net"));
+    }
 }
