@@ -104,7 +104,7 @@ impl Handle {
         )
     }
 
-    /// Waits for other applies to this directory, and keeps them out until the handle ends.
+    /// Waits for other applies, and keeps them out until the handle ends.
     pub(crate) async fn lock(&mut self) -> Result<(), Failure> {
         ask!(self, Request::Lock, Reply::Done => Ok(()))
     }

@@ -106,5 +106,5 @@ fn serve_tree(words: &[String]) -> io::Result<()> {
             "only the `fpagent apply` of this version runs this command",
         ));
     }
-    tree::Tree::new(APPLIED.into()).serve(io::stdin().lock(), io::stdout().lock())
+    tree::Tree::of_guest(APPLIED.into()).serve(io::stdin().lock(), io::stdout().lock())
 }

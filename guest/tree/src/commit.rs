@@ -41,7 +41,6 @@ pub fn run(root: &mut Root, record: &mut Record, commit: &Commit) -> io::Result<
     if let Some(change) = writes.iter().find(|change| !is_allowed(change)) {
         return Err(about(&change.path, io::Error::other("may not be written")));
     }
-    root.lock()?;
     remove_staged(root, &record.interrupted)?;
     record.begin(commit)?;
 

@@ -14,8 +14,9 @@ mod root;
 
 use std::{
     ffi::OsStr,
+    fs::{DirBuilder, File},
     io::{self, Read, Write},
-    os::unix::ffi::OsStrExt as _,
+    os::unix::{ffi::OsStrExt as _, fs::DirBuilderExt as _},
     path::{Path, PathBuf},
 };
 
@@ -26,6 +27,9 @@ use self::{git::Git, names::about, record::Record, root::Root};
 pub struct Tree {
     /// The directory of all [records](record).
     records: PathBuf,
+    /// The directory whose lock all applies with these records take, and the lock once it is held.
+    gate: PathBuf,
+    turn: Option<File>,
     root: Option<Root>,
     /// The last one is written. The others only provide their texts.
     recalled: Vec<Record>,
@@ -36,10 +40,20 @@ impl Tree {
     /// `records` is a private directory in which the tree remembers what was applied. It is created when needed.
     pub fn new(records: PathBuf) -> Self {
         Self {
+            gate: records.clone(),
+            turn: None,
             records,
             root: None,
             recalled: Vec::new(),
             git: Git::default(),
+        }
+    }
+
+    /// Like [`Self::new`], but locks `/` instead of `records`, which a dry run would otherwise leave in the VM.
+    pub fn of_guest(records: PathBuf) -> Self {
+        Self {
+            gate: "/".into(),
+            ..Self::new(records)
         }
     }
 
@@ -66,13 +80,19 @@ impl Tree {
         if let Request::Open(path) = &request {
             return self.open(Path::new(OsStr::from_bytes(path)));
         }
+        if matches!(
+            request,
+            Request::Lock | Request::Put(_) | Request::Commit(_)
+        ) {
+            self.lock()?;
+        }
         let root = self.root.as_mut().ok_or_else(out_of_order)?;
         root.forget_directories();
         let record = self.recalled.last_mut().ok_or_else(out_of_order);
 
         Ok(match request {
             Request::Open(_) => return Err(out_of_order()),
-            Request::Lock => root.lock().map(|()| Reply::Done)?,
+            Request::Lock => Reply::Done,
             Request::Stat(paths) => Reply::Nodes(each(&paths, |path| root.node(path))?),
             Request::List(paths) => Reply::Names(each(&paths, |path| root.names(path))?),
             Request::Ignored(paths) => Reply::Flags(self.git.ignored(root, &paths)?),
@@ -95,13 +115,32 @@ impl Tree {
                     .to_vec(),
             ),
             Request::Put(chunks) => {
-                root.lock()?;
                 let record = record?;
                 chunks.iter().try_for_each(|chunk| record.put(chunk))?;
                 Reply::Done
             }
             Request::Commit(commit) => Reply::Edited(commit::run(root, record?, &commit)?),
         })
+    }
+
+    /// Waits for all other applies, and keeps them out until the tree is dropped. Those into other directories count too:
+    /// they may have the same record, and the snapshot for a VM's undo has all directories.
+    fn lock(&mut self) -> io::Result<()> {
+        if self.turn.is_none() {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.gate)?;
+            let gate = File::open(&self.gate)?;
+            root::lock(&gate)?;
+            self.turn = Some(gate);
+        }
+
+        // Other users of this computer have other records. A second lock on the gate would wait for the first.
+        match &self.root {
+            Some(root) if root.path() != self.gate => root.lock(),
+            _ => Ok(()),
+        }
     }
 
     fn open(&mut self, path: &Path) -> io::Result<Reply> {

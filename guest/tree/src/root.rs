@@ -86,11 +86,7 @@ impl Root {
 
     /// Waits until no other apply writes to this directory. The lock lasts as long as `self`.
     pub fn lock(&self) -> io::Result<()> {
-        match flock(&*self.directory, FlockOperation::LockExclusive) {
-            // Network file systems cannot lock directories. Each write is still checked against the plan.
-            Err(Errno::BADF | Errno::NOLCK | Errno::NOTSUP) => Ok(()),
-            locked => Ok(locked?),
-        }
+        lock(&self.directory)
     }
 
     /// Must be called when directories may have changed.
@@ -250,4 +246,13 @@ fn list(directory: &File) -> io::Result<Vec<Vec<u8>>> {
     }
     names.retain(|name| name != b"." && name != b"..");
     Ok(names)
+}
+
+/// Waits for a directory's lock, which lasts as long as the file.
+pub fn lock(directory: &File) -> io::Result<()> {
+    match flock(directory, FlockOperation::LockExclusive) {
+        // Network file systems cannot lock directories. Each write is still checked against the plan.
+        Err(Errno::BADF | Errno::NOLCK | Errno::NOTSUP) => Ok(()),
+        locked => Ok(locked?),
+    }
 }
