@@ -29,7 +29,7 @@ const EXPAND_PATH: &str = r#"case $0 in "~" | "~/"*) path=$HOME${0#"~"} ;; *) pa
 /// Writes the input to `$path`. All of it arrives in a nameless file first, so that a cancelled call leaves the old
 /// content. Copying that keeps the target's owner, mode and links, which a rename would not.
 const REPLACE_FILE: &str = r#"mkdir -p -- "$(dirname -- "$path")" &&
-    part=$(mktemp 2>/dev/null || mktemp -- "$path.XXXXXX") && exec 3>"$part" 4<"$part" && rm -- "$part" &&
+    part=$(mktemp -- "$path.XXXXXX" 2>/dev/null || mktemp) && exec 3>"$part" 4<"$part" && rm -- "$part" &&
     cat >&3 && trap '' HUP INT TERM && cat <&4 >"$path""#;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;

@@ -263,6 +263,9 @@ fn say_what_is_next(
         "  start it             fpagent run --data-dir {}",
         data.root().display()
     ))?;
+    if args.trial {
+        context.say("  shared volumes       hang until you copy CLUSTER-ID in --volumes to CLUSTER-ID.trial")?;
+    }
     context.say("  let others join      fpagent token create")?;
     context.say(format_args!("  certificates, keys   {users}"))
 }
