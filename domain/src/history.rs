@@ -17,6 +17,8 @@ use crate::{
 pub const MAX_IMPORTED_STEPS: usize = 32;
 /// The reason for a gap whose checkpoint was deleted.
 pub const THINNED: &str = "thinned out";
+/// The reason for the gap of a snapshot that the user may not see.
+pub const HIDDEN: &str = "its owner has not shared it with you";
 /// The reason why a running step has no checkpoint.
 pub const RUNNING: &str = "it is still running";
 
@@ -29,6 +31,8 @@ pub enum Entry<'a> {
     Running(&'a RunningStep),
     /// This many steps, of which nothing is left.
     Unlisted(u32),
+    /// A snapshot that the user may not see. It keeps its number, which would otherwise name an older state.
+    Hidden,
 }
 
 /// A history as one user may see it.
@@ -71,7 +75,7 @@ impl<'a> Line<'a> {
     pub fn snapshots(&self) -> impl Iterator<Item = (u32, &'a Snapshot)> {
         self.entries.iter().filter_map(|(back, entry)| match entry {
             Entry::Snapshot(snapshot) => Some((*back, *snapshot)),
-            Entry::Gap(_) | Entry::Running(_) | Entry::Unlisted(_) => None,
+            Entry::Gap(_) | Entry::Running(_) | Entry::Unlisted(_) | Entry::Hidden => None,
         })
     }
 
@@ -107,7 +111,7 @@ impl<'a> Line<'a> {
         while let Some(snapshot) = next.and_then(|id| state.snapshots.get(&id)) {
             if let Some(trail) = &snapshot.trail {
                 if is_step(snapshot, inferred_for) {
-                    self.add_snapshot(by, snapshot);
+                    self.add_snapshot(state, by, snapshot);
                 }
                 if by.sees(&snapshot.vm.owner) {
                     self.add_gaps(trail);
@@ -119,7 +123,7 @@ impl<'a> Line<'a> {
                 let own: Vec<_> = own.take_while(|one| one.id <= snapshot.id).collect();
                 for earlier in own.into_iter().rev() {
                     if is_step(earlier, inferred_for) {
-                        self.add_snapshot(by, earlier);
+                        self.add_snapshot(state, by, earlier);
                     }
                     inferred_for = Some(snapshot.vm.vm);
                 }
@@ -127,11 +131,18 @@ impl<'a> Line<'a> {
                 inferred_for = Some(snapshot.vm.vm);
             }
         }
+
+        // What lies before all that the user sees changes no number.
+        while matches!(self.entries.last(), Some((_, Entry::Hidden))) {
+            self.entries.pop();
+        }
     }
 
-    fn add_snapshot(&mut self, by: &Actor, snapshot: &'a Snapshot) {
+    fn add_snapshot(&mut self, state: &State, by: &Actor, snapshot: &'a Snapshot) {
         if snapshot.ownership.is_seen_by(by) {
             self.add(Entry::Snapshot(snapshot), 1);
+        } else if state.has_feature(RUNNING_STEPS) {
+            self.add(Entry::Hidden, 1);
         }
     }
 

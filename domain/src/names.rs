@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
 use crate::{
     features::{CHECKPOINTS, NODE_IDS, RUNNING_STEPS, TEMPLATES},
-    history::{Entry, Line, RUNNING, THINNED, split_steps},
+    history::{Entry, HIDDEN, Line, RUNNING, THINNED, split_steps},
     ids::{
         BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId,
         VmId, VolumeId,
@@ -221,6 +221,7 @@ fn steps_before<'a>(
         Some((_, Entry::Snapshot(found))) => return Ok(&state.snapshots[&found.id]),
         Some((_, Entry::Gap(gap))) => &gap.reason,
         Some((_, Entry::Running(_))) => RUNNING,
+        Some((_, Entry::Hidden)) => HIDDEN,
         Some((_, Entry::Unlisted(_))) | None => THINNED,
     };
 

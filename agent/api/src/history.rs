@@ -112,7 +112,7 @@ impl HistoryService for HistoryApi {
                     "this machine comes from no snapshot: name both sides",
                 )
             })?;
-            request.before = format!("@{origin}");
+            request.before = side::base_reference(&state, &by, "before", origin)?;
         }
         let before = Side::find(&state, &by, &request.before)?;
         if before.source != after.source {
@@ -241,8 +241,16 @@ impl HistoryService for HistoryApi {
                 .ok_or_else(|| invalid("good", "is not a step in `fpagent log` of the source"))?,
         );
 
+        // A change of the VM's rules is no step. With their checkpoints' rules, the tests would blame the step after it.
+        let egress = side.vm.map(|vm| vm.spec.egress_policy()).filter(|present| {
+            side.line
+                .snapshots()
+                .any(|(_, one)| one.spec.egress_policy() != *present)
+        });
+
         let (results, tests) = mpsc::channel(1);
         let bisection = Bisection {
+            egress: egress.map(|policy| convert::egress::policy_message(&policy)),
             request,
             steps,
             is_sandbox: side.is_sandbox(),

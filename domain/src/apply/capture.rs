@@ -126,6 +126,7 @@ pub(super) fn add_snapshot(
         boot: state.has_feature(HISTORY).then_some(vm.boot),
         imported: Default::default(),
         unsynced: None,
+        last_reset: vm.last_reset,
         was_sandbox: state
             .has_feature(SECOND_COPIES)
             .then_some(vm.serving.sandbox.is_some()),

@@ -167,7 +167,7 @@ fn has_step(state: &State, vm: &Vm, step: &Step) -> bool {
     line.entries.iter().any(|(_, entry)| match entry {
         Entry::Snapshot(snapshot) => snapshot.step() == Some(step),
         Entry::Gap(gap) => gap.step == *step,
-        Entry::Running(_) | Entry::Unlisted(_) => false,
+        Entry::Running(_) | Entry::Unlisted(_) | Entry::Hidden => false,
     })
 }
 

@@ -4,7 +4,7 @@
 //! a watchdog, which stops them when the node has had no contact with a leader for some time. The leader proposes
 //! `RestoreVms` only after that time.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, iter::successors, sync::Arc};
 
 use super::{
     completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
@@ -150,27 +150,45 @@ fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Poi
         })
 }
 
-/// Snapshots that the VM can continue from, best first: those since its last reset, the reset's target, and the VM's past
-/// before the target. What the reset has discarded comes last, and only saves the VM from being lost.
+/// How a snapshot relates to the present state of its VM, from the best to continue from to the worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    SinceReset,
+    /// The target of the last reset, or a state that led to it.
+    Past,
+    /// Older than the target, and perhaps discarded by an earlier reset.
+    Older,
+    /// It only saves the VM from being lost.
+    Discarded,
+}
+
+/// Snapshots that the VM can continue from, by their [`Standing`], and then newest first.
 pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
-    let target = vm
-        .last_reset
-        .and_then(|reset| state.snapshots.get(&reset.to));
-    let foreign_target = target.filter(|target| target.vm.vm != vm.id);
+    // The target of the last reset, the target of the reset before that one was captured, and so on.
+    let target_of = |reset: Option<LastReset>| state.snapshots.get(&reset?.to);
+    let targets = Vec::from_iter(successors(target_of(vm.last_reset), |target| {
+        target_of(target.last_reset).filter(|_| target.vm.vm == vm.id)
+    }));
+    let led_to = |one: &Snapshot, target: &Snapshot| {
+        one.vm.vm == target.vm.vm && one.last_reset == target.last_reset && one.id <= target.id
+    };
+    let standing = |one: &Snapshot| match vm.last_reset {
+        None => Standing::SinceReset,
+        Some(reset) if one.vm.vm == vm.id && one.boot > Some(reset.boot) => Standing::SinceReset,
+        Some(_) if targets.iter().any(|target| led_to(one, target)) => Standing::Past,
+        Some(reset) if one.id < reset.to => Standing::Older,
+        Some(_) => Standing::Discarded,
+    };
+
+    let foreign_target = targets
+        .last()
+        .copied()
+        .filter(|target| target.vm.vm != vm.id);
     let all = state.snapshots.captured_from(vm.id).chain(foreign_target);
     let fitting = all.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
     let ready = fitting.filter_map(|snapshot| Some((snapshot, snapshot.content.as_ref()?)));
-
-    let rank = |snapshot: &Snapshot| match vm.last_reset {
-        None => 0,
-        Some(reset) if snapshot.boot > Some(reset.boot) => 0,
-        Some(reset) if snapshot.id == reset.to => 1,
-        Some(reset) if snapshot.id < reset.to && foreign_target.is_none() => 2,
-        Some(_) => 3,
-    };
     let mut moments: Vec<_> = ready.collect();
-    moments
-        .sort_by_key(|(snapshot, _)| (rank(snapshot), Reverse((snapshot.created_at, snapshot.id))));
+    moments.sort_by_cached_key(|(one, _)| (standing(one), Reverse((one.created_at, one.id))));
     moments
 }
 

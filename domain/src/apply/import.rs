@@ -94,6 +94,7 @@ pub(super) fn import(
         boot: None,
         imported: history.into(),
         unsynced: None,
+        last_reset: None,
         was_sandbox: state
             .has_feature(crate::features::SECOND_COPIES)
             .then_some(false),

@@ -273,9 +273,12 @@ pub(crate) fn use_stored_points(state: &mut State, now: Millis) {
 }
 
 fn set_back(state: &mut State, now: Millis, vm: &Vm, point: SnapshotId, lost: &str) {
-    state
-        .vms
-        .change(&vm.id, |vm| vm.source = VmSource::Snapshot(point));
+    // The reset makes the snapshot of another VM count as this one's own.
+    let reset = ha::reset_of(state, vm.id, point);
+    state.vms.change(&vm.id, |vm| {
+        vm.source = VmSource::Snapshot(point);
+        vm.last_reset = reset;
+    });
     roll_back(state, now, vm.id, vm.node, lost);
     removal::collect(state, now, vm.source.snapshot());
 }

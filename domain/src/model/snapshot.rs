@@ -68,6 +68,8 @@ pub struct Snapshot {
     /// The VM's [trail](crate::Vm::trail) at the capture.
     pub trail: Option<Arc<Trail>>,
     pub checkpoint: Option<Checkpoint>,
+    /// The VM's [last reset](crate::Vm::last_reset) at the capture. No reset lies between snapshots that agree in it.
+    pub last_reset: Option<crate::LastReset>,
 }
 
 /// Who took a snapshot, and why. Both may be empty.
@@ -353,6 +355,7 @@ layouts! {
         1: template in "templates", 2: note in "history", 3: boot in "history", 4: imported in "history",
         5: is_in_bucket in "bucket", 6: was_sandbox in "second-copies",
         7: trail in "checkpoints", 8: checkpoint in "checkpoints", 9: unsynced in "durable-copies",
+        10: last_reset in "rescues",
     }
     struct Note { author, message }
     struct HistoryStep { name, note, created_at, added_bytes; 1: command in "yielding-checkpoints" }

@@ -234,14 +234,16 @@ fn only_tagged_and_forked_checkpoints_outlive_their_vm() {
 }
 
 #[test]
-fn another_owner_sees_no_steps_of_a_shared_vm() {
+fn another_owner_sees_only_gaps_for_the_steps_of_a_shared_vm() {
     let mut world = world(8);
     world.step("secret");
     world.failed_step("secret");
 
     let vm = world.find("work");
     let line = Line::of_vm(&world.state, &Actor::user("bob"), &vm);
-    assert!(matches!(line.entries[..], [(0, Entry::Snapshot(only))] if only.is_named()));
+    assert!(
+        matches!(line.entries[..], [(0, Entry::Hidden), (1, Entry::Snapshot(only))] if only.is_named())
+    );
 }
 
 proptest! {

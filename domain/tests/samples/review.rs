@@ -67,6 +67,11 @@ pub fn with_last_reset(mut state: State) -> (String, State) {
         to: SnapshotId(5),
     };
     state.vms.change(&vm, |vm| vm.last_reset = Some(reset));
+    let snapshot = Snapshot {
+        last_reset: Some(reset),
+        ..Snapshot::clone(state.snapshots.values().next().unwrap())
+    };
+    state.snapshots.insert(snapshot.id, Arc::new(snapshot));
     (features::RESCUES.to_owned(), state)
 }
 

@@ -447,6 +447,7 @@ fn add_operations(state: &mut State) {
             imported: Default::default(),
             unsynced: None,
             was_sandbox: None,
+            last_reset: None,
             content,
             lost: "its host was restarted".into(),
             created_at: 60,

@@ -177,30 +177,36 @@ fn the_base_is_where_two_forks_have_parted() -> anyhow::Result<()> {
 fn an_undo_takes_back_one_of_two_applies_at_once() -> anyhow::Result<()> {
     let cluster = start(1)?;
     ok(&cluster, "checkpoints off work")?;
-    ok(&cluster, "exec work -- mkdir /src")?;
+    ok(&cluster, "exec work -- mkdir -p /src/a /src/b")?;
     for fork in ["a", "b"] {
         ok(&cluster, &format!("fork work --name {fork}"))?;
         ok(
             &cluster,
-            &format!("exec {fork} -- mkdir /src/{fork}; cd /src/{fork}; touch $(seq 200)"),
+            &format!("exec {fork} -- cd /src/{fork}; touch $(seq 200)"),
         )?;
     }
-    let apply = |fork| ok(&cluster, &format!("apply {fork}:/src work:/src"));
+    let apply = |fork| {
+        ok(
+            &cluster,
+            &format!("apply {fork}:/src/{fork} work:/src/{fork}"),
+        )
+    };
+    let applied = || peek(&cluster, "cd /src; echo */200");
 
     thread::scope(|scope| {
         let other = scope.spawn(|| apply("a"));
         apply("b").and(other.join().unwrap())
     })?;
     ok(&cluster, "undo work")?;
-    let undone = match peek(&cluster, "ls /src")?.as_str() {
-        "a" => "b",
-        "b" => "a",
+    let undone = match applied()?.as_str() {
+        "a/200" => "b",
+        "b/200" => "a",
         other => anyhow::bail!("the undo has left {other:?}"),
     };
 
-    // The snapshot was taken while an apply had the directory's lock.
+    // The snapshot was taken while an apply had the lock.
     apply(undone)?;
-    assert_eq!(peek(&cluster, "ls /src")?, "a b");
+    assert_eq!(applied()?, "a/200 b/200");
     Ok(())
 }
 
@@ -226,7 +232,11 @@ fn a_base_of_another_owner_is_not_replaced_by_an_older_one() -> anyhow::Result<(
     }
 
     run("ann", "apply bob/fix:/src main:/src")?.refused(&["not shared with you"])?;
-    run("bob", "apply fix:/src ann/main:/src --no-snapshot")?.success()?;
+    run("ann", "diff bob/fix /src")?.refused(&["not shared with you"])?;
+    run("bob", "apply fix:/src ann/main:/src")?.success()?;
+
+    // The snapshot before the apply is Bob's. The one before that would take Ann's own work back.
+    run("ann", "undo main")?.refused(&["not shared"])?;
     assert_eq!(run("ann", "exec main -- ls /src")?.out, "fix\n");
     Ok(())
 }

@@ -355,3 +355,23 @@ fn no_start_hides_that_a_volume_is_not_mounted() -> anyhow::Result<()> {
     fp(&cluster, "vm start child")?.refused(&["has not mounted its volumes"])?;
     Ok(())
 }
+
+#[test]
+fn a_bisection_blames_no_step_for_a_change_of_the_egress_rules() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    let server = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let port = server.local_addr()?.port();
+    let connect = format!("busybox nc 10.0.2.2 {port} -e true");
+
+    ok(&cluster, &format!("vm egress work --allow 10.0.2.2:{port}"))?;
+    ok(&cluster, &format!("exec work -- {connect}"))?;
+    ok(&cluster, "vm egress work --egress none")?;
+    ok(&cluster, "exec work -- touch /innocent")?;
+
+    let found = fp(&cluster, &format!("bisect work --network -- {connect}"))?;
+    assert!(
+        found.code == 1 && found.err.contains("passed in no step"),
+        "{found:?}"
+    );
+    Ok(())
+}

@@ -3,7 +3,7 @@
 use common::cluster::clock::timestamp;
 use domain::{
     Actor, CheckpointLimits, HistoryStep, Snapshot, State, Step,
-    history::{Entry, RUNNING, THINNED},
+    history::{Entry, HIDDEN, RUNNING, THINNED},
 };
 use proto::v1;
 
@@ -50,6 +50,10 @@ pub fn entry(state: &State, by: &Actor, entry: Entry<'_>) -> v1::HistoryStep {
             command: step.command.clone(),
             created_at: Some(timestamp(step.began_at)),
             gap: RUNNING.to_owned(),
+            ..Default::default()
+        },
+        Entry::Hidden => v1::HistoryStep {
+            gap: HIDDEN.to_owned(),
             ..Default::default()
         },
         Entry::Unlisted(count) => v1::HistoryStep {

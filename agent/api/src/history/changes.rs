@@ -7,7 +7,7 @@ use proto::v1::{
     AncestorVm, ApplyOptions, ApplyResponse, ChangeSource, DiffRequest, FrozenForks, OnConflict,
 };
 
-use super::side::Side;
+use super::side::{Side, base_reference};
 use crate::errors::{ApiError, invalid};
 
 /// Number of changes in a message. With the longest paths, it stays below gRPC's usual limit.
@@ -33,23 +33,9 @@ pub fn resolve(
     // A caller's own line lacks the snapshots of other owners. An older one in their place would be a wrong base.
     let cluster = Actor::cluster();
     let unfiltered = |side: &Side<'_>| Side::find(state, &cluster, &side.source);
-    let is_seen = |id: SnapshotId| {
-        state
-            .snapshots
-            .get(&id)
-            .is_some_and(|one| one.ownership.is_seen_by(by))
-    };
 
     let mut source = Side::find(state, by, &changes.source)?;
     if changes.step && source.vm.is_some() {
-        if let Some((_, last)) = unfiltered(&source)?.line.snapshots().next()
-            && !is_seen(last.id)
-        {
-            return Err(invalid(
-                "step",
-                "is not shared with you: ask the source's owner to share its checkpoint",
-            ));
-        }
         source = Side::find(state, by, &format!("{}~0", changes.source))?;
     }
     let past = unfiltered(&source)?;
@@ -64,15 +50,7 @@ pub fn resolve(
     let mut warnings = volume_warnings(&source, &path)?;
     let common = target.filter(|_| !changes.step && changes.since.is_empty());
     let common = common.and_then(|target| common_ancestor(state, &past, &target, &mut warnings));
-    let reference = |id: SnapshotId| match is_seen(id) {
-        true => Ok(format!("@{id}")),
-        false => Err(invalid(
-            "since",
-            &format!(
-                "the base is snapshot {id}, which is not shared with you: ask its owner to share it, or name another base"
-            ),
-        )),
-    };
+    let reference = |id| base_reference(state, by, "since", id);
     let (base, mut other_steps) = match (changes.since.as_str(), common) {
         ("", Some(common)) => (reference(common)?, Vec::new()),
         ("", None) => {

@@ -24,6 +24,26 @@ pub struct Side<'a> {
     pub line: Line<'a>,
 }
 
+/// Names a base that was chosen for the user, who may not be allowed to see it. `field` would name another one.
+pub fn base_reference(
+    state: &State,
+    by: &Actor,
+    field: &'static str,
+    id: SnapshotId,
+) -> Result<String, ApiError> {
+    if state
+        .snapshots
+        .get(&id)
+        .is_some_and(|base| base.ownership.is_seen_by(by))
+    {
+        return Ok(format!("@{id}"));
+    }
+    let problem = format!(
+        "the base is snapshot {id}, which is not shared with you: ask its owner to share it, or name another base"
+    );
+    Err(crate::errors::invalid(field, &problem))
+}
+
 impl<'a> Side<'a> {
     pub fn find(state: &'a State, by: &'a Actor, text: &str) -> Result<Self, ApiError> {
         match (names::vm(state, by, text), names::snapshot(state, by, text)) {

@@ -186,6 +186,7 @@ impl<'a> TargetSearch<'a> {
                 Entry::Gap(gap) => commands.push(&gap.step.command),
                 Entry::Running(step) => commands.push(&step.command),
                 Entry::Unlisted(count) => unnamed += *count as usize,
+                Entry::Hidden => unnamed += 1,
             }
         }
 

@@ -175,9 +175,11 @@ impl CopySide {
     }
 }
 
-/// True for `OWNER/NAME`.
+/// True for `OWNER/NAME`, also with the `~N` of a step.
 fn is_owned(text: &[u8]) -> bool {
     let text = std::str::from_utf8(text).ok();
+    let text =
+        text.map(|text| domain::history::split_steps(text).map_or(text, |(source, _)| source));
     let parts = text.and_then(|text| text.split_once('/'));
     parts.is_some_and(|(owner, name)| is_name(owner) && is_name(name))
 }

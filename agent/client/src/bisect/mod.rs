@@ -5,7 +5,9 @@ mod search;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use proto::v1::{BisectRequest, BisectResponse, BisectTest, ForkRequest, HistoryStep};
+use proto::v1::{
+    BisectRequest, BisectResponse, BisectTest, EgressPolicy, ForkRequest, HistoryStep,
+};
 use tokio::sync::mpsc;
 
 use self::search::{Next, Search, Verdict};
@@ -35,6 +37,8 @@ pub struct Bisection {
     pub steps: Vec<HistoryStep>,
     /// True if the tests run as commands of a sandbox, also in the template that it began with.
     pub is_sandbox: bool,
+    /// The rules of tests that may use the network. `None` for those of their snapshots.
+    pub egress: Option<EgressPolicy>,
     /// Closing the receiver ends the search.
     pub results: mpsc::Sender<BisectResponse>,
 }
@@ -149,9 +153,11 @@ impl Bisection {
         } else {
             Purpose::Test
         };
+        let request = throwaway::request("fpbisect", purpose, &source, effects, lease);
         let request = ForkRequest {
             spread: true,
-            ..throwaway::request("fpbisect", purpose, &source, effects, lease)
+            egress: request.egress.or_else(|| self.egress.clone()),
+            ..request
         };
         let vm = match throwaway::fork(reach, request).await {
             Err(failure) if is_no_room(failure.reason) => return Err(Broken::Final(failure)),

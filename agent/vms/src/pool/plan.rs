@@ -141,6 +141,7 @@ mod tests {
             imported: Default::default(),
             unsynced: None,
             was_sandbox: None,
+            last_reset: None,
             life: Default::default(),
             created_at: 0,
             checkpoint: None,

@@ -73,6 +73,7 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         imported: Default::default(),
         unsynced: None,
         was_sandbox: None,
+        last_reset: None,
         life: Default::default(),
         created_at: 0,
         checkpoint: None,
