@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{ha, removal, schedule, serving, suspensions, thinning, trails};
+use super::{past, removal, schedule, serving, suspensions, thinning, trails};
 use crate::{
     features::{EGRESS, RESUME_ANYWHERE, RUNNING_STEPS},
     ids::{NodeId, OperationId, SnapshotId, VmId},
@@ -55,7 +55,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     let failure = result.vm_failure(&state.features);
     let keeps_egress = state.has_feature(EGRESS);
     let is_member = state.is_counted_member(vm);
-    let reset = ha::reset_of(state, vm, snapshot.id);
+    let reset = past::reset_of(state, vm, snapshot.id);
     let before = state.vms.change(&vm, |vm| {
         if vm.power != Power::Suspended || vm.source != VmSource::Snapshot(snapshot.id) {
             trails::go_back(vm, &snapshot);

@@ -4,19 +4,19 @@
 //! a watchdog, which stops them when the node has had no contact with a leader for some time. The leader proposes
 //! `RestoreVms` only after that time.
 
-use std::{cmp::Reverse, iter::successors, sync::Arc};
+use std::sync::Arc;
 
 use super::{
-    completion, fields::invalid, fork, moving, operation, placement::PlacementRequest,
-    preconditions, removal, reset, schedule, serving, trails,
+    completion, fields::invalid, fork, moving, operation, past, placement::PlacementRequest,
+    preconditions, removal, schedule, serving, trails,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
     features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS, RESCUES},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
-        Content, Ha, Labels, LastReset, Millis, ObjectId, OperationKind, OperationState, Phase,
-        Power, Restored, Snapshot, State, Vm, VmSource,
+        Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
+        Restored, Snapshot, State, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -140,7 +140,7 @@ fn intended_power(state: &State, vm: &Vm) -> Power {
 /// The newest snapshot of a VM that a candidate holds and can restore. A cordoned node comes before an older snapshot.
 fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Point> {
     let uncordoned = state.has_feature(RESCUES).then(|| state.without_cordons());
-    moments_of(state, vm)
+    past::moments_of(state, vm)
         .into_iter()
         .find_map(|(snapshot, content)| {
             let node = place(state, vm, snapshot, content, candidates)
@@ -148,54 +148,6 @@ fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Poi
             let snapshot = snapshot.id;
             Some(Point { snapshot, node })
         })
-}
-
-/// How a snapshot relates to the present state of its VM, from the best to continue from to the worst.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
-    SinceReset,
-    /// The target of the last reset, or a state that led to it.
-    Past,
-    /// Older than the target, and perhaps discarded by an earlier reset.
-    Older,
-    /// It only saves the VM from being lost.
-    Discarded,
-}
-
-/// Snapshots that the VM can continue from, by their [`Standing`], and then newest first.
-pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
-    // The target of the last reset, the target of the reset before that one was captured, and so on.
-    let target_of = |reset: Option<LastReset>| state.snapshots.get(&reset?.to);
-    let targets = Vec::from_iter(successors(target_of(vm.last_reset), |target| {
-        target_of(target.last_reset).filter(|_| target.vm.vm == vm.id)
-    }));
-    let led_to = |one: &Snapshot, target: &Snapshot| {
-        one.vm.vm == target.vm.vm && one.last_reset == target.last_reset && one.id <= target.id
-    };
-    let standing = |one: &Snapshot| match vm.last_reset {
-        None => Standing::SinceReset,
-        Some(reset) if one.vm.vm == vm.id && one.boot > Some(reset.boot) => Standing::SinceReset,
-        Some(_) if targets.iter().any(|target| led_to(one, target)) => Standing::Past,
-        Some(reset) if one.id < reset.to => Standing::Older,
-        Some(_) => Standing::Discarded,
-    };
-
-    let foreign_target = targets
-        .last()
-        .copied()
-        .filter(|target| target.vm.vm != vm.id);
-    let all = state.snapshots.captured_from(vm.id).chain(foreign_target);
-    let fitting = all.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
-    let ready = fitting.filter_map(|snapshot| Some((snapshot, snapshot.content.as_ref()?)));
-    let mut moments: Vec<_> = ready.collect();
-    moments.sort_by_cached_key(|(one, _)| (standing(one), Reverse((one.created_at, one.id))));
-    moments
-}
-
-/// The value of [`Vm::last_reset`] for a VM that goes back to a snapshot now.
-pub(super) fn reset_of(state: &State, id: VmId, to: SnapshotId) -> Option<LastReset> {
-    let boot = state.vms.get(&id)?.boot;
-    state.has_feature(RESCUES).then_some(LastReset { boot, to })
 }
 
 /// Chooses a node that may run the VM, and holds the snapshot or gets it from the bucket. Nodes that still have files
@@ -267,7 +219,7 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         restarts: 0,
         next_start: None,
         failed_steps: Vec::new(),
-        last_reset: reset_of(state, vm.id, snapshot.id),
+        last_reset: past::reset_of(state, vm.id, snapshot.id),
         // `end_work_on` has ended an open reset, but `vm` is from before that.
         is_going_back: vm.is_going_back && !state.has_feature(ENDED_RESETS),
         restored: Some(Restored {
@@ -329,7 +281,7 @@ impl State {
     /// The newest snapshot that the VM could be restored from if its node were lost now. Another node or the bucket
     /// must hold it.
     pub fn restore_point(&self, vm: &Vm) -> Option<&Arc<Snapshot>> {
-        let moments = moments_of(self, vm).into_iter();
+        let moments = past::moments_of(self, vm).into_iter();
         moments.map(|(snapshot, _)| snapshot).find(|snapshot| {
             snapshot.nodes.iter().any(|node| *node != vm.node) || self.is_whole_in_bucket(snapshot)
         })

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    eviction, ha, map, operation, preconditions::wrong_state, relocation, removal, replicas,
+    eviction, map, operation, past, preconditions::wrong_state, relocation, removal, replicas,
     serving, store, suspensions, trails, vm, volume_location,
 };
 use crate::{
@@ -258,7 +258,7 @@ pub(crate) fn use_stored_points(state: &mut State, now: Millis) {
             .filter(|vm| is_rescued(state, vm))
             .cloned(),
     ) {
-        let mut moments = ha::moments_of(state, &vm).into_iter();
+        let mut moments = past::moments_of(state, &vm).into_iter();
         let stored = moments.find(|(snapshot, _)| state.is_whole_in_bucket(snapshot));
         if let Some(point) = stored.map(|(snapshot, _)| snapshot.id) {
             set_back(
@@ -274,7 +274,7 @@ pub(crate) fn use_stored_points(state: &mut State, now: Millis) {
 
 fn set_back(state: &mut State, now: Millis, vm: &Vm, point: SnapshotId, lost: &str) {
     // The reset makes the snapshot of another VM count as this one's own.
-    let reset = ha::reset_of(state, vm.id, point);
+    let reset = past::reset_of(state, vm.id, point);
     state.vms.change(&vm.id, |vm| {
         vm.source = VmSource::Snapshot(point);
         vm.last_reset = reset;
@@ -370,7 +370,7 @@ fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str)
     let is_member = state.is_counted_member(id);
     let reset = source
         .as_ref()
-        .and_then(|source| ha::reset_of(state, id, source.id));
+        .and_then(|source| past::reset_of(state, id, source.id));
     state.vms.change(&id, |vm| {
         // The VM may have got other hardware or less memory since it was saved.
         if let Some(saved) = source.as_ref().map(|source| &source.spec) {

@@ -35,6 +35,7 @@ mod new_operation;
 mod new_vm;
 mod operation;
 mod origin;
+mod past;
 mod placement;
 mod preconditions;
 mod published;

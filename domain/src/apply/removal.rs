@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
-use super::trails;
+use super::{past, trails};
 use crate::{
     features::RELEASED_COPIES,
     ids::{ImageId, NodeId, SnapshotId, VolumeId},
@@ -208,6 +208,7 @@ pub(super) fn remove_snapshot(
 ) -> Option<Arc<Snapshot>> {
     let snapshot = state.snapshots.remove(&id)?;
     trails::bypass(state, &snapshot);
+    past::bypass(state, &snapshot);
     bury(
         state,
         now,

@@ -68,7 +68,7 @@ pub struct Snapshot {
     /// The VM's [trail](crate::Vm::trail) at the capture.
     pub trail: Option<Arc<Trail>>,
     pub checkpoint: Option<Checkpoint>,
-    /// The VM's [last reset](crate::Vm::last_reset) at the capture. No reset lies between snapshots that agree in it.
+    /// The VM's [last reset](crate::Vm::last_reset) at the capture.
     pub last_reset: Option<crate::LastReset>,
 }
 

@@ -238,6 +238,7 @@ pub struct Vm {
 pub struct LastReset {
     /// The boot that ended. Snapshots of later boots follow the reset.
     pub boot: u64,
+    /// The target, or an earlier state once that has been deleted.
     pub to: SnapshotId,
 }
 

@@ -21,6 +21,7 @@ mod maps;
 mod membership;
 mod moving;
 mod owners;
+mod past;
 mod placing;
 mod properties;
 mod quotas;

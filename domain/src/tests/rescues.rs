@@ -324,34 +324,3 @@ fn a_clock_that_was_ahead_stops_no_schedule_and_misleads_no_failover() {
         [taken[1]]
     );
 }
-
-#[test]
-fn a_restore_point_is_not_what_an_earlier_reset_has_discarded() {
-    let mut world = world(None);
-    let capture = |world: &mut World, name: &str, is_copied: bool| {
-        world.now += 1_000;
-        let operation = world.capture("a", Some(name));
-        world.ready(operation);
-        let snapshot = operation.snapshot();
-        if is_copied {
-            world.ok(HoldSnapshot { snapshot, node: 2 });
-        }
-        snapshot
-    };
-    let reset = |world: &mut World, to: &str| {
-        let command = world.reset_command("a", Some(to));
-        let operation = world.begun(command);
-        world.children(operation, &[(0, "")]);
-    };
-
-    let good = capture(&mut world, "good", true);
-    capture(&mut world, "bad", true);
-    reset(&mut world, "good");
-    capture(&mut world, "later", false);
-    reset(&mut world, "later");
-    let point = world
-        .state
-        .restore_point(&world.find("a"))
-        .map(|one| one.id);
-    assert_eq!(point, Some(good));
-}
