@@ -241,16 +241,19 @@ impl HistoryService for HistoryApi {
                 .ok_or_else(|| invalid("good", "is not a step in `fpagent log` of the source"))?,
         );
 
-        // A change of the VM's rules is no step. With their checkpoints' rules, the tests would blame the step after it.
-        let egress = side.vm.map(|vm| vm.spec.egress_policy()).filter(|present| {
-            side.line
-                .snapshots()
-                .any(|(_, one)| one.spec.egress_policy() != *present)
-        });
+        let snapshots = side.line.snapshots().filter(|_| request.network);
+        let egress = snapshots
+            .map(|(_, one)| {
+                (
+                    one.id.to_string(),
+                    convert::egress::policy_message(&one.spec.egress_policy()),
+                )
+            })
+            .collect();
 
         let (results, tests) = mpsc::channel(1);
         let bisection = Bisection {
-            egress: egress.map(|policy| convert::egress::policy_message(&policy)),
+            egress,
             request,
             steps,
             is_sandbox: side.is_sandbox(),

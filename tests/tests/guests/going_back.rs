@@ -370,7 +370,7 @@ fn a_bisection_blames_no_step_for_a_change_of_the_egress_rules() -> anyhow::Resu
 
     let found = fp(&cluster, &format!("bisect work --network -- {connect}"))?;
     assert!(
-        found.code == 1 && found.err.contains("passed in no step"),
+        found.code == 1 && found.err.contains("egress rules"),
         "{found:?}"
     );
     Ok(())

@@ -2,7 +2,7 @@
 
 mod search;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use proto::v1::{
@@ -37,8 +37,8 @@ pub struct Bisection {
     pub steps: Vec<HistoryStep>,
     /// True if the tests run as commands of a sandbox, also in the template that it began with.
     pub is_sandbox: bool,
-    /// The rules of tests that may use the network. `None` for those of their snapshots.
-    pub egress: Option<EgressPolicy>,
+    /// The egress rules of each snapshot, by its id. Empty if the tests have no network.
+    pub egress: BTreeMap<String, EgressPolicy>,
     /// Closing the receiver ends the search.
     pub results: mpsc::Sender<BisectResponse>,
 }
@@ -84,12 +84,30 @@ impl Bisection {
             last_good,
         } = end
         {
+            self.check_same_egress(&self.steps[last_good], &self.steps[first_bad])?;
             self.confirm(reach, lease, first_bad, Verdict::Bad).await?;
             self.confirm(reach, lease, last_good, Verdict::Good).await?;
         }
 
         let _run_notices = self.results.send(self.conclude(&end)?).await;
         Ok(())
+    }
+
+    /// A change of the egress rules is no step, but it can break a test. The step after it would get the blame.
+    fn check_same_egress(&self, good: &HistoryStep, bad: &HistoryStep) -> Result<(), Failure> {
+        if self.egress.get(&good.snapshot) == self.egress.get(&bad.snapshot) {
+            return Ok(());
+        }
+
+        let problem = format!(
+            "the test passes in {} and fails in {}, but the egress rules were changed between them",
+            good.reference, bad.reference
+        );
+        let advice = format!(
+            "to see whether they are the cause, fork {} with the earlier rules and run the test there",
+            bad.reference
+        );
+        Err(Failure::refused(problem, &advice))
     }
 
     /// Repeats a test. A single wrong verdict of an unreliable test would blame an innocent step.
@@ -153,11 +171,9 @@ impl Bisection {
         } else {
             Purpose::Test
         };
-        let request = throwaway::request("fpbisect", purpose, &source, effects, lease);
         let request = ForkRequest {
             spread: true,
-            egress: request.egress.or_else(|| self.egress.clone()),
-            ..request
+            ..throwaway::request("fpbisect", purpose, &source, effects, lease)
         };
         let vm = match throwaway::fork(reach, request).await {
             Err(failure) if is_no_room(failure.reason) => return Err(Broken::Final(failure)),
