@@ -27,10 +27,13 @@ const CREATE_TIMEOUT: u32 = 3600;
 /// Begins a script whose `$0` is a path: sets `$path`, with a leading `~` expanded as a shell does.
 const EXPAND_PATH: &str = r#"case $0 in "~" | "~/"*) path=$HOME${0#"~"} ;; *) path=$0 ;; esac"#;
 /// Writes the input to `$path`. All of it arrives in a nameless file first, so that a cancelled call leaves the old
-/// content. Copying that keeps the target's owner, mode and links, which a rename would not.
+/// content. Copying that keeps the target's owner, mode and links, which a rename would not. A trial copy comes before, so
+/// that a disk without room for the real one leaves the old content, too.
 const REPLACE_FILE: &str = r#"mkdir -p -- "$(dirname -- "$path")" &&
-    part=$(mktemp -- "$path.XXXXXX" 2>/dev/null || mktemp) && exec 3>"$part" 4<"$part" && rm -- "$part" &&
-    cat >&3 && trap '' HUP INT TERM && cat <&4 >"$path""#;
+    beside() { mktemp -- "$path.XXXXXX" 2>/dev/null || mktemp; } &&
+    part=$(beside) && exec 3>"$part" 4<"$part" 5<"$part" && rm -- "$part" && cat >&3 &&
+    trial=$(beside) && { rm -- "$trial" && cat <&5; } >"$trial" &&
+    trap '' HUP INT TERM && cat <&4 >"$path""#;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
 /// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
@@ -681,5 +684,18 @@ mod tests {
             shell.wait().unwrap();
             assert!(fs::read_to_string(&path).unwrap() == if is_cancelled { "old" } else { &text });
         }
+    }
+
+    #[test]
+    fn a_file_keeps_its_content_if_the_new_one_does_not_fit() {
+        let folder = tempfile::tempdir().unwrap();
+        let script = format!(
+            r#"mount -t tmpfs -o size=1m small "$0" && path=$0/kept && printf old >"$path" &&
+            ! head -c 600000 /dev/zero | ({REPLACE_FILE}) && cat "$path""#
+        );
+        let mut shell = Command::new("unshare");
+        shell.args(["--mount", "sh", "-c", &script]);
+        let output = shell.arg(folder.path()).output().unwrap();
+        assert!(output.stdout == b"old", "{} bytes", output.stdout.len());
     }
 }
