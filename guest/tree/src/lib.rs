@@ -126,21 +126,24 @@ impl Tree {
     /// Waits for all other applies, and keeps them out until the tree is dropped. Those into other directories count too:
     /// they may have the same record, and the snapshot for a VM's undo has all directories.
     fn lock(&mut self) -> io::Result<()> {
-        if self.turn.is_none() {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&self.gate)?;
-            let gate = File::open(&self.gate)?;
-            root::lock(&gate)?;
-            self.turn = Some(gate);
-        }
+        let gate = match &self.turn {
+            Some(gate) => gate,
+            None => {
+                let mut private = DirBuilder::new();
+                private.recursive(true).mode(0o700);
+                let gate = private
+                    .create(&self.gate)
+                    .and_then(|()| File::open(&self.gate))
+                    .map_err(|error| about(self.gate.as_os_str().as_bytes(), error))?;
+                root::lock(&gate)?;
+                self.turn.insert(gate)
+            }
+        };
 
-        // Other users of this computer have other records. A second lock on the gate would wait for the first.
-        match &self.root {
-            Some(root) if root.path() != self.gate => root.lock(),
-            _ => Ok(()),
-        }
+        // Other users of this computer have other records.
+        self.root
+            .as_ref()
+            .map_or(Ok(()), |root| root.lock_unless(gate))
     }
 
     fn open(&mut self, path: &Path) -> io::Result<Reply> {

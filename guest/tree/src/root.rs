@@ -13,8 +13,8 @@ use std::{
 
 use rustix::{
     fs::{
-        AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat, flock, openat, readlinkat,
-        statat,
+        AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat, flock, fstat, openat,
+        readlinkat, statat,
     },
     io::Errno,
 };
@@ -85,7 +85,13 @@ impl Root {
     }
 
     /// Waits until no other apply writes to this directory. The lock lasts as long as `self`.
-    pub fn lock(&self) -> io::Result<()> {
+    ///
+    /// Does nothing if this is the directory `locked`, perhaps under another path: a second lock would wait for the first.
+    pub fn lock_unless(&self, locked: &File) -> io::Result<()> {
+        let (own, other) = (fstat(&*self.directory)?, fstat(locked)?);
+        if (own.st_dev, own.st_ino) == (other.st_dev, other.st_ino) {
+            return Ok(());
+        }
         lock(&self.directory)
     }
 

@@ -16,7 +16,10 @@ impl Row for v1::HistoryStep {
         narrow("AGE", |step| age(step.created_at)),
         column("ADDED", |step| units::show_size(step.added_bytes)),
         column("STEP", |step| step.reference.clone()),
-        column("MESSAGE", |step| step.message.clone()),
+        column("MESSAGE", |step| match step.gap.as_str() {
+            "" => step.message.clone(),
+            gap => format!("[{gap}]"),
+        }),
     ];
     const MINOR: &'static [&'static str] = &["AUTHOR", "VM", "ADDED"];
 }
