@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{
     completion, fields::invalid, fork, moving, operation, past, placement::PlacementRequest,
-    preconditions, removal, schedule, serving, trails,
+    preconditions, removal, reset, schedule, serving, trails,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
@@ -140,7 +140,7 @@ fn intended_power(state: &State, vm: &Vm) -> Power {
 /// The newest snapshot of a VM that a candidate holds and can restore. A cordoned node comes before an older snapshot.
 fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Point> {
     let uncordoned = state.has_feature(RESCUES).then(|| state.without_cordons());
-    past::moments_of(state, vm)
+    moments_of(state, vm)
         .into_iter()
         .find_map(|(snapshot, content)| {
             let node = place(state, vm, snapshot, content, candidates)
@@ -148,6 +148,14 @@ fn point_of(state: &State, vm: &Arc<Vm>, candidates: &[Candidate]) -> Option<Poi
             let snapshot = snapshot.id;
             Some(Point { snapshot, node })
         })
+}
+
+/// Snapshots that the VM can continue from, best first.
+pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
+    let all = past::best_first(state, vm).into_iter();
+    let fitting = all.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
+    let ready = fitting.filter_map(|one| Some((one, one.content.as_ref()?)));
+    ready.collect()
 }
 
 /// Chooses a node that may run the VM, and holds the snapshot or gets it from the bucket. Nodes that still have files
@@ -281,7 +289,7 @@ impl State {
     /// The newest snapshot that the VM could be restored from if its node were lost now. Another node or the bucket
     /// must hold it.
     pub fn restore_point(&self, vm: &Vm) -> Option<&Arc<Snapshot>> {
-        let moments = past::moments_of(self, vm).into_iter();
+        let moments = moments_of(self, vm).into_iter();
         moments.map(|(snapshot, _)| snapshot).find(|snapshot| {
             snapshot.nodes.iter().any(|node| *node != vm.node) || self.is_whole_in_bucket(snapshot)
         })

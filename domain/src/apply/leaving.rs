@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    eviction, map, operation, past, preconditions::wrong_state, relocation, removal, replicas,
+    eviction, ha, map, operation, past, preconditions::wrong_state, relocation, removal, replicas,
     serving, store, suspensions, trails, vm, volume_location,
 };
 use crate::{
@@ -258,7 +258,7 @@ pub(crate) fn use_stored_points(state: &mut State, now: Millis) {
             .filter(|vm| is_rescued(state, vm))
             .cloned(),
     ) {
-        let mut moments = past::moments_of(state, &vm).into_iter();
+        let mut moments = ha::moments_of(state, &vm).into_iter();
         let stored = moments.find(|(snapshot, _)| state.is_whole_in_bucket(snapshot));
         if let Some(point) = stored.map(|(snapshot, _)| snapshot.id) {
             set_back(

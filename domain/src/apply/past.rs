@@ -10,11 +10,10 @@
 
 use std::{cmp::Reverse, iter::successors, sync::Arc};
 
-use super::reset;
 use crate::{
     features::RESCUES,
     ids::{SnapshotId, VmId},
-    model::{Content, LastReset, Snapshot, State, Vm},
+    model::{LastReset, Snapshot, State, Vm},
 };
 
 /// The value of [`Vm::last_reset`] for a VM that goes back to a snapshot now.
@@ -23,9 +22,8 @@ pub(super) fn reset_of(state: &State, id: VmId, to: SnapshotId) -> Option<LastRe
     state.has_feature(RESCUES).then_some(LastReset { boot, to })
 }
 
-/// Snapshots that the VM can continue from: its past, newest first, and then the discarded ones, which only save it from
-/// being lost.
-pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Content)> {
+/// The VM's past, newest first, and then its discarded snapshots, which only save it from being lost.
+pub(super) fn best_first<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Arc<Snapshot>> {
     let time = |one: &Snapshot| Reverse((one.created_at, one.id));
     let (past, discarded) = divide(state, vm);
 
@@ -41,12 +39,7 @@ pub(super) fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot
         }
     }));
     ranked.sort_by_key(|(rank, _)| *rank);
-
-    let all = ranked.into_iter().map(|(_, one)| one);
-    let fitting = all.filter(|one| reset::check_fits(state.version, vm, one).is_ok());
-    fitting
-        .filter_map(|one| Some((one, one.content.as_ref()?)))
-        .collect()
+    ranked.into_iter().map(|(_, one)| one).collect()
 }
 
 /// Divides a VM's snapshots into its past and the discarded ones. The past includes those of other VMs that it was reset to.

@@ -69,7 +69,16 @@ pub struct Snapshot {
     pub trail: Option<Arc<Trail>>,
     pub checkpoint: Option<Checkpoint>,
     /// The VM's [last reset](crate::Vm::last_reset) at the capture.
-    pub last_reset: Option<crate::LastReset>,
+    pub last_reset: Option<LastReset>,
+}
+
+/// The last time that a VM went back: by a reset, an undo, a failover or the loss of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastReset {
+    /// The boot that ended. Snapshots of later boots follow the reset.
+    pub boot: u64,
+    /// The target, or an earlier state once that has been deleted.
+    pub to: SnapshotId,
 }
 
 /// Who took a snapshot, and why. Both may be empty.
@@ -357,6 +366,7 @@ layouts! {
         7: trail in "checkpoints", 8: checkpoint in "checkpoints", 9: unsynced in "durable-copies",
         10: last_reset in "rescues",
     }
+    struct LastReset { boot, to }
     struct Note { author, message }
     struct HistoryStep { name, note, created_at, added_bytes; 1: command in "yielding-checkpoints" }
     struct Content {

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    Content, FileId, FirstBoot, Labels, Life, Millis, Serving, Size, SnapshotFiles, Trail, VmSpec,
-    operation::FailureCause,
+    Content, FileId, FirstBoot, Labels, LastReset, Life, Millis, Serving, Size, SnapshotFiles,
+    Trail, VmSpec, operation::FailureCause,
 };
 use crate::{
     Actor,
@@ -231,15 +231,6 @@ pub struct Vm {
     pub trail: Option<Arc<Trail>>,
     /// Decides which of the VM's snapshots are its past. `None` if it has not gone back since [`crate::features::RESCUES`].
     pub last_reset: Option<LastReset>,
-}
-
-/// The last time that a VM went back: by a reset, an undo, a failover or the loss of its node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LastReset {
-    /// The boot that ended. Snapshots of later boots follow the reset.
-    pub boot: u64,
-    /// The target, or an earlier state once that has been deleted.
-    pub to: SnapshotId,
 }
 
 /// The parts of a request that are needed to place its VM again.
@@ -534,7 +525,6 @@ layouts! {
         10: tentative in "reassignment", 11: trail in "checkpoints", 12: failure in "vm-failures",
         13: last_reset in "rescues",
     }
-    struct LastReset { boot, to }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }
