@@ -91,8 +91,8 @@ impl Resizes {
         })
     }
 
-    /// Fails before anything changes if the VM's node is needed and offline. Returns the size that the guest may have now,
-    /// which the repetition of a shrink finds unchanged.
+    /// Fails before anything changes if the VM's node is needed and offline. Returns the size to go back to if the guest
+    /// refuses.
     async fn validate(
         &self,
         by: &Actor,
@@ -109,7 +109,16 @@ impl Resizes {
         if !command.is_only_rates() && is_running(vm) && vm.node != self.cluster.here() {
             self.cluster.client(&state, vm.node).await?;
         }
-        Ok(vm.counted_size())
+
+        // A repeated shrink finds its own size recorded. Other requests must not go back to the counted size, which may
+        // still include a growth that the guest has refused.
+        let recorded = vm.spec.size();
+        let is_repeated = command.size.is_stated() && command.size.or(recorded) == recorded;
+        Ok(if is_repeated {
+            vm.counted_size()
+        } else {
+            recorded
+        })
     }
 
     /// Runs [`Self::complete`] to its end even if the caller leaves, who would otherwise keep memory that no quota counts.

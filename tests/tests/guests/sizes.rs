@@ -341,6 +341,12 @@ fn a_kernel_that_cannot_grow_says_why() -> anyhow::Result<()> {
     )?;
     refused(&cluster, "vm resize v --cpus 2", "does not know CPU 1")?;
 
+    // Now the guest confirms no size, so the refused memory stays counted. The next refusal must not record it.
+    let hide_cpus = "cd /sys/devices/system; mount -t tmpfs none cpu; mkdir -p cpu/cpu1/online";
+    shell(&cluster, 1, "v", hide_cpus)?;
+    refused(&cluster, "vm resize v --memory 1G", "256 MiB")?;
+    refused(&cluster, "vm resize v --cpus 2", "set back to 1 vCPU")?;
+
     let after = cluster.vm(1, "v")?;
     assert_eq!(after["memoryBytes"], before["memoryBytes"]);
     assert_eq!(after["cpus"], 1);
