@@ -110,8 +110,9 @@ class Api:
 
     async def check_features(self, request: object) -> None:
         """Keeps a request from agents that would ignore one of its fields. The .proto files say what a field needs."""
-        for field, feature in _needs(request):
-            await self._require(feature, f"the option `{field}` needs")
+        for message in request if isinstance(request, list) else [request]:
+            for field, feature in _needs(message):
+                await self._require(feature, f"the option `{field}` needs")
 
     async def _require(self, feature: str, subject: str) -> None:
         """Fails if an agent lacks a feature. `subject` begins the error's sentence."""
@@ -178,7 +179,7 @@ async def call(
     """Makes a call, and repeats it while the cluster is unavailable. Its request id makes a change happen only once.
 
     An interrupted call uses all of its `timeout`. One that fails from its start ends sooner, but not before
-    `retry_for`.
+    `retry_for`. The request of a streaming call is a list of messages.
     """
     # Before the call has a stream: the check needs one, too, and a connection has only so many.
     if isinstance(channel := getattr(method, "channel", None), _Channel):
