@@ -51,8 +51,12 @@ pub async fn listens(guest: &Guest, port: u32, deadline: Instant) -> Waited {
     let mut pauses = BACKOFF.start();
     loop {
         match timeout_at(deadline, connect(guest, Forward::to_port(port))).await {
-            // The test connection is closed at once.
-            Ok(Ok(_)) => return Waited::Met,
+            Ok(Ok(probe)) => {
+                // Dropping it would reset the connection, which a simple server does not survive.
+                probe.end(0);
+                probe.close();
+                return Waited::Met;
+            }
             Ok(Err(GuestUnreachable::Unsound(why))) => return Waited::Never(why),
             Ok(Err(error @ GuestUnreachable::Unable(_))) => {
                 return Waited::Never(error.to_string());
