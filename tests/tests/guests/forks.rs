@@ -224,10 +224,12 @@ fn each_direction_of_a_connection_is_closed_separately() -> anyhow::Result<()> {
         })?;
     }
 
-    // If nothing listens on the port in the guest, the connection is closed at once.
+    // If nothing listens on the port in the guest, the connection is reset at once.
     let forward = Forward::start(&cluster, 3, "v", 9)?;
-    let mut rest = Vec::new();
-    connect(forward.address)?.read_to_end(&mut rest)?;
-    assert_eq!(rest, b"");
+    let read = connect(forward.address)?.read(&mut [0]);
+    assert_eq!(
+        read.map_err(|error| error.kind()),
+        Err(std::io::ErrorKind::ConnectionReset)
+    );
     Ok(())
 }
