@@ -5,7 +5,9 @@ import re
 import shutil
 import socket
 import subprocess
+import tempfile
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -77,10 +79,15 @@ class Laptop:
 
 
 @pytest.fixture(scope="session")
-def laptop(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("laptop")
-    for path in folder, folder.parent, folder.parent.parent:
-        path.chmod(0o755)
+def folder():
+    """A directory that other users can reach. Each pytest that starts closes the parent of all its own directories."""
+    with tempfile.TemporaryDirectory() as path:
+        os.chmod(path, 0o755)
+        yield Path(path)
+
+
+@pytest.fixture(scope="session")
+def laptop(folder):
     subprocess.run(["sh", "-ec", CERTIFICATES, SERVER], cwd=folder, check=True, capture_output=True)
     (folder / "hosts").write_text(f"127.0.0.1 localhost\n{SERVER} vms.test\n")
     (folder / "passwd").write_text(f"root:x:0:0::/root:/bin/sh\nann:x:{USER}:{USER}::{folder}/home:/bin/sh\n")
