@@ -161,8 +161,12 @@ impl Ear {
             connection.set_nonblocking(false)?;
             connection.set_read_timeout(Some(TIMEOUT))?;
             let mut word = String::new();
-            BufReader::new(&mut connection).read_line(&mut word)?;
-            Ok((word.trim() == wanted).then_some(()))
+            match BufReader::new(&mut connection).read_line(&mut word) {
+                Ok(_) => Ok((word.trim() == wanted).then_some(())),
+                // A child has connected, and was deleted before it could send its word.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(None),
+                Err(error) => Err(error.into()),
+            }
         })
     }
 }
