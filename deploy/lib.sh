@@ -54,7 +54,7 @@ find_fpagent() { # [PROFILE | built]
     cargo_build "$profile"
 }
 
-# The directory with the agents of released versions. Development checkouts have one next to them.
+# The directory with the agent of the newest release. Development checkouts have one next to them.
 released_dir() {
     local directory=$repo/../shared/released
     [ -d "$directory" ] || directory=$repo/.local/released

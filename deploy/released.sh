@@ -1,39 +1,38 @@
 #!/usr/bin/env bash
-# Checks the promises to users of earlier releases: their data opens, their VMs keep running, and their commands work.
+# Checks the promises to users of the newest release: its data opens, its VMs keep running, and its commands work.
 . "$(dirname "$0")/lib.sh"
 
 usage() {
     cat <<'USAGE'
-usage: deploy/released.sh build [COMMIT...]
-       deploy/released.sh check [COMMIT...]
+usage: deploy/released.sh build
+       deploy/released.sh check
 
-The releases are the commits that CHANGELOG.md names. By default, a command is for all of them.
+The newest release is the first commit that CHANGELOG.md names.
 
 Commands:
-  build   builds the agent of each release from its commit, unless it exists, and prints the directory of the agents.
-          Takes 5 to 15 minutes for each release, once. Needs the repository's history
-  check   lets each release start VMs and store all that it can, and then replaces its agent by today's. Compares what
+  build   builds the release's agent from its commit, unless it exists, and prints the directory in which it is kept.
+          Takes 5 to 15 minutes, once. Needs the repository's history
+  check   lets the release start VMs and store all that it can, and then replaces its agent by today's. Compares what
           the guests have written. Also tries each command and option of the release. Needs root
 
 Examples:
   deploy/released.sh check
-  FP_RELEASED=/srv/releases deploy/released.sh check 5efb717
+  FP_RELEASED=/srv/releases deploy/released.sh check
 
 Environment:
-  FP_RELEASED   directory with COMMIT/fpagent.zst for each release (default: ../shared/released beside the
-                repository if that exists, or else .local/released in it)
+  FP_RELEASED   directory with COMMIT/fpagent.zst (default: ../shared/released beside the repository if that
+                exists, or else .local/released in it)
   FPAGENT       the agent to check (default: the development build)
 USAGE
 }
 
-case "${1:-}" in
+case "$*" in
     -h | --help) usage; exit 0 ;;
-    build | check) what=$1; shift ;;
+    build | check) what=$1 ;;
     *) usage >&2; exit 2 ;;
 esac
 released=$(released_dir)
-mapfile -t commits < <(grep -oP '[Cc]ommit `\K[0-9a-f]{7}(?=`)' "$repo/CHANGELOG.md")
-[ $# != 0 ] || set -- "${commits[@]}"
+commit=$(grep -m 1 -oP '[Cc]ommit `\K[0-9a-f]{7}(?=`)' "$repo/CHANGELOG.md")
 
 build() ( # COMMIT
     git -C "$repo" cat-file -e "$1^{commit}" 2>/dev/null || die "the repository lacks the commit $1: run git fetch --unshallow"
@@ -69,7 +68,6 @@ check_options() {
     done <"$work/options"
 }
 
-has() { grep -qx -- "$1" "$work/options"; } # COMMAND_AND_OPTION
 fp() { "$agent" "$@" --timeout 5m >/dev/null; }
 write() { "$agent" exec "$1" --timeout 2m -- sh -c "echo $3 >>$2; sync"; } # VM FILE WORD
 expect() { # VM FILE WORDS
@@ -105,22 +103,19 @@ store() {
     fp vm stop stopped --force
     fp quota set ann --vms 3
 
-    ! has 'snapshot export --help' || fp snapshot export gold "$work/gold.fps"
-    if has 'fork --volume'; then
-        fp volume create shared
-        fp fork @gold --name mounted --volume /data=shared
-        write mounted /data/note volume
-    fi
-    if has 'fork --checkpoints'; then
-        fp fork @gold --name stepped --checkpoints
-        for word in one two; do write stepped /run/note $word; done
-        fp undo stepped
-    fi
-    if has 'store set --help'; then
-        mkdir "$work/store"
-        fp store set "$work/store" --key-file "$work/store.key"
-        fp store sync
-    fi
+    fp snapshot export gold "$work/gold.fps"
+
+    fp volume create shared
+    fp fork @gold --name mounted --volume /data=shared
+    write mounted /data/note volume
+
+    fp fork @gold --name stepped --checkpoints
+    for word in one two; do write stepped /run/note $word; done
+    fp undo stepped
+
+    mkdir "$work/store"
+    fp store set "$work/store" --key-file "$work/store.key"
+    fp store sync
 }
 
 compare() {
@@ -135,18 +130,15 @@ compare() {
     expect stopped /root/note stopped
     "$agent" quota show ann -o json | tr -d ' \n' | grep -F '"quota":{"vms":3' >/dev/null || die "the quota is gone"
 
-    if has 'snapshot export --help'; then
-        fp snapshot import "$work/gold.fps" --name imported
-        fp fork @imported --name imported
-        expect imported /run/note parent
-    fi
-    ! has 'fork --volume' || expect mounted /data/note volume
-    if has 'fork --checkpoints'; then
-        expect stepped /run/note 'parent one'
-        fp undo stepped --redo
-        expect stepped /run/note 'parent one two'
-    fi
-    ! has 'store set --help' || fp store check --read-data
+    fp snapshot import "$work/gold.fps" --name imported
+    fp fork @imported --name imported
+    expect imported /run/note parent
+    expect mounted /data/note volume
+
+    expect stepped /run/note 'parent one'
+    fp undo stepped --redo
+    expect stepped /run/note 'parent one two'
+    fp store check --read-data
 }
 
 # VMs and the servers of volumes outlive their agent.
@@ -180,7 +172,7 @@ check() ( # COMMIT
     say "all that $1 has stored is there, its VMs have kept running, and its $(wc -l <"$work/options") options are accepted"
 )
 
-for commit; do [ -e "$released/$commit/fpagent.zst" ] || build "$commit"; done
+[ -e "$released/$commit/fpagent.zst" ] || build "$commit"
 if [ "$what" = build ]; then
     printf '%s\n' "$released"
     exit
@@ -189,4 +181,4 @@ fi
 find_fpagent built
 image=$repo/.local/image/tiny
 "$repo/deploy/build-image.sh" tiny "$image"
-for commit; do check "$commit"; done
+check "$commit"

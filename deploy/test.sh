@@ -79,7 +79,7 @@ Other environment variables:
                    uses the smallest guest that it can; with --full, tiny
   FP_TEST_COPIES   if set, the agents keep fork servers, as they do for users without KVM. By default, tests
                    load their forks, as under KVM
-  FP_RELEASED      directory with the agents of released versions: see deploy/released.sh --help
+  FP_RELEASED      directory with the agent of the newest release: see deploy/released.sh --help
 
 The script tells the tests where the guest images are (FP_TEST_IMAGE, FP_TEST_DEBIAN and FP_TEST_CLOUD) and
 whether Node.js is missing (FP_TEST_WITHOUT_NODE). It sets TMPDIR to a new directory, which it deletes at the end.
@@ -270,10 +270,8 @@ elif ! is_privileged; then
 elif [ -d "$released" ] || is_complete; then
     released=$(cd "$("$repo/deploy/released.sh" build)" && pwd)
     export FP_RELEASED=$released
-    [ -e "$released/a1c107c/data.tar.zst" ] ||
-        skip "container images of a1c107c: they need its guest in FP_RELEASED" 'test(/^upgrades::released::containers::/)'
 else
-    skip "the checks of released versions: their agents are missing (deploy/released.sh build)" 'test(/^upgrades::released::/)'
+    skip "the checks of released versions: the newest one's agent is missing (deploy/released.sh build)" 'test(/^upgrades::released::/)'
 fi
 if is_complete && ! has_node; then
     skip "the TypeScript package and E2B's TypeScript client: they need Node.js 20.18 or newer, with npm"

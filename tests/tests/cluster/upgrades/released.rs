@@ -1,9 +1,4 @@
-//! Upgrades a cluster from the program of a released version. `FP_RELEASED` names the directory with these programs.
-
-mod confinement;
-mod containers;
-mod early_requests;
-mod rates;
+//! Upgrades a cluster from the program of the newest release, which is in the directory that `FP_RELEASED` names.
 
 use std::{
     env, fs,
@@ -23,8 +18,8 @@ use serde_json::Value;
 
 use super::{pids, restart};
 
-/// The last release with format version 2.
-const RELEASE: &str = "64500d1";
+/// The commit of 0.7.0.
+const RELEASE: &str = "5843c48";
 
 /// A request that the state refuses, and whose answer it keeps.
 const REFUSED: [&str; 9] = [
@@ -39,10 +34,10 @@ const REFUSED: [&str; 9] = [
     "refused",
 ];
 
-fn unpack(release: &str, folder: &Path) -> anyhow::Result<String> {
+fn unpack(folder: &Path) -> anyhow::Result<String> {
     let released = env::var("FP_RELEASED").context("set FP_RELEASED, or use deploy/test.sh")?;
     let (packed, program) = (
-        Path::new(&released).join(release).join("fpagent.zst"),
+        Path::new(&released).join(RELEASE).join("fpagent.zst"),
         folder.join("fpagent"),
     );
     let unpacked = Command::new("zstd")
@@ -54,7 +49,7 @@ fn unpack(release: &str, folder: &Path) -> anyhow::Result<String> {
     Ok(program.display().to_string())
 }
 
-/// Creates objects with the fields that version 2 stores in side tables, through the node `through`.
+/// Creates objects of several kinds through the node `through`.
 fn add_objects(cluster: &Cluster, through: usize, files: &Path) -> anyhow::Result<()> {
     let (name, node) = (format!("vm{through}"), format!("node{through}"));
     let fp = |args: &[&str]| cluster.node(through).fp(args)?.success();
@@ -78,48 +73,6 @@ fn add_objects(cluster: &Cluster, through: usize, files: &Path) -> anyhow::Resul
         &files.display().to_string(),
         &format!("layer{through}"),
     ])
-}
-
-/// Checks that an upgraded node refuses what the released agent of `node3` could not apply.
-fn check_held_back(cluster: &Cluster) -> anyhow::Result<()> {
-    for request in [
-        "volume create data",
-        "fork parent --volume /data=data",
-        "fork parent --cpus 2",
-        "vm create large --image minimal --max-cpus 2",
-        "vm resize parent --disk-iops 100",
-        "vm create lab --image minimal --nested",
-        "limit isolation everyone --nested never",
-    ] {
-        cluster
-            .node(1)
-            .fp(&Vec::from_iter(request.split(' ')))?
-            .refused(&["node3"])?;
-    }
-    Ok(())
-}
-
-/// Checks that an upgraded cluster gives new VMs the old processor until its administrator decides.
-fn check_old_defaults(cluster: &Cluster) -> anyhow::Result<()> {
-    let json = |request: &str| cluster.node(1).json(&Vec::from_iter(request.split(' ')));
-    let is_asked = || {
-        anyhow::Ok(
-            cluster
-                .node(1)
-                .fp(&["doctor"])?
-                .out
-                .contains("limit isolation everyone"),
-        )
-    };
-
-    assert!(is_asked()?);
-    assert_eq!(json("vm create before --image minimal")?["nested"], true);
-
-    json("limit isolation everyone --nested on-request --emulation on-request")?;
-    assert!(!is_asked()?);
-    assert_eq!(json("vm create after --image minimal")?["nested"], false);
-    assert_eq!(cluster.vm(1, "parent")?["nested"], true);
-    Ok(())
 }
 
 /// Checks that all agents have the same state, byte for byte. Returns a node's status.
@@ -179,7 +132,7 @@ impl Forker {
 fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
     let (folder, files) = (tempfile::tempdir()?, tempfile::tempdir()?);
     fs::write(files.path().join("file"), "content")?;
-    let mut cluster = Cluster::start_running(3, &unpack(RELEASE, folder.path())?)?;
+    let mut cluster = Cluster::start_running(3, &unpack(folder.path())?)?;
     cluster.import_minimal("fp.pulse")?;
     let create = [
         "vm", "create", "parent", "--image", "minimal", "--node", "node2", "--wait",
@@ -208,15 +161,7 @@ fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
                 forker.is_paused.store(true, Ordering::Relaxed);
                 let status = same_state(&cluster);
                 forker.is_paused.store(false, Ordering::Relaxed);
-                let status = status?;
-                anyhow::ensure!(status["version"] == 2, "{status}");
-                let is_named = status["problems"]
-                    .to_string()
-                    .contains("node node3: its agent");
-                anyhow::ensure!(is_named == (number > 1), "{status}");
-                if number == 3 {
-                    check_held_back(&cluster)?;
-                }
+                status?;
 
                 restart(
                     &mut cluster,
@@ -235,7 +180,7 @@ fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
         upgraded
     })?;
 
-    assert_eq!(same_state(&cluster)?["version"], 3);
+    same_state(&cluster)?;
     assert_eq!(pids(&cluster)?[..1], before, "the parent was restarted");
     cluster
         .node(3)
@@ -251,7 +196,6 @@ fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
             "{list}"
         );
     }
-    check_old_defaults(&cluster)?;
     let fork = cluster
         .node(1)
         .json(&["fork", "parent", "-n", "3", "--spread"])?;
