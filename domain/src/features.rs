@@ -171,6 +171,10 @@ pub const YIELDING_CHECKPOINTS: &str = "yielding-checkpoints";
 /// A departure that a reboot has interrupted ends, and the node is as it was before. A cordon outlasts any drain.
 pub const RETURNING_NODES: &str = "returning-nodes";
 
+/// All that 0.8.0 changes in the state and its rules.
+pub const RELEASE_0_8: &str = "release-0.8";
+inventory::submit!(Feature(RELEASE_0_8));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);
