@@ -9,6 +9,7 @@ pub mod group;
 pub mod layers;
 pub mod ports;
 pub mod sandbox;
+pub mod shutdown;
 pub mod starter;
 pub mod steps;
 pub mod temporary;

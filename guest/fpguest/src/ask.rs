@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// did not end with exit code 0.
 pub fn run(ask: &Ask) -> io::Result<()> {
     if let Ask::Exit { .. } = ask {
-        // The host ends the VM immediately, so unsaved data would be lost.
+        // The files are then safe even if the shutdown hangs.
         rustix::fs::sync();
     }
 

@@ -11,6 +11,7 @@ mod end;
 pub mod entrypoint;
 mod mounts;
 mod plan;
+mod programs;
 mod start;
 mod sys;
 mod system;

@@ -40,7 +40,7 @@ fork   forks this VM if the VM may do so; prints the names of the children in th
        the child's index in each child
 checkpoint
        marks a step in the history of a VM with checkpoints, and waits for its checkpoint
-exit   ends this VM with the exit code CODE
+exit   shuts this VM down, with the exit code CODE
 wait   prints the name and exit code of each child of this VM when the child ends; fails if a child
        does not end with exit code 0
 get    prints the setting or secret KEY of this fork (fpagent fork --set, --secret)

@@ -25,9 +25,9 @@ unset FORKYPIG_STEP
 command -v "$1" >/dev/null || { echo "$1: there is no such program" >&2; exit 127; }
 : >"$log" || exit 126
 setsid=$(command -v setsid)
-# A program that opens /dev/stderr would truncate a file, so it gets a pipe.
+# A program that opens /dev/stderr would truncate a file, so it gets a pipe. In a shutdown, its reader must outlast the program.
 if mkfifo "$log.pipe" 2>/dev/null; then
-    $setsid cat >>"$log" 2>&1 <"$log.pipe" &
+    (trap '' TERM; exec $setsid cat) >>"$log" 2>&1 <"$log.pipe" &
     exec 3>"$log.pipe"
     rm "$log.pipe"
 else

@@ -46,9 +46,13 @@ use fp_guest::channel::{
     },
     mux::{Broken, FrameOutcome, HOST_STREAMS, Side},
 };
-use fp_guest::temporary::Purpose;
+use fp_guest::{shutdown::PROGRAM_TIMEOUT, temporary::Purpose};
 use prost::Message as _;
-use tokio::{sync::oneshot, time::sleep};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::oneshot,
+    time::sleep,
+};
 
 use self::{
     identity::Root,
@@ -95,8 +99,17 @@ pub fn run() -> io::Result<()> {
         local::listen(&agent)?;
         let port = find_port().await?;
         let starter = starter::is_waiting().then(|| prepare_starter(&agent));
+        tokio::spawn(exit_after_programs(signal(SignalKind::terminate())?));
         serve(&agent, Wire::new(port), starter.transpose()?).await
     })
+}
+
+/// Ends the agent after SIGTERM. In a shutdown, systemd sends that to the agent's programs at the same time, and SIGPIPE
+/// would kill those that print something while they save their work.
+async fn exit_after_programs(mut terminate: Signal) {
+    terminate.recv().await;
+    let _late = tokio::time::timeout(PROGRAM_TIMEOUT, runner::outputs_closed()).await;
+    std::process::exit(0);
 }
 
 async fn find_port() -> io::Result<Port> {

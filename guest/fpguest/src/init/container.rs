@@ -19,6 +19,7 @@ use rustix::{
 
 use super::{
     plan::{Ending, Process},
+    programs::Program,
     start::{self, or_log},
     sys,
 };
@@ -44,37 +45,14 @@ impl Container {
         Ok(Self { first, outside })
     }
 
-    /// Sends the image's stop signal to the entry point. Returns whether it is worth waiting for: the kernel drops a
-    /// signal to process 1 unless that handles it.
+    /// Sends the image's stop signal to the entry point. Returns false if that does not handle the signal, which the
+    /// kernel then drops, as for every process 1.
     pub fn stop(&self) -> bool {
         let runs = fs::read_link("/proc/1/exe").is_ok_and(|file| file.as_os_str() != PROGRAM);
         let config = or_log("cannot read the stop signal", Config::load()).flatten();
         let signal = config.and_then(|config| config.stop_signal());
         let signal = signal.unwrap_or(libc::SIGTERM);
-
-        let status = fs::read_to_string("/proc/1/status").unwrap_or_default();
-        let handled = Self::signal_mask(&status, "SigCgt:") | Self::signal_mask(&status, "SigBlk:");
-        // While a process waits for signals, they do not show as blocked.
-        let waits = fs::read_to_string("/proc/1/wchan").is_ok_and(|at| at.contains("sigtimedwait"));
-        runs && sys::send(self.first, signal) && (waits || handled >> (signal - 1) & 1 == 1)
-    }
-
-    /// Parses a set of signals in the text of `/proc/PID/status`.
-    fn signal_mask(status: &str, field: &str) -> u64 {
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix(field))
-            .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok())
-            .unwrap_or_default()
-    }
-
-    /// Returns whether no other process runs beside the entry point. It may not reap those that have ended.
-    pub fn is_first_alone() -> bool {
-        let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-        // Only running processes have a program.
-        all.filter(|entry| fs::read_link(entry.path().join("exe")).is_ok())
-            .count()
-            <= 1
+        runs && Program::entry_point().handles(signal) && sys::send(self.first, signal)
     }
 
     /// Makes later children start outside the namespace.

@@ -1,5 +1,11 @@
-//! Shuts the machine down: asks all processes to end, kills the remaining ones, and leaves the disk
-//! in a clean state.
+//! Shuts the machine down: asks all processes to end, kills the remaining ones, and leaves the disk in a clean state.
+//!
+//! The order lets each program save its work:
+//!
+//! 1. The programs that were started beside an entry point, such as the servers of a warm machine. The kernel would kill
+//!    them as soon as the entry point ends.
+//! 2. The entry point, which is left to end its own children if it handles its stop signal.
+//! 3. The rest. Until here, the agent has read the programs' output, and their volumes have worked.
 
 use std::{
     path::Path,
@@ -7,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fp_guest::shutdown::{KILLED, PROGRAM_TIMEOUT};
 use rustix::{
     fs::sync,
     mount::{MountFlags, mount_remount},
@@ -17,46 +24,40 @@ use rustix::{
 use super::{
     container::Container,
     plan::{Ending, Process},
-    start::{or_log, script},
+    programs::Program,
+    start::{alert, or_log, script},
     sys::Signals,
 };
 
 /// The optional script of the tiny image that runs before the machine is shut down.
 const STOP: &str = "/etc/init.d/stop";
-/// Timeout for that script, and for an entry point.
+/// Timeout for that script.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long processes may take to end after SIGTERM.
+/// How long the remaining processes may take to end after SIGTERM.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long processes may take to end after SIGKILL. A process may be waiting for a disk.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between two looks at programs. Only the end of its own children is signalled to this process.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Lets the entry point of a container end, or runs [`STOP`] if it exists. Then shuts the machine down.
-/// The shell gets SIGHUP in addition, because an interactive shell ignores SIGTERM.
+/// Shuts the machine down. The shell gets SIGHUP in addition, because an interactive shell ignores SIGTERM.
 pub fn machine(
     ending: Ending,
     container: Option<Container>,
     shell: Option<Process>,
     signals: &Signals,
 ) -> ! {
-    let stopping = match &container {
-        Some(container) => container.stop().then_some(container.first),
-        None => Path::new(STOP).exists().then(|| script(STOP)).flatten(),
-    };
-    if let Some(stopping) = stopping {
-        let mut runs = true;
-        wait_until(STOP_TIMEOUT, signals, || {
-            reap(|ended, _| runs &= ended != stopping);
-            !runs
-        });
-    } else if let Some(container) = &container {
-        // The entry point would outlast SIGTERM. The other processes get their time first.
-        let _none = kill_process_group(Pid::INIT, Signal::TERM);
-        let begun = Instant::now();
-        // The ends of the entry point's children send no signal to this process.
-        while reap(|_, _| ()) && !Container::is_first_alone() && begun.elapsed() < GRACE {
-            signals.wait(Some(Duration::from_millis(50)));
-        }
-        let _none = kill_process(container.first, Signal::KILL);
+    if container.is_none() && Path::new(STOP).exists() {
+        run_stop_script(signals);
+    }
+
+    let beside = Program::all().filter(|program| !program.descends_from_entry_point());
+    let mut late = wait_for(terminate(beside), signals);
+    if let Some(container) = &container {
+        late.extend(end_entry_point(container, signals));
+    }
+    if !late.is_empty() {
+        alert(&format!("{KILLED}{}", late.join(", ")));
     }
 
     // This process can start no thread while its children start in another namespace.
@@ -88,14 +89,54 @@ pub fn machine(
     }
 }
 
-/// Waits until `reached` returns true, but at most for `timeout`. Checks again after each signal.
+fn run_stop_script(signals: &Signals) {
+    let Some(script) = script(STOP) else { return };
+    let mut runs = true;
+    wait_until(STOP_TIMEOUT, signals, || {
+        reap(|ended, _| runs &= ended != script);
+        !runs
+    });
+}
+
+/// Returns the names of the programs that did not end in time.
+fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
+    if container.stop() {
+        return wait_for(vec![Program::entry_point()], signals);
+    }
+
+    // A shell would end with the command that it waits for, and take its other children along.
+    let _has_ended = kill_process(container.first, Signal::STOP);
+    let children = Program::all().filter(Program::descends_from_entry_point);
+    let late = wait_for(terminate(children), signals);
+    // The agent and the client of volumes end with the entry point.
+    sync();
+    let _has_ended = kill_process(container.first, Signal::KILL);
+    late
+}
+
+/// Asks programs to end, and returns those to wait for.
+fn terminate(programs: impl Iterator<Item = Program>) -> Vec<Program> {
+    // The list is complete before the first signal, so that it lacks the commands with which programs save their work.
+    let mut programs = Vec::from_iter(programs);
+    programs.retain(Program::terminate);
+    programs
+}
+
+/// Waits for programs to end. Returns the names of those that did not.
+fn wait_for(mut programs: Vec<Program>, signals: &Signals) -> Vec<String> {
+    wait_until(PROGRAM_TIMEOUT, signals, || {
+        reap(|_, _| ());
+        programs.retain(Program::runs);
+        programs.is_empty()
+    });
+    programs.iter().map(Program::name).collect()
+}
+
+/// Waits until `reached` returns true, but at most for `timeout`.
 fn wait_until(timeout: Duration, signals: &Signals, mut reached: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while !reached() {
-        let Some(left) = timeout.checked_sub(begun.elapsed()) else {
-            return;
-        };
-        signals.wait(Some(left));
+    while !reached() && begun.elapsed() < timeout {
+        signals.wait(Some(POLL_INTERVAL));
     }
 }
 

@@ -10,11 +10,13 @@ use fp_guest::container::Config;
 use rustix::{
     mount::{MountFlags, mount, mount_bind_recursive, mount_move},
     system::{RebootCommand, reboot},
+    thread::set_current_timer_slack,
 };
 
 use super::{
     end::reap,
     plan::{self, Ending},
+    programs::ENTRY_POINT_SLACK,
     start::{TERMINAL, open},
     sys::{START, Signals, lead_session},
 };
@@ -81,6 +83,7 @@ fn start() -> io::Result<()> {
         .stdin(console.try_clone()?)
         .stdout(console.try_clone()?)
         .stderr(console);
+    set_current_timer_slack(Some(ENTRY_POINT_SLACK))?;
     let error = lead_session(&mut command).exec();
     Err(io::Error::other(format!("{program}: {error}")))
 }

@@ -114,9 +114,17 @@ pub fn or_log<T, E: Display>(what: &str, result: Result<T, E>) -> Option<T> {
     result.map_err(|error| tell(what, &error)).ok()
 }
 
+/// Writes a line to the kernel log, with the priority that reaches the console even in a quiet boot.
+pub fn alert(line: &str) {
+    log(&format!("<0>{line:.200}\n"));
+}
+
 fn tell(what: &str, error: &dyn Display) {
+    log(&format!("fpguest init: {what}: {error}\n"));
+}
+
+fn log(line: &str) {
     // A single write creates a single log line. If the log cannot be opened, the message is lost.
-    let line = format!("fpguest init: {what}: {error}\n");
     if let Ok(mut log) = open_log() {
         let _full = log.write_all(line.as_bytes());
     }

@@ -14,7 +14,7 @@ mod tests;
 pub use self::{
     filters::{Filters, Pipes},
     offload::Offload,
-    pipe::{DRAIN, InputPipe, OutputPipe},
+    pipe::{DRAIN, InputPipe, OutputPipe, outputs_closed},
     process::{Control, Exit, Process},
     start::{Program, start},
 };

@@ -1,12 +1,28 @@
 //! The agent's ends of a program's input and outputs. Each is a pipe or the program's terminal.
 
-use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::fd::OwnedFd,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use rustix::buffer::spare_capacity;
-use tokio::io::{AsyncWrite, Interest, unix::AsyncFd};
+use tokio::{
+    io::{AsyncWrite, Interest, unix::AsyncFd},
+    sync::watch,
+};
 
 /// How long to wait at least for more output after a program has ended, if other processes hold its output open.
 pub const DRAIN: Duration = Duration::from_millis(100);
+
+/// Has a receiver for each output that is a pipe, and is still being read.
+static PIPES: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
+
+/// Returns when no program would get SIGPIPE from the agent's end.
+pub async fn outputs_closed() {
+    PIPES.closed().await;
+}
 
 /// A program's standard input. Dropping a pipe closes it.
 pub type InputPipe = Box<dyn AsyncWrite + Send + Unpin>;
@@ -15,6 +31,7 @@ pub type InputPipe = Box<dyn AsyncWrite + Send + Unpin>;
 pub struct OutputPipe {
     reader: Arc<AsyncFd<OwnedFd>>,
     buffer: Vec<u8>,
+    _counted: Option<watch::Receiver<()>>,
 }
 
 impl OutputPipe {
@@ -30,6 +47,15 @@ impl OutputPipe {
         Self {
             reader,
             buffer: Vec::with_capacity(Self::READ),
+            _counted: None,
+        }
+    }
+
+    /// Makes [`outputs_closed`] wait for this output.
+    pub(super) fn counted(self) -> Self {
+        Self {
+            _counted: Some(PIPES.subscribe()),
+            ..self
         }
     }
 

@@ -184,7 +184,7 @@ fn output_pipe() -> io::Result<(OutputPipe, OwnedFd)> {
     let (reader, writer) = io::pipe()?;
     ioctl_fionbio(&reader, true)?;
     let reader = kernel::watch(reader.into(), Interest::READABLE)?;
-    Ok((OutputPipe::new(Arc::new(reader)), writer.into()))
+    Ok((OutputPipe::new(Arc::new(reader)).counted(), writer.into()))
 }
 
 fn with_terminal(launch: &Launch, size: Size, user: &User) -> io::Result<Program> {

@@ -1,0 +1,108 @@
+//! The running programs, as a shutdown sees them: which ones to ask to end, and which ones to wait for.
+//!
+//! In a container, `/proc` shows other process ids than the first process knows. So a program is named by its directory
+//! in `/proc`, which also accepts signals.
+
+use std::{
+    fs::{self, File},
+    num::NonZeroU64,
+    path::PathBuf,
+};
+
+use rustix::process::{Signal, pidfd_send_signal};
+
+/// The timer slack that marks the descendants of an entry point, in nanoseconds: one more than the default. Process 1
+/// also adopts the orphans of other programs, so the tree of processes cannot tell them apart.
+pub const ENTRY_POINT_SLACK: NonZeroU64 = NonZeroU64::new(50_001).unwrap();
+
+/// A process.
+pub struct Program(PathBuf);
+
+impl Program {
+    /// Process 1 of a container.
+    pub fn entry_point() -> Self {
+        Self("/proc/1".into())
+    }
+
+    /// All programs but process 1, the agent and the client of volumes. The others need these while they save their work.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries
+            .filter(|entry| {
+                entry
+                    .file_name()
+                    .to_string_lossy()
+                    .parse::<u32>()
+                    .is_ok_and(|pid| pid > 1)
+            })
+            .map(|entry| Self(entry.path()))
+            .filter(|program| program.runs() && !program.is_service())
+    }
+
+    /// Returns an empty text if the process has ended.
+    fn read(&self, file: &str) -> String {
+        String::from_utf8_lossy(&fs::read(self.0.join(file)).unwrap_or_default()).into_owned()
+    }
+
+    pub fn name(&self) -> String {
+        self.read("comm").trim().to_owned()
+    }
+
+    /// False for threads of the kernel, and for processes that have ended but were not reaped.
+    pub fn runs(&self) -> bool {
+        fs::read_link(self.0.join("exe")).is_ok()
+    }
+
+    fn is_service(&self) -> bool {
+        let command = self.read("cmdline");
+        ["fpguest\0agent\0", "fpguest\0volumes\0"]
+            .iter()
+            .any(|service| command.ends_with(service))
+    }
+
+    pub fn descends_from_entry_point(&self) -> bool {
+        self.read("timerslack_ns").trim().parse() == Ok(ENTRY_POINT_SLACK)
+    }
+
+    /// Sends SIGTERM, also to a program that is stopped. Returns whether it is worth waiting for.
+    pub fn terminate(&self) -> bool {
+        let is_awaited = self.handles(libc::SIGTERM);
+        if let Ok(process) = File::open(&self.0) {
+            let _has_ended = pidfd_send_signal(&process, Signal::TERM)
+                .and_then(|()| pidfd_send_signal(&process, Signal::CONT));
+        }
+        is_awaited
+    }
+
+    /// True if the program can use `signal` to end in order. Any other one ends at once, or not at all.
+    pub fn handles(&self, signal: i32) -> bool {
+        let status = self.read("status");
+        let is_in = |field, signal: i32| signal_mask(&status, field) >> (signal - 1) & 1 == 1;
+
+        // An interactive shell catches SIGTERM only to disregard it. It is the kind of program that ignores Ctrl-Z.
+        let is_shell = is_in("SigIgn:", libc::SIGTSTP) && self.reads_terminal();
+        if is_shell || is_in("SigIgn:", signal) {
+            return false;
+        }
+        // While a process waits for signals, they do not show as blocked.
+        is_in("SigCgt:", signal)
+            || is_in("SigBlk:", signal)
+            || self.read("wchan").contains("sigtimedwait")
+    }
+
+    fn reads_terminal(&self) -> bool {
+        let input = fs::read_link(self.0.join("fd/0")).unwrap_or_default();
+        ["/dev/pts/", "/dev/tty", "/dev/console"]
+            .iter()
+            .any(|terminal| input.to_string_lossy().starts_with(terminal))
+    }
+}
+
+/// Parses a set of signals in the text of `/proc/PID/status`.
+fn signal_mask(status: &str, field: &str) -> u64 {
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix(field))
+        .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok())
+        .unwrap_or_default()
+}
