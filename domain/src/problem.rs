@@ -253,6 +253,7 @@ problems! {
     291: Inseparable { steps: String, advice: String } => "has steps that cannot be undone separately: {steps}; {advice}";
     292: ChangedDuringUndo => "has begun another step during the undo, so nothing was undone: see `fpagent log`, and try again";
     293: TooManySteps { max: usize } => "already runs {max} steps";
+    294: SuspendedNotStoppable => "is suspended, and must be resumed to shut down; --force discards its memory instead";
     272: BeforeHistory { oldest: String } => "is before the oldest snapshot, which is {oldest}";
     273: NoHistory => "has no snapshots to go back to: see `fpagent checkpoints --help`";
     274: Unconfirmed { nodes: Vec<String> } =>

@@ -59,6 +59,9 @@ pub struct End {
     pub exit_code: Option<i32>,
     #[serde(default)]
     pub obstacle: Option<Obstacle>,
+    /// Whether a shutdown did not finish in time. `detail` then says what may be lost.
+    #[serde(default)]
+    pub is_cut_short: bool,
 }
 
 impl End {
@@ -94,6 +97,8 @@ pub struct ExitHistory {
     pub in_a_row: u32,
     /// Time when the guest started, milliseconds since the epoch; `None` if it does not run.
     pub running_since: Option<u64>,
+    /// The exit code with which the guest has asked to end, while it shuts down.
+    pub requested_code: Option<i32>,
 }
 
 impl ExitHistory {
@@ -110,6 +115,7 @@ impl ExitHistory {
 
     /// Records the end of a process.
     pub fn end(&mut self, boot: u64, end: End) {
+        self.requested_code = None;
         if boot != self.boot {
             (self.restarts, self.in_a_row) = (0, 0);
             self.boot = boot;
@@ -133,6 +139,7 @@ mod tests {
             at,
             exit_code: None,
             obstacle: None,
+            is_cut_short: false,
         }
     }
 

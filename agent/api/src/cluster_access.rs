@@ -134,7 +134,7 @@ impl ClusterAccess {
             if ended.await.is_none() {
                 return Ok(outcome?);
             }
-            key.id = id_after_move(&key.id);
+            key.id = next_request_id(&key.id);
         }
     }
 
@@ -235,7 +235,7 @@ impl ClusterAccess {
             if blocking_operation(outcome).is_none() {
                 return Some(outcome.clone());
             }
-            id = id_after_move(&id);
+            id = next_request_id(&id);
         }
     }
 
@@ -412,7 +412,7 @@ fn blocking_operation(outcome: &Outcome) -> Option<OperationId> {
 }
 
 /// The state remembers a refusal, so the next attempt needs another id. A repeated request derives the same one.
-fn id_after_move(id: &str) -> String {
+pub(super) fn next_request_id(id: &str) -> String {
     hex(&Sha256::digest(format!("{id} after a move")))
 }
 

@@ -50,7 +50,9 @@ fn power_outcome(vm: &domain::Vm) -> Option<Result<(), ApiError>> {
         // The guest has done its work so soon that it was never seen running.
         (Phase::Stopped, Power::Running) if exit_code == Some(0) => Some(Ok(())),
         (Phase::Failed, _) => Some(Err(failure::of_vm(vm))),
-        (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
+        (Phase::Paused, Power::Running | Power::Stopped { force: false })
+            if !vm.reason.is_empty() =>
+        {
             let problem = format!("VM {:?} is paused: {}", vm.name, vm.reason);
             Some(Err(ApiError::DiskFull(problem)))
         }

@@ -60,6 +60,9 @@ pub enum ApiError {
     /// The work was started and failed.
     #[error("{0}")]
     WorkFailed(String),
+    /// A stop has failed at the resume that it needs.
+    #[error("the VM is suspended, and cannot be resumed to shut down")]
+    NotResumedToStop(#[source] Box<ApiError>),
     /// A node has reached its deadline with data that no other node has.
     #[error("{node} stays in the cluster, because it could not save {unsaved}")]
     NodeStays { node: String, unsaved: String },

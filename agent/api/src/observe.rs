@@ -254,14 +254,19 @@ fn observed_vm(
     with_usage: bool,
 ) -> ObservedVm {
     let pid = handle.pid();
+    let seen = handle.seen();
+    let mut warnings = match state.vms.get(&id) {
+        Some(vm) if pid != 0 => warnings(observer, vm, handle, pid),
+        _ => Vec::new(),
+    };
+    let cut_short = seen.exits.last.filter(|end| end.is_cut_short);
+    warnings.extend(cut_short.map(|end| format!("at its last end, {}", end.detail)));
+
     ObservedVm {
         id: id.to_string(),
         pid,
-        state: convert::seen_state(&handle.seen().phase).into(),
-        warnings: match state.vms.get(&id) {
-            Some(vm) if pid != 0 => warnings(observer, vm, handle, pid),
-            _ => Vec::new(),
-        },
+        state: convert::seen_state(&seen.phase).into(),
+        warnings,
         cpu_seconds: with_usage
             .then(|| os::process::cpu_time(pid).ok())
             .flatten()

@@ -1,12 +1,12 @@
-//! Resets, suspends, resumes and moves VMs: proposes the operation, waits for its end, and builds the answer.
+//! Resets, suspends, resumes, stops and moves VMs: proposes the operation, waits for its end, and builds the answer.
 
 use std::sync::Arc;
 
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
-    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, Proposal,
-    ResetVm, State, SuspendVm, names,
+    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, PowerAction,
+    Problem, Proposal, Rejection, ResetVm, SetPower, State, SuspendVm, names,
 };
 use proto::v1::{
     MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
@@ -17,12 +17,12 @@ use ulid::Ulid;
 
 use super::{
     call::request_key,
-    cluster_access::ClusterAccess,
+    cluster_access::{ClusterAccess, next_request_id},
     coordinator::Coordinator,
     disk_space::has_room,
     observe::Observer,
     queue::RoomRequest,
-    suspended::{check_not_stranded, has_choice, until_stranded, wait_for_nodes},
+    suspended::{check_not_stranded, check_stoppable, has_choice, until_stranded, wait_for_nodes},
 };
 use crate::{convert, errors::ApiError, parts::from_node};
 
@@ -154,6 +154,48 @@ impl Transitions {
                 Ok(resumed) => return Ok(Some(resumed)),
                 Err(error) => room.retry_after(error).await?,
             }
+        }
+    }
+
+    /// Proposes to stop a VM. A suspended one is resumed first, so that its guest can shut down, unless `action` is forced.
+    pub(super) async fn stop(
+        &self,
+        by: &Actor,
+        mut key: domain::RequestKey,
+        vm: &str,
+        action: PowerAction,
+        deadline: Instant,
+    ) -> Result<domain::Response, ApiError> {
+        loop {
+            let state = self.cluster.state();
+            let resumes = action == PowerAction::Stop
+                && names::vm(&state, by, vm).is_ok_and(|vm| state.has_unsaved_memory(vm));
+            if !resumes {
+                check_stoppable(&self.cluster, by, vm).await?;
+            }
+
+            let command = SetPower {
+                vm: vm.to_owned(),
+                action,
+            };
+            match self
+                .cluster
+                .change(by, key.clone(), command.into(), deadline)
+                .await
+            {
+                Err(ApiError::Rejected(Rejection::WrongState {
+                    problem: Problem::SuspendedNotStoppable,
+                    ..
+                })) => {}
+                outcome => return outcome,
+            }
+
+            key.id = next_request_id(&key.id);
+            let resumed = self
+                .resume_suspended(by, key.clone(), vm, false, 0, deadline)
+                .await;
+            resumed.map_err(|error| ApiError::NotResumedToStop(Box::new(error)))?;
+            key.id = next_request_id(&key.id);
         }
     }
 

@@ -50,7 +50,6 @@ use super::{
     reachable,
     resize::Resizes,
     resized::ResizedSnapshots,
-    suspended::check_stoppable,
     transitions::Transitions,
     vault::policy_change,
     wait::{self, Waiter},
@@ -205,16 +204,20 @@ impl VmService for VmApi {
             return Ok(resumed.vm.unwrap_or_default());
         }
 
-        if matches!(action, PowerAction::Stop | PowerAction::ForceStop) {
-            check_stoppable(&self.cluster, &by, &request.vm).await?;
-        }
-
-        let command = SetPower {
-            vm: request.vm,
-            action,
-        }
-        .into();
-        let id = match self.cluster.change(&by, key, command, deadline).await? {
+        let outcome = if matches!(action, PowerAction::Stop | PowerAction::ForceStop) {
+            self.transitions
+                .stop(&by, key, &request.vm, action, deadline)
+                .await?
+        } else {
+            let command = SetPower {
+                vm: request.vm,
+                action,
+            };
+            self.cluster
+                .change(&by, key, command.into(), deadline)
+                .await?
+        };
+        let id = match outcome {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };

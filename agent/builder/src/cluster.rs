@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use client::{ask, change, failure::Failure, map::lease::Lease, reach::Reach};
-use guest::container::BUSYBOX;
 use proto::v1::{self, Image, Keep, Reason, Snapshot, keep::HowLong, set_keep_request::Object};
 use ulid::Ulid;
 
-use crate::machine::{RunningVm, tool};
+use crate::machine::RunningVm;
 
 pub use domain::{BUILD_MARK as MARK, BUILD_PREFIX as PREFIX};
 
@@ -109,8 +108,6 @@ impl<'a> Cluster<'a> {
 
     /// Shuts a VM down, and boots it in a new process.
     pub async fn reboot(self, machine: &RunningVm<'_>) -> Result<(), Failure> {
-        // The VM is ended by force if its shutdown takes too long.
-        machine.run(tool(&[BUSYBOX, "sync"])).await?;
         for action in [v1::PowerAction::Stop, v1::PowerAction::Start] {
             change!(
                 self.reach,

@@ -86,6 +86,15 @@ pub enum CommandError {
     Folder(#[source] io::Error),
 }
 
+/// Why a guest is shut down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownReason {
+    /// A user or the guest has asked for it.
+    Requested,
+    /// The host is going down. The next agent boots the VM.
+    Host,
+}
+
 /// A command to a VM's task.
 #[derive(Debug)]
 pub enum VmCommand {
@@ -120,19 +129,14 @@ pub enum VmCommand {
     Pause,
     /// Resume the guest.
     Resume,
-    /// Send a power button event, and kill the process if the guest does not react.
-    Stop,
+    /// Let the guest shut down, and kill the process if it does not.
+    Stop(ShutdownReason),
     /// Kill the process.
     Kill,
     /// Kill the process, because a file that it uses will never arrive.
     LoseFiles { problem: String },
-    /// End the VM at its guest's request.
-    Exit {
-        /// The guest's exit code.
-        code: i32,
-        /// Answered when the process has ended.
-        done: oneshot::Sender<()>,
-    },
+    /// Shut the guest down at its own request, with this exit code.
+    Exit(i32),
     /// Kill the process and end the task. Only files are left.
     Destroy,
     /// As [`VmCommand::Destroy`], for a process that takes the VM's place. The answer comes as soon as the old guest
@@ -288,7 +292,7 @@ impl VmCommand {
                 | Self::Restore { .. }
                 | Self::Pause
                 | Self::Resume
-                | Self::Stop
+                | Self::Stop(_)
                 | Self::Kill
         )
     }

@@ -10,18 +10,9 @@ const LAST_BYTES: usize = 16 * 1024;
 /// Maximum length of the quoted panic message, in characters.
 const WORDS: usize = 160;
 
-/// Returns the cause of the end and a description for people. `asked` is true if the VM was being stopped. `console` is
-/// the guest's output. It only adds the panic message to the description, and never affects the cause.
-pub fn explain(ending: &Ending, asked: bool, console: &[u8]) -> (Cause, String) {
-    let (cause, detail) = by_itself(ending, console);
-    match (asked, cause) {
-        (true, Cause::Poweroff) => (Cause::Stopped, "it was stopped".to_owned()),
-        (true, _) => (Cause::Stopped, format!("it was stopped: {detail}")),
-        (false, cause) => (cause, detail),
-    }
-}
-
-fn by_itself(ending: &Ending, console: &[u8]) -> (Cause, String) {
+/// Returns the cause of the end and a description for people. `console` is the guest's output. It only adds the panic
+/// message to the description, and never affects the cause.
+pub fn explain(ending: &Ending, console: &[u8]) -> (Cause, String) {
     if let Some(killed) = ending.out_of_memory {
         return (Cause::OutOfMemory, killed.to_string());
     }
@@ -30,7 +21,7 @@ fn by_itself(ending: &Ending, console: &[u8]) -> (Cause, String) {
         Some(ShutdownCause::GuestReset) => (Cause::Reboot, "the guest reset itself".to_owned()),
         Some(ShutdownCause::GuestPanic) => {
             let message =
-                panic_words(console).map_or_else(String::new, |words| format!(": {words}"));
+                words_after(PANIC, console).map_or_else(String::new, |words| format!(": {words}"));
             (
                 Cause::Panic,
                 format!("the guest's kernel panicked{message}"),
@@ -55,13 +46,21 @@ pub fn of_boot(cause: Cause) -> Cause {
     }
 }
 
-/// The guest's panic message, short and printable, because a guest can print anything.
-fn panic_words(console: &[u8]) -> Option<String> {
+/// Says which programs a guest has killed in its shutdown, if its `console` names any.
+pub fn killed_programs(console: &[u8]) -> Option<String> {
+    let names = words_after(guest::shutdown::KILLED.as_bytes(), console)?;
+    Some(format!(
+        "these programs did not end in time, and may not have saved their work: {names}"
+    ))
+}
+
+/// The rest of the last line with `prefix`, short and printable, because a guest can print anything.
+fn words_after(prefix: &[u8], console: &[u8]) -> Option<String> {
     let last = &console[console.len().saturating_sub(LAST_BYTES)..];
     let at = last
-        .windows(PANIC.len())
-        .rposition(|window| window == PANIC)?;
-    let line = &last[at + PANIC.len()..];
+        .windows(prefix.len())
+        .rposition(|window| window == prefix)?;
+    let line = &last[at + prefix.len()..];
     let words: String = line
         .iter()
         .take_while(|byte| !b"\r\n".contains(byte))
@@ -89,29 +88,25 @@ mod tests {
 
     #[test]
     fn ends_are_told_apart() {
-        let cause = |cause, asked| explain(&ending(cause), asked, b"").0;
+        let cause = |cause| explain(&ending(cause), b"").0;
         use ShutdownCause::*;
-        assert_eq!(cause(Some(GuestShutdown), false), Cause::Poweroff);
-        assert_eq!(cause(Some(GuestReset), false), Cause::Reboot);
-        assert_eq!(cause(Some(GuestPanic), false), Cause::Panic);
-        assert_eq!(cause(Some(Host), false), Cause::Crash);
-        assert_eq!(cause(None, false), Cause::Crash);
-        for asked in [Some(GuestShutdown), Some(GuestReset), None] {
-            assert_eq!(cause(asked, true), Cause::Stopped);
-        }
+        assert_eq!(cause(Some(GuestShutdown)), Cause::Poweroff);
+        assert_eq!(cause(Some(GuestReset)), Cause::Reboot);
+        assert_eq!(cause(Some(GuestPanic)), Cause::Panic);
+        assert_eq!(cause(Some(Host)), Cause::Crash);
+        assert_eq!(cause(None), Cause::Crash);
         let killed = Ending {
             out_of_memory: Some(oom::Cause::Host),
             ..ending(None)
         };
-        assert_eq!(explain(&killed, false, b"").0, Cause::OutOfMemory);
-        let (_, detail) = explain(&ending(None), false, b"");
+        assert_eq!(explain(&killed, b"").0, Cause::OutOfMemory);
+        let (_, detail) = explain(&ending(None), b"");
         assert!(detail.ends_with(": a warning"), "{detail}");
     }
 
     #[test]
     fn a_panic_is_explained_in_the_guests_words_and_no_more() {
-        let words =
-            |console: &[u8]| explain(&ending(Some(ShutdownCause::GuestPanic)), false, console).1;
+        let words = |console: &[u8]| explain(&ending(Some(ShutdownCause::GuestPanic)), console).1;
         assert_eq!(words(b""), "the guest's kernel panicked");
         let console = b"[1.0] Kernel panic - not syncing: old\r\n[2.0] Kernel panic - not syncing: sysrq\x1b[2J crash\r\nCPU: 0";
         assert_eq!(

@@ -163,7 +163,7 @@ pub(super) fn report_children(
 
 /// True if the child has never been reported or restarted.
 fn is_first(child: &Vm) -> bool {
-    child.boot == 1 && child.reported_boot == 0
+    child.boot == 1 && child.reported_boot == 0 && !child.awaits_shutdown()
 }
 
 /// Records a child's result as its state.

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     command::{PowerAction, VmReport},
-    features::RESUME_ANYWHERE,
+    features::{RELEASE_0_8, RESUME_ANYWHERE},
     ids::{NodeId, VmId},
     kind::ObjectKind,
     model::{Millis, ObjectId, Phase, Power, Size, State, Unready, Vm, VmSource},
@@ -19,6 +19,9 @@ use crate::{
     quotas::Usage,
     response::{Outcome, Rejection, Response},
 };
+
+/// The reason of a VM that [awaits its shutdown](Vm::awaits_shutdown).
+const SHUTTING_DOWN: &str = "its guest shuts down before it boots again";
 
 pub(super) fn set_power(
     state: &mut State,
@@ -33,6 +36,12 @@ pub(super) fn set_power(
     let vm = Arc::clone(found);
     let id = vm.id;
 
+    if action == PowerAction::Stop && state.has_unsaved_memory(&vm) {
+        return Err(preconditions::wrong_state(
+            &vm,
+            Problem::SuspendedNotStoppable,
+        ));
+    }
     let PowerChange { power, boots } = power_change(&vm, action)?;
     if !vm.counts_as_running() && matches!(power, Power::Running | Power::Paused) {
         state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
@@ -47,30 +56,60 @@ pub(super) fn set_power(
             vm.power = power;
             vm.rests_from = None;
             vm.generation += 1;
-            if boots {
-                vm.boot += 1;
-                vm.boots();
-                vm.phase = Phase::Pending;
-                vm.reason.clear();
-                vm.failure = None;
-                vm.restarts = 0;
-                vm.failed_steps.clear();
-            }
-            if boots || is_stopped(power) {
+            if is_stopped(power) {
                 vm.next_start = None;
                 vm.kept_size = Size::default();
             }
         });
     }
 
-    if boots {
-        trails::note_unlisted_change(state, id);
+    if boots && needs_shutdown(state, &vm) {
+        state.vms.change(&id, |vm| {
+            vm.ending_boot = vm.boot;
+            vm.phase = Phase::Pending;
+            SHUTTING_DOWN.clone_into(&mut vm.reason);
+        });
+    } else if boots {
+        begin_boot(state, id);
     }
     if vm.power == Power::Suspended {
         completion::stop_suspended(state, now, &vm);
     }
     serving::follow_power(state, now, id);
     Ok(Response::Vm(id))
+}
+
+impl State {
+    /// True if a suspended VM must be resumed to shut down, because its programs and its cache may hold what its disk lacks.
+    pub fn has_unsaved_memory(&self, vm: &Vm) -> bool {
+        self.has_feature(RELEASE_0_8)
+            && self.suspension_of(vm).is_some_and(|saved| !saved.is_lost())
+            && self.blocking_gap(vm).is_none()
+            && !vm.serving.boots_on_resume()
+    }
+}
+
+/// True if a VM may have a guest whose power nobody has asked to cut.
+fn needs_shutdown(state: &State, vm: &Vm) -> bool {
+    state.has_feature(RELEASE_0_8)
+        && vm.may_run()
+        && vm.next_start.is_none()
+        && vm.power != Power::Stopped { force: true }
+}
+
+/// Counts a requested start from the VM's disk.
+fn begin_boot(state: &mut State, id: VmId) {
+    state.vms.change(&id, |vm| {
+        vm.boot += 1;
+        vm.boots();
+        vm.phase = Phase::Pending;
+        vm.reason.clear();
+        vm.failure = None;
+        vm.restarts = 0;
+        vm.failed_steps.clear();
+        vm.next_start = None;
+    });
+    trails::note_unlisted_change(state, id);
 }
 
 fn is_stopped(power: Power) -> bool {
@@ -188,6 +227,11 @@ pub(super) fn report(
             continue;
         }
 
+        if vm.awaits_shutdown() {
+            note_shutdown(state, report);
+            continue;
+        }
+
         let has_stopped = vm.phase == Phase::Suspended && report.phase == Phase::Stopped;
         let has_booted = matches!(report.phase, Phase::Running | Phase::Paused);
         let has_taken_disk = (has_stopped || has_booted)
@@ -204,6 +248,20 @@ pub(super) fn report(
         }
     }
     Ok(Response::Done)
+}
+
+/// Boots a VM once the report says that its earlier guest has ended.
+fn note_shutdown(state: &mut State, report: &VmReport) {
+    if !matches!(report.phase, Phase::Stopped | Phase::Failed) {
+        return;
+    }
+    state.vms.change(&report.vm, |vm| {
+        vm.generation += 1;
+        if report.ending.is_some() {
+            vm.ending.clone_from(&report.ending);
+        }
+    });
+    begin_boot(state, report.vm);
 }
 
 fn note(vm: &mut Vm, report: &VmReport) {

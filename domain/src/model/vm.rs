@@ -42,7 +42,7 @@ pub enum Power {
     Paused,
     /// No process.
     Stopped {
-        /// True ends a running process at once. False presses the guest's power button first.
+        /// True ends a running process at once. False lets the guest shut down.
         force: bool,
     },
     /// No process; the VM's state is kept on disk in the snapshot that is its source.
@@ -120,7 +120,8 @@ pub struct Ending {
 ///
 /// - `generation` dates what users want. A node's report of a resize names it, and is ignored if it is older.
 /// - `boot` numbers the requested starts; with `restarts`, it names one run of the guest.
-///   Reports and steps of an older boot are ignored, and a node kills a process of an older boot.
+///   Reports and steps of an older boot are ignored, and a node kills a process of an older boot. So a start is counted only
+///   once the guest before it [has shut down](Vm::awaits_shutdown).
 ///   A resume is a reset, so it counts; a move keeps the number, and the guest its identity.
 /// - `restarts` is the only one that a node counts. It restarts a guest without asking the cluster, which may be away.
 /// - `resumes` and `rollbacks` correct `boot` for the locks of volumes. A resumed guest still has its locks, and one that was set
@@ -231,6 +232,8 @@ pub struct Vm {
     pub trail: Option<Arc<Trail>>,
     /// Decides which of the VM's snapshots are its past. `None` if it has not gone back since [`crate::features::RESCUES`].
     pub last_reset: Option<LastReset>,
+    /// The last boot whose guest was to shut down for a start or a restart, or 0. Read it with [`Vm::awaits_shutdown`].
+    pub ending_boot: u64,
 }
 
 /// The parts of a request that are needed to place its VM again.
@@ -413,6 +416,7 @@ impl Vm {
             tentative: None,
             trail: None,
             last_reset: None,
+            ending_boot: 0,
             serving: Arc::default(),
         }
     }
@@ -431,6 +435,12 @@ impl Vm {
     /// True if a VM with checkpoints has changed since the last line of its history, without a step.
     pub fn has_unlisted_changes(&self) -> bool {
         self.spec.checkpoints.is_on() && self.trail.as_ref().is_none_or(|trail| trail.lacks_start)
+    }
+
+    /// True if the VM is to boot as soon as its present guest has shut down. Until then, that guest keeps its boot number,
+    /// and with it its volumes.
+    pub fn awaits_shutdown(&self) -> bool {
+        self.ending_boot == self.boot && matches!(self.power, Power::Running | Power::Paused)
     }
 
     /// Records that the VM boots from its disk. Its guest will eventually touch all of its memory.
@@ -523,7 +533,7 @@ layouts! {
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
         10: tentative in "reassignment", 11: trail in "checkpoints", 12: failure in "vm-failures",
-        13: last_reset in "rescues",
+        13: last_reset in "rescues", 14: ending_boot in "release-0.8",
     }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }

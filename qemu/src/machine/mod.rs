@@ -72,7 +72,7 @@ use crate::{
     network_link::NetworkLink,
     page_set::page_count,
     port::Line,
-    qmp::{QueryRamblock, SystemPowerdown},
+    qmp::{QueryBlockstats, QueryRamblock, SystemPowerdown},
     record::VmRecord,
     screen::InputEvent,
     sparse,
@@ -375,6 +375,13 @@ impl Machine {
     pub async fn press_power_button(&self) -> Result<(), MachineError> {
         self.vm.qmp.run(SystemPowerdown).await?;
         Ok(())
+    }
+
+    /// Returns how many bytes the guest has written to its disks in this process.
+    pub async fn written_bytes(&self) -> Result<u64, MachineError> {
+        let query_nodes = false;
+        let devices = self.vm.qmp.run(QueryBlockstats { query_nodes }).await?;
+        Ok(devices.iter().map(|device| device.stats.wr_bytes).sum())
     }
 }
 

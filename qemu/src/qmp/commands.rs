@@ -321,6 +321,13 @@ pub struct QueryBlockstats {
 #[serde(rename_all = "kebab-case")]
 pub struct NodeStatistics {
     pub node_name: Option<String>,
+    pub stats: Traffic,
+}
+
+/// What the guest has done with a block device. All zeros for a node.
+#[derive(Debug, Deserialize)]
+pub struct Traffic {
+    pub wr_bytes: u64,
 }
 
 /// Asks for the guest's RAM blocks.

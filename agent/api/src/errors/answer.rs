@@ -91,6 +91,12 @@ impl ApiError {
                 Reason::WorkFailed,
                 "the agent's log has the details",
             ),
+            Self::NotResumedToStop(cause) => {
+                let mut answer = cause.answer();
+                answer.hint +=
+                    "; or give up its memory and unsaved work with `fpagent vm stop --force`";
+                answer
+            }
             Self::NodeStays { node, .. } => Answer::new(
                 Aborted,
                 Reason::WorkFailed,

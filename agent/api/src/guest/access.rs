@@ -113,6 +113,9 @@ fn at_rest(guests: &Guests, id: VmId, handle: Option<&VmHandle>) -> Option<AtRes
         .vms
         .get(&id)
         .map_or((Power::Running, Phase::Pending), |vm| (vm.power, vm.phase));
+    if state.vms.get(&id).is_some_and(|vm| vm.awaits_shutdown()) {
+        return Some(AtRest::Starting);
+    }
     let status = handle.map(VmHandle::seen);
     if handle.is_some_and(|handle| handle.pid() != 0) {
         return match status {

@@ -117,8 +117,12 @@ impl GuestRequests {
                 stream.tell(&forked).await
             }
             What::Exit(exit) => {
-                let error = self.exit(vm, exit).await;
-                stream.tell(&Answer { error }).await
+                if let Err(gone) = self.exit(vm, exit).await {
+                    let error = gone.to_string();
+                    return stream.tell(&Answer { error }).await;
+                }
+                // There is no answer, so the program waits until the shutdown ends it.
+                stream.hear::<Answer>().await.map(drop)
             }
             What::Checkpoint(mark) => {
                 let marked = tokio::select! {
@@ -154,15 +158,10 @@ impl GuestRequests {
         }
     }
 
-    /// Ends a guest's VM, and returns the error for the guest. On success, no guest is left to receive it.
-    async fn exit(&self, vm: VmId, exit: message::Exit) -> String {
-        let code = exit.code;
-        if let Some(handle) = self.vms.get(vm)
-            && let Err(gone) = handle.ask(|done| VmCommand::Exit { code, done }).await
-        {
-            return gone.to_string();
-        }
-        "the VM's process did not end".to_owned()
+    /// Begins the shutdown of a guest's VM.
+    async fn exit(&self, vm: VmId, exit: message::Exit) -> Result<(), vms::Gone> {
+        let handle = self.vms.get(vm).ok_or(vms::Gone)?;
+        handle.tell(VmCommand::Exit(exit.code)).await
     }
 
     /// Records a step, and waits for its checkpoint.

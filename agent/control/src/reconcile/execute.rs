@@ -18,7 +18,7 @@ use storage::{
 use tokio::time::Instant;
 use vms::{
     VmHandle,
-    command::{BootAttachments, VmCommand},
+    command::{BootAttachments, ShutdownReason, VmCommand},
     errors::OperationError,
     launch,
     starters::Choice,
@@ -62,7 +62,7 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
         }
         Action::Pause(vm) => act(node, vm, VmCommand::Pause),
         Action::Resume(vm) => act(node, vm, VmCommand::Resume),
-        Action::Stop(vm) => act(node, vm, VmCommand::Stop),
+        Action::Stop(vm) => act(node, vm, VmCommand::Stop(ShutdownReason::Requested)),
         Action::Kill(vm) => act(node, vm, VmCommand::Kill),
         Action::Destroy(vm) => act(node, vm, VmCommand::Destroy),
         Action::Plug(vm) => node.networks.plug_soon(state, vm),

@@ -103,6 +103,7 @@ mod tests {
             at: 1_000_000,
             exit_code: None,
             obstacle: None,
+            is_cut_short: false,
         }
     }
 

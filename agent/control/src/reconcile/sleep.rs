@@ -170,7 +170,7 @@ async fn stop(node: Arc<Node>, vm: Arc<Vm>) {
     }
     let command = SetPower {
         vm: vm.id.to_string(),
-        action: PowerAction::ForceStop,
+        action: PowerAction::Stop,
     };
     propose(&node, &vm, command.into()).await;
 }

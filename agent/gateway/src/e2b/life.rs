@@ -98,7 +98,7 @@ async fn pause_without_memory(team: &Team, sandbox: &Sandbox) -> Result<(), Stat
             "cannot suspend a sandbox; stopping it, so its disk gets no copy"
         );
     }
-    power(team, sandbox, PowerAction::ForceStop).await
+    power(team, sandbox, PowerAction::Stop).await
 }
 
 /// Resumes a paused sandbox at the requested size. A running one keeps its size, and its time-out is only ever extended.
@@ -169,7 +169,7 @@ async fn resume(team: &Team, sandbox: &Sandbox, drops_memory: bool) -> Result<()
     }
 
     if has_memory {
-        power(team, sandbox, PowerAction::ForceStop).await?;
+        power(team, sandbox, PowerAction::Stop).await?;
     }
     power(team, sandbox, PowerAction::Start).await
 }

@@ -1,4 +1,4 @@
-//! Makes a guest write its cached data to its disk, before a sandbox is stopped at its time-out.
+//! Makes a guest write its cached data to its disk.
 
 use std::io;
 
@@ -8,10 +8,18 @@ use guest::{
     sandbox::{Call, Frame, PayloadKind, What},
 };
 
-use super::Guest;
+use super::{Contact, Guest};
 
 /// Returns when the guest has confirmed that its data is written. The caller must limit the time.
 pub async fn flush(guest: &Guest) -> io::Result<()> {
+    if let Contact::Qemu(qemu) = guest.contact() {
+        let synced = qemu.exec(&["sync".to_owned()], &[], &[]).await;
+        return match synced.map_err(io::Error::other)?.code {
+            Some(0) => Ok(()),
+            _ => Err(io::Error::other("sync failed in the guest")),
+        };
+    }
+
     let call = Call {
         user: "root".to_owned(),
         what: What::Sync,

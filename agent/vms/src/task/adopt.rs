@@ -8,7 +8,7 @@ use qemu::{
 };
 
 use super::{Next, VmTask, end::end_now};
-use crate::status::VmPhase;
+use crate::{command::ShutdownReason, status::VmPhase};
 
 impl VmTask {
     /// Connects to the process in the VM's record, if it still exists. Called when the agent starts, and again while
@@ -89,6 +89,9 @@ impl VmTask {
             Ok(Some(machine)) => {
                 let state = machine.state().await;
                 self.set_machine(machine);
+                if record.exits.requested_code.is_some() {
+                    self.begin_shutdown(ShutdownReason::Requested);
+                }
                 match state {
                     Ok(GuestState::Running) => self.publish(VmPhase::Running { boot }),
                     Ok(GuestState::Paused) => self.publish(VmPhase::Paused { boot }),

@@ -10,9 +10,8 @@ use qemu::{
     machine::{MachineError, freeze_disk},
     names::DiskLayerName,
 };
-use tokio::time::Instant;
 
-use super::{Next, STOP_GRACE, VmTask, answer};
+use super::{Next, VmTask, answer};
 use crate::{
     command::{CommandError, VmCommand},
     status::VmPhase,
@@ -54,14 +53,11 @@ impl VmTask {
             }
             VmCommand::Pause => result = self.pause().await,
             VmCommand::Resume => result = self.resume().await,
-            VmCommand::Stop => result = self.stop().await,
+            VmCommand::Stop(reason) => result = self.shut_down(reason).await,
+            VmCommand::Exit(code) => self.exit(code),
 
             VmCommand::Kill => self.kill("it was stopped").await,
             VmCommand::LoseFiles { problem } => self.kill(&problem).await,
-            VmCommand::Exit { code, done } => {
-                self.exit(code).await;
-                answer(done, ());
-            }
             VmCommand::EndSuspended { done } => {
                 self.kill("it is suspended").await;
                 answer(done, ());
@@ -189,7 +185,7 @@ impl VmTask {
         Ok(())
     }
 
-    async fn resume(&mut self) -> Result<(), MachineError> {
+    pub(super) async fn resume(&mut self) -> Result<(), MachineError> {
         let Some(machine) = &mut self.machine else {
             return Ok(());
         };
@@ -211,14 +207,6 @@ impl VmTask {
                 self.publish(VmPhase::Booting { boot });
             }
             None => self.publish_running(),
-        }
-        Ok(())
-    }
-
-    async fn stop(&mut self) -> Result<(), MachineError> {
-        if let (Some(machine), None) = (&self.machine, self.kill_at) {
-            machine.press_power_button().await?;
-            self.kill_at = Some(Instant::now() + STOP_GRACE);
         }
         Ok(())
     }

@@ -28,6 +28,7 @@ pub(super) fn end_now(cause: Cause, detail: String) -> End {
         at: clock::of_host(),
         exit_code: None,
         obstacle: None,
+        is_cut_short: false,
     }
 }
 
@@ -37,7 +38,7 @@ impl VmTask {
             machine.drain_console().await;
         }
         let (cause, detail) = match ending {
-            Ok(ending) => ending::explain(&ending, self.kill_at.is_some(), &self.console_log()),
+            Ok(ending) => ending::explain(&ending, &self.console_log()),
             Err(error) => (Cause::Crash, chain(&error)),
         };
         self.process_ended(cause, detail).await;
@@ -50,10 +51,11 @@ impl VmTask {
         let preparing = record.is_some_and(|record| record.stage == Stage::Preparing);
         self.drop_machine();
 
-        let was_stopping = self.kill_at.take().is_some();
-        if let Some(under_way) = self.boot.take()
-            && !was_stopping
-        {
+        let under_way = self.boot.take();
+        if let Some(shutdown) = self.shutdown.take() {
+            return self.finish_shutdown(*shutdown, boot, cause, &detail);
+        }
+        if let Some(under_way) = under_way {
             let problem = format!("{detail} before the guest was up");
             let cause = ending::of_boot(cause);
             return self.boot_failed(under_way, cause, &problem).await;
@@ -92,25 +94,6 @@ impl VmTask {
         };
         self.end_process().await;
         self.record_end(boot, Cause::Stopped, reason.to_owned());
-    }
-
-    /// Ends the VM at its guest's request.
-    pub(super) async fn exit(&mut self, code: i32) {
-        let Some(machine) = &self.machine else { return };
-        let boot = machine.record().boot;
-        self.boot = None;
-        self.end_process().await;
-        let end = end_now(
-            Cause::Exited,
-            format!("its guest ended it with the code {code}"),
-        );
-        self.save_end(
-            boot,
-            End {
-                exit_code: Some(code),
-                ..end
-            },
-        );
     }
 
     pub(super) async fn destroy(&mut self) -> Next {
@@ -173,7 +156,7 @@ impl VmTask {
     }
 
     pub(super) async fn end_process(&mut self) {
-        self.kill_at = None;
+        self.shutdown = None;
         let killed = match &mut self.machine {
             Some(machine) => machine.kill().await.map(drop),
             None => self.kill_unresponsive().await,
@@ -195,9 +178,34 @@ impl VmTask {
 
     /// Records that the VM's process has ended and why, so that a later agent can report it.
     pub(super) fn record_end(&self, boot: u64, cause: Cause, detail: String) {
+        self.record_end_with_loss(boot, cause, detail, None);
+    }
+
+    /// `loss` says what a shutdown may have lost. If the guest has asked to end with a code, that replaces the cause.
+    pub(super) fn record_end_with_loss(
+        &self,
+        boot: u64,
+        cause: Cause,
+        detail: String,
+        loss: Option<String>,
+    ) {
+        let exit_code = self.seen.borrow().exits.requested_code;
+        let mut end = match exit_code {
+            Some(code) => end_now(
+                Cause::Exited,
+                format!("its guest ended it with the code {code}"),
+            ),
+            None => end_now(cause, detail),
+        };
+        end.exit_code = exit_code;
+        if let Some(loss) = loss {
+            end.detail = format!("{}; {loss}", end.detail);
+            end.is_cut_short = true;
+        }
+
         // QEMU reports a full disk only as text.
-        let obstacle = proto::wording::names_full_disk(&detail).then_some(Obstacle::HostDisk);
-        self.record_failure(boot, cause, detail, obstacle);
+        end.obstacle = proto::wording::names_full_disk(&end.detail).then_some(Obstacle::HostDisk);
+        self.save_end(boot, end);
     }
 
     pub(super) fn record_failure(

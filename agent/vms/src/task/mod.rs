@@ -38,6 +38,7 @@
 //! |---|---|
 //! | `commands` | Takes each command to its method |
 //! | `start`, `boot` | Gets a process, and watches its boot |
+//! | `shutdown` | Lets the guest save its work and power off |
 //! | `end`, `halt`, `adopt` | Loses a process, finds its guest stopped, or takes it over from an earlier agent |
 //! | the others | Work on a process that runs: captures, devices, paging, rates, the screen and the size |
 
@@ -51,6 +52,7 @@ mod halt;
 mod paging;
 mod rates;
 mod screen;
+mod shutdown;
 mod size;
 mod start;
 
@@ -72,7 +74,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use self::boot::Boot;
+use self::{boot::Boot, shutdown::Shutdown};
 use super::{
     command::{CommandError, VmCommand},
     guest::Guest,
@@ -80,8 +82,6 @@ use super::{
     status::{Paging, Throttle, VmPhase, VmStatus},
 };
 
-/// How long a guest may take to shut down after the power button event.
-const STOP_GRACE: Duration = Duration::from_secs(30);
 /// Pause before a process that did not answer is asked again.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
@@ -96,7 +96,7 @@ impl Hypervisor for QemuHypervisor {
             name: setup.name,
             machine: None,
             boot: None,
-            kill_at: None,
+            shutdown: None,
             unresponsive: None,
             check_disk_at: None,
             seen: setup.seen,
@@ -117,8 +117,8 @@ struct VmTask {
     machine: Option<Machine>,
     /// Set while the VM boots.
     boot: Option<Boot>,
-    /// Set after the power button event: the time at which the process is killed.
-    kill_at: Option<Instant>,
+    /// Set while the guest shuts down.
+    shutdown: Option<Box<Shutdown>>,
     unresponsive: Option<Box<Unresponsive>>,
     /// Set if the guest waits for disk space: the time of the next check.
     check_disk_at: Option<Instant>,
@@ -176,6 +176,7 @@ impl VmTask {
                 Some(boot) if self.check_disk_at.is_none() => Some(boot.timer.earliest_expiry()),
                 _ => None,
             };
+            let next_press = self.shutdown.as_ref().map(|shutdown| shutdown.next_press);
             let reconnect_at = self.unresponsive.as_ref().map(|lost| lost.reconnect_at);
 
             let mut next = Next::Stay;
@@ -187,9 +188,7 @@ impl VmTask {
                 event = next_event(self.machine.as_mut()) => Box::pin(self.handle_event(event)).await,
                 () = booted(self.boot.as_mut()) => Box::pin(self.finish_boot()).await,
                 () = at(boot_deadline) => Box::pin(self.check_boot_timeout()).await,
-                () = at(self.kill_at) => {
-                    self.kill("its guest did not end within 30 s after its power button was pressed").await;
-                }
+                () = at(next_press) => Box::pin(self.continue_shutdown()).await,
                 Ok(()) = disk_rates.changed() => {}
                 () = at(self.check_disk_at) => self.check_disk_space(),
                 () = at(reconnect_at) => next = Box::pin(self.adopt()).await,
@@ -241,7 +240,7 @@ impl VmTask {
             seen.is_unconfined = !machine.record().is_confined;
         });
         self.machine = Some(machine);
-        self.kill_at = None;
+        self.shutdown = None;
     }
 
     /// Forgets the process, without ending it.

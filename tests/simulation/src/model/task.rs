@@ -146,7 +146,7 @@ impl Task {
             VmCommand::Pause => self.pause(),
             VmCommand::Resume => self.resume().await,
 
-            VmCommand::Stop | VmCommand::Kill => self.kill("it was stopped").await,
+            VmCommand::Stop(_) | VmCommand::Kill => self.kill("it was stopped").await,
             VmCommand::LoseFiles { problem } => self.kill(&problem).await,
             VmCommand::EndSuspended { done } => {
                 self.kill("it is suspended").await;
@@ -510,6 +510,7 @@ fn end_now(cause: Cause, detail: &str) -> End {
         detail: detail.to_owned(),
         at: clock::of_host(),
         exit_code: None,
+        is_cut_short: false,
         obstacle: None,
     }
 }

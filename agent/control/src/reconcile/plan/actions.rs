@@ -122,7 +122,7 @@ pub enum Action {
     Pause(VmId),
     /// Resume a paused VM.
     Resume(VmId),
-    /// Shut down a VM: send a power button event, and kill the process if the guest does not react for a while.
+    /// Shut down a VM: its guest saves its work and powers off, or else is killed after a while.
     Stop(VmId),
     /// Kill the VM's process. The disk is kept.
     Kill(VmId),

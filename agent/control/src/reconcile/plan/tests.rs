@@ -182,6 +182,7 @@ fn end(cause: Cause, at: Millis) -> End {
         at,
         exit_code: None,
         obstacle: None,
+        is_cut_short: false,
     }
 }
 

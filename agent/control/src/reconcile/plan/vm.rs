@@ -157,6 +157,10 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
     }
     match (&status.phase, vm.power) {
         (VmPhase::Unknown, _) => VmPlan::default(),
+        // The state answers this report with the next boot.
+        (VmPhase::Absent | VmPhase::Ended { .. }, _) if vm.awaits_shutdown() => {
+            VmPlan::report(vm, status, Phase::Stopped, "")
+        }
         (VmPhase::Absent | VmPhase::Ended { .. }, Power::Suspended) => {
             VmPlan::report(vm, status, Phase::Suspended, &vm.reason)
         }
@@ -226,10 +230,12 @@ fn plan_process(vm: &Vm, status: &VmStatus, boot: u64, power: Power) -> VmPlan {
         (_, Power::Stopped { force: true }) => VmPlan::act(Action::Kill(vm.id)),
         // The VM's suspended state is on disk, so the process is no longer needed.
         (_, Power::Suspended) => VmPlan::act(Action::Kill(vm.id)),
-        // A guest that is paused or still booting does not react to its power button.
-        (VmPhase::Paused { .. } | VmPhase::Booting { .. }, Power::Stopped { .. }) => {
-            VmPlan::act(Action::Kill(vm.id))
+        // A shutdown could not write anything now.
+        (_, Power::Stopped { force: false }) if status.disk_full => {
+            VmPlan::report(vm, status, Phase::Paused, DISK_FULL)
         }
+        _ if vm.awaits_shutdown() && status.disk_full => VmPlan::default(),
+        _ if vm.awaits_shutdown() => VmPlan::act(Action::Stop(vm.id)),
         (_, Power::Stopped { force: false }) => VmPlan::act(Action::Stop(vm.id)),
         _ if boot < vm.boot => VmPlan::act(Action::Kill(vm.id)),
         (VmPhase::Running { .. }, Power::Running) => {
