@@ -15,6 +15,7 @@ usage: deploy/test-hosts.sh kvm [--quick]
        deploy/test-hosts.sh qemu
        deploy/test-hosts.sh upgrade
        deploy/test-hosts.sh package DEB [OLDER_DEB]
+       deploy/test-hosts.sh reboot DEB
        deploy/test-hosts.sh spot DEB
        deploy/test-hosts.sh container | sudo
        deploy/test-hosts.sh image | compose FILE
@@ -52,6 +53,8 @@ Commands:
   package  installs DEB, a package built by deploy/package.sh, in emulated hosts with KVM and the systemd of Debian 13
            and of sid. Upgrades it, and kills and restarts its agent, while VMs run. With OLDER_DEB, that package
            starts the VMs. Takes half an hour
+  reboot   installs DEB in an emulated Debian 13 host with KVM, and reboots that host while a VM runs. Takes
+           ten minutes
   spot     runs the cloud-init file of docs/scaling.md with DEB in an emulated Debian 13 host: with a wrong token,
            through a reboot, and through a shutdown whose power is cut after 30 s. Takes half an hour
   container
@@ -75,7 +78,7 @@ USAGE
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
-    kvm | default | intel | variants | large | devices | memory | nfs | qemu | upgrade | package | spot | container | sudo | image | compose | run) what=$1; shift ;;
+    kvm | default | intel | variants | large | devices | memory | nfs | qemu | upgrade | package | reboot | spot | container | sudo | image | compose | run) what=$1; shift ;;
     *) usage >&2; exit 2 ;;
 esac
 
@@ -148,6 +151,15 @@ if [ "$what" = package ]; then
         say "testing the package in the emulated host $name"
         emulate $name "$work/in" 3600 "${counting_clock[@]}"
     done
+    exit
+fi
+
+if [ "$what" = reboot ]; then
+    [ $# = 1 ] || { usage >&2; exit 2; }
+    install -D "$1" "$work/in/fpagent.deb"
+    cp "$repo/deploy/host/reboot" "$work/in/run.sh"
+    make_host systemd
+    emulate systemd "$work/in" 3600 "${counting_clock[@]}" -action reboot=reset
     exit
 fi
 

@@ -66,6 +66,8 @@ pub struct Node {
     pub settings: Arc<Settings>,
     /// True while a report to the cluster is being sent.
     pub reporting: AtomicBool,
+    /// True once the guests are being shut down with their host. The reconciler then carries out nothing more.
+    pub is_halting: AtomicBool,
     /// Wakes the reconciler.
     pub wake: Arc<Notify>,
     /// Cancelled when the agent ends.

@@ -375,6 +375,7 @@ impl Base<'_> {
             steps: Default::default(),
             settings: Arc::new(node_settings(options)),
             reporting: Default::default(),
+            is_halting: Default::default(),
             wake,
             cancel,
             tasks,

@@ -21,9 +21,13 @@ use anyhow::Context as _;
 use api::map_driver;
 use client::failure::Failure;
 use common::options::RunOptions;
-use control::{node::Node, reconcile::removal};
+use control::{
+    node::Node,
+    reconcile::{host_shutdown, removal},
+};
 use os::sys::spawn::forbid_core_dumps;
 use qemu::layout;
+use rustix::process::Signal;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
@@ -50,7 +54,7 @@ use self::{
 /// Time limit for work in progress when the agent ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Runs a node until SIGTERM or SIGINT. Its VMs keep running.
+/// Runs a node until SIGTERM or SIGINT. Its VMs keep running. At SIGPWR, saves them for a shutdown of the host first.
 pub fn run(options: RunOptions) -> anyhow::Result<()> {
     let log = Log::start(options.log_format).context("cannot start the log")?;
     let outcome = threads::run(|threads| Box::pin(run_until_signal(options, threads, &log)));
@@ -85,6 +89,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
     // Signal handlers are installed early, so that a signal during the start also leads to an orderly shutdown.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut power = signal(SignalKind::from_raw(Signal::POWER.as_raw()))?;
 
     let mut agent = Agent::start(&options, &data, local, &threads).await?;
     systemd::serving(&agent.node, &threads.calls);
@@ -97,6 +102,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
+        _ = power.recv() => go_down_with_host(&agent.node).await,
         notice = removal::learned(&agent.node) => {
             let report = removal::depart(&agent.node, &data, notice).await;
             // A restart would join again, on a host that is about to be switched off. So this must not look like a failure.
@@ -120,6 +126,17 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
     }
     agent.stop().await;
     outcome
+}
+
+/// Saves the VMs. Fails if any of them cannot continue where it was.
+async fn go_down_with_host(node: &Arc<Node>) -> anyhow::Result<()> {
+    tracing::info!("the host is going down; saving the VMs");
+    systemd::extend_timeout(host_shutdown::TIMEOUT + STOP_TIMEOUT);
+
+    match host_shutdown::save_vms(node).await {
+        0 => Ok(()),
+        count => anyhow::bail!("VMs that could not be suspended, and must boot again: {count}"),
+    }
 }
 
 /// Locks the data directory, and loads its node.

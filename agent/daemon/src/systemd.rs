@@ -1,6 +1,6 @@
 //! Notifies systemd of the agent's state (`Type=notify`, `WatchdogSec=`), see sd_notify(3).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use control::node::Node;
 use sd_notify::NotifyState;
@@ -30,6 +30,12 @@ pub(super) fn serving(node: &Arc<Node>, calls: &Handle) {
 /// Tells systemd that the agent is shutting down.
 pub(super) fn ending() {
     tell(NotifyState::Stopping);
+}
+
+/// Asks systemd to wait this long for the agent's end, instead of `TimeoutStopSec=`.
+pub(super) fn extend_timeout(time: Duration) {
+    let microseconds = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+    tell(NotifyState::ExtendTimeoutUsec(microseconds));
 }
 
 fn tell(state: NotifyState<'_>) {

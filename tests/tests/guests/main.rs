@@ -54,6 +54,7 @@ mod registries;
 mod screens;
 mod selffork;
 mod shared_layers;
+mod shutdowns;
 mod sizes;
 mod ssh;
 mod starters;

@@ -12,6 +12,21 @@ use crate::node::Node;
 const RESTING: &str = "run/resting";
 /// The file with the host's boot id, and the time at which the first agent of that boot started.
 const BOOTED: &str = "run/booted";
+/// The file with the time up to which an agent that went down with its host may have asked for a rest.
+const SHUT_DOWN: &str = "run/shut-down";
+
+pub(super) fn note_shutdown(node: &Node, time: Millis) {
+    let file = node.vms.engine().layout.root().join(SHUT_DOWN);
+    if let Err(error) = write_whole(&file, time.to_string().as_bytes()) {
+        tracing::warn!(%error, "cannot note the host's shutdown; its VMs may resume only at `fpagent node uncordon`");
+    }
+}
+
+/// The time that [`note_shutdown`] has last noted.
+pub(super) fn last_shutdown(node: &Node) -> Option<Millis> {
+    let noted = fs::read_to_string(node.vms.engine().layout.root().join(SHUT_DOWN));
+    noted.ok()?.parse().ok()
+}
 
 /// True if the host has rebooted since its VMs began to be suspended for maintenance. Also writes or removes the file with
 /// the boot id: `rests` is true while the node suspends its VMs.

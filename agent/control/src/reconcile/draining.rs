@@ -4,6 +4,7 @@
 //! |---|---|---|---|
 //! | `node drain` | `DrainHow::Move` | Move. One that cannot stays and runs, with a reason | By `node uncordon` |
 //! | `node drain --suspend` | `DrainHow::Rest` | Are suspended, and stay | Also by the host's reboot |
+//! | The [host's shutdown](super::host_shutdown) | The same | The same | By the next agent |
 //! | `node leave` | `DrainHow::Move`, with a deadline | Move or are suspended: see [`Departure`] | By the node's removal |
 //!
 //! A departure has three actors, which share only the replicated state. This module saves the VMs. [`crate::copies`] passes
@@ -77,6 +78,7 @@ pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
     let mut refused = BTreeMap::new();
     let mut last_since = None;
+    let last_shutdown = drain_boot::last_shutdown(&node);
     let booted_at = node
         .settings
         .joins_by_itself
@@ -91,10 +93,13 @@ pub async fn run(node: Arc<Node>) {
         let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
         let since = drain.map(|drain| drain.since);
         let rests = drain.is_some_and(|drain| drain.how != DrainHow::Move);
-        match drain_boot::was_restarted(&node, rests) {
-            Ok(false) => {}
-            Ok(true) => wake(&node, None).await,
-            Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
+        let was_restarted = drain_boot::was_restarted(&node, rests).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell whether the host was restarted");
+            false
+        });
+        let is_rest_over = was_restarted || rests && since <= last_shutdown;
+        if is_rest_over {
+            wake(&node, None).await;
         }
         // Nobody looks after a host of a scaling group, which would otherwise stay idle after a power cut.
         if let Some((drain, booted_at)) = drain.zip(booted_at)
@@ -108,7 +113,7 @@ pub async fn run(node: Arc<Node>) {
             refused.clear();
             last_since = since;
         }
-        if is_busy {
+        if is_busy && !is_rest_over {
             for step in plan(&node, &state, &refused) {
                 carry_out(&node, &state, step, &mut refused).await;
             }
@@ -568,14 +573,7 @@ fn command_for(node: &Node, step: DrainStep) -> domain::Command {
     let operation = OperationId::from_ulid(Ulid::new().0);
     let expires_at = node.cluster.now() + MOVE_TIMEOUT;
     match step {
-        DrainStep::Move(vm) => MoveVm {
-            operation,
-            vm: vm.to_string(),
-            node: None,
-            candidates: node.candidates(),
-            expires_at,
-        }
-        .into(),
+        DrainStep::Move(vm) => move_command(node, vm),
         DrainStep::Suspend(vm) => SuspendVm {
             operation,
             vm: vm.to_string(),
@@ -605,6 +603,18 @@ fn command_for(node: &Node, step: DrainStep) -> domain::Command {
             StayOnNode { node, vm, reason }.into()
         }
     }
+}
+
+/// Moves a VM to the best other node.
+pub(super) fn move_command(node: &Node, vm: VmId) -> domain::Command {
+    let command = MoveVm {
+        operation: OperationId::from_ulid(Ulid::new().0),
+        vm: vm.to_string(),
+        node: None,
+        candidates: node.candidates(),
+        expires_at: node.cluster.now() + MOVE_TIMEOUT,
+    };
+    command.into()
 }
 
 /// The removal of a node hands its protected VMs over without regard to room, so their resumes choose again. All other VMs

@@ -7,6 +7,7 @@ pub mod draining;
 pub mod eviction;
 mod execute;
 pub mod holdings;
+pub mod host_shutdown;
 mod news;
 mod observe;
 pub mod plan;
@@ -22,7 +23,7 @@ mod trim;
 pub mod yielding;
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -171,8 +172,10 @@ pub async fn run(node: Arc<Node>) {
 
         uses.note(&node, &state);
         review::report_if_due(&node, &state);
-        for action in actions {
-            execute::execute(&node, &state, action);
+        if !node.is_halting.load(Ordering::Relaxed) {
+            for action in actions {
+                execute::execute(&node, &state, action);
+            }
         }
         pass_on_settings(&node, &state, &observed).await;
 
