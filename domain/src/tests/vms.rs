@@ -312,6 +312,67 @@ fn reports_of_older_boots_and_other_nodes_are_ignored() {
 }
 
 #[test]
+fn a_start_is_counted_when_the_earlier_guest_has_ended() {
+    use PowerAction::{ForceStop, Pause, Restart, Start, Stop};
+
+    for (actions, waits) in [
+        (&[Restart][..], true),
+        (&[Restart, Restart], true),
+        (&[Pause, Restart], true),
+        (&[Stop, Start], true),
+        (&[Restart, Stop, Start], true),
+        (&[ForceStop, Start], false),
+        (&[Restart, ForceStop, Start], false),
+    ] {
+        let mut world = World::upgraded();
+        let id = world.running("a");
+        for action in actions {
+            world.power("a", *action).unwrap();
+        }
+
+        if waits {
+            world.report(id, Phase::Running);
+            assert!(world.find("a").awaits_shutdown(), "{actions:?}");
+            assert_eq!(world.find("a").phase, Phase::Pending, "{actions:?}");
+            world.report(id, Phase::Stopped);
+        }
+        let vm = world.find("a");
+        assert!(!vm.awaits_shutdown(), "{actions:?}");
+        assert_eq!(
+            (vm.boot, vm.power, vm.phase),
+            (2, Power::Running, Phase::Pending),
+            "{actions:?}"
+        );
+    }
+}
+
+#[test]
+fn a_stop_takes_back_a_restart() {
+    let mut world = World::upgraded();
+    let id = world.running("a");
+    world.power("a", PowerAction::Restart).unwrap();
+    world.power("a", PowerAction::Stop).unwrap();
+    world.report(id, Phase::Stopped);
+    assert_eq!(world.find("a").phase, Phase::Stopped);
+
+    world.power("a", PowerAction::Start).unwrap();
+    assert_eq!(world.find("a").boot, 2);
+}
+
+#[test]
+fn only_a_forced_stop_discards_a_suspension() {
+    let mut world = World::upgraded();
+    world.running("a");
+    let suspension = world.begin_suspension("a");
+    world.ready(suspension);
+    world.children(suspension, &[(0, "")]);
+
+    assert!(world.power("a", PowerAction::Stop).is_err());
+    assert_eq!(world.find("a").power, Power::Suspended);
+    world.power("a", PowerAction::ForceStop).unwrap();
+}
+
+#[test]
 fn a_guest_that_powers_off_stays_off() {
     let mut world = World::new();
     let id = world.running("a");

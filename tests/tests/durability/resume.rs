@@ -216,6 +216,10 @@ fn a_caller_learns_that_the_only_copy_is_offline() -> anyhow::Result<()> {
     cluster
         .node(1)
         .fp(&["vm", "stop", "web"])?
+        .refused(&["only offline nodes", "vm stop --force"])?;
+    cluster
+        .node(1)
+        .fp(&["vm", "stop", "--force", "web"])?
         .refused(&["node3", "offline"])?;
     assert_eq!(cluster.vm(1, "web")?["state"], "suspended");
 
@@ -314,7 +318,12 @@ fn an_evicted_vm_can_be_forked_moved_and_booted() -> anyhow::Result<()> {
 
     fp(&cluster, "vm suspend web")?;
     buckets::sync(&cluster)?;
-    for line in ["prune", "vm move web", "vm stop web", "vm start web"] {
+    for line in [
+        "prune",
+        "vm move web",
+        "vm stop --force web",
+        "vm start web",
+    ] {
         fp(&cluster, line)?;
     }
     ready(&cluster, 1, "web")?;

@@ -171,7 +171,7 @@ fn a_suspended_vm_resumes_after_a_host_restart() -> anyhow::Result<()> {
     let all = histories(&cluster, &["a".to_owned(), "b".to_owned()])?;
     assert!(common_prefix(&all[0], &all[1]) > 0);
 
-    // Stopping a suspended VM discards its saved memory. The next start boots from disk.
+    // A suspended VM can be stopped. The next start boots from disk.
     cluster.node(1).fp(&["vm", "start", "a"])?.success()?;
     cluster.wait_pulses("a", 2)?;
     cluster.node(1).fp(&["vm", "suspend", "a"])?.success()?;
