@@ -9016,14 +9016,14 @@ pub struct CopyInStart {
     #[prost(uint32, optional, tag = "5")]
     pub gid: ::core::option::Option<u32>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyInResponse {
     #[prost(oneof = "copy_in_response::Part", tags = "1, 2")]
     pub part: ::core::option::Option<copy_in_response::Part>,
 }
 /// Nested message and enum types in `CopyInResponse`.
 pub mod copy_in_response {
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Part {
         /// Says which part of an announced file is needed.
         #[prost(message, tag = "1")]
@@ -9138,9 +9138,10 @@ pub struct FilesEnd {
     pub left_out_paths: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Says which part of an announced file the receiver needs. Files are answered in the order of their announcement.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FileWanted {
-    /// Nothing is needed: the receiver already has the same file.
+    /// The receiver takes no content, because its file has the same size and time. Only agents and guest agents up to 0.7.0
+    /// answer this. The contents may differ, so send such a file again in another call, without `FilePiece.bytes`.
     #[prost(bool, tag = "1")]
     pub same: bool,
     /// The receiver already has the beginning of the file. The sender skips it if its CRC-32 (ISO-HDLC) matches, and
@@ -9151,6 +9152,10 @@ pub struct FileWanted {
     /// first sends an empty content.
     #[prost(bool, tag = "3")]
     pub holes: bool,
+    /// BLAKE3 hash of the receiver's file, if that may equal the announced one. A sender whose file has this hash may send
+    /// only an empty last content at the end of the file. The receiver then keeps its file.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub digest: ::prost::bytes::Bytes,
 }
 /// The beginning of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

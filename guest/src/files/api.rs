@@ -142,6 +142,7 @@ pub fn wanted(wanted: v1::FileWanted) -> Wanted {
             crc32: have.crc32,
         }),
         holes: wanted.holes,
+        digest: wanted.digest.into(),
     }
 }
 
@@ -153,6 +154,7 @@ fn wanted_message(wanted: Wanted) -> v1::FileWanted {
             crc32: have.crc32,
         }),
         holes: wanted.holes,
+        digest: wanted.digest.into(),
     }
 }
 
@@ -206,6 +208,7 @@ mod tests {
             Reply::Wanted(Wanted {
                 have,
                 holes: true,
+                digest: vec![7; 32],
                 ..Wanted::default()
             }),
             Reply::Done(Done { links_left_out: 4 }),

@@ -4,10 +4,14 @@
 //!
 //! The sender announces each file, folder and link with a [`Piece`]: a folder before its content,
 //! one subtree after the other. For each file the receiver answers which part it needs
-//! ([`Wanted`]): nothing if it has the same file, or only the rest if it has the beginning from an
-//! earlier attempt. The sender then sends the content of the needed files in order. The sender
-//! announces up to [`AHEAD`] entries in advance, so that small files do not each wait for an
-//! answer.
+//! ([`Wanted`]): all of it, or only the rest if it has the beginning from an earlier attempt. The
+//! sender then sends the contents in order. It announces up to [`AHEAD`] entries in advance, so
+//! that small files do not each wait for an answer.
+//!
+//! Equal sizes and times do not make files equal. A receiver that has such a file adds its hash to
+//! the answer, and the sender skips the content if its own hash is the same. The guest agents in
+//! older images and snapshots refuse the content instead ([`Wanted::same`]). The sender notes these
+//! files ([`Meter::take_unchecked`]), and a second copy brings them ([`From::Again`]).
 //!
 //! Neither side therefore holds a list of the whole tree, and the memory in use is bounded by
 //! [`AHEAD`]. An interrupted copy resumes where it stopped, even within a file.
@@ -32,9 +36,12 @@ mod walk;
 pub mod wire;
 mod write;
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
@@ -95,6 +102,15 @@ impl Content {
     }
 }
 
+impl Piece {
+    /// True if an existing file with this size and time is worth comparing with the announced one.
+    /// A large file that is mostly holes is sent faster than it is hashed.
+    pub fn may_equal(&self, bytes: u64, modified_ns: i64) -> bool {
+        let stored = self.stored_bytes.unwrap_or(bytes).max(1 << 20);
+        self.bytes == Some(bytes) && self.modified_ns == modified_ns && bytes / 16 <= stored
+    }
+}
+
 /// Progress counters. Each side counts for itself.
 #[derive(Debug, Default)]
 pub struct Meter {
@@ -118,11 +134,29 @@ pub struct Meter {
     pub gone: AtomicU64,
     /// The paths of the first entries that were left out, including links.
     pub left_out_paths: Mutex<Vec<Vec<u8>>>,
+    /// See [`Self::take_unchecked`].
+    unchecked: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl Meter {
     fn add(counter: &AtomicU64, more: u64) {
         counter.fetch_add(more, Relaxed);
+    }
+
+    /// Takes the paths of the files that the receiver has refused without comparing their content.
+    pub fn take_unchecked(&self) -> BTreeSet<Vec<u8>> {
+        std::mem::take(&mut self.unchecked())
+    }
+
+    fn unchecked(&self) -> MutexGuard<'_, BTreeSet<Vec<u8>>> {
+        self.unchecked
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add_same(&self, bytes: u64) {
+        Self::add(&self.same, 1);
+        Self::add(&self.spared, bytes);
     }
 
     /// Records the paths of left out entries, up to [`NAMED`].

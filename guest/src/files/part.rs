@@ -141,6 +141,14 @@ pub(super) fn checksum(file: &mut File, bytes: u64) -> io::Result<Option<u32>> {
     Ok(Some(crc.finalize()))
 }
 
+/// Returns the [digest](super::Wanted::digest) of the file's first `bytes` bytes.
+pub(super) fn digest(mut file: &File, bytes: u64) -> io::Result<Vec<u8>> {
+    file.rewind()?;
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(file.take(bytes))?;
+    Ok(hasher.finalize().as_bytes().to_vec())
+}
+
 pub(super) fn read(reader: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
         match reader.read(buffer) {

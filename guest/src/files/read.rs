@@ -1,6 +1,7 @@
 //! Sends files of this machine: [`send`].
 
 use std::{
+    collections::BTreeSet,
     io::{self, Read, Seek as _, SeekFrom},
     path::PathBuf,
 };
@@ -10,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use super::{
     CHUNK, CopyError, Ends, Meter, Piece, PieceKind, Reply, SenderMessage, TreeEnd, Wanted,
     holes::Extents,
-    part::{checksum, read},
+    part::{checksum, digest, read},
     protocol::{self, Source, run_blocking},
     walk::{FoundFile, Walk},
 };
@@ -19,6 +20,10 @@ use super::{
 pub enum From {
     /// A file, or a folder with its content.
     Path(PathBuf),
+    /// The [unchecked](Meter::take_unchecked) files of an earlier copy of this path. They are announced
+    /// without a size, so no receiver takes them for files that it has. They keep the mode that the
+    /// earlier copy has set.
+    Again(PathBuf, BTreeSet<Vec<u8>>),
     /// A reader whose content is sent as one file.
     Reader(Box<dyn Read + Send>),
 }
@@ -35,6 +40,7 @@ pub fn send(
 ) -> Result<(), CopyError> {
     let mut source = match from {
         From::Path(path) => LocalSource::Tree(Walk::new(&path)?),
+        From::Again(path, files) => LocalSource::Again(Walk::new(&path)?, files),
         From::Reader(reader) => LocalSource::Reader(Some(reader)),
     };
     run_blocking(protocol::send(&mut source, ends, meter))
@@ -42,6 +48,7 @@ pub fn send(
 
 enum LocalSource {
     Tree(Walk),
+    Again(Walk, BTreeSet<Vec<u8>>),
     Reader(Option<Box<dyn Read + Send>>),
 }
 
@@ -72,14 +79,16 @@ impl Source for LocalSource {
 
     async fn next_entry(&mut self) -> Result<Option<(Piece, Option<Found>)>, CopyError> {
         match self {
-            Self::Tree(walk) => Ok(walk.next()?.map(|(piece, file)| {
-                let found = file.map(|file| Found::File {
-                    file,
-                    path: walk.shown(&piece.path),
-                    size: piece.bytes,
-                });
-                (piece, found)
-            })),
+            Self::Tree(walk) => next_in(walk),
+            Self::Again(walk, files) => {
+                while let Some((mut piece, file)) = next_in(walk)? {
+                    if file.is_none() || files.contains(&piece.path.join(&b'/')) {
+                        piece.bytes = None;
+                        return Ok(Some((piece, file)));
+                    }
+                }
+                Ok(None)
+            }
             Self::Reader(reader) => Ok(reader
                 .take()
                 .map(|reader| (piece_of_stream(), Some(Found::Reader(reader))))),
@@ -89,14 +98,14 @@ impl Source for LocalSource {
     fn left_out(&mut self) -> TreeEnd {
         match self {
             Self::Tree(walk) => std::mem::take(&mut walk.left_out),
-            Self::Reader(_) => TreeEnd::default(),
+            Self::Again(..) | Self::Reader(_) => TreeEnd::default(),
         }
     }
 
     async fn open(
         &mut self,
         found: Found,
-        wanted: Wanted,
+        wanted: &Wanted,
     ) -> Result<Option<(OpenFile, u64)>, CopyError> {
         match found {
             Found::File { file, path, size } => {
@@ -140,6 +149,17 @@ impl Source for LocalSource {
     }
 }
 
+fn next_in(walk: &mut Walk) -> Result<Option<(Piece, Option<Found>)>, CopyError> {
+    Ok(walk.next()?.map(|(piece, file)| {
+        let found = file.map(|file| Found::File {
+            file,
+            path: walk.shown(&piece.path),
+            size: piece.bytes,
+        });
+        (piece, found)
+    }))
+}
+
 fn piece_of_stream() -> Piece {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Piece {
@@ -155,7 +175,7 @@ fn open_file(
     found: FoundFile,
     path: &[u8],
     size: Option<u64>,
-    wanted: Wanted,
+    wanted: &Wanted,
 ) -> io::Result<Option<(OpenFile, u64)>> {
     let Some(mut file) = found.open()? else {
         return Ok(None);
@@ -167,6 +187,12 @@ fn open_file(
         && checksum(&mut file, have.bytes)? == Some(have.crc32)
     {
         start = have.bytes;
+    }
+    if let Some(size) = size
+        && !wanted.digest.is_empty()
+        && digest(&file, size)? == wanted.digest
+    {
+        start = size;
     }
     file.seek(SeekFrom::Start(start))?;
 

@@ -1,6 +1,7 @@
 //! Tests that copy files between a sender and a receiver in one process.
 
 mod destination;
+mod equal;
 mod resume;
 mod sender;
 mod sparse;

@@ -26,7 +26,7 @@ use super::{
     Content, CopyError, Ends, Limits, Meter, Piece, PieceKind, Reply, SenderMessage, Wanted, part,
     protocol::{self, Destination, Peer as _, Root, run_blocking},
     shown,
-    walk::{modified_ns, permissions},
+    walk::permissions,
 };
 
 /// The destination of a copy.
@@ -113,23 +113,20 @@ impl Destination for LocalTree {
         &mut self,
         place: Place,
         piece: &Piece,
-    ) -> Result<Option<(Incoming, Wanted)>, CopyError> {
+    ) -> Result<(Incoming, Wanted), CopyError> {
         place.check_case()?;
         let existing = place.existing_entry()?;
         let replaced = existing.filter(|old| FileType::from_raw_mode(old.st_mode).is_file());
-        if let Some(old) = replaced
-            && piece.bytes == u64::try_from(old.st_size).ok()
-            && piece.modified_ns == modified_ns(&old)
-            && place.ensure_mode(&old, piece.mode)?
-        {
-            return Ok(None);
-        }
-
         let part = part::part_name(&place.name);
         let have = piece
             .bytes
             .and_then(|bytes| part::had(&*place.folder, &part, bytes));
-        place.check_space(piece, have)?;
+        let digest = replaced
+            .filter(|old| have.is_none() && permissions(old) == piece.mode)
+            .and_then(|old| place.digest_if_alike(&old, piece));
+        if digest.is_none() {
+            place.check_space(piece, have)?;
+        }
 
         let incoming = Incoming {
             place,
@@ -147,8 +144,9 @@ impl Destination for LocalTree {
             same: false,
             have,
             holes: piece.bytes.is_some(),
+            digest: digest.unwrap_or_default(),
         };
-        Ok(Some((incoming, wanted)))
+        Ok((incoming, wanted))
     }
 
     async fn write(&mut self, file: &mut Incoming, content: &Content) -> Result<(), CopyError> {

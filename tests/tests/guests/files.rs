@@ -111,6 +111,24 @@ fn make_tree(root: &Path) -> anyhow::Result<usize> {
     Ok(files)
 }
 
+/// Copies two versions of a file with one size and one time to `remote` and back, each twice.
+fn check_versions_arrive(cluster: &Cluster, remote: &str) -> anyhow::Result<()> {
+    let here = tempfile::tempdir()?;
+    let [from, back] = ["from", "back"].map(|name| here.path().join(name).display().to_string());
+    for version in ["1.0.1", "1.0.2"] {
+        fs::write(&from, version)?;
+        fs::File::open(&from)?.set_modified(std::time::UNIX_EPOCH)?;
+        for skipped in [0, 1] {
+            for (source, destination) in [(&*from, remote), (remote, &*back)] {
+                let view = cluster.node(1).json(&["cp", source, destination])?;
+                assert_eq!(view["sameFiles"], skipped, "{version} to {destination}");
+            }
+            assert_eq!(fs::read_to_string(&back)?, version);
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn a_tree_is_copied_in_and_out_through_different_nodes() -> anyhow::Result<()> {
     let cluster = with_vm()?;
@@ -133,6 +151,8 @@ fn a_tree_is_copied_in_and_out_through_different_nodes() -> anyhow::Result<()> {
         (&again["bytes"], &again["sameFiles"]),
         (&0.into(), &(files - 1).into())
     );
+
+    check_versions_arrive(&cluster, "v:/version")?;
 
     // Copy one file through standard input and output. A relative path starts in root's home.
     let mut input = spawn(&cluster, 1, &["cp", "-", "v:words"])?;

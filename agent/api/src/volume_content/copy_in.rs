@@ -185,23 +185,25 @@ impl Destination for VolumeTree<'_> {
         &mut self,
         place: Place,
         piece: &Piece,
-    ) -> Result<Option<(Incoming, Wanted)>, ApiError> {
+    ) -> Result<(Incoming, Wanted), ApiError> {
         let replaced = self.replaced(&place).await?;
         let permissions = self.permissions_for(piece, replaced.as_ref());
-        if let Some(old) = replaced
-            && old.kind().is_file()
-            && piece.bytes == Some(old.attributes.size)
-            && piece.modified_ns == old.modified_ns()
-        {
-            if old.permissions() != permissions {
-                self.session.change(&old, permissions).await?;
-                self.session.sync(&old).await?;
-            }
-            return Ok(None);
-        }
 
         let adopting = self.adopt(&place, piece.bytes.unwrap_or(0));
         let (adopted, have) = self.answers.while_open(adopting).await?.unzip();
+
+        let mut digest = Vec::new();
+        if let Some(old) = replaced
+            && have.is_none()
+            && old.kind().is_file()
+            && old.permissions() == permissions
+            && piece.may_equal(old.attributes.size, old.modified_ns())
+        {
+            // A guest may have shortened or removed the file, which is then copied.
+            let hashing = async { Ok(self.session.digest(&old).await.unwrap_or_default()) };
+            digest = self.answers.while_open(hashing).await?;
+        }
+
         let incoming = Incoming {
             place,
             attributes: SetAttributes {
@@ -215,8 +217,9 @@ impl Destination for VolumeTree<'_> {
             same: false,
             have,
             holes: piece.bytes.is_some(),
+            digest,
         };
-        Ok(Some((incoming, wanted)))
+        Ok((incoming, wanted))
     }
 
     async fn write(&mut self, file: &mut Incoming, content: &Content) -> Result<(), ApiError> {

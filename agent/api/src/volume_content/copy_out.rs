@@ -118,7 +118,7 @@ impl Source for VolumeTree {
     async fn open(
         &mut self,
         entry: Entry,
-        wanted: Wanted,
+        wanted: &Wanted,
     ) -> Result<Option<(OpenFile, u64)>, ApiError> {
         let opened = self.session.call(&entry, Operation::Open(())).await;
         if unless(Errno::NOENT, opened)?.is_none() {
@@ -131,6 +131,9 @@ impl Source for VolumeTree {
             && self.session.checksum(&entry, have.bytes).await? == have.crc32
         {
             start = have.bytes;
+        }
+        if !wanted.digest.is_empty() && self.session.digest(&entry).await? == wanted.digest {
+            start = size;
         }
 
         let file = OpenFile {

@@ -261,6 +261,16 @@ impl Session {
         Ok(crc.finalize())
     }
 
+    /// Returns the [digest](guest::files::Wanted::digest) of a file.
+    pub async fn digest(&self, file: &Entry) -> Result<Vec<u8>, ApiError> {
+        let bytes = file.attributes.size;
+        let mut hasher = blake3::Hasher::new();
+        for offset in (0..bytes).step_by(BLOCK) {
+            hasher.update(&self.read(file, offset, bytes).await?);
+        }
+        Ok(hasher.finalize().as_bytes().to_vec())
+    }
+
     /// Returns the target of a link, and nothing for other entries.
     pub async fn target(&self, entry: &Entry) -> Result<Bytes, ApiError> {
         if !entry.kind().is_symlink() {

@@ -54,8 +54,8 @@ Examples:
 
 Copies a file, or a directory with its contents. Permissions, modification times and
 symbolic links are kept, owners are not. If DST is an existing directory, SRC is copied
-into it; SRC/. copies only the contents of SRC. Existing files are replaced, except those
-with the same size and time.
+into it; SRC/. copies only the contents of SRC. A file is replaced only when all of its new
+content has arrived, and is skipped if its content, time and permissions are equal.
 
 Relative paths in a VM start at root's home directory. Write ./a:b for a local file whose
 name has a colon, and OWNER/NAME:PATH for the VM of another owner. volume@NAME:PATH is in

@@ -105,7 +105,7 @@ impl Transfer<'_> {
                 let name = name_at(path.as_os_str().as_bytes());
                 check_here(&path)?;
                 let start = start_in(&remote, to, name, owner);
-                copy_in(context, Source::Path(path), remote, start, limit, progress).await
+                within(limit, self.upload(path, &remote, &start)).await
             }
             (CopySide::Standard, CopySide::In { remote, path: to }) => {
                 let input = Input {
@@ -114,7 +114,8 @@ impl Transfer<'_> {
                 };
                 let source = Source::Reader(Box::new(input));
                 let start = start_in(&remote, to, Vec::new(), owner);
-                copy_in(context, source, remote, start, limit, progress).await
+                let meter = within(limit, copy_in(context, source, &remote, &start, progress));
+                Ok(CopyView::from(&*meter.await?))
             }
             (CopySide::In { remote, path }, CopySide::Here(to)) => {
                 let name = name_at(&path);
@@ -130,6 +131,27 @@ impl Transfer<'_> {
                 "write it VM:PATH or volume@NAME:PATH",
             )),
         }
+    }
+
+    /// Copies a local path. Needs a second call if the receiver has refused files by their size and time alone.
+    async fn upload(
+        &self,
+        path: PathBuf,
+        remote: &Remote,
+        start: &CopyInStart,
+    ) -> Result<CopyView, Failure> {
+        let copy = |source| copy_in(self.context, source, remote, start, self.progress);
+        let first = copy(Source::Path(path.clone())).await?;
+        let mut view = CopyView::from(&*first);
+
+        let unchecked = first.take_unchecked();
+        if !unchecked.is_empty() {
+            let second = CopyView::from(&*copy(Source::Again(path, unchecked)).await?);
+            view.files += second.files;
+            view.bytes += second.bytes;
+            view.gone += second.gone;
+        }
+        Ok(view)
     }
 
     /// Copies through a temporary folder of the VM. Only Docker follows a container's links as the container does.
@@ -261,11 +283,10 @@ fn start_in(
 async fn copy_in(
     context: &Context,
     source: Source,
-    remote: Remote,
-    start: CopyInStart,
-    limit: Option<Duration>,
+    remote: &Remote,
+    start: &CopyInStart,
     progress: &Progress,
-) -> Result<CopyView, Failure> {
+) -> Result<Arc<Meter>, Failure> {
     let reach = context.reach()?;
     let opened = reach.call(async |attempt| {
         let (sender, inputs) = mpsc::channel(AHEAD);
@@ -284,7 +305,7 @@ async fn copy_in(
     });
     let (requests, answers) = opened
         .await
-        .map_err(|failure| with_volume_hint(failure, &remote))?;
+        .map_err(|failure| with_volume_hint(failure, remote))?;
 
     let (mut ends, mover) = files::sender();
     let work = Work::start(move |meter| files::send(source, &mut ends, meter));
@@ -300,7 +321,7 @@ async fn copy_in(
             part: Some(In::Failed(why)),
         }),
     };
-    within(limit, converse(call, mover, work, progress)).await
+    converse(call, mover, work, progress).await
 }
 
 /// Copies files out of a VM or a volume, within the time `limit` if there is one.
@@ -345,7 +366,8 @@ pub(crate) async fn copy_out(
         from_answer: |answer: CopyOutResponse| answer.part.map(api::said),
         failed: None,
     };
-    within(limit, converse(call, mover, work, progress)).await
+    let meter = within(limit, converse(call, mover, work, progress)).await?;
+    Ok(CopyView::from(&*meter))
 }
 
 /// A user who names a missing VM may mean a volume.
@@ -359,10 +381,10 @@ fn with_volume_hint(failure: Failure, remote: &Remote) -> Failure {
 }
 
 /// Ends a copy that takes longer than `limit`.
-async fn within(
+async fn within<T>(
     limit: Option<Duration>,
-    copying: impl Future<Output = Result<CopyView, Failure>>,
-) -> Result<CopyView, Failure> {
+    copying: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let Some(limit) = limit else {
         return copying.await;
     };
@@ -408,7 +430,8 @@ async fn converse<Q, A, Out, In>(
     mover: Mover<Out, In>,
     mut work: Work,
     progress: &Progress,
-) -> Result<CopyView, Failure> {
+) -> Result<Arc<Meter>, Failure> {
+    let meter = Arc::clone(&work.meter);
     let last_word = call.requests.clone();
     let last_heard = mover.heard.clone();
     let mut outward = pin!(send_requests(mover.said, call.requests, call.to_request));
@@ -438,7 +461,7 @@ async fn converse<Q, A, Out, In>(
                     (&mut work.outcome).await
                 };
                 if waits && let Ok(Ok(Ok(()))) = timeout(LAST_WORD, reported).await {
-                    return Ok(CopyView::from(&*work.meter));
+                    return Ok(meter);
                 }
                 return Err(failure);
             }
@@ -474,7 +497,7 @@ async fn converse<Q, A, Out, In>(
     }
 
     match outcome {
-        Ok(()) => Ok(CopyView::from(&*work.meter)),
+        Ok(()) => Ok(meter),
         Err(CopyError::NoReader) => Err(Failure::new(FailureKind::NoReader, "", "")),
         Err(error) => Err(Failure::refused(error, "")),
     }

@@ -16,7 +16,7 @@ pub struct CopyView {
     pub files: u64,
     /// Transferred bytes.
     pub bytes: u64,
-    /// Files that existed already, with the same size and time.
+    /// Files that existed already, with the same content.
     pub same_files: u64,
     /// Bytes that existed already.
     pub same_bytes: u64,

@@ -154,9 +154,10 @@ pub struct Have {
 
 /// Says which part of an announced file the receiver needs. The receiver answers each announced
 /// file, in order.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct Wanted {
-    /// True if the receiver already has the whole file.
+    /// True if the receiver takes no content, because its file has the same size and time. Only
+    /// receivers up to version 0.7.0 answer this.
     #[prost(bool, tag = "1")]
     pub same: bool,
     /// The beginning that the receiver already has. The sender skips it if its own file begins with
@@ -166,6 +167,10 @@ pub struct Wanted {
     /// Whether the sender may skip holes: content may then continue at a later offset.
     #[prost(bool, tag = "3")]
     pub holes: bool,
+    /// The BLAKE3 hash of the receiver's file, if that may equal the announced one. A sender whose
+    /// file has this hash sends only an empty last chunk at the end of the file.
+    #[prost(bytes = "vec", tag = "4")]
+    pub digest: Vec<u8>,
 }
 
 /// Reports that everything received is in place.

@@ -36,12 +36,12 @@ pub trait Destination {
 
     async fn create_link(&mut self, place: Self::Place, piece: &Piece) -> Result<(), Self::Error>;
 
-    /// Says which part of a file is needed. `None` if the same file is there.
+    /// Says which part of a file is needed. With a [digest](Wanted::digest), the file may be dropped without any content.
     async fn expect_file(
         &mut self,
         place: Self::Place,
         piece: &Piece,
-    ) -> Result<Option<(Self::File, Wanted)>, Self::Error>;
+    ) -> Result<(Self::File, Wanted), Self::Error>;
 
     /// Writes a chunk, and completes the file with the last one. The first chunk is at offset 0, or behind what the
     /// destination has. Discards the file if the content says that it is gone.
@@ -136,6 +136,15 @@ struct AwaitedFile<File> {
 }
 
 impl<File> AwaitedFile<File> {
+    /// True if this chunk says that the sender's file has the receiver's digest.
+    fn is_confirmed_by(&self, content: &Content) -> bool {
+        let is_only_end = content.last && content.bytes.is_empty() && !content.gone;
+        !self.wanted.digest.is_empty()
+            && self.end.is_none()
+            && self.size == Some(content.offset)
+            && is_only_end
+    }
+
     fn check(&self, content: &Content, limits: Limits) -> Result<(), Violation> {
         check::content(content)?;
         if content.gone {
@@ -265,18 +274,11 @@ impl<D: Destination> Receiver<'_, D> {
         let size = piece.bytes;
         Meter::add(&self.meter.total, size.unwrap_or_default());
 
-        let Some((file, wanted)) = self.destination.expect_file(place, piece).await? else {
-            Meter::add(&self.meter.same, 1);
-            Meter::add(&self.meter.spared, size.unwrap_or_default());
-            return Ok(Wanted {
-                same: true,
-                ..Wanted::default()
-            });
-        };
+        let (file, wanted) = self.destination.expect_file(place, piece).await?;
         self.waiting.push_back(Waiting::File(AwaitedFile {
             file,
             size,
-            wanted,
+            wanted: wanted.clone(),
             end: None,
         }));
         Ok(wanted)
@@ -287,6 +289,11 @@ impl<D: Destination> Receiver<'_, D> {
         let Some(Waiting::File(awaited)) = self.waiting.front_mut() else {
             return Err(Violation::ContentUnwanted.into());
         };
+        if awaited.is_confirmed_by(content) {
+            self.meter.add_same(content.offset);
+            self.waiting.pop_front();
+            return self.close_complete_folders().await;
+        }
         awaited.check(content, self.limits)?;
 
         let count = content.bytes.len() as u64;

@@ -20,11 +20,12 @@ pub trait Source {
     /// The entries that cannot be copied, such as devices.
     fn left_out(&mut self) -> TreeEnd;
 
-    /// Opens a file, and returns how many of its first bytes the receiver has. `None` if the file is gone.
+    /// Opens a file, and returns how many of its first bytes the receiver has: all of them if the file has the
+    /// receiver's digest. `None` if the file is gone.
     async fn open(
         &mut self,
         file: Self::Found,
-        wanted: Wanted,
+        wanted: &Wanted,
     ) -> Result<Option<(Self::Open, u64)>, Self::Error>;
 
     /// Reads the chunk at `offset`, or the one after a hole there if the receiver accepts holes. Returns the chunk
@@ -54,12 +55,12 @@ pub async fn send<S: Source>(
         while announced.len() < AHEAD
             && let Some((piece, file)) = source.next_entry().await?
         {
-            announced.push_back(file.map(|file| (file, piece.bytes)));
+            announced.push_back(file.map(|file| (file, piece.clone())));
             receiver.send(SenderMessage::Piece(piece)).await?;
         }
 
         match announced.pop_front() {
-            Some(Some((file, size))) => send_file(source, file, size, receiver, meter).await?,
+            Some(Some((file, piece))) => send_file(source, file, &piece, receiver, meter).await?,
             Some(None) => {}
             None => break,
         }
@@ -81,21 +82,21 @@ pub async fn send<S: Source>(
 async fn send_file<S: Source>(
     source: &mut S,
     file: S::Found,
-    size: Option<u64>,
+    piece: &Piece,
     receiver: &mut impl Peer<SenderMessage, Reply, Error = S::Error>,
     meter: &Meter,
 ) -> Result<(), S::Error> {
     let Reply::Wanted(wanted) = receiver.receive().await? else {
         return Err(Violation::DoneEarly.into());
     };
+    let size = piece.bytes;
     Meter::add(&meter.total, size.unwrap_or_default());
     if wanted.same {
-        Meter::add(&meter.same, 1);
-        Meter::add(&meter.spared, size.unwrap_or_default());
+        meter.unchecked().insert(piece.path.join(&b'/'));
         return Ok(());
     }
 
-    let Some((mut file, start)) = source.open(file, wanted).await? else {
+    let Some((mut file, start)) = source.open(file, &wanted).await? else {
         Meter::add(&meter.gone, 1);
         let gone = Content {
             last: true,
@@ -104,6 +105,15 @@ async fn send_file<S: Source>(
         };
         return receiver.send(SenderMessage::Content(gone)).await;
     };
+    if !wanted.digest.is_empty() && size == Some(start) {
+        meter.add_same(start);
+        let end = Content {
+            last: true,
+            ..Content::empty(start)
+        };
+        receiver.send(SenderMessage::Content(end)).await?;
+        return source.close(file).await;
+    }
     Meter::add(&meter.spared, start);
 
     let mut end = start;

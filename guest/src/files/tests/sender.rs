@@ -23,7 +23,10 @@ fn a_sender_announces_a_limited_number_of_entries_in_advance() {
     }
     let (mut sender, Mover { mut said, heard }) = sender();
     let source = From::Path(folder.path().to_owned());
-    let sending = thread::spawn(move || send(source, &mut sender, &Meter::default()));
+    let sending = thread::spawn(move || {
+        let meter = Meter::default();
+        send(source, &mut sender, &meter).map(|()| meter.take_unchecked())
+    });
     let mut offered = 0;
     let mut answered = 0;
     while let Some(said) = said.blocking_recv() {
@@ -43,15 +46,19 @@ fn a_sender_announces_a_limited_number_of_entries_in_advance() {
                 same: true,
                 ..Wanted::default()
             };
-            heard.blocking_send(Ok(Reply::Wanted(same))).unwrap();
+            heard
+                .blocking_send(Ok(Reply::Wanted(same.clone())))
+                .unwrap();
             answered += 1;
             while offered == 1001 && answered < 1000 {
-                heard.blocking_send(Ok(Reply::Wanted(same))).unwrap();
+                heard
+                    .blocking_send(Ok(Reply::Wanted(same.clone())))
+                    .unwrap();
                 answered += 1;
             }
         }
     }
-    sending.join().unwrap().unwrap();
+    assert_eq!(sending.join().unwrap().unwrap().len(), 1000);
     assert_eq!((offered, answered), (1001, 1000));
 }
 

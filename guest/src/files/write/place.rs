@@ -5,14 +5,14 @@ use std::{cell::RefCell, os::fd::OwnedFd, rc::Rc};
 use rustix::{
     fs::{
         AtFlags, FileType, Mode, OFlags, RawMode, Stat, Timespec, Timestamps, UTIME_OMIT, fchmod,
-        fstat, fstatvfs, futimens, mkdirat, openat, readlinkat, renameat, statat, symlinkat,
-        unlinkat, utimensat,
+        fstatvfs, futimens, mkdirat, openat, readlinkat, renameat, statat, symlinkat, unlinkat,
+        utimensat,
     },
     io::Errno,
 };
 
 use super::case::{self, Names};
-use crate::files::{CopyError, Have, Piece, part, walk::permissions};
+use crate::files::{CopyError, Have, Piece, part, walk::modified_ns};
 
 /// Free disk space is checked before a transfer of at least this many bytes. For a smaller one, a
 /// failed write reports a full disk soon enough.
@@ -71,18 +71,15 @@ impl Place {
         }
     }
 
-    /// Sets the mode of an existing file if it differs. Returns `false` if that is not possible.
-    pub(super) fn ensure_mode(&self, there: &Stat, mode: u32) -> Result<bool, CopyError> {
-        if permissions(there) == mode {
-            return Ok(true);
+    /// Returns the digest of the existing file `there`, if it may equal `piece` and can be read.
+    pub(super) fn digest_if_alike(&self, there: &Stat, piece: &Piece) -> Option<Vec<u8>> {
+        let bytes = u64::try_from(there.st_size).ok()?;
+        if !piece.may_equal(bytes, modified_ns(there)) {
+            return None;
         }
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let Ok(file) = openat(&*self.folder, &self.name[..], flags, Mode::empty()) else {
-            return Ok(false);
-        };
-        let now = fstat(&file).map_err(|error| self.failed(error))?;
-        let is_unchanged = (now.st_dev, now.st_ino) == (there.st_dev, there.st_ino);
-        Ok(is_unchanged && fchmod(&file, Mode::from_raw_mode(mode as RawMode)).is_ok())
+        let file = openat(&*self.folder, &self.name[..], flags, Mode::empty()).ok()?;
+        part::digest(&file.into(), bytes).ok()
     }
 
     /// Returns an error if the disk has too little free space for the file.

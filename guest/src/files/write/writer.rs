@@ -43,8 +43,8 @@ impl Destination for Output {
         Err(not_a_file())
     }
 
-    async fn expect_file(&mut self, (): (), _: &Piece) -> Result<Option<((), Wanted)>, CopyError> {
-        Ok(Some(((), Wanted::default())))
+    async fn expect_file(&mut self, (): (), _: &Piece) -> Result<((), Wanted), CopyError> {
+        Ok(((), Wanted::default()))
     }
 
     async fn write(&mut self, (): &mut (), content: &Content) -> Result<(), CopyError> {

@@ -13,7 +13,7 @@ use harness::{
     wait_for,
 };
 
-use super::{listed, make_tree, spawn};
+use super::{check_versions_arrive, listed, make_tree, spawn};
 
 const MIB: usize = 1 << 20;
 
@@ -51,6 +51,7 @@ fn a_tree_comes_back_from_a_volume_unchanged() -> anyhow::Result<()> {
         listed(&folder.join("back/a"))?
     );
     assert_eq!(copy(&cluster, "volume@data:/tree/a/small7", "-")?.out, "7");
+    check_versions_arrive(&cluster, "volume@data:/version")?;
 
     let sparse = File::create(folder.join("sparse"))?;
     sparse.set_len(16 * MIB as u64)?;
