@@ -3062,6 +3062,11 @@ pub struct CreateVmRequest {
     /// How long the VM is kept. Absent: until it is deleted.
     #[prost(message, optional, tag = "40")]
     pub keep: ::core::option::Option<Keep>,
+    /// Counts `keep.ttl_ms` from the VM's last use instead of its creation, give or take 30 seconds. Uses are all that keeps
+    /// a VM with `sleep_after_ms` awake, and its forks and snapshots. `SetKeep` ends this. Without effect until all nodes
+    /// have version 0.8.0.
+    #[prost(bool, tag = "75")]
+    pub renews_ttl: bool,
     /// Snapshot schedule. Absent for none.
     #[prost(message, optional, tag = "41")]
     pub snapshots: ::core::option::Option<SnapshotSchedule>,
@@ -3316,8 +3321,8 @@ pub struct ProtectVmRequest {
     /// Name or id.
     #[prost(string, tag = "1")]
     pub vm: ::prost::alloc::string::String,
-    /// New snapshot schedule. Absent leaves the schedule unchanged. Snapshots taken by the old schedule are kept until the
-    /// VM is deleted.
+    /// New snapshot schedule. Absent leaves the schedule unchanged, and a field that is 0 keeps its value. Snapshots taken by
+    /// the old schedule are kept until the VM is deleted.
     #[prost(message, optional, tag = "2")]
     pub snapshots: ::core::option::Option<SnapshotSchedule>,
     /// Remove the snapshot schedule. Cannot be combined with `snapshots`.
@@ -3435,6 +3440,9 @@ pub struct ForkRequest {
     /// How long the forks are kept. Absent: until they are deleted.
     #[prost(message, optional, tag = "40")]
     pub keep: ::core::option::Option<Keep>,
+    /// See `CreateVmRequest.renews_ttl`.
+    #[prost(bool, tag = "75")]
+    pub renews_ttl: bool,
     /// Restricts the nodes on which the forks may be placed. Without `node` and `spread`, the forks are placed on a node
     /// that holds the source, or that has to fetch as little of it as possible.
     #[prost(message, optional, tag = "30")]
@@ -3714,10 +3722,11 @@ pub struct CheckpointPolicy {
     /// False turns checkpoints off.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
-    /// How many are kept, 2 to 2,000. 0 selects 256.
+    /// How many are kept, 2 to 2,000. 0 keeps the current or inherited value, which is 256 at first.
     #[prost(uint32, tag = "2")]
     pub keep: u32,
-    /// Their disk space, beyond what the VM's origin and its newest checkpoint need. 0 selects 4 GiB.
+    /// Their disk space, beyond what the VM's origin and its newest checkpoint need. 0 keeps the value, which is 4 GiB at
+    /// first.
     #[prost(uint64, tag = "3")]
     pub max_bytes: u64,
 }
@@ -8101,7 +8110,7 @@ pub struct SetEgressLimitRequest {
     /// See `EgressLimit.owner`.
     #[prost(string, tag = "1")]
     pub owner: ::prost::alloc::string::String,
-    /// The new limit. Deny rules alone narrow the scope ALL. Absent to remove the limit.
+    /// The new limit. Deny rules alone are added to the limit that applies to the owner. Absent to remove the limit.
     #[prost(message, optional, tag = "2")]
     pub policy: ::core::option::Option<EgressPolicy>,
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
@@ -9479,7 +9488,7 @@ pub struct SetCheckpointsRequest {
     /// The VM or snapshot.
     #[prost(string, tag = "1")]
     pub source: ::prost::alloc::string::String,
-    /// The new setting. Existing checkpoints stay when it is turned off.
+    /// The new setting. Existing checkpoints and the limits stay when it is turned off.
     #[prost(message, optional, tag = "2")]
     pub checkpoints: ::core::option::Option<CheckpointPolicy>,
     /// Makes the call safe to repeat.

@@ -51,6 +51,7 @@ impl fmt::Debug for ForkRequest {
             rates,
             checkpoints,
             read_only_volumes,
+            renews_ttl,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
@@ -74,6 +75,7 @@ impl fmt::Debug for ForkRequest {
             .field("rates", rates)
             .field("checkpoints", checkpoints)
             .field("read_only_volumes", read_only_volumes)
+            .field("renews_ttl", renews_ttl)
             .field("sleep_after_ms", sleep_after_ms)
             .field("queue_ms", queue_ms)
             .field("sandbox", sandbox)

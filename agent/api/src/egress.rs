@@ -117,7 +117,13 @@ impl EgressService for EgressApi {
             Some(change) if !change.headers.is_empty() => {
                 return Err(invalid("inject", "is no part of a limit").into());
             }
-            change => change.map(|change| change.apply_to(&Policy::of(Scope::All), "")),
+            Some(change) => {
+                let state = self.cluster.read(deadline).await?;
+                let unlimited = Policy::of(Scope::All);
+                let current = state.egress_limit(&request.owner);
+                Some(change.apply_to(current.map_or(&unlimited, |limit| limit), ""))
+            }
+            None => None,
         };
 
         let answer = EgressLimit {

@@ -315,9 +315,15 @@ impl Forker {
             request.sleep_after_ms,
             request.sandbox.as_ref(),
             request.keep.as_ref(),
+            request.renews_ttl,
             deadline,
         )
         .await?;
+
+        let checkpoints = checkpoints.map(|policy| {
+            let inherited = self.cluster.state().inherited_checkpoints(by, &source);
+            convert::history::limits(policy, inherited)
+        });
 
         Ok(Fork {
             operation: OperationId::from_ulid(Ulid::new().0),
@@ -331,7 +337,7 @@ impl Forker {
             by_guest: requester == Requester::Guest,
             resizes_template: requester == Requester::Resizer,
             has_secrets: false,
-            checkpoints: checkpoints.map(convert::history::limits),
+            checkpoints,
             boots_disk: request.boot_disk,
             size: Size {
                 cpus: request.cpus,

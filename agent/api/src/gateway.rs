@@ -4,11 +4,12 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use domain::{
     self, CertificateId, CreateKey, Response as Outcome, RevokeCertificate, Sandbox, Serving,
-    ServingChange, SetServing, names, version::SECOND,
+    ServingChange, SetServing, features::RELEASE_0_8, names, version::SECOND,
 };
 use proto::v1::{
     self, Certificate, CreateKeyRequest, ListKeysRequest, ListKeysResponse, RevokeKeyRequest,
-    SetServingRequest, Vm, gateway_service_server::GatewayService, set_serving_request::Change,
+    SetServingRequest, Vm, gateway_service_server::GatewayService, keep::HowLong,
+    set_serving_request::Change,
 };
 use tokio::time::Instant;
 use tonic::{Request, Status};
@@ -135,6 +136,7 @@ pub(super) async fn serving(
     sleep_after_ms: u64,
     sandbox: Option<&v1::Sandbox>,
     keep: Option<&v1::Keep>,
+    renews_ttl: bool,
     deadline: Instant,
 ) -> Result<Arc<Serving>, ApiError> {
     if sandbox.is_some() && keep.is_some() {
@@ -150,7 +152,14 @@ pub(super) async fn serving(
     }
     let https_ports = https_ports(sandbox.map_or(&[], |settings| &settings.https_ports))?;
 
+    let renewed_ttl = match keep.and_then(|keep| keep.how_long.as_ref()) {
+        _ if !renews_ttl => None,
+        Some(HowLong::TtlMs(ttl)) => cluster.state().has_feature(RELEASE_0_8).then_some(*ttl),
+        _ => return Err(invalid("renewsTtl", "needs keep.ttlMs")),
+    };
+
     let serving = Serving {
+        renewed_ttl,
         sleep_after: unless_zero(sleep_after_ms),
         sandbox: sandbox.cloned().map(|settings| Sandbox {
             template: settings.template,

@@ -9,7 +9,9 @@ use std::{sync::Arc, time::Duration};
 
 use client::{bisect::Bisection, diff::Comparison, failure::Failure, reach::Reach};
 use control::{builds::Builds, node::Settings};
-use domain::{Actor, ObjectName, Owned as _, Role, SetCheckpoints, State, names};
+use domain::{
+    Actor, ObjectName, Owned as _, Role, SetCheckpoints, State, features::RELEASE_0_8, names,
+};
 use futures::{Stream, StreamExt as _, stream};
 use proto::{
     rpc::Answers,
@@ -153,13 +155,25 @@ impl HistoryService for HistoryApi {
         let request = request.into_inner();
         audit::about(|| format!("checkpoints of {}", request.source));
         let key = request_key(&request, |request| &mut request.request_id);
-        let limits = convert::history::limits(request.checkpoints.unwrap_or_default());
 
         let state = self
             .cluster
             .read_history(&by, &request.source, deadline)
             .await?;
         let Side { vm, source, .. } = Side::find(&state, &by, &request.source)?;
+        let current = match &vm {
+            Some(vm) => vm.spec.checkpoints,
+            None => {
+                let snapshot = names::snapshot(&state, &by, &source).map_err(ApiError::from)?;
+                snapshot.spec.checkpoints
+            }
+        };
+        let mut limits = convert::history::limits(request.checkpoints.unwrap_or_default(), current);
+        if !limits.is_on() && current.count > 0 && state.has_feature(RELEASE_0_8) {
+            limits = current;
+            limits.is_off = true;
+        }
+
         let object = if vm.is_some() {
             ObjectName::Vm(source)
         } else {

@@ -344,7 +344,14 @@ impl VmService for VmApi {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let ha = spec::ha(request.on_host_loss())?;
-        let snapshots = spec::schedule_change(request.snapshots, request.stop_snapshots)?;
+        let mut schedule = request.snapshots;
+        if let Some(new) = &mut schedule
+            && let Ok(vm) = names::vm(&*self.cluster.read(deadline).await?, &by, &request.vm)
+            && let Some(current) = vm.schedule
+        {
+            spec::complete_schedule(new, current);
+        }
+        let snapshots = spec::schedule_change(schedule, request.stop_snapshots)?;
         self.cluster.await_heartbeats(deadline).await?;
         let command = ProtectVm {
             vm: request.vm,
@@ -449,7 +456,15 @@ impl VmApi {
         let policy = network.and_then(|network| network.egress.as_ref());
         let egress = policy_change(cluster, policy, deadline).await?;
         let sandbox = request.sandbox.as_ref();
-        let serving = serving(cluster, request.sleep_after_ms, sandbox, keep, deadline).await?;
+        let serving = serving(
+            cluster,
+            request.sleep_after_ms,
+            sandbox,
+            keep,
+            request.renews_ttl,
+            deadline,
+        )
+        .await?;
 
         let image = self.image(by, &request.image, deadline).await?;
         let boots_from_disk = image

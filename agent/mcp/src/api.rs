@@ -53,6 +53,9 @@ pub enum Error {
     /// The deadline has passed, with this explanation.
     #[error("{0}")]
     TimedOut(String),
+    /// The request is not valid, with this explanation. It has had no effect.
+    #[error("{0}")]
+    Invalid(String),
     /// The gateway or the guest refused, with this explanation.
     #[error("{0}")]
     Refused(String),
@@ -127,6 +130,20 @@ impl Api {
         }
     }
 
+    /// Like [`Self::call`], for a request that makes VMs whose lifetime counts from their last use if `renews`.
+    pub async fn create(&self, method: &str, request: Value, renews: bool) -> Result<Value, Error> {
+        if renews {
+            let mut renewing = request.clone();
+            renewing["renewsTtl"] = true.into();
+            match self.call(method, renewing).await {
+                // An older agent refuses the field. Any other mistake is refused again.
+                Err(Error::Invalid(_)) => {}
+                outcome => return outcome,
+            }
+        }
+        self.call(method, request).await
+    }
+
     async fn attempt(&self, method: &str, request: Value) -> Result<Value, Error> {
         let mut last = Value::Null;
         self.stream(method, &[request], &mut |answer| last = answer)
@@ -165,6 +182,7 @@ pub(crate) fn refusal(error: &Value) -> Error {
     match error["code"].as_str() {
         Some("unimplemented") => Error::Unimplemented(message),
         Some("deadline_exceeded") => Error::TimedOut(message),
+        Some("invalid_argument") => Error::Invalid(message),
         Some("unavailable") => Error::Unavailable(message),
         _ => Error::Refused(message),
     }

@@ -83,7 +83,7 @@ pub(crate) struct SetCheckpoints {
     source: String,
     /// False turns them off. Default: true.
     enabled: Option<bool>,
-    /// Number beyond which old ones are thinned out. Default: 256.
+    /// Number beyond which old ones are thinned out. Default: unchanged, at first 256.
     keep: Option<u32>,
 }
 
@@ -239,7 +239,7 @@ pub(crate) async fn dry_run(api: &Api, args: DryRun) -> Result<Value, Error> {
         "checkpoints": {"enabled": false},
         "settings": {"forkypig.temporary": "test"},
     });
-    let forked = api.call("VmService/Fork", request).await?;
+    let forked = api.create("VmService/Fork", request, true).await?;
     let fork = &forked["children"][0];
 
     let report = match fork["error"].as_str() {

@@ -36,7 +36,7 @@ const REPLACE_FILE: &str = r#"mkdir -p -- "$(dirname -- "$path")" &&
     trap '' HUP INT TERM && cat <&4 >"$path""#;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
-/// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
+/// Minutes without use after which a VM is deleted by default: assistants often forget to delete theirs.
 const MINUTES: u32 = 60;
 
 #[derive(Deserialize, JsonSchema)]
@@ -58,7 +58,7 @@ struct Create {
     max_memory_mib: Option<u32>,
     /// Volumes to mount.
     volumes: Option<Vec<Mount>>,
-    /// Minutes after which the VM is deleted. Default: 60.
+    /// Minutes after which the VM is deleted, even in use. Default: when it has been unused for 60 minutes.
     minutes: Option<u32>,
     /// What the VM may connect to.
     network: Option<Network>,
@@ -213,7 +213,7 @@ struct Fork {
     memory_mib: Option<u32>,
     /// Volumes to mount, in addition to those of the source.
     volumes: Option<Vec<Mount>>,
-    /// Minutes after which the copies are deleted. Default: 60.
+    /// Minutes after which the copies are deleted, even in use. Default: when one has been unused for 60 minutes.
     minutes: Option<u32>,
     /// What the copies may connect to. Default: the same as their source.
     network: Option<Network>,
@@ -347,11 +347,9 @@ impl Tools {
             "screen": (new.screen == Some(true)).then(|| json!({"width": 1280, "height": 800})),
             "network": {"egress": new.network.map(Network::policy)},
         });
-        Ok(brief(
-            &api.call("VmService/CreateVm", without_nulls(request))
-                .await?,
-        )
-        .to_string())
+        let renews = new.minutes.is_none();
+        let created = api.create("VmService/CreateVm", without_nulls(request), renews);
+        Ok(brief(&created.await?).to_string())
     }
 
     /// Waits until a VM has booted, or until its server listens.
@@ -495,7 +493,11 @@ impl Tools {
         });
         let forked = self
             .0
-            .call("VmService/Fork", without_nulls(request))
+            .create(
+                "VmService/Fork",
+                without_nulls(request),
+                args.minutes.is_none(),
+            )
             .await?;
         Ok(briefs(&forked["children"]).collect::<Value>().to_string())
     }

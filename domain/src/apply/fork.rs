@@ -17,7 +17,9 @@ use crate::{
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     memory_of_boot,
-    model::{Content, Millis, OperationKind, Place, Power, Size, State, Trail, Vm},
+    model::{
+        CheckpointLimits, Content, Millis, OperationKind, Place, Power, Size, State, Trail, Vm,
+    },
     names,
     owners::Actor,
     problem::Problem,
@@ -387,6 +389,14 @@ pub fn memory_of_children(state: &State, by: &Actor, command: &Fork) -> Result<u
         origin.moment(state).own_bytes()
     };
     Ok(each.saturating_mul(command.count.into()))
+}
+
+impl State {
+    /// The limits for checkpoints that forks of `source` inherit. The default if there is no such source.
+    pub fn inherited_checkpoints(&self, by: &Actor, source: &ForkSource) -> CheckpointLimits {
+        let origin = origin::find(self, by, source, &[]);
+        origin.map_or_else(|_| Default::default(), |origin| origin.spec.checkpoints)
+    }
 }
 
 /// Nodes among the candidates where a VM can continue, best first. `content` is the snapshot that it continues from, or

@@ -124,7 +124,12 @@ pub(super) fn set(
             vm.check_ruled_by(by)?;
             let id = vm.id;
             check(state, by, &vm.ownership.owner, now, life)?;
-            state.vms.change(&id, |vm| vm.life = life);
+            state.vms.change(&id, |vm| {
+                vm.life = life;
+                if vm.serving.renewed_ttl.is_some() {
+                    Arc::make_mut(&mut vm.serving).renewed_ttl = None;
+                }
+            });
             state.confirm_life(id);
             Ok(Response::Vm(id))
         }

@@ -101,6 +101,9 @@ pub(super) fn begin(
         group: new.group,
         undo: None,
     };
+    if let Some(vm) = operation.vm {
+        super::serving::renew(state, now, vm);
+    }
     state.operations.insert(id, Arc::new(operation));
     Ok(Response::Operation(id))
 }

@@ -112,6 +112,7 @@ pub(super) fn change(
             sandbox.ends_at = now.saturating_add(time);
         }
         ServingChange::Retention(time) => sandbox?.retention = time,
+        ServingChange::Used => renew(state, now, vm.id),
     }
     check(&serving, &vm)?;
 
@@ -126,6 +127,16 @@ pub(super) fn change(
         state.confirm_life(vm.id);
     }
     Ok(Response::Vm(vm.id))
+}
+
+/// Moves the end of a VM that is in use, if its lifetime [depends on that](Serving::renewed_ttl).
+pub(super) fn renew(state: &mut State, now: Millis, id: VmId) {
+    if let Some(vm) = state.vms.get(&id)
+        && let (Some(ttl), Life::Until(end)) = (vm.serving.renewed_ttl, vm.life)
+    {
+        let life = Life::Until(end.max(now.saturating_add(ttl)));
+        state.vms.change(&id, |vm| vm.life = life);
+    }
 }
 
 /// Updates the lifetime of a sandbox's VM after its power state has changed.

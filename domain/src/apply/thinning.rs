@@ -193,9 +193,7 @@ fn kept(state: &State, vm: VmId) -> impl Iterator<Item = &Snapshot> {
 fn has_too_many(state: &State, vm: &Vm) -> bool {
     let count = kept(state, vm.id).count();
     // A VM without checkpoints still keeps the states that undos have left.
-    let limits = Some(vm.spec.checkpoints)
-        .filter(|limits| limits.is_on())
-        .unwrap_or(CheckpointLimits::STANDARD);
+    let limits = vm.spec.checkpoints.or_standard();
     // Unless checkpoints yield on demand, the next step, a suspension or a move needs a free place.
     let fills_quota = || {
         !state.has_feature(YIELDING_CHECKPOINTS)

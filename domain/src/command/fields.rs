@@ -179,6 +179,8 @@ pub enum ServingChange {
     Timeout(Millis),
     /// Sets how long a paused sandbox is kept.
     Retention(Option<Millis>),
+    /// Reports that the VM is in use, which renews a lifetime that depends on that.
+    Used,
 }
 
 layouts! {
@@ -195,5 +197,8 @@ layouts! {
     struct VolumeRequests { mounts, drops_inherited; 1: inherits_read_only in "checkpoints" }
     struct VolumeRequest { path, volume, is_read_only }
     struct MountRequest { path, layers, is_read_only }
-    enum ServingChange { 0: Expose(port), 1: Hide(port), 2: SleepAfter(time), 3: Timeout(time), 4: Retention(time) }
+    enum ServingChange {
+        0: Expose(port), 1: Hide(port), 2: SleepAfter(time), 3: Timeout(time), 4: Retention(time),
+        5: Used in "release-0.8",
+    }
 }

@@ -22,6 +22,8 @@ pub struct CheckpointLimits {
     pub count: u32,
     /// Disk space beyond what the VM's origin and its newest checkpoint need.
     pub bytes: u64,
+    /// Checkpoints are turned off. The limits still apply to existing ones, and when they are turned on again.
+    pub is_off: bool,
 }
 
 impl CheckpointLimits {
@@ -29,10 +31,19 @@ impl CheckpointLimits {
     pub const STANDARD: Self = Self {
         count: 256,
         bytes: 4 << 30,
+        is_off: false,
     };
 
     pub fn is_on(self) -> bool {
-        self.count > 0
+        self.count > 0 && !self.is_off
+    }
+
+    /// The limits that apply, whether or not checkpoints are on.
+    pub fn or_standard(self) -> Self {
+        Self {
+            is_off: false,
+            ..if self.count > 0 { self } else { Self::STANDARD }
+        }
     }
 }
 
@@ -188,7 +199,7 @@ impl Trail {
 }
 
 layouts! {
-    struct CheckpointLimits { count, bytes }
+    struct CheckpointLimits { count, bytes; 1: is_off in "release-0.8" }
     struct Step { command, exit_code, ended_at }
     struct Checkpoint { step, is_kept; 1: undo_target in "yielding-checkpoints" }
     struct Gap { step, reason }

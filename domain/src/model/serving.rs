@@ -14,6 +14,8 @@ pub struct Serving {
     pub exposed: BTreeSet<u16>,
     /// Set if the VM is a sandbox of E2B's clients.
     pub sandbox: Option<Sandbox>,
+    /// Set if each use of the VM moves the end of its lifetime to this long afterwards.
+    pub renewed_ttl: Option<Millis>,
 }
 
 impl Serving {
@@ -62,7 +64,7 @@ pub struct Sandbox {
 }
 
 layouts! {
-    struct Serving { sleep_after, exposed, sandbox }
+    struct Serving { sleep_after, exposed, sandbox; 1: renewed_ttl in "release-0.8" }
     struct Sandbox {
         template, metadata, timeout, pauses, resumes, retention, is_public, salt, ends_at, paused_at;
         1: drops_memory in "sandbox-options", 2: host_mask in "sandbox-options", 3: https_ports in "https-ports",

@@ -15,6 +15,7 @@ pub(super) fn world(count: u32) -> World {
         limits: CheckpointLimits {
             count,
             bytes: u64::MAX,
+            is_off: false,
         },
     });
     let fork = world.snapshot_fork("dev", "work");
@@ -179,6 +180,7 @@ fn checkpoints_stay_within_their_bytes_and_the_quota() {
     let limits = CheckpointLimits {
         count: 100,
         bytes: 2000 * MIB,
+        is_off: false,
     };
     world.ok(SetCheckpoints {
         object: ObjectName::Vm("work".into()),

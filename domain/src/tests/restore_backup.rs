@@ -461,6 +461,7 @@ fn the_steps_since_the_backup_are_one_line_of_the_log() {
         vm.spec.checkpoints = CheckpointLimits {
             count: 3,
             bytes: MIB,
+            is_off: false,
         }
     });
     restore(&mut world);

@@ -67,3 +67,27 @@ fn forks_do_not_inherit_public_ports() {
     world.wrong_state(set("a", ServingChange::Timeout(1_000)));
     world.invalid(set("a", ServingChange::SleepAfter(Some(1))));
 }
+
+#[test]
+fn use_moves_the_end_of_a_renewed_lifetime_until_a_user_sets_another() {
+    let mut world = World::upgraded();
+    let vm = world.running("a");
+    let end = Life::Until(world.now + 60_000);
+    world.state.vms.change(&vm, |vm| {
+        vm.life = end;
+        Arc::make_mut(&mut vm.serving).renewed_ttl = Some(60_000);
+    });
+
+    world.now += 50_000;
+    world.ok(set("a", ServingChange::Used));
+    assert_eq!(world.find("a").life, Life::Until(world.now + 60_000));
+    world.now += 50_000;
+    world.fork("a", 1, None);
+    assert_eq!(world.find("a").life, Life::Until(world.now + 60_000));
+
+    let life = Life::Until(world.now + 5_000);
+    let object = ObjectName::Vm("a".into());
+    world.ok(SetLife { object, life });
+    world.ok(set("a", ServingChange::Used));
+    assert_eq!(world.find("a").life, life);
+}

@@ -14,6 +14,7 @@ fn world() -> World {
         command.spec.checkpoints = CheckpointLimits {
             count: 1000,
             bytes: u64::MAX,
+            is_off: false,
         };
         world.run(command);
     }

@@ -8,6 +8,7 @@ pub fn proposals() -> [(String, Proposal); 3] {
         limits: CheckpointLimits {
             count: 5,
             bytes: 1 << 30,
+            is_off: false,
         },
     };
     let record = RecordSteps {

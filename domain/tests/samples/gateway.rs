@@ -21,6 +21,7 @@ pub fn serving() -> Arc<Serving> {
             paused_at: Some(200_000),
             ..Sandbox::default()
         }),
+        renewed_ttl: None,
     })
 }
 

@@ -1,5 +1,7 @@
 //! Settings for checkpoints, and the steps of a history.
 
+use std::num::NonZero;
+
 use common::cluster::clock::timestamp;
 use domain::{
     Actor, CheckpointLimits, HistoryStep, Snapshot, State, Step,
@@ -7,23 +9,17 @@ use domain::{
 };
 use proto::v1;
 
-pub fn limits(policy: v1::CheckpointPolicy) -> CheckpointLimits {
+/// Returns the `current` limits after a request's change. What the request leaves out keeps its value.
+pub fn limits(policy: v1::CheckpointPolicy, current: CheckpointLimits) -> CheckpointLimits {
     if !policy.enabled {
         return CheckpointLimits::default();
     }
 
-    let standard = CheckpointLimits::STANDARD;
+    let current = current.or_standard();
     CheckpointLimits {
-        count: if policy.keep == 0 {
-            standard.count
-        } else {
-            policy.keep
-        },
-        bytes: if policy.max_bytes == 0 {
-            standard.bytes
-        } else {
-            policy.max_bytes
-        },
+        count: NonZero::new(policy.keep).map_or(current.count, NonZero::get),
+        bytes: NonZero::new(policy.max_bytes).map_or(current.bytes, NonZero::get),
+        is_off: false,
     }
 }
 

@@ -65,7 +65,10 @@ pub fn of_request(
         cmdline: request.cmdline.clone(),
         limits: limits(request.limits.unwrap_or_default()),
         rates: super::rates::settings(request.rates).into(),
-        checkpoints: super::history::limits(request.checkpoints.unwrap_or_default()),
+        checkpoints: super::history::limits(
+            request.checkpoints.unwrap_or_default(),
+            Default::default(),
+        ),
         restart: restart_policy(request.restart()),
         network: network(request.network.as_ref()),
         publish: publish(&request.publish)?,
@@ -95,8 +98,8 @@ fn is_contradictory(network: &v1::Network) -> bool {
     network.no_egress && policy.is_some_and(|policy| policy.scope() > v1::EgressScope::None)
 }
 
-fn unless_zero(number: u32) -> Option<u32> {
-    (number != 0).then_some(number)
+fn unless_zero<T: Default + PartialEq>(number: T) -> Option<T> {
+    (number != T::default()).then_some(number)
 }
 
 /// Returns a VM's message with only the fields that need nothing but the specification.
@@ -188,6 +191,13 @@ pub fn schedule(schedule: v1::SnapshotSchedule) -> Schedule {
         keep: unless_zero(schedule.keep).unwrap_or(KEPT),
         replicas: unless_zero(schedule.replicas).unwrap_or(1),
     }
+}
+
+/// Fills in what a request leaves out of a VM's `current` schedule.
+pub fn complete_schedule(new: &mut v1::SnapshotSchedule, current: Schedule) {
+    new.every_ms = unless_zero(new.every_ms).unwrap_or(current.every);
+    new.keep = unless_zero(new.keep).unwrap_or(current.keep);
+    new.replicas = unless_zero(new.replicas).unwrap_or(current.replicas);
 }
 
 pub(super) fn schedule_message(vm: &Vm) -> Option<v1::SnapshotSchedule> {

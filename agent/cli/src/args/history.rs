@@ -107,10 +107,10 @@ pub enum CheckpointsCommand {
     On {
         /// VM or @SNAPSHOT.
         source: String,
-        /// Number of checkpoints beyond which old ones are thinned out [default: 256].
+        /// Number of checkpoints beyond which old ones are thinned out [default: unchanged, at first 256].
         #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..=2000))]
         keep: Option<u32>,
-        /// Disk space beyond which old checkpoints are thinned out [default: 4G].
+        /// Disk space beyond which old checkpoints are thinned out [default: unchanged, at first 4G].
         #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
         max_size: Option<u64>,
         #[command(flatten)]

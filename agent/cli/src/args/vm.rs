@@ -264,7 +264,7 @@ fn every(text: &str) -> Result<Every, ValueError> {
 /// How many scheduled snapshots are kept, and on how many hosts.
 #[derive(Debug, Clone, Args)]
 pub struct ScheduledArgs {
-    /// Number of scheduled snapshots to keep [default: 3].
+    /// Number of scheduled snapshots to keep [default: unchanged, at first 3].
     #[arg(long, value_name = "N", requires = "snapshot_every", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
     /// Number of hosts that hold each scheduled snapshot [default: 1].
@@ -479,6 +479,7 @@ impl CreateArgs {
             wait: self.wait,
             owner: self.owner.owner,
             keep: self.keep.keep(),
+            renews_ttl: false,
             sleep_after_ms: self.sleep.millis(),
             queue_ms: self.queue.millis(),
             sandbox: None,

@@ -49,6 +49,7 @@ fn read_request(args: ForkArgs) -> Result<ForkRequest, Failure> {
         secrets: secrets::read(&args.secrets)?,
         owner: args.owner.owner,
         keep: args.keep.keep(),
+        renews_ttl: false,
         sleep_after_ms: args.sleep.millis(),
         sandbox: None,
         queue_ms: args.queue.millis(),

@@ -1,12 +1,13 @@
 //! Suspends this node's VMs that have been idle for their `--sleep-after`, and sandboxes that pause when they time out.
 //! A sandbox that pauses without its memory is stopped instead, unless its disk is to get copies.
+//! The same checks renew the lifetimes that depend on a VM's use.
 //! Idle times are kept in memory only: a restarted agent counts anew.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, CaptureMode, Command, Millis, OperationId, Phase, Power, PowerAction, SetPower, State,
-    SuspendVm, Vm, VmId,
+    Actor, CaptureMode, Command, Life, Millis, OperationId, Phase, Power, PowerAction,
+    ServingChange, SetPower, SetServing, State, SuspendVm, Vm, VmId,
 };
 use os::{process::cpu_time, sizing::Sizing, ticks::next_tick};
 use tokio::time::{Instant, timeout};
@@ -28,6 +29,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 const _: () = assert!(FLUSH_TIMEOUT.as_millis() < RETRY_PAUSE.as_millis());
 /// Time limit for a suspension, in milliseconds.
 const SUSPEND_TIMEOUT: Millis = 120_000;
+
+/// Longest time by which a renewed lifetime lags behind the VM's use, in milliseconds. Each renewal is a log entry.
+const RENEWAL_INTERVAL: Millis = 30_000;
 
 /// What is known about a VM's process.
 #[derive(Debug, Clone, Copy)]
@@ -82,7 +86,7 @@ async fn check(
     for vm in state.vms.active_of(node.cluster.here()) {
         let runs = vm.power == Power::Running && vm.phase == Phase::Running;
         let can_sleep = pauses_at(vm).is_some() || vm.serving.sleep_after.is_some();
-        if !runs || !can_sleep {
+        if !runs || !(can_sleep || vm.serving.renewed_ttl.is_some()) {
             continue;
         }
         // The process may have just ended.
@@ -95,6 +99,9 @@ async fn check(
         let mut watched = before.get(&key).copied().unwrap_or(Watched::new(now, cpu));
         let is_used = used.binary_search(&vm.id).is_ok() || state.has_operation(vm.id);
         let idle = units::millis(watched.check(now, cpu, is_used));
+        if idle == 0 {
+            renew_if_due(node, vm);
+        }
 
         let may_begin = begun < Sizing::here().suspensions
             && now >= watched.not_before
@@ -106,6 +113,29 @@ async fn check(
         after.insert(key, watched);
     }
     after
+}
+
+/// Moves the end of a VM that is in use. After a failure, the next check of a VM in use tries again.
+fn renew_if_due(node: &Arc<Node>, vm: &Vm) {
+    let (Some(ttl), Life::Until(end)) = (vm.serving.renewed_ttl, vm.life) else {
+        return;
+    };
+    if end.saturating_sub(node.cluster.now()) > ttl - RENEWAL_INTERVAL.min(ttl / 4) {
+        return;
+    }
+
+    let owner = Actor::user(&vm.ownership.owner);
+    let command = SetServing {
+        vm: vm.id.to_string(),
+        change: ServingChange::Used,
+    };
+    let cluster = Arc::clone(&node.cluster);
+    node.tasks.spawn(async move {
+        let renewal = cluster.propose_for(&owner, None, command.into(), Instant::now() + TIMEOUT);
+        if let Err(error) = renewal.await {
+            tracing::debug!(%error, "cannot renew a VM's lifetime yet");
+        }
+    });
 }
 
 /// The time at which a sandbox times out, if it pauses then.

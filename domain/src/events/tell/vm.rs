@@ -108,7 +108,7 @@ impl EventWriter<'_> {
         for (kind, with) in super::objects::sharing(&then.ownership, &now.ownership, sharing) {
             self.vm_event(kind, now, with);
         }
-        if then.life != now.life {
+        if then.life != now.life && now.serving.renewed_ttl.is_none() {
             self.vm_event(EventKind::VmKept, now, super::objects::life_text(now.life));
         }
         if then.spec.disk_bytes < now.spec.disk_bytes {
