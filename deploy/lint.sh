@@ -20,7 +20,7 @@ esac
 lint_scripts() {
     local cache=${FP_CACHE:-$repo/.local/cache}
     say "running the linters of scripts"
-    git grep -lzE '^#!/.*sh$' -- .ci agent deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
+    git grep -lzE '^#!/.*sh$' -- .ci agent deploy proto | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
     git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
     git ls-files -z '*.py' ':!clients' ':!examples' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
     (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$cache/mypy-client" \

@@ -26,14 +26,8 @@ use crate::{
 const CREATE_TIMEOUT: u32 = 3600;
 /// Begins a script whose `$0` is a path: sets `$path`, with a leading `~` expanded as a shell does.
 const EXPAND_PATH: &str = r#"case $0 in "~" | "~/"*) path=$HOME${0#"~"} ;; *) path=$0 ;; esac"#;
-/// Writes the input to `$path`. All of it arrives in a nameless file first, so that a cancelled call leaves the old
-/// content. Copying that keeps the target's owner, mode and links, which a rename would not. A trial copy comes before, so
-/// that a disk without room for the real one leaves the old content, too.
-const REPLACE_FILE: &str = r#"mkdir -p -- "$(dirname -- "$path")" &&
-    beside() { mktemp -- "$path.XXXXXX" 2>/dev/null || mktemp; } &&
-    part=$(beside) && exec 3>"$part" 4<"$part" 5<"$part" && rm -- "$part" && cat >&3 &&
-    trial=$(beside) && { rm -- "$trial" && cat <&5; } >"$trial" &&
-    trap '' HUP INT TERM && cat <&4 >"$path""#;
+/// A script that writes its input to the file `$1`, wholly or not at all.
+const REPLACE_FILE: &str = include_str!("../../../proto/replace-file.sh");
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
 /// Minutes without use after which a VM is deleted by default: assistants often forget to delete theirs.
@@ -434,7 +428,10 @@ impl Tools {
     /// Creates or replaces a text file in a VM. Creates missing directories.
     #[tool]
     async fn write_file(&self, Parameters(args): Parameters<Write>) -> Result<String, Error> {
-        let script = format!("{EXPAND_PATH}; {REPLACE_FILE}");
+        let script = format!(
+            r#"{EXPAND_PATH}; set -- "$path"; mkdir -p -- "$(dirname -- "$1")" || exit
+            {REPLACE_FILE}"#
+        );
         let argv = ["sh", "-c", &script, &args.path];
         let step = format!("(upload) {}", args.path);
         run(
@@ -672,7 +669,7 @@ mod tests {
 
         for is_cancelled in [true, false] {
             let mut shell = Command::new("sh");
-            shell.args(["-c", REPLACE_FILE]).env("path", &path);
+            shell.args(["-c", REPLACE_FILE, "sh"]).arg(&path);
             let mut shell = shell.stdin(Stdio::piped()).spawn().unwrap();
             shell
                 .stdin
@@ -691,13 +688,16 @@ mod tests {
     #[test]
     fn a_file_keeps_its_content_if_the_new_one_does_not_fit() {
         let folder = tempfile::tempdir().unwrap();
-        let script = format!(
-            r#"mount -t tmpfs -o size=1m small "$0" && path=$0/kept && printf old >"$path" &&
-            ! head -c 600000 /dev/zero | ({REPLACE_FILE}) && cat "$path""#
-        );
+        let script = r#"mount -t tmpfs -o size=1m small "$0" && cd "$0" && printf old >kept &&
+            ! head -c 600000 /dev/zero | sh -c "$1" sh kept &&
+            ! head -c 2000000 /dev/zero | sh -c "$1" sh new && cat kept && ls -A"#;
         let mut shell = Command::new("unshare");
-        shell.args(["--mount", "sh", "-c", &script]);
-        let output = shell.arg(folder.path()).output().unwrap();
-        assert!(output.stdout == b"old", "{} bytes", output.stdout.len());
+        shell.args(["--mount", "sh", "-c", script]);
+        let output = shell.arg(folder.path()).arg(REPLACE_FILE).output().unwrap();
+        assert!(
+            output.stdout == b"oldkept\n",
+            "{} bytes",
+            output.stdout.len()
+        );
     }
 }

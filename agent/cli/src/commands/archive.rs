@@ -21,7 +21,6 @@ use container::image::Login;
 use futures::TryStreamExt as _;
 use proto::v1::{ExportSnapshotRequest, RegistryTransfer, export_snapshot_request::Selection};
 use serde_json::json;
-use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use units::show_size;
@@ -30,6 +29,7 @@ use super::image::COPIED_WITHIN;
 use crate::{
     args::archive::{ExportArgs, ImportArgs, PullArgs, PushArgs},
     context::Context,
+    local_file,
     signals::interruptible,
     views::{image::ImageView, snapshot::SnapshotView},
 };
@@ -38,14 +38,10 @@ const NO_NETWORK: &str = "its forks have no network access unless you give --egr
 
 pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Failure> {
     let in_file = |error| file_failure(&args.file, error);
-    let path = args
-        .file
-        .canonicalize()
-        .unwrap_or_else(|_| args.file.clone());
     let (mut file, temporary) = if args.file == Path::new("-") {
         (standard(io::stdout().as_fd())?, None)
     } else {
-        create(&path).map_err(in_file)?
+        local_file::create(&args.file, 0o600).map_err(in_file)?
     };
 
     let reach = context.reach_for(COPIED_WITHIN)?;
@@ -81,9 +77,7 @@ pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
         return writing.await;
     };
     interruptible(writing).await?;
-    file.sync_data()
-        .and_then(|()| Ok(temporary.persist(&path)?))
-        .map_err(in_file)?;
+    temporary.finish(&file).map_err(in_file)?;
     drop(progress);
 
     if context.for_people() {
@@ -96,17 +90,6 @@ pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
     } else {
         context.data(&json!({"file": args.file.to_string_lossy(), "bytes": bytes}))
     }
-}
-
-/// Opens the target of an export. An ordinary file has a temporary name until it is complete.
-fn create(path: &Path) -> io::Result<(File, Option<TempPath>)> {
-    if path.exists() && !path.is_file() {
-        return Ok((File::create(path)?, None));
-    }
-
-    let folder = path.parent().unwrap_or(path);
-    let (file, name) = NamedTempFile::with_prefix_in(".fpagent-export", folder)?.into_parts();
-    Ok((file, Some(name)))
 }
 
 fn file_failure(path: &Path, error: io::Error) -> Failure {

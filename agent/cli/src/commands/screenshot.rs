@@ -1,7 +1,6 @@
 //! `fpagent screenshot`: saves the picture of a VM's screen.
 
 use std::{
-    fs,
     io::{self, IsTerminal as _, Write as _},
     path::{Path, PathBuf},
 };
@@ -11,7 +10,7 @@ use proto::v1::ScreenshotRequest;
 use serde::Serialize;
 use units::millis;
 
-use crate::{args::screen::ScreenshotArgs, context::Context};
+use crate::{args::screen::ScreenshotArgs, context::Context, local_file};
 
 /// A saved picture, for JSON and YAML.
 #[derive(Serialize)]
@@ -52,7 +51,7 @@ pub(crate) async fn run(context: &Context, args: ScreenshotArgs) -> Result<(), F
         height: picture.height,
         checksum: picture.checksum,
     };
-    fs::write(&file, &picture.png)
+    local_file::write(&file, &picture.png)
         .map_err(|error| Failure::refused(format!("cannot write {}: {error}", saved.file), ""))?;
 
     if !context.for_people() {

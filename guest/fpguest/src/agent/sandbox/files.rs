@@ -2,9 +2,10 @@
 
 use std::{
     fs,
-    io::{self, SeekFrom},
-    os::unix::fs::{MetadataExt as _, fchown},
+    io::{self, Read as _, Seek as _, SeekFrom},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use bytes::BytesMut;
@@ -30,6 +31,8 @@ use crate::agent::runner::Offload;
 
 /// The size of reads and writes in bytes. Each is handed to another thread.
 const PIECE: usize = 256 << 10;
+/// Begins the name of a file that is not complete.
+pub const PARTIAL: &str = ".forkypig-partial-";
 
 /// Sends a file, or the part of it that `range` selects. With a range, a [`fp_guest::sandbox::FilePart`] comes first.
 pub async fn read(
@@ -83,7 +86,7 @@ async fn send(
     Ok(())
 }
 
-/// Writes a file in place, so that it keeps its links and its mode, and watchers see writes to it.
+/// Writes a file. The content arrives in a partial file, so a failed or interrupted upload leaves the old one.
 pub async fn write(
     account: Account,
     path: PathBuf,
@@ -92,7 +95,7 @@ pub async fn write(
     offload: &Offload,
 ) -> io::Result<Value> {
     let destination = path.clone();
-    let file = offload.run(move || create(&account, &destination)).await?;
+    let (file, partial) = offload.run(move || begin(&account, &destination)).await?;
     let mut file = File::from_std(file);
 
     let received = receive(&mut file, &path, talk).await;
@@ -100,19 +103,36 @@ pub async fn write(
     // Closing can wait for a volume, also after a failure.
     let file = file.into_std().await;
     offload
-        .run(move || received.and_then(|()| finish(&file, &path, &metadata)))
+        .run(move || {
+            let installed = received.and_then(|()| install(&file, &partial, &path, &metadata));
+            let _may_be_renamed = fs::remove_file(&partial);
+            installed.map(|()| written(&path, &metadata))
+        })
         .await
 }
 
-fn create(account: &Account, path: &Path) -> io::Result<fs::File> {
+/// Creates the partial file for `path`.
+fn begin(account: &Account, path: &Path) -> io::Result<(fs::File, PathBuf)> {
     check_regular(path)?;
     account.make_parents(path)?;
-    let is_new = !path.exists();
-    let file = fs::File::create(path).map_err(at(path))?;
-    if is_new {
-        account.user.own(&file)?;
+    let create = |beside: &Path| -> io::Result<_> {
+        let partial = partial_beside(beside)?;
+        Ok((fs::File::create_new(&partial)?, partial))
+    };
+
+    let (file, partial) = match create(path) {
+        // Some folders with writable files take no new ones, such as those in /proc.
+        Err(_) if path.exists() => create(Path::new("/dev/upload")),
+        created => created,
     }
-    Ok(file)
+    .map_err(at(path))?;
+    if path.exists() {
+        // Other users must not read the new content of a private file.
+        let _not_on_all_file_systems = file.set_permissions(fs::Permissions::from_mode(0o600));
+    } else if let Err(error) = account.user.own(&file) {
+        return fs::remove_file(&partial).and(Err(error));
+    }
+    Ok((file, partial))
 }
 
 async fn receive(file: &mut File, path: &Path, talk: &mut Talk) -> io::Result<()> {
@@ -123,12 +143,45 @@ async fn receive(file: &mut File, path: &Path, talk: &mut Talk) -> io::Result<()
     file.flush().await.map_err(at(path))
 }
 
-fn finish(file: &fs::File, path: &Path, metadata: &Pairs) -> io::Result<Value> {
+/// Gives `path` the content of a complete partial file.
+fn install(file: &fs::File, partial: &Path, path: &Path, metadata: &Pairs) -> io::Result<()> {
     confirm_writes(file)
         .map_err(io::Error::from)
         .map_err(at(path))?;
-    replace_metadata(path, metadata)?;
-    Ok(written(path, metadata))
+    replace_metadata(partial, metadata)?;
+
+    if path.symlink_metadata().is_err() {
+        fs::rename(partial, path).map_err(at(path))?;
+        // Watchers expect a write to the file after its creation.
+        return file.set_modified(SystemTime::now());
+    }
+    overwrite(file, path).map_err(at(path))?;
+    replace_metadata(path, metadata)
+}
+
+/// Overwrites a file in place, so that it keeps its owner, mode, links and mounts. The part by which it grows comes
+/// first: a full disk shows there, while the old content is still whole.
+fn overwrite(mut new: &fs::File, path: &Path) -> io::Result<()> {
+    let mut options = fs::File::options();
+    let mut old = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    let old_size = old.metadata()?.len();
+    let new_size = new.metadata()?.len();
+
+    let mut copy = |old: &mut fs::File, start, bytes| {
+        new.seek(SeekFrom::Start(start))?;
+        old.seek(SeekFrom::Start(start))?;
+        io::copy(&mut new.take(bytes), old)?;
+        io::Result::Ok(confirm_writes(&*old)?)
+    };
+    if let Err(error) = copy(&mut old, old_size, u64::MAX) {
+        return old.set_len(old_size).and(Err(error));
+    }
+    copy(&mut old, 0, old_size)?;
+    old.set_len(new_size)
 }
 
 fn written(path: &Path, metadata: &Pairs) -> Value {
@@ -171,7 +224,7 @@ pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::
 pub fn partial_beside(path: &Path) -> io::Result<PathBuf> {
     let mut random = [0_u8; 8];
     getrandom(&mut random, GetRandomFlags::INSECURE)?;
-    Ok(path.with_file_name(format!(".partial-{:x}", u64::from_ne_bytes(random))))
+    Ok(path.with_file_name(format!("{PARTIAL}{:x}", u64::from_ne_bytes(random))))
 }
 
 /// Fills the file that will replace `destination`, and gives it the same owner and mode.

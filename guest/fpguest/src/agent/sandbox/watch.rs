@@ -21,7 +21,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{account::Account, entries::Names, errors::at, talk::Talk};
+use super::{account::Account, entries::Names, errors::at, files::PARTIAL, talk::Talk};
 use crate::agent::{kernel, runner::Offload};
 
 /// Number of events that are kept until they are fetched. Further ones wait in the kernel.
@@ -206,6 +206,9 @@ impl Watcher {
     }
 
     fn event(&self, path: &Path, flags: ReadFlags) -> Option<Value> {
+        if path.file_name()?.as_bytes().starts_with(PARTIAL.as_bytes()) {
+            return None;
+        }
         let (_, kind) = KINDS.iter().find(|(one, _)| flags.intersects(*one))?;
         let entry = self
             .names
