@@ -18,4 +18,5 @@ class Generate(BuildHookInterface[Any]):
         outputs = [f"--{kind}_out={self.root}" for kind in ("python", "pyi", "grpclib_python")]
         files = sources.glob("forkypig/v1/*.proto")
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", f"-I{sources}", *outputs, *files], check=True)
+        shutil.copy(sources.parent / "replace-file.sh", generated)
         (generated / "__init__.py").touch()

@@ -1,11 +1,10 @@
 """Streams exported snapshots to and from files."""
 
 import asyncio
-import os
-import tempfile
 from pathlib import Path
 
 from ._api import Api, translated
+from ._files import flush, replacing
 from ._results import Error
 from .v1 import archive_pb2
 
@@ -14,15 +13,13 @@ CHUNK = 1 << 20
 
 async def export(api: Api, request: archive_pb2.ExportSnapshotRequest, path: Path) -> None:
     """The file gets its name only when it is complete."""
-    with tempfile.TemporaryDirectory(prefix=".fpagent-export", dir=path.parent) as folder:
-        with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file, translated():
+    with replacing(path, 0o600) as file:
+        with translated():
             async with api.archives.ExportSnapshot.open() as stream:
                 await stream.send_message(request, end=True)
                 async for part in stream:
                     await asyncio.to_thread(file.write, part.chunk)
-            file.flush()
-            await asyncio.to_thread(os.fsync, file.fileno())
-        os.replace(file.name, path)
+        await flush(file)
 
 
 async def import_(api: Api, first: archive_pb2.ImportSnapshotRequest, path: Path) -> archive_pb2.ImportSnapshotResponse:

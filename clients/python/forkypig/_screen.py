@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Literal
 
 from ._api import Api, call, translated
+from ._files import replacing
 from .v1 import screen_pb2
 
 Point = tuple[int, int]
@@ -32,7 +33,8 @@ class Screenshot:
 
     def save(self, file: str | Path) -> None:
         """Writes the PNG file."""
-        Path(file).write_bytes(self.png)
+        with replacing(Path(file)) as picture:
+            picture.write(self.png)
 
     def _repr_png_(self) -> bytes:
         """Notebooks show the picture."""

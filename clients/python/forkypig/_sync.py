@@ -89,7 +89,7 @@ class _Object(Generic[Inner]):
 
 
 class Snapshot(_Object[aio.Snapshot]):
-    """A VM's memory, processes and disk at one moment. Leaving its `with` block deletes it."""
+    """A VM's memory, processes and disk at one moment. A `with` block deletes one that was not looked up."""
 
     fork = _wrapped(aio.Snapshot.fork, _vms)
     map = _plain(aio.Snapshot.map)
@@ -127,7 +127,7 @@ class Screen:
 
 
 class Vm(_Object[aio.Vm]):
-    """A virtual machine. Leaving its `with` block deletes it."""
+    """A virtual machine. Leaving its `with` block deletes it, unless it was only looked up."""
 
     fork = _wrapped(aio.Vm.fork, _vms)
     map = _plain(aio.Vm.map)
@@ -174,7 +174,7 @@ class Vm(_Object[aio.Vm]):
 
 
 class Group(_Object[aio.Group]):
-    """VMs that share a private network and are forked together. Leaving its `with` block deletes them."""
+    """VMs that share a private network and are forked together. A `with` block deletes a group from `fork`."""
 
     members = _wrapped(aio.Group.members, _vms)
     fork = _wrapped(aio.Group.fork, _groups)
@@ -182,7 +182,7 @@ class Group(_Object[aio.Group]):
 
 
 class Volume(_Object[aio.Volume]):
-    """A directory that outlives VMs. Leaving its `with` block deletes it, with its files."""
+    """A directory that outlives VMs. Leaving its `with` block deletes it, unless it was only looked up."""
 
     info = _plain(aio.Volume.info)
     resize = _plain(aio.Volume.resize)

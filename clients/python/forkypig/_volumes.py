@@ -1,12 +1,11 @@
 """Streams files to and from volumes."""
 
 import asyncio
-import os
-import tempfile
 from pathlib import Path
 from typing import BinaryIO
 
 from ._api import Api, translated
+from ._files import flush, replacing
 from .v1.volume_content_pb2 import FilePermissions, ReadFileRequest, WriteFileRequest
 
 CHUNK = 1 << 20
@@ -30,11 +29,9 @@ async def read(api: Api, request: ReadFileRequest, file: BinaryIO) -> None:
 
 async def download(api: Api, request: ReadFileRequest, path: Path) -> None:
     """The file gets its name only when it is complete."""
-    with tempfile.TemporaryDirectory(prefix=".fpagent-download", dir=path.parent) as folder:
-        partial = Path(folder, "partial")
-        with partial.open("wb") as file:
-            await read(api, request, file)
-        os.replace(partial, path)
+    with replacing(path) as file:
+        await read(api, request, file)
+        await flush(file)
 
 
 async def write(api: Api, volume: str, path: str, file: BinaryIO, permissions: FilePermissions) -> None:

@@ -18,6 +18,7 @@ from typing import Protocol, Self
 from . import _apply, _archives, _egress, _images, _loopback, _projects, _rates, _streams, _volumes
 from ._api import Api, call
 from ._egress import Egress
+from ._files import REPLACE_FILE
 from ._rates import Rates
 from ._results import CommandError, Error, Output, Result, fork_error
 from ._sandbox import SERVICES
@@ -91,7 +92,7 @@ class Cluster:
             rates=_rates.message(rates), nested=nested, checkpoints=_checkpoints(checkpoints or None),
             screen=screen_pb2.ScreenSize(width=screen[0], height=screen[1]) if screen else None,
         )
-        vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
+        vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name, _is_created=True)
         await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)
         return vm
 
@@ -113,7 +114,7 @@ class Cluster:
     async def import_snapshot(self, file: str | Path, *, name: str = "") -> Snapshot:
         """Reads a file of `Snapshot.export`. Its forks have no network access unless they get an `egress`."""
         made = (await _archives.import_(self.api, archive_pb2.ImportSnapshotRequest(name=name), Path(file))).snapshot
-        return Snapshot(self.api, made.id, made.name)
+        return Snapshot(self.api, made.id, made.name, _is_created=True)
 
     async def import_disk(self, file: str | Path, *, name: str = "") -> str:
         """Makes an image of the disk in a file of `Snapshot.export`, and returns its name."""
@@ -124,7 +125,7 @@ class Cluster:
         """Makes the node fetch a snapshot from REGISTRY/NAME:TAG. `login` is a user and a password."""
         request = archive_pb2.PullSnapshotRequest(reference=reference, name=name, login=_login(login))
         made = await call(self.api.archives.PullSnapshot, request)
-        return Snapshot(self.api, made.id, made.name)
+        return Snapshot(self.api, made.id, made.name, _is_created=True)
 
     async def pull_image(
         self, image: str, *, refresh: bool = False, login: tuple[str, str] | None = None,
@@ -148,7 +149,7 @@ class Cluster:
         no guest gets. Raises BuildError if the project is at fault.
         """
         built = await _projects.build(self.api, project, name, logins=logins, skip_cache=skip_cache, progress=progress)
-        return Snapshot(self.api, built, name)
+        return Snapshot(self.api, built, name, _is_created=True)
 
     async def group(self, name: str) -> Group:
         """Finds a group. `create(..., group=name)` makes one."""
@@ -169,7 +170,7 @@ class Cluster:
                 volume=created.id, path="/", permissions=_volumes.permissions(owner),
             )
             await call(self.api.volume_content.UpdatePath, top)
-        return Volume(self.api, created.id, name)
+        return Volume(self.api, created.id, name, _is_created=True)
 
     async def volume(self, name: str) -> Volume:
         """Finds a volume by its name or id."""
@@ -197,11 +198,13 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Object(ABC):
-    """Something in the cluster. Leaving its `async with` block deletes it."""
+    """Something in the cluster. Leaving its `async with` block deletes it, unless it was only looked up."""
 
     _api: Api = field(repr=False, compare=False)
     id: str
     name: str
+    _is_created: bool = field(default=False, repr=False, compare=False)
+    """Whether the call that returned this handle has created the object."""
 
     @abstractmethod
     async def delete(self) -> None:
@@ -211,6 +214,8 @@ class Object(ABC):
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        if not self._is_created:
+            return
         try:
             await self.delete()
         except Error as error:
@@ -248,17 +253,20 @@ class Source(Object):
     async def _fork(self, request: vm_pb2.ForkRequest) -> list[Vm]:
         # After the default deadline, the forks would still start, and nobody would delete them.
         children = (await call(self._api.vms.Fork, request, timeout=3600)).children
-        vms = [Vm(self._api, child.id, child.name) for child in children]
+        vms = [Vm(self._api, child.id, child.name, _is_created=True) for child in children]
         await _all_or_none(vms, (fork_error(child) for child in children if child.error))
         return vms
 
-    async def throwaway(self, *, network: bool = False, writable_volumes: bool = False, ttl: float = 3600) -> Vm:
+    async def throwaway(
+        self, *, network: bool = False, writable_volumes: bool = False, ttl: float | None = None,
+    ) -> Vm:
         """Makes a fork that changes nothing outside itself, for a dry run or for grading. Use it in a `with` block.
 
-        Its `diff()` says what its commands have changed.
+        Its `diff()` says what its commands have changed. Without `ttl`, it is deleted when it has been unused for an hour.
         """
         request = vm_pb2.ForkRequest(
-            source=self._PREFIX + self.id, count=1, keep=_keep(ttl), checkpoints=_checkpoints(False),
+            source=self._PREFIX + self.id, count=1, checkpoints=_checkpoints(False),
+            keep=_keep(3600 if ttl is None else ttl), renews_ttl=ttl is None,
             egress=_egress.message(None if network else Egress("none")), read_only_volumes=not writable_volumes,
             settings={"forkypig.temporary": "test"},
         )
@@ -267,7 +275,8 @@ class Source(Object):
     async def set_checkpoints(self, enabled: bool = True, *, keep: int = 0, max_size_mib: int = 0) -> None:
         """Takes a snapshot after each step of this VM, or of each later fork of this snapshot.
 
-        Beyond `keep` (256) or `max_size_mib` (4096), old checkpoints are thinned out.
+        Beyond `keep` or `max_size_mib`, old checkpoints are thinned out. A limit that you leave out keeps its value,
+        at first 256 and 4096.
         """
         policy = vm_pb2.CheckpointPolicy(enabled=enabled, keep=keep, max_bytes=max_size_mib << 20)
         request = history_pb2.SetCheckpointsRequest(source=self._PREFIX + self.id, checkpoints=policy)
@@ -437,8 +446,8 @@ class Vm(Source):
         return (await self.run(["cat", "--", "./-" if path == "-" else path], env={_STEP: ""})).stdout
 
     async def write(self, path: str, content: str | bytes) -> None:
-        """Creates or overwrites a file. After an error, it may have a part of the content."""
-        await self.run(["sh", "-c", 'cat >"$0"', path], stdin=content, env={_STEP: f"(upload) {path}"})
+        """Creates or overwrites a file, which keeps its owner, mode and links. A failed write leaves the old file."""
+        await self.run(["sh", "-c", REPLACE_FILE, "sh", path], stdin=content, env={_STEP: f"(upload) {path}"})
 
     async def wait_for_port(self, port: int, timeout: float = 60) -> None:
         """Waits until a program in the guest accepts connections."""
@@ -491,7 +500,8 @@ class Vm(Source):
     async def snapshot(self, name: str, *, ttl: float | None = None, message: str = "") -> Snapshot:
         """Captures the VM, which continues to run."""
         request = snapshot_pb2.CreateSnapshotRequest(vm=self.id, name=name, keep=_keep(ttl), message=message)
-        return Snapshot(self._api, (await call(self._api.snapshots.CreateSnapshot, request)).id, name)
+        created = await call(self._api.snapshots.CreateSnapshot, request)
+        return Snapshot(self._api, created.id, name, _is_created=True)
 
     async def reset(self, snapshot: Snapshot | str, *, boot_disk: bool = False) -> None:
         """Puts memory, processes and disk back to a snapshot. `boot_disk` takes only the disk, and boots it."""
@@ -551,7 +561,7 @@ class Group(Object):
         """Copies all members at the same instant, with their connections to each other."""
         request = vm_pb2.ForkGroupRequest(group=self.id, count=count, name=name, keep=_keep(ttl))
         copies = (await call(self._api.vms.ForkGroup, request)).copies
-        groups = [Group(self._api, copy.id, copy.name) for copy in copies]
+        groups = [Group(self._api, copy.id, copy.name, _is_created=True) for copy in copies]
         await _all_or_none(groups, (Error(copy.error) for copy in copies if copy.error))
         return groups
 

@@ -24,6 +24,7 @@ from harbor.environments.tar_transfer import extract_dir
 from harbor.models.task.config import NetworkMode, NetworkPolicy
 
 from ._egress import Egress
+from ._files import replacing
 from ._projects import Compose, Dockerfile, Project, read
 from ._results import BuildError
 from ._sandbox import SERVICES, Sandbox
@@ -281,5 +282,5 @@ def _extract_file(file: IO[bytes], target: Path) -> None:
             raise OSError(f"the source of {target} is not a regular file")
 
         target.parent.mkdir(parents=True, exist_ok=True)
-        with target.open("wb") as copy:
+        with replacing(target) as copy:
             shutil.copyfileobj(content, copy)

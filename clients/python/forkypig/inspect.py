@@ -24,6 +24,7 @@ from inspect_ai.util._sandbox.paths import resolve_config_paths
 
 from ._compose.document import section
 from ._egress import Egress
+from ._files import REPLACE_FILE
 from ._projects import Compose, Dockerfile, Inputs, Project, read
 from ._results import BuildError, Result
 from ._sandbox import Sandbox, SandboxEnded
@@ -116,7 +117,7 @@ class Provider(SandboxEnvironment):
         return ExecResult(success=code == 0, returncode=code, stdout=result.stdout.text, stderr=result.stderr.text)
 
     async def write_file(self, file: str, contents: str | bytes, *, user: str | None = None) -> None:
-        script = 'mkdir -p "$(dirname "$1")" && tee "$1" >/dev/null'
+        script = f'mkdir -p "$(dirname "$1")" || exit\n{REPLACE_FILE}'
         await self._access(script, file, contents, user, SandboxEnvironmentLimits.MAX_EXEC_OUTPUT_SIZE)
 
     @overload

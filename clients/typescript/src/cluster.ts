@@ -75,7 +75,10 @@ export class Cluster implements AsyncDisposable {
       image: image.startsWith(REGISTRY) ? await this.#pull(image.slice(REGISTRY.length), signal) : image,
     };
 
-    const create = async () => new Vm(this.#api, (await this.#api.call(VmService.method.createVm, request)).id, name);
+    const create = async () => {
+      const { id } = await this.#api.call(VmService.method.createVm, request);
+      return new Vm(this.#api, id, name, "created");
+    };
     const vm = await this.#api.creating(signal, create, (vm) => vm.delete());
 
     const limits = { deadlineMs: START_DEADLINE_MS, retryMs: START_DEADLINE_MS, signal };
@@ -97,19 +100,19 @@ export class Cluster implements AsyncDisposable {
   /** Finds a VM by its name or id. */
   async vm(name: string, options: CallOptions = {}): Promise<Vm> {
     const found = await this.#api.call(VmService.method.getVm, { vm: name }, options);
-    return new Vm(this.#api, found.id, found.name);
+    return new Vm(this.#api, found.id, found.name, "found");
   }
 
   /** Lists the VMs that the key may see. */
   async vms(options: CallOptions = {}): Promise<Vm[]> {
     const parts = await this.#api.list(VmService.method.listVms, {}, options);
-    return parts.flatMap((part) => part.vms).map(({ id, name }) => new Vm(this.#api, id, name));
+    return parts.flatMap((part) => part.vms).map(({ id, name }) => new Vm(this.#api, id, name, "found"));
   }
 
   /** Finds a snapshot by its name or id, or as VM~N. */
   async snapshot(name: string, options: CallOptions = {}): Promise<Snapshot> {
     const found = await this.#api.call(SnapshotService.method.getSnapshot, { snapshot: name }, options);
-    return new Snapshot(this.#api, found.id, found.name);
+    return new Snapshot(this.#api, found.id, found.name, "found");
   }
 
   /** Returns Connect's client for a service of `forkypig/v1/*`, for calls that have no method here. */

@@ -16,9 +16,9 @@ import {
 } from "./gen/forkypig/v1/history_pb.js";
 import { SnapshotService } from "./gen/forkypig/v1/snapshot_pb.js";
 import { type Vm as VmInfo, VmService, WaitFor } from "./gen/forkypig/v1/vm_pb.js";
+import { REPLACE_FILE } from "./gen/replace-file.js";
 import { type MapOptions, map } from "./map.js";
 import {
-  begun,
   bytes,
   type Command,
   type Egress,
@@ -72,17 +72,20 @@ export interface BisectOptions extends CallOptions, Pick<RunOptions, "env" | "us
 /** Several VMs, which `await using` deletes. */
 export type Forks = Vm[] & AsyncDisposable;
 
-/** A VM or a snapshot. `await using` deletes it at the end of the block. */
+/** A VM or a snapshot. `await using` deletes it at the end of the block, unless it was only looked up. */
 export abstract class Source implements AsyncDisposable {
   readonly #api: Api;
+  readonly #origin: "created" | "found";
 
   /** @internal */
   constructor(
     api: Api,
     readonly id: string,
     readonly name: string,
+    origin: "created" | "found",
   ) {
     this.#api = api;
+    this.#origin = origin;
   }
 
   /** @internal */
@@ -96,6 +99,7 @@ export abstract class Source implements AsyncDisposable {
   abstract delete(options?: CallOptions): Promise<void>;
 
   async [Symbol.asyncDispose](): Promise<void> {
+    if (this.#origin === "found") return;
     await this.delete().catch((error) => {
       if (!(error instanceof ForkyPigError && error.reason === "NOT_FOUND")) throw error;
     });
@@ -129,7 +133,7 @@ export abstract class Source implements AsyncDisposable {
 
     const fork = async () => {
       const { children } = await this.api.call(VmService.method.fork, request, { deadlineMs: START_DEADLINE_MS });
-      const forks = disposable(children.map((child) => new Vm(this.api, child.id, child.name)));
+      const forks = disposable(children.map((child) => new Vm(this.api, child.id, child.name, "created")));
       const failed = children.find((child) => child.error);
       if (!failed) return forks;
 
@@ -149,8 +153,8 @@ export abstract class Source implements AsyncDisposable {
   }
 
   /**
-   * Takes a snapshot after each step of this VM, or of each later fork of this snapshot. Beyond `keep` (256) or
-   * `maxSizeMib` (4096), old checkpoints are thinned out.
+   * Takes a snapshot after each step of this VM, or of each later fork of this snapshot. Beyond `keep` or `maxSizeMib`,
+   * old checkpoints are thinned out. A limit that you leave out keeps its value, at first 256 and 4096.
    */
   async setCheckpoints(
     enabled = true,
@@ -168,7 +172,7 @@ export abstract class Source implements AsyncDisposable {
   async step(back = 0, options: CallOptions = {}): Promise<Snapshot> {
     const request = { snapshot: `${this.id}~${whole("back", back)}` };
     const { id, name } = await this.api.call(SnapshotService.method.getSnapshot, request, options);
-    return new Snapshot(this.api, id, name);
+    return new Snapshot(this.api, id, name, "found");
   }
 
   /** Returns the steps and snapshots that led here, newest first. */
@@ -269,13 +273,11 @@ export class Vm extends Source {
     }
   }
 
-  /**
-   * Creates a file or overwrites it in place, so `content` must not stream from the same file. After an error that follows
-   * the first bytes, the file may have a part of the content.
-   */
+  /** Creates or overwrites a file, which keeps its owner, mode and links. A failed write leaves the old file. */
   async write(path: string, content: Input, { signal }: CallOptions = {}): Promise<void> {
-    const stdin = await begun(content, signal);
-    await this.run(["sh", "-c", 'cat >"$0"', path], { stdin, env: { [STEP]: `(upload) ${path}` }, signal });
+    signal?.throwIfAborted();
+    const env = { [STEP]: `(upload) ${path}` };
+    await this.run(["sh", "-c", REPLACE_FILE, "sh", path], { stdin: content, env, signal });
   }
 
   /** Waits until a program in the guest accepts connections, by default for a minute. */
@@ -304,7 +306,7 @@ export class Vm extends Source {
     const request = { vm: this.id, name, keep: keep(options.ttlMs), message: options.message };
     const capture = async () => {
       const { id } = await this.api.call(SnapshotService.method.createSnapshot, request);
-      return new Snapshot(this.api, id, name);
+      return new Snapshot(this.api, id, name, "created");
     };
     return this.api.creating(options.signal, capture, (snapshot) => snapshot.delete());
   }

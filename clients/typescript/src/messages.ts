@@ -81,30 +81,6 @@ export function checkInput(input: Input): void {
   }
 }
 
-/** Waits for the first bytes of an input, so that one which cannot be read fails before anything is overwritten. */
-export async function begun(input: Input, signal?: AbortSignal): Promise<Input> {
-  signal?.throwIfAborted();
-  const rest = pieces(input);
-  const first = await new Promise<IteratorResult<Uint8Array>>((resolve, reject) => {
-    const own = AbortSignal.any(signal ? [signal] : []);
-    const abort = () => reject(own.reason);
-    own.addEventListener("abort", abort);
-    rest
-      .next()
-      .finally(() => own.removeEventListener("abort", abort))
-      .then(resolve, reject);
-  });
-
-  return (async function* () {
-    try {
-      if (!first.done) yield first.value;
-      yield* rest;
-    } finally {
-      await rest.return(undefined);
-    }
-  })();
-}
-
 export async function* pieces(input: Input): AsyncGenerator<Uint8Array> {
   checkInput(input);
   // Other iterables start from their beginning each time.

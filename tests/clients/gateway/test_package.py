@@ -92,6 +92,8 @@ def test_groups_with_asyncio():
                 [member] = await copy.members()
                 assert member.name != name
                 assert await asyncio.gather(*(member.read("/run/note") for _ in range(10))) == [b"kept"] * 10
+            assert [member.name for member in await group.members()] == [name]
+            await group.delete()
 
     asyncio.run(main())
 

@@ -36,6 +36,33 @@ test("await using deletes, also after an error and after delete()", async () => 
   assert.deepEqual(await names(), []);
 });
 
+test("await using keeps what was only looked up", async () => {
+  await using vm = await base.fork({ name: "one" });
+  {
+    await using _found = await cluster.vm("one");
+    await using _listed = (await cluster.vms())[0]!;
+    await using _snapshot = await cluster.snapshot("base");
+    await using _step = await vm.step();
+  }
+  assert.deepEqual(await names(), ["one"]);
+  await cluster.snapshot("base");
+});
+
+test("a write whose source fails leaves the old file, or none", async () => {
+  await using vm = await base.fork();
+  await vm.run("mkdir /work; printf old >/work/file");
+  async function* failing() {
+    yield "half";
+    await vm.run("until pidof cat; do usleep 20000; done");
+    throw new Error("the source broke");
+  }
+  for (const name of ["file", "new"]) {
+    await assert.rejects(vm.write(`/work/${name}`, failing()), /the source broke/);
+    await vm.run('while pidof cat || [ "$(ls -A /work)" != file ]; do usleep 20000; done', { timeoutMs: 60_000 });
+  }
+  assert.equal(`${await vm.read("/work/file")}`.slice(0, 9), "old");
+});
+
 test("a program is a conversation, and ends with its loop or its signal", async () => {
   await using vm = await base.fork();
   const stdin = new Readable({ read() {} });

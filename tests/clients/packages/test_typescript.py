@@ -14,4 +14,4 @@ def test_the_example_of_the_readme(node):
 
 
 def test_streams_aborts_and_disposal(node):
-    assert "# pass 8\n" in node(Path(__file__).with_name("native.ts"))
+    assert "# pass 10\n" in node(Path(__file__).with_name("native.ts"))
