@@ -71,7 +71,10 @@ Examples:
     /// Start a stopped or failed VM from its disk.
     #[command(after_help = "Examples:\n  fpagent vm start demo")]
     Start(PowerArgs),
-    /// Press the power button of a VM. If the guest has not shut down after 30 s, end the VM.
+    /// Shut a VM down. Its programs can save their work, and its files are kept.
+    ///
+    /// Presses the power button. A paused or suspended VM is resumed first. If the guest has not
+    /// shut down after 45 s, the command ends the VM, and says what may be lost.
     #[command(after_help = "Examples:\n  fpagent vm stop demo\n  fpagent vm stop demo --force")]
     Stop {
         /// The VM, and how to wait.
@@ -102,7 +105,7 @@ Examples:
         #[arg(long)]
         boot_disk: bool,
     },
-    /// End a VM and start it from its disk.
+    /// Shut a VM down as `vm stop` does, and start it from its disk.
     #[command(after_help = "Examples:\n  fpagent vm restart demo")]
     Restart(PowerArgs),
     /// Change the CPUs, the memory, the disk size or the rate limits of a VM.
@@ -163,8 +166,8 @@ Examples:
   fpagent vm suspend demo
   fpagent vm resume demo
 
-`vm stop` discards the saved state of a suspended VM. `vm start` then boots it from its
-disk.")]
+`vm stop --force` discards the saved state of a suspended VM. `vm start` then boots it from
+its disk.")]
     Suspend {
         /// Name or id of the VM.
         vm: String,
