@@ -44,6 +44,14 @@ pub struct FetchImageRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchImageResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HurrySyncRequest {
+    /// Id of the snapshot.
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HurrySyncResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewLeaseRequest {
     /// Number of the calling node.
@@ -657,6 +665,8 @@ crate::rpc::codec::payload!(FetchAuthorityResponse);
 crate::rpc::codec::payload!(FetchImageRequest);
 crate::rpc::codec::payload!(FetchImageResponse);
 crate::rpc::codec::payload!(Copies);
+crate::rpc::codec::payload!(HurrySyncRequest);
+crate::rpc::codec::payload!(HurrySyncResponse);
 crate::rpc::codec::payload!(MeasureSpaceRequest);
 crate::rpc::codec::payload!(PruneNodeRequest);
 crate::rpc::codec::payload!(PruneNodeResponse);
@@ -777,6 +787,16 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::Copies> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/FetchCopies",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
+        /// Makes the node sync at full speed until a snapshot that it holds is on disk, or the caller hangs up.
+        pub fn hurry_sync(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HurrySyncRequest>,
+        ) -> crate::rpc::Reply<'_, super::HurrySyncResponse> {
+            self.0.call_for_message(
+                "/forkypig.peer.v1.PeerService/HurrySync",
                 request.into_request().map(crate::rpc::client::one),
             )
         }
@@ -1117,6 +1137,11 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::Copies>,
         ) -> impl Future<Output = Result<super::Copies, tonic::Status>> + Send;
+        /// Makes the node sync at full speed until a snapshot that it holds is on disk, or the caller hangs up.
+        fn hurry_sync(
+            &self,
+            request: tonic::Request<super::HurrySyncRequest>,
+        ) -> impl Future<Output = Result<super::HurrySyncResponse, tonic::Status>> + Send;
         /// SpaceService.GetSpace for this node.
         fn measure_space(
             &self,
@@ -1373,6 +1398,14 @@ pub mod peer_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::fetch_copies(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.peer.v1.PeerService/HurrySync" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::hurry_sync(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))

@@ -2859,7 +2859,8 @@ pub struct SnapshotSchedule {
     /// ones have all their copies.
     #[prost(uint32, tag = "2")]
     pub keep: u32,
-    /// Number of nodes that should hold each snapshot; 0 selects 1. See `SnapshotService.ReplicateSnapshot`.
+    /// Number of nodes that should hold each snapshot; 0 selects 1. A VM that is restored after the loss of its node has at
+    /// least 2. See `SnapshotService.ReplicateSnapshot`.
     #[prost(uint32, tag = "3")]
     pub replicas: u32,
     /// Time of the next snapshot. Only in responses.
@@ -3067,7 +3068,7 @@ pub struct CreateVmRequest {
     /// have version 0.8.0.
     #[prost(bool, tag = "75")]
     pub renews_ttl: bool,
-    /// Snapshot schedule. Absent for none.
+    /// Snapshot schedule. Absent for none, or for a snapshot every minute if `on_host_loss` is RESTORE.
     #[prost(message, optional, tag = "41")]
     pub snapshots: ::core::option::Option<SnapshotSchedule>,
     /// What happens to the VM when its node is lost.
@@ -3328,7 +3329,8 @@ pub struct ProtectVmRequest {
     /// Remove the snapshot schedule. Cannot be combined with `snapshots`.
     #[prost(bool, tag = "4")]
     pub stop_snapshots: bool,
-    /// What happens to the VM when its node is lost. UNSPECIFIED leaves the setting unchanged.
+    /// What happens to the VM when its node is lost. UNSPECIFIED leaves the setting unchanged. RESTORE gives a VM without a
+    /// schedule a snapshot every minute, unless `stop_snapshots` is set.
     #[prost(enumeration = "OnHostLoss", tag = "5")]
     pub on_host_loss: i32,
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
@@ -4130,9 +4132,10 @@ impl Machine {
 pub enum PowerAction {
     /// Not an action.
     Unspecified = 0,
-    /// Start a stopped or failed VM from its disk.
+    /// Start a stopped or failed VM from its disk. A guest that is still shutting down finishes first.
     Start = 1,
-    /// Press the VM's power button. End the process if the guest has not powered off after 30 seconds.
+    /// Shut the guest down by its power button. A paused or suspended VM is resumed first. If the guest has not powered
+    /// off after 45 seconds, its process is ended, and the VM has a warning that says what may be lost.
     Stop = 2,
     /// End the process at once. Data that the guest has not written to its disk is lost.
     ForceStop = 3,
@@ -4140,7 +4143,7 @@ pub enum PowerAction {
     Pause = 4,
     /// Continue a paused or suspended VM.
     Resume = 5,
-    /// End the process and start the VM from its disk.
+    /// Shut the guest down as for a stop, and start the VM from its disk.
     Restart = 6,
 }
 impl PowerAction {
@@ -4902,6 +4905,10 @@ pub struct CreateSnapshotRequest {
     /// Why the snapshot is taken, for its history: one line.
     #[prost(string, tag = "43")]
     pub message: ::prost::alloc::string::String,
+    /// Return as soon as the snapshot can be forked. Until it is on disk, a crash of its host loses it. Snapshots without a
+    /// name never wait unless `wait` is set. Cannot be combined with `wait`.
+    #[prost(bool, tag = "44")]
+    pub no_wait: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListSnapshotsRequest {
@@ -5068,7 +5075,8 @@ pub mod snapshot_service_client {
     crate::rpc::client::client!(SnapshotServiceClient);
 
     impl SnapshotServiceClient {
-        /// Captures a running or paused VM. The VM then continues in its previous state.
+        /// Captures a running or paused VM. The VM then continues in its previous state. A snapshot with a name is on disk
+        /// when the call returns.
         pub fn create_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateSnapshotRequest>,
@@ -5099,7 +5107,8 @@ pub mod snapshot_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Names a snapshot. A snapshot without a name is deleted with its last fork; a named one is kept.
+        /// Names a snapshot. A snapshot without a name is deleted with its last fork; a named one is kept. Returns when
+        /// the snapshot is on disk.
         pub fn tag_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::TagSnapshotRequest>,
@@ -5150,7 +5159,8 @@ pub mod snapshot_service_server {
 
     /// Manages snapshots: captured memory, devices and disk of a VM.
     pub trait SnapshotService: Send + Sync + 'static {
-        /// Captures a running or paused VM. The VM then continues in its previous state.
+        /// Captures a running or paused VM. The VM then continues in its previous state. A snapshot with a name is on disk
+        /// when the call returns.
         fn create_snapshot(
             &self,
             request: tonic::Request<super::CreateSnapshotRequest>,
@@ -5168,7 +5178,8 @@ pub mod snapshot_service_server {
             &self,
             request: tonic::Request<super::GetSnapshotRequest>,
         ) -> impl Future<Output = Result<super::Snapshot, tonic::Status>> + Send;
-        /// Names a snapshot. A snapshot without a name is deleted with its last fork; a named one is kept.
+        /// Names a snapshot. A snapshot without a name is deleted with its last fork; a named one is kept. Returns when
+        /// the snapshot is on disk.
         fn tag_snapshot(
             &self,
             request: tonic::Request<super::TagSnapshotRequest>,
@@ -11467,11 +11478,11 @@ pub struct SetSecondCopiesRequest {
 #[repr(i32)]
 pub enum SecondCopies {
     Unspecified = 0,
-    /// Nothing.
+    /// Only what VMs need to be restored after the loss of their node.
     Off = 1,
-    /// Paused sandboxes, and the snapshots of sandboxes. The default.
+    /// Paused sandboxes, and the snapshots of sandboxes.
     Sandboxes = 2,
-    /// All suspended VMs and named snapshots.
+    /// All suspended VMs, named snapshots and images. The default.
     All = 3,
 }
 impl SecondCopies {

@@ -52,6 +52,7 @@ mod reachable;
 mod replicate;
 mod resize;
 mod resized;
+mod saving;
 mod screen;
 mod secrets;
 mod session;

@@ -12,12 +12,12 @@ use proto::{
         Copies, DescribeFileRequest, DescribeFileResponse, EndStepRequest, EndStepResponse,
         EnforceEgressRequest, EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse,
         FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse,
-        HandSecretsRequest, HandSecretsResponse, MeasureSpaceRequest, ObserveRequest,
-        ObserveResponse, PrepareForkRequest, PrepareForkResponse, PruneNodeRequest,
-        PruneNodeResponse, ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest,
-        ReadFileResponse, ReadJournalRequest, ReadJournalResponse, ReceiveVmRequest,
-        ReceiveVmResponse, RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest,
-        WaitGuestResponse, peer_service_server::PeerService,
+        HandSecretsRequest, HandSecretsResponse, HurrySyncRequest, HurrySyncResponse,
+        MeasureSpaceRequest, ObserveRequest, ObserveResponse, PrepareForkRequest,
+        PrepareForkResponse, PruneNodeRequest, PruneNodeResponse, ReadConsoleRequest,
+        ReadConsoleResponse, ReadFileRequest, ReadFileResponse, ReadJournalRequest,
+        ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse, RenewLeaseRequest,
+        RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse, peer_service_server::PeerService,
     },
     rpc::Answers,
     v1::{
@@ -47,12 +47,17 @@ use super::{
     moving::receive,
     observe::{self, Observer},
     replicate::Replicator,
+    saving::Saver,
     screen::{Right, ScreenApi},
     space::SpaceApi,
     wait::{self, Waiter},
 };
 use crate::steps::Steps;
-use crate::{convert, errors::ApiError, parts::from_node};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    parts::from_node,
+};
 
 from_node! {
     /// Implements `PeerService`.
@@ -63,6 +68,7 @@ from_node! {
         operations: Arc<Operations>,
         observer: Observer,
         waiter: Waiter,
+        saver: Saver,
         guests: Guests,
         resizer: Resizer,
         steps: Steps,
@@ -319,6 +325,16 @@ impl PeerService for PeerApi {
             .replicator
             .fetch_copies_here(request.into_inner())
             .await?)
+    }
+
+    async fn hurry_sync(
+        &self,
+        request: Request<HurrySyncRequest>,
+    ) -> Result<HurrySyncResponse, Status> {
+        let id = request.get_ref().snapshot.parse();
+        let id = id.map_err(|_| invalid("snapshot", "must be a snapshot's id"))?;
+        self.saver.hurry_here(id).await;
+        Ok(HurrySyncResponse {})
     }
 
     async fn confirm_copies(&self, request: Request<Copies>) -> Result<Copies, Status> {

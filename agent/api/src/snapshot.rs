@@ -5,9 +5,9 @@ use std::sync::Arc;
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
-    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Holding, Note, ObjectId, ObjectKind,
-    OperationId, Rejection, ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace,
-    TagSnapshot, WarmSnapshot, features::HISTORY, names,
+    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Note, ObjectId, OperationId,
+    ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot, WarmSnapshot,
+    features::HISTORY, names,
 };
 use proto::{
     rpc::Answers,
@@ -32,6 +32,7 @@ use super::{
     lease::lifetime,
     lists::in_parts,
     observe::Observer,
+    saving::{Saved, Saver, not_found},
     subjects::made,
     wake::Waker,
 };
@@ -48,6 +49,7 @@ from_node! {
         host: Arc<Host>,
         observer: Observer,
         coordinator: Coordinator,
+        saver: Saver,
         waker: Waker,
     }
 }
@@ -66,6 +68,12 @@ impl SnapshotService for SnapshotApi {
         };
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
+        let goal = match (request.wait, request.no_wait) {
+            (true, true) => return Err(invalid("noWait", "cannot be combined with wait").into()),
+            (true, false) => Some(Saved::AsAsked),
+            (false, true) => None,
+            (false, false) => (!request.name.is_empty()).then_some(Saved::OnDisk),
+        };
         has_room(&self.host)?;
         audit::about(|| made(&by, format!("VM {}", request.vm)));
         self.waker.wake_named(&by, &request.vm, deadline).await?;
@@ -91,7 +99,6 @@ impl SnapshotService for SnapshotApi {
             self.cluster.await_heartbeats(deadline).await?;
         }
 
-        let wait = request.wait;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let expires_at = self.coordinator.expiry();
         let command = CreateSnapshot {
@@ -115,8 +122,8 @@ impl SnapshotService for SnapshotApi {
         };
 
         let ended = self.coordinator.wait_for_end(operation, deadline).await?;
-        if wait {
-            self.held_as_asked(&by, ended.snapshot, deadline).await?;
+        if let Some(goal) = goal {
+            self.saver.wait(ended.snapshot, goal, deadline).await?;
         }
         self.snapshot_message(&by, ended.snapshot)
             .map_err(Status::from)
@@ -207,7 +214,7 @@ impl SnapshotService for SnapshotApi {
             other => return Err(unexpected(other).into()),
         };
         if request.wait {
-            self.held_as_asked(&by, id, deadline).await?;
+            self.saver.wait(id, Saved::AsAsked, deadline).await?;
         }
         Ok(self.snapshot_message(&by, id)?)
     }
@@ -222,7 +229,7 @@ impl SnapshotService for SnapshotApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Snapshot(id) => Ok(self.snapshot_message(&by, id)?),
+            Outcome::Snapshot(id) => Ok(self.named_snapshot_message(&by, id, deadline).await?),
             other => Err(unexpected(other).into()),
         }
     }
@@ -249,13 +256,6 @@ impl SnapshotService for SnapshotApi {
     }
 }
 
-fn not_found(id: SnapshotId) -> ApiError {
-    ApiError::from(Rejection::NotFound {
-        kind: ObjectKind::Snapshot,
-        name: id.to_string(),
-    })
-}
-
 impl SnapshotApi {
     /// Returns the nodes that can take copies. Empty if no copies are requested.
     fn candidates_for(&self, replicas: u32) -> Vec<Candidate> {
@@ -265,37 +265,22 @@ impl SnapshotApi {
         }
     }
 
-    /// Waits until a snapshot is on as many nodes as requested.
-    async fn held_as_asked(
+    /// Returns a snapshot that has got a name, once it is on disk. Builds do not wait for their cache.
+    pub(super) async fn named_snapshot_message(
         &self,
         by: &Actor,
         id: SnapshotId,
         deadline: Instant,
-    ) -> Result<(), ApiError> {
-        let held = self.cluster.wait_for(deadline, |state| {
-            let found = state.snapshots.get(&id);
-            let Some(found) = found.filter(|snapshot| snapshot.ownership.is_seen_by(by)) else {
-                return Some(Err(not_found(id)));
-            };
-            if found.content.is_some() && found.is_lost() {
-                let lost = &found.lost;
-                let problem = format!("snapshot {id} was lost before it was copied: {lost}");
-                return Some(Err(ApiError::WorkFailed(problem)));
-            }
-            found.is_held_as_asked().then_some(Ok(()))
-        });
-        let held = self.cluster.unless_lost(held, |state, node| {
-            let found = state.snapshots.get(&id);
-            found.is_some_and(|snapshot| {
-                snapshot.copies.contains(&node) && !snapshot.nodes.contains(&node)
-            }) || state.is_stranded(Holding::Snapshot(id), |holder| holder != node)
-        });
-        held.await?.unwrap_or_else(|| {
-            Err(ApiError::Pending {
-                what: format!("making copies of snapshot {id}"),
-                operation: None,
-            })
-        })
+    ) -> Result<Snapshot, ApiError> {
+        let state = self.cluster.state();
+        if !state
+            .snapshots
+            .get(&id)
+            .is_some_and(|one| one.is_build_cache())
+        {
+            self.saver.wait(id, Saved::OnDisk, deadline).await?;
+        }
+        self.snapshot_message(by, id)
     }
 
     /// Returns a snapshot with the number of its ready forks, as far as its nodes answer.
@@ -321,11 +306,7 @@ impl SnapshotApi {
         Ok(message)
     }
 
-    pub(super) fn snapshot_message(
-        &self,
-        by: &Actor,
-        id: SnapshotId,
-    ) -> Result<Snapshot, ApiError> {
+    fn snapshot_message(&self, by: &Actor, id: SnapshotId) -> Result<Snapshot, ApiError> {
         let state = self.cluster.state();
         let snapshot = state
             .snapshots

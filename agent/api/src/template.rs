@@ -139,7 +139,10 @@ impl TemplateService for TemplateApi {
         }
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Snapshot(id) => Ok(self.snapshots.snapshot_message(&by, id)?),
+            Outcome::Snapshot(id) => Ok(self
+                .snapshots
+                .named_snapshot_message(&by, id, deadline)
+                .await?),
             other => Err(unexpected(other).into()),
         }
     }

@@ -204,6 +204,19 @@ impl<'a> Cluster<'a> {
 
     /// Takes a snapshot, which ends with the build unless it gets a name.
     pub async fn capture(self, machine: &RunningVm<'_>) -> Result<String, Failure> {
+        self.create_snapshot(machine, true).await
+    }
+
+    /// Like [`Self::capture`], but returns when the snapshot is on disk. The cluster names it without waiting.
+    pub async fn capture_template(self, machine: &RunningVm<'_>) -> Result<String, Failure> {
+        self.create_snapshot(machine, false).await
+    }
+
+    async fn create_snapshot(
+        self,
+        machine: &RunningVm<'_>,
+        no_wait: bool,
+    ) -> Result<String, Failure> {
         let vm = machine.id.clone();
         let keep = Some(self.lease.keeps());
         Ok(change!(
@@ -212,7 +225,8 @@ impl<'a> Cluster<'a> {
             CreateSnapshotRequest {
                 vm: vm,
                 name: new_name(),
-                keep: keep
+                keep: keep,
+                no_wait: no_wait
             }
         )?
         .id)

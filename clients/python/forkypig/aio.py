@@ -497,9 +497,14 @@ class Vm(Source):
         parts = await call(self._api.egress.ReadConnections, egress_pb2.ReadConnectionsRequest(vm=self.id))
         return [one for part in parts for one in part.connections]
 
-    async def snapshot(self, name: str, *, ttl: float | None = None, message: str = "") -> Snapshot:
-        """Captures the VM, which continues to run."""
-        request = snapshot_pb2.CreateSnapshotRequest(vm=self.id, name=name, keep=_keep(ttl), message=message)
+    async def snapshot(self, name: str, *, ttl: float | None = None, message: str = "", wait: bool = True) -> Snapshot:
+        """Captures the VM, which continues to run.
+
+        Returns when the snapshot is on disk, or with `wait=False` as soon as it can be forked.
+        """
+        request = snapshot_pb2.CreateSnapshotRequest(
+            vm=self.id, name=name, keep=_keep(ttl), message=message, no_wait=not wait
+        )
         created = await call(self._api.snapshots.CreateSnapshot, request)
         return Snapshot(self._api, created.id, name, _is_created=True)
 

@@ -301,9 +301,16 @@ export class Vm extends Source {
     await this.api.call(GatewayService.method.setServing, { vm: this.id, change }, options);
   }
 
-  /** Captures the VM, which continues to run. */
-  async snapshot(name: string, options: CallOptions & { ttlMs?: number; message?: string } = {}): Promise<Snapshot> {
-    const request = { vm: this.id, name, keep: keep(options.ttlMs), message: options.message };
+  /**
+   * Captures the VM, which continues to run. Returns when the snapshot is on disk, or with `wait: false` as soon as it
+   * can be forked.
+   */
+  async snapshot(
+    name: string,
+    options: CallOptions & { ttlMs?: number; message?: string; wait?: boolean } = {},
+  ): Promise<Snapshot> {
+    const noWait = options.wait === false;
+    const request = { vm: this.id, name, keep: keep(options.ttlMs), message: options.message, noWait };
     const capture = async () => {
       const { id } = await this.api.call(SnapshotService.method.createSnapshot, request);
       return new Snapshot(this.api, id, name, "created");

@@ -42,7 +42,7 @@ def job(node: Node, images: Path) -> None:
         node.shell("parent", script)
         before = node.disk()
         begun = time.monotonic()
-        node.call("snapshot", "create", "parent", f"s{number}")
+        node.call("snapshot", "create", "parent", f"s{number}", "--no-wait")
         node.call("fork", f"@s{number}", "--name", f"first{number}")
         node.ask(f"first{number}")
         answers.append(time.monotonic() - begun)

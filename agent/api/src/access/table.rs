@@ -309,6 +309,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("FetchAuthority", NODE),
             ("FetchImage", NODE),
             ("ConfirmCopies", NODE),
+            ("HurrySync", NODE),
             ("FetchCopies", NODE),
             ("MeasureSpace", NODE),
             ("PruneNode", NODE),

@@ -45,6 +45,7 @@ use crate::{
     errors::{ApiError, invalid},
     image::upload::{Uploads, write_failed},
     parts::from_node,
+    saving::SYNC_TIMEOUT,
     snapshot::SnapshotApi,
 };
 
@@ -424,8 +425,10 @@ impl SnapshotImporter {
 
         self.propose(by, command.into()).await?;
         failpoint::reached("import.recorded");
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        let snapshot = self.snapshots.named_snapshot_message(by, id, deadline);
         Ok(ImportSnapshotResponse {
-            snapshot: Some(self.snapshots.snapshot_message(by, id)?),
+            snapshot: Some(snapshot.await?),
             ..Default::default()
         })
     }

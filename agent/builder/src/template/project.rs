@@ -54,7 +54,7 @@ pub async fn build(
     };
 
     let machine = job::fork_for_result(cluster, &last_step, upload.template).await?;
-    let snapshot = cluster.capture(&machine).await?;
+    let snapshot = cluster.capture_template(&machine).await?;
     base::remove_unused(cluster).await?;
     Ok(snapshot)
 }

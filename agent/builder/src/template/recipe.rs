@@ -270,7 +270,7 @@ impl<'a> Recipe<'a> {
 
         let id = build.id.parse::<BuildId>().map_err(refused)?.to_uuid();
         machine.run(script(&["identify", template, &id])).await?;
-        cluster.capture(&machine).await
+        cluster.capture_template(&machine).await
     }
 }
 

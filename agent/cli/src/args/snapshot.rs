@@ -24,7 +24,8 @@ Examples:
 /// Subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Take a snapshot of a VM. The VM continues afterwards.
+    /// Take a snapshot of a VM. The VM continues afterwards. A snapshot with a name is on disk when
+    /// the command returns.
     #[command(after_help = "\
 Examples:
   fpagent snapshot create demo before-test
@@ -47,6 +48,9 @@ Examples:
         /// Wait until the snapshot is on the disks of as many hosts as --replicas asks for.
         #[arg(long)]
         wait: bool,
+        /// Return as soon as the snapshot can be forked. Until it is on disk, a crash of its host loses it.
+        #[arg(long, conflicts_with = "wait")]
+        no_wait: bool,
         #[command(flatten)]
         keep: KeepArgs,
         #[command(flatten)]

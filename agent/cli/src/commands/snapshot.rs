@@ -18,6 +18,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             mode,
             replicas,
             wait,
+            no_wait,
             keep,
             owner,
             change,
@@ -32,6 +33,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 keep: keep.keep(),
                 replicas: replicas.unwrap_or_default(),
                 wait,
+                no_wait,
                 message: message.unwrap_or_default(),
                 request_id: change.id(),
             };

@@ -132,7 +132,7 @@ impl PeerService for Calls {
     async fn hand_secrets(
         &self,
         _: Request<HandSecretsRequest>,
-    ) -> Result<HandSecretsResponse, Status> {
+    ) -> Result<HandSecretsResponse, HurrySyncRequest, HurrySyncResponse, Status> {
         without_guests()
     }
 
@@ -185,6 +185,10 @@ impl PeerService for Calls {
     }
 
     async fn fetch_copies(&self, _: Request<Copies>) -> Result<Copies, Status> {
+        without_guests()
+    }
+
+    async fn hurry_sync(&self, _: Request<HurrySyncRequest>) -> Result<HurrySyncResponse, Status> {
         without_guests()
     }
 

@@ -100,7 +100,8 @@ pub(super) fn plan_snapshots(
     }
 
     verify.sort_by_key(|snapshot| !awaited.contains(&snapshot.id));
-    secure.sort_by_key(|snapshot| !awaited.contains(&snapshot.id));
+    // The call that has given a snapshot its name waits for the sync.
+    secure.sort_by_key(|snapshot| (!awaited.contains(&snapshot.id), !snapshot.is_named()));
     let verify = verify
         .into_iter()
         .map(|one| (one.vm.vm, Action::Verify(one.id)));
