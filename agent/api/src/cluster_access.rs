@@ -96,8 +96,8 @@ impl ClusterAccess {
     /// Proposes `command` on behalf of `by`, and waits until it is applied. A repeated request with the same key
     /// returns the first answer.
     ///
-    /// Users do not know when a drain moves their VM, or when it gets a checkpoint. So a change that either prevents is
-    /// proposed again afterwards.
+    /// Users do not know when a drain moves their VM, or when it gets a checkpoint or a scheduled snapshot. So a change
+    /// that one of these prevents is proposed again afterwards.
     pub(super) async fn change(
         &self,
         by: &Actor,
@@ -400,11 +400,14 @@ impl ClusterAccess {
     }
 }
 
-/// The move or the checkpoint because of which a command was refused.
+/// The move or the capture because of which a command was refused.
 fn blocking_operation(outcome: &Outcome) -> Option<OperationId> {
     match outcome {
         Err(Rejection::WrongState {
-            problem: Problem::BeingMoved { operation } | Problem::BeingCheckpointed { operation },
+            problem:
+                Problem::BeingMoved { operation }
+                | Problem::BeingCheckpointed { operation }
+                | Problem::BeingCaptured { operation },
             ..
         }) => Some(*operation),
         _ => None,

@@ -69,13 +69,10 @@ fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
 
     // After a move the new node continues the schedule.
     let [_, before] = scheduled(&cluster, 2)?;
-    wait_for("the VM to move to node2", TIMEOUT, || {
-        // A move is refused while the VM is being captured.
-        let moved = cluster
-            .node(2)
-            .fp(&["vm", "move", "web", "--node", "node2"])?;
-        Ok((moved.code == 0).then_some(()))
-    })?;
+    cluster
+        .node(2)
+        .fp(&["vm", "move", "web", "--node", "node2"])?
+        .success()?;
     let later = wait_for("a replicated snapshot from node2", TIMEOUT, || {
         let [safe, _] = scheduled(&cluster, 2)?;
         let shown = |id: &String| cluster.node(2).json(&["snapshot", "show", id]);
