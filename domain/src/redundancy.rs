@@ -5,9 +5,10 @@ use std::{collections::BTreeSet, iter, sync::Arc};
 
 use crate::{
     command::Holding,
-    features::SECOND_COPIES,
+    features::{RELEASE_0_8, SECOND_COPIES},
     ids::{NodeId, SnapshotId},
-    model::{Power, SecondCopies, Snapshot, State, Vm, VmSource},
+    model::{Ha, Image, Power, SecondCopies, Snapshot, State, Vm, VmSource},
+    retention::BUILD_PREFIX,
 };
 
 /// The number of copies of a template for which nobody has chosen one.
@@ -122,10 +123,24 @@ impl State {
         })
     }
 
+    /// True if a snapshot gets a second copy without a request.
+    pub fn wants_second_copy(&self, snapshot: &Snapshot) -> bool {
+        self.is_covered_by_setting(snapshot) || self.is_needed_for_restore(snapshot)
+    }
+
+    /// True if a VM with high availability continues from a snapshot that would have only one copy. After a reset, the VM
+    /// may have no other one to be restored from.
+    fn is_needed_for_restore(&self, snapshot: &Snapshot) -> bool {
+        self.has_feature(RELEASE_0_8)
+            && snapshot.replicas < 2
+            && !snapshot.template.follows_nodes()
+            && self.vms.made_from(snapshot.id).any(|vm| vm.ha != Ha::Off)
+    }
+
     /// True if the cluster's setting covers a snapshot, and nobody has chosen a number of copies for it.
     ///
     /// A VM's last suspension stays covered while the VM runs again: the next one has most files in common with it.
-    pub fn wants_second_copy(&self, snapshot: &Snapshot) -> bool {
+    fn is_covered_by_setting(&self, snapshot: &Snapshot) -> bool {
         let vm = self.vms.get(&snapshot.vm.vm);
         let is_in_scope = match self.second_copies {
             SecondCopies::Off => false,
@@ -136,22 +151,38 @@ impl State {
             SecondCopies::All => true,
         };
         let is_suspension = vm.is_some_and(|vm| vm.source == VmSource::Snapshot(snapshot.id));
-        let is_saved_work = is_suspension || snapshot.is_named() && !snapshot.is_build_cache();
+        let is_of_build = snapshot.is_build_cache()
+            || snapshot.is_of_open_build() && self.has_feature(RELEASE_0_8);
+        let is_saved_work = is_suspension || snapshot.is_named() && !is_of_build;
         let has_own_rule = snapshot.replicas > 0 || snapshot.template.follows_nodes();
 
         is_in_scope && is_saved_work && !has_own_rule && self.has_feature(SECOND_COPIES)
     }
 
-    /// True if a snapshot should have a second copy and has none. Only nodes for which `counts` is true count.
-    pub fn lacks_second_copy(&self, snapshot: &Snapshot, counts: impl Fn(NodeId) -> bool) -> bool {
-        self.wants_second_copy(snapshot)
-            && !snapshot.is_lost()
+    /// Like [`Self::wants_second_copy`]. The images that builds make for themselves are copied only with a snapshot.
+    pub(crate) fn wants_second_copy_of_image(&self, image: &Image) -> bool {
+        self.second_copies == SecondCopies::All
+            && self.has_feature(RELEASE_0_8)
+            && image.copies.is_empty()
+            && !image.name.starts_with(BUILD_PREFIX)
+    }
+
+    /// True if an object should have a second copy and has none. Only nodes for which `counts` is true count.
+    pub fn lacks_second_copy(&self, object: Holding, counts: impl Fn(NodeId) -> bool) -> bool {
+        let is_wanted = match object {
+            Holding::Image(id) => {
+                (self.images.get(&id)).is_some_and(|image| self.wants_second_copy_of_image(image))
+            }
+            Holding::Snapshot(id) => (self.snapshots.get(&id))
+                .is_some_and(|snapshot| self.wants_second_copy(snapshot) && !snapshot.is_lost()),
+        };
+        is_wanted
             && self
-                .complete_holders(Holding::Snapshot(snapshot.id))
+                .complete_holders(object)
                 .is_some_and(|holders| holders.into_iter().filter(|node| counts(*node)).count() < 2)
     }
 
-    /// The snapshots that have changed since `before`, or have become the source of a VM.
+    /// The snapshots that have changed since `before`, or have become the source of a VM or of a protected one.
     pub fn snapshots_touched_since(&self, before: &Self) -> BTreeSet<SnapshotId> {
         let mut touched: BTreeSet<_> = self
             .snapshots
@@ -159,8 +190,9 @@ impl State {
             .map(|(id, ..)| *id)
             .collect();
         for (_, then, now) in self.vms.all().differences(before.vms.all()) {
-            if let Some(source @ VmSource::Snapshot(id)) = now.map(|vm| vm.source)
-                && then.is_none_or(|then| then.source != source)
+            if let Some(now) = now
+                && let VmSource::Snapshot(id) = now.source
+                && then.is_none_or(|then| then.source != now.source || then.ha != now.ha)
             {
                 touched.insert(id);
             }

@@ -58,11 +58,19 @@ impl Image {
 impl Snapshot {
     /// True for a step of a build, unless a user has named or tagged it, or keeps it for ever.
     pub fn is_build_cache(&self) -> bool {
+        self.has_name_of_build() && matches!(self.life, Life::Until(_))
+    }
+
+    /// True for a snapshot that ends with the build that has taken it.
+    pub(crate) fn is_of_open_build(&self) -> bool {
+        self.has_name_of_build() && matches!(self.life, Life::Leased(_))
+    }
+
+    fn has_name_of_build(&self) -> bool {
         self.name
             .as_ref()
             .is_some_and(|name| name.starts_with(BUILD_PREFIX))
             && self.template.tags.is_empty()
-            && matches!(self.life, Life::Until(_))
     }
 }
 
@@ -209,11 +217,16 @@ impl<'a> Retention<'a> {
                 return deletion;
             }
         }
+        let by_nodes = self
+            .other_holder(&image.nodes, &has_files)
+            .and_then(|ground| {
+                if self.state.wants_second_copy_of_image(image) {
+                    self.check_two_remain(&image.nodes, &has_files)?;
+                }
+                Ok(ground)
+            });
         Ok(Evictable {
-            ground: self.or_bucket(
-                self.other_holder(&image.nodes, has_files),
-                image.is_in_bucket,
-            )?,
+            ground: self.or_bucket(by_nodes, image.is_in_bucket)?,
             after: self.held_with(image.id).collect(),
         })
     }
@@ -261,14 +274,24 @@ impl<'a> Retention<'a> {
             return Err(Retained::CopiesPending);
         }
 
-        let others = snapshot
-            .nodes
-            .iter()
-            .filter(|node| self.relies_on(**node) && has_files(**node));
-        if self.state.wants_second_copy(snapshot) && others.count() < 2 {
-            return Err(Retained::SecondCopy);
+        if self.state.wants_second_copy(snapshot) {
+            self.check_two_remain(&snapshot.nodes, has_files)?;
         }
         Ok(ground)
+    }
+
+    fn check_two_remain(
+        &self,
+        holders: &BTreeSet<NodeId>,
+        has_files: impl Fn(NodeId) -> bool,
+    ) -> Result<(), Retained> {
+        let others = holders
+            .iter()
+            .filter(|node| self.relies_on(**node) && has_files(**node));
+        if others.count() < 2 {
+            return Err(Retained::SecondCopy);
+        }
+        Ok(())
     }
 
     /// A bucket that this cluster may only read is another cluster's, which can delete its files. A restored state may name

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use self::agent::link;
-use crate::{image::Image, network::Network, panics, processes, wait_for};
+use crate::{network::Network, panics, processes, wait_for};
 
 pub use self::{agent::Agent, members::free_port};
 pub use crate::{
@@ -87,6 +87,15 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Limits second copies to sandboxes, for a test of transfers or of last copies, which must know which nodes have an
+    /// image or a snapshot. Call it before the first import.
+    pub fn with_single_copies(self) -> anyhow::Result<Self> {
+        self.node(1)
+            .fp(&["store", "copies", "sandboxes"])?
+            .success()?;
+        Ok(self)
+    }
+
     /// Checks that all nodes offer the accelerator in `FP_TEST_ACCELERATOR`, if that is set. Without this, a run for KVM
     /// would also pass in emulation.
     fn check_accelerator(&self) -> anyhow::Result<()> {
@@ -126,10 +135,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a cluster and imports the image of [`Image::of_guests`] as `guest`.
+    /// Starts a cluster and imports the image of [`crate::image::Image::of_guests`] as `guest`.
     pub fn with_guests(nodes: usize) -> anyhow::Result<Self> {
         let cluster = Self::start(nodes)?;
-        cluster.import_image("guest", Image::of_guests()?, "")?;
+        cluster.import_guest()?;
         Ok(cluster)
     }
 

@@ -69,7 +69,7 @@ pub fn share_then_differ(histories: &[Vec<Record>]) {
 /// Starts a cluster of three nodes with the VM `parent` on the first. Its guest writes records. `words` are added to
 /// the kernel's command line and may make the guest do more.
 pub fn with_parent(words: &str) -> anyhow::Result<Cluster> {
-    add_parent(Cluster::start(3)?, words)
+    add_parent(Cluster::start(3)?.with_single_copies()?, words)
 }
 
 /// Does the same as [`with_parent`], in a cluster of three that runs already.
@@ -80,7 +80,7 @@ pub fn add_parent(cluster: Cluster, words: &str) -> anyhow::Result<Cluster> {
 
 /// Does the same as [`with_parent`], with the minimal guest.
 pub fn with_minimal_parent() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
     cluster.import_minimal("fp.pulse")?;
     create_parent(cluster, "minimal")
 }

@@ -44,7 +44,8 @@ pub fn add_spare_copy(cluster: &Cluster, image: &str) -> anyhow::Result<()> {
 
 /// Starts two nodes. The first has the image `minimal` and its snapshot `gold`, and no VM.
 pub fn with_snapshot() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_minimal(2)?;
+    let cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_minimal("")?;
     cluster.wait_settled()?;
     json(
         &cluster,

@@ -115,9 +115,15 @@ fn update_copies(node: &Node) {
         .values()
         .filter(|snapshot| counts_here(&snapshot.nodes))
         .collect();
-    let missing = snapshots
+    let images = state
+        .images
+        .values()
+        .filter(|image| counts_here(&image.nodes));
+    let missing = (snapshots
         .iter()
-        .filter(|snapshot| state.nodes.len() > 1 && state.lacks_second_copy(snapshot, is_online));
+        .map(|snapshot| Holding::Snapshot(snapshot.id)))
+    .chain(images.map(|image| Holding::Image(image.id)))
+    .filter(|object| state.nodes.len() > 1 && state.lacks_second_copy(*object, is_online));
     set(&metrics::MISSING_COPIES, missing.count() as u64);
 
     let suspensions = state.vms.of(here).filter_map(|vm| state.suspension_of(vm));
@@ -174,7 +180,7 @@ fn update_backlog(node: &Node) {
             .is_some_and(|content| content.safety == Safety::Memory)
     });
     set_age("copy", &|snapshot| {
-        state.nodes.len() > 1 && state.lacks_second_copy(snapshot, |_| true)
+        state.nodes.len() > 1 && state.lacks_second_copy(Holding::Snapshot(snapshot.id), |_| true)
     });
     set_age("upload", &|snapshot| {
         has_store && !snapshot.is_in_bucket && state.belongs_in_bucket(snapshot)

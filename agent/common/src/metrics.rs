@@ -76,7 +76,7 @@ metrics! { gauge -> GaugeVec;
     DISK: "disk_free_bytes" [], "free disk space in the data directory's file system";
     DISK_EXCESS: "disk_excess_bytes" [], "disk space that the node wants to free; 0 below --evict-above";
     SINGLE_COPIES: "single_copy_objects" ["kind"], "suspended VMs, named snapshots and images here that one node's loss would lose";
-    MISSING_COPIES: "missing_second_copies" [], "snapshots here that should have a second copy, and have none online";
+    MISSING_COPIES: "missing_second_copies" [], "snapshots and images here that should have a second copy, and have none online";
     BACKLOG_AGE: "backlog_age_seconds" ["work"], "age of the oldest snapshot that waits for its sync, second copy or upload";
     VOLUME_BYTES: "volume_bytes" [], "size of the volumes in this node's data directory";
     VOLUME_SERVERS: "volume_servers" [], "running servers of volumes";

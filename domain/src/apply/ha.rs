@@ -11,8 +11,8 @@ use super::{
     preconditions, removal, reset, schedule, serving, trails,
 };
 use crate::{
-    command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
-    features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS, RESCUES},
+    command::{Candidate, Constraints, Holding, Placing, ProtectVm, ScheduleChange},
+    features::{EGRESS, ENDED_RESETS, KEPT_RESTORE_POINTS, RELEASE_0_8, RESCUES},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
@@ -58,6 +58,9 @@ pub(super) fn protect(state: &mut State, by: &Actor, now: Millis, command: &Prot
                 (true, same) => same,
             };
         });
+    }
+    if !matches!(snapshots, Some(ScheduleChange::Stop)) {
+        schedule::provide_for_restore(state, now, vm.id);
     }
     Ok(Response::Vm(vm.id))
 }
@@ -284,6 +287,17 @@ impl State {
             .flat_map(|node| self.vms.active_of(node))
             .filter(|vm| vm.ha != Ha::Off);
         all.map(|vm| vm.node).collect()
+    }
+
+    /// The target of a protected VM's last reset, while the VM continues from it and it awaits its second copy.
+    pub fn uncopied_reset_target(&self, id: VmId) -> Option<Holding> {
+        let vm = self.vms.get(&id).filter(|vm| vm.ha != Ha::Off)?;
+        let target = vm.last_reset?.to;
+        let object = Holding::Snapshot(target);
+        let is_awaited = self.has_feature(RELEASE_0_8)
+            && vm.source == VmSource::Snapshot(target)
+            && self.has_single_copy(object);
+        is_awaited.then_some(object)
     }
 
     /// The newest snapshot that the VM could be restored from if its node were lost now. Another node or the bucket

@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     authority,
     fields::{check_address, check_labels, invalid},
-    leaving,
+    leaving, replicas, schedule,
 };
 use crate::{
     command::{CreateToken, IssueCertificate, Join},
-    features::SEALED_TOKENS,
+    features::{RELEASE_0_8, SEALED_TOKENS},
     ids::{CertificateId, ClusterId, NodeId, TokenId},
     kind::ObjectKind,
     model::{Capacity, Certificate, Labels, Millis, Node, State, Token},
@@ -365,7 +365,11 @@ pub(super) fn raise_version(state: &mut State, to: u32) -> Outcome {
     Ok(Response::Done)
 }
 
-pub(super) fn enable_features(state: &mut State, features: &BTreeSet<String>) -> Outcome {
+pub(super) fn enable_features(
+    state: &mut State,
+    now: Millis,
+    features: &BTreeSet<String>,
+) -> Outcome {
     if state.version < THIRD {
         return Err(invalid(
             "features",
@@ -382,7 +386,14 @@ pub(super) fn enable_features(state: &mut State, features: &BTreeSet<String>) ->
     if features.contains(SEALED_TOKENS) && !state.has_feature(SEALED_TOKENS) {
         keep_existing_tokens(state);
     }
+    let gets_new_defaults = features.contains(RELEASE_0_8) && !state.has_feature(RELEASE_0_8);
     state.features.extend(features.iter().cloned());
+    if gets_new_defaults {
+        replicas::widen_second_copies(state);
+        for vm in Vec::from_iter(state.vms.values().map(|vm| vm.id)) {
+            schedule::provide_for_restore(state, now, vm);
+        }
+    }
     Ok(Response::Done)
 }
 

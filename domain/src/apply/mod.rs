@@ -175,7 +175,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ForgetNewcomers(_) => leaving::forget_newcomers(state, now),
         Command::ReportNode(c) => membership::report_node(state, c.node, &c.address, &c.capacity),
         Command::RaiseVersion(c) => membership::raise_version(state, c.to),
-        Command::EnableFeatures(c) => membership::enable_features(state, &c.features),
+        Command::EnableFeatures(c) => membership::enable_features(state, now, &c.features),
         Command::MoveNode(c) => membership::move_node(state, c.node, &c.address),
         Command::DeleteNode(c) => leaving::delete_node(state, by, now, &c.node, c.force),
         Command::LabelNode(c) => membership::label_node(state, &c.node, &c.set, &c.remove),

@@ -86,6 +86,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     serving::begin(&mut vm, now);
     mark_tentative(state, by, command, &mut vm);
     state.vms.insert(*id, Arc::new(vm));
+    schedules::provide_for_restore(state, now, *id);
     Ok(Response::Vm(*id))
 }
 

@@ -8,7 +8,7 @@ use crate::{
     command::{Candidate, ForkSource, Placing},
     copies,
     cpu_model::restricted_features,
-    features::SECOND_COPIES,
+    features::{RELEASE_0_8, SECOND_COPIES},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{Accelerator, Content, MachineModel, Millis, Snapshot, State, Vm, VmSource, VmSpec},
     names,
@@ -264,10 +264,16 @@ pub(super) fn of_snapshot(
         .nodes
         .iter()
         .filter(|node| candidates.iter().any(|one| one.node == **node));
+    // A second copy must not draw forks away from the node on which their relatives already have the memory.
+    let lacks_relatives = |node: &&NodeId| {
+        state.has_feature(RELEASE_0_8)
+            && !(state.vms).has_line(**node, snapshot.lineage, snapshot.spec.memory_bytes)
+    };
     let suitable = if state.has_feature(SECOND_COPIES) {
         online
             .clone()
-            .find(|node| takes_forks(state, **node, content))
+            .filter(|node| takes_forks(state, **node, content))
+            .min_by_key(lacks_relatives)
     } else {
         None
     };

@@ -77,6 +77,13 @@ pub(super) fn set_second_copies(state: &mut State, scope: SecondCopies) -> Outco
     Ok(Response::Done)
 }
 
+/// Replaces the former default. The state does not say whether somebody has chosen that value.
+pub(super) fn widen_second_copies(state: &mut State) {
+    if state.second_copies == SecondCopies::Sandboxes {
+        state.second_copies = SecondCopies::All;
+    }
+}
+
 /// Chooses the nodes for copies of a snapshot that `node` will capture.
 pub(super) fn of_capture(
     state: &State,

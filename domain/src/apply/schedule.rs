@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, TakeScheduled},
-    features::RESCUES,
+    features::{RELEASE_0_8, RESCUES},
     history::Line,
     ids::{NodeId, SnapshotId, VmId},
     model::{CaptureMode, Ha, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
@@ -25,6 +25,12 @@ use crate::{
 const EVERY: std::ops::RangeInclusive<Millis> = 10_000..=366 * 24 * 3_600_000;
 /// Permitted numbers of snapshots to keep.
 const KEEP: std::ops::RangeInclusive<u32> = 1..=100;
+/// The schedule that high availability brings to a VM without one.
+const FOR_RESTORE: Schedule = Schedule {
+    every: 60_000,
+    keep: 3,
+    replicas: 2,
+};
 
 /// Refuses an invalid schedule, or one whose copies cannot be placed now.
 pub(super) fn check(
@@ -58,6 +64,24 @@ pub(super) fn set(state: &mut State, now: Millis, vm: VmId, schedule: Option<Sch
         vm.schedule = schedule;
     });
     prune(state, now, vm);
+}
+
+/// Gives a VM with high availability a schedule whose snapshots reach another node. This needs no second node yet: the
+/// leader places the copies when there is one.
+pub(super) fn provide_for_restore(state: &mut State, now: Millis, id: VmId) {
+    let Some(vm) = state.vms.get(&id).filter(|vm| vm.ha != Ha::Off) else {
+        return;
+    };
+    let mut schedule = vm.schedule.unwrap_or(FOR_RESTORE);
+    schedule.replicas = schedule.replicas.max(FOR_RESTORE.replicas);
+
+    if vm.schedule != Some(schedule) && state.has_feature(RELEASE_0_8) {
+        state.vms.change(&id, |vm| {
+            vm.schedule = Some(schedule);
+            // The earlier snapshots have one copy, and the next one may be hours away.
+            vm.next_snapshot = now;
+        });
+    }
 }
 
 pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> Outcome {

@@ -84,10 +84,11 @@ pub struct Uploaded {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SecondCopies {
     Off,
-    /// Paused sandboxes, and the snapshots of sandboxes.
+    /// Paused sandboxes, and the snapshots of sandboxes. The setting of a cluster before
+    /// [`crate::features::RELEASE_0_8`], which changes it to `All`.
     #[default]
     Sandboxes,
-    /// All suspended VMs and named snapshots.
+    /// All suspended VMs, named snapshots and images.
     All,
 }
 

@@ -264,3 +264,41 @@ fn a_restored_vm_keeps_the_size_that_its_quota_counts() {
     let restored = world.find("a");
     assert_eq!((restored.node, restored.spec.size()), (2, size));
 }
+
+#[test]
+fn high_availability_alone_brings_a_schedule_with_two_copies() {
+    let schedule = |every, replicas| Schedule {
+        every,
+        keep: 3,
+        replicas,
+    };
+    let mut world = World::upgraded();
+    // The request must not depend on a second node that is online now.
+    let create = CreateVm {
+        ha: true,
+        node: Some("n1".into()),
+        candidates: online([1]),
+        ..world.vm("b")
+    };
+    world.ok(create);
+    assert_eq!(world.find("b").schedule, Some(schedule(60_000, 2)));
+
+    world.running("a");
+    let hourly = Some(ScheduleChange::Follow(schedule(3_600_000, 1)));
+    for (snapshots, ha, expected) in [
+        (hourly, None, Some(schedule(3_600_000, 1))),
+        (None, Some(true), Some(schedule(3_600_000, 2))),
+        (hourly, None, Some(schedule(3_600_000, 2))),
+        (Some(ScheduleChange::Stop), Some(true), None),
+        (None, Some(false), None),
+        (None, Some(true), Some(schedule(60_000, 2))),
+    ] {
+        world.ok(ProtectVm {
+            vm: "a".into(),
+            snapshots,
+            ha,
+            candidates: online(1..=2),
+        });
+        assert_eq!(world.find("a").schedule, expected);
+    }
+}

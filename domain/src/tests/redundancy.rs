@@ -92,9 +92,7 @@ impl Asleep {
     }
 
     fn lacks_copy(&self) -> bool {
-        self.world
-            .state
-            .lacks_second_copy(&self.world.state.snapshots[&self.id], |_| true)
+        self.world.state.lacks_second_copy(self.snapshot, |_| true)
     }
 
     fn upload(&mut self) {
@@ -206,6 +204,60 @@ fn a_second_copy_needs_its_image_and_only_a_third_is_spare() {
     assert!(!asleep.evict(2, HeldBy(1)));
     asleep.hold(asleep.snapshot, 3);
     assert!(asleep.evict(2, HeldBy(1)));
+}
+
+#[test]
+fn an_image_keeps_a_second_copy_unless_a_user_has_chosen_its_nodes() {
+    let mut world = World::upgraded();
+    world.state.second_copies = SecondCopies::All;
+    let image = world.state.images.values().next().unwrap().id;
+    let object = Holding::Image(image);
+    assert!(world.state.lacks_second_copy(object, |_| true));
+
+    world.ok(ReportImage { image, node: 2 });
+    assert!(!world.state.lacks_second_copy(object, |_| true));
+    let eviction =
+        |state: &State| Retention::of(state, 2).of_image(&state.images[&image], |_| true);
+    assert_eq!(eviction(&world.state), Err(Retained::SecondCopy));
+
+    Arc::make_mut(world.state.images.get_mut(&image).unwrap()).copies = [1].into();
+    assert!(eviction(&world.state).is_ok());
+}
+
+#[test]
+fn the_snapshots_of_a_running_build_get_no_second_copy() {
+    let mut asleep = Asleep::sandbox();
+    asleep
+        .world
+        .state
+        .features
+        .insert(features::RELEASE_0_8.to_owned());
+    asleep.name_and_delete_vm();
+    asleep.record().life = Life::Leased(LeaseId(1));
+    assert!(asleep.lacks_copy());
+    asleep.record().name = Some(format!("{BUILD_PREFIX}step"));
+    assert!(!asleep.lacks_copy());
+}
+
+#[test]
+fn a_second_copy_does_not_draw_forks_away_from_their_parent() {
+    let mut world = World::upgraded();
+    let create = CreateVm {
+        node: Some("n2".into()),
+        ..world.vm("web")
+    };
+    world.run(create);
+    let operation = world.capture("web", Some("gold"));
+    world.ready(operation);
+    let snapshot = operation.snapshot();
+    world.ok(HoldSnapshot { snapshot, node: 1 });
+
+    let fork = Fork {
+        candidates: online(1..=2),
+        ..world.snapshot_fork("gold", "child")
+    };
+    world.ok(fork);
+    assert_eq!(world.find("child").node, 2);
 }
 
 #[test]

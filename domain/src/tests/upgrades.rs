@@ -179,3 +179,35 @@ fn refusals_are_stored_without_their_wording() {
     assert_ne!(other, world.state);
     assert_eq!(digest(&other), digest(&world.state));
 }
+
+#[test]
+fn an_upgrade_protects_saved_work_unless_copies_were_turned_off() {
+    for (before, after) in [
+        (SecondCopies::default(), SecondCopies::All),
+        (SecondCopies::Off, SecondCopies::Off),
+    ] {
+        let mut world = World::new();
+        world.state.second_copies = before;
+        world.running("plain");
+        let protected = CreateVm {
+            ha: true,
+            ..world.vm("protected")
+        };
+        world.ok(protected);
+        assert_eq!(world.find("protected").schedule, None);
+
+        for node in [1, 2] {
+            world.install(node, &[features::RELEASE_0_8]);
+        }
+        world.upgrade();
+        assert_eq!(world.state.second_copies, after);
+        assert_eq!(world.find("protected").schedule.unwrap().replicas, 2);
+        assert_eq!(world.find("plain").schedule, None);
+
+        // A later choice lasts, also if the leader repeats its command.
+        world.state.second_copies = SecondCopies::Sandboxes;
+        let features = set(&[features::RELEASE_0_8]);
+        world.ok(EnableFeatures { features });
+        assert_eq!(world.state.second_copies, SecondCopies::Sandboxes);
+    }
+}

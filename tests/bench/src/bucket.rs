@@ -169,8 +169,8 @@ impl Results {
 /// Starts two nodes that make no copies.
 fn with_paused_sandbox() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(2)?;
-    cluster.import_image("debian", Image::Debian, "")?;
     fp(&cluster, "store copies off")?;
+    cluster.import_image("debian", Image::Debian, "")?;
     fp(
         &cluster,
         "vm create booted --image debian --memory 1536M --node node1 --wait",

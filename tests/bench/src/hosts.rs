@@ -158,7 +158,7 @@ struct Hosts {
 
 impl Hosts {
     fn new(count: usize, rate: u64) -> anyhow::Result<Self> {
-        let mut cluster = Cluster::start_apart(count)?;
+        let mut cluster = Cluster::start_apart(count)?.with_single_copies()?;
         cluster.prints_logs = false;
         let rate = rate.to_string();
         for number in 1..=count {

@@ -17,6 +17,11 @@ impl Cluster {
         self.import_with(name, &image.import_options(words)?)
     }
 
+    /// Imports the image of [`Image::of_guests`] as `guest`.
+    pub fn import_guest(&self) -> anyhow::Result<()> {
+        self.import_image("guest", Image::of_guests()?, "")
+    }
+
     /// Imports the guest without Linux as `minimal`. With `fp.pulse` in `words` it writes records. If `FP_TEST_GUESTS` is
     /// set, imports the image of [`Image::of_guests`] under this name instead.
     pub fn import_minimal(&self, words: &str) -> anyhow::Result<()> {

@@ -175,7 +175,7 @@ fn a_node_without_a_quorum_lists_its_own_vms() -> anyhow::Result<()> {
 
 #[test]
 fn the_only_copy_of_an_image_is_copied_before_its_node_leaves() -> anyhow::Result<()> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
     let folder = tempfile::tempdir()?;
     let kernel = folder.path().join("kernel");
     // The shortest file that is accepted as a kernel.

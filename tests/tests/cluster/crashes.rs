@@ -171,7 +171,7 @@ fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
     let snapshots = wait_for("all snapshots to be on disk", TIMEOUT, || {
         let listed = cluster.node(1).json(&["snapshot", "ls"])?;
         let items = listed["items"].as_array().context("no items")?;
-        let safe = items.iter().all(|snapshot| snapshot["safety"] == "disk");
+        let safe = items.iter().all(|snapshot| snapshot["safety"] != "memory");
         Ok(safe.then_some(listed))
     })?;
 

@@ -273,7 +273,8 @@ fn only_a_reboot_ends_a_departure_that_has_failed() -> anyhow::Result<()> {
 
 #[test]
 fn a_removed_node_keeps_files_whose_other_copy_is_offline() -> anyhow::Result<()> {
-    let (mut cluster, _) = start()?;
+    let (cluster, _) = start()?;
+    let mut cluster = cluster.with_single_copies()?;
     fp(
         &cluster,
         "vm create web --image minimal --node node2 --wait",

@@ -19,14 +19,29 @@ use helpers::fence::GRANT_TTL;
 use rustix::process::Signal;
 use serde_json::Value;
 
+/// Restores a VM only from the snapshots that the test takes.
+const PROTECT: [&str; 7] = [
+    "vm",
+    "protect",
+    "web",
+    "--ha",
+    "restore",
+    "--snapshot-every",
+    "off",
+];
+
 /// Starts three hosts, and a VM on the first that is restored elsewhere if its host is lost.
 fn cluster() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start_apart(3)?;
     cluster.import_minimal("fp.pulse")?;
     let create = [
-        "vm", "create", "web", "--image", "minimal", "--node", "node1", "--ha", "restore", "--wait",
+        "vm", "create", "web", "--image", "minimal", "--node", "node1", "--wait",
     ];
     cluster.node(2).fp(&create)?.success()?;
+    cluster.node(2).fp(&PROTECT)?.success()?;
+    wait_for("the node to protect the VM", TIMEOUT, || {
+        Ok((show(&cluster, 2)?["ha"] == "restore").then_some(()))
+    })?;
     Ok(cluster)
 }
 
@@ -261,8 +276,7 @@ fn an_isolated_vm_without_a_copy_pauses_and_continues() -> anyhow::Result<()> {
     let node = cluster.node(2);
     assert_eq!(node.json(&["vm", "show", "web"])?["ha"], "off");
     assert_eq!(watchdog(&cluster, 3)?, None);
-    node.fp(&["vm", "protect", "web", "--ha", "restore"])?
-        .success()?;
+    node.fp(&PROTECT)?.success()?;
     let vm = wait_for("the node to protect the VM", TIMEOUT, || {
         let vm = show(&cluster, 2)?;
         Ok((vm["ha"] == "restore").then_some(vm))

@@ -299,7 +299,8 @@ fn a_node_that_lost_its_disk_joins_as_a_new_node() -> anyhow::Result<()> {
 
 #[test]
 fn removing_a_node_by_force_ends_and_reports_its_vms() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_minimal(2)?;
+    let mut cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_minimal("")?;
     let create = [
         "vm", "create", "web", "--image", "minimal", "--node", "node2", "--wait",
     ];

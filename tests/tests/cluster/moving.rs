@@ -26,7 +26,7 @@ use self::pause::{observe_guest, observe_pause};
 
 /// Starts three nodes and the VM `web` on the first. Its guest writes records.
 fn cluster_with_web() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
     cluster.import("tiny", "fp.pulse")?;
     create_vm(&cluster, "web", "node1")?;
     cluster.wait_pulses("web", 3)?;

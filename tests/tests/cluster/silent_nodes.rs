@@ -17,7 +17,7 @@ const FORK: &str = "fork @seed -n 3 --spread --name child";
 
 /// Three nodes with failpoints. The first has the image `minimal`.
 fn start() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start_running(3, with_failpoints())?;
+    let cluster = Cluster::start_running(3, with_failpoints())?.with_single_copies()?;
     cluster.import_minimal("")?;
     Ok(cluster)
 }

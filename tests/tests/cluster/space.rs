@@ -62,7 +62,7 @@ fn prune_frees_what_df_says_and_the_node_fetches_it_again() -> anyhow::Result<()
 
 #[test]
 fn a_copy_stays_unless_another_node_confirms_its_own() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(2)?;
+    let mut cluster = Cluster::start(2)?.with_single_copies()?;
     cluster.wait_settled()?;
     import_filler(&cluster, "one", MIB)?.success()?;
     json(&cluster, "image replicate one --node node2")?;
@@ -83,7 +83,7 @@ fn a_copy_stays_unless_another_node_confirms_its_own() -> anyhow::Result<()> {
 
 #[test]
 fn above_its_limit_a_node_evicts_the_least_recently_used() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(2)?;
+    let mut cluster = Cluster::start(2)?.with_single_copies()?;
     cluster.wait_settled()?;
     for name in ["a", "b", "c"] {
         import_filler(&cluster, name, 16 * MIB)?.success()?;

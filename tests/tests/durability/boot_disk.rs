@@ -115,7 +115,8 @@ fn after_an_upgrade_errors_offer_the_disk_and_it_boots() -> anyhow::Result<()> {
 
 #[test]
 fn forks_and_resets_on_another_node_fetch_only_the_disk() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_guests(2)?;
+    let mut cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_guest()?;
     save(&cluster, WRITE_NOTES)?;
     upgrade(&mut cluster, 2, &[])?;
     let node = cluster.node(2);
@@ -183,7 +184,8 @@ fn check_no_memory(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
 #[test]
 fn the_disk_comes_from_the_bucket_when_the_last_old_host_is_lost() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::with_guests(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
+    cluster.import_guest()?;
     bucket.set(&cluster, &[])?;
     save(&cluster, WRITE_NOTES)?;
     buckets::sync(&cluster)?;

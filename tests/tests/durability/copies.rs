@@ -81,7 +81,8 @@ fn a_sandbox_and_its_snapshot_outlive_their_node_without_setup() -> anyhow::Resu
 
 #[test]
 fn the_next_suspension_sends_only_new_layers_and_a_lost_copy_is_replaced() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_guests(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
+    cluster.import_guest()?;
     cluster.node_mut(1).restart_with(&["--lost-after", "5s"])?;
     cluster.wait_online(3)?;
     cluster.wait_settled()?;
@@ -181,7 +182,7 @@ fn a_drain_says_why_copies_stay_and_keeps_trying() -> anyhow::Result<()> {
 
 #[test]
 fn a_stuck_copy_does_not_hold_up_others() -> anyhow::Result<()> {
-    let cluster = Cluster::start(2)?;
+    let cluster = Cluster::start(2)?.with_single_copies()?;
     cluster.wait_settled()?;
     for number in 0..5 {
         import_filler(&cluster, &format!("broken{number}"), MIB)?.success()?;

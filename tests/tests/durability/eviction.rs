@@ -184,7 +184,8 @@ fn new_vms_fail_while_the_store_with_their_files_is_away() -> anyhow::Result<()>
 #[test]
 fn an_offline_holder_does_not_replace_the_confirmation_of_the_store() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::with_minimal(4)?;
+    let mut cluster = Cluster::start(4)?.with_single_copies()?;
+    cluster.import_minimal("")?;
     bucket.set(&cluster, &[])?;
     json(
         &cluster,
@@ -211,7 +212,8 @@ fn an_offline_holder_does_not_replace_the_confirmation_of_the_store() -> anyhow:
 #[test]
 fn a_node_stays_unless_the_store_confirms_its_last_copies() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let cluster = Cluster::with_minimal(2)?;
+    let cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_minimal("")?;
     bucket.set(&cluster, &[])?;
     json(
         &cluster,

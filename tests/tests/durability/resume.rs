@@ -130,7 +130,7 @@ fn a_vm_leaves_a_cordoned_node_and_resets_to_a_snapshot_from_there() -> anyhow::
 
 #[test]
 fn a_vm_leaves_a_full_node_and_can_be_suspended_while_its_files_arrive() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
     boot_web(&cluster)?;
     let sum = shell(
         &cluster,
@@ -154,7 +154,7 @@ fn a_vm_leaves_a_full_node_and_can_be_suspended_while_its_files_arrive() -> anyh
 
 #[test]
 fn a_guest_is_ended_when_the_only_source_of_its_missing_pages_is_removed() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
     boot_web(&cluster)?;
     shell(
         &cluster,
@@ -181,7 +181,7 @@ fn a_guest_is_ended_when_the_only_source_of_its_missing_pages_is_removed() -> an
 
 #[test]
 fn a_vm_whose_last_suspension_was_not_uploaded_goes_back_to_the_one_before() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
     let bucket = suspend_into_store(&cluster)?;
     let unmounted = bucket.path().with_extension("away");
 
@@ -201,7 +201,7 @@ fn a_vm_whose_last_suspension_was_not_uploaded_goes_back_to_the_one_before() -> 
 
 #[test]
 fn a_caller_learns_that_the_only_copy_is_offline() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
     boot_web(&cluster)?;
     fp(&cluster, "vm suspend web")?;
     cluster.node_mut(HOME).kill()?;
@@ -303,7 +303,7 @@ fn a_node_that_is_cut_off_during_a_resume_never_starts_the_guest() -> anyhow::Re
 
 #[test]
 fn an_evicted_vm_can_be_forked_moved_and_booted() -> anyhow::Result<()> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
     let _bucket = suspend_into_store(&cluster)?;
     fp(&cluster, "prune")?;
     wait_until_home_is_empty(&cluster, &["vms", "bases", "streams", "layers"])?;

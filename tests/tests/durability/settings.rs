@@ -63,10 +63,11 @@ fn a_store_is_set_changed_moved_and_unset() -> anyhow::Result<()> {
     let key = bucket.key_file();
     import_stub(&cluster, 1, "stub")?;
     node.fp(&["store", "sync"])?.refused(&["has no store"])?;
-    assert_eq!(node.json(&["store", "show"])?["secondCopies"], "sandboxes");
+    cluster.wait_settled()?;
+    assert_eq!(node.json(&["store", "show"])?["secondCopies"], "all");
     assert_eq!(
-        node.json(&["store", "copies", "all"])?["secondCopies"],
-        "all"
+        node.json(&["store", "copies", "sandboxes"])?["secondCopies"],
+        "sandboxes"
     );
 
     let moved = bucket.path().with_file_name("moved");

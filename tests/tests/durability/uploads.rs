@@ -102,7 +102,8 @@ fn start_again(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
 
 /// Starts three nodes. Only the third and the store have the snapshot `gold`. Also returns its [`digest`].
 fn with_uploaded_snapshot(bucket: &TestBucket) -> anyhow::Result<(Cluster, String)> {
-    let cluster = Cluster::with_guests(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
+    cluster.import_guest()?;
     cluster.wait_settled()?;
     bucket.set(&cluster, &[])?;
     boot(&cluster, 1, &[("web", &["--node", "node3"])])?;
@@ -123,7 +124,7 @@ fn refuses_fork(cluster: &Cluster, words: &[&str]) -> anyhow::Result<()> {
 #[test]
 fn each_file_is_uploaded_once_and_nodes_are_asked_first() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
     import_random(&cluster, "one")?;
     json(&cluster, "image replicate one --replicas 2")?;
     bucket.set(&cluster, &[])?;
@@ -207,7 +208,7 @@ fn an_agent_that_is_killed_at_any_step_completes_the_upload() -> anyhow::Result<
 #[test]
 fn another_holder_takes_over_from_a_lost_node() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::start_running(3, with_failpoints())?;
+    let mut cluster = Cluster::start_running(3, with_failpoints())?.with_single_copies()?;
     cluster.wait_settled()?;
     bucket.set(&cluster, &[])?;
     let away = bucket.path().with_extension("away");
@@ -251,7 +252,8 @@ fn a_damaged_local_file_is_not_uploaded_and_delays_no_other() -> anyhow::Result<
 #[test]
 fn a_snapshot_that_is_damaged_on_one_holder_is_uploaded_by_the_other() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let cluster = Cluster::with_guests(2)?;
+    let cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_guest()?;
     boot(&cluster, 1, &[("web", &["--node", "node1"])])?;
     let expected = write(&cluster, "web", "a", 1)?;
     json(&cluster, "snapshot create web gold --replicas 2 --wait")?;

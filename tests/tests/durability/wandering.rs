@@ -48,7 +48,8 @@ struct Journey {
 
 impl Journey {
     fn begin() -> anyhow::Result<Self> {
-        let cluster = Cluster::with_guests(3)?;
+        let cluster = Cluster::start(3)?.with_single_copies()?;
+        cluster.import_guest()?;
         let bucket = TestBucket::folder()?;
         bucket.set(&cluster, &["--backup-every", "1s", "--keep-backups", "1s"])?;
         json(&cluster, "store copies all")?;

@@ -13,7 +13,8 @@ use harness::{
 
 /// Starts a cluster with the snapshot `template` of a booted VM, and its fork `sandbox`. Both are on the first node.
 fn with_sandbox(nodes: usize) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_guests(nodes)?;
+    let cluster = Cluster::start(nodes)?.with_single_copies()?;
+    cluster.import_guest()?;
     guests::boot(&cluster, 1, &[("booted", &["--node", "node1"])])?;
     memory::snapshot(&cluster, "booted", "template")?;
     json(&cluster, "vm rm --force booted")?;
@@ -88,7 +89,8 @@ fn a_template_learns_from_its_first_fork_and_a_damaged_set_does_no_harm() -> any
 #[test]
 fn a_fork_on_an_empty_host_learns_from_an_earlier_fork_of_its_booted_parent() -> anyhow::Result<()>
 {
-    let cluster = Cluster::with_guests(2)?;
+    let cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_guest()?;
     guests::boot(&cluster, 1, &[("booted", &["--node", "node2"])])?;
     json(&cluster, "fork booted --name near --node node2")?;
     wait_sets(&cluster, 2, 1)?;

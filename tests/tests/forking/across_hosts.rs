@@ -156,7 +156,7 @@ fn forks_of_a_busy_guest_are_identical_on_every_host() -> anyhow::Result<()> {
 #[test]
 fn only_missing_data_is_transferred() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
-    let cluster = add_parent(Cluster::start(3)?, "")?;
+    let cluster = add_parent(Cluster::start(3)?.with_single_copies()?, "")?;
     let first = fork(&cluster, 1, &["parent", "--node", "node2"])?;
     // Otherwise the amount of changes would depend on how long the transfer takes.
     cluster.node(1).fp(&["vm", "pause", "parent"])?.success()?;
@@ -416,7 +416,7 @@ fn a_child_that_is_deleted_before_it_has_a_process_never_runs() -> anyhow::Resul
 #[test]
 fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     const RATE: u64 = 8 << 20;
-    let mut cluster = Cluster::start_apart(3)?;
+    let mut cluster = Cluster::start_apart(3)?.with_single_copies()?;
     cluster.import("tiny", "fp.pulse")?;
     let replicate = ["image", "replicate", "tiny", "--node", "node2"];
     cluster.node(1).fp(&replicate)?.success()?;

@@ -19,7 +19,8 @@ const STEP: u64 = 12;
 const MOST: u64 = ((STEP + 2) * 3 / 2 + 8) * MIB;
 
 fn with_parent(nodes: usize) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_guests(nodes)?;
+    let cluster = Cluster::start(nodes)?.with_single_copies()?;
+    cluster.import_guest()?;
     boot(&cluster, 1, &[("parent", &["--node", "node1"])])?;
     Ok(cluster)
 }
@@ -74,7 +75,7 @@ fn a_snapshot_outlives_its_vm_and_the_agent_before_it_is_on_disk() -> anyhow::Re
     agent.restart_with(&[])?;
     agent.arm("secure.base-copied", os::failpoint::FULL)?;
     agent
-        .fp(&["snapshot", "create", "parent", "kept"])?
+        .fp(&["snapshot", "create", "parent", "kept", "--no-wait"])?
         .success()?;
     agent.fp(&["vm", "rm", "--force", "parent"])?.success()?;
     wait_for("the copy to fail", TIMEOUT, || {

@@ -12,7 +12,7 @@ use harness::{
 
 /// Starts `nodes` agents and a guest on the last node, captured as `s`.
 fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(nodes)?;
+    let cluster = Cluster::start(nodes)?.with_single_copies()?;
     cluster.import_minimal("fp.pulse")?;
     let node = format!("node{nodes}");
     let create = [

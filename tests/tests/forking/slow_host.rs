@@ -124,7 +124,8 @@ fn a_vm_is_deleted_during_its_capture() -> anyhow::Result<()> {
 
 #[test]
 fn a_guest_that_outruns_the_link_is_moved_with_a_longer_pause() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_guests(2)?;
+    let mut cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_guest()?;
     boot(&cluster, 1, &[("web", &["--node", "node2"])])?;
     cluster
         .node_mut(2)

@@ -21,7 +21,7 @@ const SHARED_BYTES: u64 = 4 << 20;
 
 /// Starts a cluster whose folder has the images `task1.tar` and so on. They differ in the last of four layers.
 fn with_tasks(nodes: usize, tasks: usize) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(nodes)?;
+    let cluster = Cluster::start(nodes)?.with_single_copies()?;
     let folder = cluster.folder();
     save(folder, "base.tar", "amd64", &json!({}))?;
     layer(

@@ -98,11 +98,11 @@ Examples:
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum CopyScope {
-    /// Nothing.
+    /// Only what VMs with `--ha restore` need.
     Off,
-    /// Paused sandboxes, and the snapshots of sandboxes. A new cluster has this setting.
+    /// Paused sandboxes, and the snapshots of sandboxes.
     Sandboxes,
-    /// All suspended VMs and named snapshots.
+    /// All suspended VMs, named snapshots and images. The default.
     All,
 }
 

@@ -203,16 +203,18 @@ moved, too.")]
         group = clap::ArgGroup::new("what").required(true).multiple(true).args(["snapshot_every", "ha"]),
         after_help = "\
 Examples:
+  fpagent vm protect demo --ha restore
   fpagent vm protect demo --snapshot-every 5m --keep 3 --replicas 2
-  fpagent vm protect demo --snapshot-every 1m --replicas 2 --ha restore
   fpagent vm protect demo --snapshot-every off
   fpagent vm protect demo --ha off
   fpagent snapshot ls -o wide
 
 With --ha restore, another node restores the VM when its host is lost, from the newest
-snapshot that is on another host. `vm show -o wide` prints the age of that snapshot, and
-after a restore how much was lost. A host that is cut off from the cluster pauses such a
-VM after 6 s, and resumes it later unless it was restored elsewhere meanwhile.
+snapshot that is on another host. A VM without a schedule gets a snapshot every minute,
+and each snapshot goes to at least two hosts. The schedule stays after --ha off.
+`vm show -o wide` prints the age of that snapshot, and after a restore how much was lost.
+A host that is cut off from the cluster pauses such a VM after 6 s, and resumes it later
+unless it was restored elsewhere meanwhile.
 
 Older snapshots beyond --keep are deleted once newer ones are on as many hosts as
 --replicas asks for. A snapshot that is given a name (`snapshot tag`) is kept. All others
@@ -270,7 +272,7 @@ pub struct ScheduledArgs {
     /// Number of scheduled snapshots to keep [default: unchanged, at first 3].
     #[arg(long, value_name = "N", requires = "snapshot_every", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
-    /// Number of hosts that hold each scheduled snapshot [default: 1].
+    /// Number of hosts that hold each scheduled snapshot [default: 1; at least 2 with --ha restore].
     #[arg(long, value_name = "N", requires = "snapshot_every", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
 }
@@ -399,8 +401,8 @@ pub struct CreateArgs {
     pub snapshot_every: Option<Every>,
     #[command(flatten)]
     pub kept: ScheduledArgs,
-    /// What to do with the VM when its host is lost. `restore` needs snapshots on another host: see
-    /// `vm protect`.
+    /// What to do with the VM when its host is lost. `restore` also schedules snapshots, and copies
+    /// them to another host: see `vm protect`.
     #[arg(long, value_enum, default_value_t)]
     pub ha: HaArg,
     /// Options for the network and the rights of the guest.

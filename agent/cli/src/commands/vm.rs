@@ -179,6 +179,13 @@ async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Failure> {
 }
 
 async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
+    if args.snapshot_every == Some(Every::Off) && OnHostLoss::from(args.ha) == OnHostLoss::Restore {
+        return Err(Failure::refused(
+            "--ha restore brings a schedule of snapshots",
+            "leave out `--snapshot-every off`; `fpagent vm protect` can stop the schedule later",
+        ));
+    }
+
     let first_boot = first_boot::read(&args.first_boot)?;
     if args.cdrom.is_some() {
         args.screen.get_or_insert(screen::DEFAULT_SIZE);

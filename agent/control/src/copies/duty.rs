@@ -80,11 +80,12 @@ impl Situation {
         }
 
         // Only one holder acts, and only once there are checksums for verifying the copy.
-        let snapshot = snapshot.filter(|snapshot| snapshot.copies_on_disk() > 0)?;
-        let is_first = snapshot.nodes.iter().find(|node| stays(**node)) == Some(&self.here);
+        let is_first =
+            state.holders_of(object)?.iter().find(|node| stays(**node)) == Some(&self.here);
         let is_due = is_first
+            && snapshot.is_none_or(|snapshot| snapshot.copies_on_disk() > 0)
             && !self.takers.is_empty()
-            && state.lacks_second_copy(snapshot, |node| self.reliable.contains(&node));
+            && state.lacks_second_copy(object, |node| self.reliable.contains(&node));
         is_due.then_some(Duty::SecondCopy)
     }
 }

@@ -76,7 +76,9 @@ pub fn expected_copies(state: &State, node: NodeId) -> impl Iterator<Item = &Con
         .snapshots
         .values()
         .filter(move |snapshot| takes_copies && !snapshot.nodes.contains(&node))
-        .filter(|snapshot| state.lacks_second_copy(snapshot, |_| true))
+        .filter(|snapshot| {
+            state.lacks_second_copy(domain::Holding::Snapshot(snapshot.id), |_| true)
+        })
         .filter_map(|snapshot| snapshot.content.as_ref())
 }
 

@@ -176,6 +176,6 @@ pub(super) fn restart(cluster: &mut Cluster) -> anyhow::Result<()> {
 fn wait_on_disk(cluster: &Cluster) -> anyhow::Result<()> {
     wait_for("the snapshot to be on disk", TIMEOUT, || {
         let shown = cluster.node(1).json(&["snapshot", "show", "@kept"])?;
-        Ok((shown["safety"] == "disk").then_some(()))
+        Ok((shown["safety"] != "memory").then_some(()))
     })
 }

@@ -20,7 +20,7 @@ use super::{
 
 /// Starts three nodes, two of them with failpoints, and a guest on the first that writes records.
 fn two_nodes_with_failpoints(vm: &str) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
     cluster.import_minimal("fp.pulse")?;
     for number in [1, 2] {
         restart_with_failpoints(cluster.node_mut(number))?;
