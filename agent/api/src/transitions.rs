@@ -1,12 +1,12 @@
 //! Resets, suspends, resumes, stops and moves VMs: proposes the operation, waits for its end, and builds the answer.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
-    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, PowerAction,
-    Problem, Proposal, Rejection, ResetVm, SetPower, State, SuspendVm, names,
+    Actor, CHILD_BYTES, Candidate, CaptureMode, CopyHints, MoveVm, NodeId, OperationId, Power,
+    PowerAction, Problem, Proposal, Rejection, ResetVm, SetPower, State, SuspendVm, VmId, names,
 };
 use proto::v1::{
     MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
@@ -25,6 +25,9 @@ use super::{
     suspended::{check_not_stranded, check_stoppable, has_choice, until_stranded, wait_for_nodes},
 };
 use crate::{convert, errors::ApiError, parts::from_node};
+
+/// How long the reset of a VM with high availability waits for the second copy of its target.
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
 from_node! {
     /// Handles requests for operations on one VM.
@@ -87,7 +90,7 @@ impl Transitions {
         &self,
         by: &Actor,
         key: domain::RequestKey,
-        vm: domain::VmId,
+        vm: VmId,
         deadline: Instant,
     ) -> Result<ResetVmResponse, ApiError> {
         let command = self.resume_command(&vm.to_string(), false, &[]);
@@ -288,12 +291,28 @@ impl Transitions {
             None => until_commit,
         };
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        self.wait_for_copy_of_target(id, deadline).await;
         Ok(ResetVmResponse {
             operation: ended.id.to_string(),
             vm: Some(self.observer.vm_message(by, id).await?),
             running_ms: convert::ms(running)
                 + node_delay.min(arrived.elapsed()).as_secs_f64() * 1e3,
         })
+    }
+
+    /// A reset may have discarded all snapshots that another node could restore the VM from. Waits until the target
+    /// replaces them, if a node can take it. The reset has succeeded in any case, and the VM's `restore_point` tells the rest.
+    async fn wait_for_copy_of_target(&self, vm: VmId, deadline: Instant) {
+        let deadline = deadline.min(Instant::now() + COPY_TIMEOUT);
+        let copied = self.cluster.wait_for(deadline, |state| {
+            let is_coming = state.uncopied_reset_target(vm).is_some_and(|target| {
+                let taker =
+                    state.node_for_copy(target, &self.candidates(), &CopyHints::default(), 0);
+                taker.is_ok()
+            });
+            (!is_coming).then_some(())
+        });
+        copied.await;
     }
 
     pub(super) async fn suspend(

@@ -11,7 +11,7 @@
 use std::{cmp::Reverse, iter::successors, sync::Arc};
 
 use crate::{
-    features::RESCUES,
+    features::{RELEASE_0_8, RESCUES},
     ids::{SnapshotId, VmId},
     model::{LastReset, Snapshot, State, Vm},
 };
@@ -22,10 +22,13 @@ pub(super) fn reset_of(state: &State, id: VmId, to: SnapshotId) -> Option<LastRe
     state.has_feature(RESCUES).then_some(LastReset { boot, to })
 }
 
-/// The VM's past, newest first, and then its discarded snapshots, which only save it from being lost.
+/// The VM's past, newest first. In the log entries of older releases, its discarded snapshots follow.
 pub(super) fn best_first<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Arc<Snapshot>> {
     let time = |one: &Snapshot| Reverse((one.created_at, one.id));
-    let (past, discarded) = divide(state, vm);
+    let (past, mut discarded) = divide(state, vm);
+    if state.has_feature(RELEASE_0_8) {
+        discarded.clear();
+    }
 
     let mut ranked = Vec::from_iter(past.iter().map(|&one| ((false, time(one), false), one)));
     ranked.extend(discarded.into_iter().map(|one| {
@@ -70,7 +73,8 @@ fn discards(state: &State, reset: LastReset, one: &Snapshot) -> bool {
         return false;
     }
     let Some(target) = state.snapshots.get(&reset.to) else {
-        return one.id > reset.to;
+        // `bypass` has found no earlier state of this VM, or the target was another VM's and may have had any origin.
+        return state.has_feature(RELEASE_0_8) || one.id > reset.to;
     };
 
     // The target may be of a fork, which shares the VM's past only up to its origin.
@@ -95,14 +99,19 @@ fn has_same_steps(one: &Snapshot, checkpoint: &Snapshot) -> bool {
 /// would be forgotten otherwise.
 pub(super) fn bypass(state: &mut State, deleted: &Snapshot) {
     let vm = deleted.vm.vm;
-    let Some(earlier_reset) = deleted.last_reset else {
+    let earlier_reset = deleted.last_reset;
+    let was_reset = state.vms.get(&vm).is_some_and(|vm| vm.last_reset.is_some());
+    if earlier_reset.is_none() && !(was_reset && state.has_feature(RELEASE_0_8)) {
+        return;
+    }
+
+    let since_then = state.snapshots.captured_from(vm).filter(|one| {
+        one.id < deleted.id && earlier_reset.is_none_or(|reset| one.boot > Some(reset.boot))
+    });
+    let before = since_then.last().map(|one| one.id);
+    let Some(to) = before.or(earlier_reset.map(|reset| reset.to)) else {
         return;
     };
-    let since_then = state
-        .snapshots
-        .captured_from(vm)
-        .filter(|one| one.id < deleted.id && one.boot > Some(earlier_reset.boot));
-    let to = since_then.last().map_or(earlier_reset.to, |one| one.id);
     let redirected = |reset: Option<LastReset>| {
         let reset = reset.filter(|reset| reset.to == deleted.id)?;
         Some(LastReset { to, ..reset })

@@ -26,7 +26,7 @@ impl World {
 }
 
 #[test]
-fn an_undo_does_not_discard_a_snapshot_from_before_its_steps() {
+fn only_older_releases_fail_over_to_what_an_undo_has_discarded() {
     let mut world = world(8);
     world.step("first");
     let older = world.snapshot_of("work");
@@ -36,8 +36,120 @@ fn an_undo_does_not_discard_a_snapshot_from_before_its_steps() {
     let bad = world.snapshot_of("work");
     world.undo_to(target);
 
-    assert_eq!(world.point_among(&[older, between, bad]), Some(between));
+    assert_eq!(world.point_among(&[older, between, bad]), Some(older));
+    assert_eq!(world.point_among(&[between, bad]), None);
     assert_eq!(world.point_among(&[target, between]), Some(target));
+
+    world.state.features.remove(features::RELEASE_0_8);
+    assert_eq!(world.point_among(&[older, between, bad]), Some(between));
+    assert_eq!(world.point_among(&[bad]), Some(bad));
+}
+
+#[test]
+fn the_deletion_of_a_target_does_not_change_what_the_reset_has_discarded() {
+    for is_own in [true, false] {
+        let mut world = world(8);
+        world.running("other");
+        let earlier = world.snapshot_of("work");
+        let target = world.snapshot_of(if is_own { "work" } else { "other" });
+        let later = world.snapshot_of("work");
+        let reset = world.work_reset(Some(target), None);
+        world.carry_out(reset);
+
+        // As after a boot, which no longer needs the target.
+        let vm = world.find("work").id;
+        world
+            .state
+            .vms
+            .change(&vm, |vm| vm.source = VmSource::Image);
+        let snapshot = target.to_string();
+        world.ok(DeleteSnapshot { snapshot });
+        assert!(!world.state.snapshots.contains_key(&target));
+
+        assert_eq!(
+            world.point_among(&[earlier, later]),
+            is_own.then_some(earlier)
+        );
+    }
+}
+
+#[test]
+fn the_target_of_a_protected_vms_reset_gets_a_copy_whatever_the_setting() {
+    let mut world = world(8);
+    world.state.second_copies = SecondCopies::Off;
+    let target = world.step("good");
+    world.step("bad");
+    world.undo_to(target);
+    let vm = world.find("work");
+    let object = Holding::Snapshot(target);
+    assert!(!world.state.lacks_second_copy(object, |_| true));
+    assert_eq!(world.state.uncopied_reset_target(vm.id), None);
+
+    let before = world.state.clone();
+    world.state.vms.change(&vm.id, |vm| vm.ha = Ha::Restore);
+    assert!(
+        world
+            .state
+            .snapshots_touched_since(&before)
+            .contains(&target)
+    );
+    assert!(world.state.lacks_second_copy(object, |_| true));
+    assert_eq!(world.state.uncopied_reset_target(vm.id), Some(object));
+
+    let image = vm.spec.image;
+    world.ok(ReportImage { image, node: 2 });
+    world
+        .state
+        .snapshots
+        .get_mut(&target)
+        .map(Arc::make_mut)
+        .unwrap()
+        .nodes
+        .insert(2);
+    assert_eq!(world.state.uncopied_reset_target(vm.id), None);
+    assert_eq!(world.state.restore_point(&vm).unwrap().id, target);
+}
+
+/// The earlier suspension has a copy, and would be the fallback without the reset.
+#[test]
+fn a_removal_and_a_restore_from_the_store_do_not_return_to_a_discarded_state() {
+    for is_protected in [false, true] {
+        let mut world = world(8);
+        world.state.second_copies = SecondCopies::All;
+        let target = world.step("good");
+        world.step("bad");
+        let bad = world.snapshot_of("work");
+        world.sleep_and_wake();
+        let suspension = world.find("work").source.snapshot().unwrap();
+        let vm = world.find("work");
+        let image = vm.spec.image;
+        world.ok(ReportImage { image, node: 2 });
+        for snapshot in [bad, suspension] {
+            world.ok(HoldSnapshot { snapshot, node: 2 });
+        }
+        world.undo_to(target);
+        world.sleep_and_wake();
+        if is_protected {
+            world.state.vms.change(&vm.id, |vm| vm.ha = Ha::Restore);
+        }
+
+        let mut rebuilt = world.state.clone();
+        for id in [bad, suspension] {
+            if let Some(snapshot) = rebuilt.snapshots.get_mut(&id) {
+                Arc::make_mut(snapshot).is_in_bucket = true;
+            }
+        }
+        Arc::make_mut(rebuilt.images.get_mut(&image).unwrap()).is_in_bucket = true;
+        rebuilt.replace_nodes(world.now, "new", "new:7443").unwrap();
+        assert!(!rebuilt.vms.contains_key(&vm.id));
+
+        world.by = Actor::cluster();
+        world.ok(DeleteNode {
+            node: "n1".into(),
+            force: true,
+        });
+        assert!(!world.state.vms.contains_key(&vm.id));
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -66,7 +178,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_failover_prefers_the_past_to_what_resets_have_discarded(actions in actions()) {
+    fn a_failover_takes_the_past_and_nothing_that_resets_have_discarded(actions in actions()) {
         let mut world = world(3);
         // The model: the states that led to the VM, and to each snapshot.
         let mut past = Vec::new();
@@ -108,17 +220,8 @@ proptest! {
             own.retain(|id| world.state.snapshots.contains_key(id));
         }
 
-        let (kept, discarded): (Vec<_>, Vec<_>) = own.iter().partition(|id| past.contains(id));
-        for kept in kept {
-            for &other in &discarded {
-                // A snapshot that directly follows a checkpoint of the past has the same steps.
-                let snapshot = &world.state.snapshots[&other];
-                let has_same_steps = snapshot.checkpoint.is_none()
-                    && past.contains(pasts[&other].iter().rev().nth(1).unwrap());
-                if !has_same_steps {
-                    prop_assert_eq!(world.point_among(&[kept, other]), Some(kept));
-                }
-            }
+        for id in own {
+            prop_assert_eq!(world.point_among(&[id]), past.contains(&id).then_some(id));
         }
     }
 }

@@ -6,6 +6,7 @@ mod eviction;
 mod lost_hosts;
 mod rebuild;
 mod resume;
+mod saved;
 mod settings;
 mod store_folder;
 mod troubled_links;
