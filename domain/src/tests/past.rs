@@ -48,7 +48,8 @@ fn only_older_releases_fail_over_to_what_an_undo_has_discarded() {
 #[test]
 fn the_deletion_of_a_target_does_not_change_what_the_reset_has_discarded() {
     for is_own in [true, false] {
-        let mut world = world(8);
+        let mut world = World::upgraded();
+        world.running("work");
         world.running("other");
         let earlier = world.snapshot_of("work");
         let target = world.snapshot_of(if is_own { "work" } else { "other" });

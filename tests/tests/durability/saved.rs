@@ -82,10 +82,11 @@ fn no_call_gives_a_name_to_a_snapshot_that_is_only_in_memory() -> anyhow::Result
         "template tag renamed app:v1",
     ] {
         let words = Vec::from_iter(command.split(' ').chain(["--timeout", "5s"]));
-        cluster
-            .node(1)
-            .fp(&words)?
-            .refused(&["to disk", "under way"])?;
+        let answer = cluster.node(1).fp(&words)?;
+        assert!(
+            answer.code != 0 && answer.err.contains("to disk is still under way"),
+            "{answer:?}"
+        );
     }
 
     cluster.node(2).disarm()?;
