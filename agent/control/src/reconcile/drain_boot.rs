@@ -3,7 +3,7 @@
 use std::{fs, io};
 
 use domain::Millis;
-use os::files::if_there;
+use os::{files::if_there, write_back::sync_folder};
 use qemu::layout::write_whole;
 
 use crate::node::Node;
@@ -36,7 +36,12 @@ pub(super) fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
     match (if_there(fs::read_to_string(&file))?, rests) {
         (None, false) => Ok(false),
         (Some(_), false) => fs::remove_file(&file).map(|()| false),
-        (None, true) => write_whole(&file, engine.host_boot.as_bytes()).map(|()| false),
+        (None, true) => {
+            // Without the file, the next boot would take the rest for a new one, and never resume the VMs.
+            write_whole(&file, engine.host_boot.as_bytes())?;
+            fs::File::open(&file)?.sync_all()?;
+            file.parent().map_or(Ok(()), sync_folder).map(|()| false)
+        }
         (Some(then), true) => Ok(then != engine.host_boot),
     }
 }
