@@ -30,7 +30,7 @@ fn pid(vm: &Value) -> anyhow::Result<u32> {
 
 /// Starts nodes that keep no ready forks, so that leftovers can be counted.
 fn cluster(nodes: usize, more: &[&str]) -> anyhow::Result<Cluster> {
-    let mut cluster = Cluster::start(nodes)?;
+    let mut cluster = Cluster::start(nodes)?.with_single_copies()?;
     for number in 1..=nodes {
         let node = cluster.node_mut(number);
         node.set_options(&[&["--ready-forks", "0"], more].concat());

@@ -63,7 +63,8 @@ fn disk_rates_change_while_the_guest_runs() -> anyhow::Result<()> {
 
 #[test]
 fn rates_stay_with_a_vm_and_its_forks() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_guests(2)?;
+    let mut cluster = Cluster::start(2)?.with_single_copies()?;
+    cluster.import_guest()?;
     let server = HostServer::start()?;
     let options = [
         "--node",
