@@ -1,6 +1,6 @@
 //! Tells whether the host has rebooted since a drain began, for the drains that a reboot ends.
 
-use std::{fs, io};
+use std::{fs, io, path::Path};
 
 use domain::Millis;
 use os::{files::if_there, write_back::sync_folder};
@@ -17,7 +17,7 @@ const SHUT_DOWN: &str = "run/shut-down";
 
 pub(super) fn note_shutdown(node: &Node, time: Millis) {
     let file = node.vms.engine().layout.root().join(SHUT_DOWN);
-    if let Err(error) = write_whole(&file, time.to_string().as_bytes()) {
+    if let Err(error) = write_synced(&file, &time.to_string()) {
         tracing::warn!(%error, "cannot note the host's shutdown; its VMs may resume only at `fpagent node uncordon`");
     }
 }
@@ -36,14 +36,16 @@ pub(super) fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
     match (if_there(fs::read_to_string(&file))?, rests) {
         (None, false) => Ok(false),
         (Some(_), false) => fs::remove_file(&file).map(|()| false),
-        (None, true) => {
-            // Without the file, the next boot would take the rest for a new one, and never resume the VMs.
-            write_whole(&file, engine.host_boot.as_bytes())?;
-            fs::File::open(&file)?.sync_all()?;
-            file.parent().map_or(Ok(()), sync_folder).map(|()| false)
-        }
+        (None, true) => write_synced(&file, &engine.host_boot).map(|()| false),
         (Some(then), true) => Ok(then != engine.host_boot),
     }
+}
+
+/// Without its file, the next boot would take a rest for a new one, and never resume the VMs.
+fn write_synced(file: &Path, text: &str) -> io::Result<()> {
+    write_whole(file, text.as_bytes())?;
+    fs::File::open(file)?.sync_all()?;
+    file.parent().map_or(Ok(()), sync_folder)
 }
 
 /// Returns the time of the first call since the host's boot. A departure is compared with this time, because it may have

@@ -140,6 +140,9 @@ impl VmTask {
     }
 
     async fn cut_shutdown_short(&mut self) {
+        let Some(shutdown) = self.shutdown.take() else {
+            return;
+        };
         let flushed = timeout(FLUSH_TIMEOUT, flush(&self.guest)).await;
         let lost = match flushed {
             Ok(Ok(())) => {
@@ -156,7 +159,6 @@ impl VmTask {
             .machine
             .as_ref()
             .map_or(0, |machine| machine.record().boot);
-        let shutdown = self.shutdown.take().expect("only a shutdown is cut short");
         self.boot = None;
         self.end_process().await;
         self.record_shutdown(boot, shutdown.reason, Some(loss));
