@@ -299,7 +299,7 @@ impl Vms {
         if vm.spec.has_devices() {
             self.with_devices.insert(id, ());
         }
-        for mount in vm.spec.attachments.volumes.values() {
+        for (_, mount) in vm.spec.present_volumes() {
             self.mounts.insert((mount.volume, id), ());
         }
 
@@ -330,7 +330,7 @@ impl Vms {
         }
         self.bounded.remove(&(vm.life, *id));
         self.with_devices.remove(id);
-        for mount in vm.spec.attachments.volumes.values() {
+        for (_, mount) in vm.spec.present_volumes() {
             self.mounts.remove(&(mount.volume, *id));
         }
         self.active.remove(&(vm.node, *id));

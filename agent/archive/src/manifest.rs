@@ -72,6 +72,9 @@ pub struct Manifest {
     /// Application layers by their slots.
     pub layers: BTreeMap<u32, Key>,
     pub mounts: BTreeMap<String, Mount>,
+    /// Where the guest had volumes. Calls at these paths fail in a fork that gets no other volume there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_paths: Vec<String>,
     /// The steps that led to the snapshot, newest first.
     pub history: Vec<Step>,
     pub files: BTreeMap<Key, FileEntry>,

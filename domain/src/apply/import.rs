@@ -5,12 +5,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{
     capture,
     fields::{check_line, check_note, invalid},
-    image, layers, new_operation, new_vm, size,
+    image, layers, new_operation, new_vm, size, volume_mounts,
 };
 use crate::{
     MAX_MEMBERS,
     command::{ImportSnapshot, MountRequest},
     compatible::{self, Misfit},
+    features::RELEASE_0_8,
     history::MAX_IMPORTED_STEPS,
     kind::ObjectKind,
     model::{
@@ -58,6 +59,9 @@ pub(super) fn import(
     }
     check_images(&changed, by, &spec)?;
     size::check_resizable(&changed, &spec)?;
+    if state.has_feature(RELEASE_0_8) {
+        volume_mounts::check_imported(&spec)?;
+    }
 
     let id = operation.snapshot();
     let lineage = operation.child(0);

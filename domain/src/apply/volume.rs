@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     command::{CreateVolume, DeleteVolume, ResizeVolume},
+    features::RELEASE_0_8,
     ids::{VmId, VolumeId},
     kind::ObjectKind,
     model::{Millis, ObjectId, State, Volume},
@@ -147,14 +148,14 @@ pub(super) fn delete(
 }
 
 fn unmount(state: &mut State, id: VmId, volume: VolumeId) {
+    let keeps_path = state.has_feature(RELEASE_0_8);
     // Mounts are indexed, so the VM is inserted again.
     if let Some(mut vm) = state.vms.remove(&id) {
         let changed = Arc::make_mut(&mut vm);
-        changed
-            .spec
-            .attachments
-            .volumes
-            .retain(|_, mount| mount.volume != volume);
+        changed.spec.attachments.volumes.retain(|_, mount| {
+            mount.is_missing |= mount.volume == volume;
+            keeps_path || !mount.is_missing
+        });
         changed.generation += 1;
         state.vms.insert(id, vm);
     }

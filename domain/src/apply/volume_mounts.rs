@@ -5,6 +5,7 @@
 use super::{fields::invalid, guest_paths};
 use crate::{
     command::{VolumeRequest, VolumeRequests},
+    features::RELEASE_0_8,
     ids::VolumeId,
     kind::ObjectKind,
     model::{
@@ -21,18 +22,21 @@ impl State {
     /// What the guest of `vm` may do with a volume now. `None` if the VM does not mount it, if it is deleted or lost, or
     /// if it is no longer shared with the VM's owner.
     pub fn volume_access(&self, vm: &Vm, volume: VolumeId) -> Option<VolumeAccess> {
-        let mount = vm
+        let (_, mount) = vm
             .spec
-            .attachments
-            .volumes
-            .values()
-            .find(|mount| mount.volume == volume)?;
+            .present_volumes()
+            .find(|(_, mount)| mount.volume == volume)?;
         access_through(self, &vm.ownership.owner, mount)
     }
 
-    /// The paths at which `vm` has no volume, while its snapshot has one that is deleted, lost, or not shared with the
-    /// VM's owner.
-    pub fn missing_volume_paths(&self, vm: &Vm) -> Vec<&str> {
+    /// The paths at which `vm` lacks a volume, because that is deleted, lost, or not shared with the VM's owner.
+    pub fn missing_volume_paths<'a>(&'a self, vm: &'a Vm) -> Vec<&'a str> {
+        if self.has_feature(RELEASE_0_8) {
+            let mounts = vm.spec.attachments.volumes.iter();
+            let missing = mounts.filter(|(_, mount)| mount.is_missing);
+            return missing.map(|(path, _)| path.as_str()).collect();
+        }
+
         let source = match vm.source {
             VmSource::Snapshot(id) => self.snapshots.get(&id),
             VmSource::Image => None,
@@ -56,7 +60,8 @@ impl State {
 fn access_through(state: &State, owner: &str, mount: &VolumeMount) -> Option<VolumeAccess> {
     let granted = state
         .volumes
-        .get(&mount.volume)?
+        .get(&mount.volume)
+        .filter(|_| !mount.is_missing)?
         .access_of(&Actor::user(owner))?;
     Some(if mount.is_read_only {
         VolumeAccess::ReadOnly
@@ -110,8 +115,20 @@ pub(super) fn inherit(state: &State, owner: &str, mounts: &mut VolumeMounts) {
     mounts.retain(|_, mount| {
         let access = access_through(state, owner, mount);
         mount.is_read_only = access != Some(VolumeAccess::ReadWrite);
-        access.is_some()
+        mount.is_missing = access.is_none();
+        !mount.is_missing || state.has_feature(RELEASE_0_8)
     });
+}
+
+/// Refuses the paths of an imported snapshot's volumes, if no VM could have them.
+pub(super) fn check_imported(spec: &VmSpec) -> Result<(), Rejection> {
+    let mounts = &spec.attachments.volumes;
+    check_count(mounts.len())?;
+    for (index, path) in mounts.keys().enumerate() {
+        guest_paths::check("volume", path)?;
+        guest_paths::check_apart("volume", path, mounts.keys().take(index))?;
+    }
+    guest_paths::check_layers_apart(&spec.attachments.layers, mounts)
 }
 
 /// Validates requests, and returns the mounts that they add.
@@ -164,6 +181,7 @@ fn find(
             return Ok(VolumeMount {
                 volume: volume.id,
                 is_read_only: request.is_read_only,
+                is_missing: false,
             });
         }
     };

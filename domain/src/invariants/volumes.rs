@@ -70,7 +70,7 @@ fn check_mounts(state: &State, vm: &Vm) -> Result<(), Violation> {
     )?;
 
     let mut mounted = BTreeSet::new();
-    for mount in mounts.values() {
+    for (_, mount) in vm.spec.present_volumes() {
         require(
             state.volumes.contains_key(&mount.volume),
             vm.id,

@@ -140,6 +140,12 @@ impl VmSpec {
         !self.attachments.volumes.is_empty()
     }
 
+    /// The mounts by their paths, without those whose volume is [missing](super::VolumeMount::is_missing).
+    pub fn present_volumes(&self) -> impl Iterator<Item = (&String, &super::VolumeMount)> {
+        let mounts = self.attachments.volumes.iter();
+        mounts.filter(|(_, mount)| !mount.is_missing)
+    }
+
     /// The image and all layers: a node needs their files to run the VM.
     pub fn images(&self) -> impl Iterator<Item = ImageId> {
         let layers = self.attachments.layers.slots.values().copied();

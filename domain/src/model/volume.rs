@@ -63,6 +63,9 @@ pub struct VolumeMount {
     /// In the specification of a snapshot, the volume may have been deleted.
     pub volume: VolumeId,
     pub is_read_only: bool,
+    /// True if the VM can never use the volume. The guest still mounts the path, so that calls there fail instead of
+    /// reaching its own disk.
+    pub is_missing: bool,
 }
 
 /// The volumes of a VM, by their paths in the guest. A volume has at most one path.
@@ -120,5 +123,5 @@ layouts! {
     enum VolumeLocation {
         0: Node { node, moves }, 1: Shared { folder }, 2: Host { node, path, is_read_only }, 3: Lost { node },
     }
-    struct VolumeMount { volume, is_read_only }
+    struct VolumeMount { volume, is_read_only; 1: is_missing in "release-0.8" }
 }

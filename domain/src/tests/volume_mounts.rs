@@ -134,6 +134,24 @@ fn a_fork_misses_only_the_volumes_that_it_cannot_have() {
     assert_eq!(missing(&world, "late"), "/data");
     world.mounts_of_fork("replaced", requests(&["/data=cache"]));
     assert_eq!(missing(&world, "replaced"), "");
+    world.mounts_of_fork("dropped", requests(&["/data="]));
+    assert_eq!(missing(&world, "dropped"), "");
+
+    let fork = world.fork_command(ForkSource::Vm("late".into()), 1, Some("later"));
+    world.ok(fork);
+    assert_eq!(missing(&world, "later"), "/data");
+}
+
+#[test]
+fn a_missing_volume_leaves_no_path_until_all_nodes_know_of_that() {
+    let mut world = world();
+    world.state.features.remove(features::RELEASE_0_8);
+    world.ok(DeleteVolume {
+        volume: "data".into(),
+        force: true,
+    });
+    world.mounts_of_fork("late", requests(&[]));
+    assert!(world.state.vms.values().all(|vm| !vm.spec.has_volumes()));
 }
 
 #[test]
@@ -227,7 +245,10 @@ fn a_vm_never_gets_the_rights_of_an_administrator() {
     world.refused_with(create, "not shared with bob");
 
     world.fork_group("ann/team", 1, None);
-    assert!(!world.find("a-1").spec.has_volumes());
+    assert_eq!(
+        world.state.missing_volume_paths(&world.find("a-1")),
+        ["/data"]
+    );
 
     // The agent proposes a guest's own fork as an administrator.
     world.by = Actor::cluster();

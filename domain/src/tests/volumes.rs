@@ -263,5 +263,9 @@ fn a_deleted_volume_is_gone_for_vms_and_snapshots_even_if_its_name_returns() {
     world.volume("data");
     let fork = world.snapshot_fork("s", "b");
     world.carry_out(fork);
-    assert!(world.state.vms.values().all(|vm| !vm.spec.has_volumes()));
+    for vm in world.state.vms.values() {
+        assert_eq!(vm.spec.present_volumes().count(), 0);
+        assert_eq!(world.state.missing_volume_paths(vm), ["/data"]);
+    }
+    world.ok(delete("data", false));
 }

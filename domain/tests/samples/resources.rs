@@ -175,6 +175,7 @@ pub fn added_to(mut state: State) -> State {
         VolumeMount {
             volume: VOLUME,
             is_read_only: true,
+            is_missing: false,
         },
     );
     vm.resumes = 1;

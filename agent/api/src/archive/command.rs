@@ -106,6 +106,9 @@ impl Draft {
         let image = images.find_or_add(self.image(manifest));
         let mut spec = vm_spec(manifest, image, content.accelerator);
         self.attach_layers(manifest, &mut images, &mut spec);
+        if state.has_feature(domain::features::RELEASE_0_8) {
+            spec.attachments.volumes = missing_volumes(manifest);
+        }
 
         ImportSnapshot {
             operation: OperationId::from_ulid(Ulid::new().0),
@@ -215,6 +218,19 @@ fn screen(device: &str) -> Option<Screen> {
         }),
         _ => None,
     }
+}
+
+/// An archive does not name its volumes, so each path gets an id that no volume has.
+fn missing_volumes(manifest: &Manifest) -> domain::VolumeMounts {
+    let mounts = manifest.volume_paths.iter().map(|path| {
+        let mount = domain::VolumeMount {
+            volume: domain::VolumeId(Ulid::new().0),
+            is_read_only: true,
+            is_missing: true,
+        };
+        (path.clone(), mount)
+    });
+    mounts.collect()
 }
 
 /// The machine of an archive, without its application layers.

@@ -89,7 +89,7 @@ pub fn request_message(request: &VolumeRequest) -> v1::VolumeMount {
 
 /// Converts the mounts of a VM to messages for `by`.
 pub(super) fn mounts(state: &State, by: &Actor, vm: &Vm) -> Vec<v1::VolumeMount> {
-    let messages = vm.spec.attachments.volumes.iter().map(|(path, mount)| {
+    let messages = vm.spec.present_volumes().map(|(path, mount)| {
         let visible = state
             .volumes
             .get(&mount.volume)
@@ -108,18 +108,16 @@ pub(super) fn mounts(state: &State, by: &Actor, vm: &Vm) -> Vec<v1::VolumeMount>
 }
 
 /// One sentence for each mount that the VM can no longer use as it was requested, or could not inherit.
-pub fn warnings(state: &State, vm: &Vm) -> impl Iterator<Item = String> {
+pub fn warnings<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = String> {
     // All causes have one text: other owners must not learn whether the volume exists.
     let missing = state.missing_volume_paths(vm).into_iter().map(|path| {
         format!(
-            "the source's volume at {path} is not mounted: it is deleted, lost, or not shared with the VM's owner"
+            "the volume at {path} is not mounted: it is deleted, lost, or not shared with the VM's owner"
         )
     });
 
     vm.spec
-        .attachments
-        .volumes
-        .iter()
+        .present_volumes()
         .filter_map(move |(path, mount)| {
             let problem = match state.volume_access(vm, mount.volume) {
                 None if state.volumes.get(&mount.volume)?.is_lost() => "was lost with its node",

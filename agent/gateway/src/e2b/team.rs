@@ -146,7 +146,7 @@ impl Team {
     fn mounts(&self, spec: &VmSpec) -> Vec<Mount> {
         let state = self.caller.agent.state();
         let owner = self.owner();
-        let mounts = spec.attachments.volumes.iter().filter_map(|(path, mount)| {
+        let mounts = spec.present_volumes().filter_map(|(path, mount)| {
             let volume = state.volumes.get(&mount.volume)?;
             volume.ownership.is_seen_by(&owner).then(|| Mount {
                 name: volume.name_for(&owner),

@@ -224,6 +224,7 @@ fn outline(
         image: describe(images[0]),
         layers: layers.slots.keys().copied().zip(layer_disks).collect(),
         mounts: mounts.collect(),
+        volume_paths: snapshot.spec.attachments.volumes.keys().cloned().collect(),
         history: Vec::new(),
         files,
         since: None,
