@@ -230,12 +230,20 @@ impl<'a> Connection<'a> {
                 let inode = self.inspect(request.file, is_moved)?;
                 reply.attributes = describe(&inode);
                 self.keep_open(inode)?;
+                reply.is_open_elsewhere = request.asks_for_others
+                    && sessions.is_open_elsewhere(&self.session, request.file)?;
             }
             Operation::Close(()) => self.session.open.lock().close(request.file),
             Operation::Read(read) => response.data = content::read(&open(Access::Read)?, *read)?,
             Operation::Write(write) => {
                 let mut inode = open(Access::Write)?;
-                content::write(tree, &mut inode, write.offset, data)?;
+                content::write(
+                    tree,
+                    &mut inode,
+                    write.offset,
+                    data,
+                    &request.expected_pages,
+                )?;
                 inode.date(None, time);
                 reply.attributes = describe(&inode);
             }

@@ -15,6 +15,17 @@ use std::os::fd::AsFd;
 
 pub use self::{reply::*, request::*};
 
+/// The unit in which a guest's kernel caches files, and writes their mappings.
+pub const PAGE_BYTES: usize = 4096;
+
+/// A short page counts as filled with zeros, so that a longer file does not change its checksum.
+pub fn page_checksum(page: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(page);
+    hasher.update(&[0; PAGE_BYTES][page.len().min(PAGE_BYTES)..]);
+    hasher.finalize()
+}
+
 /// Waits until the writes to a file have arrived, if it is in a volume. Otherwise only close(2) would report a full
 /// volume, and Rust ignores its result.
 #[cfg(target_os = "linux")]

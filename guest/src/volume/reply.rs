@@ -45,6 +45,9 @@ pub struct Reply {
     /// With `ENOSPC`: the disk of the volume's host is full, whatever the size limit.
     #[prost(bool, tag = "12")]
     pub is_disk_full: bool,
+    /// True if the guest of another VM has the file open.
+    #[prost(bool, tag = "13")]
+    pub is_open_elsewhere: bool,
 }
 
 /// As stat(2).

@@ -1,5 +1,7 @@
 //! The requests to a volume's server. Modes, flags and error numbers are those of Linux.
 
+use std::collections::BTreeMap;
+
 use prost::{Enumeration, Message, Oneof};
 
 /// Identifies a file in its volume, on every node and under all its names. It is never 0, and never used for another
@@ -29,12 +31,25 @@ pub struct Request {
     /// can compare them with its clock and with its other files.
     #[prost(message, optional, tag = "4")]
     pub time: Option<Time>,
+    /// For a `Write` of mapped pages: the [`page_checksum`](super::page_checksum) that each page had when the client got
+    /// it, by the page's number. The write fails with `EIO` if one of these pages has other content by now.
+    #[prost(btree_map = "uint64, fixed32", tag = "5")]
+    pub expected_pages: BTreeMap<u64, u32>,
+    /// For an `Open`: also returns `is_open_elsewhere`.
+    #[prost(bool, tag = "6")]
+    pub asks_for_others: bool,
     /// `ENOSYS` if the server does not know it.
     #[prost(
         oneof = "Operation",
         tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub operation: Option<Operation>,
+}
+
+impl Request {
+    pub fn is_append(&self) -> bool {
+        self.operation == Some(Operation::Write(Write { offset: None }))
+    }
 }
 
 /// The operations, and the fields of their [`Reply`](super::Reply).
@@ -284,4 +299,15 @@ pub struct Lock {
     /// Locks of flock(2) and of fcntl(2) do not affect each other.
     #[prost(bool, tag = "6")]
     pub is_flock: bool,
+}
+
+impl Lock {
+    /// Whether this is the lock that SQLite holds on `DATABASE-shm` for as long as it uses that file as shared memory.
+    /// Guests share no memory, so only one client at a time can have it.
+    pub fn claims_shared_memory(&self) -> bool {
+        const SQLITE_DEAD_MAN_SWITCH: u64 = 128;
+        !self.is_flock
+            && self.kind() != LockKind::Unlock
+            && (self.start, self.end) == (SQLITE_DEAD_MAN_SWITCH, SQLITE_DEAD_MAN_SWITCH)
+    }
 }

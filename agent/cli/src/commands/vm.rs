@@ -260,7 +260,7 @@ async fn check_start(context: &Context, vm: &VmView) -> Result<(), Failure> {
                         "{} runs, but has not mounted its volumes: {problem}",
                         vm.name
                     ),
-                    "what it writes there stays on its own disk: correct that in the guest, and restart the VM",
+                    "correct that in the guest, and restart the VM",
                 ));
             }
             _ => warn(step),

@@ -1,12 +1,16 @@
 //! Reads and changes the content and the attributes of one file. Each change refreshes the inode.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, IoSlice},
     os::unix::fs::FileExt as _,
 };
 
-use guest::volume::{Allocate, END_OF_FILE, Owner, Read, SetAttributes, Time, frame::MAX_DATA};
+use guest::volume::{
+    Allocate, END_OF_FILE, Owner, PAGE_BYTES, Read, SetAttributes, Time, frame::MAX_DATA,
+    page_checksum,
+};
 use rustix::{
     buffer::spare_capacity,
     fs::{FallocateFlags, FileType, fallocate, readlinkat},
@@ -54,10 +58,41 @@ pub fn read_link(inode: &Inode) -> io::Result<Vec<u8>> {
     Ok(readlinkat(&inode.file, "", Vec::new())?.into_bytes())
 }
 
-/// Writes at `offset`, or else at the end.
-pub fn write(tree: &Tree, inode: &mut Inode, offset: Option<u64>, data: &[u8]) -> io::Result<()> {
+/// Fails if `data` would undo a change that its client has not seen. A repeated request finds its own data.
+fn check_pages(
+    file: &File,
+    offset: u64,
+    data: &[u8],
+    expected: &BTreeMap<u64, u32>,
+) -> io::Result<()> {
+    let present = read_at(file, offset, data.len().next_multiple_of(PAGE_BYTES))?;
+    let mut present = present.chunks(PAGE_BYTES);
+    for (number, new) in (offset / PAGE_BYTES as u64..).zip(data.chunks(PAGE_BYTES)) {
+        let old = present.next().unwrap_or_default();
+        if expected
+            .get(&number)
+            .is_some_and(|sum| *sum != page_checksum(old))
+            && !old.starts_with(new)
+        {
+            return Err(Errno::IO.into());
+        }
+    }
+    Ok(())
+}
+
+/// Writes at `offset`, or else at the end. See [`guest::volume::Request::expected_pages`].
+pub fn write(
+    tree: &Tree,
+    inode: &mut Inode,
+    offset: Option<u64>,
+    data: &[u8],
+    expected_pages: &BTreeMap<u64, u32>,
+) -> io::Result<()> {
     inode.require_regular()?;
     let _content = tree.lock_content(inode)?;
+    if let Some(offset) = offset.filter(|_| !expected_pages.is_empty()) {
+        check_pages(&inode.file, offset, data, expected_pages)?;
+    }
 
     let size = inode.stat.stx_size;
     let end = offset.unwrap_or(size).saturating_add(data.len() as u64);

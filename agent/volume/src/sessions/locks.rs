@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     disk::{beneath, state_file::StateFile},
-    files::tree::Tree,
+    files::{inode::Access, tree::Tree},
 };
 
 pub const FOLDER: &str = "locks";
@@ -59,6 +59,24 @@ impl<'a> LockRequest<'a> {
             pid: lock.pid,
         };
         Ok(Self { lock, entry })
+    }
+
+    fn is_blocked_by(&self, held: &GrantedLock) -> bool {
+        held.conflicts_with(&self.entry)
+            || (self.lock.claims_shared_memory() && self.meets_other_client(held))
+    }
+
+    fn meets_other_client(&self, held: &GrantedLock) -> bool {
+        held.meets(&self.entry) && held.key.holder != self.entry.key.holder
+    }
+
+    /// Like SQLite, LMDB uses a file as shared memory. Other programs also lock a first byte, so the file's name must fit.
+    fn opens_lmdb(&self, tree: &Tree) -> io::Result<bool> {
+        if self.entry.end != 0 {
+            return Ok(false);
+        }
+        let located = tree.locate(self.entry.key.file, Access::Inspect)?;
+        Ok(located.is_some_and(|file| *file.name == *b"lock.mdb" || file.name.ends_with(b"-lock")))
     }
 }
 
@@ -113,8 +131,13 @@ impl Locks {
         let LockRequest { lock, entry } = request;
         if lock.kind() == LockKind::Unlock {
             ranges::release(table, entry);
-        } else if living_conflict(sessions, table, entry)?.is_some() {
+        } else if living_conflict(sessions, table, |held| request.is_blocked_by(held))?.is_some() {
             return Err(Errno::AGAIN.into());
+        } else if request.opens_lmdb(tree)?
+            && living_conflict(sessions, table, |held| request.meets_other_client(held))?.is_some()
+        {
+            // With `EAGAIN`, LMDB would wait without a limit.
+            return Err(Errno::BUSY.into());
         } else {
             ranges::acquire(table, entry);
         }
@@ -142,7 +165,7 @@ impl Locks {
     ) -> io::Result<Option<Lock>> {
         let LockRequest { lock, entry } = request;
         let mut table = self.table_of(entry)?.read()?;
-        match living_conflict(sessions, &mut table, entry)? {
+        match living_conflict(sessions, &mut table, |held| request.is_blocked_by(held))? {
             Some(held) => Ok(Some(Lock {
                 owner: 0,
                 kind: if held.is_exclusive {
@@ -194,9 +217,9 @@ impl Locks {
 fn living_conflict(
     sessions: &Registry,
     table: &mut Vec<GrantedLock>,
-    lock: &GrantedLock,
+    is_in_the_way: impl Fn(&GrantedLock) -> bool,
 ) -> io::Result<Option<GrantedLock>> {
-    while let Some(conflict) = table.iter().find(|held| held.conflicts_with(lock)).cloned() {
+    while let Some(conflict) = table.iter().find(|held| is_in_the_way(held)).cloned() {
         if sessions.is_alive(&conflict.key.holder)? {
             return Ok(Some(conflict));
         }

@@ -35,12 +35,16 @@ impl GrantedLock {
         self.start <= other.end && other.start <= self.end
     }
 
-    pub fn conflicts_with(&self, other: &Self) -> bool {
+    /// Whether the locks have different owners, and a byte in common.
+    pub fn meets(&self, other: &Self) -> bool {
         self.key.file == other.key.file
             && self.key.is_flock == other.key.is_flock
             && self.key != other.key
-            && (self.is_exclusive || other.is_exclusive)
             && self.overlaps(other)
+    }
+
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        self.meets(other) && (self.is_exclusive || other.is_exclusive)
     }
 }
 

@@ -211,18 +211,34 @@ impl Registry {
 
     /// Returns the files that any session has open.
     pub fn open_files(&self) -> io::Result<HashSet<FileId>> {
+        self.open_files_where(|_| true)
+    }
+
+    /// Whether another VM has a file open. A VM's session from before a reset does not count: it is about to end.
+    pub fn is_open_elsewhere(&self, asking: &Session, file: FileId) -> io::Result<bool> {
+        let vm = |name: Option<&str>| Some(vm_of(name?)?.vm);
+        let own = vm(asking.holder.name.as_deref());
+        let files = self.open_files_where(|name| name.is_some() && vm(name) != own)?;
+        Ok(files.contains(&file))
+    }
+
+    /// `is_chosen` gets the name of each session.
+    fn open_files_where(
+        &self,
+        is_chosen: impl Fn(Option<&str>) -> bool,
+    ) -> io::Result<HashSet<FileId>> {
         let mut files = HashSet::new();
         let mut connected = HashSet::new();
         for session in self.local() {
             let open = session.open.lock();
-            if open.is_connected() {
+            if open.is_connected() && is_chosen(session.holder.name.as_deref()) {
                 files.extend(open.ids());
                 connected.extend(session.holder.name.clone());
             }
         }
 
         for name in beneath::own_names(&self.sessions)? {
-            if !connected.contains(&name) {
+            if !connected.contains(&name) && is_chosen(Some(&name)) {
                 files.extend(self.stored(&name)?.open);
             }
         }

@@ -197,3 +197,55 @@ fn a_session_that_another_server_has_ended_changes_nothing() {
     assert_eq!(guest.create(ROOT, "late", FILE), Err(Errno::IO));
     assert_eq!(guest.lock(ROOT, whole(Shared)), Err(Errno::IO));
 }
+
+#[test]
+fn only_one_guest_at_a_time_uses_the_shared_memory_of_a_database() {
+    for site in Site::of_each_kind() {
+        let volume = site.serve();
+        let mut first = Guest::new(&volume, "a");
+        let mut second = Guest::new(&volume, "b");
+        let file = first.create(ROOT, "db-shm", FILE).unwrap();
+        let switch = |kind, owner| Lock {
+            owner,
+            ..range(kind, 128, 128)
+        };
+
+        // The lock of the last reader merges with the switch.
+        first.lock(file, switch(Shared, 1)).unwrap();
+        first.lock(file, range(Shared, 127, 127)).unwrap();
+        first.lock(file, switch(Shared, 0)).unwrap();
+        second.lock(file, range(Shared, 0, END_OF_FILE)).unwrap();
+        second.lock(file, range(Unlock, 0, END_OF_FILE)).unwrap();
+
+        for owner in [1, 0] {
+            assert_eq!(second.lock(file, switch(Shared, 1)), Err(Errno::AGAIN));
+            first.lock(file, switch(Unlock, owner)).unwrap();
+        }
+        second.lock(file, switch(Shared, 1)).unwrap();
+
+        for (name, expected) in [("lock.mdb", Err(Errno::BUSY)), ("other", Ok(()))] {
+            let file = first.create(ROOT, name, FILE).unwrap();
+            first.lock(file, range(Shared, 0, 0)).unwrap();
+            assert_eq!(second.lock(file, range(Shared, 0, 0)), expected);
+        }
+    }
+}
+
+#[test]
+fn a_mapped_page_does_not_undo_the_write_of_another_guest() {
+    for site in Site::of_each_kind() {
+        let volume = site.serve();
+        let mut guest = Guest::new(&volume, "a");
+        let file = guest.create(ROOT, "mapped", FILE).unwrap();
+        guest.write(file, Some(4096), b"....").unwrap();
+
+        for (page, errno) in [(b"a...", 0), (b"...b", libc::EIO), (b"a...", 0)] {
+            let write = Request {
+                expected_pages: [(1, page_checksum(b"...."))].into(),
+                ..request(file, Operation::Write(Write { offset: Some(4096) }))
+            };
+            assert_eq!(guest.0.answer(&write, page).reply.errno, errno);
+            assert_eq!(guest.read(file).unwrap()[4096..], *b"a...");
+        }
+    }
+}

@@ -126,9 +126,8 @@ pub fn request(file: FileId, operation: Operation) -> Request {
     Request {
         id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
         file,
-        path: Vec::new(),
-        time: None,
         operation: Some(operation),
+        ..Request::default()
     }
 }
 

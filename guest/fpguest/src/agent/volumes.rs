@@ -24,7 +24,10 @@ use fp_guest::{
 use tokio::time::sleep;
 
 use super::layers::load_module;
-use crate::volumes::control::{self, Applied, Desired, SOCKET};
+use crate::volumes::{
+    control::{self, Applied, Desired, SOCKET},
+    cover,
+};
 
 /// Time limit for the client's answer. Mounting does not need the volume's server.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -94,7 +97,8 @@ impl Volumes {
         let warnings = if self.replace(None).as_ref() == Some(&desired) {
             Vec::new()
         } else {
-            self.tell_client(&desired)?
+            self.tell_client(&desired)
+                .inspect_err(|_| cover_paths(&desired))?
         };
         self.replace(Some(desired));
         Ok(warnings)
@@ -103,7 +107,10 @@ impl Volumes {
     fn tell_client(&self, desired: &Desired) -> Result<Vec<String>, VolumeError> {
         let mut client = match UnixStream::connect(SOCKET) {
             Ok(client) => client,
-            Err(_) if desired.all.is_empty() => return Ok(Vec::new()),
+            Err(_) if desired.all.is_empty() => {
+                cover::remove_except(&[])?;
+                return Ok(Vec::new());
+            }
             Err(_) => self.start_client()?,
         };
         client.set_read_timeout(Some(TIMEOUT))?;
@@ -144,6 +151,18 @@ impl Volumes {
             }
         });
         Ok(UnixStream::connect(SOCKET)?)
+    }
+}
+
+/// Makes writes fail at the paths whose volumes could not be mounted.
+fn cover_paths(desired: &Desired) {
+    for spec in &desired.all {
+        if let Err(error) = cover::place(Path::new(&spec.path)) {
+            eprintln!(
+                "fpguest agent: cannot make {} read-only: {error}",
+                spec.path
+            );
+        }
     }
 }
 

@@ -47,9 +47,12 @@ impl Mounts {
 
         let layers = crate::agent::layers::AppLayers::remembered().keys();
         for line in fs::read_to_string("/proc/mounts")?.lines() {
-            let [_, path, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
+            let [source, path, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
                 continue;
             };
+            if source == crate::volumes::cover::SOURCE {
+                continue;
+            }
             let path = PathBuf::from(path.replace("\\040", " "));
             if kind == "fuse.forkypig" {
                 mounts.volumes.push(path.clone());

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use fp_guest::volume::{
-    Hello, LockKind, MAX_UNANSWERED, Operation, Reply, Request, frame,
+    FileId, Hello, LockKind, MAX_UNANSWERED, Operation, Reply, Request, frame,
     port::{PacketKind, Route},
 };
 
@@ -186,6 +186,15 @@ impl<T> Connection<T> {
         }
         let call = self.unsent.back_mut()?;
         Some(&mut call.request)
+    }
+
+    /// Takes back the newest request if it is a buffered append to `file`, and returns its data.
+    pub fn take_buffered_append(&mut self, file: FileId) -> Option<Bytes> {
+        self.last_buffered()
+            .filter(|last| last.file == file && last.is_append())?;
+        let call = self.unsent.pop_back()?;
+        self.unsent_bytes -= call.data.len();
+        Some(call.data)
     }
 
     /// Returns the continuation of the newest buffered request.

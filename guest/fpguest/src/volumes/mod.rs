@@ -6,6 +6,7 @@
 mod client;
 mod connection;
 pub mod control;
+pub mod cover;
 mod device;
 mod fork;
 mod mounts;
@@ -13,6 +14,7 @@ mod nodes;
 mod occupants;
 mod outbox;
 mod owned_locks;
+mod pages;
 mod port;
 mod process;
 mod recovery;

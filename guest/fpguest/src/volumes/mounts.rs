@@ -23,6 +23,7 @@ use rustix::{
 use super::{
     client::Shared,
     control::Applied,
+    cover,
     device::{Device, Reader},
     occupants::Folder,
     requests,
@@ -57,7 +58,7 @@ impl Mounts {
         let mut warnings = Vec::new();
         let mut result = Ok(());
 
-        // A user may have unmounted a volume in the snapshot. Writes to its path would then go to the VM's own disk.
+        // A user may have unmounted a volume in the snapshot. Writes to its path would then fail.
         let is_outdated =
             |old: &mut Mounted| !desired.contains(&old.spec) || !old.folder.is_mounted_volume();
         for old in self.all.extract_if(.., is_outdated) {
@@ -81,6 +82,7 @@ impl Mounts {
             }
         }
 
+        result = result.and(cover::remove_except(desired));
         for spec in desired {
             if self.all.iter().all(|old| old.spec != *spec) {
                 let added = add(&self.shared, spec, &mut warnings).map_err(at(spec));
@@ -120,6 +122,7 @@ fn add(
         ));
     }
 
+    cover::place(&path)?;
     let device = Arc::new(mount_fuse(spec)?);
     let mut reader = Reader::default();
     let (caller, mut arguments) = reader.next(&device)?.ok_or(Errno::NODEV)?;
@@ -179,7 +182,7 @@ fn mount_fuse(spec: &VolumeMount) -> io::Result<Device> {
     flags.set(MountFlags::RDONLY, spec.is_read_only);
 
     mount::mount(
-        "volume",
+        cover::VOLUME_SOURCE,
         &spec.path,
         "fuse.forkypig",
         flags,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fp_guest::volume::{Attributes, FileId, LEASE, ROOT, Time};
 use fuse_backend_rs::abi::fuse_abi::{Attr, AttrOut, EntryOut, WriteIn};
 
-use super::device::Caller;
+use super::{device::Caller, pages::Checksums};
 
 /// For how long names and attributes are used without asking the server. Opening or locking a file always asks.
 pub const CACHE_TIME: Duration = Duration::from_millis(250);
@@ -37,16 +37,6 @@ impl Stamp {
     pub fn settled(attributes: &Attributes) -> Option<Self> {
         attributes.is_settled.then(|| Self::of(attributes))
     }
-}
-
-/// What happens to the dirty pages of a mapped file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum DirtyPages {
-    #[default]
-    Write,
-    /// They come from before a fork, and wait until it is known whether the file has changed since.
-    Delay,
-    Discard,
 }
 
 /// A write that bypasses the kernel's cache, until the kernel has dropped the pages that lack its data.
@@ -85,7 +75,8 @@ pub struct Node {
     pub shown: Stamp,
     /// The server's latest answer.
     pub reported: Stamp,
-    pub dirty_pages: DirtyPages,
+    /// Present once the file was opened in a way that allows a writable mapping.
+    pub checksums: Option<Checksums>,
     /// The kernel locks a file during a write, so there is at most one.
     pub direct_write: Option<DirectWrite>,
     /// True if the server has confirmed a write since the last sync.
@@ -141,6 +132,11 @@ impl Nodes {
     /// Returns a file unless the kernel has forgotten it.
     pub fn find(&mut self, file: FileId) -> Option<&mut Node> {
         self.all.get_mut(&file).map(Box::as_mut)
+    }
+
+    /// Returns `None` for a file that no mapping can have changed.
+    pub fn checksums(&mut self, file: FileId) -> Option<&mut Checksums> {
+        self.find(file)?.checksums.as_mut()
     }
 
     pub fn open_files(&self) -> Vec<FileId> {

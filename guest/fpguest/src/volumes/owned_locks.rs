@@ -113,6 +113,10 @@ impl LockTable {
             .take_while(move |(owner, _)| owner.file == file)
     }
 
+    pub fn has_lost(&self, file: FileId) -> bool {
+        self.of(file).any(|(_, owned)| owned.is_lost)
+    }
+
     /// Whether a request relies on a lost lock.
     pub fn is_fenced(&self, request: &Request, origin: Origin) -> bool {
         let mut lost = self.all.iter().filter(|(_, owned)| owned.is_lost);

@@ -1,6 +1,7 @@
 //! Ends the client after SIGTERM. In a shutdown, all programs get that signal at once, and others may still save their work.
 
 use std::{
+    collections::BTreeSet,
     io,
     mem::MaybeUninit,
     process::exit,
@@ -9,10 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{client::Shared, volume::Volume};
+use super::{
+    client::Shared,
+    volume::{Stale, Volume},
+};
 
 /// The client ends when no volume was used for this long.
 const QUIET: Duration = Duration::from_secs(1);
+/// How often mapped pages are written meanwhile.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// The client ends after this time in any case.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -37,13 +43,29 @@ pub fn exit_when_asked(shared: &Shared) -> io::Result<()> {
     unsafe { libc::sigwait(&terminate_signal(), &raw mut signal) };
 
     let begun = Instant::now();
-    while begun.elapsed() < GRACE {
-        let events = shared.lock().events;
-        sleep(QUIET);
-        let client = shared.lock();
-        if client.events == events && client.volumes.values().all(Volume::is_unused) {
-            break;
+    let mut used_at = begun;
+    let mut events = shared.lock().events;
+    while begun.elapsed() < GRACE && used_at.elapsed() < QUIET {
+        let mut client = shared.lock();
+        client.volumes.values_mut().for_each(write_through);
+        if client.events != events || !client.volumes.values().all(Volume::is_unused) {
+            used_at = Instant::now();
         }
+        events = client.events;
+        drop(client);
+        sleep(FLUSH_INTERVAL);
     }
     exit(0)
+}
+
+/// A program that ignores SIGTERM is killed together with this process, which must then have nothing left to deliver.
+fn write_through(volume: &mut Volume) {
+    volume.is_ending = true;
+    let mappable = volume
+        .files
+        .values()
+        .filter(|open| open.is_writable && !open.is_direct);
+    for file in mappable.map(|open| open.file).collect::<BTreeSet<_>>() {
+        volume.purge(Stale::content(file), |_| ());
+    }
 }

@@ -13,6 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::{
     connection::{Call, Connection, Origin},
     device::{Caller, Device},
+    fork::Standing,
     nodes::{Nodes, Stamp},
     owned_locks::LockTable,
 };
@@ -32,6 +33,7 @@ pub struct OpenFile {
     pub content: Option<Stamp>,
     /// Why a buffered write to the file has failed, or 0.
     pub errno: i32,
+    pub standing: Standing,
 }
 
 /// The content of a small file, which was read along with its opening.
@@ -110,6 +112,8 @@ pub struct Volume {
     pub changes: u64,
     /// When requests were last checked for their time limit.
     pub checked_at: Instant,
+    /// True during a shutdown, when this process may be killed at any time.
+    pub is_ending: bool,
     last_handle: u64,
     failed_at: Option<Instant>,
     /// The threads that look a path up again.
@@ -121,11 +125,10 @@ pub struct Volume {
 
 pub fn request(file: FileId, operation: Operation) -> Request {
     Request {
-        id: 0,
         file,
-        path: Vec::new(),
         time: operation.is_change().then(now),
         operation: Some(operation),
+        ..Request::default()
     }
 }
 
@@ -173,6 +176,7 @@ impl Volume {
             read_ahead: None,
             changes: 0,
             checked_at: Instant::now(),
+            is_ending: false,
             last_handle: 0,
             failed_at: None,
             retrying: BTreeMap::new(),
@@ -190,6 +194,12 @@ impl Volume {
         self.connection.has_calls()
             || !self.lock_waits.is_empty()
             || (self.connection.is_interrupted() && !self.files.is_empty())
+    }
+
+    pub fn handles_of(&mut self, file: FileId) -> impl Iterator<Item = &mut OpenFile> {
+        self.files
+            .values_mut()
+            .filter(move |open| open.file == file)
     }
 
     pub fn next_handle(&mut self) -> u64 {
@@ -256,6 +266,7 @@ impl Volume {
 
     pub fn can_buffer(&self, origin: Origin, request: &Request) -> bool {
         self.connection.can_buffer()
+            && !self.is_ending
             && self.failed_at.is_none_or(|at| at.elapsed() > CAUTION)
             && !self.lock_table.is_fenced(request, origin)
     }

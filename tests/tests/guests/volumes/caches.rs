@@ -1,45 +1,12 @@
 //! What the programs of two Debian guests see of each other: closed files, mappings and locks.
 
-use harness::{cluster::Cluster, guests::ready, image::Image};
+use harness::cluster::Cluster;
 
 use super::support::*;
 
-/// Takes the place of the lasting shell: [`hold`] then runs statements of Python.
-const INTERPRETER: &str = r#"exec python3 -c '
-import contextlib, fcntl, mmap, os, signal, sqlite3
-from pathlib import Path
-os.chdir("/work")
-for order in open(os.open("/tmp/orders", os.O_RDWR)):
-    with open("/tmp/output", "w") as output, contextlib.redirect_stdout(output):
-        try:
-            exec(order)
-        except BaseException as error:
-            print(repr(error))
-    Path("/tmp/status").write_text("0\n")
-'"#;
-
-fn python(cluster: &Cluster, vm: &str, statements: &str, expected: &str) -> anyhow::Result<()> {
-    assert_eq!(
-        hold(cluster, vm, statements)?,
-        expected,
-        "{vm}: {statements}"
-    );
-    Ok(())
-}
-
 #[test]
 fn closed_files_mappings_and_locks_are_consistent_between_guests() -> anyhow::Result<()> {
-    let cluster = Cluster::start(1)?;
-    cluster.import_image("debian", Image::Debian, "")?;
-    run(&cluster, "volume create work")?;
-    run(
-        &cluster,
-        "vm create a --image debian --memory 512M --volume /work=work",
-    )?;
-    ready(&cluster, 1, "a")?;
-    sh(&cluster, "a", "mkfifo /tmp/orders /tmp/status")?;
-    start_script(&cluster, "a", "holder", INTERPRETER)?;
-
+    let cluster = with_python()?;
     within_one_guest(&cluster)?;
     dirty_pages_in_forks(&cluster)?;
     locks(&cluster)?;
@@ -80,11 +47,17 @@ fn dirty_pages_in_forks(cluster: &Cluster) -> anyhow::Result<()> {
     python(cluster, "a", map, "")?;
     run(cluster, "snapshot create a dirty")?;
     run(cluster, "fork a@dirty --name b")?;
-    python(cluster, "b", "m.flush(); print(m[:])", "b'snap'")?;
+    // The changed page is the parent's to write.
+    python(
+        cluster,
+        "b",
+        "print(m[:]); m.flush()",
+        &format!("b'snap'\n{EIO}"),
+    )?;
 
     python(cluster, "a", r#"m[:] = b"next"; m.flush()"#, "")?;
     run(cluster, "fork a@dirty --name late")?;
-    python(cluster, "late", "m.flush()", "")?;
+    python(cluster, "late", "m.flush()", EIO)?;
     assert_eq!(download(cluster, "mapped")?, "next");
     run(cluster, "vm rm --force late")
 }

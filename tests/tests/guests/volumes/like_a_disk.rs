@@ -35,9 +35,13 @@ fn random_changes_through_descriptors_and_a_mapping_give_the_same_file_as_on_the
     assert_eq!(take_steps(&cluster, "a")?, STEPS.to_string());
 
     // The fork inherits the descriptors, and the changed pages of the mapping.
+    lock(&cluster, "a")?;
     run(&cluster, "vm pause a")?;
     run(&cluster, "fork a --name b")?;
     run(&cluster, "vm rm --force a")?;
+    // The fork has the file to itself once the server has ended the parent's session.
+    wait_unlocked(&cluster, "b")?;
+    hold(&cluster, "b", "exec 5>&-")?;
     assert_eq!(take_steps(&cluster, "b")?, (2 * STEPS).to_string());
 
     hold(&cluster, "b", "exec 6>&-; cat <&7")?;

@@ -7,6 +7,7 @@ use harness::{
     cluster::{Cluster, TIMEOUT},
     fpagent::Answer,
     guests::{put_script, ready, shell},
+    image::Image,
     processes,
     space::json,
     wait_for,
@@ -289,3 +290,44 @@ pub fn wait_finding(
     );
     waited.context(found)
 }
+
+/// Takes the place of the lasting shell: [`hold`] then runs statements of Python.
+const INTERPRETER: &str = r#"exec python3 -c '
+import contextlib, fcntl, mmap, os, signal, sqlite3
+from pathlib import Path
+os.chdir("/work")
+for order in open(os.open("/tmp/orders", os.O_RDWR)):
+    with open("/tmp/output", "w") as output, contextlib.redirect_stdout(output):
+        try:
+            exec(order)
+        except BaseException as error:
+            print(repr(error))
+    Path("/tmp/status").write_text("0\n")
+'"#;
+
+pub fn python(cluster: &Cluster, vm: &str, statements: &str, expected: &str) -> anyhow::Result<()> {
+    assert_eq!(
+        hold(cluster, vm, statements)?,
+        expected,
+        "{vm}: {statements}"
+    );
+    Ok(())
+}
+
+/// Boots the Debian guest `a` with the volume, and with the interpreter of [`python`].
+pub fn with_python() -> anyhow::Result<Cluster> {
+    let cluster = Cluster::start(1)?;
+    cluster.import_image("debian", Image::Debian, "")?;
+    run(&cluster, "volume create work")?;
+    run(
+        &cluster,
+        "vm create a --image debian --memory 512M --volume /work=work",
+    )?;
+    ready(&cluster, 1, "a")?;
+    sh(&cluster, "a", "mkfifo /tmp/orders /tmp/status")?;
+    start_script(&cluster, "a", "holder", INTERPRETER)?;
+    Ok(cluster)
+}
+
+/// How [`python`] shows that error.
+pub const EIO: &str = "OSError(5, 'Input/output error')";

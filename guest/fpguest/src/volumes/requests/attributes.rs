@@ -1,11 +1,12 @@
 //! Requests about the attributes of a file, and of the volume.
 
 use bytes::Bytes;
-use fp_guest::volume::{Operation, SetAttributes, Time};
+use fp_guest::volume::{END_OF_FILE, Operation, SetAttributes, Time};
 use fuse_backend_rs::abi::fuse_abi::{Kstatfs, SetattrIn, SetattrValid};
 
 use crate::volumes::{
     device::Caller,
+    fork,
     volume::{Volume, origin, request},
 };
 
@@ -70,7 +71,19 @@ fn change_of(args: &SetattrIn, mode: u32) -> SetAttributes {
     change
 }
 
-pub fn set(volume: &mut Volume, caller: Caller, args: &SetattrIn) {
+pub fn set(volume: &mut Volume, caller: Caller, args: SetattrIn) {
+    if args.valid & SetattrValid::SIZE.bits() == 0 {
+        return change(volume, caller, &args);
+    }
+    fork::if_allowed(volume, caller, args.fh, move |volume| {
+        if let Some(checksums) = volume.nodes.checksums(caller.nodeid) {
+            checksums.forget(args.size..END_OF_FILE);
+        }
+        change(volume, caller, &args);
+    });
+}
+
+fn change(volume: &mut Volume, caller: Caller, args: &SetattrIn) {
     let file = caller.nodeid;
     let node = volume.nodes.get(file);
     let change = change_of(args, node.attributes.mode);

@@ -4,13 +4,17 @@ use std::{sync::mpsc, time::Instant};
 
 use bytes::Bytes;
 use fp_guest::volume::{Attributes, FileId, Operation, Read};
-use fuse_backend_rs::abi::fuse_abi::{FlushIn, OpenIn, OpenOptions, OpenOut, ReadIn, ReleaseIn};
+use fuse_backend_rs::abi::fuse_abi::{
+    FlushIn, OpenIn, OpenOptions, OpenOut, READ_LOCKOWNER, ReadIn, ReleaseIn,
+};
 
 use super::locks;
 use crate::volumes::{
     device::Caller,
+    fork::Standing,
     nodes::Stamp,
     owned_locks::LockOwner,
+    pages::Checksums,
     volume::{OpenFile, ReadAhead, Volume, origin, request},
 };
 
@@ -115,10 +119,16 @@ pub fn register(volume: &mut Volume, attributes: &Attributes, flags: u32) -> Ope
         is_direct: access == libc::O_WRONLY,
         content: Stamp::settled(attributes),
         errno: 0,
+        standing: Standing::Own,
     };
 
     let node = volume.nodes.get(open.file);
     node.cached_opens += u32::from(!open.is_direct);
+    if access == libc::O_RDWR && node.checksums.is_none() {
+        // Pages that were read before have no checksums, so they must be read again.
+        node.checksums = Some(Checksums::default());
+        node.content = None;
+    }
     let mut options = OpenOptions::empty();
     options.set(OpenOptions::DIRECT_IO, open.is_direct);
     options.set(
@@ -138,7 +148,7 @@ pub fn register(volume: &mut Volume, attributes: &Attributes, flags: u32) -> Ope
 
 pub fn read(volume: &mut Volume, caller: Caller, args: ReadIn) {
     if let Some(data) = take_read_ahead(volume, caller.nodeid, &args) {
-        return volume.device.answer_bytes(caller, &data);
+        return answer_read(volume, caller, args, &data);
     }
 
     let read = request(
@@ -153,10 +163,20 @@ pub fn read(volume: &mut Volume, caller: Caller, args: ReadIn) {
         read,
         Bytes::new(),
         move |volume, reply, data| match reply.errno {
-            0 => volume.device.answer_bytes(caller, data),
+            0 => answer_read(volume, caller, args, data),
             errno => volume.device.finish(caller, errno),
         },
     );
+}
+
+fn answer_read(volume: &mut Volume, caller: Caller, args: ReadIn, data: &[u8]) {
+    // The kernel names a lock's owner only in a read that bypasses its cache.
+    if args.read_flags & READ_LOCKOWNER == 0
+        && let Some(checksums) = volume.nodes.checksums(caller.nodeid)
+    {
+        checksums.record(args.offset, args.size.into(), data);
+    }
+    volume.device.answer_bytes(caller, data);
 }
 
 /// By now, the kernel has dropped the pages that were outdated when the file was opened.

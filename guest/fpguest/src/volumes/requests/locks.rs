@@ -2,16 +2,21 @@
 //!
 //! A lock also orders the caches: what was written before an unlock is seen after the next lock.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
-use fp_guest::volume::{Attributes, END_OF_FILE, Lock, LockKind, Operation};
+use fp_guest::volume::{Attributes, END_OF_FILE, FileId, Lock, LockKind, Operation};
 use fuse_backend_rs::abi::fuse_abi::{FileLock, InterruptIn, LK_FLOCK, LkIn, LkOut, Opcode};
 
 use crate::volumes::{
     device::Caller,
+    fork::Standing,
     nodes::Stamp,
     owned_locks::{LockOwner, OwnedLocks},
+    process,
     volume::{LockWait, Stale, Volume, origin, request},
 };
 
@@ -113,7 +118,12 @@ fn attempt(volume: &mut Volume, wait: LockWait) {
             }
 
             match reply.attributes {
-                Some(attributes) if !is_unlock => refresh(volume, caller, &attributes),
+                Some(attributes) if !is_unlock => {
+                    let others = protected_files(volume, caller, &lock);
+                    volume.expire_recent(move |volume| {
+                        refresh(volume, caller, owner.file, Some(attributes), others)
+                    });
+                }
                 _ if reply.errno == libc::EAGAIN && caller.opcode == Opcode::Setlkw as u32 => {
                     pause(volume, caller)
                 }
@@ -123,20 +133,68 @@ fn attempt(volume: &mut Volume, wait: LockWait) {
     );
 }
 
-/// Drops what the lock's previous holder may have outdated, and then lets the caller continue.
-fn refresh(volume: &mut Volume, caller: Caller, attributes: &Attributes) {
-    let file = caller.nodeid;
-    let is_current = volume.nodes.get(file).content == Some(Stamp::of(attributes));
-    let content = Stamp::settled(attributes);
+/// Returns the other open files that a lock may protect: the database beside SQLite's shared memory, or whatever the holder
+/// of a lock file reads and writes.
+fn protected_files(volume: &mut Volume, caller: Caller, lock: &Lock) -> BTreeSet<FileId> {
+    let is_database = lock.claims_shared_memory() && lock.kind() == LockKind::Shared;
+    let is_lock_file = lock.is_flock || (lock.start == 0 && lock.end >= END_OF_FILE);
+    if !is_database && !is_lock_file {
+        return BTreeSet::new();
+    }
 
-    volume.expire_recent(move |volume| {
-        if is_current {
-            return finish(volume, caller, 0);
+    let folder = volume.nodes.get(caller.nodeid).folder;
+    let others = volume
+        .files
+        .values()
+        .filter(|open| !open.is_direct && open.file != caller.nodeid);
+    let protected = others.filter(|open| {
+        if is_database {
+            volume.nodes.get(open.file).folder == folder
+        } else {
+            open.is_writable && process::has_open(caller.pid, open.file)
         }
-        volume.purge(Stale::content(file), move |volume| {
-            volume.nodes.get(file).content = content;
-            finish(volume, caller, 0);
-        });
+    });
+    protected.map(|open| open.file).collect()
+}
+
+/// Drops what the lock's previous holder may have outdated in `file`, then in `others`, and then lets the caller continue.
+fn refresh(
+    volume: &mut Volume,
+    caller: Caller,
+    file: FileId,
+    attributes: Option<Attributes>,
+    mut others: BTreeSet<FileId>,
+) {
+    let then = move |volume: &mut Volume| {
+        let Some(next) = others.pop_first() else {
+            return finish(volume, caller, 0);
+        };
+        let look = request(next, Operation::GetAttributes(()));
+        volume.call(
+            origin(caller, 0),
+            look,
+            Bytes::new(),
+            move |volume, reply, _| refresh(volume, caller, next, reply.attributes, others),
+        );
+    };
+
+    let cached = volume.nodes.find(file).and_then(|node| node.content);
+    let is_current = cached.is_some() && cached == attributes.as_ref().map(Stamp::of);
+    if is_current
+        && volume
+            .handles_of(file)
+            .all(|open| open.standing == Standing::Own)
+    {
+        return then(volume);
+    }
+    volume.purge(Stale::content(file), move |volume| {
+        if let Some(node) = volume.nodes.find(file) {
+            node.content = attributes.as_ref().and_then(Stamp::settled);
+        }
+        volume
+            .handles_of(file)
+            .for_each(|open| open.standing = Standing::Own);
+        then(volume);
     });
 }
 

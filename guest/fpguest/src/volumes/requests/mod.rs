@@ -78,7 +78,7 @@ pub fn handle(volume: &mut Volume, caller: Caller, mut args: Arguments<'_>) {
         }
 
         Opcode::Getattr => attributes::get(volume, caller),
-        Opcode::Setattr => attributes::set(volume, caller, &args.take()),
+        Opcode::Setattr => attributes::set(volume, caller, args.take()),
         Opcode::Readlink => attributes::read_link(volume, caller),
         Opcode::Statfs => attributes::get_space(volume, caller),
 

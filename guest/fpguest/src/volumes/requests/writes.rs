@@ -5,7 +5,9 @@
 //! page is dropped, and puts it into every page that arrives meanwhile.
 
 use bytes::Bytes;
-use fp_guest::volume::{Allocate, FileId, Operation, SetAttributes, Write};
+use fp_guest::volume::{
+    Allocate, FileId, Operation, PAGE_BYTES, SetAttributes, Write, frame::MAX_DATA,
+};
 use fuse_backend_rs::abi::fuse_abi::{
     FallocateIn, FsyncIn, WRITE_CACHE, WRITE_KILL_PRIV, WriteIn, WriteOut,
 };
@@ -14,14 +16,33 @@ use super::attributes::without_set_id;
 use crate::volumes::{
     connection::Origin,
     device::Caller,
-    nodes::{DirectWrite, DirtyPages},
+    fork,
+    nodes::DirectWrite,
     volume::{Stale, Volume, origin, request},
 };
 
 pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
     if args.fuse_flags & WRITE_CACHE != 0 {
-        return write_pages(volume, caller, args, data);
+        fork::if_allowed(volume, caller, args.fh, move |volume| {
+            write_pages(volume, caller, args, data)
+        });
+    } else if args.flags as i32 & libc::O_APPEND == 0 {
+        fork::if_allowed(volume, caller, args.fh, move |volume| {
+            write_bytes(volume, caller, args, Some(args.offset), data)
+        });
+    } else {
+        // Only the server knows the end of the file.
+        write_bytes(volume, caller, args, None, data);
     }
+}
+
+fn write_bytes(
+    volume: &mut Volume,
+    caller: Caller,
+    args: WriteIn,
+    offset: Option<u64>,
+    data: Bytes,
+) {
     if let errno @ 1.. = take_error(volume, args.fh) {
         return volume.device.finish(caller, errno);
     }
@@ -32,9 +53,10 @@ pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
         clear_set_id(volume, caller, origin);
     }
 
-    // Only the server knows the end of the file.
-    let is_append = args.flags as i32 & libc::O_APPEND != 0;
-    let offset = (!is_append).then_some(args.offset);
+    if let Some(checksums) = volume.nodes.checksums(file) {
+        checksums.record(args.offset, args.size.into(), &data);
+    }
+
     let write = request(file, Operation::Write(Write { offset }));
     let end = args.offset + u64::from(args.size);
     if volume
@@ -46,14 +68,26 @@ pub fn write(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
         volume.nodes.get(file).direct_write = Some(DirectWrite { caller, args, data });
     }
 
-    if offset.is_some() && volume.can_buffer(origin, &write) {
+    // The page cache splits an append at the end of a page that it lacks. The first part waits for the rest, so that no
+    // other guest's append gets between them.
+    let mut whole = data.clone();
+    let is_first_part = volume.nodes.get(file).direct_write.is_none()
+        && data.len() < PAGE_BYTES
+        && end.is_multiple_of(PAGE_BYTES as u64);
+    if offset.is_none()
+        && data.len() + PAGE_BYTES <= MAX_DATA
+        && let Some(first) = volume.connection.take_buffered_append(file)
+    {
+        volume.nodes.get(file).buffered -= 1;
+        whole = [first, data.clone()].concat().into();
+    } else if (offset.is_some() || is_first_part) && volume.can_buffer(origin, &write) {
         volume.buffer(origin, write, data);
         let known = &mut volume.nodes.get(file).attributes;
         known.size = known.size.max(end);
         return finish_write(volume, caller, args);
     }
 
-    volume.call(origin, write, data.clone(), move |volume, reply, _| {
+    volume.call(origin, write, whole, move |volume, reply, _| {
         let node = volume.nodes.get(file);
         let Some(attributes) = reply.attributes else {
             node.direct_write = None;
@@ -137,42 +171,51 @@ fn answer(volume: &Volume, caller: Caller, args: WriteIn) {
     );
 }
 
-/// Writes dirty pages of a mapping.
-fn write_pages(volume: &mut Volume, caller: Caller, args: WriteIn, data: Bytes) {
-    match volume.nodes.get(caller.nodeid).dirty_pages {
-        DirtyPages::Discard => answer(volume, caller, args),
-        // The reply that decides comes before this one.
-        DirtyPages::Delay => {
-            volume.ask(caller, Operation::GetAttributes(()), move |volume, _, _| {
-                write_pages(volume, caller, args, data);
-            })
+/// Writes dirty pages of a mapping, unless another guest has changed them since they were read.
+fn write_pages(volume: &mut Volume, caller: Caller, args: WriteIn, mut data: Bytes) {
+    let file = caller.nodeid;
+    let offset = args.offset;
+    let length = data.len().next_multiple_of(PAGE_BYTES) as u64;
+    let mut write = request(
+        file,
+        Operation::Write(Write {
+            offset: Some(offset),
+        }),
+    );
+
+    let node = volume.nodes.get(file);
+    if let Some(direct) = &node.direct_write {
+        data = direct.applied_to(offset, data);
+    }
+    if let Some(checksums) = &mut node.checksums {
+        // A read that a direct write has overtaken may have left an old checksum.
+        if node.direct_write.is_none() {
+            write.expected_pages = checksums.forget(offset..offset + length);
         }
-        DirtyPages::Write => {
-            let origin = Origin {
-                is_buffered: true,
-                ..Origin::default()
-            };
-            let write = request(
-                caller.nodeid,
-                Operation::Write(Write {
-                    offset: Some(args.offset),
-                }),
-            );
-            let data = match &volume.nodes.get(caller.nodeid).direct_write {
-                Some(direct) => direct.applied_to(args.offset, data),
-                None => data,
-            };
-            volume.call(origin, write, data, move |volume, reply, _| {
-                match reply.errno {
-                    0 => {
-                        volume.nodes.get(caller.nodeid).is_unsynced = true;
-                        answer(volume, caller, args);
-                    }
-                    errno => volume.device.finish(caller, errno),
-                }
-            });
-            volume.connection.hurry();
+        checksums.record(offset, length, &data);
+    }
+
+    let origin = Origin {
+        is_buffered: true,
+        ..Origin::default()
+    };
+    volume.call(origin, write, data, move |volume, reply, _| {
+        if reply.errno == 0 {
+            volume.nodes.get(file).is_unsynced = true;
+            return answer(volume, caller, args);
         }
+        // A full volume is no conflict, so a later attempt must not be refused.
+        if reply.errno == libc::ENOSPC {
+            forget_pages(volume, file, offset, length);
+        }
+        volume.device.finish(caller, reply.errno);
+    });
+    volume.connection.hurry();
+}
+
+fn forget_pages(volume: &mut Volume, file: FileId, offset: u64, length: u64) {
+    if let Some(checksums) = volume.nodes.checksums(file) {
+        checksums.forget(offset..offset + length);
     }
 }
 
@@ -228,12 +271,20 @@ pub fn allocate(volume: &mut Volume, caller: Caller, args: FallocateIn) {
         mode: args.mode,
     };
     let allocate = request(caller.nodeid, Operation::Allocate(range));
-    volume.call(
-        origin(caller, args.fh),
-        allocate,
-        Bytes::new(),
-        move |volume, reply, _| {
-            volume.device.finish(caller, reply.errno);
-        },
-    );
+    fork::if_allowed(volume, caller, args.fh, move |volume| {
+        // A read that is under way can record the old content once more.
+        let forget = move |volume: &mut Volume| {
+            forget_pages(volume, caller.nodeid, args.offset, args.length)
+        };
+        forget(volume);
+        volume.call(
+            origin(caller, args.fh),
+            allocate,
+            Bytes::new(),
+            move |volume, reply, _| {
+                forget(volume);
+                volume.device.finish(caller, reply.errno);
+            },
+        );
+    });
 }
