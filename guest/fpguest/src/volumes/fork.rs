@@ -61,10 +61,7 @@ pub fn leave_parent(volume: &mut Volume) {
             });
             if now != Some(known) {
                 drop_undelivered(volume, file, last_inherited, &reply);
-                // A program whose lock is lost cannot read again, so its mapping would kill it with SIGBUS.
-                if !volume.lock_table.has_lost(file) {
-                    volume.purge(Stale::content(file), |_| ());
-                }
+                volume.purge(Stale::content(file), |_| ());
             }
         };
         volume.connection.push_probe(look.clone(), Box::new(then));

@@ -76,6 +76,8 @@ impl OwnedLocks {
                     && !self.is_closing
                     && self.locks.iter().any(|held| held.owner == lock.owner)
             }
+            // Between transactions, SQLite then fails at its next lock. A failed read of its mapping would be a SIGBUS.
+            Operation::Read(_) if self.locks.iter().all(Lock::claims_shared_memory) => false,
             _ if origin.handle == self.handle => true,
             _ if !operation.is_change() || !self.is_exclusive() => false,
             _ if self.is_closing && !origin.is_buffered => false,
@@ -111,10 +113,6 @@ impl LockTable {
         self.all
             .range(first..)
             .take_while(move |(owner, _)| owner.file == file)
-    }
-
-    pub fn has_lost(&self, file: FileId) -> bool {
-        self.of(file).any(|(_, owned)| owned.is_lost)
     }
 
     /// Whether a request relies on a lost lock.

@@ -10,10 +10,11 @@ use harness::{
 use super::support::*;
 
 /// Copies a file within the volume again and again, and compares it with the one on the guest's disk. A fork may be refused
-/// the copy that its parent has begun.
+/// the copy that its parent has begun, and then opens the file again.
 const COPIER: &str = r#"while :; do
     name=$(hostname)
-    dd if=/work/large of=/work/copy.$name bs=1M iflag=direct conv=notrunc 2>/dev/null || [ $name != $(hostname) ] || echo copy failed
+    copy="dd if=/work/large of=/work/copy.$name bs=1M iflag=direct conv=notrunc"
+    $copy 2>/dev/null || $copy 2>/dev/null || echo copy failed
     dd if=/work/large bs=1M iflag=direct 2>/dev/null | md5sum | cmp -s - /tmp/sum || echo wrong data
     echo $name >/tmp/copied
 done"#;
