@@ -183,7 +183,7 @@ pub(super) fn start() -> State {
 /// Describes a mount that a VM has gained although its owner had no such right, or although the VM existed before.
 pub(super) fn wrong_mount(before: &State, after: &State) -> Option<String> {
     for vm in after.vms.values() {
-        for (path, mount) in &vm.spec.attachments.volumes {
+        for (path, mount) in vm.spec.present_volumes() {
             let needed = if mount.is_read_only {
                 VolumeAccess::ReadOnly
             } else {
