@@ -21,6 +21,8 @@ const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// Buffered requests are sent once they reach one of these.
 const BATCH_BYTES: usize = 32 << 10;
 const BATCH_REQUESTS: usize = 32;
+/// How long the first part of an append waits for a rest. There may be none, or its program may be short of CPU time.
+const APPEND_WAIT: Duration = Duration::from_secs(1);
 /// Pause before a new connection, if no request needs one.
 const IDLE_RECONNECT: Duration = Duration::from_secs(2);
 
@@ -212,6 +214,11 @@ impl<T> Connection<T> {
 
     /// Hurries if a buffered request has waited for `delay`.
     pub fn hurry_after(&mut self, delay: Duration) {
+        let awaits_rest =
+            |call: &Call<T>| call.request.is_append() && call.since.elapsed() < APPEND_WAIT;
+        if self.unsent.back().is_some_and(awaits_rest) {
+            return;
+        }
         self.is_urgent |= self
             .unsent
             .front()

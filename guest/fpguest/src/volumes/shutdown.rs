@@ -61,6 +61,7 @@ pub fn exit_when_asked(shared: &Shared) -> io::Result<()> {
 /// A program that ignores SIGTERM is killed together with this process, which must then have nothing left to deliver.
 fn write_through(volume: &mut Volume) {
     volume.is_ending = true;
+    volume.connection.hurry();
     let mappable = volume
         .files
         .values()
