@@ -538,6 +538,9 @@ pub struct Image {
     /// What the VMs of the image get in place of, or beside, the usual hardware.
     #[prost(enumeration = "PlainHardware", repeated, tag = "16")]
     pub hardware: ::prost::alloc::vec::Vec<i32>,
+    /// What the disk may lack. Only in the answer to the call that made the image from a snapshot.
+    #[prost(string, repeated, tag = "17")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A qcow2 file with the blocks in which a disk differs from the layers below it. Images share equal layers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1004,7 +1007,7 @@ pub mod image_service_client {
             )
         }
         /// Creates an image from the disk of a snapshot. Kernel, initrd and all settings are those of the snapshot's image.
-        /// Data that the guest had not written to its disk is not included. The answering node stores the new image, which
+        /// The image has the files that a fork has, unless `warnings` says otherwise. The answering node stores the new image, which
         /// depends neither on the snapshot nor on the snapshot's image.
         pub fn commit_image(
             &mut self,
@@ -1101,7 +1104,7 @@ pub mod image_service_server {
             Output = Result<crate::rpc::Answers<super::ReadGuestFilesResponse>, tonic::Status>,
         > + Send;
         /// Creates an image from the disk of a snapshot. Kernel, initrd and all settings are those of the snapshot's image.
-        /// Data that the guest had not written to its disk is not included. The answering node stores the new image, which
+        /// The image has the files that a fork has, unless `warnings` says otherwise. The answering node stores the new image, which
         /// depends neither on the snapshot nor on the snapshot's image.
         fn commit_image(
             &self,
@@ -3358,7 +3361,7 @@ pub struct SuspendVmRequest {
     /// Makes the call safe to repeat: see `ForkRequest.request_id`.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
-    /// Only for sandboxes: the resume boots the disk, as after E2B's pause without memory. Run `sync` in the guest first.
+    /// Only for sandboxes: the resume boots the disk, as after E2B's pause without memory.
     #[prost(bool, tag = "3")]
     pub boots_on_resume: bool,
 }
@@ -3469,8 +3472,8 @@ pub struct ForkRequest {
     /// or for a full queue, is `NO_CAPACITY` with a `google.rpc.RetryInfo`.
     #[prost(uint64, tag = "51")]
     pub queue_ms: u64,
-    /// Boot the snapshot's disk in place of loading its memory. Any QEMU and CPU can do that. Processes, and data
-    /// that the guest had not written to its disk, are missing. The source must be a snapshot with a disk.
+    /// Boot the snapshot's disk in place of loading its memory. Any QEMU and CPU can do that. Processes are lost.
+    /// The files are those of a fork, unless a warning says otherwise. The source must be a snapshot with a disk.
     #[prost(bool, tag = "52")]
     pub boot_disk: bool,
     /// Further volumes. The forks inherit those of the source that their owner may use, unless this list names the same
@@ -5970,6 +5973,9 @@ pub struct ExportSnapshotResponse {
     /// How much of the work is done, from 0 to 1.
     #[prost(float, tag = "2")]
     pub progress: f32,
+    /// What the disk of `disk_only` may lack. Only in the first message.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportSnapshotRequest {

@@ -35,6 +35,10 @@ pub const SANDBOX_DESCRIPTOR_SET: &[u8] = include_bytes!("../generated/sandbox.b
 /// Start of the names of all VMs, snapshots and images that builds create for themselves.
 pub const BUILD_PREFIX: &str = "fpbuild-";
 
+/// The warning for a disk that was taken from a snapshot without the help of its guest.
+pub const CACHE_MISSING: &str =
+    "the disk lacks whatever the guest had only in its cache at the snapshot";
+
 /// The values of `limit` in the details of an error, which `errors.proto` describes.
 pub const LIMIT_OF_NODES: &str = "nodes";
 pub const LIMIT_OF_MAXIMA: &str = "maxima";

@@ -255,6 +255,11 @@ impl VmDir {
         self.path.join("claim.json")
     }
 
+    /// Exists if the process belongs to no VM, and must end with the agent that started it.
+    pub fn temporary_mark(&self) -> PathBuf {
+        self.path.join("temporary")
+    }
+
     /// Path of QEMU's own output.
     pub fn qemu_log(&self) -> PathBuf {
         self.path.join("qemu.log")

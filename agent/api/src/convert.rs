@@ -128,6 +128,7 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
             .iter()
             .map(|node| state.node_name(*node))
             .collect(),
+        warnings: Vec::new(),
         in_store: image.is_in_bucket,
         single_copy: state.has_single_copy(domain::Holding::Image(image.id)),
         created_at: Some(timestamp(image.created_at)),

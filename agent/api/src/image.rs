@@ -152,8 +152,11 @@ impl ImageService for ImageApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
-        let outcome = self.committer.commit(&by, &request, deadline).await?;
-        Ok(self.changed_image(&by, outcome)?)
+        let (outcome, warning) = self.committer.commit(&by, &request, deadline).await?;
+        Ok(Image {
+            warnings: warning.into_iter().collect(),
+            ..self.changed_image(&by, outcome)?
+        })
     }
 
     async fn list_images(

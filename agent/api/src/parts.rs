@@ -12,8 +12,8 @@ use storage::Storage;
 use tokio_util::sync::CancellationToken;
 use vms::steps::StepQueues;
 use vms::{
-    Vms, activity::Activity, egress::Egress, guest::ports::Ports, network::Networks, pool::Pool,
-    volumes::Volumes,
+    Vms, activity::Activity, egress::Egress, guest::ports::Ports, launcher::Launcher,
+    network::Networks, pool::Pool, volumes::Volumes,
 };
 
 /// A part of a node, or a type that consists of such parts.
@@ -43,6 +43,7 @@ parts! {
     storage: Arc<Storage>,
     volumes: Arc<Volumes>,
     vms: Arc<Vms>,
+    launcher: Arc<Launcher>,
     pool: Arc<Pool>,
     networks: Arc<Networks>,
     egress: Arc<Egress>,

@@ -24,7 +24,11 @@ use super::{
     queue::RoomRequest,
     suspended::{check_not_stranded, check_stoppable, has_choice, until_stranded, wait_for_nodes},
 };
-use crate::{convert, errors::ApiError, parts::from_node};
+use crate::{
+    convert::{self, steps::Steps},
+    errors::ApiError,
+    parts::from_node,
+};
 
 /// How long the reset of a VM with high availability waits for the second copy of its target.
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -292,9 +296,20 @@ impl Transitions {
         };
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         self.wait_for_copy_of_target(id, deadline).await;
+        let mut vm = self.observer.vm_message(by, id).await?;
+
+        // The guest's own report may have replaced the warnings of the operation.
+        for warning in result
+            .into_iter()
+            .flat_map(|result| Steps::of(&result.failed_steps).warnings)
+        {
+            if !vm.warnings.contains(&warning) {
+                vm.warnings.push(warning);
+            }
+        }
         Ok(ResetVmResponse {
             operation: ended.id.to_string(),
-            vm: Some(self.observer.vm_message(by, id).await?),
+            vm: Some(vm),
             running_ms: convert::ms(running)
                 + node_delay.min(arrived.elapsed()).as_secs_f64() * 1e3,
         })

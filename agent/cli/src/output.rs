@@ -292,6 +292,13 @@ fn cell_text(cell: &str) -> Cow<'_, str> {
     }
 }
 
+/// Prints the warnings in an agent's answer.
+pub(super) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("fpagent: warning: {}", printable(warning));
+    }
+}
+
 /// Replaces control characters by spaces: text from the cluster must not control the user's
 /// terminal.
 pub(super) fn printable(text: &str) -> Cow<'_, str> {

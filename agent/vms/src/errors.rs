@@ -82,6 +82,8 @@ pub enum OperationError {
     ChildDeleted,
     #[error("its snapshot is gone")]
     SnapshotGone,
+    #[error("cannot use the files of a temporary process")]
+    Flush(#[source] std::io::Error),
     /// The host has no room.
     #[error(transparent)]
     NoRoom(#[from] NoRoom),

@@ -1,5 +1,7 @@
 //! Starts QEMU processes for the children of a snapshot, loads the snapshot into them, and starts their guests.
 
+mod snapshot_disk;
+
 use std::{sync::Arc, time::Duration};
 
 use common::{
@@ -28,6 +30,8 @@ use super::{
     launch::{self, Child},
     vm_name,
 };
+
+pub use self::snapshot_disk::SnapshotDisk;
 
 /// Time after which other processes no longer wait for one that is being started or loaded.
 pub const STALL: Duration = Duration::from_secs(2);

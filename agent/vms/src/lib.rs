@@ -343,8 +343,17 @@ impl Vms {
                 None => self.free_user(&handles, None).map_err(io::Error::other)?,
             };
             let (adopted, adoption) = oneshot::channel();
-            self.start(&mut handles, vm, user, Some(adopted));
+            let handle = self.start(&mut handles, vm, user, Some(adopted));
             drop(handles);
+            if self
+                .engine
+                .layout
+                .vm(&vm_name(vm))
+                .temporary_mark()
+                .exists()
+            {
+                handle.act(command::VmCommand::Destroy);
+            }
             adoptions.push(adoption);
         }
 

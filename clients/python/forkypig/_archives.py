@@ -1,6 +1,8 @@
 """Streams exported snapshots to and from files."""
 
 import asyncio
+import logging
+from collections.abc import Iterable
 from pathlib import Path
 
 from ._api import Api, translated
@@ -11,6 +13,11 @@ from .v1 import archive_pb2
 CHUNK = 1 << 20
 
 
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        logging.getLogger("forkypig").warning("%s", warning)
+
+
 async def export(api: Api, request: archive_pb2.ExportSnapshotRequest, path: Path) -> None:
     """The file gets its name only when it is complete."""
     with replacing(path, 0o600) as file:
@@ -18,6 +25,7 @@ async def export(api: Api, request: archive_pb2.ExportSnapshotRequest, path: Pat
             async with api.archives.ExportSnapshot.open() as stream:
                 await stream.send_message(request, end=True)
                 async for part in stream:
+                    _warn(part.warnings)
                     await asyncio.to_thread(file.write, part.chunk)
         await flush(file)
 
@@ -35,4 +43,5 @@ async def import_(api: Api, first: archive_pb2.ImportSnapshotRequest, path: Path
             results = [answer async for answer in stream if answer.HasField("snapshot") or answer.HasField("image")]
     if not results:
         raise Error("the agent has ended the import without a result", "UNAVAILABLE")
+    _warn(results[0].image.warnings)
     return results[0]

@@ -237,7 +237,7 @@ class Source(Object):
     ) -> list[Vm]:
         """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret.
 
-        With `boot_disk`, copies of a snapshot boot its disk, without its processes and unwritten data.
+        With `boot_disk`, copies of a snapshot boot its disk, without its processes.
         `volumes` adds to those that the copies share with the source. `cpus` and `memory_mib` must be within the
         source's maxima. `checkpoints` replaces the setting that the copies inherit.
         """
@@ -545,7 +545,7 @@ class Vm(Source):
         await call(self._api.vms.SuspendVm, vm_pb2.SuspendVmRequest(vm=self.id))
 
     async def resume(self, *, boot_disk: bool = False) -> None:
-        """Continues a suspended VM. `boot_disk` boots its disk instead: processes and unwritten data are lost."""
+        """Continues a suspended VM. `boot_disk` boots its disk instead: its processes are lost."""
         request = vm_pb2.SetVmPowerRequest(vm=self.id, action=vm_pb2.POWER_ACTION_RESUME, boot_disk=boot_disk)
         await call(self._api.vms.SetVmPower, request)
 

@@ -96,7 +96,9 @@ fn after_an_upgrade_errors_offer_the_disk_and_it_boots() -> anyhow::Result<()> {
         .refused(&OFFER)?;
     node.fp(&["vm", "resume", "vm"])?.refused(&OFFER)?;
 
-    node.json(&["vm", "resume", "vm", "--boot-disk"])?;
+    let resumed = node.fp(&["vm", "resume", "vm", "--boot-disk"])?;
+    resumed.success()?;
+    ensure!(resumed.err.contains(proto::CACHE_MISSING), "{resumed:?}");
     assert_eq!(shell(&cluster, 1, "vm", READ_NOTES)?, "vm\ndisk\n");
     let after = cluster.vm(1, "vm")?;
     ensure!(

@@ -4,6 +4,7 @@ mod collector;
 mod copies;
 mod eviction;
 mod lost_hosts;
+mod only_disk;
 mod rebuild;
 mod resume;
 mod saved;

@@ -26,10 +26,7 @@ use storage::{Storage, archive::export::Export, errors::StorageError, transfer::
 use tokio_util::io::ReaderStream;
 
 use crate::{
-    cluster_access::ClusterAccess,
-    errors::ApiError,
-    image::commit::{Committer, content_of},
-    parts::from_node,
+    cluster_access::ClusterAccess, errors::ApiError, image::commit::Committer, parts::from_node,
 };
 
 /// Bytes of a manifest or a disk in one message.
@@ -64,8 +61,13 @@ impl Exporter {
         let state = self.cluster.state();
         let snapshot = names::snapshot(&state, by, &request.snapshot)?;
         let history = history(&state, by, snapshot, request.with_commands);
+        let mut warning = None;
         let chunks = match request.selection {
-            Some(Selection::DiskOnly(true)) => self.disk(snapshot).await?,
+            Some(Selection::DiskOnly(true)) => {
+                let chunks;
+                (chunks, warning) = self.disk(by, snapshot).await?;
+                chunks
+            }
             Some(Selection::ManifestOnly(true)) => {
                 in_pieces(&self.describe(snapshot, history, None).await?.json.into())
             }
@@ -87,7 +89,7 @@ impl Exporter {
             }
             _ => self.archive(snapshot, history, None).await?,
         };
-        Ok(self.answers(by.clone(), snapshot.id, chunks))
+        Ok(self.answers(by.clone(), snapshot.id, chunks, warning))
     }
 
     /// Ends with an error if the snapshot is deleted, because its pages may then be freed, or if it is no longer
@@ -97,6 +99,7 @@ impl Exporter {
         by: Actor,
         id: SnapshotId,
         (chunks, count): Chunks,
+        mut warning: Option<String>,
     ) -> Answers<ExportSnapshotResponse> {
         let cluster = self.cluster.clone();
         chunks
@@ -113,6 +116,7 @@ impl Exporter {
                 Ok(ExportSnapshotResponse {
                     chunk: chunk.map_err(failed)?,
                     progress: ((number + 1) as f32 / count as f32).min(1.0),
+                    warnings: warning.take().into_iter().collect(),
                 })
             })
             .boxed()
@@ -225,7 +229,11 @@ impl Exporter {
         .map_err(failed)
     }
 
-    async fn disk(&self, snapshot: &Snapshot) -> Result<Chunks, ApiError> {
+    async fn disk(
+        &self,
+        by: &Actor,
+        snapshot: &Snapshot,
+    ) -> Result<(Chunks, Option<String>), ApiError> {
         let image = self
             .cluster
             .state()
@@ -233,13 +241,15 @@ impl Exporter {
             .get(&snapshot.spec.image)
             .cloned();
         let image = image.ok_or_else(|| failed(StorageError::SnapshotGone))?;
+        let (chain, warning) = self.committer.open_chain(by, snapshot, &image).await?;
         let disk = self
             .committer
-            .flatten(snapshot, content_of(snapshot)?, &image)
+            .merge(chain, snapshot.spec.disk_bytes)
             .await?;
         let file = tokio::fs::File::open(disk.path()).await.map_err(failed)?;
         let count = (file.metadata().await.map_err(failed)?.len() as usize).div_ceil(CHUNK);
-        Ok((ReaderStream::with_capacity(file, CHUNK).boxed(), count))
+        let chunks = ReaderStream::with_capacity(file, CHUNK).boxed();
+        Ok(((chunks, count), warning))
     }
 }
 

@@ -461,12 +461,10 @@ impl SnapshotImporter {
         });
         self.propose(by, command.into()).await?;
         let state = self.cluster.state();
+        let mut image = convert::image(&state, by, names::image(&state, by, &draft.name)?);
+        image.warnings.push(proto::CACHE_MISSING.to_owned());
         Ok(ImportSnapshotResponse {
-            image: Some(convert::image(
-                &state,
-                by,
-                names::image(&state, by, &draft.name)?,
-            )),
+            image: Some(image),
             ..Default::default()
         })
     }

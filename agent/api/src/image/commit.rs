@@ -21,7 +21,7 @@ use storage::{
 use tokio::time::Instant;
 use trust::audit;
 use ulid::Ulid;
-use vms::Vms;
+use vms::{Vms, launcher::Launcher};
 
 use super::upload::{Uploads, write_failed};
 use crate::{
@@ -40,18 +40,19 @@ from_node! {
         host: Arc<Host>,
         storage: Arc<Storage>,
         vms: Arc<Vms>,
+        launcher: Arc<Launcher>,
         uploads: Uploads,
     }
 }
 
 impl Committer {
-    /// Stores the disk of a snapshot on this node, and proposes an image with that disk.
+    /// Stores the disk of a snapshot on this node, and proposes an image with that disk. Also returns the disk's warning.
     pub async fn commit(
         &self,
         by: &Actor,
         request: &CommitImageRequest,
         deadline: Instant,
-    ) -> Result<Outcome, ApiError> {
+    ) -> Result<(Outcome, Option<String>), ApiError> {
         let CommitImageRequest { name, snapshot, .. } = request;
         audit::about(|| made(by, format!("image {name} of snapshot {snapshot}")));
         names::check_name("name", name)?;
@@ -63,11 +64,11 @@ impl Committer {
             if known.body != key.body {
                 return Err(Rejection::RequestIdReused { id: key.id }.into());
             }
-            return Ok(known.outcome.clone()?);
+            return Ok((known.outcome.clone()?, None));
         }
 
         let snapshot = names::snapshot(&state, by, snapshot)?;
-        let content = content_of(snapshot)?;
+        content_of(snapshot)?;
         let image = state.images.get(&snapshot.spec.image);
         let image =
             image.ok_or_else(|| failed(&StorageError::UnknownImage(snapshot.spec.image)))?;
@@ -81,7 +82,8 @@ impl Committer {
         let trial = self.import_command(name, snapshot, image, vec![stand_in]);
         self.cluster.try_out(by, Some(key.clone()), trial.into())?;
 
-        let files = self.store_disk(snapshot, content, image, &pin).await?;
+        let (chain, warning) = self.open_chain(by, snapshot, image).await?;
+        let files = self.store_disk(snapshot, chain, image, &pin).await?;
         // The snapshot may have been deleted, or may not be shared with the caller any more.
         names::snapshot(&self.cluster.state(), by, &snapshot.id.to_string())?;
         let command = self.import_command(name, snapshot, image, files).into();
@@ -93,7 +95,7 @@ impl Committer {
         // Removes the disk of a refused image, and the files of images that were deleted meanwhile.
         drop(pin);
         self.storage.left_over.notify_one();
-        Ok(outcome?)
+        Ok((outcome?, warning))
     }
 
     /// Stores the disk of a snapshot among the images. Returns its files, lowest first.
@@ -103,13 +105,18 @@ impl Committer {
     async fn store_disk(
         &self,
         snapshot: &Snapshot,
-        content: &Content,
+        chain: Vec<File>,
         image: &Image,
         pin: &FilePin,
     ) -> Result<Vec<Blob>, ApiError> {
-        if !image.is_layered() || image.disk_layers().len() + content.layers.len() > MAX_DISK_LAYERS
-        {
-            let disk = self.flatten(snapshot, content, image).await?;
+        let own_layers = chain.len()
+            - image
+                .root_disk()
+                .into_iter()
+                .flat_map(DiskBlob::files)
+                .count();
+        if !image.is_layered() || image.disk_layers().len() + own_layers > MAX_DISK_LAYERS {
+            let disk = self.merge(chain, snapshot.spec.disk_bytes).await?;
             return Ok(vec![self.uploads.keep(disk, pin).await?]);
         }
 
@@ -121,8 +128,7 @@ impl Committer {
             .collect();
         files.reverse();
 
-        let chain = self.open_chain(snapshot, content, image).await?;
-        for layer in chain.into_iter().take(content.layers.len()).rev() {
+        for layer in chain.into_iter().take(own_layers).rev() {
             let bytes = sparse::allocated_bytes(&layer.metadata().map_err(write_failed)?);
             if self.host.free_bytes().map_err(write_failed)?
                 < self.host.reserves.disk.saturating_add(bytes)
@@ -177,24 +183,15 @@ impl Committer {
         }
     }
 
-    /// Fetches a snapshot's layers and its image, and writes the snapshot's disk into one new file.
-    pub async fn flatten(
+    /// Fetches a snapshot's layers and its image, and opens the files of its disk, topmost first. Also returns the
+    /// disk's [warning](vms::launcher::SnapshotDisk::warning).
+    pub async fn open_chain(
         &self,
+        by: &Actor,
         snapshot: &Snapshot,
-        content: &Content,
         image: &Image,
-    ) -> Result<Incoming, ApiError> {
-        let chain = self.open_chain(snapshot, content, image).await?;
-        self.merge(chain, snapshot.spec.disk_bytes).await
-    }
-
-    /// Fetches a snapshot's layers and its image, and opens the files of its disk, topmost first.
-    async fn open_chain(
-        &self,
-        snapshot: &Snapshot,
-        content: &Content,
-        image: &Image,
-    ) -> Result<Vec<File>, ApiError> {
+    ) -> Result<(Vec<File>, Option<String>), ApiError> {
+        let content = content_of(snapshot)?;
         has_room(&self.host)?;
         let _until_opened = self.storage.pin_blobs(image.blobs());
         let storage = &self.storage;
@@ -210,18 +207,20 @@ impl Committer {
             other => failed(&other),
         })?;
 
+        let disk = self
+            .launcher
+            .disk_of(&self.host, snapshot, content, &by.owner);
+        let disk = Box::pin(disk).await.map_err(|error| failed(&error))?;
+
         let layout = &self.vms.engine().layout;
-        let layers = content
-            .layers
-            .iter()
-            .map(|id| layout.layer(&layer_name(*id)));
+        let layers = disk.layers.iter().map(|id| layout.layer(&layer_name(*id)));
         let below = image
             .root_disk()
             .into_iter()
             .flat_map(DiskBlob::files)
             .map(|blob| layout.image(&hex(&blob.sha256)));
         let files: io::Result<Vec<File>> = layers.chain(below).map(File::open).collect();
-        files.map_err(|error| failed(&error))
+        Ok((files.map_err(|error| failed(&error))?, disk.warning))
     }
 
     /// Writes a chain of qcow2 files, topmost first, into one new file.

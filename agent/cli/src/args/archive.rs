@@ -41,7 +41,7 @@ pub struct ExportArgs {
     /// Leave out what this snapshot has. The receiver must have imported it.
     #[arg(long, value_name = "SNAPSHOT", conflicts_with = "disk_only")]
     pub since: Option<String>,
-    /// Write only the disk, as a qcow2 file. It lacks what the guest had not written yet.
+    /// Write only the disk, as a qcow2 file.
     #[arg(long)]
     pub disk_only: bool,
     /// Include the command lines of the latest steps in the archive's history. They can contain secrets.

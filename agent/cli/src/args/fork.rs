@@ -120,7 +120,7 @@ pub struct ForkArgs {
     pub paused: bool,
     /// Boot the snapshot's disk in place of loading its memory, such as after an upgrade of QEMU.
     ///
-    /// Processes, and data that the guest had not written to its disk, are missing in the forks.
+    /// The forks have the snapshot's files, but none of its processes.
     #[arg(long, conflicts_with = "paused")]
     pub boot_disk: bool,
     /// Label of each fork; repeatable.

@@ -49,12 +49,11 @@ Examples:
     /// Create an image from the disk of a snapshot.
     #[command(after_help = "\
 Examples:
-  fpagent exec demo -- sync
   fpagent snapshot create demo installed
   fpagent image commit app demo@installed
 
-The image gets the kernel and the settings of the snapshot's image. It contains no memory:
-run `sync` in the guest before the snapshot, so that all files are on the disk.")]
+The image gets the kernel and the settings of the snapshot's image. It has the files that a
+fork of the snapshot has, but no memory.")]
     Commit {
         /// Name of the new image.
         name: String,

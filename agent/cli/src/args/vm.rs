@@ -100,8 +100,7 @@ Examples:
         queue: Queue,
         /// Boot a suspended VM's disk in place of loading its memory, such as after an upgrade of QEMU.
         ///
-        /// Processes, and data that the guest had not written to its disk, are lost. If the boot
-        /// fails, the VM stays suspended.
+        /// Its processes are lost. If the boot fails, the VM stays suspended.
         #[arg(long)]
         boot_disk: bool,
     },

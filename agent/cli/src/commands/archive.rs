@@ -30,6 +30,7 @@ use crate::{
     args::archive::{ExportArgs, ImportArgs, PullArgs, PushArgs},
     context::Context,
     local_file,
+    output::warn,
     signals::interruptible,
     views::{image::ImageView, snapshot::SnapshotView},
 };
@@ -61,6 +62,7 @@ pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
         };
         let mut parts = calls::export(&reach, request).await?;
         while let Some(part) = parts.try_next().await? {
+            warn(&part.warnings);
             file.write_all(&part.chunk).map_err(in_file)?;
             bytes += part.chunk.len() as u64;
             progress.say(format!(
@@ -138,7 +140,11 @@ pub(super) async fn import(
             eprintln!("{} imported; {NO_NETWORK}", snapshot.name);
             context.one(SnapshotView::from(snapshot))
         }
-        None => context.one(ImageView::from(imported.image.unwrap_or_default())),
+        None => {
+            let image = imported.image.unwrap_or_default();
+            warn(&image.warnings);
+            context.one(ImageView::from(image))
+        }
     }
 }
 
@@ -188,7 +194,9 @@ pub(super) async fn pull(
     .await;
     let pulled = pulled.map_err(|failure| about(&reference, &failure))?;
     report(context, &pulled, &format!("{} pulled", pulled.name))?;
-    if !result.disk_only {
+    if result.disk_only {
+        warn(&[proto::CACHE_MISSING.to_owned()]);
+    } else {
         eprintln!("fork it with `fpagent fork @{}`; {NO_NETWORK}", pulled.name);
     }
     Ok(())

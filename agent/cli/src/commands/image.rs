@@ -23,6 +23,7 @@ use crate::{
     },
     context::Context,
     guest_files,
+    output::warn,
     signals::interruptible,
     views::image::ImageView,
 };
@@ -51,7 +52,9 @@ pub(super) async fn replicate(
 /// Creates an image from the disk of a snapshot. A large disk takes long: give `reach` the time limit
 /// [`COPIED_WITHIN`].
 async fn commit(reach: &Reach, request: CommitImageRequest) -> Result<ImageView, Failure> {
-    change!(reach, images.commit_image, request).map(ImageView::from)
+    let image = change!(reach, images.commit_image, request)?;
+    warn(&image.warnings);
+    Ok(image.into())
 }
 
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure> {

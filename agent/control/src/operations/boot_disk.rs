@@ -1,10 +1,11 @@
 //! Forks, resets and resumes that boot a snapshot's disk in place of loading its memory.
 //!
+//! The disk [includes the guest's cache](SnapshotDisk) if this node can load the memory.
 //! Each guest writes to a new layer, so the snapshot stays as it is. A VM's result is reported only when its guest is
 //! up. Until then a suspended VM stays suspended in the state, and a failed boot can be dropped.
 
 use common::host::admission::{self, Need};
-use domain::{ChildResult, Content, OperationKind, Power, Vm, VmId};
+use domain::{ChildResult, Content, FileId, OperationKind, Power, Vm, VmId};
 use futures::future::{join_all, try_join};
 use qemu::exits::Cause;
 use storage::{
@@ -20,6 +21,7 @@ use vms::{
     errors::OperationError,
     guest::identity,
     launch,
+    launcher::SnapshotDisk,
     starters::Starters,
     status::VmPhase,
 };
@@ -36,6 +38,12 @@ pub(super) struct DiskBoot<'a> {
     job: &'a Job<'a>,
     content: &'a Content,
     starters: &'a Starters,
+}
+
+/// The disk to boot. Its files stay while this is held.
+struct BootFiles {
+    disk: SnapshotDisk,
+    _borrowed: (SnapshotPin, Reserved),
 }
 
 impl<'a> DiskBoot<'a> {
@@ -73,21 +81,25 @@ impl<'a> DiskBoot<'a> {
             .iter()
             .filter_map(|number| Some(&**job.child(*number)?))
             .collect();
-        let _files = self.prepare(&vms).await?;
+        let files = self.prepare(&vms).await?;
         claim::before_start(job).await?;
         job.check_cancelled()?;
 
         job.enter(Phase::Start);
-        let boots = join_all(numbers.iter().map(|number| self.boot_child(*number)));
+        let boots = join_all(
+            numbers
+                .iter()
+                .map(|number| self.boot_child(*number, files.as_ref())),
+        );
         let results = job.unless_cancelled(boots).await?;
 
         job.report(numbers.into_iter().zip(results).collect()).await;
         Ok(())
     }
 
-    async fn boot_child(&self, number: u32) -> ChildResult {
+    async fn boot_child(&self, number: u32, files: Option<&BootFiles>) -> ChildResult {
         let booted = match self.job.child(number) {
-            Some(vm) => self.boot(vm, StartPolicy::DISK_FORK).await,
+            Some(vm) => self.boot(vm, StartPolicy::DISK_FORK, files).await,
             None => Err(OperationError::ChildDeleted),
         };
         booted.unwrap_or_else(|problem| failed(&problem))
@@ -99,14 +111,16 @@ impl<'a> DiskBoot<'a> {
         let old = job.vm()?;
         let next = self.after_reset(old);
 
-        let _files = match self.take_over(&next).await {
+        let files = match self.take_over(&next).await {
             Ok(files) => files,
             Err(problem) if self.is_unchanged(old) => return Err(problem),
             Err(problem) => return self.report_failed_reset(old, problem).await,
         };
 
         job.enter(Phase::Start);
-        let booted = self.boot(&next, StartPolicy::DISK_RESET).await;
+        let booted = self
+            .boot(&next, StartPolicy::DISK_RESET, files.as_ref())
+            .await;
         job.services.storage.left_over.notify_one();
 
         match booted {
@@ -127,10 +141,7 @@ impl<'a> DiskBoot<'a> {
     }
 
     /// Does all that can fail without harm to the VM. Then ends its old process, and deletes its record.
-    async fn take_over(
-        &self,
-        next: &Vm,
-    ) -> Result<Option<(SnapshotPin, Reserved)>, OperationError> {
+    async fn take_over(&self, next: &Vm) -> Result<Option<BootFiles>, OperationError> {
         let job = self.job;
         let Some(files) = self.prepare(&[next]).await? else {
             return Ok(None);
@@ -177,10 +188,7 @@ impl<'a> DiskBoot<'a> {
 
     /// Checks that this host can boot `vms`, and fetches their files, which stay while the result is held. Returns
     /// `None` if no VM is left to start.
-    async fn prepare(
-        &self,
-        vms: &[&Vm],
-    ) -> Result<Option<(SnapshotPin, Reserved)>, OperationError> {
+    async fn prepare(&self, vms: &[&Vm]) -> Result<Option<BootFiles>, OperationError> {
         let job = self.job;
         let Services { host, storage, .. } = job.services;
         let new: Vec<&Vm> = vms
@@ -200,12 +208,22 @@ impl<'a> DiskBoot<'a> {
             Box::pin(storage.borrow_layers(job.snapshot, self.content)),
             Box::pin(storage.fetch_image(first.spec.image)),
         );
-        let files = job.unless_cancelled(both).await??.0;
+        let borrowed = job.unless_cancelled(both).await??.0;
         Box::pin(job.fetch_layers(&first.spec.attachments.layers)).await?;
+
+        // Users also boot a disk because its snapshot does not load, so no failure here may prevent that.
+        let launcher = &job.services.launcher;
+        let disk = launcher.disk_of(host, job.snapshot, self.content, &job.operation.owner);
+        let disk = job.unless_cancelled(Box::pin(disk)).await?;
+        let disk = disk
+            .unwrap_or_else(|problem| SnapshotDisk::without_cache(self.content, &problem.reason()));
         storage
-            .layers_on_disk(MovedFiles::Disk(&self.content.layers))
+            .layers_on_disk(MovedFiles::Disk(&disk.layers))
             .await?;
-        Ok(Some(files))
+        Ok(Some(BootFiles {
+            disk,
+            _borrowed: borrowed,
+        }))
     }
 
     /// The memory of those `vms` that replace no process, and the space of the missing disk layers.
@@ -241,11 +259,16 @@ impl<'a> DiskBoot<'a> {
     }
 
     /// Boots a VM, and waits until its guest is up and has its identity and its devices.
-    async fn boot(&self, vm: &Vm, policy: StartPolicy) -> Result<ChildResult, OperationError> {
+    async fn boot(
+        &self,
+        vm: &Vm,
+        policy: StartPolicy,
+        files: Option<&BootFiles>,
+    ) -> Result<ChildResult, OperationError> {
         let job = self.job;
         let handle = match self.adopted(vm) {
             Some(handle) => self.confirm(vm, handle).await?,
-            None => self.start(vm)?,
+            None => self.start(vm, &files.ok_or(OperationError::NoProcess)?.disk.layers)?,
         };
 
         self.wait_until_up(vm.id, &handle).await?;
@@ -263,6 +286,10 @@ impl<'a> DiskBoot<'a> {
             handle.destroy().await;
             return Err(problem);
         }
+
+        result
+            .failed_steps
+            .extend(files.and_then(|files| files.disk.failed_step()));
 
         // An image without a ready line counts as up from its start, so its failure may have ended the wait for its agent.
         if self.content.agent {
@@ -283,12 +310,11 @@ impl<'a> DiskBoot<'a> {
     }
 
     /// Starts a process on a new layer above the snapshot's disk.
-    fn start(&self, vm: &Vm) -> Result<VmHandle, OperationError> {
+    fn start(&self, vm: &Vm, layers: &[FileId]) -> Result<VmHandle, OperationError> {
         let state = self.job.state;
         let Services {
             host, storage, vms, ..
         } = self.job.services;
-        let layers = &self.content.layers;
         let lineage = match layers.first() {
             Some(layer) => vms.lineage_of_layer(&names::layer_name(*layer))?,
             None => None,

@@ -14,8 +14,14 @@ use qemu::{
     names::StreamName,
 };
 use storage::names;
-use tokio::{task::JoinHandle, time::sleep};
-use vms::{VmHandle, attach::devices, command::VmCommand, errors::OperationError, report};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use vms::{
+    VmHandle, attach::devices, command::VmCommand, errors::OperationError, guest::flush, report,
+    status::VmPhase,
+};
 
 use super::{
     job::Job,
@@ -26,6 +32,9 @@ use super::{
 /// Interval between two checks whether the VM of a capture was deleted. A shorter capture completes even then.
 const DELETION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long [`flush_ahead`] may delay a capture.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The task that reports a capture to the cluster while children load.
 pub(super) struct PendingReport(pub JoinHandle<Option<Result<(), Rejection>>>);
 
@@ -35,6 +44,23 @@ impl PendingReport {
         self.0.await?.transpose()?;
         Ok(())
     }
+}
+
+/// Lets a running guest write its cache ahead of a capture that may be kept for long. The disk then has its files also
+/// where the memory cannot be loaded, such as after an upgrade of QEMU. The capture is complete without this.
+pub(super) async fn flush_ahead(job: &Job<'_>) -> Result<(), OperationError> {
+    let vm = job.vm()?;
+    if let Some(handle) = job.services.vms.get(vm.id)
+        && matches!(handle.seen().phase, VmPhase::Running { .. })
+        && handle.guest().answers()
+        && vm.spec.disk_bytes > 0
+    {
+        let flushed = job.unless_cancelled(timeout(FLUSH_TIMEOUT, flush(handle.guest())));
+        if let Err(error) = flushed.await?.unwrap_or_else(|late| Err(late.into())) {
+            tracing::info!(vm = vm.name, %error, "a guest did not write its cache before a capture");
+        }
+    }
+    Ok(())
 }
 
 /// Captures the operation's VM, which then continues. It gets its devices back also after a failure.

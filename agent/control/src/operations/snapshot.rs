@@ -4,10 +4,18 @@ use domain::SnapshotReady;
 use os::failpoint;
 use vms::errors::OperationError;
 
-use super::{capture::capture_and_resume, job::Job, phases::Phase, prepare::Prepared};
+use super::{
+    capture::{capture_and_resume, flush_ahead},
+    job::Job,
+    phases::Phase,
+    prepare::Prepared,
+};
 
 pub(super) async fn run(job: &Job<'_>, prepared: &mut Prepared) -> Result<(), OperationError> {
     job.admit().await?;
+    if job.snapshot.is_named() {
+        flush_ahead(job).await?;
+    }
     let content = capture_and_resume(job, prepared).await?;
     job.check_cancelled()?;
 

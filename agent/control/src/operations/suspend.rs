@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use vms::{command::VmCommand, errors::OperationError, status::VmPhase};
 
 use super::{
-    capture::capture,
+    capture::{capture, flush_ahead},
     job::{Job, OperationPriority, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
@@ -72,6 +72,7 @@ impl Suspend<'_> {
             return Err(OperationError::NotResumable(problem));
         }
         job.admit().await?;
+        flush_ahead(job).await?;
 
         let content = capture(job, self.prepared, AfterCapture::StayPaused, None).await?;
         failpoint::reached("suspend.captured");
