@@ -62,7 +62,8 @@ if [ "$with_build" = 1 ]; then
         "$debian_keys:debian-archive-keyring")
 fi
 if [ "$with_tests" = 1 ]; then
-    needed+=(bsdtar:libarchive-tools git:git ip:iproute2 jq:jq ssh-keyscan:openssh-client strace:strace)
+    needed+=(bsdtar:libarchive-tools git:git ip:iproute2 jq:jq ssh-keyscan:openssh-client strace:strace
+        /usr/include/sqlite3.h:libsqlite3-dev)
 fi
 if [ "$with_linters" = 1 ]; then needed+=(flake8:flake8 mypy:mypy shellcheck:shellcheck); fi
 if [ "$with_release" = 1 ]; then needed+=(buildah:buildah); fi

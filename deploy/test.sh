@@ -60,6 +60,7 @@ These environment variables say how much the tests do:
   FP_PAUSED                 6      50  paused Debian sandboxes whose hosts are destroyed
   FP_SUSPENSIONS            8     200  suspensions of one VM, with random faults in between
   FP_HISTORY               30    3000  random steps, undos and faults that are compared with a model
+  FP_LEDGER                40    1000  random commands that must not lose what a guest has written
   FP_SELF_FORKS             2       3  children of each guest that forks itself, three levels deep
   FP_CLOUD_DISKS            -    uefi  further disks of deploy/build-cloud-disk.sh that are booted
   FP_EXEC_MIB              32    1024  MiB that are sent through a program in a guest and back
@@ -113,6 +114,7 @@ if is_complete; then export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}; fi
 if [ "$size" = full ]; then
     export FP_AGENT_KILLS=${FP_AGENT_KILLS:-1000} FP_CUTS=${FP_CUTS:-2000} FP_FAULT_SECONDS=${FP_FAULT_SECONDS:-1800}
     export FP_KILLS=${FP_KILLS:-300} FP_FORKS=${FP_FORKS:-100} FP_SELF_FORKS=${FP_SELF_FORKS:-3} FP_SPREAD=${FP_SPREAD:-30} FP_MAP=${FP_MAP:-200}
+    export FP_LEDGER=${FP_LEDGER:-1000}
     export FP_HISTORY=${FP_HISTORY:-3000} FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
     export FP_TEST_GUESTS=${FP_TEST_GUESTS:-tiny} FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
