@@ -14,7 +14,7 @@ def template():
 
 def test_before():
     fp("vm", "create", "base", "--image", "small", "--memory", "128M", "--wait", "--timeout", "5m")
-    shell("base", "busybox mkdir /root; echo built >/built; busybox sync")
+    shell("base", "busybox mkdir /root; echo built >/built")
     fp("snapshot", "create", "base", "base")
     fp("vm", "suspend", "base")
 
@@ -47,7 +47,7 @@ def test_after_the_python_package_has_the_option():
     with forkypig.Cluster() as cluster:
         vm = cluster.vm("base")
         vm.resume(boot_disk=True)
-        vm.run("echo changed >/built; busybox sync")
+        vm.run("echo changed >/built")
         vm.reset("base", boot_disk=True)
         assert vm.run("busybox cat /built").stdout.text == "built\n"
 

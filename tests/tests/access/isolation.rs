@@ -57,7 +57,7 @@ impl Drop for Unconfined {
 fn an_escaped_guest_reaches_only_its_own_files() -> anyhow::Result<()> {
     let node = Node(Cluster::with_guests(1)?);
     boot(&node.0, 1, &[("booted", &[])])?;
-    shell(&node.0, 1, "booted", "echo word > /word; sync")?;
+    shell(&node.0, 1, "booted", "echo word > /word")?;
     node.fp("fork booted --name fork")?;
     node.fp("fork booted --name resumed")?;
     node.fp("vm suspend resumed")?;
@@ -103,7 +103,7 @@ fn an_escaped_guest_reaches_only_its_own_files() -> anyhow::Result<()> {
 fn a_layer_is_frozen_only_when_its_process_cannot_write_to_it() -> anyhow::Result<()> {
     let node = Node(Cluster::with_guests(1)?);
     boot(&node.0, 1, &[("vm", &[])])?;
-    shell(&node.0, 1, "vm", "echo word > /word; sync")?;
+    shell(&node.0, 1, "vm", "echo word > /word")?;
     let pid = node.pid("vm")?;
     let layer = node.top_layer("vm")?;
 

@@ -208,7 +208,7 @@ fn a_fork_is_moved_and_forked_on_its_new_host() -> anyhow::Result<()> {
 fn paused_suspended_and_stopped_vms_are_moved() -> anyhow::Result<()> {
     let cluster = cluster_with_web()?;
     let fp = |args: &[&str]| cluster.node(3).fp(args)?.success();
-    shell(&cluster, 1, "web", "echo here >/root/note; sync")?;
+    shell(&cluster, 1, "web", "echo here >/root/note")?;
     fp(&["vm", "pause", "web"])?;
     fp(&["vm", "move", "web", "--node", "node2"])?;
     let vm = cluster.vm(1, "web")?;

@@ -18,7 +18,7 @@ use os::failpoint::KILL;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const WRITE_NOTES: &str = "echo disk > /note; sync; echo memory > /run/note";
+const WRITE_NOTES: &str = "echo disk > /note; echo memory > /run/note";
 const READ_NOTES: &str = "hostname; cat /note; cat /run/note 2>/dev/null; true";
 const OFFER: [&str; 2] = ["no online node can load: it needs QEMU", "--boot-disk"];
 
@@ -136,7 +136,7 @@ fn forks_and_resets_on_another_node_fetch_only_the_disk() -> anyhow::Result<()> 
         "--set",
         "role=db",
     ])?;
-    shell(&cluster, 2, "copy-1", "echo later > /note; sync")?;
+    shell(&cluster, 2, "copy-1", "echo later > /note")?;
     assert_eq!(shell(&cluster, 2, "copy-2", READ_NOTES)?, "copy-2\ndisk\n");
     let machine_id = shell(&cluster, 2, "copy-1", "cat /etc/machine-id")?;
     assert_ne!(

@@ -93,7 +93,7 @@ fn the_next_suspension_sends_only_new_layers_and_a_lost_copy_is_replaced() -> an
         &cluster,
         1,
         "web",
-        "head -c 16777216 /dev/urandom > /tmp/data; sync",
+        "head -c 16777216 /dev/urandom > /tmp/data",
     )?;
     json(&cluster, "vm suspend web")?;
 

@@ -31,7 +31,7 @@ fn boot_web(cluster: &Cluster) -> anyhow::Result<()> {
         cluster,
         1,
         "web",
-        "echo memory > /dev/word; echo disk > /word; sync",
+        "echo memory > /dev/word; echo disk > /word",
     )
     .map(drop)
 }

@@ -164,7 +164,7 @@ fn a_pause_uploads_what_changed() -> anyhow::Result<()> {
             &cluster,
             1,
             "web",
-            &format!("dd if=/dev/urandom of=/step{step} bs=256k count=1 2>&1 && sync"),
+            &format!("dd if=/dev/urandom of=/step{step} bs=256k count=1 2>&1"),
         )?;
         json(&cluster, "vm suspend web")?;
         wait_uploaded(&cluster)?;

@@ -62,7 +62,7 @@ fn a_snapshot_travels_with_memory_disk_layers_and_history() -> anyhow::Result<()
     )?;
     let first = memory::write(&sender, "web", "a", 8)?;
     here("snapshot create web one -m because")?.success()?;
-    shell(&sender, 1, "web", "echo disk >/root/note; sync")?;
+    shell(&sender, 1, "web", "echo disk >/root/note")?;
     let second = memory::write(&sender, "web", "b", 4)?;
     for words in [
         "snapshot create web two",
@@ -98,7 +98,7 @@ fn the_disk_of_a_snapshot_that_does_not_fit_becomes_an_image() -> anyhow::Result
     let (sender, receiver) = (Cluster::with_guests(1)?, Cluster::start(1)?);
     let folder = sender.folder();
     boot(&sender, 1, &[("web", &[])])?;
-    shell(&sender, 1, "web", "echo disk >/root/note; sync")?;
+    shell(&sender, 1, "web", "echo disk >/root/note")?;
     for words in [
         "snapshot create web warm",
         "snapshot export warm warm.fps",

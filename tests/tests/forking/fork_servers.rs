@@ -158,6 +158,7 @@ fn install_jit(cluster: &Cluster) -> anyhow::Result<()> {
 fn copies_share_nothing_writable_and_run_only_their_own_code() -> anyhow::Result<()> {
     let cluster = cluster_with_parent()?;
     install_jit(&cluster)?;
+    // Each `sync` here makes a process write to its own overlay, which a copy must not share.
     shell(
         &cluster,
         1,
@@ -224,7 +225,7 @@ fn copies_share_nothing_writable_and_run_only_their_own_code() -> anyhow::Result
 fn a_parent_that_is_idle_after_a_merge_of_its_layers_is_copied() -> anyhow::Result<()> {
     let cluster = cluster_with_parent()?;
     for round in 0..=qemu::machine::merge::OWN_LIMIT {
-        shell(&cluster, 1, "parent", &format!("echo {round} >/mine; sync"))?;
+        shell(&cluster, 1, "parent", &format!("echo {round} >/mine"))?;
         fp(&cluster, &format!("snapshot create parent round-{round}"))?;
     }
 

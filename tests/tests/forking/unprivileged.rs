@@ -45,7 +45,7 @@ fn a_guest_is_forked_suspended_and_restarted() -> anyhow::Result<()> {
         &cluster,
         1,
         "parent",
-        "echo disk >/root/note; sync; echo first >/dev/note",
+        "echo disk >/root/note; echo first >/dev/note",
     )?;
     fp(&cluster, "group fork shop --name copy")?;
 
@@ -59,7 +59,7 @@ fn a_guest_is_forked_suspended_and_restarted() -> anyhow::Result<()> {
     let notes = shell(&cluster, 1, "child", "cat /root/note /dev/note")?;
     assert_eq!(notes.trim(), "disk\nfirst\nsecond");
 
-    fp(&cluster, "vm stop --force child")?;
+    fp(&cluster, "vm stop child")?;
     fp(&cluster, "vm start child")?;
     assert_eq!(
         shell(&cluster, 1, "child", "cat /root/note")?.trim(),

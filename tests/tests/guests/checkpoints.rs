@@ -120,11 +120,11 @@ fn a_killed_server_is_bisected_and_brought_back() -> anyhow::Result<()> {
 fn a_slow_checkpoint_holds_up_the_next_step_and_no_answer() -> anyhow::Result<()> {
     let cluster = with_work(Cluster::start_running(2, with_failpoints())?)?;
     cluster.node(1).slow_down("capture.flushing", 3000)?;
-    shell(&cluster, 1, "work", "echo 1 >/n; sync")?;
+    shell(&cluster, 1, "work", "echo 1 >/n")?;
     let complete = fp(&cluster, "snapshot ls --checkpoints -o json")?.json()?;
     assert_eq!(complete["items"].as_array().map(Vec::len), Some(1));
 
-    shell(&cluster, 2, "work", "echo 2 >/n; sync")?;
+    shell(&cluster, 2, "work", "echo 2 >/n")?;
 
     // Other operations wait, and are not refused.
     cluster.node(1).disarm()?;

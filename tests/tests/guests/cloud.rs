@@ -268,6 +268,7 @@ fn a_disk_without_virtio_and_our_agent_takes_keys_and_is_forked() -> anyhow::Res
     let server = TcpListener::bind("127.0.0.1:0")?;
     server.set_nonblocking(true)?;
     let port = server.local_addr()?.port();
+    // `sync` uses the controller of the disk.
     let first_half = format!(
         "echo disk >note; sync; until ip route | grep -q default; do sleep 1; done; \
          echo >/dev/tcp/10.0.2.2/{port} $(cat note) $(ls /sys/bus | grep -c virtio) \

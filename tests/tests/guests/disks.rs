@@ -19,14 +19,14 @@ fn refused(cluster: &Cluster, line: &str, words: &str) -> anyhow::Result<()> {
 
 /// Appends a word to a file on the disk of a VM.
 fn write(cluster: &Cluster, vm: &str, word: &str) -> anyhow::Result<()> {
-    shell(cluster, 2, vm, &format!("echo {word} >>/words; sync")).map(drop)
+    shell(cluster, 2, vm, &format!("echo {word} >>/words")).map(drop)
 }
 
 /// Checks the sizes of a VM's disk and root file system, and the words of [`write`] on the disk.
 fn check(cluster: &Cluster, vm: &str, gib: u64, words: &[&str]) -> anyhow::Result<()> {
     ready(cluster, 2, vm)?;
     assert_eq!(cluster.vm(2, vm)?["diskBytes"], gib << 30);
-    let script = "echo 3 >/proc/sys/vm/drop_caches; cat /sys/block/vda/size; \
+    let script = "sync; echo 3 >/proc/sys/vm/drop_caches; cat /sys/block/vda/size; \
                   df -m / | tail -n 1 | tr -s ' ' | cut -d ' ' -f 2; cat /words";
     let found = shell(cluster, 2, vm, script)?;
     let lines: Vec<_> = found.lines().collect();

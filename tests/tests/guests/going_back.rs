@@ -260,7 +260,7 @@ fn changes_without_a_step_are_not_mixed_with_one() -> anyhow::Result<()> {
     };
 
     run(
-        "exec work -- mkdir /w; touch /w/step; sync | checkpoints off work | exec work -- touch /w/unlisted",
+        "exec work -- mkdir /w; touch /w/step | checkpoints off work | exec work -- touch /w/unlisted",
     )?;
     run("vm suspend work | checkpoints on work | vm resume work")?;
     let saved = fp(&cluster, "undo work -o json")?.json()?["saved"].clone();
@@ -347,7 +347,7 @@ fn no_start_hides_that_a_volume_is_not_mounted() -> anyhow::Result<()> {
         1
     );
 
-    ok(&cluster, "exec work -- touch /data; sync")?;
+    ok(&cluster, "exec work -- touch /data")?;
     ok(&cluster, "snapshot create work blocked")?;
     fp(&cluster, "vm reset child --to @blocked")?
         .refused(&["has not mounted its volumes", "/data"])?;

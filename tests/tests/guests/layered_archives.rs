@@ -26,7 +26,7 @@ fn sender(names: &[&str]) -> anyhow::Result<Cluster> {
             &cluster,
             &format!("vm create {name} --image {name} --memory 128M --wait"),
         )?;
-        shell(&cluster, 1, name, "echo -changed >>/task; sync")?;
+        shell(&cluster, 1, name, "echo -changed >>/task")?;
         fp(&cluster, &format!("snapshot create {name} {name}"))?;
         fp(&cluster, &format!("vm rm --force {name}"))?;
     }

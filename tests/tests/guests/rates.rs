@@ -79,7 +79,7 @@ fn rates_stay_with_a_vm_and_its_forks() -> anyhow::Result<()> {
 
     // This many layers are merged.
     for step in 0..6 {
-        shell(&cluster, 1, "v", &format!("echo {step} >/root/step; sync"))?;
+        shell(&cluster, 1, "v", &format!("echo {step} >/root/step"))?;
         run(&cluster, &format!("snapshot create v s{step}"))?;
     }
     check_disk(&cluster, "v", "after captures")?;

@@ -326,6 +326,7 @@ fn an_image_with_120_layers_is_one_ordinary_file_system() -> anyhow::Result<()> 
 
     check_in_guest(&cluster, "task2", "--disk 20G")?;
     fp(&cluster, "fork task2 --name copy")?;
+    // ext4 finds some errors only when it writes.
     let commands = "set -e; cd /; mv many moved; cat moved/*; touch $(seq 420 | sed s,^,moved/,); rm moved/step7-*
         sync; echo step* $(ls moved | wc -l) $(cat /sys/fs/ext4/vda/errors_count)";
     assert_eq!(
