@@ -301,6 +301,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::checkpoints::running_step_proposals());
     all.extend(samples::yielding::proposals());
     all.push(samples::failure_causes::vm_proposal());
+    all.push(samples::release_0_8::proposal());
     all
 }
 
@@ -309,7 +310,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 19] {
+fn third_states() -> [(String, State); 20] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -367,6 +368,7 @@ fn third_states() -> [(String, State); 19] {
         ),
         samples::review::state(),
         samples::review::trial(),
+        samples::release_0_8::added_to(full.clone()),
         samples::review::with_last_reset(full.clone()),
         (
             features::YIELDING_CHECKPOINTS.to_owned(),

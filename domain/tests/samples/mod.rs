@@ -14,6 +14,7 @@ pub mod gateway;
 pub mod history;
 pub mod isolation;
 pub mod memory_layers;
+pub mod release_0_8;
 pub mod resizing;
 pub mod resources;
 pub mod review;

@@ -1,0 +1,34 @@
+//! Samples of the records that use the feature `release-0.8`.
+
+use std::sync::Arc;
+
+use domain::{features::RELEASE_0_8, *};
+
+pub fn proposal() -> (String, Proposal) {
+    let used = SetServing {
+        vm: "web".into(),
+        change: ServingChange::Used,
+    };
+    let proposal = Proposal {
+        command: used.into(),
+        ..super::proposals().remove(0).1
+    };
+    (RELEASE_0_8.to_owned(), proposal)
+}
+
+pub fn added_to(mut state: State) -> (String, State) {
+    state.features.insert(RELEASE_0_8.to_owned());
+    let vm = state.vms.values().next().unwrap().id;
+    state.vms.change(&vm, |vm| {
+        vm.ending_boot = 2;
+        vm.spec.checkpoints.is_off = true;
+        let mount = VolumeMount {
+            volume: VolumeId(4),
+            is_read_only: false,
+            is_missing: true,
+        };
+        vm.spec.attachments.volumes.insert("/data".into(), mount);
+        Arc::make_mut(&mut vm.serving).renewed_ttl = Some(3);
+    });
+    (RELEASE_0_8.to_owned(), state)
+}
