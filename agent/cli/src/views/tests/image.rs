@@ -15,6 +15,7 @@ fn an_image_is_printed() {
         virtual_bytes: 1 << 30,
     };
     let image = ImageView::from(v1::Image {
+        warnings: Vec::new(),
         id: "01I".into(),
         name: "tiny".into(),
         files: vec![file],
