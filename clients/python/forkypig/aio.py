@@ -262,7 +262,7 @@ class Source(Object):
     ) -> Vm:
         """Makes a fork that changes nothing outside itself, for a dry run or for grading. Use it in a `with` block.
 
-        Its `diff()` says what its commands have changed. Without `ttl`, it is deleted when it has been unused for an hour.
+        Its `diff()` says what its commands have changed. Without `ttl`, it is deleted after an hour without use.
         """
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=1, checkpoints=_checkpoints(False),
