@@ -132,7 +132,7 @@ impl PeerService for Calls {
     async fn hand_secrets(
         &self,
         _: Request<HandSecretsRequest>,
-    ) -> Result<HandSecretsResponse, HurrySyncRequest, HurrySyncResponse, Status> {
+    ) -> Result<HandSecretsResponse, Status> {
         without_guests()
     }
 
