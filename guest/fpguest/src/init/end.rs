@@ -51,8 +51,7 @@ pub fn machine(
         run_stop_script(signals);
     }
 
-    let beside = Program::all().filter(|program| !program.descends_from_entry_point());
-    let mut late = wait_for(terminate(beside), signals);
+    let mut late = end_programs(signals);
     if let Some(container) = &container {
         late.extend(end_entry_point(container, signals));
     }
@@ -96,6 +95,12 @@ fn run_stop_script(signals: &Signals) {
         reap(|ended, _| runs &= ended != script);
         !runs
     });
+}
+
+/// Ends the programs beside an entry point, or all if there is none. Returns the names of those that did not end in time.
+pub(super) fn end_programs(signals: &Signals) -> Vec<String> {
+    let beside = Program::all().filter(|program| !program.descends_from_entry_point());
+    wait_for(terminate(beside), signals)
 }
 
 /// Returns the names of the programs that did not end in time.

@@ -14,7 +14,7 @@ use rustix::{
 };
 
 use super::{
-    end::reap,
+    end::{end_programs, reap},
     plan::{self, Ending},
     programs::ENTRY_POINT_SLACK,
     start::{TERMINAL, open},
@@ -43,7 +43,11 @@ pub fn run() -> io::Result<()> {
         let Some(signal) = signals.wait(None) else {
             continue;
         };
-        match plan::ending(signal) {
+        let ending = plan::ending(signal);
+        if ending.is_some() {
+            end_programs(&signals);
+        }
+        match ending {
             // In a PID namespace, these calls end its first process, and its parent learns which call it was.
             Some(Ending::Reboot) => reboot(RebootCommand::Restart)?,
             Some(Ending::PowerOff | Ending::Halt) => reboot(RebootCommand::PowerOff)?,
