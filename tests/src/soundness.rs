@@ -334,6 +334,8 @@ fn names(folder: &Path) -> anyhow::Result<BTreeSet<String>> {
 /// Lists the entries of a data directory and of its folder `run`.
 fn fixed(data: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut all = names(data)?;
+    // The agent first writes this file at a time of its own choice.
+    all.remove("used.json");
     all.extend(
         names(&data.join("run"))?
             .into_iter()

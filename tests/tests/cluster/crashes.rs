@@ -168,12 +168,21 @@ fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
         .success()?;
     let before = pids(&cluster, 1)?;
     assert_eq!(before.len(), 5);
-    let snapshots = wait_for("all snapshots to be on disk", TIMEOUT, || {
-        let listed = cluster.node(1).json(&["snapshot", "ls"])?;
-        let items = listed["items"].as_array().context("no items")?;
-        let safe = items.iter().all(|snapshot| snapshot["safety"] != "memory");
-        Ok(safe.then_some(listed))
-    })?;
+    let snapshots = wait_for(
+        "all snapshots to be on disk, and the named one to have its copy",
+        TIMEOUT,
+        || {
+            let listed = cluster.node(1).json(&["snapshot", "ls"])?;
+            let items = listed["items"].as_array().context("no items")?;
+            let safe = items
+                .iter()
+                .all(|snapshot| match snapshot["name"].as_str() {
+                    Some("kept") => snapshot["safety"] == "replicated",
+                    _ => snapshot["safety"] != "memory",
+                });
+            Ok(safe.then_some(listed))
+        },
+    )?;
 
     for agent in &mut cluster.agents {
         agent.kill()?;

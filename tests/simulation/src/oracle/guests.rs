@@ -152,7 +152,7 @@ impl History {
         let fork = vm.operation.and_then(|id| state.operations.get(&id));
         let is_unannounced = fork.is_some_and(|fork| fork.state == OperationState::Open);
 
-        let is_replaced = vm.boot > event.boot || vm.is_going_back;
+        let is_replaced = vm.boot > event.boot || vm.is_going_back || vm.awaits_shutdown();
         let may_replace = vm.restored.is_some()
             || consent.has(Wish::Restart(vm.id))
             || consent.has(Wish::Reset(vm.id));
