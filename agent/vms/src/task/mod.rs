@@ -38,7 +38,7 @@
 //! |---|---|
 //! | `commands` | Takes each command to its method |
 //! | `start`, `boot` | Gets a process, and watches its boot |
-//! | `shutdown` | Lets the guest save its work and power off |
+//! | `stop`, `shutdown` | Lets the guest save its work and power off |
 //! | `end`, `halt`, `adopt` | Loses a process, finds its guest stopped, or takes it over from an earlier agent |
 //! | the others | Work on a process that runs: captures, devices, paging, rates, the screen and the size |
 
@@ -55,6 +55,7 @@ mod screen;
 mod shutdown;
 mod size;
 mod start;
+mod stop;
 
 use std::{future::pending, sync::Arc, time::Duration};
 
