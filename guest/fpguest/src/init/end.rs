@@ -4,7 +4,7 @@
 //!
 //! 1. The programs that were started beside an entry point, such as the servers of a warm machine. The kernel would kill
 //!    them as soon as the entry point ends.
-//! 2. The entry point, which is left to end its own children if it handles its stop signal.
+//! 2. The entry point, which is left to end its own children if it handles its stop signal and is no shell.
 //! 3. The rest. Until here, the agent has read the programs' output, and their volumes have worked.
 
 use std::{
@@ -100,19 +100,28 @@ fn run_stop_script(signals: &Signals) {
 /// Ends the programs beside an entry point, or all if there is none. Returns the names of those that did not end in time.
 pub(super) fn end_programs(signals: &Signals) -> Vec<String> {
     let beside = Program::all().filter(|program| !program.descends_from_entry_point());
-    wait_for(terminate(beside), signals)
+    wait_for(terminate(beside), PROGRAM_TIMEOUT, signals)
 }
 
 /// Returns the names of the programs that did not end in time.
 fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
-    if container.stop() {
-        return wait_for(vec![Program::entry_point()], signals);
+    let begun = Instant::now();
+    let entry_point = Program::entry_point();
+    let is_asked = !entry_point.is_shell() && container.stop();
+    if is_asked {
+        return wait_for(vec![entry_point], PROGRAM_TIMEOUT, signals);
     }
 
-    // A shell would end with the command that it waits for, and take its other children along.
+    // A shell would end with the command that it waits for, or in its trap, and take its other children along.
     let _has_ended = kill_process(container.first, Signal::STOP);
     let children = Program::all().filter(Program::descends_from_entry_point);
-    let late = wait_for(terminate(children), signals);
+    let mut late = wait_for(terminate(children), PROGRAM_TIMEOUT, signals);
+    if container.stop() {
+        let _has_ended = kill_process(container.first, Signal::CONT);
+        let left = PROGRAM_TIMEOUT.saturating_sub(begun.elapsed()).max(GRACE);
+        late.extend(wait_for(vec![entry_point], left, signals));
+    }
+
     // The agent and the client of volumes end with the entry point.
     sync();
     let _has_ended = kill_process(container.first, Signal::KILL);
@@ -128,8 +137,8 @@ fn terminate(programs: impl Iterator<Item = Program>) -> Vec<Program> {
 }
 
 /// Waits for programs to end. Returns the names of those that did not.
-fn wait_for(mut programs: Vec<Program>, signals: &Signals) -> Vec<String> {
-    wait_until(PROGRAM_TIMEOUT, signals, || {
+fn wait_for(mut programs: Vec<Program>, timeout: Duration, signals: &Signals) -> Vec<String> {
+    wait_until(timeout, signals, || {
         reap(|_, _| ());
         programs.retain(Program::runs);
         programs.is_empty()

@@ -53,6 +53,13 @@ impl Program {
         fs::read_link(self.0.join("exe")).is_ok()
     }
 
+    pub fn is_shell(&self) -> bool {
+        let file = fs::read_link(self.0.join("exe")).unwrap_or_default();
+        ["sh", "ash", "bash", "busybox", "dash", "zsh"]
+            .iter()
+            .any(|shell| file.ends_with(shell))
+    }
+
     fn is_service(&self) -> bool {
         let command = self.read("cmdline");
         ["fpguest\0agent\0", "fpguest\0volumes\0"]
@@ -80,8 +87,8 @@ impl Program {
         let is_in = |field, signal: i32| signal_mask(&status, field) >> (signal - 1) & 1 == 1;
 
         // An interactive shell catches SIGTERM only to disregard it. It is the kind of program that ignores Ctrl-Z.
-        let is_shell = is_in("SigIgn:", libc::SIGTSTP) && self.reads_terminal();
-        if is_shell || is_in("SigIgn:", signal) {
+        let is_interactive = is_in("SigIgn:", libc::SIGTSTP) && self.reads_terminal();
+        if is_interactive || is_in("SigIgn:", signal) {
             return false;
         }
         // While a process waits for signals, they do not show as blocked.
