@@ -58,29 +58,31 @@ pub fn read_link(inode: &Inode) -> io::Result<Vec<u8>> {
     Ok(readlinkat(&inode.file, "", Vec::new())?.into_bytes())
 }
 
-/// Fails if `data` would undo a change that its client has not seen. A repeated request finds its own data.
-fn check_pages(
+/// Returns `None` if `data` undoes no change that its client has not seen. Otherwise returns it with the present content
+/// in the pages that have such a change. A repeated request finds its own data.
+fn without_conflicts(
     file: &File,
     offset: u64,
     data: &[u8],
     expected: &BTreeMap<u64, u32>,
-) -> io::Result<()> {
+) -> io::Result<Option<Vec<u8>>> {
     let present = read_at(file, offset, data.len().next_multiple_of(PAGE_BYTES))?;
     let mut present = present.chunks(PAGE_BYTES);
-    for (number, new) in (offset / PAGE_BYTES as u64..).zip(data.chunks(PAGE_BYTES)) {
+    let mut merged: Option<Vec<u8>> = None;
+    for (index, new) in data.chunks(PAGE_BYTES).enumerate() {
         let old = present.next().unwrap_or_default();
-        if expected
-            .get(&number)
-            .is_some_and(|sum| *sum != page_checksum(old))
-            && !old.starts_with(new)
-        {
-            return Err(Errno::IO.into());
+        let expected = expected.get(&(offset / PAGE_BYTES as u64 + index as u64));
+        if expected.is_some_and(|sum| *sum != page_checksum(old)) && !old.starts_with(new) {
+            let length = old.len().min(new.len());
+            let page = &mut merged.get_or_insert_with(|| data.to_vec())[index * PAGE_BYTES..];
+            page[..length].copy_from_slice(&old[..length]);
         }
     }
-    Ok(())
+    Ok(merged)
 }
 
-/// Writes at `offset`, or else at the end. See [`guest::volume::Request::expected_pages`].
+/// Writes at `offset`, or else at the end. If one of the [expected pages](guest::volume::Request::expected_pages) has
+/// changed, writes all others, and fails.
 pub fn write(
     tree: &Tree,
     inode: &mut Inode,
@@ -90,10 +92,29 @@ pub fn write(
 ) -> io::Result<()> {
     inode.require_regular()?;
     let _content = tree.lock_content(inode)?;
-    if let Some(offset) = offset.filter(|_| !expected_pages.is_empty()) {
-        check_pages(&inode.file, offset, data, expected_pages)?;
+    if let Some(start) = offset.filter(|_| !expected_pages.is_empty())
+        && let Some(merged) = without_conflicts(&inode.file, start, data, expected_pages)?
+    {
+        // A file that another guest has shortened must not grow back.
+        let length = inode
+            .stat
+            .stx_size
+            .saturating_sub(start)
+            .min(merged.len() as u64);
+        if length > 0 {
+            write_locked(tree, inode, offset, &merged[..length as usize])?;
+        }
+        return Err(Errno::IO.into());
     }
+    write_locked(tree, inode, offset, data)
+}
 
+fn write_locked(
+    tree: &Tree,
+    inode: &mut Inode,
+    offset: Option<u64>,
+    data: &[u8],
+) -> io::Result<()> {
     let size = inode.stat.stx_size;
     let end = offset.unwrap_or(size).saturating_add(data.len() as u64);
     let has_holes = inode.stat.stx_blocks * 512 < size;

@@ -2,7 +2,7 @@
 //!
 //! Its programs have an old position in such a file, and old pages of it. The parent and other forks have the same, so they
 //! would all overwrite each other. The fork therefore writes through an inherited descriptor only if it has the file to
-//! itself, or after a lock. Appends are always safe.
+//! itself, or after a lock if it can also read the file. Appends are always safe.
 //!
 //! A parent that runs on delivers its buffered writes itself, and may overwrite them afterwards. So the fork sends them only
 //! to a file that has not changed since.

@@ -293,7 +293,7 @@ impl Volume {
     }
 
     /// `errno` is 0 for a write that is left to a fork's parent.
-    fn lose_write(&mut self, file: FileId, errno: i32) {
+    pub fn lose_write(&mut self, file: FileId, errno: i32) {
         self.nodes.distrust();
         if let Some(node) = self.nodes.find(file) {
             node.content = None;

@@ -29,6 +29,8 @@ fn an_inherited_position_never_overwrites_what_another_guest_wrote() -> anyhow::
     assert_cannot_write(&cluster, "b")?;
     hold(&cluster, "a", "echo parent >&3; exec 3>&-")?;
     assert_cannot_write(&cluster, "b")?;
+    hold(&cluster, "b", "fptest flock <&3")?;
+    assert_cannot_write(&cluster, "b")?;
 
     run(&cluster, "vm rm --force b")?;
     run(&cluster, "vm reset a --to @earlier")?;
@@ -101,6 +103,18 @@ fn one_page(cluster: &Cluster) -> anyhow::Result<()> {
     assert_eq!(
         download(cluster, "pages")?,
         format!("a{}b", ".".repeat(8190))
+    );
+
+    // A conflict spares the neighbouring page. Python ignores an error in the mapping's close, so the file's must fail.
+    python(
+        cluster,
+        "b",
+        r#"m[2:3] = b"b"; m[-2:] = b"cc"; m.close(); f.close()"#,
+        EIO,
+    )?;
+    assert_eq!(
+        download(cluster, "pages")?,
+        format!("a{}cc", ".".repeat(8189))
     );
     Ok(())
 }

@@ -183,7 +183,7 @@ fn refresh(
     if is_current
         && volume
             .handles_of(file)
-            .all(|open| open.standing == Standing::Own)
+            .all(|open| open.standing == Standing::Own || open.is_direct)
     {
         return then(volume);
     }
@@ -191,8 +191,10 @@ fn refresh(
         if let Some(node) = volume.nodes.find(file) {
             node.content = attributes.as_ref().and_then(Stamp::settled);
         }
+        // A program that cannot read the file still writes at the position that it has inherited.
         volume
             .handles_of(file)
+            .filter(|open| !open.is_direct)
             .for_each(|open| open.standing = Standing::Own);
         then(volume);
     });

@@ -208,6 +208,8 @@ fn write_pages(volume: &mut Volume, caller: Caller, args: WriteIn, mut data: Byt
         if reply.errno == libc::ENOSPC {
             forget_pages(volume, file, offset, length);
         }
+        // The kernel reports the error only once, and perhaps to a call that ignores it, such as Python's `mmap.close`.
+        volume.lose_write(file, reply.errno);
         volume.device.finish(caller, reply.errno);
     });
     volume.connection.hurry();
