@@ -1543,8 +1543,8 @@ pub mod lease_service_server {
 /// A rule is `HOSTS`, `HOSTS:PORT` or `HOSTS:FIRST-LAST`. HOSTS is an IPv4 address, a range such as `192.0.2.0/24`, a
 /// name, `*.NAME` for all names below NAME, or `*`. Only an address or a range opens addresses that are not public.
 ///
-/// In a request, a scope or an allow rule starts a new policy. Deny rules and headers alone are added to the policy that
-/// the VM has or inherits. A policy has at most 256 rules.
+/// In a request, a scope starts a new policy, and so does an allow rule, which keeps the deny rules. Deny rules and
+/// headers alone are added to the policy that the VM has or inherits. A policy has at most 256 rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EgressPolicy {
     /// What is open without a rule. With allow rules, the default is NONE.

@@ -121,7 +121,8 @@ impl EgressService for EgressApi {
                 let state = self.cluster.read(deadline).await?;
                 let unlimited = Policy::of(Scope::All);
                 let current = state.egress_limit(&request.owner);
-                Some(change.apply_to(current.map_or(&unlimited, |limit| limit), ""))
+                let current = current.map_or(&unlimited, |limit| limit);
+                Some(change.keeping_denials(current).apply_to(current, ""))
             }
             None => None,
         };

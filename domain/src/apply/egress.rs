@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{fields::invalid, preconditions::wrong_state};
 use crate::{
     egress::{Policy, PolicyChange, Rights, Scope},
-    features::EGRESS,
+    features::{EGRESS, RELEASE_0_8},
     kind::ObjectKind,
     model::{Network, Serving, State, Vm, VmSpec},
     names,
@@ -89,7 +89,11 @@ pub(super) fn changed(
     check_limit(state, owner, change, serving)?;
     check_headers(state, owner, change)?;
 
-    let policy = change.apply_to(before, owner);
+    let policy = if state.has_feature(RELEASE_0_8) {
+        change.keeping_denials(before).apply_to(before, owner)
+    } else {
+        change.apply_to(before, owner)
+    };
     check_size(&policy)?;
     Ok(policy)
 }

@@ -67,6 +67,17 @@ pub struct PolicyChange {
 }
 
 impl PolicyChange {
+    /// Adds the deny rules of `before`, unless this change has a scope. New allow rules alone then open nothing that was
+    /// closed on purpose.
+    pub fn keeping_denials(&self, before: &Policy) -> Self {
+        let mut change = self.clone();
+        if self.scope.is_none() && !self.allow.is_empty() {
+            let kept = before.deny.iter().filter(|rule| !self.deny.contains(rule));
+            change.deny = kept.chain(&self.deny).cloned().collect();
+        }
+        change
+    }
+
     /// The resulting policy of a VM of `owner`. A scope or an allow rule starts a new policy. Other changes add to
     /// `before`, so that they cannot open anything.
     pub fn apply_to(&self, before: &Policy, owner: &str) -> Policy {

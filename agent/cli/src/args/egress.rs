@@ -16,7 +16,8 @@ Examples:
   fpagent vm egress demo --egress public --deny '*:25' --allow 10.0.2.2:5432
   fpagent vm egress demo --inject 'api.github.com=Authorization: Bearer {{github}}'
 
---egress or --allow replaces the whole policy. --deny and --inject alone add to it.
+--egress replaces the whole policy, and --allow all but its deny rules. --deny and --inject
+alone add to it.
 Connections that the new policy forbids are ended.";
 
 pub const CONNECTIONS_EXAMPLES: &str = "\
