@@ -9,31 +9,44 @@ if [ -e "$path" ] && [ ! -f "$path" ]; then
     exit
 fi
 
+is_on_volume() { [ "$(stat -fc %t "$1" 2>/dev/null)" = 65735546 ]; }
+
 # A volume may report a failed write only when the file is synced.
 store() {
-    case $(stat -fc %t "${path%/*}/" 2>/dev/null) in
-        65735546) log=$(dd bs=64k conv=fsync 2>&1 >&3) || { printf '%s\n' "$log" | grep -v records >&2; false; } ;;
-        *) cat >&3 ;;
-    esac
+    if is_on_volume "${path%/*}/"; then
+        log=$(dd bs=64k conv=fsync 2>&1 >&3) || { printf '%s\n' "$log" | grep -v records >&2; false; }
+    else
+        cat >&3
+    fi
 }
 
-# A new file gets its name when it is complete.
-if [ ! -e "$path" ] && [ ! -L "$path" ]; then
+# Gives the input a name only when it is complete. Runs its arguments on the partial file first.
+rename_into_place() {
     part=$(mktemp -u "${path%/*}/.XXXXXX").fpcp-part || exit
     trap 'rm -f "$part"; exit 1' HUP INT TERM
-    store 3>"$part" && mv -f "$part" "$path" && exit
+    : >"$part" && "$@" "$part" && store 3>"$part" && mv -f "$part" "$path" && exit
     rm -f "$part"
     exit 1
+}
+take_owner_and_mode() { chown "$(stat -c %u:%g "$path")" "$1" && chmod "$(stat -c %a "$path")" "$1"; }
+
+[ -e "$path" ] || [ -L "$path" ] || rename_into_place true
+
+# A volume outlives this guest, which may end in the middle of a copy. Its files have no other attributes to lose.
+if is_on_volume "$path" && real=$(readlink -f "$path") && [ -w "$real" ] && [ -w "${real%/*}/" ]; then
+    case $(id -u):$(stat -c %h:%u:%g "$real") in
+        0:1:* | "$(id -u):1:$(id -u):$(id -g)") path=$real && rename_into_place take_owner_and_mode ;;
+    esac
 fi
 
-# An existing file is overwritten in place, which keeps its owner, mode, attributes, links and mounts. All of the input
+# Any other file is overwritten in place, which keeps its owner, mode, attributes, links and mounts. All of the input
 # arrives in a nameless file first. A trial then shows that the disk has room for what the file grows by.
 beside() { mktemp "${path%/*}/.XXXXXX" 2>/dev/null || mktemp; }
 part=$(beside) && exec 3>"$part" 4<"$part" 5<"$part" && rm "$part" && store || exit
 blocks=$(stat -Lc %b "$path" 2>/dev/null)
 trial=$(beside) && { rm "$trial" && tail -c +$((${blocks:-0} * 512 + 1)) <&5 | store; } 3>"$trial" || exit
 
-# A cancelled call signals the process group, which must not stop the copy halfway.
-trap '' HUP INT TERM
-$(command -v setsid) cat <&4 >"$path"
+# A cancelled call signals the process group, which must not stop the copy halfway. A shutdown waits for a shell with a trap.
+trap : HUP INT TERM
+(trap '' HUP INT TERM; exec $(command -v setsid) cat >"$path") <&4
 exit

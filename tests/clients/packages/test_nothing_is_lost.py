@@ -61,6 +61,12 @@ def test_a_write_keeps_what_surrounds_a_file_and_a_failed_one_keeps_the_file(wri
         with pytest.raises(Exception, match="(?i)space"):
             write(f"/small/{path}", "x" * size)
 
+    # The holes of a file need space, too.
+    vm.run("printf precious >/small/sparse; truncate -s 150000 /small/sparse")
+    with pytest.raises(Exception, match="(?i)space"):
+        write("/small/sparse", "x" * 150_000)
+    assert vm.run("head -c 8 /small/sparse; rm /small/sparse").stdout == b"precious"
+
     listing = vm.run("cd /small; ls -A; stat -c '%a %u:%g' file new; cat twin new /proc/sys/vm/swappiness").stdout.text
     assert listing.split() == ["file", "link", "new", "twin", "750", "7:8", "644", "0:0", "oldnew17"]
 
@@ -69,8 +75,14 @@ def test_a_write_to_a_full_volume_keeps_the_file(cluster):
     with cluster.create_volume(unique(), size_mib=1) as volume:
         with cluster.snapshot("base").fork(volumes={"/data": volume})[0] as vm:
             vm.write("/data/file", "older")
+            before = vm.run("cd /data; chown 7:8 file; chmod 640 file; stat -c %i file").stdout
+
+            # The end of the guest could interrupt a copy in place, so the name must pass to another file.
             vm.write("/data/file", "old")
-            for path, size in ("file", 1_100_000), ("file", 600_000), ("missing", 1_100_000):
+            assert vm.run("stat -c %i /data/file").stdout != before
+            assert vm.run("stat -c %a:%u:%g /data/file").stdout == b"640:7:8\n"
+
+            for path, size in ("file", 1_100_000), ("missing", 1_100_000):
                 with pytest.raises(forkypig.CommandError, match="space"):
                     vm.write(f"/data/{path}", "x" * size)
             assert vm.run("ls -A /data; cat /data/file").stdout == b"file\nold"
@@ -162,3 +174,9 @@ def test_a_deny_rule_does_not_widen_an_owners_limit():
     after = data("limit", "set", owner, "--deny", "*:25")
     fp("limit", "rm", owner)
     assert json.dumps(after).replace('["*:25"]', "[]") == json.dumps(before) != json.dumps(after)
+
+
+def test_an_allow_rule_keeps_the_deny_rules(vm):
+    fp("vm", "egress", vm.name, "--egress", "public", "--deny", "secret.example.org")
+    assert "secret.example.org" in json.dumps(data("vm", "egress", vm.name, "--allow", "*.example.org"))
+    assert "secret.example.org" not in json.dumps(data("vm", "egress", vm.name, "--egress", "public"))

@@ -12,7 +12,8 @@ use bytes::BytesMut;
 use fp_guest::sandbox::{ByteRange, Frame, Pairs, PayloadKind};
 use fp_guest::volume::confirm_writes;
 use rustix::{
-    fs::{XattrFlags, removexattr, setxattr},
+    fs::{FallocateFlags, XattrFlags, fallocate, fstatfs, removexattr, setxattr},
+    io::Errno,
     rand::{GetRandomFlags, getrandom},
 };
 use serde_json::{Value, json};
@@ -150,13 +151,30 @@ fn install(file: &fs::File, partial: &Path, path: &Path, metadata: &Pairs) -> io
         .map_err(at(path))?;
     replace_metadata(partial, metadata)?;
 
-    if path.symlink_metadata().is_err() {
-        fs::rename(partial, path).map_err(at(path))?;
-        // Watchers expect a write to the file after its creation.
-        return file.set_modified(SystemTime::now());
+    match path.symlink_metadata() {
+        Err(_) => {}
+        // A volume outlives this guest, which may end in the middle of a copy.
+        Ok(old) if is_plain_file_on_volume(&old, file)? => take_owner_and_mode(file, &old)?,
+        Ok(_) => {
+            overwrite(file, path).map_err(at(path))?;
+            return replace_metadata(path, metadata);
+        }
     }
-    overwrite(file, path).map_err(at(path))?;
-    replace_metadata(path, metadata)
+
+    fs::rename(partial, path).map_err(at(path))?;
+    // Watchers expect a write to the file after its creation.
+    file.set_modified(SystemTime::now())
+}
+
+/// True if a rename of `new` loses nothing of `old` but its owner and mode. Volumes have no other attributes.
+fn is_plain_file_on_volume(old: &fs::Metadata, new: &fs::File) -> io::Result<bool> {
+    let is_plain = old.is_file() && old.nlink() == 1 && old.dev() == new.metadata()?.dev();
+    Ok(is_plain && fstatfs(new)?.f_type == libc::FUSE_SUPER_MAGIC)
+}
+
+fn take_owner_and_mode(file: &fs::File, replaced: &fs::Metadata) -> io::Result<()> {
+    fchown(file, Some(replaced.uid()), Some(replaced.gid()))?;
+    file.set_permissions(replaced.permissions())
 }
 
 /// Overwrites a file in place, so that it keeps its owner, mode, links and mounts. The part by which it grows comes
@@ -170,6 +188,13 @@ fn overwrite(mut new: &fs::File, path: &Path) -> io::Result<()> {
         .open(path)?;
     let old_size = old.metadata()?.len();
     let new_size = new.metadata()?.len();
+
+    // Holes need space, too. Not every file system can reserve it.
+    if let Err(error @ (Errno::NOSPC | Errno::DQUOT)) =
+        fallocate(&old, FallocateFlags::KEEP_SIZE, 0, old_size.min(new_size))
+    {
+        return Err(error.into());
+    }
 
     let mut copy = |old: &mut fs::File, start, bytes| {
         new.seek(SeekFrom::Start(start))?;
@@ -242,8 +267,7 @@ fn join(
     let Ok(replaced) = fs::metadata(destination) else {
         return account.user.own(&file);
     };
-    fchown(&file, Some(replaced.uid()), Some(replaced.gid()))?;
-    file.set_permissions(replaced.permissions())
+    take_owner_and_mode(&file, &replaced)
 }
 
 pub fn replace_metadata(path: &Path, metadata: &Pairs) -> io::Result<()> {
