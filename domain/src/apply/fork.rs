@@ -188,7 +188,11 @@ fn resolve_origin(
 
     origin.spec = origin.spec.for_owner(&owner);
     origin.spec.rates = rates::changed(state, &owner, origin.spec.rates, command.rates)?;
+    let inherited = origin.spec.attachments.volumes.clone();
     volume_mounts::choose(state, by, &owner, &mut origin.spec, &attach.volumes)?;
+    if serving.sandbox.is_some() && attach.volumes.drops_inherited {
+        volume_mounts::keep_paths(state, &mut origin.spec, inherited);
+    }
     egress::choose(state, &owner, &mut origin.spec, policy.as_ref(), serving)?;
     Ok((origin, owner))
 }

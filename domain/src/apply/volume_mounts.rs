@@ -120,6 +120,22 @@ pub(super) fn inherit(state: &State, owner: &str, mounts: &mut VolumeMounts) {
     });
 }
 
+/// Keeps the paths of the volumes that a sandbox does not inherit, so that writes there fail. Its user has not asked to
+/// drop them, and the programs of its snapshot may still use them.
+pub(super) fn keep_paths(state: &State, spec: &mut VmSpec, inherited: VolumeMounts) {
+    if !state.has_feature(RELEASE_0_8) {
+        return;
+    }
+    let mounts = &mut spec.attachments.volumes;
+    for (path, mut mount) in inherited {
+        let is_free = guest_paths::check_apart("volume", &path, mounts.keys()).is_ok();
+        if is_free && !has_volume(mounts, mount.volume) && check_count(mounts.len() + 1).is_ok() {
+            mount.is_missing = true;
+            mounts.insert(path, mount);
+        }
+    }
+}
+
 /// Refuses the paths of an imported snapshot's volumes, if no VM could have them.
 pub(super) fn check_imported(spec: &VmSpec) -> Result<(), Rejection> {
     let mounts = &spec.attachments.volumes;

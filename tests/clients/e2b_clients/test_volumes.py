@@ -146,7 +146,8 @@ def test_volume_mounts(Sandbox, volume):
 
     assert (volume.get_info("/link").target, volume.get_info("/in/pipe").type) == ("in/log", "unknown")
     with Sandbox.create(snapshot) as without:
-        assert not without.files.exists("/mnt/data/in")
+        with pytest.raises(e2b.CommandExitException):
+            without.commands.run("echo lost >/mnt/data/result", user="root")
     with Sandbox.create("tiny", volume_mounts={"/data": volume.name}) as booted:
         booted.files.write("/data/last", "word")
     assert volume.read_file("/last") == "word"
