@@ -105,7 +105,7 @@ impl<'a> Line<'a> {
     ) {
         let hides_internal = state.has_feature(RUNNING_STEPS);
         let is_step = |one: &Snapshot, inferred_for| {
-            !(hides_internal && is_internal(one) && inferred_for == Some(one.vm.vm))
+            !(hides_internal && is_internal(state, one) && inferred_for == Some(one.vm.vm))
         };
 
         while let Some(snapshot) = next.and_then(|id| state.snapshots.get(&id)) {
@@ -182,7 +182,7 @@ pub(crate) fn latest(state: &State, vm: &Vm) -> Option<SnapshotId> {
 /// The newest of `snapshot` and those before it that counts as a step of `vm`.
 fn last_step(state: &State, vm: VmId, snapshot: Option<SnapshotId>) -> Option<SnapshotId> {
     let found = snapshot.and_then(|id| state.snapshots.get(&id));
-    if !state.has_feature(RUNNING_STEPS) || found.is_none_or(|one| !is_internal(one)) {
+    if !state.has_feature(RUNNING_STEPS) || found.is_none_or(|one| !is_internal(state, one)) {
         return snapshot;
     }
 
@@ -191,10 +191,16 @@ fn last_step(state: &State, vm: VmId, snapshot: Option<SnapshotId>) -> Option<Sn
     line.snapshots().next().map(|(_, one)| one.id)
 }
 
-/// True for a snapshot that no user has asked for: that of a suspension, a move or a fork.
-fn is_internal(snapshot: &Snapshot) -> bool {
+/// True for a snapshot that no user has asked for: that of a suspension, a move or a fork, or one for a failover.
+fn is_internal(state: &State, snapshot: &Snapshot) -> bool {
+    let is_for_failover = || {
+        state
+            .vms
+            .get(&snapshot.vm.vm)
+            .is_some_and(|vm| vm.has_implied_schedule)
+    };
     !snapshot.is_named()
-        && !snapshot.is_scheduled
+        && (!snapshot.is_scheduled || is_for_failover())
         && snapshot.checkpoint.is_none()
         && snapshot.life == Life::Unbounded
         && snapshot.note.message.is_empty()

@@ -62,6 +62,8 @@ pub(super) fn set(state: &mut State, now: Millis, vm: VmId, schedule: Option<Sch
             _ => now,
         };
         vm.schedule = schedule;
+        // The snapshots of a schedule that has ended stay what they were.
+        vm.has_implied_schedule &= schedule.is_none();
     });
     prune(state, now, vm);
 }
@@ -77,6 +79,7 @@ pub(super) fn provide_for_restore(state: &mut State, now: Millis, id: VmId) {
 
     if vm.schedule != Some(schedule) && state.has_feature(RELEASE_0_8) {
         state.vms.change(&id, |vm| {
+            vm.has_implied_schedule |= vm.schedule.is_none();
             vm.schedule = Some(schedule);
             // The earlier snapshots have one copy, and the next one may be hours away.
             vm.next_snapshot = now;

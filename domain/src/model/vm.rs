@@ -234,6 +234,8 @@ pub struct Vm {
     pub last_reset: Option<LastReset>,
     /// The last boot whose guest was to shut down for a start or a restart, or 0. Read it with [`Vm::awaits_shutdown`].
     pub ending_boot: u64,
+    /// True if high availability has brought `schedule`, which no user has asked for.
+    pub has_implied_schedule: bool,
 }
 
 /// The parts of a request that are needed to place its VM again.
@@ -417,6 +419,7 @@ impl Vm {
             trail: None,
             last_reset: None,
             ending_boot: 0,
+            has_implied_schedule: false,
             serving: Arc::default(),
         }
     }
@@ -533,7 +536,7 @@ layouts! {
         5: node_labels in "resume-anywhere", 6: resumes in "volumes", 7: rollbacks in "volumes",
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
         10: tentative in "reassignment", 11: trail in "checkpoints", 12: failure in "vm-failures",
-        13: last_reset in "rescues", 14: ending_boot in "release-0.8",
+        13: last_reset in "rescues", 14: ending_boot in "release-0.8", 15: has_implied_schedule in "release-0.8",
     }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }

@@ -226,3 +226,33 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn snapshots_for_a_failover_are_no_steps() {
+    let mut world = World::upgraded();
+    let id = world.running("work");
+    let good = world.snapshot_of("work");
+    world.ok(ProtectVm {
+        vm: "work".into(),
+        snapshots: None,
+        ha: Some(true),
+        candidates: online(1..=2),
+    });
+
+    let operation = OperationId(world.id());
+    world.ok(TakeScheduled {
+        operation,
+        vm: id,
+        node: world.find("work").node,
+        candidates: online(1..=2),
+        expires_at: world.now + 60_000,
+    });
+    world.ready(operation);
+
+    let vm = world.find("work");
+    let line = history::Line::of_vm(&world.state, &Actor::cluster(), &vm);
+    assert_eq!(
+        line.snapshots().next().map(|(back, one)| (back, one.id)),
+        Some((0, good))
+    );
+}

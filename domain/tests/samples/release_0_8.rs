@@ -21,6 +21,7 @@ pub fn added_to(mut state: State) -> (String, State) {
     let vm = state.vms.values().next().unwrap().id;
     state.vms.change(&vm, |vm| {
         vm.ending_boot = 2;
+        vm.has_implied_schedule = true;
         vm.spec.checkpoints.is_off = true;
         let mount = VolumeMount {
             volume: VolumeId(4),
