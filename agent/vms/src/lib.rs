@@ -270,6 +270,13 @@ impl Vms {
         }
     }
 
+    /// Describes the file to which a VM's disk writes go. `None` without a record or a disk.
+    pub fn writable_layer(&self, vm: VmId) -> Option<std::fs::Metadata> {
+        let layout = &self.engine.layout;
+        let record = VmRecord::load(&layout.vm(&vm_name(vm))).ok()??;
+        layout.layer(record.layers.first()?).metadata().ok()
+    }
+
     /// Sends a VM's guest its identity for this boot, if the VM runs here.
     pub fn introduce(&self, state: &State, vm: &Vm, boot: u64) {
         let Some(handle) = self.get(vm.id) else {

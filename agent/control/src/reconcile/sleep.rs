@@ -33,6 +33,9 @@ const SUSPEND_TIMEOUT: Millis = 120_000;
 /// Longest time by which a renewed lifetime lags behind the VM's use, in milliseconds. Each renewal is a log entry.
 const RENEWAL_INTERVAL: Millis = 30_000;
 
+/// Writes to a VM's disk count as a use within this time of its end. Linux writes its cache about every 30 s.
+const WRITE_WINDOW: Duration = Duration::from_secs(60);
+
 /// What is known about a VM's process.
 #[derive(Debug, Clone, Copy)]
 struct Watched {
@@ -99,7 +102,7 @@ async fn check(
         let mut watched = before.get(&key).copied().unwrap_or(Watched::new(now, cpu));
         let is_used = used.binary_search(&vm.id).is_ok() || state.has_operation(vm.id);
         let idle = units::millis(watched.check(now, cpu, is_used));
-        if idle == 0 {
+        if idle == 0 || writes_near_end(node, vm) {
             renew_if_due(node, vm);
         }
 
@@ -113,6 +116,18 @@ async fn check(
         after.insert(key, watched);
     }
     after
+}
+
+/// True if a VM is about to expire while a program still writes to its disk. Earlier writes do not count, because an idle
+/// system writes a log line now and then.
+fn writes_near_end(node: &Node, vm: &Vm) -> bool {
+    let ends_soon = matches!(vm.life, Life::Until(end) if end < node.cluster.now() + units::millis(WRITE_WINDOW));
+    if !ends_soon || vm.serving.renewed_ttl.is_none() {
+        return false;
+    }
+    let layer = node.vms.writable_layer(vm.id);
+    let age = layer.and_then(|layer| layer.modified().ok()?.elapsed().ok());
+    age.is_some_and(|age| age < WRITE_WINDOW)
 }
 
 /// Moves the end of a VM that is in use. After a failure, the next check of a VM in use tries again.
