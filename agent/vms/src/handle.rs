@@ -217,6 +217,20 @@ impl VmHandle {
         }
     }
 
+    /// Waits until the process has ended, and returns how.
+    pub async fn wait_for_end(&self) -> Result<End, Gone> {
+        let mut seen = self.seen.subscribe();
+        loop {
+            if let VmPhase::Ended { end, .. } = &seen.borrow_and_update().phase {
+                return Ok(end.clone());
+            }
+            tokio::select! {
+                changed = seen.changed() => changed.map_err(|_| Gone)?,
+                () = self.gone() => return Err(Gone),
+            }
+        }
+    }
+
     /// Waits until the VM's task has ended.
     pub async fn gone(&self) {
         self.commands.closed().await;

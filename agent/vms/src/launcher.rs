@@ -31,7 +31,7 @@ use super::{
     vm_name,
 };
 
-pub use self::snapshot_disk::SnapshotDisk;
+pub use self::snapshot_disk::{Saving, SnapshotDisk};
 
 /// Time after which other processes no longer wait for one that is being started or loaded.
 pub const STALL: Duration = Duration::from_secs(2);

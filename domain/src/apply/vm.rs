@@ -85,7 +85,6 @@ impl State {
         self.has_feature(RELEASE_0_8)
             && self.suspension_of(vm).is_some_and(|saved| !saved.is_lost())
             && self.blocking_gap(vm).is_none()
-            && !vm.serving.boots_on_resume()
     }
 }
 

@@ -21,7 +21,10 @@ use storage::{
 use tokio::time::Instant;
 use trust::audit;
 use ulid::Ulid;
-use vms::{Vms, launcher::Launcher};
+use vms::{
+    Vms,
+    launcher::{Launcher, Saving},
+};
 
 use super::upload::{Uploads, write_failed};
 use crate::{
@@ -209,7 +212,7 @@ impl Committer {
 
         let disk = self
             .launcher
-            .disk_of(&self.host, snapshot, content, &by.owner);
+            .disk_of(&self.host, snapshot, content, &by.owner, Saving::Cache);
         let disk = Box::pin(disk).await.map_err(|error| failed(&error))?;
 
         let layout = &self.vms.engine().layout;

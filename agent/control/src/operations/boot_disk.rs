@@ -21,7 +21,7 @@ use vms::{
     errors::OperationError,
     guest::identity,
     launch,
-    launcher::SnapshotDisk,
+    launcher::{Saving, SnapshotDisk},
     starters::Starters,
     status::VmPhase,
 };
@@ -213,7 +213,21 @@ impl<'a> DiskBoot<'a> {
 
         // Users also boot a disk because its snapshot does not load, so no failure here may prevent that.
         let launcher = &job.services.launcher;
-        let disk = launcher.disk_of(host, job.snapshot, self.content, &job.operation.owner);
+        let suspension = job.vm().ok().and_then(|vm| job.state.suspension_of(vm));
+        let is_resume = job.operation.kind == OperationKind::Reset
+            && suspension.is_some_and(|suspension| suspension.id == job.snapshot.id);
+        let saving = if is_resume {
+            Saving::Shutdown
+        } else {
+            Saving::Cache
+        };
+        let disk = launcher.disk_of(
+            host,
+            job.snapshot,
+            self.content,
+            &job.operation.owner,
+            saving,
+        );
         let disk = job.unless_cancelled(Box::pin(disk)).await?;
         let disk = disk
             .unwrap_or_else(|problem| SnapshotDisk::without_cache(self.content, &problem.reason()));

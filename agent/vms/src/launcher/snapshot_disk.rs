@@ -21,7 +21,7 @@ use super::Launcher;
 use crate::{
     VmHandle, Vms,
     attach::layers,
-    command::{AfterLoad, VmCommand},
+    command::{AfterLoad, ShutdownReason, VmCommand},
     errors::OperationError,
     guest::{Introduction, flush, pending_identities},
     launch::{self, Child},
@@ -30,6 +30,15 @@ use crate::{
 
 /// How long the guest may take to write its cache, which can have several GiB.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What the guest does before its disk is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Saving {
+    /// It writes its cache, so that the disk has the files of a fork.
+    Cache,
+    /// It shuts down, because this is its end: a suspended VM boots in place of resuming.
+    Shutdown,
+}
 
 /// The layers of a snapshot's disk, above those of its image.
 #[derive(Debug)]
@@ -77,6 +86,7 @@ impl Launcher {
         snapshot: &Snapshot,
         content: &Content,
         owner: &str,
+        saving: Saving,
     ) -> Result<SnapshotDisk, OperationError> {
         let hardware = match self.hardware_for_flush(host, snapshot, content, owner) {
             Ok(hardware) => hardware,
@@ -104,7 +114,12 @@ impl Launcher {
             let reason = format!("the guest did not write it: {error}");
             return Ok(SnapshotDisk::without_cache(content, &reason));
         }
-        self.take_disk(&handle, child.spec.disk_bytes).await
+        let warning = match saving {
+            Saving::Cache => None,
+            Saving::Shutdown => shut_down(&handle).await?,
+        };
+        let disk = self.take_disk(&handle, child.spec.disk_bytes).await?;
+        Ok(SnapshotDisk { warning, ..disk })
     }
 
     /// The machine in which the guest can write its cache, or the reason why there is none.
@@ -210,6 +225,15 @@ impl Launcher {
             _pin: Some(pin),
         })
     }
+}
+
+/// Returns what may be lost.
+async fn shut_down(handle: &VmHandle) -> Result<Option<String>, OperationError> {
+    handle
+        .tell(VmCommand::Stop(ShutdownReason::Requested))
+        .await?;
+    let end = handle.wait_for_end().await?;
+    Ok(end.is_cut_short.then_some(end.detail))
 }
 
 async fn flush_when_up(handle: &VmHandle) -> io::Result<()> {
