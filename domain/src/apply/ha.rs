@@ -130,14 +130,26 @@ fn lost_with(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
 /// The power state that a VM would have without a departure. This also covers a VM that a departure has handed to a node
 /// which is lost before it resumes the VM. A node that rests for a reboot is expected to fall silent, and keeps its VMs.
 fn intended_power(state: &State, vm: &Vm) -> Power {
-    let is_rebooting = state
-        .nodes
-        .get(&vm.node)
-        .is_some_and(|node| node.drain.is_some() && !node.is_leaving());
+    let is_rebooting = state.nodes.get(&vm.node).is_some_and(|node| node.rests());
     match (vm.power, vm.rests_from) {
+        _ if awaits_own_host(state, vm) => vm.power,
         (Power::Suspended, Some(power)) if state.has_feature(RESCUES) && !is_rebooting => power,
         (power, _) => power,
     }
+}
+
+/// True if a VM was suspended because other hosts went down, and only its node has that state. When the cluster starts
+/// again, a failover to an older snapshot must not overtake that node's return.
+fn awaits_own_host(state: &State, vm: &Vm) -> bool {
+    let is_drained = state
+        .nodes
+        .get(&vm.node)
+        .is_some_and(|node| node.drain.is_some());
+    state.has_feature(RELEASE_0_8)
+        && !is_drained
+        && state.suspension_of(vm).is_some_and(|saved| {
+            saved.nodes.iter().eq([&vm.node]) && !state.is_whole_in_bucket(saved)
+        })
 }
 
 /// The newest snapshot of a VM that a candidate holds and can restore. A cordoned node comes before an older snapshot.

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, ResetVm, SuspendVm},
-    features::RESUME_ANYWHERE,
+    features::{RELEASE_0_8, RESUME_ANYWHERE},
     ids::VmId,
     kind::ObjectKind,
     model::{
@@ -202,7 +202,11 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
     vm.check_ruled_by(by)?;
     preconditions::check_capturable(state, &vm)?;
     preconditions::check_no_checkpoint(state, &vm)?;
-    rescue::check_snapshot_quota(state, &vm)?;
+    // The cluster suspends a protected VM only to save it, such as before the majority of the voters goes down.
+    let is_rescue = vm.ha != Ha::Off && *by == Actor::cluster() && state.has_feature(RELEASE_0_8);
+    if !is_rescue {
+        rescue::check_snapshot_quota(state, &vm)?;
+    }
     boot_disk::set_for_resume(state, &vm, *boots_on_resume)?;
     let new = NewOperation {
         kind: OperationKind::Suspend,
@@ -221,6 +225,7 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
         .and_then(|node| node.drain.as_ref());
     // A protected VM would run again after a power failure, so it must after a notice, too.
     let rests = drain.is_some_and(|drain| matches!(drain.how, DrainHow::Rest { .. }))
+        || is_rescue
         || vm.ha != Ha::Off && *by == Actor::cluster() && rescue::is_racing(state, now, &vm);
     state
         .vms

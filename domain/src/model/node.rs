@@ -122,6 +122,11 @@ impl Node {
             .is_some_and(|drain| drain.how == DrainHow::Move)
     }
 
+    /// True if the node suspends its VMs, because its host is about to go down.
+    pub fn rests(&self) -> bool {
+        self.drain.is_some() && !self.is_leaving()
+    }
+
     /// When the node's host may be switched off, if the node has been asked to leave the cluster.
     pub fn deadline(&self) -> Option<Millis> {
         self.drain.as_ref()?.deadline

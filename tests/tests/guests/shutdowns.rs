@@ -85,10 +85,11 @@ fn programs_beside_an_entry_point_save_before_it_ends() -> anyhow::Result<()> {
     save(cluster.folder(), "a.tar", "amd64", &json!({}))?;
     image(&cluster, "import small docker-archive:a.tar")?.success()?;
 
-    // The first entry point handles the signal, and the second one is a shell that waits for its child.
+    // The first entry point saves its own work. The others are shells that would end without their child.
     for (vm, entry) in [
         ("own", r#"exec sh -c "$0" entry 0 /note"#),
         ("child", r#"sh -c "$0" entry 0 /note; exit"#),
+        ("trap", r#"trap exit TERM; sh -c "$0" entry 1 /note & wait"#),
     ] {
         let create = [
             "vm", "create", vm, "--image", "small", "--wait", "--", "sh", "-c", entry, SAVER,
@@ -110,6 +111,18 @@ fn programs_beside_an_entry_point_save_before_it_ends() -> anyhow::Result<()> {
         assert_eq!(words(&cluster, vm, "/note")?, "job server entry", "{vm}");
         fp(&cluster, &format!("vm rm --force {vm}"))?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_suspended_guest_shuts_down_before_its_disk_is_booted() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    fp(&cluster, "vm create v --image tiny --wait")?;
+    start_saver(&cluster, "v", "saved", &["0", "/note"])?;
+
+    fp(&cluster, "vm suspend v")?;
+    fp(&cluster, "vm resume v --boot-disk")?;
+    assert_eq!(words(&cluster, "v", "/note")?, "saved");
     Ok(())
 }
 
@@ -177,10 +190,7 @@ fn a_host_that_goes_down_saves_its_vms() -> anyhow::Result<()> {
     fp(&cluster, "vm create v --image tiny --node node3 --wait")?;
     shell(&cluster, 1, "v", "echo memory >/run/note; echo disk >/note")?;
     fp(&cluster, "fork v --name protected --node node3")?;
-    fp(
-        &cluster,
-        "vm protect protected --snapshot-every 1h --ha restore",
-    )?;
+    fp(&cluster, "vm protect protected --ha restore")?;
 
     // A protected VM does not wait for its host.
     go_down(&mut cluster, &[3], &["v", "protected"])?;
@@ -194,16 +204,19 @@ fn a_host_that_goes_down_saves_its_vms() -> anyhow::Result<()> {
     come_back(&mut cluster, &[1, 2, 3])?;
     assert_eq!(words(&cluster, "v", "/run/note /note")?, "memory disk");
 
-    // The last host has no majority, so its guest shuts down.
+    // One after another: the second host takes the majority along. The last one has to shut down what is not protected.
+    fp(&cluster, "fork v --name protected --node node3")?;
+    fp(&cluster, "vm protect protected --ha restore")?;
     start_saver(&cluster, "v", "saved", &["0", "/note"])?;
-    for node in [1, 2] {
-        cluster.node_mut(node).terminate()?;
-    }
+    go_down(&mut cluster, &[1], &[])?;
+    shell(&cluster, 3, "protected", "echo latest >/run/note")?;
+    go_down(&mut cluster, &[2], &["protected"])?;
     go_down(&mut cluster, &[3], &[])?;
     come_back(&mut cluster, &[1, 2, 3])?;
     wait_for("v to boot again", TIMEOUT, || {
         Ok((cluster.vm(1, "v")?["restarts"] == 1).then_some(()))
     })?;
     assert_eq!(words(&cluster, "v", "/note")?, "disk saved");
+    assert_eq!(words(&cluster, "protected", "/run/note")?, "latest");
     Ok(())
 }

@@ -26,10 +26,10 @@ use domain::{
     features::RESCUES,
 };
 use os::{backoff::Backoff, sizing::Sizing};
-use qemu::{footprint, record::VmRecord, sparse::allocated_bytes};
+use qemu::{footprint, sparse::allocated_bytes};
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
-use vms::{status::VmPhase, vm_name};
+use vms::status::VmPhase;
 
 use super::drain_boot;
 use crate::node::Node;
@@ -108,7 +108,9 @@ pub async fn run(node: Arc<Node>) {
             wake(&node, Some(drain.since)).await;
         }
 
-        let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
+        let is_busy = since.is_some()
+            || to_resume(&state, node.cluster.here()).next().is_some()
+            || state.nodes.values().any(|other| other.rests());
         if last_since != since {
             refused.clear();
             last_since = since;
@@ -152,8 +154,38 @@ fn plan(node: &Node, state: &State, refused: &BTreeMap<VmId, Refused>) -> Vec<Dr
         return departure.next(most, stays_paused);
     }
 
+    // Without a majority, the watchdog would freeze the protected VMs, and a shutdown of this host could not save them.
+    if member(state, here).is_some_and(|own| own.drain.is_none())
+        && loses_majority(node, state, None)
+    {
+        let unsaved = state.vms.active_of(here).filter(|vm| {
+            is_protected_guest(vm) && !state.has_operation(vm.id) && !stays_paused(vm)
+        });
+        return unsaved
+            .take(most)
+            .map(|vm| DrainStep::Suspend(vm.id))
+            .collect();
+    }
+
     let at_once = at_once(state, here, now, most);
     next(state, here, at_once, stays_paused, refused, Instant::now())
+}
+
+/// True if the resting nodes and `also` take the majority of the voters with them when their hosts go down.
+pub(super) fn loses_majority(node: &Node, state: &State, also: Option<NodeId>) -> bool {
+    let voters = node.cluster.raft.status().voters;
+    let online = voters
+        .iter()
+        .filter(|voter| !node.cluster.heartbeats.is_offline(**voter));
+    let (going, staying): (Vec<NodeId>, Vec<NodeId>) = online.partition(|voter| {
+        Some(**voter) == also || member(state, **voter).is_some_and(|one| one.rests())
+    });
+    !going.is_empty() && 2 * staying.len() <= voters.len()
+}
+
+/// True for a VM with high availability whose guest runs or is paused.
+pub(super) fn is_protected_guest(vm: &Vm) -> bool {
+    vm.ha != Ha::Off && vm.counts_as_running() && matches!(vm.phase, Phase::Running | Phase::Paused)
 }
 
 fn member(state: &State, node: NodeId) -> Option<&Arc<Member>> {
@@ -315,9 +347,7 @@ fn unsaved_bytes(node: &Node, vm: &Vm) -> u64 {
         .and_then(|handle| footprint::of(handle.pid()).ok());
     let memory = footprint.map_or(vm.spec.memory_bytes, |footprint| footprint.private);
 
-    let layout = &node.vms.engine().layout;
-    let record = VmRecord::load(&layout.vm(&vm_name(vm.id))).ok().flatten();
-    let layer = record.and_then(|record| layout.layer(record.layers.first()?).metadata().ok());
+    let layer = node.vms.writable_layer(vm.id);
     u64::from(vm.may_run()) * memory + layer.as_ref().map_or(0, allocated_bytes)
 }
 

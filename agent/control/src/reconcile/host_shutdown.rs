@@ -9,6 +9,9 @@
 //! | Protected VMs move away | yes | has never stopped, even if the host stays off |
 //! | The node rests, as by `node drain --suspend` | yes | continues where it was |
 //! | The remaining guests shut down | no | boots, and has what its programs have saved |
+//!
+//! A host whose end costs the cluster its majority also waits while the other nodes suspend their protected VMs, which
+//! cannot run without one.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -34,6 +37,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other VMs wait for the moves of protected ones.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the last majority stays for the suspensions of protected VMs on other nodes.
+const PROTECTED_TIMEOUT: Duration = Duration::from_secs(120);
 /// Within this time, the hosts that go down together with this one have begun to save their VMs.
 const PEERS_BEGIN: Duration = Duration::from_secs(4);
 /// Time limit for the suspensions, and again for the shutdowns.
@@ -74,8 +79,11 @@ fn guests(node: &Node) -> Vec<VmHandle> {
 /// A resting node keeps its VMs, so a protected one would be unavailable until the host is back.
 async fn move_protected(node: &Node) {
     let state = node.cluster.state();
+    if draining::loses_majority(node, &state, Some(node.cluster.here())) {
+        return;
+    }
     let here = state.vms.active_of(node.cluster.here());
-    let protected = here.filter(|vm| vm.ha != Ha::Off && vm.may_run());
+    let protected = here.filter(|vm| draining::is_protected_guest(vm));
 
     join_all(protected.map(|vm| async {
         let command = draining::move_command(node, vm.id);
@@ -135,8 +143,17 @@ async fn wait_for_rests(node: &Node, begun: Instant) {
         }
 
         let state = node.cluster.state();
+        let awaits_protected =
+            begun.elapsed() < PROTECTED_TIMEOUT && draining::loses_majority(node, &state, None);
         let is_quiet = !state.nodes.values().any(|member| {
-            !node.cluster.heartbeats.is_offline(member.id) && is_saving(&state, member)
+            let has_protected = || {
+                state
+                    .vms
+                    .active_of(member.id)
+                    .any(|vm| draining::is_protected_guest(vm))
+            };
+            !node.cluster.heartbeats.is_offline(member.id)
+                && (is_saving(&state, member) || awaits_protected && has_protected())
         });
         // The second quiet look gives the other nodes time to learn of the last entry.
         let is_alone = state.nodes.len() == 1;
