@@ -16,18 +16,8 @@ use super::{
     connection::{Call, Origin},
     device::Caller,
     nodes::Stamp,
-    volume::{Stale, Volume, origin, request},
+    volume::{Stale, Standing, Volume, origin, request},
 };
-
-/// Whether an open file may be written at a position that its program has chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    Own,
-    /// Only if the file still has this content, and no other guest has it open.
-    Inherited(Stamp),
-    /// The file has changed since the snapshot.
-    Outdated,
-}
 
 /// Makes a mount a new client of its server. The connection must have ended.
 pub fn leave_parent(volume: &mut Volume) {

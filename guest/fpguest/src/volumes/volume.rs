@@ -13,7 +13,6 @@ use rustix::time::{ClockId, clock_gettime};
 use super::{
     connection::{Call, Connection, Origin},
     device::{Caller, Device},
-    fork::Standing,
     nodes::{Nodes, Stamp},
     owned_locks::LockTable,
 };
@@ -34,6 +33,16 @@ pub struct OpenFile {
     /// Why a buffered write to the file has failed, or 0.
     pub errno: i32,
     pub standing: Standing,
+}
+
+/// Whether an open file may be written at a position that its program has chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    Own,
+    /// Only if the file still has this content, and no other guest has it open.
+    Inherited(Stamp),
+    /// The file has changed since the snapshot.
+    Outdated,
 }
 
 /// The content of a small file, which was read along with its opening.

@@ -11,11 +11,10 @@ use fuse_backend_rs::abi::fuse_abi::{
 use super::locks;
 use crate::volumes::{
     device::Caller,
-    fork::Standing,
     nodes::Stamp,
     owned_locks::LockOwner,
     pages::Checksums,
-    volume::{OpenFile, ReadAhead, Volume, origin, request},
+    volume::{OpenFile, ReadAhead, Standing, Volume, origin, request},
 };
 
 /// A file of up to this size is read in the round trip that opens it.

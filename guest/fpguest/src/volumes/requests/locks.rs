@@ -13,11 +13,10 @@ use fuse_backend_rs::abi::fuse_abi::{FileLock, InterruptIn, LK_FLOCK, LkIn, LkOu
 
 use crate::volumes::{
     device::Caller,
-    fork::Standing,
     nodes::Stamp,
     owned_locks::{LockOwner, OwnedLocks},
     process,
-    volume::{LockWait, Stale, Volume, origin, request},
+    volume::{LockWait, Stale, Standing, Volume, origin, request},
 };
 
 /// The longest pause between two attempts.
