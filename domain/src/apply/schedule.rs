@@ -126,7 +126,10 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         snapshot.replicas = schedule.replicas;
         snapshot.copies = copies;
     }
-    trails::note_snapshot(state, &vm, operation.snapshot());
+    // Nobody has asked for the snapshots of an implied schedule, so they must not change what an undo does.
+    if !vm.has_implied_schedule {
+        trails::note_snapshot(state, &vm, operation.snapshot());
+    }
 
     state.vms.change(&vm.id, |vm| {
         // Missed snapshots are not made up for.

@@ -255,4 +255,6 @@ fn snapshots_for_a_failover_are_no_steps() {
         line.snapshots().next().map(|(back, one)| (back, one.id)),
         Some((0, good))
     );
+    let taken = operation.snapshot();
+    assert_eq!(world.point_among(&[good, taken]), Some(taken));
 }
