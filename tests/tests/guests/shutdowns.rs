@@ -86,10 +86,16 @@ fn programs_beside_an_entry_point_save_before_it_ends() -> anyhow::Result<()> {
     image(&cluster, "import small docker-archive:a.tar")?.success()?;
 
     // The first entry point saves its own work. The others are shells that would end without their child.
+    // In the last two, SIGTERM for all children would keep that one from saving.
     for (vm, entry) in [
         ("own", r#"exec sh -c "$0" entry 0 /note"#),
         ("child", r#"sh -c "$0" entry 0 /note; exit"#),
         ("trap", r#"trap exit TERM; sh -c "$0" entry 1 /note & wait"#),
+        ("pipe", r#"sh -c "$0" entry 1 /note | tee /log"#),
+        (
+            "relay",
+            r#"sh -c "$(echo "$0" | sed s/TERM/USR1/)" entry 0 /note & trap "kill -USR1 $!; wait" TERM; wait"#,
+        ),
     ] {
         let create = [
             "vm", "create", vm, "--image", "small", "--wait", "--", "sh", "-c", entry, SAVER,

@@ -8,6 +8,7 @@
 //! 3. The rest. Until here, the agent has read the programs' output, and their volumes have worked.
 
 use std::{
+    collections::HashSet,
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -35,6 +36,8 @@ const STOP: &str = "/etc/init.d/stop";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the remaining processes may take to end after SIGTERM.
 const GRACE: Duration = Duration::from_secs(2);
+/// How long the readers of pipes may take to end after their writers.
+const FILTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long processes may take to end after SIGKILL. A process may be waiting for a disk.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between two looks at programs. Only the end of its own children is signalled to this process.
@@ -100,7 +103,7 @@ fn run_stop_script(signals: &Signals) {
 /// Ends the programs beside an entry point, or all if there is none. Returns the names of those that did not end in time.
 pub(super) fn end_programs(signals: &Signals) -> Vec<String> {
     let beside = Program::all().filter(|program| !program.descends_from_entry_point());
-    wait_for(terminate(beside), PROGRAM_TIMEOUT, signals)
+    end_together(beside, signals)
 }
 
 /// Returns the names of the programs that did not end in time.
@@ -114,8 +117,11 @@ fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
 
     // A shell would end with the command that it waits for, or in its trap, and take its other children along.
     let _has_ended = kill_process(container.first, Signal::STOP);
-    let children = Program::all().filter(Program::descends_from_entry_point);
-    let mut late = wait_for(terminate(children), PROGRAM_TIMEOUT, signals);
+    let has_trap = Container::handled_stop_signal().is_some();
+    let children = Program::all()
+        .filter(Program::descends_from_entry_point)
+        .filter(|child| !(has_trap && child.is_job_without_handler()));
+    let mut late = end_together(children, signals);
     if container.stop() {
         let _has_ended = kill_process(container.first, Signal::CONT);
         let left = PROGRAM_TIMEOUT.saturating_sub(begun.elapsed()).max(GRACE);
@@ -128,12 +134,22 @@ fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
     late
 }
 
-/// Asks programs to end, and returns those to wait for.
-fn terminate(programs: impl Iterator<Item = Program>) -> Vec<Program> {
+/// Asks programs to end. Returns the names of those that did not end in time.
+fn end_together(programs: impl Iterator<Item = Program>, signals: &Signals) -> Vec<String> {
     // The list is complete before the first signal, so that it lacks the commands with which programs save their work.
-    let mut programs = Vec::from_iter(programs);
-    programs.retain(Program::terminate);
-    programs
+    let programs = Vec::from_iter(programs);
+
+    // A filter such as `tee` ends with its input. If it died first, its writer would fail at the next line that it prints.
+    let pipes = HashSet::<_>::from_iter(programs.iter().flat_map(Program::output_pipes));
+    let (filters, mut others): (Vec<_>, Vec<_>) = programs.into_iter().partition(|program| {
+        program.input().is_some_and(|input| pipes.contains(&input))
+            && !program.handles(libc::SIGTERM)
+    });
+
+    others.retain(Program::terminate);
+    let late = wait_for(others, PROGRAM_TIMEOUT, signals);
+    let _nothing_to_save = wait_for(filters, FILTER_TIMEOUT, signals);
+    late
 }
 
 /// Waits for programs to end. Returns the names of those that did not.

@@ -71,6 +71,32 @@ impl Program {
         self.read("timerslack_ns").trim().parse() == Ok(ENTRY_POINT_SLACK)
     }
 
+    /// True for a background job of process 1, or a part of one, that SIGTERM would simply kill. Only a shell's trap can
+    /// know how to end it in order.
+    pub fn is_job_without_handler(&self) -> bool {
+        if self.handles(libc::SIGTERM) {
+            return false;
+        }
+        let status = self.read("status");
+        match field(&status, "PPid:") {
+            // A shell starts its background jobs with SIGQUIT ignored.
+            Some("1") => has_signal(&status, "SigIgn:", libc::SIGQUIT),
+            Some("0") | None => false,
+            Some(parent) => Self(self.0.with_file_name(parent)).is_job_without_handler(),
+        }
+    }
+
+    pub fn input(&self) -> Option<PathBuf> {
+        fs::read_link(self.0.join("fd/0")).ok()
+    }
+
+    pub fn output_pipes(&self) -> impl Iterator<Item = PathBuf> {
+        ["fd/1", "fd/2"]
+            .into_iter()
+            .filter_map(|output| fs::read_link(self.0.join(output)).ok())
+            .filter(|output| output.to_string_lossy().starts_with("pipe:"))
+    }
+
     /// Sends SIGTERM, also to a program that is stopped. Returns whether it is worth waiting for.
     pub fn terminate(&self) -> bool {
         let is_awaited = self.handles(libc::SIGTERM);
@@ -84,7 +110,7 @@ impl Program {
     /// True if the program can use `signal` to end in order. Any other one ends at once, or not at all.
     pub fn handles(&self, signal: i32) -> bool {
         let status = self.read("status");
-        let is_in = |field, signal: i32| signal_mask(&status, field) >> (signal - 1) & 1 == 1;
+        let is_in = |set, signal| has_signal(&status, set, signal);
 
         // An interactive shell catches SIGTERM only to disregard it. It is the kind of program that ignores Ctrl-Z.
         let is_interactive = is_in("SigIgn:", libc::SIGTSTP) && self.reads_terminal();
@@ -98,18 +124,21 @@ impl Program {
     }
 
     fn reads_terminal(&self) -> bool {
-        let input = fs::read_link(self.0.join("fd/0")).unwrap_or_default();
+        let input = self.input().unwrap_or_default();
         ["/dev/pts/", "/dev/tty", "/dev/console"]
             .iter()
             .any(|terminal| input.to_string_lossy().starts_with(terminal))
     }
 }
 
-/// Parses a set of signals in the text of `/proc/PID/status`.
-fn signal_mask(status: &str, field: &str) -> u64 {
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix(field))
-        .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok())
-        .unwrap_or_default()
+/// A value in the text of `/proc/PID/status`.
+fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    let value = status.lines().find_map(|line| line.strip_prefix(name));
+    value.map(str::trim)
+}
+
+fn has_signal(status: &str, set: &str, signal: i32) -> bool {
+    field(status, set)
+        .and_then(|digits| u64::from_str_radix(digits, 16).ok())
+        .is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
 }
