@@ -20,11 +20,15 @@ store() {
     fi
 }
 
-# Gives the input a name only when it is complete. Runs its arguments on the partial file first.
+# Gives the input a name only when it is complete. Runs its arguments on the partial file first. A volume refuses to rename
+# a file with this suffix over one that is open. The function then returns, and the input can be read again.
 rename_into_place() {
-    part=$(mktemp -u "${path%/*}/.XXXXXX").fpcp-part || exit
+    part=$(mktemp -u "${path%/*}/.XXXXXX").fpswap.fpcp-part || exit
     trap 'rm -f "$part"; exit 1' HUP INT TERM
-    : >"$part" && "$@" "$part" && store 3>"$part" && mv -f "$part" "$path" && exit
+    if : >"$part" && "$@" "$part" && store 3>"$part"; then
+        mv -f "$part" "$path" 2>/dev/null && exit
+        exec <"$part" && rm "$part" && return
+    fi
     rm -f "$part"
     exit 1
 }

@@ -3,7 +3,8 @@
 use std::{io, sync::Arc, time::Instant};
 
 use guest::volume::{
-    Create, FileId, Hello, Lock, LockKind, Operation, ROOT, Rename, Reply, Request, Time,
+    Create, FileId, Hello, Lock, LockKind, Operation, ROOT, Rename, Reply, Request, SWAP_SUFFIX,
+    Time,
 };
 use rustix::io::Errno;
 
@@ -336,6 +337,12 @@ impl<'a> Connection<'a> {
             folder: find(tree, rename.new_folder, Access::Inspect)?,
             name: Name::new(&rename.new_name)?,
         };
+        if rename.name.ends_with(SWAP_SUFFIX.as_bytes())
+            && let Some(victim) = if_present(tree.lookup(&new.folder, new.name))?
+            && self.volume.sessions.open_files()?.contains(&victim.id)
+        {
+            return Err(Errno::BUSY.into());
+        }
         names::rename(tree, old, new, rename.flags)?;
 
         for id in folders {

@@ -15,6 +15,8 @@ use std::os::fd::AsFd;
 
 pub use self::{reply::*, request::*};
 
+/// A rename of a file with this suffix fails with `EBUSY` if it would replace an open file. `replace-file.sh` uses it, too.
+pub const SWAP_SUFFIX: &str = ".fpswap.fpcp-part";
 /// The unit in which a guest's kernel caches files, and writes their mappings.
 pub const PAGE_BYTES: usize = 4096;
 

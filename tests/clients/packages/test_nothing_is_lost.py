@@ -87,6 +87,12 @@ def test_a_write_to_a_full_volume_keeps_the_file(cluster):
                     vm.write(f"/data/{path}", "x" * size)
             assert vm.run("ls -A /data; cat /data/file").stdout == b"file\nold"
 
+            # After a rename, a program that has the file open would write into nothing.
+            vm.run("exec 3>>/data/file; (until [ -e /go ]; do sleep 0.1; done; echo er >&3; touch /done) >/dev/null 2>&1 &")
+            vm.write("/data/file", "new")
+            vm.run("touch /go; until [ -e /done ]; do sleep 0.1; done")
+            assert vm.run("ls -A /data; cat /data/file").stdout == b"file\nnewer\n"
+
 
 def test_an_interrupted_upload_to_a_sandbox_keeps_the_file():
     sandbox = e2b.Sandbox.create("base", timeout=900)

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::BytesMut;
 use fp_guest::sandbox::{ByteRange, Frame, Pairs, PayloadKind};
-use fp_guest::volume::confirm_writes;
+use fp_guest::volume::{SWAP_SUFFIX, confirm_writes};
 use rustix::{
     fs::{FallocateFlags, XattrFlags, fallocate, fstatfs, removexattr, setxattr},
     io::Errno,
@@ -117,7 +117,8 @@ fn begin(account: &Account, path: &Path) -> io::Result<(fs::File, PathBuf)> {
     check_regular(path)?;
     account.make_parents(path)?;
     let create = |beside: &Path| -> io::Result<_> {
-        let partial = partial_beside(beside)?;
+        let mut partial = partial_beside(beside)?;
+        partial.as_mut_os_string().push(SWAP_SUFFIX);
         Ok((fs::File::create_new(&partial)?, partial))
     };
 
@@ -151,19 +152,24 @@ fn install(file: &fs::File, partial: &Path, path: &Path, metadata: &Pairs) -> io
         .map_err(at(path))?;
     replace_metadata(partial, metadata)?;
 
+    let in_place = || {
+        overwrite(file, path).map_err(at(path))?;
+        replace_metadata(path, metadata)
+    };
     match path.symlink_metadata() {
         Err(_) => {}
         // A volume outlives this guest, which may end in the middle of a copy.
         Ok(old) if is_plain_file_on_volume(&old, file)? => take_owner_and_mode(file, &old)?,
-        Ok(_) => {
-            overwrite(file, path).map_err(at(path))?;
-            return replace_metadata(path, metadata);
-        }
+        Ok(_) => return in_place(),
     }
 
-    fs::rename(partial, path).map_err(at(path))?;
-    // Watchers expect a write to the file after its creation.
-    file.set_modified(SystemTime::now())
+    match fs::rename(partial, path) {
+        // Watchers expect a write to the file after its creation.
+        Ok(()) => file.set_modified(SystemTime::now()),
+        // A program has the old file open, and its writes would go nowhere.
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => in_place(),
+        Err(error) => Err(at(path)(error)),
+    }
 }
 
 /// True if a rename of `new` loses nothing of `old` but its owner and mode. Volumes have no other attributes.
