@@ -118,8 +118,8 @@ async fn check(
     after
 }
 
-/// True if a VM is about to expire while a program still writes to its disk. Earlier writes do not count, because an idle
-/// system writes a log line now and then.
+/// True if a VM is about to expire while a program still writes to its disk or uses a volume. Earlier writes do not count,
+/// because an idle system writes a log line now and then.
 fn writes_near_end(node: &Node, vm: &Vm) -> bool {
     let ends_soon = matches!(vm.life, Life::Until(end) if end < node.cluster.now() + units::millis(WRITE_WINDOW));
     if !ends_soon || vm.serving.renewed_ttl.is_none() {
@@ -127,7 +127,10 @@ fn writes_near_end(node: &Node, vm: &Vm) -> bool {
     }
     let layer = node.vms.writable_layer(vm.id);
     let age = layer.and_then(|layer| layer.modified().ok()?.elapsed().ok());
-    age.is_some_and(|age| age < WRITE_WINDOW)
+    let handle = node.vms.get(vm.id);
+    let volume_use = handle.and_then(|handle| *handle.guest().last_volume_use.borrow());
+    let mut ages = age.into_iter().chain(volume_use.map(|at| at.elapsed()));
+    ages.any(|age| age < WRITE_WINDOW)
 }
 
 /// Moves the end of a VM that is in use. After a failure, the next check of a VM in use tries again.

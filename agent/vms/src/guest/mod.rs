@@ -124,6 +124,8 @@ pub struct Guest {
     /// See [`Guest::is_absent`].
     unexpected: Arc<AtomicBool>,
     limits: Arc<Limits>,
+    /// When the guest last sent a request to a volume.
+    pub last_volume_use: watch::Sender<Option<Instant>>,
 }
 
 /// The identity for a guest, and the kind of its agent.
@@ -212,6 +214,7 @@ impl Guest {
             contact: watch::Sender::new(Contact::Silent),
             unexpected: Arc::default(),
             limits: Arc::default(),
+            last_volume_use: watch::Sender::new(None),
         };
         let ends = Ends {
             connections,

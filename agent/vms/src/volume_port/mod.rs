@@ -14,7 +14,7 @@ use guest::volume::{MAX_UNANSWERED, port::PacketKind};
 use qemu::port::Connection;
 use tokio::{
     sync::{Semaphore, mpsc},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use self::{
@@ -103,7 +103,7 @@ impl Relay {
         }
 
         tokio::try_join!(
-            distribute(from_guest, &queues, &window),
+            distribute(from_guest, &queues, &window, &self.guest),
             try_join_all(mounts),
             window.open_on_demand(&self.commands, &to_guest),
         )?;
@@ -116,6 +116,7 @@ async fn distribute(
     mut from_guest: FromGuest<'_>,
     queues: &BTreeMap<u64, mpsc::Sender<Chunk>>,
     window: &Window,
+    guest: &Guest,
 ) -> io::Result<()> {
     let room = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
     loop {
@@ -123,6 +124,7 @@ async fn distribute(
         match (header.kind, queues.get(&header.route.mount)) {
             (PacketKind::SlotFree(slot), _) => window.free(slot)?,
             (PacketKind::Data, Some(queue)) => {
+                guest.last_volume_use.send_replace(Some(Instant::now()));
                 let room = Arc::clone(&room)
                     .acquire_many_owned(bytes.len() as u32)
                     .await;
