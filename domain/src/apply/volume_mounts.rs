@@ -129,7 +129,7 @@ pub(super) fn keep_paths(state: &State, spec: &mut VmSpec, inherited: VolumeMoun
     let mounts = &mut spec.attachments.volumes;
     for (path, mut mount) in inherited {
         let is_free = guest_paths::check_apart("volume", &path, mounts.keys()).is_ok();
-        if is_free && !has_volume(mounts, mount.volume) && check_count(mounts.len() + 1).is_ok() {
+        if is_free && check_count(mounts.len() + 1).is_ok() {
             mount.is_missing = true;
             mounts.insert(path, mount);
         }

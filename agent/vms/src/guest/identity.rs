@@ -176,7 +176,9 @@ fn volume_mounts(vm: &Vm) -> impl Iterator<Item = (VolumeMount, VolumeId)> {
             key: short_hash(&format!("{} {} {path}", mount.volume, mount.is_read_only)),
             is_read_only: mount.is_read_only,
         };
-        (described, mount.volume)
+        // The VM may have the same volume at another path, which must not revive this mount.
+        let no_volume = mount.is_missing.then_some(VolumeId(0));
+        (described, no_volume.unwrap_or(mount.volume))
     })
 }
 
