@@ -145,11 +145,19 @@ def test_volume_mounts(Sandbox, volume):
         snapshot = sandbox.create_snapshot().snapshot_id
 
     assert (volume.get_info("/link").target, volume.get_info("/in/pipe").type) == ("in/log", "unknown")
-    with Sandbox.create(snapshot) as without:
-        with pytest.raises(e2b.CommandExitException):
-            without.commands.run("echo lost >/mnt/data/result", user="root")
+    for mounts in None, {"/elsewhere": volume.name}:
+        with Sandbox.create(snapshot, volume_mounts=mounts) as without:
+            with pytest.raises(e2b.CommandExitException):
+                without.commands.run("echo lost >/mnt/data/result", user="root")
     with Sandbox.create("tiny", volume_mounts={"/data": volume.name}) as booted:
         booted.files.write("/data/last", "word")
+
+        saver = "exec >>/data/state; trap 'echo saved; exit' TERM; touch /tmp/armed; sleep 600 & wait"
+        booted.commands.run(saver, background=True, user="root")
+        booted.commands.run("until [ -e /tmp/armed ]; do sleep 0.1; done")
+        booted.files.write("/data/state", "replaced\n", user="root")
+        booted.pause(keep_memory=False)
+        assert booted.connect().files.read("/data/state") == "replaced\nsaved\n"
     assert volume.read_file("/last") == "word"
     with pytest.raises(e2b.SandboxException, match="missing"):
         Sandbox.create(volume_mounts={"/data": "missing"})
