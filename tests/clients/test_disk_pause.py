@@ -19,7 +19,8 @@ def create(lifecycle):
 
 def test_pause_on_node2():
     fp("vm", "create", "base", "--image", "small", "--memory", "128M", "--node", "node2", "--wait", "--timeout", "5m")
-    fp("snapshot", "create", "base", "base")
+    # With a second copy, the sandboxes could start on either node.
+    fp("snapshot", "create", "base", "base", "--replicas", "1")
     fp("vm", "rm", "--force", "base")
 
     called = create({"on_timeout": "pause", "auto_resume": True})

@@ -157,6 +157,7 @@ fn overlapping_steps_and_failed_checkpoints_fail_no_command() -> anyhow::Result<
     // A step that ends the guest can be undone, too.
     ok(&cluster, "exec work -- touch /alive")?;
     fp(&cluster, "exec work -- fpguest exit 1")?;
+    assert_eq!(fp(&cluster, "vm wait work --for exit")?.code, 1);
     wait_for("the last step", TIMEOUT, || {
         Ok((log(&cluster, "command")?[0] == "fpguest exit 1").then_some(()))
     })?;
