@@ -142,6 +142,14 @@ def test_volume_mounts(Sandbox, volume):
 
         volume.write_file("/link", "replaced", force=True)
         assert sandbox.files.read("/mnt/data/in/log") == "replaced"
+
+        appender = "exec >>/mnt/data/open; touch /tmp/armed; until [ -e /tmp/go ]; do sleep 0.1; done; echo later"
+        appending = sandbox.commands.run(appender, background=True)
+        sandbox.commands.run("until [ -e /tmp/armed ]; do sleep 0.1; done")
+        sandbox.files.write("/mnt/data/open", "replaced\n")
+        sandbox.files.write("/tmp/go", "")
+        appending.wait()
+        assert volume.read_file("/open") == "replaced\nlater\n"
         snapshot = sandbox.create_snapshot().snapshot_id
 
     assert (volume.get_info("/link").target, volume.get_info("/in/pipe").type) == ("in/log", "unknown")
@@ -151,13 +159,6 @@ def test_volume_mounts(Sandbox, volume):
                 without.commands.run("echo lost >/mnt/data/result", user="root")
     with Sandbox.create("tiny", volume_mounts={"/data": volume.name}) as booted:
         booted.files.write("/data/last", "word")
-
-        saver = "exec >>/data/state; trap 'echo saved; exit' TERM; touch /tmp/armed; sleep 600 & wait"
-        booted.commands.run(saver, background=True, user="root")
-        booted.commands.run("until [ -e /tmp/armed ]; do sleep 0.1; done")
-        booted.files.write("/data/state", "replaced\n", user="root")
-        booted.pause(keep_memory=False)
-        assert booted.connect().files.read("/data/state") == "replaced\nsaved\n"
     assert volume.read_file("/last") == "word"
     with pytest.raises(e2b.SandboxException, match="missing"):
         Sandbox.create(volume_mounts={"/data": "missing"})

@@ -86,10 +86,6 @@ pub async fn pause(team: &Team, id: &str, options: LifeOptions) -> Result<Answer
 /// A stop needs no space and no quota, so it remains possible where a suspension is not.
 async fn pause_without_memory(team: &Team, sandbox: &Sandbox) -> Result<(), Status> {
     if team.caller.agent.state().suspends_for_disk(&sandbox.vm) {
-        // A suspended guest is shut down only at its resume, and without its volumes. Its programs must save to them now.
-        if sandbox.vm.spec.present_volumes().next().is_some() {
-            power(team, sandbox, PowerAction::Restart).await?;
-        }
         let Err(status) = suspend(team, sandbox, true).await else {
             return Ok(());
         };
