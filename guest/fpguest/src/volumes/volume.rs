@@ -274,9 +274,12 @@ impl Volume {
     }
 
     pub fn can_buffer(&self, origin: Origin, request: &Request) -> bool {
+        // Only the first part of a split append is buffered, and the write of its rest reports an error.
+        let is_cautious =
+            !request.is_append() && self.failed_at.is_some_and(|at| at.elapsed() <= CAUTION);
         self.connection.can_buffer()
             && !self.is_ending
-            && self.failed_at.is_none_or(|at| at.elapsed() > CAUTION)
+            && !is_cautious
             && !self.lock_table.is_fenced(request, origin)
     }
 
