@@ -88,7 +88,8 @@ def test_a_write_to_a_full_volume_keeps_the_file(cluster):
             assert vm.run("ls -A /data; cat /data/file").stdout == b"file\nold"
 
             # After a rename, a program that has the file open would write into nothing.
-            vm.run("exec 3>>/data/file; (until [ -e /go ]; do sleep 0.1; done; echo er >&3; touch /done) >/dev/null 2>&1 &")
+            later = "until [ -e /go ]; do sleep 0.1; done; echo er >&3; touch /done"
+            vm.run(f"exec 3>>/data/file; ({later}) >/dev/null 2>&1 &")
             vm.write("/data/file", "new")
             vm.run("touch /go; until [ -e /done ]; do sleep 0.1; done")
             assert vm.run("ls -A /data; cat /data/file").stdout == b"file\nnewer\n"
