@@ -123,12 +123,16 @@ fn programs_beside_an_entry_point_save_before_it_ends() -> anyhow::Result<()> {
 #[test]
 fn a_suspended_guest_shuts_down_before_its_disk_is_booted() -> anyhow::Result<()> {
     let cluster = Cluster::with_image(1)?;
-    fp(&cluster, "vm create v --image tiny --wait")?;
-    start_saver(&cluster, "v", "saved", &["0", "/note"])?;
+    fp(&cluster, "volume create data")?;
+    fp(
+        &cluster,
+        "vm create v --image tiny --volume /data=data --wait",
+    )?;
+    start_saver(&cluster, "v", "saved", &["0", "/data/note", "/note"])?;
 
     fp(&cluster, "vm suspend v")?;
-    fp(&cluster, "vm resume v --boot-disk")?;
-    assert_eq!(words(&cluster, "v", "/note")?, "saved");
+    assert_eq!(fp(&cluster, "vm resume v --boot-disk")?.err, "");
+    assert_eq!(words(&cluster, "v", "/data/note /note")?, "saved saved");
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use vms::{
     VmHandle,
     command::{BootAttachments, VmCommand},
     errors::OperationError,
-    guest::identity,
+    guest::identity::{self, VolumeRoutes},
     launch,
     launcher::{Saving, SnapshotDisk},
     starters::Starters,
@@ -213,20 +213,12 @@ impl<'a> DiskBoot<'a> {
 
         // Users also boot a disk because its snapshot does not load, so no failure here may prevent that.
         let launcher = &job.services.launcher;
-        let suspension = job.vm().ok().and_then(|vm| job.state.suspension_of(vm));
-        let is_resume = job.operation.kind == OperationKind::Reset
-            && suspension.is_some_and(|suspension| suspension.id == job.snapshot.id);
-        let saving = if is_resume {
-            Saving::Shutdown
-        } else {
-            Saving::Cache
-        };
         let disk = launcher.disk_of(
             host,
             job.snapshot,
             self.content,
             &job.operation.owner,
-            saving,
+            self.saving(),
         );
         let disk = job.unless_cancelled(Box::pin(disk)).await?;
         let disk = disk
@@ -238,6 +230,19 @@ impl<'a> DiskBoot<'a> {
             disk,
             _borrowed: borrowed,
         }))
+    }
+
+    /// A resume ends the suspended guest. Any other snapshot goes on as it is.
+    fn saving(&self) -> Saving {
+        let job = self.job;
+        let resumed = job.vm().ok().filter(|vm| {
+            let suspension = job.state.suspension_of(vm);
+            job.operation.kind == OperationKind::Reset
+                && suspension.is_some_and(|suspension| suspension.id == job.snapshot.id)
+        });
+        resumed.map_or(Saving::Cache, |vm| {
+            Saving::Shutdown(VolumeRoutes::of(job.state, vm, vm.boot))
+        })
     }
 
     /// The memory of those `vms` that replace no process, and the space of the missing disk layers.

@@ -33,6 +33,7 @@ use os::{backoff::Backoff, ticks::next_tick};
 use tokio::time::sleep;
 use vms::{
     guest::{Contact, identity},
+    launcher::SnapshotDisk,
     status::VmPhase,
 };
 
@@ -129,7 +130,13 @@ fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
             continue;
         };
         let is_about_this = boot == vm.boot && vm.reported_boot == boot && session.welcome.settled;
-        let failed = session.failed_steps();
+        let mut failed = session.failed_steps();
+        // The guest does not know what the host has said about its disk.
+        let of_host = vm
+            .failed_steps
+            .iter()
+            .filter(|step| SnapshotDisk::is_warning(step));
+        failed.extend(of_host.cloned());
         if is_about_this && failed != vm.failed_steps {
             // One report at a time: the resulting change of the state triggers the next round.
             let vm = *id;

@@ -2,7 +2,8 @@
 //!
 //! A snapshot's own layers lack what its guest had only in its cache. So the guest continues for a moment in a temporary
 //! process, and writes its cache to one more layer. That process is not in the cluster's state, and therefore has no
-//! network, ports, volumes or devices. Its guest gets no new identity, so no hook runs, and no waiting program continues.
+//! network, ports or devices, and has volumes only if it [stands for a VM](Saving::Shutdown). Its guest gets no new identity,
+//! so no hook runs, and no waiting program continues.
 //!
 //! The process ends with the future that started it. If the agent dies, the next one finds the
 //! [mark](qemu::layout::VmDir::temporary_mark). The sweep removes the layer once nothing uses it.
@@ -11,7 +12,7 @@ use std::{fs, io, time::Duration};
 
 use common::host::{Host, admission::Need};
 use domain::{Accelerator, Allowance, CHILD_BYTES, Content, FileId, GuestAgent, Snapshot, VmId};
-use guest::channel::message::WARNING_STEP;
+use guest::channel::message::DISK_WARNING_STEP;
 use qemu::{hardware::Hardware, names::DiskLayerName};
 use storage::{files::FileSet, names::layer_name, pins::FilePin, transfer::Until};
 use tokio::time::{Instant, timeout};
@@ -23,7 +24,7 @@ use crate::{
     attach::layers,
     command::{AfterLoad, ShutdownReason, VmCommand},
     errors::OperationError,
-    guest::{Introduction, flush, pending_identities},
+    guest::{Introduction, flush, identity::VolumeRoutes, pending_identities},
     launch::{self, Child},
     vm_name,
 };
@@ -32,12 +33,13 @@ use crate::{
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What the guest does before its disk is taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Saving {
     /// It writes its cache, so that the disk has the files of a fork.
     Cache,
-    /// It shuts down, because this is its end: a suspended VM boots in place of resuming.
-    Shutdown,
+    /// It shuts down, because this is its end: a suspended VM boots in place of resuming. Its programs reach the
+    /// VM's volumes, with the locks and open files that they had.
+    Shutdown(Option<VolumeRoutes>),
 }
 
 /// The layers of a snapshot's disk, above those of its image.
@@ -62,7 +64,12 @@ impl SnapshotDisk {
 
     /// The warning, as the result of an operation stores it.
     pub fn failed_step(&self) -> Option<String> {
-        Some(format!("{WARNING_STEP}: {}", self.warning.as_ref()?))
+        Some(format!("{DISK_WARNING_STEP}: {}", self.warning.as_ref()?))
+    }
+
+    /// True for a step from [`Self::failed_step`].
+    pub fn is_warning(step: &str) -> bool {
+        step.starts_with(DISK_WARNING_STEP)
     }
 }
 
@@ -108,7 +115,11 @@ impl Launcher {
             owner: Some(owner.to_owned()),
         };
         let _end = EndOnDrop(&self.vms, child.id);
-        let handle = Box::pin(self.run_temporarily(&child, hardware, content)).await?;
+        let volumes = match &saving {
+            Saving::Cache => None,
+            Saving::Shutdown(volumes) => volumes.clone(),
+        };
+        let handle = Box::pin(self.run_temporarily(&child, hardware, content, volumes)).await?;
 
         if let Err(error) = flush_when_up(&handle).await {
             let reason = format!("the guest did not write it: {error}");
@@ -116,7 +127,7 @@ impl Launcher {
         }
         let warning = match saving {
             Saving::Cache => None,
-            Saving::Shutdown => shut_down(&handle).await?,
+            Saving::Shutdown(_) => shut_down(&handle).await?,
         };
         let disk = self.take_disk(&handle, child.spec.disk_bytes).await?;
         Ok(SnapshotDisk { warning, ..disk })
@@ -152,6 +163,7 @@ impl Launcher {
         child: &Child,
         hardware: Hardware,
         content: &Content,
+        volumes: Option<VolumeRoutes>,
     ) -> Result<VmHandle, OperationError> {
         let app_layers = &child.spec.attachments.layers;
         let layer_disk = layers::fetch(&self.cluster, &self.storage, app_layers).await?;
@@ -178,7 +190,7 @@ impl Launcher {
             is_qemu: launch::image(&state, &child.spec)?.guest_agent == GuestAgent::Qemu,
             is_withheld: true,
             first_boot: None,
-            volumes: None,
+            volumes,
         });
         Ok(handle)
     }

@@ -59,6 +59,8 @@ pub struct VolumeMount {
 pub const VOLUMES_STEP: &str = "volumes";
 /// Takes the place of a step's name if nothing has failed, but the user should know something.
 pub const WARNING_STEP: &str = "warning";
+/// Like [`WARNING_STEP`], but from the host: the disk that the guest has booted may lack something.
+pub const DISK_WARNING_STEP: &str = "disk warning";
 
 /// Tells the guest that its devices were plugged in, or will be unplugged.
 #[derive(Clone, PartialEq, Eq, Message)]
