@@ -152,8 +152,14 @@ fn vm_state(vm: &Vm, observed: Option<&ObservedVm>, online: bool) -> v1::VmState
 }
 
 fn reason(state: &State, vm: &Vm, online: bool) -> String {
-    if !online {
+    let rests = vm.power == Power::Suspended && vm.rests_from.is_some();
+    if !online && rests {
+        "suspended for a shutdown of hosts; its node, which has that state, does not answer"
+            .to_owned()
+    } else if !online {
         "its node does not answer".to_owned()
+    } else if vm.reason.is_empty() && rests {
+        "suspended for a shutdown of hosts; continues by itself when they are back".to_owned()
     } else if vm.reason.is_empty() && state.lacks_devices(vm) {
         "waits for free devices".to_owned()
     } else {
