@@ -150,6 +150,22 @@ def test_use_moves_the_end_of_a_default_lifetime_only(vm):
     until(lambda: work() == [True, True, False])
 
 
+def test_work_on_a_volume_moves_the_end_of_a_default_lifetime(cluster, monkeypatch):
+    with cluster.create_volume(unique(), size_mib=1) as volume:
+        [parent] = cluster.snapshot("base").fork(volumes={"/data": volume})
+        with monkeypatch.context() as patch:
+            patch.setattr(forkypig.aio, "_keep", lambda _, keep=forkypig.aio._keep: keep(20))
+            fork = parent.throwaway(writable_volumes=True)
+        fp("exec", fork.name, "--detach", "--", "sh", "-c", "while sleep 1; do echo >>/data/log; done")
+        until(volume.entries)
+        # Nothing touches the VM meanwhile. Its disk is quiet, so only the volume can keep it beyond the first minute.
+        for size in 45, 90:
+            until(lambda size=size: len(volume.read("/log")) > size)
+        assert data("vm", "show", fork.name)["state"] == "running"
+        fork.delete()
+        parent.delete()
+
+
 def test_limits_of_checkpoints_stay_unless_a_call_names_them(vm):
     def limits(name=vm.name):
         policy = data("vm", "show", name)["checkpoints"]
