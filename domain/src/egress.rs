@@ -4,6 +4,7 @@
 mod address;
 mod header;
 mod policy;
+mod remedy;
 mod rule;
 #[cfg(test)]
 mod tests;

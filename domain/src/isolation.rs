@@ -76,6 +76,13 @@ impl State {
         }
     }
 
+    /// True if an administrator has chosen `--emulation always` for `owner`. A cluster without any limit allows emulation
+    /// too, but nobody has asked for it.
+    pub fn has_asked_for_emulation(&self, owner: &str) -> bool {
+        let stated = |owner| self.isolation_limits.get(owner)?.emulation;
+        stated(owner).or_else(|| stated(EVERYONE)) == Some(Allowance::Always)
+    }
+
     /// True if a VM runs in software emulation, or would at its next start. Only its node knows for certain: a process
     /// keeps its accelerator when the VM moves, or when its host gains or loses KVM.
     pub fn is_emulated(&self, vm: &Vm) -> bool {

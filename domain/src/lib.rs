@@ -43,6 +43,7 @@ mod redundancy;
 mod requests;
 mod resized;
 mod response;
+mod restore_access;
 mod restore_backup;
 mod restore_conflicts;
 mod restore_log;

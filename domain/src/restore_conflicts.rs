@@ -111,6 +111,7 @@ impl State {
             conflicts.push(format!("{unverified} of the suspended VMs {UNVERIFIED}"));
         }
         conflicts.extend(restored.kept_beyond(&Actor::cluster(), Millis::MAX));
+        conflicts.extend(restored.closed_networks());
         conflicts
     }
 

@@ -526,9 +526,9 @@ pub struct BuildJob {
     pub memory_bytes: u64,
     #[prost(uint64, tag = "5")]
     pub free_bytes: u64,
-    /// Whether the build's VMs reach only public addresses.
-    #[prost(bool, tag = "6")]
-    pub public_only: bool,
+    /// The policy of the build's VMs, if it is not the default.
+    #[prost(message, optional, tag = "6")]
+    pub egress: ::core::option::Option<super::super::v1::EgressPolicy>,
     /// URLs of mirrors of Docker Hub.
     #[prost(string, repeated, tag = "7")]
     pub mirrors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,

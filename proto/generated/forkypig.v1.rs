@@ -1544,7 +1544,8 @@ pub mod lease_service_server {
 /// name, `*.NAME` for all names below NAME, or `*`. Only an address or a range opens addresses that are not public.
 ///
 /// In a request, a scope starts a new policy, and so does an allow rule, which keeps the deny rules. Deny rules and
-/// headers alone are added to the policy that the VM has or inherits. A policy has at most 256 rules.
+/// headers alone are added to the policy that the VM has or inherits. A policy has at most 256 rules. An empty
+/// message is refused: to allow nothing, use the scope NONE.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EgressPolicy {
     /// What is open without a rule. With allow rules, the default is NONE.
@@ -1578,7 +1579,7 @@ pub struct HeaderRule {
     #[prost(string, tag = "3")]
     pub value: ::prost::alloc::string::String,
 }
-/// What a policy opens without a rule. Link-local addresses always need a rule.
+/// What a policy opens without a rule. Link-local addresses and the metadata services of clouds always need a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum EgressScope {
@@ -2880,8 +2881,8 @@ pub struct Network {
     /// True if the guest can accept connections but cannot open connections to the outside.
     #[prost(bool, tag = "2")]
     pub no_egress: bool,
-    /// What the guest may connect to. By default all that its host reaches, and for a sandbox the internet. Responses have it
-    /// only if it says more than `no_egress`. The owner's limit applies in addition.
+    /// What the guest may connect to. By default the internet, but not the host and private networks. Responses leave it
+    /// out for the scopes ALL and NONE without rules, which `no_egress` tells apart. The owner's limit applies in addition.
     #[prost(message, optional, tag = "3")]
     pub egress: ::core::option::Option<EgressPolicy>,
 }
@@ -8906,6 +8907,10 @@ pub struct ExecEnd {
     /// True if a filter of the output, such as `tee`, was still at work when the call stopped waiting for it.
     #[prost(bool, tag = "6")]
     pub output_incomplete: bool,
+    /// If the program has failed: the last connections of its VM that were refused while it ran, each with the options that
+    /// open it. For people.
+    #[prost(string, repeated, tag = "7")]
+    pub refused: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(oneof = "exec_end::How", tags = "1, 2, 3, 4")]
     pub how: ::core::option::Option<exec_end::How>,
 }

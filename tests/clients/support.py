@@ -11,6 +11,8 @@ import time
 import uuid
 from pathlib import Path
 
+import httpx
+
 REPOSITORY = Path(__file__).parents[2]
 CLIENT = os.environ.get("FPAGENT_CLIENT") or str(REPOSITORY / "target/debug/fpagent-client")
 ADDRESSES = os.environ["FP_GATEWAYS"].split()
@@ -48,6 +50,16 @@ def use_new_key():
     os.environ.update(E2B_API_URL=URLS[0], E2B_SANDBOX_URL=URL, E2B_VOLUME_API_URL=URL, E2B_API_KEY=key,
                       FORKYPIG_URL=URL, FORKYPIG_KEY=key)
     return key
+
+
+def tool(name, /, **arguments):
+    """Calls a tool of the MCP server, and returns its result or the text of its error."""
+    body = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": name, "arguments": arguments}}
+    headers = {"authorization": f"Bearer {os.environ['FORKYPIG_KEY']}", "mcp-protocol-version": "2025-11-25",
+               "accept": "application/json, text/event-stream"}
+    answer = httpx.post(f"{URL}/mcp", json=body, headers=headers, timeout=300).text
+    result = json.loads(answer[answer.index("{"):])["result"]
+    return result["content"][0]["text"] if result.get("isError") else json.loads(result["content"][0]["text"])
 
 
 def until(condition):

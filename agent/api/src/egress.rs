@@ -111,9 +111,6 @@ impl EgressService for EgressApi {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let limit = match convert::change(request.policy.as_ref())? {
-            None if request.policy.is_some() => {
-                return Err(invalid("policy", "needs a scope or a rule").into());
-            }
             Some(change) if !change.headers.is_empty() => {
                 return Err(invalid("inject", "is no part of a limit").into());
             }

@@ -5,6 +5,7 @@
 //!
 //! | wrapper | what it does |
 //! |---|---|
+//! | [`Refusals::add`] | Only for exec: says which connections were refused while a failed program ran |
 //! | [`until_end`] | Queues the step's checkpoint before the client sees the last answer, so that its next command waits for it |
 //! | [`unless_barred`] | Only for exec: ends a program whose caller has lost the right to run it |
 //! | [`while_seen`] | Ends the call when the VM's owner stops sharing it |
@@ -17,6 +18,7 @@ mod copy_qemu;
 mod exec;
 mod exec_qemu;
 mod forward;
+mod refusals;
 pub(super) mod resize;
 mod resumable;
 
@@ -41,6 +43,7 @@ use tonic::{Request, Status, Streaming};
 use self::{
     access::{Guests, request_of},
     barred::unless_barred,
+    refusals::Refusals,
 };
 use super::{
     access::peer_user,
@@ -57,6 +60,7 @@ from_node! {
         cluster: ClusterAccess,
         guests: Guests,
         steps: Steps,
+        refusals: Refusals,
     }
 }
 
@@ -81,8 +85,10 @@ impl GuestService for GuestApi {
             outlives_call: !key.is_empty() && !start.aborts(),
         };
 
+        let called = std::time::SystemTime::now();
         let answers = self.open_exec(&found, start, id, inputs, deadline).await;
         let answers = opened(&mut step, answers).await?;
+        let answers = self.refusals.add(found.vm, called, answers);
         let answers = until_end(step, answers, call);
         let answers = unless_barred(&self.guests, &by, user, &found, key, answers);
         Ok(while_seen(&self.cluster, &by, found.vm, answers))

@@ -151,7 +151,16 @@ impl<'a> RunningVm<'a> {
                     Some(Out::Errors(bytes)) => {
                         show(&bytes).map_err(|error| Failure::refused(error, ""))?
                     }
-                    Some(Out::End(proto::v1::ExecEnd { how: Some(how), .. })) => return Ok(how),
+                    Some(Out::End(proto::v1::ExecEnd {
+                        how: Some(how),
+                        refused,
+                        ..
+                    })) => {
+                        for refusal in refused {
+                            eprintln!("note: {refusal}");
+                        }
+                        return Ok(how);
+                    }
                     _ => {}
                 }
             }

@@ -121,7 +121,7 @@ impl<'a> Steps<'a> {
             json!(vm.publish),
         ];
         // All later steps, and the result, inherit the policy.
-        inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
+        inputs.push(json!({"egress": vm.egress.as_ref().map(|policy| policy.encode_to_vec())}));
         inputs.extend((!vm.cpu_model.is_empty()).then(|| json!(vm.cpu_model)));
         inputs.extend(vm.is_nested.then(|| json!("nested")));
         inputs.extend(vm.screen.map(|size| json!({"screen": size})));

@@ -282,6 +282,7 @@ impl Base<'_> {
             runtime: Handle::current(),
             guest: options.guest.clone(),
             upstream: options.egress_proxy.clone(),
+            mirrors: options.registry_mirror.clone(),
             first_user: User::FirstBuild.id(options),
             can_isolate: self.host.engine.confinement.namespace_problem().is_none()
                 && os::privileges::Privilege::NetAdmin.is_held(),
@@ -292,7 +293,6 @@ impl Base<'_> {
         Ok(Builds {
             cluster: self.cluster.clone(),
             workers,
-            mirrors: options.registry_mirror.clone(),
             cpu_model: options.template_cpu.model().to_owned(),
             running: Default::default(),
         })

@@ -3,7 +3,11 @@
 use std::{fs, io, path::Path};
 
 use control::node::Node;
-use domain::{EVERYONE, Found, IsolationLimit, SetIsolationLimit, features::ISOLATION};
+use domain::{
+    EVERYONE, Found, IsolationLimit, SetEgressLimit, SetIsolationLimit,
+    egress::{Policy, Scope},
+    features::ISOLATION,
+};
 use os::files::remove_if_there;
 use trust::identity::Identity;
 
@@ -59,6 +63,13 @@ pub(super) async fn set_defaults(node: &Node, data_dir: &Path) {
         return;
     }
 
+    let command = SetEgressLimit {
+        owner: EVERYONE.to_owned(),
+        limit: Some(Policy::of(Scope::Public)),
+    };
+    if node.cluster.report(command.into()).await != Some(Ok(())) {
+        return;
+    }
     if !node.cluster.state().isolation_limits.contains_key(EVERYONE) {
         let command = SetIsolationLimit {
             owner: EVERYONE.to_owned(),

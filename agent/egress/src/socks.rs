@@ -4,9 +4,11 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
 };
 
-use domain::egress::{AddressClass, Rights, Verdict};
+use domain::egress::{AddressClass, Policy, Rights, Scope, Verdict};
+use hyper::Uri;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
     net::{TcpStream, lookup_host},
@@ -28,15 +30,41 @@ const SUCCEEDED: u8 = 0;
 const NOT_ALLOWED: u8 = 2;
 const UNREACHABLE: u8 = 4;
 
+/// What the processes of one owner may reach.
+pub struct Access<'a> {
+    pub owner: &'a str,
+    pub limit: Option<Arc<Policy>>,
+    /// URLs that the node's administrator has chosen. The limit does not apply to their servers.
+    pub mirrors: &'a [String],
+    pub proxy: Option<&'a UpstreamProxy>,
+}
+
+impl Access<'_> {
+    fn rights(&self, host: &str, port: u16) -> Rights {
+        let is_mirror = self.mirrors.iter().any(|url| is_server_of(url, host, port));
+        Rights {
+            policy: Policy::of(Scope::All).into(),
+            limit: self.limit.clone().filter(|_| !is_mirror),
+        }
+    }
+}
+
+fn is_server_of(url: &str, host: &str, port: u16) -> bool {
+    url.parse::<Uri>().is_ok_and(|url| {
+        let default_port = if url.scheme_str() == Some("http") {
+            80
+        } else {
+            443
+        };
+        url.host().is_some_and(|own| own.eq_ignore_ascii_case(host))
+            && url.port_u16().unwrap_or(default_port) == port
+    })
+}
+
 /// Carries one connection. An error says why it was not made.
-pub async fn serve(
-    mut client: TcpStream,
-    password: &str,
-    rights: &Rights,
-    proxy: Option<&UpstreamProxy>,
-) -> io::Result<()> {
+pub async fn serve(mut client: TcpStream, password: &str, access: &Access<'_>) -> io::Result<()> {
     let (host, port) = read_request(&mut client, password).await?;
-    let server = connect(&host, port, rights, proxy).await;
+    let server = connect(&host, port, access).await;
     let status = match &server {
         Ok(_) => SUCCEEDED,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => NOT_ALLOWED,
@@ -93,14 +121,14 @@ async fn read_field(client: &mut TcpStream) -> io::Result<String> {
 }
 
 /// Connects to the first address of `host` that is allowed and answers.
-async fn connect(
-    host: &str,
-    port: u16,
-    rights: &Rights,
-    proxy: Option<&UpstreamProxy>,
-) -> io::Result<ServerStream> {
+async fn connect(host: &str, port: u16, access: &Access<'_>) -> io::Result<ServerStream> {
+    let rights = access.rights(host, port);
     let name = Some(host).filter(|host| host.parse::<Ipv4Addr>().is_err() && *host != "localhost");
-    name.map_or(Ok(()), |name| require(rights.judge_name(name)))?;
+    if let Some(name) = name {
+        require(rights.judge_name(name), || {
+            rights.remedy_for_name(access.owner, name)
+        })?;
+    }
     let mut last = io::Error::other("the host has no IPv4 address");
     for address in lookup_host((host, port)).await? {
         let SocketAddr::V4(address) = address else {
@@ -108,9 +136,15 @@ async fn connect(
         };
         let target = Target::new(Protocol::Tcp, address);
         let attempt = async {
-            require(rights.judge(&target.named(name)))?;
+            let to = target.named(name);
+            // Not even a limit opens metadata services to a node's own requests.
+            let remedy = || match to.class {
+                AddressClass::Metadata => String::new(),
+                _ => rights.remedy(access.owner, &to),
+            };
+            require(rights.judge(&to), remedy)?;
             let proxy = if target.class == AddressClass::Public {
-                proxy
+                access.proxy
             } else {
                 None
             };
@@ -124,12 +158,12 @@ async fn connect(
     Err(last)
 }
 
-fn require(verdict: Verdict) -> io::Result<()> {
+fn require(verdict: Verdict, remedy: impl FnOnce() -> String) -> io::Result<()> {
     if verdict.is_allowed {
         return Ok(());
     }
     Err(io::Error::new(
         io::ErrorKind::PermissionDenied,
-        format!("refused ({})", verdict.rule),
+        format!("refused ({}){}", verdict.rule, remedy()),
     ))
 }

@@ -124,11 +124,16 @@ enum Scope {
 
 impl Network {
     fn policy(self) -> Value {
-        let scope = self.egress.map(|scope| match scope {
-            Scope::All => "EGRESS_SCOPE_ALL",
-            Scope::Public => "EGRESS_SCOPE_PUBLIC",
-            Scope::None => "EGRESS_SCOPE_NONE",
-        });
+        // The API cannot tell an empty list from none.
+        let allows_nothing = self.allow.as_ref().is_some_and(Vec::is_empty);
+        let scope =
+            self.egress
+                .or(allows_nothing.then_some(Scope::None))
+                .map(|scope| match scope {
+                    Scope::All => "EGRESS_SCOPE_ALL",
+                    Scope::Public => "EGRESS_SCOPE_PUBLIC",
+                    Scope::None => "EGRESS_SCOPE_NONE",
+                });
         json!({
             "scope": scope.unwrap_or("EGRESS_SCOPE_UNSPECIFIED"),
             "allow": self.allow.unwrap_or_default(),

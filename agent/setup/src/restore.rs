@@ -43,7 +43,10 @@ struct Restored<'a> {
 }
 
 pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
-    let (backup, size) = load(&args.file)?;
+    let (mut backup, size) = load(&args.file)?;
+    if !args.keep_network {
+        backup.state.close_networks();
+    }
     let view = BackupView::new(&backup, size);
     let users = if args.keep_certificates {
         Users::Keep

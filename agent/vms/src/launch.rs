@@ -30,7 +30,7 @@ use super::{
 
 pub use self::errors::{Incompatible, image};
 
-pub use self::machine::{guest_size, hardware, hardware_of, snapshot_hardware};
+pub use self::machine::{check_keeps_kvm, guest_size, hardware, hardware_of, snapshot_hardware};
 
 /// The address of every e1000e, because a fork's card must be created with that of its parent's. No two share a network.
 const E1000E_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];

@@ -25,6 +25,8 @@ class Result:
     error: str = ""
     truncated: bool = False
     """True if a map has dropped a part of the output."""
+    refused: tuple[str, ...] = ()
+    """If the program has failed: the connections that the VM's egress policy refused meanwhile."""
 
 
 class Error(Exception):
@@ -49,7 +51,8 @@ class CommandError(Error):
     """A program did not exit with 0."""
 
     def __init__(self, result: Result) -> None:
-        super().__init__(f"{result.error or f'exit code {result.exit_code}'}: {result.stderr.text[-2000:]}")
+        message = f"{result.error or f'exit code {result.exit_code}'}: {result.stderr.text[-2000:]}"
+        super().__init__("\n".join([message, *result.refused]))
         self.result = result
 
     def __reduce__(self) -> tuple[type["CommandError"], tuple[Result]]:

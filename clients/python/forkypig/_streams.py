@@ -60,7 +60,8 @@ async def run(
     except _Over:
         end = answer.end
         code = {"code": end.code, "signal": 128 + end.signal}.get(end.WhichOneof("how") or "")
-        return Result(code, Output(output), Output(errors), TIMED_OUT if end.timed_out else end.not_started, truncated)
+        error = TIMED_OUT if end.timed_out else end.not_started
+        return Result(code, Output(output), Output(errors), error, truncated, tuple(end.refused))
     raise Error("the agent ended while the program ran", "UNAVAILABLE")
 
 

@@ -18,6 +18,8 @@ export interface Result {
   error: string;
   /** True if a part of the output is missing. A map keeps 64 KiB for each item. */
   truncated: boolean;
+  /** If the program has failed: the connections that the VM's egress policy refused meanwhile. */
+  refused?: string[];
 }
 
 /** A call has failed. */
@@ -41,7 +43,8 @@ export class CommandError extends ForkyPigError {
   override readonly name = "CommandError";
 
   constructor(readonly result: Result) {
-    super(`${result.error || `exit code ${result.exitCode}`}: ${result.stderr.subarray(-2000)}`);
+    const message = `${result.error || `exit code ${result.exitCode}`}: ${result.stderr.subarray(-2000)}`;
+    super([message, ...(result.refused ?? [])].join("\n"));
   }
 }
 

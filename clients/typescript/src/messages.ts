@@ -11,7 +11,7 @@ export type Input = string | Uint8Array | AsyncIterable<string | Uint8Array>;
 
 /** What a guest may connect to. A rule is an address, a range, a name or `*.name`, with an optional `:port`. */
 export interface Egress {
-  /** `scope` or `allow` starts a new policy. `deny` alone adds to the one that a fork inherits. */
+  /** `scope` or `allow` starts a new policy, so `allow: []` closes everything. `deny` alone adds to the one that a fork inherits. */
   scope?: "all" | "public" | "none";
   allow?: string[];
   deny?: string[];
@@ -26,10 +26,18 @@ export function choice<K extends string, V>(name: string, choices: Record<K, V>,
 }
 
 export function egressPolicy(egress: Egress | undefined) {
-  if (!egress) return undefined;
-  const { scope, allow = [], deny = [] } = egress;
-  if (!Array.isArray(allow) || !Array.isArray(deny)) throw new TypeError("allow and deny are arrays of rules");
-  return { scope: scope && choice("scope", SCOPES, scope), allow, deny };
+  if (egress === undefined) return undefined;
+  if (typeof egress !== "object" || egress === null) throw new TypeError("egress is an object with scope, allow or deny");
+  const { scope, allow, deny = [], ...others } = egress;
+  const [unknown] = Object.keys(others);
+  if (unknown) throw new TypeError(`egress has no option ${unknown}`);
+  if (!Array.isArray(allow ?? []) || allow === null || !Array.isArray(deny)) {
+    throw new TypeError("allow and deny are arrays of rules");
+  }
+
+  // The API cannot tell an empty list from none.
+  const word = scope === undefined && allow?.length === 0 ? "none" : scope;
+  return { scope: word === undefined ? undefined : choice("scope", SCOPES, word), allow, deny };
 }
 
 export function words(command: Command): string[] {

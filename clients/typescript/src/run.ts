@@ -23,7 +23,7 @@ export interface RunOptions extends CallOptions {
 
 /** Output of a program, or at last its end. */
 export type RunEvent =
-  { type: "stdout" | "stderr"; data: Buffer } | ({ type: "exit" } & Pick<Result, "exitCode" | "error" | "truncated">);
+  { type: "stdout" | "stderr"; data: Buffer } | ({ type: "exit" } & Omit<Result, "stdout" | "stderr">);
 
 /** Bytes of standard error that the {@link CommandError} of a stream has. */
 const KEPT_ERRORS = 64 << 10;
@@ -46,10 +46,8 @@ export async function* stream(api: Api, vm: string, command: Command, options: R
   for await (const event of events(api, vm, command, options)) {
     if (event.type === "stderr") stderr = Buffer.concat([stderr, event.data]).subarray(-KEPT_ERRORS);
     if (event.type === "exit") {
-      checked(
-        { exitCode: event.exitCode, error: event.error, stdout: Buffer.alloc(0), stderr, truncated: true },
-        options,
-      );
+      const { type: _, ...end } = event;
+      checked({ ...end, stdout: Buffer.alloc(0), stderr, truncated: true }, options);
     }
     yield event;
   }
@@ -105,8 +103,8 @@ async function* events(api: Api, vm: string, command: Command, options: RunOptio
   throw new ForkyPigError("the agent ended while the program ran", "UNAVAILABLE");
 }
 
-function exit({ how, outputIncomplete }: ExecEnd): RunEvent {
-  const end = { type: "exit" as const, truncated: outputIncomplete };
+function exit({ how, outputIncomplete, refused }: ExecEnd): RunEvent {
+  const end = { type: "exit" as const, truncated: outputIncomplete, ...(refused.length > 0 && { refused }) };
   switch (how.case) {
     case "code":
       return { ...end, exitCode: how.value, error: "" };

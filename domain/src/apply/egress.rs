@@ -173,7 +173,26 @@ fn check_size(policy: &Policy) -> Result<(), Rejection> {
     Ok(())
 }
 
-pub(super) fn set_limit(state: &mut State, owner: &str, limit: Option<&Policy>) -> Outcome {
+/// Takes the host and its network from a policy that another owner has chosen. Rules for single addresses stay, and
+/// the new owner's limit applies to them.
+pub(super) fn narrow_foreign(state: &State, spec: &mut VmSpec) {
+    let mut policy = spec.egress_policy();
+    if policy.scope == Scope::All && state.has_feature(RELEASE_0_8) {
+        Arc::make_mut(&mut policy).scope = Scope::Public;
+        spec.set_egress_policy(policy);
+    }
+}
+
+pub(super) fn set_limit(
+    state: &mut State,
+    by: &Actor,
+    owner: &str,
+    limit: Option<&Policy>,
+) -> Outcome {
+    // The cluster sets only the default of a new cluster, and an administrator may have been faster.
+    if *by == Actor::cluster() && state.egress_limits.contains_key(owner) {
+        return Ok(Response::Done);
+    }
     if owner != EVERYONE {
         names::check_owner("owner", owner)?;
     }

@@ -153,6 +153,7 @@ fn resolve_origin(
     } = command;
 
     let mut origin = origin::find(state, by, source, candidates)?;
+    let source_owner = origin.owner(state).to_owned();
     origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
     devices::request(&mut origin.spec, attach)?;
 
@@ -187,6 +188,10 @@ fn resolve_origin(
     isolation::check_inherited(state, &owner, &origin.spec)?;
 
     origin.spec = origin.spec.for_owner(&owner);
+    if source_owner != owner {
+        egress::narrow_foreign(state, &mut origin.spec);
+        volume_mounts::restrict_foreign(state, &mut origin.spec);
+    }
     origin.spec.rates = rates::changed(state, &owner, origin.spec.rates, command.rates)?;
     let inherited = origin.spec.attachments.volumes.clone();
     volume_mounts::choose(state, by, &owner, &mut origin.spec, &attach.volumes)?;

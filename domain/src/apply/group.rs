@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    expiry,
+    egress, expiry,
     fields::invalid,
     fork,
     group_places::{check_together, members},
@@ -157,6 +157,10 @@ fn fork_member(
     isolation::check_inherited(state, &by.owner, &member.spec)?;
 
     let mut origin = Origin::of_vm(Arc::clone(member));
+    if member.ownership.owner != by.owner {
+        egress::narrow_foreign(state, &mut origin.spec);
+        volume_mounts::restrict_foreign(state, &mut origin.spec);
+    }
     volume_mounts::inherit(state, &by.owner, &mut origin.spec.attachments.volumes);
     let source = origin.moment(state);
     let demand = PlacementRequest {

@@ -281,7 +281,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ReportDrainVolumes(c) => drain::report_volumes(state, c),
 
         Command::SetEgress(c) => egress::set(state, by, &c.vm, &c.change),
-        Command::SetEgressLimit(c) => egress::set_limit(state, &c.owner, c.limit.as_ref()),
+        Command::SetEgressLimit(c) => egress::set_limit(state, by, &c.owner, c.limit.as_ref()),
         Command::CreateVault(c) => secrets::create_vault(state, c),
         Command::PutSecret(c) => secrets::put(state, by, now, c),
         Command::DeleteSecret(c) => secrets::delete(state, by, &c.name),

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     command::{Arrive, Candidate, Constraints, MoveVm, Placing},
-    features::RESUME_ANYWHERE,
+    features::{RELEASE_0_8, RESUME_ANYWHERE},
     ids::{NodeId, VmId},
     kind::ObjectKind,
     model::{
@@ -139,6 +139,16 @@ fn place(
     // A VM without a process needs a node that has its devices, but they need not be free.
     let vm = &mut Arc::clone(vm);
     Arc::make_mut(vm).spec.attachments.devices.waits |= rests;
+
+    // A VM that boots under KVM here does so there, unless somebody asks for emulation.
+    if state.has_feature(RELEASE_0_8)
+        && requested_node.is_none()
+        && !state.is_emulated(vm)
+        && state.allows_emulation(&vm.ownership.owner, vm.spec.accelerator)
+        && !state.has_asked_for_emulation(&vm.ownership.owner)
+    {
+        Arc::make_mut(vm).spec.accelerator = crate::Accelerator::Kvm;
+    }
 
     let image = state.images.get(&vm.spec.image);
     let chosen = match image {

@@ -65,6 +65,12 @@ impl Origin {
         }
     }
 
+    /// The owner of the VM or the snapshot.
+    pub(super) fn owner<'a>(&'a self, state: &'a State) -> &'a str {
+        let snapshot = self.existing.and_then(|id| state.snapshots.get(&id));
+        snapshot.map_or(&self.parent.owner, |snapshot| &snapshot.ownership.owner)
+    }
+
     /// A VM that continues on another node: from `content`, or from a capture that is still to come.
     pub(super) fn of_moved(vm: Arc<Vm>, content: Option<&Content>) -> Self {
         Self {

@@ -120,6 +120,14 @@ pub(super) fn inherit(state: &State, owner: &str, mounts: &mut VolumeMounts) {
     });
 }
 
+/// Makes the mounts of another owner's VM or snapshot read-only. Otherwise a fork's user would write to that owner without
+/// knowing, or that owner's programs to the user's own volume.
+pub(super) fn restrict_foreign(state: &State, spec: &mut VmSpec) {
+    for mount in spec.attachments.volumes.values_mut() {
+        mount.is_read_only |= state.has_feature(RELEASE_0_8);
+    }
+}
+
 /// Keeps the paths of the volumes that a sandbox does not inherit, so that writes there fail. Its user has not asked to
 /// drop them, and the programs of its snapshot may still use them.
 pub(super) fn keep_paths(state: &State, spec: &mut VmSpec, inherited: VolumeMounts) {

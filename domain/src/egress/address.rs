@@ -18,24 +18,38 @@ pub enum AddressClass {
     Private,
     /// The host's loopback interface.
     Loopback,
-    /// 169.254.0.0/16, where clouds serve a host's credentials.
-    LinkLocal,
+    /// Where clouds serve a host's credentials: 169.254.0.0/16, and a few other addresses.
+    Metadata,
 }
 
 const fn block([a, b, c, d]: [u8; 4], prefix: u8) -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix)
 }
 
+/// Azure's service for the agents in its hosts.
+const AZURE: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
+
+/// Metadata services that are not link-local. [`BLOCKS`] counts them as private: it decides which rules a limit accepts,
+/// and stored logs must replay with the same results.
+const METADATA: [Ipv4Addr; 4] = [
+    AZURE,
+    // Alibaba Cloud.
+    Ipv4Addr::new(100, 100, 100, 200),
+    // Volcengine and BytePlus.
+    Ipv4Addr::new(100, 96, 0, 96),
+    // Oracle's older cloud.
+    Ipv4Addr::new(192, 0, 0, 192),
+];
+
 /// The blocks that are not public. The first match counts.
 const BLOCKS: [(Ipv4Net, AddressClass); 12] = [
     (block(HOST.octets(), 32), AddressClass::Loopback),
     (block([0, 0, 0, 0], 8), AddressClass::Loopback),
     (block([127, 0, 0, 0], 8), AddressClass::Loopback),
-    (block([169, 254, 0, 0], 16), AddressClass::LinkLocal),
+    (block([169, 254, 0, 0], 16), AddressClass::Metadata),
     (block([10, 0, 0, 0], 8), AddressClass::Private),
     (block([100, 64, 0, 0], 10), AddressClass::Private),
-    // Azure's service for the agents in its hosts.
-    (block([168, 63, 129, 16], 32), AddressClass::Private),
+    (block(AZURE.octets(), 32), AddressClass::Private),
     (block([172, 16, 0, 0], 12), AddressClass::Private),
     (block([192, 0, 0, 0], 24), AddressClass::Private),
     (block([192, 168, 0, 0], 16), AddressClass::Private),
@@ -47,6 +61,9 @@ const BLOCKS: [(Ipv4Net, AddressClass); 12] = [
 impl AddressClass {
     /// The class of an address. Only a host can tell that a public address is its own, and therefore private.
     pub fn of(address: Ipv4Addr) -> Self {
+        if METADATA.contains(&address) {
+            return Self::Metadata;
+        }
         Self::of_range(address.into())
     }
 

@@ -18,7 +18,7 @@ pub enum Scope {
     None,
     /// Public addresses.
     Public,
-    /// All that the host reaches, except link-local addresses.
+    /// All that the host reaches, except link-local addresses and the metadata services of clouds.
     All,
 }
 
@@ -27,7 +27,7 @@ impl Scope {
         match class {
             AddressClass::Public => self >= Self::Public,
             AddressClass::Private | AddressClass::Loopback => self == Self::All,
-            AddressClass::LinkLocal => false,
+            AddressClass::Metadata => false,
         }
     }
 }
@@ -143,7 +143,7 @@ impl Verdict {
     }
 }
 
-fn matches(rule: &Rule, to: &Destination<'_>) -> bool {
+pub(super) fn matches(rule: &Rule, to: &Destination<'_>) -> bool {
     rule.has_port(to.port)
         && match &rule.hosts {
             Hosts::Any => true,
@@ -173,7 +173,7 @@ impl Policy {
         }
     }
 
-    fn judge(&self, to: &Destination<'_>) -> Verdict {
+    pub(super) fn judge(&self, to: &Destination<'_>) -> Verdict {
         if let Some(rule) = self.deny.iter().find(|rule| matches(rule, to)) {
             return Verdict::refuse(format!("deny {rule}"));
         }
@@ -185,14 +185,14 @@ impl Policy {
             return Verdict::allow(format!("allow {rule}"));
         }
         Verdict::refuse(match (to.class, matching.next()) {
-            (AddressClass::LinkLocal, _) => "link-local address".to_owned(),
+            (AddressClass::Metadata, _) => "address for cloud metadata".to_owned(),
             (_, Some(rule)) => format!("private address, which allow {rule} does not open"),
             (_, None) => format!("egress {}", self.scope),
         })
     }
 
     /// Decides whether a name may be resolved: whether some port of it could be allowed.
-    fn judge_name(&self, name: &str) -> Verdict {
+    pub(super) fn judge_name(&self, name: &str) -> Verdict {
         let covers_name = |rule: &&Rule| rule.hosts == Hosts::Any || rule.hosts.has_name(name);
         if let Some(rule) = self
             .deny
@@ -209,6 +209,12 @@ impl Policy {
                 rule: format!("egress {scope}"),
             },
         }
+    }
+
+    /// True if the scope or a rule opens an address that is not public.
+    pub fn exceeds_public(&self) -> bool {
+        let is_private = |rule: &Rule| matches!(rule.hosts, Hosts::Range(range) if AddressClass::of_range(range) != AddressClass::Public);
+        self.scope == Scope::All || self.allow.iter().any(is_private)
     }
 
     /// True if this policy, as a limit, leaves room for an allow rule. Deny rules are not compared: they still apply to

@@ -134,6 +134,12 @@ impl FromStr for Hosts {
 }
 
 impl Rule {
+    /// `*`.
+    pub const ANY: Self = Self {
+        hosts: Hosts::Any,
+        ports: ALL_PORTS,
+    };
+
     pub fn has_port(&self, port: u16) -> bool {
         self.ports.contains(&port)
     }

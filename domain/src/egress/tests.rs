@@ -44,15 +44,73 @@ fn judge(rights: &Rights, to: &str) -> Verdict {
 }
 
 #[test]
+fn a_metadata_service_needs_a_rule_that_names_it() {
+    let wide = rights(
+        "all +* +0.0.0.0/0 +100.64.0.0/10 +192.0.0.0/24 +168.0.0.0/8 +a.example",
+        None,
+    );
+    for address in [
+        "169.254.169.254",
+        "168.63.129.16",
+        "100.100.100.200",
+        "100.96.0.96",
+        "192.0.0.192",
+    ] {
+        let to = format!("{address}:80 a.example");
+        assert!(!judge(&wide, &to).is_allowed, "{address}");
+        assert!(
+            judge(&rights(&format!("none +{address}"), None), &to).is_allowed,
+            "{address}"
+        );
+    }
+}
+
+#[test]
+fn a_remedy_opens_one_destination_and_keeps_the_rest() {
+    let address = Ipv4Addr::new(10, 1, 2, 3);
+    let to = Destination {
+        address,
+        class: AddressClass::of(address),
+        port: 5432,
+        name: Some("db.example"),
+    };
+    for (own, limit, remedy) in [
+        (
+            "none +*.a.org",
+            None,
+            "; `--egress none --allow '*.a.org' --allow 10.1.2.3:5432` opens it",
+        ),
+        (
+            "all -* -a.org",
+            None,
+            "; `--egress all --deny a.org` opens it",
+        ),
+        (
+            "all",
+            Some("public"),
+            "; an administrator must run `fpagent limit set ann --egress public --allow 10.1.2.3:5432`",
+        ),
+        ("all", None, ""),
+    ] {
+        assert_eq!(rights(own, limit).remedy("ann", &to), remedy);
+    }
+}
+
+#[test]
 fn scopes_and_rules_decide() {
     for (own, to, is_allowed, rule) in [
         ("all", "10.0.2.2:22", true, "egress all"),
-        ("all", "169.254.77.7:80", false, "link-local address"),
+        (
+            "all",
+            "169.254.77.7:80",
+            false,
+            "address for cloud metadata",
+        ),
         (
             "all +0.0.0.0/0 +*",
             "169.254.77.7:80",
             false,
-            "link-local address",
+            "address for cloud metadata",
         ),
         (
             "none +169.254.77.7:80",
@@ -62,7 +120,7 @@ fn scopes_and_rules_decide() {
         ),
         ("public", "192.0.2.7:443", true, "egress public"),
         ("public", "10.0.2.2:22", false, "egress public"),
-        ("public", "100.100.100.200:80", false, "egress public"),
+        ("public", "100.100.100.201:80", false, "egress public"),
         (
             "public +10.0.0.0/8",
             "10.1.1.1:22",

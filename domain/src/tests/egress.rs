@@ -91,6 +91,67 @@ fn a_sandbox_is_public_at_most() {
 }
 
 #[test]
+fn a_fork_of_another_owner_is_public_at_most() {
+    let mut world = world();
+    world
+        .state
+        .features
+        .insert(features::RELEASE_0_8.to_owned());
+    let mut other = World {
+        state: world.state.clone(),
+        ..self::world()
+    };
+
+    let fork = world.fork_with("s", None);
+    world.ok(fork);
+    assert_eq!(world.find("b").spec.egress_policy().scope, Scope::All);
+
+    other.by = Actor::admin("ann");
+    let fork = other.fork_with("s", None);
+    other.ok(fork);
+    assert_eq!(other.find("b").spec.egress_policy().scope, Scope::Public);
+}
+
+#[test]
+fn a_restore_opens_no_network() {
+    let mut world = world();
+    let mut restored = world.state.clone();
+    world.ok(set("a", scope(Scope::None)));
+    let id = world.find("a").id;
+
+    restored.close_networks();
+    restored.restore_backup(world.now, Users::Revoke);
+    let rights = restored.egress_rights(&restored.vms[&id]);
+    assert!(!rights.judge_name("example.org").is_allowed);
+    assert_eq!(
+        restored.egress_limit("ann").unwrap().to_string(),
+        "--egress all --deny *"
+    );
+    assert_eq!(restored.closed_networks().len(), 2);
+
+    // A newer log knows better.
+    restored.compare_with_log(&world.state);
+    assert_eq!(restored.vms[&id].spec, world.find("a").spec);
+    assert!(restored.closed_networks().is_empty());
+}
+
+#[test]
+fn the_default_of_a_new_cluster_replaces_no_limit() {
+    let mut world = world();
+    for (by, scope) in [
+        (world.by.clone(), Scope::None),
+        (Actor::cluster(), Scope::Public),
+    ] {
+        world.by = by;
+        world.ok(SetEgressLimit {
+            owner: EVERYONE.into(),
+            limit: Some(crate::egress::Policy::of(scope)),
+        });
+    }
+    assert_eq!(world.state.egress_limit("ann").unwrap().scope, Scope::None);
+}
+
+#[test]
 fn the_default_limit_spares_the_local_owner_and_owners_with_their_own() {
     let mut world = world();
     for (owner, scope) in [(EVERYONE, Scope::None), ("bob", Scope::All)] {

@@ -302,6 +302,20 @@ fn a_stopped_vm_moves_to_emulation_only_on_request() {
 }
 
 #[test]
+fn an_upgraded_cluster_moves_no_stopped_vm_to_emulation_unasked() {
+    let mut world = World::mixed();
+    let vm = world.run_on("a", "n1");
+    world.power("a", PowerAction::ForceStop).unwrap();
+    world.report(vm, Phase::Stopped);
+
+    let anywhere = world.move_command("a", None);
+    world.refused(anywhere);
+    world.limit(EVERYONE, Allowance::Always);
+    let anywhere = world.move_command("a", None);
+    world.begun(anywhere);
+}
+
+#[test]
 fn a_resume_begins_no_emulation() {
     let mut world = World::mixed_and_new();
     world.running("a");

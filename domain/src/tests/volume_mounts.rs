@@ -218,7 +218,14 @@ fn another_owner_gets_only_what_is_shared_and_only_while_it_is() {
     world.refused_with(create, "read-only for owner bob");
 
     world.grant_bob(Some(VolumeAccess::ReadWrite));
-    assert_eq!(world.mounts_of_fork("writer", requests(&[])), "/data=data");
+    assert_eq!(
+        world.mounts_of_fork("plain", requests(&[])),
+        "/data=data:ro"
+    );
+    assert_eq!(
+        world.mounts_of_fork("writer", requests(&["/data=ann/data"])),
+        "/data=data"
+    );
     let unaware = world.vm_with("b", &["/data=data"]);
     world.refused_with(unaware, "there is no volume");
     assert_eq!(world.usable("stranger"), "");

@@ -29,7 +29,7 @@ def serve(port: int) -> None:
 
 
 def transfers(node: Node, images: Path) -> None:
-    node.boot("guest", images / "tiny", "256M")
+    node.boot("guest", images / "tiny", "256M", options=["--egress=all"])
     for port, program in (SOURCE, SEND), (SINK, RECEIVE):
         threading.Thread(target=serve, args=[port], daemon=True).start()
         node.call("exec", "guest", "--detach", "--", "sh", "-c", f"busybox nc -ll -p {port} -e {program}")

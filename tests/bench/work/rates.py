@@ -173,7 +173,7 @@ def main() -> None:
     with running(program, logs) as node:
         node.call("volume", "create", "data", "--size=1G")
         options = ["--group=app", f"--publish={SOURCE}", f"--publish={SINK}", "--volume=/data=data"]
-        node.boot("v", images / "debian", "1G", options=options)
+        node.boot("v", images / "debian", "1G", options=[*options, "--egress=all"])
         node.boot("peer", images / "tiny", "256M", options=["--group=app"])
         node.call("vm", "pause", "peer")
 

@@ -3,6 +3,7 @@ import os
 import subprocess
 from pathlib import Path
 
+import forkypig
 import pytest
 
 from support import REPOSITORY, fp
@@ -14,6 +15,17 @@ def template():
     fp("vm", "create", "base", "--image", "tiny", "--node", "node1", "--wait", "--timeout", "5m")
     fp("snapshot", "create", "base", "base")
     fp("vm", "rm", "--force", "base")
+
+
+@pytest.fixture
+def cluster():
+    with forkypig.Cluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def vm(cluster):
+    return cluster.snapshot("base").fork()[0]
 
 
 @pytest.fixture(autouse=True)

@@ -8,28 +8,7 @@ import forkypig
 import httpx
 import pytest
 
-from support import URL, data, fp, unique, until
-
-
-@pytest.fixture
-def cluster():
-    with forkypig.Cluster() as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def vm(cluster):
-    return cluster.snapshot("base").fork()[0]
-
-
-def tool(name, /, **arguments):
-    """Calls a tool of the MCP server, and returns its result or the text of its error."""
-    body = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": name, "arguments": arguments}}
-    headers = {"authorization": f"Bearer {os.environ['FORKYPIG_KEY']}", "mcp-protocol-version": "2025-11-25",
-               "accept": "application/json, text/event-stream"}
-    answer = httpx.post(f"{URL}/mcp", json=body, headers=headers, timeout=300).text
-    result = json.loads(answer[answer.index("{"):])["result"]
-    return result["content"][0]["text"] if result.get("isError") else json.loads(result["content"][0]["text"])
+from support import URL, data, fp, tool, unique, until
 
 
 def write_with_mcp(vm, path, text):

@@ -249,7 +249,7 @@ fn a_disk_without_virtio_and_our_agent_takes_keys_and_is_forked() -> anyhow::Res
     let cluster = Cluster::start(2)?;
     let fp = |words: &[&str]| cluster.node(1).fp(words)?.success();
     fp(&["image", "import", "d", &disk("sata"), "--hardware", "plain"])?;
-    let create = "vm create p --image d --screen 800x600 --node node1 --wait";
+    let create = "vm create p --image d --screen 800x600 --node node1 --egress all --wait";
     fp(&Vec::from_iter(create.split(' ')))?;
 
     let wait_for_colour = |channel: usize| {

@@ -81,7 +81,7 @@ fn the_entry_point_is_process_1_with_the_users_settings() -> anyhow::Result<()> 
 
 #[test]
 fn servers_are_reached_and_lost_connections_end() -> anyhow::Result<()> {
-    let cluster = with_vm(&[])?;
+    let cluster = with_vm(&["--egress=all"])?;
     let fp = |words: &str| cluster.node(1).fp(&words.split(' ').collect::<Vec<_>>());
     let server = TcpListener::bind("127.0.0.1:0")?;
     let script = format!(

@@ -151,7 +151,7 @@ fn doctor_says_why_a_guest_has_no_link() -> anyhow::Result<()> {
 
 #[test]
 fn a_guest_reaches_only_what_its_policy_allows() -> anyhow::Result<()> {
-    let internet = with_vm(2, &[])?;
+    let internet = with_vm(2, &["--egress", "all"])?;
     let cluster = &internet.cluster;
     // `short` needs the search domain, and every name needs the second name server.
     check_reach(cluster, "v", &["a.example", "short", LAN], &[LINK_LOCAL])?;
@@ -344,7 +344,7 @@ fn a_policy_holds_without_the_agent_and_closes_without_the_proxy() -> anyhow::Re
 
 #[test]
 fn a_policy_stays_with_its_vm_and_within_its_owners_limit() -> anyhow::Result<()> {
-    let internet = with_vm(2, &["--allow-self-fork", "1"])?;
+    let internet = with_vm(2, &["--allow-self-fork", "1", "--egress", "all"])?;
     let cluster = &internet.cluster;
     let check = |vm| check_reach(cluster, vm, &["a.example"], &["192.0.2.9"]);
     run(cluster, "snapshot create v open")?;
@@ -372,6 +372,7 @@ fn a_policy_stays_with_its_vm_and_within_its_owners_limit() -> anyhow::Result<()
     );
 
     Users::of(cluster, &[("ann", "operator", "ann")])?;
+    run(cluster, "limit rm everyone")?;
     ensure!(
         fp(cluster, "status")?
             .out
@@ -383,6 +384,8 @@ fn a_policy_stays_with_its_vm_and_within_its_owners_limit() -> anyhow::Result<()
             .contains("fpagent limit set everyone")
     );
     run(cluster, "fork @open --name hers --owner ann")?;
+    check_reach(cluster, "hers", &["192.0.2.9"], &[LAN])?;
+    run(cluster, "vm egress ann/hers --egress all")?;
     check_reach(cluster, "hers", &[LAN], &[])?;
     run(cluster, "limit set everyone --egress public")?;
     ensure!(!fp(cluster, "status")?.out.contains("limit set"));

@@ -37,6 +37,7 @@ mod initrd;
 mod layered_archives;
 mod layered_nodes;
 mod layers;
+mod leaks;
 mod ledger;
 mod lifecycle;
 mod like_nat;

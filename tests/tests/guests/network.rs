@@ -83,7 +83,10 @@ fn guests_reach_and_are_reached_as_configured() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(2)?;
     let port = PORT.to_string();
     let all = [
-        ("open", &["--node", "node2", "--publish", &port][..]),
+        (
+            "open",
+            &["--node", "node2", "--publish", &port, "--egress=all"][..],
+        ),
         (
             "closed",
             &["--node", "node2", "--publish", &port, "--no-egress"],
@@ -220,7 +223,7 @@ fn guests_reach_and_are_reached_as_configured() -> anyhow::Result<()> {
 #[test]
 fn a_guest_cannot_use_a_port_that_its_host_forwards() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
-    boot(&cluster, 1, &[("v", &[])])?;
+    boot(&cluster, 1, &[("v", &["--egress=all"])])?;
     serve(&cluster, "v")?;
     wait_port(&cluster, 1, "v", "60s")?.success()?;
     let forward = Forward::start(&cluster, 1, "v", PORT)?;

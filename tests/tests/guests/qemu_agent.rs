@@ -99,6 +99,7 @@ fn programs_files_and_clock_work_with_qemus_agent() -> anyhow::Result<()> {
         "v",
         "--image",
         "debian",
+        "--egress=all",
         "--memory",
         "512M",
         "--node",

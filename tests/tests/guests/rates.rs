@@ -166,7 +166,11 @@ fn the_network_rate_covers_connections_and_ports() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(1)?;
     let server = HostServer::start()?;
     let ports = [SOURCE, SINK].map(|port| format!("--publish={port}"));
-    boot(&cluster, 1, &[("v", &[&ports[0], &ports[1]])])?;
+    boot(
+        &cluster,
+        1,
+        &[("v", &[&ports[0], &ports[1], "--egress=all"])],
+    )?;
     serve_in_guest(&cluster, "v")?;
 
     run(&cluster, &format!("vm resize v --network-rate {LOW_RATE}"))?;
@@ -198,7 +202,14 @@ fn all_paths_of_a_vm_share_its_network_rate() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(1)?;
     let server = HostServer::start()?;
     let publish = format!("--publish={SINK}");
-    let limited = ["--group", "app", &publish, "--network-rate", LOW_RATE];
+    let limited = [
+        "--group",
+        "app",
+        &publish,
+        "--network-rate",
+        LOW_RATE,
+        "--egress=all",
+    ];
     boot(&cluster, 1, &[("v", &limited), ("peer", &limited[..2])])?;
     serve_in_guest(&cluster, "v")?;
 

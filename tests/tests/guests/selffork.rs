@@ -81,7 +81,13 @@ fn guests_fork_themselves_over_three_levels_within_their_limit() -> anyhow::Resu
     let all: u32 = (1..=LEVELS).map(|level| count.pow(level)).sum();
     let cluster = Cluster::with_guests(3)?;
     let most = all.to_string();
-    let may = ["--node", "node2", "--allow-self-fork", &most];
+    let may = [
+        "--node",
+        "node2",
+        "--allow-self-fork",
+        &most,
+        "--egress=all",
+    ];
     boot(&cluster, 1, &[("p", &may), ("plain", &["--node", "node3"])])?;
     put_script(&cluster, 1, "p", "/root/grow", GROW)?;
 
@@ -210,7 +216,10 @@ fn a_program_waiting_for_its_fork_gets_one_answer() -> anyhow::Result<()> {
     boot(
         &cluster,
         1,
-        &[("p", &["--node", "node2", "--allow-self-fork", "3"])],
+        &[(
+            "p",
+            &["--node", "node2", "--allow-self-fork", "3", "--egress=all"],
+        )],
     )?;
     put_script(&cluster, 1, "p", "/root/asker", ASKER)?;
     let ear = Ear::new()?;

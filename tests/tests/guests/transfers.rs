@@ -76,7 +76,7 @@ fn send_noise(listener: &TcpListener, mebibytes: usize) -> io::Result<u32> {
 #[test]
 fn a_download_of_a_gibibyte_arrives_whole_through_a_pause() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
-    boot(&cluster, 1, &[("v", &[])])?;
+    boot(&cluster, 1, &[("v", &["--egress=all"])])?;
     let (listener, port) = listen()?;
     let server = thread::spawn(move || send_noise(&listener, amount("FP_DOWNLOAD_MIB", 1024)));
 
@@ -103,7 +103,7 @@ fn a_download_of_a_gibibyte_arrives_whole_through_a_pause() -> anyhow::Result<()
 #[test]
 fn resets_pass_in_both_directions() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
-    boot(&cluster, 1, &[("v", &[])])?;
+    boot(&cluster, 1, &[("v", &["--egress=all"])])?;
     let (listener, port) = listen()?;
     let call = |script: &str| {
         let script = format!("exec 7>&1; busybox nc 10.0.2.2 {port} -e sh -c '{script}'");

@@ -13,11 +13,18 @@ use proto::v1::{self, EgressScope};
 
 use crate::errors::ApiError;
 
-/// Reads the policy of a request. `None` if it says nothing.
+/// Reads the policy of a request. `None` if it has none.
 pub fn change(policy: Option<&v1::EgressPolicy>) -> Result<Option<PolicyChange>, ApiError> {
-    let Some(policy) = policy.filter(|policy| **policy != v1::EgressPolicy::default()) else {
+    let Some(policy) = policy else {
         return Ok(None);
     };
+    // An empty allow list looks like this, too. Its sender does not expect an open network.
+    if *policy == v1::EgressPolicy::default() {
+        return Err(ApiError::InvalidField {
+            field: "egress",
+            problem: "needs a scope or a rule; the scope none closes everything".to_owned(),
+        });
+    }
 
     let scope = match EgressScope::try_from(policy.scope) {
         Ok(EgressScope::Unspecified) => None,

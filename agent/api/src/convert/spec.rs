@@ -6,7 +6,9 @@ use common::cluster::clock::timestamp;
 use domain::{
     Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits,
     MAX_RESIZABLE_MEMORY, MachineModel, Nested, Network, RestartPolicy, Schedule, ScheduleChange,
-    Size, Unready, Vm, VmSpec, compatible::PORTABLE_CPU,
+    Size, Unready, Vm, VmSpec,
+    compatible::PORTABLE_CPU,
+    egress::{Policy, Scope},
 };
 use proto::v1;
 
@@ -44,6 +46,8 @@ pub fn of_request(
         memory_bytes: request.memory_bytes,
     }
     .or(default.size());
+    let network = network(request.network.as_ref());
+    let has_egress = network == Network::User { egress: true };
     Ok(VmSpec {
         cpus: size.cpus,
         memory_bytes: size.memory_bytes,
@@ -70,14 +74,15 @@ pub fn of_request(
             Default::default(),
         ),
         restart: restart_policy(request.restart()),
-        network: network(request.network.as_ref()),
+        network,
+        // The request's own policy changes this one.
+        egress: has_egress.then(|| Policy::of(Scope::Public).into()),
         publish: publish(&request.publish)?,
         self_fork: request.self_fork,
         unready: unready(request.unready()),
         // `apply` sets these.
         image: default.image,
         attachments: default.attachments,
-        egress: default.egress,
     })
 }
 

@@ -358,6 +358,7 @@ fn end(reported: FromProgram) -> ExecEnd {
     ExecEnd {
         took_us: reported.took_us,
         output_incomplete: reported.output_incomplete,
+        refused: Vec::new(),
         how: reported.end.map(|end| match end {
             program::End::Code(code) => exec_end::How::Code(code),
             program::End::Signal(signal) => exec_end::How::Signal(signal),

@@ -55,6 +55,7 @@ fn parts(outcome: &ProgramOutcome, took_us: u64) -> Vec<Out> {
     parts.extend(pieces(&outcome.err, Out::Errors));
     parts.push(Out::End(ExecEnd {
         output_incomplete: false,
+        refused: Vec::new(),
         took_us,
         how: Some(how),
     }));

@@ -29,10 +29,7 @@ pub fn vm_options(job: &BuildJob) -> VmOptions {
         is_nested: job.nested,
         screen: None,
         publish: Vec::new(),
-        egress: job.public_only.then(|| v1::EgressPolicy {
-            scope: v1::EgressScope::Public.into(),
-            ..Default::default()
-        }),
+        egress: job.egress.clone(),
     }
 }
 

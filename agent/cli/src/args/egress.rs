@@ -44,7 +44,7 @@ Examples:
 /// What a policy opens without a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Scope {
-    /// All that the host reaches, except link-local addresses.
+    /// All that the host reaches, except link-local addresses and the metadata services of clouds.
     All,
     /// The internet, but not the host and private networks.
     Public,
@@ -55,7 +55,7 @@ pub enum Scope {
 /// Where guests may connect.
 #[derive(Debug, Clone, Args)]
 pub struct ReachArgs {
-    /// What the guest may connect to, besides --allow [default: none with --allow, else unchanged or all].
+    /// What the guest may connect to, besides --allow [default: none with --allow, else unchanged or public].
     #[arg(long, value_enum, value_name = "SCOPE")]
     pub egress: Option<Scope>,
     /// Allow an address, a range, a name, *.NAME or *, each with an optional :PORT or :FIRST-LAST; repeatable.

@@ -125,6 +125,12 @@ pub struct RestoreArgs {
     /// By default all of them are revoked, because the backup does not contain later revocations.
     #[arg(long)]
     pub keep_certificates: bool,
+    /// Keep the egress policies and limits of the backup.
+    ///
+    /// By default they deny everything until they are set again, because they may have been narrowed after the backup. A
+    /// node whose own log is newer than the backup takes them from there.
+    #[arg(long)]
+    pub keep_network: bool,
     /// Restore into the directory of an existing node. Without this option, nothing changes there.
     #[arg(long)]
     pub yes: bool,

@@ -170,9 +170,15 @@ pub struct StoreRestoreArgs {
     /// Address at which other nodes reach the new agent [default: the address of --listen].
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Revoke all certificates and API keys of users. The backup lacks later revocations.
+    /// Keep the certificates and API keys of users valid, although the backup lacks later revocations.
     #[arg(long)]
+    pub keep_certificates: bool,
+    /// Revoke all certificates and API keys of users, which is the default.
+    #[arg(long, conflicts_with = "keep_certificates")]
     pub revoke_certificates: bool,
+    /// Keep the egress policies and limits of the backup. By default they deny everything until they are set again.
+    #[arg(long)]
+    pub keep_network: bool,
     /// Restore, and take the store over from the old cluster.
     #[arg(long)]
     pub yes: bool,

@@ -19,7 +19,7 @@ use self::standard::{Standard, size};
 use super::history::print_diff;
 use super::{detached, service::Service};
 use crate::{args::history::InForkArgs, signals::interruptible};
-use crate::{args::work::ExecArgs, context::Context, talk::Talk, terminal::Raw};
+use crate::{args::work::ExecArgs, context::Context, output::printable, talk::Talk, terminal::Raw};
 
 pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
     if !args.fork.in_fork {
@@ -159,6 +159,9 @@ fn exit_with(code: i32) -> Result<(), Failure> {
 
 /// Converts the end of the program to the exit code of this command.
 fn outcome(end: ExecEnd) -> Result<(), Failure> {
+    for refusal in &end.refused {
+        eprintln!("fpagent: {}", printable(refusal));
+    }
     match end.how {
         Some(exec_end::How::Code(code)) => exit_with(code),
         Some(exec_end::How::Signal(signal)) => exit_with(BY_SIGNAL + signal),

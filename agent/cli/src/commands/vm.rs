@@ -5,9 +5,9 @@ use std::time::Duration;
 use container::image::Location;
 use guest::channel::message::VOLUMES_STEP;
 use proto::v1::{
-    CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, MoveVmRequest,
-    OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest, ResizeVmRequest,
-    SetVmPowerRequest, SuspendVmRequest, VmState, WaitFor, WaitVmRequest,
+    Accelerator, CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest,
+    MoveVmRequest, OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest,
+    ResizeVmRequest, SetVmPowerRequest, SuspendVmRequest, VmState, WaitFor, WaitVmRequest,
 };
 use serde::Serialize;
 
@@ -201,6 +201,12 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
         never = boot_progress::show(context, &request.name, &text, &progress), if shows_console => match never {},
     };
     drop(progress);
+    if created.emulated == Some(true) && request.accelerator() != Accelerator::Tcg {
+        eprintln!(
+            "note: {} has no KVM, so {} runs in software emulation, which is slow and no security boundary",
+            created.node, created.name
+        );
+    }
 
     let mut failed = created.failed_steps.iter();
     let failure = failed

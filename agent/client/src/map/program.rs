@@ -170,9 +170,10 @@ impl ProgramOutcome {
     fn ended(mut self, end: ExecEnd) -> Result<Self, Broken> {
         self.took_us = end.took_us;
         (self.code, self.error) = match end.how {
-            Some(exec_end::How::Code(code)) => {
-                (u8::try_from(code).unwrap_or(u8::MAX), String::new())
-            }
+            Some(exec_end::How::Code(code)) => (
+                u8::try_from(code).unwrap_or(u8::MAX),
+                end.refused.join(". "),
+            ),
             Some(exec_end::How::Signal(signal)) => {
                 let code = u8::try_from(BY_SIGNAL + signal).unwrap_or(u8::MAX);
                 (code, format!("ended by signal {signal}"))
@@ -224,6 +225,7 @@ mod tests {
         let code = |how| {
             let end = ExecEnd {
                 output_incomplete: false,
+                refused: Vec::new(),
                 took_us: 5,
                 how: Some(how),
             };
@@ -235,6 +237,7 @@ mod tests {
         assert_eq!(code(exec_end::How::NotStarted("x".into())), 127);
         let unsaid = ExecEnd {
             output_incomplete: false,
+            refused: Vec::new(),
             took_us: 5,
             how: None,
         };

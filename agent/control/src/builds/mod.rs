@@ -16,12 +16,15 @@ use std::{
 };
 
 use common::cluster::Cluster;
-use domain::{AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, Command, LeaseId, RenewLease};
+use domain::{
+    AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, Command, LeaseId, RenewLease, State,
+    egress::Scope,
+};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use proto::{
     peer::{BuildJob, PullImageJob, worker_job::Work},
-    v1::{PullImageRequest, StartBuildRequest, start_build_request::Base},
+    v1::{self, PullImageRequest, StartBuildRequest, start_build_request::Base},
 };
 use tokio::time::{Instant, sleep};
 
@@ -39,7 +42,6 @@ const RENEWAL: Duration = Duration::from_millis(BUILD_LEASE / 6);
 pub struct Builds {
     pub cluster: Arc<Cluster>,
     pub workers: Workers,
-    pub mirrors: Vec<String>,
     /// QEMU's CPU model for templates. Empty for the best one.
     pub cpu_model: String,
     pub running: Mutex<BTreeSet<BuildId>>,
@@ -126,9 +128,8 @@ impl Builds {
             min_free_bytes: build.spec.min_free_bytes,
             cpu_model: self.cpu_model.clone(),
             nested: build.spec.is_nested,
-            // With a limit, an administrator has said what the owner's guests may reach.
-            public_only: state.egress_limit(&build.owner).is_none(),
-            mirrors: self.mirrors.clone(),
+            egress: beyond_public(&state, &build.owner),
+            mirrors: self.workers.mirrors.clone(),
             guest: inside(""),
             archives: inside("archives"),
         }
@@ -138,7 +139,7 @@ impl Builds {
     pub fn image_pull(&self, request: PullImageRequest) -> Work {
         Work::PullImage(PullImageJob {
             request: Some(request),
-            mirrors: self.mirrors.clone(),
+            mirrors: self.workers.mirrors.clone(),
             guest: inside(""),
         })
     }
@@ -185,4 +186,21 @@ fn failed(message: String) -> BuildState {
         step: String::new(),
         message,
     }
+}
+
+/// The policy of a build's VMs, if the owner's limit opens more than the internet. E2B's client cannot ask for that.
+fn beyond_public(state: &State, owner: &str) -> Option<v1::EgressPolicy> {
+    let limit = state
+        .egress_limit(owner)
+        .filter(|limit| limit.exceeds_public())?;
+    let scope = match limit.scope {
+        Scope::None => v1::EgressScope::None,
+        Scope::Public => v1::EgressScope::Public,
+        Scope::All => v1::EgressScope::All,
+    };
+    Some(v1::EgressPolicy {
+        scope: scope.into(),
+        allow: limit.allow.iter().map(ToString::to_string).collect(),
+        ..Default::default()
+    })
 }

@@ -4,8 +4,8 @@ use std::{convert::Infallible, io, path::PathBuf, sync::Arc, time::Duration};
 
 use common::{blocking::blocking, cluster::Cluster, host::Host};
 use domain::{
-    CertificateId, Millis, Requester, Role,
-    egress::{Policy, Rights, Scope},
+    CertificateId, LOCAL_OWNER, Millis, Requester, Role,
+    egress::{Policy, Scope},
 };
 use egress::{socks, upstream::UpstreamProxy};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
@@ -43,6 +43,8 @@ pub struct Workers {
     /// The folder with the tiny image.
     pub guest: PathBuf,
     pub upstream: Option<UpstreamProxy>,
+    /// URLs of mirrors of Docker Hub.
+    pub mirrors: Vec<String>,
     /// The user id of the first slot.
     pub first_user: u32,
     /// Whether the agent may create namespaces.
@@ -128,11 +130,15 @@ impl Workers {
         log: &BuildLog,
     ) {
         let limit = self.cluster.state().egress_limit(&user.owner).cloned();
-        let rights = Rights {
-            policy: Policy::of(Scope::All).into(),
-            limit,
+        // With a limit, an administrator has said what the owner may reach.
+        let default = (user.owner != LOCAL_OWNER).then(|| Policy::of(Scope::Public).into());
+        let access = socks::Access {
+            owner: &user.owner,
+            limit: limit.or(default),
+            mirrors: &self.mirrors,
+            proxy: self.upstream.as_ref(),
         };
-        if let Err(error) = socks::serve(stream, password, &rights, self.upstream.as_ref()).await {
+        if let Err(error) = socks::serve(stream, password, &access).await {
             log.say(&format!("warning: cannot connect: {error}"));
         }
     }

@@ -5,7 +5,7 @@
 //! up. Until then a suspended VM stays suspended in the state, and a failed boot can be dropped.
 
 use common::host::admission::{self, Need};
-use domain::{ChildResult, Content, FileId, OperationKind, Power, Vm, VmId};
+use domain::{Accelerator, ChildResult, Content, FileId, OperationKind, Power, Vm, VmId};
 use futures::future::{join_all, try_join};
 use qemu::exits::Cause;
 use storage::{
@@ -200,6 +200,11 @@ impl<'a> DiskBoot<'a> {
             return Ok(None);
         };
         launch::hardware_of(job.state, first, &host.fitness.now())?;
+        if job.operation.kind == OperationKind::Reset
+            && self.content.accelerator == Accelerator::Kvm
+        {
+            launch::check_keeps_kvm(job.state, first, &host.fitness.now())?;
+        }
         job.services.storage.admit(self.need(&new)).await?;
 
         job.enter(Phase::Transfer);

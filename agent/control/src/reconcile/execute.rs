@@ -234,6 +234,12 @@ fn boot_command(
     let record = VmRecord::load(&node.vms.engine().layout.vm(&vm_name(vm)))?;
     let layers = record.as_ref().map(VmRecord::layers_with_next);
     let has_run = record.as_ref().is_some_and(|record| record.has_run);
+    if record
+        .as_ref()
+        .is_some_and(|record| record.hardware.accelerator == qemu::hardware::Accelerator::Kvm)
+    {
+        launch::check_keeps_kvm(state, spec, &node.host.fitness.now())?;
+    }
 
     let mut launch = launch::boot(
         state,

@@ -57,7 +57,7 @@ pub struct New {
     network: Option<NetworkOptions>,
     /// What the two fields before say.
     #[serde(skip)]
-    egress: v1::EgressPolicy,
+    egress: Option<v1::EgressPolicy>,
     metadata: Pairs,
     /// What the metadata says.
     #[serde(skip)]
@@ -104,7 +104,7 @@ impl New {
         }
 
         outgoing.internet = self.internet;
-        self.egress = outgoing.policy()?;
+        self.egress = Some(outgoing.policy()?).filter(|policy| *policy != Default::default());
         self.checkpoints = self
             .metadata
             .get(CHECKPOINTS)
@@ -208,7 +208,7 @@ async fn restore(
         count: 1,
         name: name(&request_id),
         spread: snapshot.replicas > 1 || snapshot.is_in_bucket && snapshot.template.follows_nodes(),
-        egress: Some(new.egress.clone()),
+        egress: new.egress.clone(),
         sandbox: Some(v1::Sandbox {
             timeout_ms,
             ..settings
@@ -247,7 +247,7 @@ async fn boot(
         cpus: new.cpu_count.unwrap_or(0),
         memory_bytes: u64::from(new.memory.unwrap_or(MEMORY)) << 20,
         network: Some(v1::Network {
-            egress: Some(new.egress.clone()),
+            egress: new.egress.clone(),
             ..v1::Network::default()
         }),
         sandbox: Some(v1::Sandbox {

@@ -1,12 +1,12 @@
 //! Translates between E2B's network options and egress policies.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::Ipv6Addr};
 
 use domain::{
     egress::{HeaderRule, Hosts, Policy, Rule, Scope},
     names::is_key,
 };
-use ipnet::Ipv4Net;
+use ipnet::{Ipv4Net, Ipv6Net};
 use proto::v1::{self, EgressScope};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -52,7 +52,7 @@ struct Transform {
 }
 
 impl Outgoing {
-    /// Returns a policy without a scope if the options restrict nothing: the template's own restrictions then stay.
+    /// Returns a policy without a scope unless the options close everything or allow something: the template's own restrictions then stay.
     pub fn policy(self) -> Result<v1::EgressPolicy, Status> {
         if self.egress_proxy.is_some() {
             return Err(unsupported(
@@ -66,7 +66,6 @@ impl Outgoing {
             allow.extend(rules(self.dns_servers)?);
         }
 
-        let is_restricted = self.internet == Some(false) || !allow.is_empty() || !deny.is_empty();
         let is_closed =
             self.internet == Some(false) || deny.iter().any(|range| range.prefix_len() == 0);
         if is_closed {
@@ -83,9 +82,9 @@ impl Outgoing {
             }
         }
 
-        let scope = match (is_closed, is_restricted) {
+        let scope = match (is_closed, allow.is_empty()) {
             (true, _) => EgressScope::None,
-            (_, true) => EgressScope::Public,
+            (_, false) => EgressScope::Public,
             _ => EgressScope::Unspecified,
         };
         let by_hosts = self.rules.unwrap_or_default();
@@ -101,16 +100,17 @@ impl Outgoing {
 
 /// Reads a list. Guests have no IPv6, so such entries have nothing to allow or deny.
 fn rules(texts: Option<Vec<String>>) -> Result<Vec<Rule>, Status> {
-    let texts = texts
-        .into_iter()
-        .flatten()
-        .filter(|text| text.matches(':').count() < 2);
+    let texts = texts.into_iter().flatten().filter(|text| !is_ipv6(text));
     texts
         .map(|text| {
             text.parse()
                 .map_err(|error| invalid(format!("{text:?} {error}")))
         })
         .collect()
+}
+
+fn is_ipv6(text: &str) -> bool {
+    text.parse::<Ipv6Net>().is_ok() || text.parse::<Ipv6Addr>().is_ok()
 }
 
 fn denied_ranges(texts: Option<Vec<String>>) -> Result<Vec<Ipv4Net>, Status> {
@@ -253,6 +253,17 @@ mod tests {
             policy(json!({"rules": rules})).separate_hosts,
             ["*.b.a.org", "own.a.org"]
         );
+    }
+
+    #[test]
+    fn a_denial_opens_nothing() {
+        assert_eq!(
+            policy(json!({"denyOut": ["192.0.2.1"]})).scope(),
+            EgressScope::Unspecified
+        );
+        let malformed: Outgoing =
+            serde_json::from_value(json!({"denyOut": ["http://192.0.2.1:80"]})).unwrap();
+        assert!(malformed.policy().is_err());
     }
 
     #[test]

@@ -100,6 +100,9 @@ async fn restore(
         replace_settings(&mut backup.state, access, &authority, args.trial).map_err(refused)?;
     forget_missing_files(&mut backup.state, &catalog.objects).await?;
     backup.state.is_trial |= args.trial;
+    if !args.keep_network {
+        backup.state.close_networks();
+    }
 
     let mut rebuilt = backup.state.clone();
     node.add_to(&mut rebuilt, clock::of_host())?;
@@ -119,10 +122,10 @@ async fn restore(
             Objects::open(catalog.cluster, &settings, &access.secrets).map_err(refused)?;
         objects.claim().await.map_err(refused)?;
     }
-    let users = if args.revoke_certificates {
-        Users::Revoke
-    } else {
+    let users = if args.keep_certificates {
         Users::Keep
+    } else {
+        Users::Revoke
     };
     offline::restore_new(&data, node, &backup, authority, None, users)?;
 
@@ -251,10 +254,10 @@ fn say_what_is_next(
     } else {
         "has taken over"
     };
-    let users = if args.revoke_certificates {
-        "are revoked; create new ones with fpagent cert create and fpagent key create"
-    } else {
+    let users = if args.keep_certificates {
         "are valid as in the backup; repeat later revocations"
+    } else {
+        "are revoked; create new ones with fpagent cert create and fpagent key create"
     };
     context.say(format_args!(
         "\nThis host is the only node of the restored cluster, which {store} the store."

@@ -52,6 +52,8 @@ pub struct RebuiltView {
     snapshots: usize,
     vms: usize,
     losses: Vec<Loss>,
+    /// Whose networks are closed, and how to open them.
+    closed: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -72,6 +74,7 @@ impl RebuiltView {
             snapshots: 0,
             vms: after.vms.len(),
             losses: Vec::new(),
+            closed: after.closed_networks(),
         };
 
         for image in before.images.values() {
@@ -153,6 +156,7 @@ impl RebuiltView {
                 format!("{} more, which -o json lists", self.losses.len() - LISTED),
             ));
         }
+        lines.extend(self.closed.iter().map(|line| ("closed", line.clone())));
         lines
     }
 }

@@ -20,6 +20,11 @@ pub enum Incompatible {
     )]
     EmulationForbidden,
     #[error(
+        "it ran under KVM, which this host does not offer, and software emulation is no security boundary. Repair KVM, or \
+         move the VM; an administrator can allow emulation with `fpagent limit isolation {0} --emulation always`"
+    )]
+    LosesKvm(String),
+    #[error(
         "it was created with --nested, and this host's kernel has nested virtualization turned off"
     )]
     NoNested,

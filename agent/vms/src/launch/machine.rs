@@ -132,6 +132,16 @@ pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware
     Ok(hardware)
 }
 
+/// Refuses to boot a VM that last ran under KVM in emulation, unless somebody has asked for that.
+pub fn check_keeps_kvm(state: &State, vm: &Vm, fitness: &Fitness) -> Result<(), Incompatible> {
+    let owner = &vm.ownership.owner;
+    let is_asked = vm.spec.accelerator != Accelerator::Auto || state.has_asked_for_emulation(owner);
+    if fitness.kvm.is_err() && !is_asked {
+        return Err(Incompatible::LosesKvm(owner.clone()));
+    }
+    Ok(())
+}
+
 /// As [`hardware`], for a known guest agent.
 fn hardware_with(
     spec: &VmSpec,

@@ -49,7 +49,12 @@ fn check_other_owner(cluster: &Cluster) -> anyhow::Result<()> {
     assert!(!attempt(cluster, "ann/stranger", "cat /work/file")?.contains("first"));
 
     run(cluster, "share volume work --with ann --writable")?;
-    assert!(fork("friend")?["warnings"].is_null());
+    assert!(fork("unaware")?["warnings"].is_null());
+    assert!(attempt(cluster, "ann/unaware", "mkdir /work/new")?.contains("Read-only"));
+    run(
+        cluster,
+        "fork @admin/base --owner ann --name friend --node node1 --volume /work=admin/work",
+    )?;
     sh(cluster, "ann/friend", "echo second >/work/file")?;
     lock(cluster, "ann/friend")?;
     assert_locked(cluster, "a")?;

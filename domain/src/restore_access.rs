@@ -1,0 +1,94 @@
+//! Keeps a restored backup from opening what was closed after it: the networks of guests, and users' keys.
+
+use std::sync::Arc;
+
+use crate::{
+    Network, State,
+    egress::{Policy, Rule, Scope},
+    features::{EGRESS, SEPARATE_HOSTS},
+    owners::EVERYONE,
+};
+
+fn closed(policy: &Policy) -> Arc<Policy> {
+    let mut policy = policy.clone();
+    if !is_closed(&policy) {
+        policy.deny.push(Rule::ANY);
+    }
+    Arc::new(policy)
+}
+
+fn is_closed(policy: &Policy) -> bool {
+    policy.deny.contains(&Rule::ANY)
+}
+
+impl State {
+    /// Adds `--deny '*'` to the policies of all VMs and to all limits, since any of them may have been narrowed. Their
+    /// other rules stay, so that users see what they had.
+    pub fn close_networks(&mut self) {
+        self.features.insert(EGRESS.to_owned());
+        let everyone = self.egress_limits.entry(EVERYONE.to_owned());
+        everyone.or_insert_with(|| Policy::of(Scope::All).into());
+        for limit in self.egress_limits.values_mut() {
+            *limit = closed(limit);
+        }
+
+        for vm in Vec::from_iter(self.vms.values().cloned()) {
+            if vm.spec.network == (Network::User { egress: true }) {
+                let policy = closed(&vm.spec.egress_policy());
+                self.vms
+                    .change(&vm.id, |vm| vm.spec.set_egress_policy(policy));
+            }
+        }
+    }
+
+    /// Takes the policies, limits and revocations of a `newer` state.
+    pub(crate) fn keep_newer_access(&mut self, newer: &State) {
+        let needed = [EGRESS, SEPARATE_HOSTS].into_iter();
+        self.features.extend(
+            needed
+                .filter(|feature| newer.has_feature(feature))
+                .map(str::to_owned),
+        );
+        self.egress_limits.clone_from(&newer.egress_limits);
+
+        for logged in newer.vms.values() {
+            let policy = logged.spec.egress_policy();
+            self.vms
+                .change(&logged.id, |vm| vm.spec.set_egress_policy(policy));
+        }
+        for (id, certificate) in &mut self.certificates {
+            let revoked_at = newer
+                .certificates
+                .get(id)
+                .and_then(|logged| logged.revoked_at);
+            certificate.revoked_at = certificate.revoked_at.or(revoked_at);
+        }
+    }
+
+    /// Says whose networks deny everything, and how to open them.
+    pub fn closed_networks(&self) -> Vec<String> {
+        let limits = self
+            .egress_limits
+            .iter()
+            .filter(|(_, limit)| is_closed(limit));
+        let mut lines = Vec::from_iter(limits.map(|(owner, _)| {
+            format!(
+                "the egress limit of {owner} may have been narrowed after the backup, and now denies everything: set it again \
+                 with `fpagent limit set {owner} --egress …`"
+            )
+        }));
+
+        let vms = self
+            .vms
+            .values()
+            .filter(|vm| is_closed(&vm.spec.egress_policy()));
+        let count = vms.count();
+        if count > 0 {
+            lines.push(format!(
+                "the egress policies of {count} VMs may have been narrowed after the backup, and now deny everything: set them \
+                 again with `fpagent vm egress VM --egress …`, or restore with --keep-network"
+            ));
+        }
+        lines
+    }
+}
