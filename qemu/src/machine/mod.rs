@@ -72,7 +72,7 @@ use crate::{
     network_link::NetworkLink,
     page_set::page_count,
     port::Line,
-    qmp::{QueryBlockstats, QueryRamblock, SystemPowerdown},
+    qmp::{HumanMonitorCommand, QueryBlockstats, QueryRamblock, SystemPowerdown},
     record::VmRecord,
     screen::InputEvent,
     sparse,
@@ -92,6 +92,9 @@ pub use self::{
     screen::Delivery,
     start::new_record,
 };
+
+/// Masks IRQs 8 to 15 in the second 8259 interrupt controller.
+const MASK_UPPER_IRQS: &str = "o /b 0xa1 0xff";
 
 /// A machine with a running QEMU process.
 pub struct Machine {
@@ -373,6 +376,15 @@ impl Machine {
 
     /// Presses the VM's power button (ACPI).
     pub async fn press_power_button(&self) -> Result<(), MachineError> {
+        // A microvm's guest does not set up the legacy interrupt controller, which then delivers the button's IRQ 9 a second
+        // time, as the CPU's debug exception. The program that runs at that moment would die of SIGTRAP.
+        if !self.vm.record.hardware.machine.has_pci() {
+            let command_line = MASK_UPPER_IRQS.to_owned();
+            self.vm
+                .qmp
+                .run(HumanMonitorCommand { command_line })
+                .await?;
+        }
         self.vm.qmp.run(SystemPowerdown).await?;
         Ok(())
     }
