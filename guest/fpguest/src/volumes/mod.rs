@@ -35,6 +35,11 @@ use self::{client::Shared, control::Desired, mounts::Mounts};
 pub fn run() -> io::Result<()> {
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     shutdown::block_signal();
+    if let Err(error) = shutdown::outlive_services() {
+        eprintln!(
+            "fpguest volumes: cannot leave the agent's cgroup, so volumes end early in a shutdown: {error}"
+        );
+    }
     // All programs that use a volume wait for this one.
     rustix::process::setpriority_process(None, -20)?;
     // Dirty pages leave through this process, so it must not wait for them when memory is short.

@@ -2,8 +2,9 @@
 
 use std::{
     collections::BTreeSet,
-    io,
+    fs, io,
     mem::MaybeUninit,
+    path::Path,
     process::exit,
     ptr,
     thread::sleep,
@@ -29,6 +30,18 @@ fn terminate_signal() -> libc::sigset_t {
         libc::sigaddset(set.as_mut_ptr(), libc::SIGTERM);
         set.assume_init()
     }
+}
+
+/// Moves this process out of the agent's service. systemd then ends it last, after all programs that may use a volume.
+pub fn outlive_services() -> io::Result<()> {
+    if !Path::new("/run/systemd/system").exists() {
+        return Ok(());
+    }
+    // The hierarchy in which systemd tracks processes, in its three layouts.
+    let roots =
+        ["", "unified/", "systemd/"].map(|root| format!("/sys/fs/cgroup/{root}cgroup.procs"));
+    let mut roots = roots.iter().filter(|root| Path::new(root).exists());
+    roots.try_for_each(|root| fs::write(root, "0"))
 }
 
 /// Must be called before a thread is started.
