@@ -11,7 +11,7 @@ use crate::{
     KEPT_OPERATIONS,
     command::FailOperation,
     estimates::memory_of_growth,
-    features::OLDEST_RECORDS,
+    features::{OLDEST_RECORDS, RELEASE_0_8},
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     model::{
@@ -224,6 +224,23 @@ fn complete(state: &mut State, now: Millis, id: OperationId) {
     }
 }
 
+/// Gives a VM a new incarnation if it stays suspended after a failed boot of its disk. Its guest may have shut down for that
+/// boot, and used the sessions of its volumes. When it runs again, it must not repeat their requests.
+fn end_spent_sessions(state: &mut State, id: OperationId) {
+    let claimed = state.operations.get(&id).filter(|operation| {
+        operation.kind == OperationKind::Reset
+            && operation.boots_disk
+            && operation.tentative.is_none()
+    });
+    if let Some(vm) = claimed.and_then(|operation| operation.vm)
+        && state.has_feature(RELEASE_0_8)
+    {
+        state.vms.change(&vm, |vm| {
+            vm.rollbacks += u64::from(vm.power == crate::Power::Suspended && vm.spec.has_volumes());
+        });
+    }
+}
+
 /// Ends an operation. Drops the oldest ended operations if there are too many.
 fn end(state: &mut State, now: Millis, id: OperationId, how: OperationState) {
     // The VM's history has the outcome of a checkpoint. Their records would push out those of all other operations.
@@ -237,6 +254,9 @@ fn end(state: &mut State, now: Millis, id: OperationId, how: OperationState) {
         return;
     }
 
+    if matches!(how, OperationState::Failed { .. }) {
+        end_spent_sessions(state, id);
+    }
     if let Some(operation) = state.operations.get_mut(&id) {
         let operation = Arc::make_mut(operation);
         operation.state = how;

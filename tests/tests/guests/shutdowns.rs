@@ -4,7 +4,8 @@ use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
     containers::{image, save},
-    guests::{exec, ready, shell},
+    guests::{exec, put_script, ready, shell},
+    image::Image,
     task_images::fp,
     wait_for,
 };
@@ -133,6 +134,96 @@ fn a_suspended_guest_shuts_down_before_its_disk_is_booted() -> anyhow::Result<()
     fp(&cluster, "vm suspend v")?;
     assert_eq!(fp(&cluster, "vm resume v --boot-disk")?.err, "");
     assert_eq!(words(&cluster, "v", "/data/note /note")?, "saved saved");
+    Ok(())
+}
+
+#[test]
+fn a_busy_program_saves() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    fp(&cluster, "vm create v --image tiny --wait")?;
+    let busy = "trap 'echo saved >/note; exit' TERM; touch /dev/shm/busy; while :; do :; done";
+    cluster
+        .node(1)
+        .fp(&["exec", "v", "--detach", "--", "sh", "-c", busy])?
+        .success()?;
+    wait_saver(&cluster, "v", "busy")?;
+
+    fp(&cluster, "vm restart v")?;
+    assert_eq!(words(&cluster, "v", "/note")?, "saved");
+    Ok(())
+}
+
+#[test]
+fn systemd_keeps_volumes_until_the_programs_have_saved() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    cluster.import_image("debian", Image::Debian, "")?;
+    fp(&cluster, "volume create data")?;
+    fp(
+        &cluster,
+        "vm create v --image debian --memory 512M --volume /data=data --wait --timeout 10m",
+    )?;
+    start_saver(&cluster, "v", "program", &["9", "/data/program"])?;
+    let service = [
+        "exec",
+        "v",
+        "--",
+        "systemd-run",
+        "sh",
+        "/saver",
+        "3",
+        "/data/service",
+    ];
+    put_script(&cluster, 1, "v", "/saver", &SAVER.replace("$0", "service"))?;
+    cluster.node(1).fp(&service)?.success()?;
+    wait_saver(&cluster, "v", "service")?;
+
+    fp(&cluster, "vm restart v --timeout 10m")?;
+    assert_eq!(
+        words(&cluster, "v", "/data/program /data/service")?,
+        "program service"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_guest_whose_shutdown_was_cancelled_loses_no_later_write() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    fp(&cluster, "volume create data")?;
+    fp(
+        &cluster,
+        "vm create v --image tiny --volume /data=data --wait",
+    )?;
+    let saver =
+        "trap 'for i in $(seq 20); do echo bye >>/data/log; done; echo >/data/done; sleep 600' TERM
+        echo first >>/data/log; touch /dev/shm/slow; while :; do sleep 600 & wait; done";
+    cluster
+        .node(1)
+        .fp(&["exec", "v", "--detach", "--", "sh", "-c", saver])?
+        .success()?;
+    wait_saver(&cluster, "v", "slow")?;
+    fp(&cluster, "vm suspend v")?;
+
+    std::thread::scope(|scope| {
+        let resume = scope.spawn(|| fp(&cluster, "vm resume v --boot-disk"));
+        wait_for("the program to save", TIMEOUT, || {
+            Ok(fp(&cluster, "cp volume@data:/done -").ok())
+        })?;
+        let listed = cluster.node(1).json(&["op", "ls"])?;
+        let mut operations = listed["items"].as_array().into_iter().flatten();
+        let open = operations
+            .find(|one| one["kind"] != "suspend")
+            .context("no resume")?;
+        fp(
+            &cluster,
+            &format!("op cancel {}", open["id"].as_str().context("no id")?),
+        )?;
+        anyhow::ensure!(resume.join().is_ok_and(|resumed| resumed.is_err()));
+        Ok(())
+    })?;
+
+    fp(&cluster, "vm resume v")?;
+    let work = "for i in $(seq 30); do echo work >>/data/log; done; grep -c work /data/log";
+    assert_eq!(shell(&cluster, 1, "v", work)?.trim(), "30");
     Ok(())
 }
 

@@ -223,7 +223,7 @@ impl<'a> DiskBoot<'a> {
             job.snapshot,
             self.content,
             &job.operation.owner,
-            self.saving(),
+            self.saving().await?,
         );
         let disk = job.unless_cancelled(Box::pin(disk)).await?;
         let disk = disk
@@ -238,16 +238,25 @@ impl<'a> DiskBoot<'a> {
     }
 
     /// A resume ends the suspended guest. Any other snapshot goes on as it is.
-    fn saving(&self) -> Saving {
+    async fn saving(&self) -> Result<Saving, OperationError> {
         let job = self.job;
         let resumed = job.vm().ok().filter(|vm| {
             let suspension = job.state.suspension_of(vm);
             job.operation.kind == OperationKind::Reset
                 && suspension.is_some_and(|suspension| suspension.id == job.snapshot.id)
         });
-        resumed.map_or(Saving::Cache, |vm| {
-            Saving::Shutdown(VolumeRoutes::of(job.state, vm, vm.boot))
-        })
+        let Some(vm) = resumed else {
+            return Ok(Saving::Cache);
+        };
+
+        // A session of a volume must not run twice, because its server would answer the repeated requests from memory. If
+        // the resume is claimed already, an earlier agent may have used the session, so the guest gets the next one.
+        let boot = vm.boot + u64::from(!job.operation.is_tentative());
+        let volumes = VolumeRoutes::of(job.state, vm, boot);
+        if volumes.is_some() {
+            resume::claim(job).await?;
+        }
+        Ok(Saving::Shutdown(volumes))
     }
 
     /// The memory of those `vms` that replace no process, and the space of the missing disk layers.
