@@ -167,6 +167,31 @@ fn layers_are_stacked_replaced_and_captured_in_a_running_vm() -> anyhow::Result<
 }
 
 #[test]
+fn a_disk_is_not_taken_without_the_files_of_its_layers() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    build(&cluster, "v1", "")?;
+    let file = cluster.folder().join("out").display().to_string();
+    fp(
+        &cluster,
+        "vm create web --image tiny --layer /srv/app=v1 --wait",
+    )?
+    .success()?;
+    fp(&cluster, "snapshot create web mounted")?.success()?;
+    fp(&cluster, &format!("snapshot export mounted {file}.fps"))?.success()?;
+    for command in [
+        "image commit cold mounted".to_owned(),
+        format!("snapshot export mounted {file}.qcow2 --disk-only"),
+        format!("snapshot import {file}.fps --name cold --disk-only"),
+    ] {
+        fp(&cluster, &command)?.refused(&["application layers"])?;
+    }
+
+    fp(&cluster, "layer unmount web /srv/app")?.success()?;
+    fp(&cluster, "snapshot create web bare")?.success()?;
+    fp(&cluster, "image commit cold bare")?.success()
+}
+
+#[test]
 fn mistakes_are_refused_before_a_vm_is_created() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     build(

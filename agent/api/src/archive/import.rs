@@ -230,6 +230,11 @@ impl SnapshotImporter {
         if manifest.disk.is_empty() && manifest.image.disk.is_none() {
             return Err(invalid("diskOnly", "the snapshot has no disk"));
         }
+        if !manifest.mounts.is_empty() {
+            let problem =
+                "would leave out the files of the snapshot's application layers: import all of it";
+            return Err(invalid("diskOnly", problem));
+        }
         if manifest
             .image
             .hardware

@@ -245,6 +245,10 @@ pub fn content_of(snapshot: &Snapshot) -> Result<&Content, Rejection> {
         _ if snapshot.spec.disk_bytes == 0 => {
             "has no disk: use a snapshot of a VM that was created with --disk"
         }
+        _ if !snapshot.spec.attachments.layers.mounts.is_empty() => {
+            "has application layers, whose files are not on its disk: in a fork, copy them to another directory, remove the \
+             layers with `fpagent layer unmount`, and take a new snapshot"
+        }
         None => "is not ready: wait for the end of its capture",
         Some(_) if snapshot.is_lost() => "is lost: create a new snapshot",
         Some(content) => return Ok(content),
