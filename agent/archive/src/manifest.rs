@@ -449,13 +449,20 @@ impl Manifest {
             .collect()
     }
 
-    /// The segments that have one of [`Self::parts_beyond`].
+    /// The segments whose layers a push must not take from that of `earlier`. These include all memory: up to 0.7.0, a
+    /// layer could have more pages than its own manifest uses, so only its digest shows that it has no others.
     pub fn segments_beyond(&self, earlier: &Self) -> BTreeSet<String> {
-        let parts = self.parts_beyond(earlier).into_iter();
-        parts.map(|(file, index)| segment(file, index)).collect()
+        let memory = BTreeSet::from_iter(self.memory_files());
+        self.parts()
+            .chain(earlier.parts())
+            .filter(|(file, index)| {
+                memory.contains(file) || self.hash(*file, *index) != earlier.hash(*file, *index)
+            })
+            .map(|(file, index)| segment(file, index))
+            .collect()
     }
 
-    /// The parts that cannot be taken from `earlier`. Files never change, so a part of memory can also be taken from
+    /// The parts that a receiver of `earlier` lacks. Files never change, so a part of memory can also be taken from
     /// a snapshot that used more of its pages.
     pub fn parts_beyond(&self, earlier: &Self) -> Vec<(Key, u32)> {
         let ours = self.used_pages();

@@ -95,7 +95,7 @@ fn maxima_must_match_the_memory_and_the_devices() {
 }
 
 #[test]
-fn a_snapshot_needs_only_the_segments_with_new_pages() {
+fn a_snapshot_needs_only_the_parts_with_new_pages() {
     let (old, mut new) = (
         changed("", "").unwrap(),
         changed("512@0:0", "500@0:0 12").unwrap(),
@@ -107,8 +107,11 @@ fn a_snapshot_needs_only_the_segments_with_new_pages() {
             .parts
             .insert(0, "other".into());
     }
-    assert!(new.segments_beyond(&old).iter().eq(["3-0"]));
-    assert!(old.segments_beyond(&new).iter().eq(["1-0", "3-0"]));
+    assert_eq!(new.parts_beyond(&old), [(3, 0)]);
+    assert_eq!(old.parts_beyond(&new), [(1, 0), (3, 0)]);
+
+    // The old layer of the memory has pages that the new snapshot lacks.
+    assert!(new.segments_beyond(&old).iter().eq(["1-0", "3-0"]));
 }
 
 #[test]

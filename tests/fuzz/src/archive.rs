@@ -24,7 +24,7 @@ fn manifest(json: &[u8]) {
     let Ok(manifest) = Manifest::parse(json) else {
         return;
     };
-    assert!(manifest.segments_beyond(&manifest).is_empty());
+    assert!(manifest.parts_beyond(&manifest).is_empty());
     assert!(manifest.image.is_layered() || archive::manifest::version_of(json) == 1);
     assert!(
         manifest

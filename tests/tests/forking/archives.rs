@@ -296,7 +296,15 @@ fn only_missing_layers_pass_through_a_registry() -> anyhow::Result<()> {
 
     let second = memory::write(&sender, "web", "b", 16)?;
     memory::snapshot(&sender, "web", "two")?;
-    assert!(moved(&sender, "push two REGISTRY/web:v2")? < 24 * MIB);
+    let pushed = fp(&sender, "push two REGISTRY/web:v2 -o json")?.json()?;
+    assert!(
+        pushed["movedBytes"].as_u64() < pushed["totalBytes"].as_u64(),
+        "{pushed}"
+    );
+
+    // No layer of v1 with pages that the guest has overwritten is part of v2.
+    let alone = fp(&sender, "push two REGISTRY/alone:v2 -o json")?.json()?;
+    assert_eq!(pushed["digest"], alone["digest"]);
     script(
         folder,
         &format!(
