@@ -22,10 +22,13 @@ pub struct Options {
     /// The private key of that certificate, as PEM.
     #[arg(long, value_name = "FILE")]
     pub http_key: Option<PathBuf>,
-    /// Allow plain HTTP beyond loopback, where API keys cross the network unencrypted. Meant for a container whose port
-    /// is published only on the host's loopback.
+    /// Allow plain HTTP beyond loopback, where API keys cross the network unencrypted.
     #[arg(long, value_name = "BOOL", default_value_t, action = clap::ArgAction::Set)]
     pub http_insecure: bool,
+    /// Allow plain HTTP beyond loopback, but only for requests to `localhost` or a loopback address. Those reach a container
+    /// from its own host, through a published port.
+    #[arg(long, value_name = "BOOL", default_value_t, action = clap::ArgAction::Set)]
+    pub http_published: bool,
     /// The domain of web addresses: 8000-web.DOMAIN leads to port 8000 of the VM web.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = domain)]
     pub http_domain: String,
@@ -73,13 +76,20 @@ impl Options {
         })
     }
 
+    /// Whether only requests from this host may be answered, although others can connect.
+    pub(crate) fn is_local_only(&self) -> bool {
+        self.http_published && !self.http_insecure && self.http_cert.is_none()
+    }
+
     /// Checks the options together. clap cannot do this, because some may come from the configuration file.
     ///
     /// # Errors
     /// TLS is needed, or configured only in part.
     pub fn check(&self) -> Result<(), StartError> {
         match (self.http, &self.http_cert, &self.http_key) {
-            (Some(address), None, None) if !address.ip().is_loopback() && !self.http_insecure => {
+            (Some(address), None, None)
+                if !address.ip().is_loopback() && !self.http_insecure && !self.http_published =>
+            {
                 Err(StartError::Plain(address))
             }
             (_, None, None) | (Some(_), Some(_), Some(_)) => Ok(()),

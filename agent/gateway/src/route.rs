@@ -1,6 +1,10 @@
 //! Decides which part of the gateway answers a request.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use client::gateway::websocket;
@@ -12,7 +16,7 @@ use crate::{
     admission::{Admission, Unauthenticated},
     agent::Agent,
     answer::{self, Answer},
-    body::{Request, is_cross_origin},
+    body::{Request, authority, is_cross_origin},
     connect, console, e2b, limits, openapi,
     options::Options,
     ports::{Address, Ports},
@@ -29,6 +33,7 @@ pub struct Gateway {
     openapi: Bytes,
     domain: String,
     has_tls: bool,
+    is_local_only: bool,
 }
 
 impl Gateway {
@@ -41,6 +46,7 @@ impl Gateway {
             api,
             domain: options.http_domain.clone(),
             has_tls: options.http_cert.is_some(),
+            is_local_only: options.is_local_only(),
         })
     }
 
@@ -62,6 +68,15 @@ impl Gateway {
             return answer::problem(
                 StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
                 "the headers are larger than 32 KiB",
+            );
+        }
+
+        // Probes of a container's health send no key.
+        let is_probe = path == "/health" && Address::of(&request, &self.domain).is_none();
+        if self.is_local_only && !is_probe && !is_local(from, &request) {
+            return answer::problem(
+                StatusCode::FORBIDDEN,
+                "plain HTTP is served only at localhost: start the agent with --http-cert and --http-key",
             );
         }
 
@@ -110,5 +125,50 @@ impl Gateway {
             StatusCode::SERVICE_UNAVAILABLE,
             "this node has not reached its cluster since it started",
         )
+    }
+}
+
+/// Returns whether a client is on this host. The source of a connection does not show that in a container, because its runtime
+/// may relay those of all hosts from one address. But a client elsewhere needs another name than `localhost` to get here.
+///
+/// This keeps clients from exposing their keys by mistake. One that forges the name still needs a key.
+fn is_local<B>(from: SocketAddr, request: &hyper::Request<B>) -> bool {
+    let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
+    let names_this_host = authority(request).is_some_and(|authority| {
+        let host = authority
+            .host()
+            .trim_matches(['[', ']'])
+            .to_ascii_lowercase();
+        host.rsplit('.').next() == Some("localhost") || host.parse().is_ok_and(is_loopback)
+    });
+    names_this_host || is_loopback(from.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_local;
+
+    #[test]
+    fn a_client_is_local_by_the_name_that_it_uses_or_by_its_address() {
+        for (from, host, expected) in [
+            ("172.17.0.1:1", "127.0.0.1:7480", true),
+            ("172.17.0.1:1", "[::1]:7480", true),
+            ("172.17.0.1:1", "8000-web.LOCALHOST:7480", true),
+            ("127.0.0.1:1", "vms.example.net", true),
+            ("172.17.0.1:1", "192.0.2.7:7480", false),
+            ("192.0.2.8:1", "localhost.example.net", false),
+            ("192.0.2.8:1", "notlocalhost", false),
+            ("192.0.2.8:1", "", false),
+        ] {
+            let request = hyper::Request::builder()
+                .header("host", host)
+                .body(())
+                .unwrap();
+            assert_eq!(
+                is_local(from.parse().unwrap(), &request),
+                expected,
+                "{host}"
+            );
+        }
     }
 }
