@@ -114,7 +114,8 @@ class Ours(Machine):
     def __init__(self, stack):
         fp("vm", "create", "desk", "--image", "tiny", "--screen", "1440x2560", "--wait", "--timeout", "5m")
         stack.callback(fp, "vm", "rm", "--force", "desk")
-        server = subprocess.Popen([os.environ["FPAGENT"], "vnc", "desk", "--port", "0"], stdout=subprocess.PIPE)
+        command = [os.environ["FPAGENT"], "vnc", "desk", "--port", "0", "--no-password"]
+        server = subprocess.Popen(command, stdout=subprocess.PIPE)
         stack.enter_context(server)
         stack.callback(server.kill)
         self.port = int(re.search(rb"127\.0\.0\.1:(\d+)", server.stdout.readline())[1])

@@ -5,6 +5,8 @@ import base64
 import io
 import json
 import os
+import re
+import socket
 import subprocess
 import sys
 from http.client import HTTPConnection
@@ -15,6 +17,7 @@ import pytest
 from forkypig import osworld
 from mcp import ClientSession, StdioServerParameters, stdio_client
 from PIL import Image
+from vncdotool import rfb
 
 from support import URL, fp, unique, until
 
@@ -76,13 +79,38 @@ def test_an_assistant_gets_pictures(painter, key):
     asyncio.run(main())
 
 
+def logs_in(address, version, password):
+    """Returns whether the server describes its screen after the handshake."""
+    host, port = address.split(":")
+    with socket.create_connection((host, int(port)), 60) as link, link.makefile("rb") as answers:
+        answers.read(12)
+        link.sendall(b"RFB " + version + b"\n")
+        if version == b"003.003":
+            assert answers.read(4) == b"\0\0\0\2"
+        else:
+            assert answers.read(2) == b"\1\2"
+            link.sendall(b"\2")
+
+        link.sendall(rfb.des_encrypt(rfb._vnc_des(password), answers.read(16)))
+        if answers.read(4) != bytes(4):
+            assert answers.read() in (b"", b"\0\0\0\x0ewrong password")
+            return False
+        link.sendall(b"\1")
+        return answers.read(24)[4] == 32
+
+
 def test_vncdotool_types_and_sees_the_picture(painter, tmp_path):
     text = "The quick brown fox: (1 + 2) * 3 = 9?"
     command = [os.environ["FPAGENT"], "vnc", painter.name, "--port", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         try:
-            address = server.stdout.readline().split("vnc://")[1].split(";")[0]
+            address, password = re.search(r"vnc://(\S+); its password is (\S+);", server.stdout.readline()).groups()
+            for version in (b"003.003", b"003.007", b"003.008"):
+                assert logs_in(address, version, password)
+                assert not logs_in(address, version, "password")
+
             vncdo = [Path(sys.executable).with_name("vncdo"), "--timeout", "60", "-s", address.replace(":", "::")]
+            vncdo += ["--password", password]
             subprocess.run([*vncdo, "--delay", "0", "type", text], check=True)
             wait_printed(painter, ">" + text)
             subprocess.run([*vncdo, "capture", tmp_path / "seen.png"], check=True)

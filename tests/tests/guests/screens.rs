@@ -250,13 +250,21 @@ fn watching_and_acting_are_separate_rights_and_both_are_audited() -> anyhow::Res
         users.run(node, "vera", words)?.refused(&["operator"])?;
     }
 
-    let watching = users.session(node, "vera", &["vnc", &vm, "--port", "0", "--view-only"])?;
+    let watching = users.session(
+        node,
+        "vera",
+        &["vnc", &vm, "--port", "0", "--view-only", "--no-password"],
+    )?;
     let mut vera = Viewer::connect(watching)?;
     vera.key(b'v'.into(), true)?;
     vera.key(b'v'.into(), false)?;
     vera.wait_for_picture()?;
 
-    let mut otto = Viewer::connect(users.session(node, "otto", &["vnc", &vm, "--port", "0"])?)?;
+    let mut otto = Viewer::connect(users.session(
+        node,
+        "otto",
+        &["vnc", &vm, "--port", "0", "--no-password"],
+    )?)?;
     otto.key(b'!'.into(), true)?;
     otto.key(b'!'.into(), false)?;
     otto.key(SHIFT, true)?;

@@ -78,7 +78,7 @@ Examples:
   fpagent vnc desk
   fpagent vnc desk --port 5901 --view-only
 
-The port needs no password: every user of this computer can connect with your rights.";
+Prints a new password for the viewer at each start.";
 
 /// Arguments of `vnc`.
 #[derive(Debug, Args)]
@@ -91,6 +91,9 @@ pub struct VncArgs {
     /// Only watch. The role viewer suffices for this.
     #[arg(long)]
     pub view_only: bool,
+    /// Ask for no password. Every user of this computer can then connect with your rights.
+    #[arg(long)]
+    pub no_password: bool,
 }
 
 /// The screen of a VM that boots a CD.

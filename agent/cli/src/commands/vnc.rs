@@ -1,5 +1,7 @@
 //! `fpagent vnc`: serves a VM's screen to VNC viewers on this computer.
 
+mod password;
+
 use std::{net::Ipv4Addr, rc::Rc};
 
 use client::{ask, failure::Failure, reach::Reach};
@@ -16,6 +18,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Streaming};
 
+use self::password::{OWN_HANDSHAKE, Password, SERVER_HANDSHAKE_BYTES};
 use super::forward::listen;
 use crate::{args::screen::VncArgs, context::Context};
 
@@ -27,7 +30,7 @@ const READ: usize = 4 << 10;
 pub(crate) async fn run(context: &Context, args: VncArgs) -> Result<(), Failure> {
     let reach = context.reach()?;
     // A viewer would only say that the connection was closed.
-    drop(open(&reach, &args).await?);
+    drop(open(&reach, &args, &[]).await?);
     warn_if_cut(&reach, &args.vm).await?;
 
     let address = (Ipv4Addr::LOCALHOST, args.port);
@@ -38,8 +41,12 @@ pub(crate) async fn run(context: &Context, args: VncArgs) -> Result<(), Failure>
             hint,
         )
     })?;
+    let password = (!args.no_password).then(Password::generate).transpose()?;
+    let login = password.map_or_else(String::new, |one| {
+        format!("; its password is {}", one.text())
+    });
     context.say(format_args!(
-        "the screen of {} is at vnc://{}; Ctrl-C ends it",
+        "the screen of {} is at vnc://{}{login}; Ctrl-C ends it",
         args.vm,
         listener.local_addr()?
     ))?;
@@ -48,7 +55,7 @@ pub(crate) async fn run(context: &Context, args: VncArgs) -> Result<(), Failure>
     let args = Rc::new(args);
     let viewers = LocalSet::new();
     viewers.spawn_local(listen(listener, move |connection| {
-        carry(Rc::clone(&reach), Rc::clone(&args), connection)
+        carry(Rc::clone(&reach), Rc::clone(&args), password, connection)
     }));
     viewers.run_until(async { Ok(ctrl_c().await?) }).await
 }
@@ -66,12 +73,12 @@ async fn warn_if_cut(reach: &Reach, vm: &str) -> Result<(), Failure> {
 
 type Opened = (mpsc::Sender<VncRequest>, Streaming<VncResponse>);
 
-async fn open(reach: &Reach, args: &VncArgs) -> Result<Opened, Failure> {
+async fn open(reach: &Reach, args: &VncArgs, data: &'static [u8]) -> Result<Opened, Failure> {
     let opened = reach.call(async |attempt| {
         let (sender, inputs) = mpsc::channel(AHEAD);
         let first = VncRequest {
             vm: args.vm.clone(),
-            ..VncRequest::default()
+            data: data.into(),
         };
         // The channel is empty, so this cannot fail.
         let _kept = sender.try_send(first);
@@ -88,16 +95,42 @@ async fn open(reach: &Reach, args: &VncArgs) -> Result<Opened, Failure> {
 }
 
 /// Carries one viewer's connection until the VM's node ends the call.
-async fn carry(reach: Rc<Reach>, args: Rc<VncArgs>, connection: TcpStream) -> Result<(), Failure> {
-    let (requests, mut answers) = open(&reach, &args).await?;
+async fn carry(
+    reach: Rc<Reach>,
+    args: Rc<VncArgs>,
+    password: Option<Password>,
+    mut connection: TcpStream,
+) -> Result<(), Failure> {
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
+
+    let mut handshake: &[u8] = &[];
+    let mut unwanted = 0;
+    if let Some(password) = password {
+        match password.check(&mut connection).await {
+            Ok(true) => {}
+            Ok(false) => {
+                return Err(Failure::refused(
+                    "the viewer's password is wrong",
+                    "enter the one that is printed above",
+                ));
+            }
+            // Many viewers disconnect while they ask their user for the password.
+            Err(_) => return Ok(()),
+        }
+        handshake = OWN_HANDSHAKE;
+        unwanted = SERVER_HANDSHAKE_BYTES;
+    }
+
+    let (requests, mut answers) = open(&reach, &args, handshake).await?;
     let (from_viewer, mut to_viewer) = connection.into_split();
 
     // A script may leave before its last keys are typed. Ending the call then would discard them.
     let outward = async {
         while let Some(answer) = answers.message().await? {
-            let _viewer_may_be_gone = to_viewer.write_all(&answer.data).await;
+            let skipped = unwanted.min(answer.data.len());
+            unwanted -= skipped;
+            let _viewer_may_be_gone = to_viewer.write_all(&answer.data[skipped..]).await;
         }
         Ok(())
     };
