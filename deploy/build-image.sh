@@ -27,8 +27,8 @@ Files in OUT_DIR:
   image.env     shell variables for `fpagent image import`: CMDLINE, the kernel command line, and
                 READY_LINE, the line that the guest prints on its console when it has booted
 
-Both images run the guest agent. Every fork runs the programs in the guest's /etc/forkypig/fork.d/. If the
-file /etc/forkypig/ssh-host-keys exists, every fork gets its own SSH host keys; the Debian image has it.
+Both images run the guest agent. Every fork runs the programs in the guest's /etc/forkypig/fork.d/, and gets its own
+SSH host keys if the guest has some.
 
 The tiny guest has test programs, which words on its kernel command line start:
   fp.pulse              write a checksummed record to the console, the file /var/lib/pulse and memory every

@@ -302,6 +302,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::yielding::proposals());
     all.push(samples::failure_causes::vm_proposal());
     all.push(samples::release_0_8::proposal());
+    all.push(samples::release_0_8::fork_with_secrets());
     all
 }
 

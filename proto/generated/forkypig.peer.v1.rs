@@ -726,8 +726,8 @@ pub mod peer_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Sends a fork's secrets to the node that will carry out the fork. Called before the fork is proposed, and may be
-        /// repeated.
+        /// Sends a fork's secrets to a node that may carry out the fork, while the cluster has nodes with 0.7.0. Called before
+        /// the fork is proposed, and may be repeated.
         pub fn hand_secrets(
             &mut self,
             request: impl tonic::IntoRequest<super::HandSecretsRequest>,
@@ -1103,8 +1103,8 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::PrepareForkRequest>,
         ) -> impl Future<Output = Result<super::PrepareForkResponse, tonic::Status>> + Send;
-        /// Sends a fork's secrets to the node that will carry out the fork. Called before the fork is proposed, and may be
-        /// repeated.
+        /// Sends a fork's secrets to a node that may carry out the fork, while the cluster has nodes with 0.7.0. Called before
+        /// the fork is proposed, and may be repeated.
         fn hand_secrets(
             &self,
             request: tonic::Request<super::HandSecretsRequest>,

@@ -3423,9 +3423,9 @@ pub struct ForkRequest {
         ::prost::alloc::string::String,
     >,
     /// Key-value pairs passed to the guests of the forks and visible to nobody else. Keys follow the rules of `settings`;
-    /// values have at most 16 KiB, all pairs together at most 32 KiB. Secrets are sent to the nodes of the forks, which
-    /// keep them only in memory and for at most 10 minutes. They are not part of the request that `request_id` identifies,
-    /// so a repeated request must contain them again.
+    /// values have at most 16 KiB, all pairs together at most 32 KiB. The cluster keeps them encrypted until the fork is
+    /// deleted. A guest gets one only when a program asks for it, and forks of the forks do not inherit them. They are not
+    /// part of the request that `request_id` identifies, so a repeated request must contain them again.
     #[prost(btree_map = "string, bytes", tag = "9")]
     pub secrets: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,

@@ -1,21 +1,16 @@
 //! Requests for forks and captures: notifies the nodes early, proposes the operation, waits for its end, and builds the
 //! answer.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, Size, State,
-    features::{CHECKPOINTS, VOLUMES},
+    features::{CHECKPOINTS, RELEASE_0_8, VOLUMES},
     memory_of_children, names, places_of_boots, places_of_fork,
 };
-use futures::future::OptionFuture;
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
 use tokio::{sync::oneshot, time::Instant};
 use trust::audit;
@@ -35,9 +30,9 @@ use super::{
     lease::lifetime,
     queue::{RoomRequest, is_shortage},
     reachable,
-    secrets::{follow_children, send_ahead},
+    secrets::hand_over,
     subjects::{forked, with_volumes},
-    vault::policy_change,
+    vault::{self, policy_change},
     wake::Waker,
 };
 use crate::{
@@ -186,13 +181,6 @@ fn choose_placing(
     }
 }
 
-/// The nodes of the children, or the source's node if they do not fit: the proposal then fails with the right error.
-fn expected_nodes(state: &State, by: &Actor, command: &Fork) -> Result<Vec<NodeId>, Rejection> {
-    places(state, by, command, &command.placing, &command.candidates).or_else(|_| {
-        locate_source(state, by, &command.source, &command.candidates).map(|(node, _)| vec![node])
-    })
-}
-
 /// For each node to which a fork was announced, the time at which it received the announcement.
 type Announcements = BTreeMap<NodeId, oneshot::Receiver<Instant>>;
 
@@ -227,7 +215,7 @@ impl Forker {
         arrived: Instant,
         deadline: Instant,
     ) -> Result<ForkResponse, ApiError> {
-        let mut command = self.validate(by, &request, requester, deadline).await?;
+        let command = self.validate(by, &request, requester, deadline).await?;
         self.cluster
             .settle_name(by, &request.source, deadline)
             .await?;
@@ -235,10 +223,9 @@ impl Forker {
             self.waker.wake_named(by, vm, deadline).await?;
         }
 
-        // Remove the secrets from the request before its key is computed: nothing that is stored or sent may depend on
-        // a secret.
+        // Remove the secrets from the request before its key is computed: the key is stored, and would let its
+        // readers guess a secret.
         let secrets = secrets::take(std::mem::take(&mut request.secrets))?;
-        command.has_secrets = secrets.is_some();
         let key = request_key(&request, |request| &mut request.request_id);
 
         if !self.cluster.is_repeated(by, &key) {
@@ -260,11 +247,12 @@ impl Forker {
             })
             .await?;
 
-            let attempt = self.renew(by, &command, &request)?;
-            match self
-                .attempt(&mut room, attempt, secrets.as_ref(), arrived)
-                .await
-            {
+            let mut attempt = self.renew(by, &command, &request)?;
+            if let Some(secrets) = &secrets {
+                self.add_secrets(by, &mut attempt, secrets, deadline)
+                    .await?;
+            }
+            match self.attempt(&mut room, attempt, arrived).await {
                 Ok(response) => return Ok(response),
                 Err(error) => room.retry_after(error).await?,
             }
@@ -337,6 +325,7 @@ impl Forker {
             by_guest: requester == Requester::Guest,
             resizes_template: requester == Requester::Resizer,
             has_secrets: false,
+            secrets: Default::default(),
             checkpoints,
             boots_disk: request.boot_disk,
             size: Size {
@@ -373,22 +362,52 @@ impl Forker {
         })
     }
 
+    /// Puts the encrypted secrets into a fork, or hands them over while nodes with 0.7.0 remain.
+    async fn add_secrets(
+        &self,
+        by: &Actor,
+        command: &mut Fork,
+        secrets: &Arc<ForkSecrets>,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        command.has_secrets = true;
+        if self.cluster.has_feature(RELEASE_0_8, deadline).await? {
+            let vault = vault::open(&self.cluster, deadline).await?;
+            command.secrets = secrets::encrypt(&vault, &by.owner, secrets)
+                .map_err(|error| ApiError::Internal(error.to_string()))?;
+            return Ok(());
+        }
+
+        // If the source is unknown, the proposal fails with the right error.
+        let source = locate_source(
+            &self.cluster.state(),
+            by,
+            &command.source,
+            &command.candidates,
+        );
+        let only_node = source
+            .ok()
+            .map(|(node, _)| node)
+            .filter(|_| command.placing == Placing::WithSource);
+        hand_over(
+            &self.cluster,
+            &self.vms,
+            command,
+            only_node,
+            secrets,
+            deadline,
+        )
+        .await
+    }
+
     /// Proposes a fork, and waits for its end.
     async fn attempt(
         &self,
         room: &mut RoomRequest<'_>,
-        mut command: Fork,
-        secrets: Option<&Arc<ForkSecrets>>,
+        command: Fork,
         arrived: Instant,
     ) -> Result<ForkResponse, ApiError> {
         let RoomRequest { by, deadline, .. } = *room;
-        let operation = command.operation;
-
-        // Secrets never enter the log, so they must reach the nodes before the entry does.
-        let mut delivered = None;
-        if let Some(secrets) = secrets {
-            delivered = self.send_secrets(room, &mut command, secrets).await?;
-        }
         let announcements = self.announce(room, &command).unwrap_or_default();
 
         let id = match room.commit(command.into()).await? {
@@ -396,55 +415,13 @@ impl Forker {
             other => return Err(unexpected(other)),
         };
         let committed = arrived.elapsed();
-        let delivered = delivered.filter(|_| id == operation).unwrap_or_default();
-        let following = secrets.map(|secrets| {
-            follow_children(&self.cluster, &self.vms, id, delivered, secrets, deadline)
-        });
-        let ended = tokio::select! {
-            ended = self.coordinator.wait_for_end(id, deadline) => ended?,
-            Some(error) = OptionFuture::from(following) => return Err(error),
-        };
+        let ended = self.coordinator.wait_for_end(id, deadline).await?;
         if room.may_wait() {
             self.withdraw_if_refused(by, &ended, deadline).await?;
         }
 
         let delays = NodeDelays::collect(announcements, arrived, committed).await;
         Ok(self.fork_message(by, &ended, |node| delays.of(node)))
-    }
-
-    /// Sends the secrets to the expected nodes of the children, and returns these. A node that does not answer is no longer a
-    /// candidate.
-    async fn send_secrets(
-        &self,
-        room: &RoomRequest<'_>,
-        command: &mut Fork,
-        secrets: &Arc<ForkSecrets>,
-    ) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
-        let RoomRequest { by, deadline, .. } = *room;
-        loop {
-            let sent = send_ahead(
-                &self.cluster,
-                &self.vms,
-                (by, &room.key),
-                command.operation,
-                secrets,
-                deadline,
-                |state| expected_nodes(state, by, command),
-            )
-            .await;
-            let Err(ApiError::NodeOffline { node, .. }) = &sent else {
-                return sent;
-            };
-
-            let state = self.cluster.state();
-            let count = command.candidates.len();
-            command
-                .candidates
-                .retain(|candidate| state.node_name(candidate.node) != *node);
-            if command.candidates.len() == count || matches!(command.placing, Placing::On(_)) {
-                return sent;
-            }
-        }
     }
 
     /// If the hosts had no room for any child, deletes the children and returns that error.

@@ -215,7 +215,7 @@ impl PeerService for PeerApi {
             .parse::<domain::OperationId>()
             .map_err(|_| malformed_id())?;
         if let Some(secrets) = secrets::take(request.secrets).map_err(ApiError::from)? {
-            self.vms.secrets.put(operation, secrets);
+            self.vms.handed_secrets.put(operation, secrets);
         }
         Ok(HandSecretsResponse {})
     }

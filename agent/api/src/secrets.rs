@@ -1,10 +1,11 @@
-//! Sends a fork's secrets to the nodes of its children.
+//! Sends a fork's secrets to other nodes during an upgrade from 0.7.0. See [`vms::handed_secrets`].
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use domain::{Actor, NodeId, OperationId, OperationState, Rejection, RequestKey, State};
+use domain::{Fork, NodeId, OperationId};
+use futures::future::join_all;
 use proto::peer::HandSecretsRequest;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use vms::{
     Vms,
     secrets::{self, ForkSecrets},
@@ -15,61 +16,32 @@ use crate::errors::ApiError;
 
 /// Time limit for a node to accept secrets.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between two looks at the nodes of a fork's children.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends secrets to the nodes in `places` before their fork is proposed, so that no child starts without them.
-/// Returns these nodes. Returns `None` if the request was already carried out: the source may be gone by now.
-pub(super) async fn send_ahead(
+/// Sends secrets to all nodes that may get children, before their fork is proposed. A node that does not take them is no
+/// longer a candidate. The children wait for an `only_node` even if it is no candidate, so that one must take them.
+pub(super) async fn hand_over(
     cluster: &ClusterAccess,
     vms: &Vms,
-    (by, key): (&Actor, &RequestKey),
-    operation: OperationId,
+    command: &mut Fork,
+    only_node: Option<NodeId>,
     secrets: &Arc<ForkSecrets>,
     deadline: Instant,
-    places: impl FnOnce(&State) -> Result<Vec<NodeId>, Rejection>,
-) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
-    let state = cluster.read(deadline).await?;
-    if state.requests.get(&by.owner, &key.id).is_some() {
-        return Ok(None);
+) -> Result<(), ApiError> {
+    if let Some(node) = only_node {
+        send(cluster, vms, node, command.operation, secrets, deadline).await?;
     }
-    let nodes: BTreeSet<NodeId> = places(&state)?.into_iter().collect();
-    for node in &nodes {
-        send(cluster, vms, *node, operation, secrets, deadline).await?;
-    }
-    Ok(Some(nodes))
-}
 
-/// Keeps sending secrets to the nodes that get children of a fork, except the nodes in `delivered`. Returns only if a
-/// node cannot be reached whose children cannot go elsewhere.
-pub(super) async fn follow_children(
-    cluster: &ClusterAccess,
-    vms: &Vms,
-    operation: OperationId,
-    mut delivered: BTreeSet<NodeId>,
-    secrets: &Arc<ForkSecrets>,
-    deadline: Instant,
-) -> ApiError {
-    loop {
-        let state = cluster.state();
-        let fork = state.operations.get(&operation);
-        let count = fork
-            .filter(|fork| fork.state == OperationState::Open)
-            .map_or(0, |fork| fork.count);
-
-        let mut attempted = delivered.clone();
-        for child in (0..count).filter_map(|number| state.vms.get(&operation.child(number))) {
-            if !attempted.insert(child.node) {
-                continue;
-            }
-            match send(cluster, vms, child.node, operation, secrets, deadline).await {
-                Ok(()) => drop(delivered.insert(child.node)),
-                Err(_) if child.tentative.is_some() => {}
-                Err(error) => return error,
-            }
+    let nodes = Vec::from_iter(command.candidates.iter().map(|one| one.node));
+    let sends = nodes
+        .iter()
+        .map(|node| send(cluster, vms, *node, command.operation, secrets, deadline));
+    for (node, sent) in nodes.iter().zip(join_all(sends).await) {
+        if let Err(error) = sent {
+            tracing::warn!(%error, "a node gets no children of a fork with secrets");
+            command.candidates.retain(|one| one.node != *node);
         }
-        sleep(POLL_INTERVAL).await;
     }
+    Ok(())
 }
 
 async fn send(
@@ -81,7 +53,7 @@ async fn send(
     deadline: Instant,
 ) -> Result<(), ApiError> {
     if node == cluster.here() {
-        vms.secrets.put(operation, Arc::clone(secrets));
+        vms.handed_secrets.put(operation, Arc::clone(secrets));
         return Ok(());
     }
 

@@ -51,6 +51,7 @@ impl<'a> Cluster<'a> {
                 source: source,
                 count: 1,
                 no_volumes: true,
+                settings: [(guest::temporary::BUILD_SETTING.to_owned(), String::new())].into(),
                 checkpoints: Some(Default::default()),
                 name: name,
                 keep: keep

@@ -8,6 +8,7 @@ mod ending;
 pub mod errors;
 mod first_boot;
 pub mod guest;
+pub mod handed_secrets;
 mod handle;
 pub mod hypervisor;
 pub mod launch;
@@ -50,12 +51,13 @@ use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::timeout,
 };
+use trust::authority::Authority;
 
 use self::{
     guest::{Contact, Guest, GuestRequest, Introduction, PendingIdentities, identity},
+    handed_secrets::Secrets,
     hypervisor::{Hypervisor, TaskSetup},
     registry::Registry,
-    secrets::Secrets,
     status::{Throttle, VmPhase, VmStatus},
 };
 use crate::volumes::Volumes;
@@ -87,8 +89,8 @@ pub struct Vms {
     /// Receives the requests from guests.
     asked: mpsc::Sender<GuestRequest>,
     pending_identities: PendingIdentities,
-    /// Secrets for the guests of forks, in memory only.
-    pub secrets: Secrets,
+    /// In memory only.
+    pub handed_secrets: Secrets,
 }
 
 impl Vms {
@@ -116,7 +118,7 @@ impl Vms {
             volumes,
             asked,
             pending_identities: PendingIdentities::default(),
-            secrets: Secrets::default(),
+            handed_secrets: Secrets::default(),
         }
     }
 
@@ -264,9 +266,9 @@ impl Vms {
     pub async fn borrow_secrets(&self, vm: VmId) {
         if let Some(handle) = self.get(vm)
             && let Ok(stream) = handle.guest().open(What::Secrets(GetSecrets {}))
-            && let Some(secrets) = secrets::read_answer(stream).await
+            && let Some(secrets) = handed_secrets::read_answer(stream).await
         {
-            self.secrets.put(vm, secrets);
+            self.handed_secrets.put(vm, secrets);
         }
     }
 
@@ -278,16 +280,17 @@ impl Vms {
     }
 
     /// Sends a VM's guest its identity for this boot, if the VM runs here.
-    pub fn introduce(&self, state: &State, vm: &Vm, boot: u64) {
+    pub fn introduce(&self, state: &State, authority: &Authority, vm: &Vm, boot: u64) {
         let Some(handle) = self.get(vm.id) else {
             return;
         };
-        let operation = if vm.has_secrets { vm.operation } else { None };
-        let secrets = operation.and_then(|operation| {
-            self.secrets
-                .get(operation)
-                .or_else(|| self.secrets.get(vm.id))
-        });
+        let secrets = match vm.operation {
+            Some(fork) if vm.has_handed_secrets() => self
+                .handed_secrets
+                .get(fork)
+                .or_else(|| self.handed_secrets.get(vm.id)),
+            _ => secrets::decrypt(state, authority, vm).map(Arc::new),
+        };
         let image = state.images.get(&vm.spec.image);
         let agent = image.map(|image| image.guest_agent);
 
@@ -313,6 +316,7 @@ impl Vms {
                 secrets.as_deref(),
                 &self.engine.search.read(),
             ),
+            secrets: secrets.filter(|_| !vm.has_handed_secrets()),
             is_qemu: agent == Some(GuestAgent::Qemu),
             is_withheld: state.resizes_template(vm),
             first_boot: identity::first_boot(vm),

@@ -210,6 +210,7 @@ fn with_options(state: &State, child: Vm, now: Millis, command: &Fork) -> Result
         settings: command.settings.clone(),
         by_guest: command.by_guest,
         has_secrets: command.has_secrets,
+        secrets: Arc::clone(&command.secrets),
         life: command.life,
         is_resizing_fork: command.resizes_template,
         ..child

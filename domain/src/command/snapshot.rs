@@ -109,8 +109,10 @@ pub struct Fork {
     pub labels: Labels,
     pub settings: Labels,
     pub by_guest: bool,
-    /// Whether the request contained secrets. The secrets themselves never enter the state.
+    /// Whether the request contained secrets.
     pub has_secrets: bool,
+    /// See [`Vm::secrets`](crate::model::Vm::secrets).
+    pub secrets: crate::model::SealedSecrets,
     pub attach: Attach,
     /// When the VM sleeps, and whether it is a sandbox.
     pub serving: Arc<Serving>,
@@ -333,7 +335,7 @@ layouts! {
         constraints, candidates, expires_at;
         1: attach in base, 2: serving in base, 3: egress in "egress",
         4: boots_disk in "boot-disk", 5: size in "sizes", 6: disk_bytes in "sizes", 7: rates in "rates",
-        8: resizes_template in "resizing-forks", 9: checkpoints in "checkpoints",
+        8: resizes_template in "resizing-forks", 9: checkpoints in "checkpoints", 10: secrets in "release-0.8",
     }
     struct ForkGroup { operation, group, count, name, mode, life, candidates, expires_at }
     struct GroupCaptured { captured }

@@ -1,6 +1,6 @@
-//! Secrets for the header rules of egress policies. The state contains them only encrypted.
+//! Secrets for the header rules of egress policies, and for the guests of forks. The state contains them only encrypted.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::values::{Labels, Millis};
 use crate::{authority::Fingerprint, layout::layouts};
@@ -28,6 +28,9 @@ pub struct Secret {
     pub created_at: Millis,
     pub updated_at: Millis,
 }
+
+/// The encrypted values of a fork's secrets, by key.
+pub type SealedSecrets = Arc<BTreeMap<String, Vec<u8>>>;
 
 layouts! {
     struct Vault { keys, certificate, signing_key }

@@ -179,8 +179,10 @@ pub struct Vm {
     pub family: Option<VmId>,
     /// True if a guest requested this fork, not a user.
     pub by_guest: bool,
-    /// True if secrets must be passed to the guest. The node holds them; the state does not.
+    /// True if the request for this fork had secrets.
     pub has_secrets: bool,
+    /// Those secrets, unless they were [handed over](Self::has_handed_secrets). Forks do not inherit them.
+    pub secrets: super::secret::SealedSecrets,
     /// Setup steps that failed in this boot, each with its reason.
     pub failed_steps: Vec<String>,
     /// The booted VM that this VM descends from; it may have been deleted. VMs of one lineage can share the files of
@@ -346,6 +348,11 @@ impl InGroup {
 }
 
 impl Vm {
+    /// True for a fork with secrets from before [`crate::features::RELEASE_0_8`]. Only its guest keeps them.
+    pub fn has_handed_secrets(&self) -> bool {
+        self.has_secrets && self.secrets.is_empty()
+    }
+
     pub fn running_steps(&self) -> &[super::RunningStep] {
         self.trail.as_ref().map_or(&[], |trail| &trail.running)
     }
@@ -396,6 +403,7 @@ impl Vm {
             family: None,
             by_guest: false,
             has_secrets: false,
+            secrets: Arc::default(),
             failed_steps: Vec::new(),
             lineage: id,
             life: Life::Unbounded,
@@ -537,6 +545,7 @@ layouts! {
         8: kept_size in "kept-sizes", 9: is_resizing_fork in "resizing-forks",
         10: tentative in "reassignment", 11: trail in "checkpoints", 12: failure in "vm-failures",
         13: last_reset in "rescues", 14: ending_boot in "release-0.8", 15: has_implied_schedule in "release-0.8",
+        16: secrets in "release-0.8",
     }
     struct Tentative { by, apart_from, spreads }
     struct LastCapture { boot, snapshot, files }

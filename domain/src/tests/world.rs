@@ -227,6 +227,7 @@ impl World {
             by_guest: false,
             boots_disk: false,
             has_secrets: false,
+            secrets: Default::default(),
             placing: Placing::WithSource,
             life: Life::Unbounded,
             constraints: Constraints::default(),

@@ -16,12 +16,29 @@ pub fn proposal() -> (String, Proposal) {
     (RELEASE_0_8.to_owned(), proposal)
 }
 
+pub fn fork_with_secrets() -> (String, Proposal) {
+    let mut proposals = super::proposals().into_iter();
+    let found = proposals.find_map(|(_, mut proposal)| {
+        let Command::Fork(fork) = &mut proposal.command else {
+            return None;
+        };
+        fork.secrets = secrets();
+        Some(proposal)
+    });
+    (format!("{RELEASE_0_8}-secrets"), found.unwrap())
+}
+
+fn secrets() -> SealedSecrets {
+    Arc::new([("token".to_owned(), vec![1, 2, 3])].into())
+}
+
 pub fn added_to(mut state: State) -> (String, State) {
     state.features.insert(RELEASE_0_8.to_owned());
     let vm = state.vms.values().next().unwrap().id;
     state.vms.change(&vm, |vm| {
         vm.ending_boot = 2;
         vm.has_implied_schedule = true;
+        vm.secrets = secrets();
         vm.spec.checkpoints.is_off = true;
         let mount = VolumeMount {
             volume: VolumeId(4),

@@ -2,14 +2,18 @@
 //! agent for shell scripts. The agent serves them on its socket, see [`agent::local`].
 
 use std::{
+    fs::File,
     io::{self, BufRead as _, BufReader, Write as _},
-    os::unix::net::UnixStream,
+    os::{fd::AsFd as _, unix::net::UnixStream},
     path::Path,
     time::{Duration, Instant},
 };
 
 use base64::Engine as _;
-use fp_guest::ports;
+use fp_guest::{
+    channel::{message::EncryptedSecret, secret::OneTimeKey},
+    ports,
+};
 use serde_json::Value;
 
 use crate::agent::{
@@ -33,13 +37,14 @@ pub fn run(ask: &Ask) -> io::Result<()> {
         rustix::fs::sync();
     }
 
+    if let Ask::Get { key, .. } = ask {
+        return get(key);
+    }
+
     let mut answers = send(ask)?;
     let mut failed = false;
     loop {
         let answer = next(&mut answers)?;
-        if let Some(error) = answer["error"].as_str() {
-            return Err(io::Error::other(error.to_owned()));
-        }
         match ask {
             Ask::Wait { .. } => {
                 if answer["done"] == true {
@@ -54,11 +59,7 @@ pub fn run(ask: &Ask) -> io::Result<()> {
                 print(&format_fork(&answer))?;
                 break;
             }
-            Ask::Get { .. } => {
-                io::stdout().write_all(&value(&answer)?)?;
-                break;
-            }
-            Ask::Identity | Ask::Exit { .. } => {
+            Ask::Get { .. } | Ask::Identity | Ask::Exit { .. } => {
                 print(&answer.to_string())?;
                 break;
             }
@@ -69,6 +70,24 @@ pub fn run(ask: &Ask) -> io::Result<()> {
         return Err(io::Error::other("not all children ended with exit code 0"));
     }
     Ok(())
+}
+
+/// Prints a setting or a secret. Only this process decrypts a secret, and it leaves no copy behind.
+fn get(key: &str) -> io::Result<()> {
+    let own_key = OneTimeKey::generate()?;
+    let mut answer = next(&mut send(&Ask::Get {
+        key: key.to_owned(),
+        public_key: Some(own_key.public_key()),
+    })?)?;
+    let value = value(&answer)?;
+
+    // `io::stdout` has a buffer that is never wiped.
+    let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let Some(public_key) = serde_json::from_value(answer["public_key"].take())? else {
+        return output.write_all(&value);
+    };
+    let secret = own_key.decrypt(&EncryptedSecret { public_key, value });
+    output.write_all(&secret.ok_or(io::ErrorKind::InvalidData)?)
 }
 
 /// Waits until the host has sent this VM's identity. Returns immediately if the guest has no
@@ -83,7 +102,7 @@ pub fn wait_until_known() -> io::Result<()> {
     let begun = Instant::now();
     loop {
         let known = send(&Ask::Identity).and_then(|mut answers| next(&mut answers));
-        if known.is_ok_and(|answer| answer["error"].is_null()) {
+        if known.is_ok() {
             return Ok(());
         }
         if begun.elapsed() > TIMEOUT {
@@ -129,7 +148,11 @@ fn next(answers: &mut BufReader<UnixStream>) -> io::Result<Value> {
             "the agent closed the connection",
         ));
     }
-    Ok(serde_json::from_str(&line)?)
+    let answer: Value = serde_json::from_str(&line)?;
+    match answer["error"].as_str() {
+        Some(error) => Err(io::Error::other(error.to_owned())),
+        None => Ok(answer),
+    }
 }
 
 fn print(text: &str) -> io::Result<()> {

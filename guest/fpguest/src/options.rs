@@ -71,6 +71,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
             children: words.to_vec(),
         },
         "get" => Ask::Get {
+            public_key: None,
             key: only_argument(command, words, "KEY")?,
         },
         "agent" | "entrypoint" | "identity" | "watch" | "up" | "volumes" | "sftp"

@@ -27,7 +27,7 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21"
     )]
     pub what: Option<request::What>,
     /// The step that the request carries out, for [`AwaitStep`]. May be empty.
@@ -47,8 +47,8 @@ impl From<request::What> for Request {
 /// The operation of a [`Request`].
 pub mod request {
     use super::{
-        AwaitStep, Carry, Checkpoint, Continue, Devices, Exec, Exit, Fork, Forward, GetSecrets,
-        Grow, Look, Mounts, Oneof, Receive, Resize, Sandbox, Send, Trust, Wait,
+        AwaitStep, Carry, Checkpoint, Continue, Devices, Exec, Exit, FetchSecret, Fork, Forward,
+        GetSecrets, Grow, Look, Mounts, Oneof, Receive, Resize, Sandbox, Send, Trust, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -99,7 +99,7 @@ pub mod request {
         /// Waits until a step has ended, or is unknown. Answered by one [`super::StepEnded`].
         #[prost(message, tag = "13")]
         AwaitStep(AwaitStep),
-        /// Asks for the secrets of this VM's fork. Answered by one [`super::GuestSecrets`].
+        /// Asks for [`super::Identity::secrets`]. Answered by one [`super::GuestSecrets`].
         #[prost(message, tag = "14")]
         Secrets(GetSecrets),
         /// Changes the processors and the memory. Answered by one [`super::Resized`]. If the stream fails
@@ -119,6 +119,9 @@ pub mod request {
         /// Marks a step of this VM. Answered by one [`super::Answer`] after its checkpoint.
         #[prost(message, tag = "19")]
         Checkpoint(Checkpoint),
+        /// Asks for one secret of this VM's fork. Answered by one [`super::EncryptedSecret`].
+        #[prost(message, tag = "21")]
+        FetchSecret(FetchSecret),
     }
 }
 
@@ -162,6 +165,27 @@ impl std::fmt::Debug for GuestSecrets {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("GuestSecrets").finish_non_exhaustive()
     }
+}
+
+/// Asks for a secret, see [`crate::channel::secret`].
+#[derive(Clone, PartialEq, Message)]
+pub struct FetchSecret {
+    /// One of [`Identity::secret_keys`].
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// The guest's key for this request.
+    #[prost(bytes = "vec", tag = "2")]
+    pub public_key: Vec<u8>,
+}
+
+/// The answer to [`FetchSecret`].
+#[derive(Clone, PartialEq, Message)]
+pub struct EncryptedSecret {
+    /// The host's key for this answer.
+    #[prost(bytes = "vec", tag = "1")]
+    pub public_key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub value: Vec<u8>,
 }
 
 /// An authority that the guest's programs should trust.

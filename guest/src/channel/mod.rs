@@ -20,6 +20,7 @@ pub mod mux;
 pub mod relay;
 pub mod replay;
 pub mod resumable;
+pub mod secret;
 
 /// The port's name in the guest.
 pub const PORT: &str = "org.forkypig.agent";

@@ -267,6 +267,7 @@ impl World {
             resizes_template: false,
             boots_disk: false,
             has_secrets: false,
+            secrets: Default::default(),
             placing: placing.clone(),
             constraints: constraints.clone(),
             candidates: self.candidates.clone(),

@@ -1,14 +1,10 @@
-//! Secrets of forks: they reach the node that would fork, and never a file, log, Raft entry or process list of the
-//! hosts. The guests here never boot, because only the agents are tested.
+//! Secrets of forks: no file, log or Raft entry of the hosts has one in plain text.
+//! The guests here never boot, because only the agents are tested.
 
 use std::fs;
 
 use anyhow::Context as _;
-use harness::{
-    cluster::{Cluster, TIMEOUT},
-    secrecy::files_with,
-    wait_for,
-};
+use harness::{cluster::Cluster, secrecy::files_with};
 
 /// The text that must not be found anywhere.
 const SECRET: &str = "hunter2-0b5c7d1e";
@@ -39,8 +35,8 @@ fn with_a_failed_vm() -> anyhow::Result<Cluster> {
 }
 
 #[test]
-fn a_secret_is_handed_over_and_never_stored() -> anyhow::Result<()> {
-    let mut cluster = with_a_failed_vm()?;
+fn a_secret_is_never_stored_in_plain_text() -> anyhow::Result<()> {
+    let cluster = with_a_failed_vm()?;
     let elsewhere = tempfile::tempdir()?;
     let file = |name: &str, value: &str| -> anyhow::Result<String> {
         let path = elsewhere.path().join(name);
@@ -60,7 +56,7 @@ fn a_secret_is_handed_over_and_never_stored() -> anyhow::Result<()> {
             request,
         ])
     };
-    // The secret is handed over. Then the fork is refused for the same reason as without a secret.
+    // The secret enters the log. Then the fork is refused for the same reason as without a secret.
     fork(&secret, "r-1")?.refused(&["\"v\" is not running"])?;
     // The secret's value is not compared when a request is repeated.
     fork(&another, "r-1")?.refused(&["\"v\" is not running"])?;
@@ -72,15 +68,7 @@ fn a_secret_is_handed_over_and_never_stored() -> anyhow::Result<()> {
         !found.is_empty(),
         "the search does not even find a stored setting"
     );
-
-    cluster.node_mut(2).kill()?;
-    wait_for("node2 to be reported offline", TIMEOUT, || {
-        let node = cluster.node(1).json(&["node", "show", "node2"])?;
-        Ok((node["state"] == "offline").then_some(()))
-    })?;
-    let fork = |more: &[&str]| cluster.node(1).fp(&[&["fork", "v"], more].concat());
-    fork(&["--secret", &secret])?.refused(&["node node2 cannot be reached"])?;
-    fork(&[])?.refused(&["\"v\" is not running"])
+    Ok(())
 }
 
 #[test]

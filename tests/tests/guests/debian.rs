@@ -110,6 +110,44 @@ fn traits(cluster: &Cluster, through: usize, name: &str) -> anyhow::Result<Vec<S
 }
 
 #[test]
+fn running_ssh_servers_show_the_keys_of_their_fork() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    cluster.import_image("debian", Image::Debian, "")?;
+    let fp = |words: &str| {
+        cluster
+            .node(1)
+            .fp(&Vec::from_iter(words.split(' ')))?
+            .success()
+    };
+    fp("vm create v --image debian --memory 512M --wait --timeout 5m")?;
+
+    // The second server has a process namespace of its own, as in a container, and takes only one type of key.
+    let start = "rm /etc/forkypig/ssh-host-keys; mkdir -p /run/sshd; cd /etc/ssh
+        until [ -s ssh_host_ed25519_key.pub ]; do sleep 0.1; done
+        ssh-keygen -q -t ecdsa -N '' -f ssh_host_ecdsa_key
+        /usr/sbin/sshd -p 23 -o PidFile=none
+        setsid unshare --pid --fork /usr/sbin/sshd -D -p 24 -f /dev/null -h $PWD/ssh_host_ecdsa_key </dev/null >/dev/null 2>&1 &";
+    shell(&cluster, 1, "v", start)?;
+    fp("vm wait v --for port:24")?;
+    fp("fork v --name child")?;
+
+    let script = "cut -d ' ' -f 2 /etc/ssh/ssh_host_ed25519_key.pub /etc/ssh/ssh_host_ecdsa_key.pub
+        { ssh-keyscan -T 120 -t ed25519 -p 23 127.0.0.1; ssh-keyscan -T 120 -t ecdsa -p 24 127.0.0.1; } 2>&1 |
+            grep -v '^#' | cut -d ' ' -f 3";
+    let mut all = BTreeSet::new();
+    for vm in ["v", "child"] {
+        ready(&cluster, 1, vm)?;
+        let printed = shell(&cluster, 1, vm, script)?;
+        let keys = Vec::from_iter(printed.lines().map(str::to_owned));
+        assert_eq!(keys[..2], keys[2..], "{vm}");
+        assert_eq!(cluster.vm(1, vm)?["failedSteps"], Value::Array(Vec::new()));
+        all.extend(keys);
+    }
+    assert_eq!(all.len(), 4);
+    Ok(())
+}
+
+#[test]
 fn forks_of_debian_differ_like_separate_installations() -> anyhow::Result<()> {
     let cluster = debian()?;
     put_file(&cluster, "/root/lottery.py", LOTTERY)?;

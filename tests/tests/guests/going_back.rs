@@ -7,7 +7,7 @@ use harness::{cluster::TIMEOUT, fpagent, wait_for};
 use crate::checkpoints::{fp, log, ok, peek, start};
 
 #[test]
-fn a_fork_keeps_its_secret_after_its_node_has_forgotten_it() -> anyhow::Result<()> {
+fn a_fork_keeps_its_secret_through_a_move_a_suspension_and_an_undo() -> anyhow::Result<()> {
     let cluster = start(2)?;
     let file = cluster.folder().join("token");
     fs::write(&file, "sesame")?;

@@ -9,6 +9,7 @@ use harness::{
     cluster::{Cluster, TIMEOUT},
     guests::{amount, boot, clock_offset, published, put_script, read_all, ready, shell},
     lineage::{fork, names},
+    memory,
     secrecy::{files_with, processes_with},
     wait_for,
 };
@@ -158,6 +159,85 @@ fn forks_share_no_identity() -> anyhow::Result<()> {
         !found.is_empty(),
         "the search does not even find a public setting"
     );
+    Ok(())
+}
+
+#[test]
+fn a_secret_is_only_where_a_program_has_put_it() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("parent", &[])])?;
+    let elsewhere = tempfile::tempdir()?;
+    let mut args = ["parent", "--name", "child"].map(str::to_owned).to_vec();
+    for key in ["unread", "read", "stored"] {
+        let file = elsewhere.path().join(key);
+        fs::write(&file, format!("{key}-{SECRET}.").repeat(20))?;
+        args.extend(["--secret".to_owned(), format!("{key}=@{}", file.display())]);
+    }
+    fork(
+        &cluster,
+        1,
+        &Vec::from_iter(args.iter().map(String::as_str)),
+    )?;
+
+    // More programs ask at once than a guest has streams.
+    let script = "for i in $(seq 40); do fpguest get read >/dev/null || echo failed & done; wait
+                  fpguest get read >/dev/null && fpguest get stored >/dev/shm/stored";
+    assert_eq!(shell(&cluster, 1, "child", script)?, "");
+    fork(&cluster, 1, &["child", "--name", "grandchild"])?;
+    let inherited = shell(&cluster, 1, "grandchild", "fpguest get read 2>&1 || true")?;
+    assert!(inherited.contains("no setting or secret"), "{inherited}");
+
+    for vm in ["child", "grandchild"] {
+        memory::snapshot(&cluster, vm, vm)?;
+    }
+    for (key, is_found) in [("unread", false), ("read", false), ("stored", true)] {
+        let found = files_with(cluster.folder(), &format!(".{key}-{SECRET}"))?;
+        assert_eq!(!found.is_empty(), is_found, "{key}: {found:?}");
+    }
+
+    cluster.node(1).fp(&["vm", "restart", "child"])?.success()?;
+    ready(&cluster, 1, "child")?;
+    assert!(shell(&cluster, 1, "child", "fpguest get unread")?.contains(SECRET));
+    Ok(())
+}
+
+#[test]
+fn a_fork_never_keeps_or_gets_back_its_parents_ssh_host_key() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("parent", &[])])?;
+    let fp = |words: &str| {
+        cluster
+            .node(1)
+            .fp(&Vec::from_iter(words.split(' ')))?
+            .success()
+    };
+    let keys = |vm: &str| {
+        ready(&cluster, 1, vm)?;
+        shell(&cluster, 1, vm, "cat /etc/ssh/ssh_host_*_key")
+    };
+    shell(
+        &cluster,
+        1,
+        "parent",
+        "mkdir -p /etc/ssh; echo shared >/etc/ssh/ssh_host_rsa_key",
+    )?;
+    fp("fork parent --name child --checkpoints")?;
+    let own = keys("child")?;
+    assert!(
+        own.contains("PRIVATE KEY") && !own.contains("shared"),
+        "{own}"
+    );
+
+    // The undo returns to the parent's snapshot.
+    fp("undo child")?;
+    let own = keys("child")?;
+    assert!(
+        own.contains("PRIVATE KEY") && !own.contains("shared"),
+        "{own}"
+    );
+    fp("vm suspend child")?;
+    fp("vm resume child")?;
+    assert_eq!(keys("child")?, own);
     Ok(())
 }
 

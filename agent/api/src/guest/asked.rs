@@ -151,6 +151,7 @@ impl GuestRequests {
             | What::Devices(_)
             | What::AwaitStep(_)
             | What::Secrets(_)
+            | What::FetchSecret(_)
             | What::Look(_) => {
                 stream.fail("a guest cannot send this request to its host");
                 Ok(())

@@ -78,7 +78,7 @@ impl Undoer {
             self.check(by, vm, target.id, request.discard)?;
 
             // The secrets are only in the guest, which cannot hand them over while it is paused.
-            if vm.has_secrets && vm.phase == Phase::Paused && target.vm.vm != vm.id {
+            if vm.has_handed_secrets() && vm.phase == Phase::Paused && target.vm.vm != vm.id {
                 return Err(invalid(
                     "vm",
                     "is paused, and would lose the secrets of its fork: resume it first",

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{BucketSettings, CreateVault, State, Vault};
+use domain::{BucketSettings, CreateVault, State, Vault, Vm};
 use egress::control::{Hidden, SignerKeys};
 use store::Secrets;
 use trust::{
@@ -68,6 +68,10 @@ fn key(state: &State, authority: &Authority) -> Option<Zeroizing<Vec<u8>>> {
         .map(Zeroizing::new)
 }
 
+fn fork_place(owner: &str, key: &str) -> String {
+    format!("fork of {owner}/{key}")
+}
+
 impl OpenVault {
     /// Returns `None` if there is no vault, or if it was restored from a backup that is older than the authority.
     pub fn open(state: &State, authority: &Authority) -> Option<Self> {
@@ -94,6 +98,22 @@ impl OpenVault {
             &format!("{owner}/{name}"),
             &state.secret(owner, name)?.sealed,
         )
+    }
+
+    /// Returns a value for [`Vm::secrets`].
+    pub fn encrypt_fork_secret(
+        &self,
+        owner: &str,
+        key: &str,
+        value: &[u8],
+    ) -> Result<Vec<u8>, EncryptionError> {
+        self.key.encrypt(&fork_place(owner, key), value)
+    }
+
+    pub fn fork_secret(&self, vm: &Vm, key: &str) -> Option<Zeroizing<Vec<u8>>> {
+        let place = fork_place(&vm.ownership.owner, key);
+        let value = self.key.open(&place, vm.secrets.get(key)?).ok()?;
+        Some(Zeroizing::new(value))
     }
 
     /// Returns the value for [`BucketSettings::sealed_secrets`].

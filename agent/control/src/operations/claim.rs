@@ -19,7 +19,7 @@ use vms::errors::OperationError;
 
 use super::job::{Job, Services, open_children, open_operation};
 
-/// How long the secrets of a fork may take to follow its children to another node.
+/// How long a node with 0.7.0 may take to hand the secrets of a fork to the new node of its children.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -30,7 +30,7 @@ pub(super) async fn before_start(job: &Job<'_>) -> Result<(), OperationError> {
     let Some(tentative) = children.find(|child| child.tentative.is_some()) else {
         return Ok(());
     };
-    if tentative.has_secrets {
+    if tentative.has_handed_secrets() {
         wait_for_secrets(job).await;
     }
 
@@ -82,7 +82,14 @@ pub(super) async fn children_here(services: &Services, id: OperationId) -> Vec<u
 /// A guest that starts without its secrets reports them as lost.
 async fn wait_for_secrets(job: &Job<'_>) {
     let deadline = Instant::now() + SECRETS_TIMEOUT;
-    while job.services.vms.secrets.get(job.operation.id).is_none() && Instant::now() < deadline {
+    while job
+        .services
+        .vms
+        .handed_secrets
+        .get(job.operation.id)
+        .is_none()
+        && Instant::now() < deadline
+    {
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -112,7 +112,7 @@ impl<'a> Reset<'a> {
         let handle = self.load().await?;
 
         // Only the guest still has the secrets of its fork, and the snapshot may be from before it got them.
-        if self.vm.has_secrets && self.vm.power == Power::Running {
+        if self.vm.has_handed_secrets() && self.vm.power == Power::Running {
             job.services.vms.borrow_secrets(self.vm.id).await;
         }
 

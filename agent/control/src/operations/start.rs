@@ -150,9 +150,10 @@ impl GuestStart<'_> {
 
         // A guest that boots has got its identity from the reconciler, before its agent started.
         if policy.from != StartedFrom::Disk {
+            let cluster = &job.services.cluster;
             job.services
                 .vms
-                .introduce(&job.services.cluster.state(), vm, boot);
+                .introduce(&cluster.state(), &cluster.authority(), vm, boot);
         }
 
         match policy.from {

@@ -93,7 +93,8 @@ fn introduce(node: &Node, state: &State, observed: &plan::Observed) {
         };
         let guest = handle.guest();
         if !guest.is_known_as(&identity::incarnation(*id, boot)) {
-            node.vms.introduce(state, vm, boot);
+            node.vms
+                .introduce(state, &node.cluster.authority(), vm, boot);
         }
     }
 }

@@ -17,7 +17,7 @@ use guest::{
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use crate::secrets::ForkSecrets;
+use crate::secrets::{ForkSecrets, values};
 
 /// Identifies a VM since its last boot, fork or reset.
 pub fn incarnation(vm: VmId, boot: u64) -> String {
@@ -29,8 +29,8 @@ pub fn request_prefix(vm: VmId) -> String {
     format!("guest-{vm}-")
 }
 
-/// The identity of a VM's guest in this boot, with the secrets of its fork if this node has them. `search` are the
-/// DNS search domains of the host.
+/// The identity of a VM's guest in this boot. `secrets` are those of its fork, if this node has them. `search` are
+/// the DNS search domains of the host.
 pub fn identity(
     state: &State,
     vm: &Vm,
@@ -59,7 +59,10 @@ pub fn identity(
         index: vm.place.map_or(0, |place| place.index),
         count: vm.place.map_or(0, |place| place.count),
         settings: settings(state, vm),
-        secrets: secrets.map_or_else(BTreeMap::new, secret_values),
+        secrets: secrets
+            .filter(|_| vm.has_handed_secrets())
+            .map_or_else(BTreeMap::new, values),
+        secret_keys: vm.secrets.keys().cloned().collect(),
         // After a reset, the guest ignores this if it still has the secrets.
         secrets_lost: vm.has_secrets && secrets.is_none() && origin != Origin::Boot,
         network: (vm.spec.network != model::Network::None).then(|| Network {
@@ -90,13 +93,6 @@ fn settings(state: &State, vm: &Vm) -> BTreeMap<String, String> {
         settings.extend([Purpose::SandboxTest.setting()]);
     }
     settings
-}
-
-fn secret_values(secrets: &ForkSecrets) -> BTreeMap<String, Vec<u8>> {
-    secrets
-        .iter()
-        .map(|(key, secret)| (key.clone(), secret.bytes().to_vec()))
-        .collect()
 }
 
 /// The certificate that a VM's guest must trust, if the VM has header rules.

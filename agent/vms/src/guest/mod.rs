@@ -132,6 +132,8 @@ pub struct Guest {
 #[derive(Debug, Clone)]
 pub struct Introduction {
     pub identity: Identity,
+    /// The values of [`Identity::secret_keys`].
+    pub secrets: Option<Arc<crate::secrets::ForkSecrets>>,
     /// True if the guest runs QEMU's guest agent, which does not apply identities.
     pub is_qemu: bool,
     /// True if the guest must not learn the identity, and stays what it was in its snapshot.

@@ -9,10 +9,11 @@ use guest::channel::{
     frame::{Frame, FrameKind, Malformed},
     link::{Link, Stream, Wire},
     message::{
-        Failed, Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled, VOLUMES_STEP,
-        Welcome, note,
+        Failed, FetchSecret, Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled,
+        VOLUMES_STEP, Welcome, note, request::What,
     },
     mux::{Broken, FrameOutcome, Side, Violation},
+    secret,
 };
 use os::backoff::Backoff;
 use prost::Message as _;
@@ -29,6 +30,7 @@ use super::{
     Clock, Contact, Ends, GuestRequest, Introduction, PendingIdentities, Session,
     introductions::Identities, keys, now_ns, qemu,
 };
+use crate::secrets;
 
 /// How long a greeting waits for its answer before it is repeated.
 const GREETING_TIMEOUTS: Backoff = Backoff::from_millis(50, 1000);
@@ -44,6 +46,8 @@ const STALE_FRAMES: u32 = 4096;
 /// Maximum number of frames in a [`PERIOD`]; further frames wait for the next period. For comparison, one GiB takes
 /// 30,000 frames.
 const MAX_FRAMES: u32 = 20_000;
+/// A request for a secret counts as this many frames, because its key exchange takes that much longer.
+const SECRET_FRAMES: u32 = 500;
 /// Period for [`MAX_FRAMES`].
 const PERIOD: Duration = Duration::from_millis(100);
 
@@ -189,11 +193,15 @@ impl Greeting {
 
     /// Encodes the greeting with the current time.
     fn frame(&self) -> Frame {
+        self.frame_with(self.known.identity.clone())
+    }
+
+    fn frame_with(&self, identity: Identity) -> Frame {
         let hello = Hello {
             oldest: OLDEST,
             newest: NEWEST,
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            identity: (!self.known.is_withheld).then(|| self.known.identity.clone()),
+            identity: (!self.known.is_withheld).then_some(identity),
             clock_ns: now_ns(),
             entropy: self.entropy.clone(),
         };
@@ -225,6 +233,17 @@ async fn session(
         Err(end) => return end,
     };
 
+    // Guest agents up to 0.7.0 take secrets only with their identity, also from a repeated greeting.
+    if let Some(secrets) = &greeting.known.secrets
+        && !welcome.fetches_secrets
+        && let Err(malformed) = wire.send(&greeting.frame_with(Identity {
+            secrets: secrets::values(secrets),
+            ..greeting.known.identity.clone()
+        }))
+    {
+        return End::Unsound(format!("its secrets cannot be sent: {malformed}"));
+    }
+
     let link = Link::new(Side::Host, greeting.session);
     let mut streams = OpenStreams {
         link: link.clone(),
@@ -255,7 +274,7 @@ async fn session(
     contact.send_replace(Contact::Speaking(Arc::new(session)));
 
     let end = tokio::select! {
-        end = serve(wire, &link, contact, requests, &greeting.known.identity) => end,
+        end = serve(wire, &link, contact, requests, &greeting.known) => end,
         _changed = identities.changed() => End::NewIdentity,
         // These tasks run for the whole session.
         () = async {
@@ -364,8 +383,9 @@ async fn serve(
     link: &Link,
     contact: &tokio::sync::watch::Sender<Contact>,
     requests: &mpsc::Sender<GuestRequest>,
-    identity: &Identity,
+    known: &Introduction,
 ) -> End {
+    let identity = &known.identity;
     let mut pace = Pace::new();
     loop {
         let frame = match wire.next(Some(link)).await {
@@ -378,7 +398,7 @@ async fn serve(
             }
         };
 
-        pace.another().await;
+        pace.count(1).await;
         if frame.tells_beginning() {
             return End::NewAgent;
         }
@@ -401,21 +421,48 @@ async fn serve(
             Ok(FrameOutcome::Handled) => {}
             Ok(FrameOutcome::Opened { stream, request }) => {
                 let stream = link.stream(stream);
-                pass_on(Request::decode(request).ok(), stream, identity, requests);
+                let request = Request::decode(request).ok();
+                match request.and_then(|request| request.what) {
+                    Some(What::FetchSecret(fetch)) => {
+                        send_secret(&fetch, stream, known).await;
+                        pace.count(SECRET_FRAMES).await;
+                    }
+                    what => pass_on(what, stream, identity, requests),
+                }
             }
             Err(violation) => return broke(violation),
         }
     }
 }
 
-/// Queues a guest's request for the node, or fails its stream. `request` is `None` if it could not be decoded.
+/// Answers without the node's queue of requests, which many forks that start together would fill.
+async fn send_secret(fetch: &FetchSecret, stream: Stream, known: &Introduction) {
+    let value = known.secrets.as_ref().and_then(|all| all.get(&fetch.key));
+    let Some(value) = value else {
+        return stream.fail("the host does not have this secret");
+    };
+    let Ok(private_key) = ring::rand::generate(&SystemRandom::new()) else {
+        return stream.fail("the host has no random numbers");
+    };
+    let Some(answer) = secret::encrypt(&private_key.expose(), &fetch.public_key, value.bytes())
+    else {
+        return stream.fail("the public key is invalid");
+    };
+
+    // The first message of a stream never waits for room.
+    if stream.tell(&answer).await.is_ok() {
+        stream.close();
+    }
+}
+
+/// Queues a guest's request for the node, or fails its stream. `what` is `None` if it could not be decoded.
 fn pass_on(
-    request: Option<Request>,
+    what: Option<What>,
     stream: Stream,
     identity: &Identity,
     requests: &mpsc::Sender<GuestRequest>,
 ) {
-    let Some(what) = request.and_then(|request| request.what) else {
+    let Some(what) = what else {
         stream.fail("the host's agent does not know this request");
         return;
     };
@@ -487,8 +534,8 @@ impl Pace {
         }
     }
 
-    async fn another(&mut self) {
-        self.frames += 1;
+    async fn count(&mut self, frames: u32) {
+        self.frames += frames;
         if self.frames < MAX_FRAMES {
             return;
         }

@@ -175,6 +175,7 @@ impl Launcher {
         let state = self.cluster.state();
         handle.guest().introduce(Introduction {
             identity: Default::default(),
+            secrets: None,
             is_qemu: launch::image(&state, &child.spec)?.guest_agent == GuestAgent::Qemu,
             is_withheld: true,
             first_boot: None,

@@ -37,6 +37,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     by_guest,
                     boots_disk: false,
                     has_secrets: paused,
+                    secrets: Default::default(),
                     placing,
                     constraints,
                     candidates,

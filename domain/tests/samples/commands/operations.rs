@@ -33,6 +33,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
             by_guest,
             boots_disk: false,
             has_secrets: by_guest,
+            secrets: Default::default(),
             placing,
             life: match by_guest {
                 true => Life::Unbounded,

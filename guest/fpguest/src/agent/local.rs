@@ -4,9 +4,7 @@
 
 use std::{fs, io, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
 
-use base64::Engine as _;
 use fp_guest::channel::{
-    link::Link,
     message::{
         Answer, Checkpoint, Ended, Exit, Fork, Forked, Identity, Origin, Request, Wait, request,
     },
@@ -23,7 +21,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use super::shared::Agent;
+use super::{secrets, shared::Agent};
 
 /// The path of the socket. Only root has access, because programs can fork and end the VM through
 /// it.
@@ -73,6 +71,10 @@ pub enum Ask {
     Get {
         /// The name of the setting or secret.
         key: String,
+        /// For `fpguest get`: a secret is answered with its [`EncryptedSecret`](fp_guest::channel::message::EncryptedSecret)
+        /// for this key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        public_key: Option<Vec<u8>>,
     },
     /// Returns the identity of this VM.
     Identity,
@@ -170,14 +172,9 @@ async fn carry_out(
             say(writer, &checkpoint(agent, &message, code, step).await).await
         }
         Ask::Wait { children } => wait(agent, children, writer).await,
-        Ask::Get { key } => match get(agent, &key) {
-            Some(value) => say(writer, &value).await,
-            None => {
-                let error = format!(
-                    "no setting or secret {key:?} was given with the request for this fork"
-                );
-                refuse(writer, &error).await
-            }
+        Ask::Get { key, public_key } => match secrets::get(agent, key, public_key).await {
+            Ok(value) => say(writer, &value).await,
+            Err(error) => refuse(writer, &error.to_string()).await,
         },
         Ask::Identity => {
             let identity = agent.identity.borrow().clone();
@@ -213,18 +210,6 @@ fn describe(identity: &Identity) -> Value {
     })
 }
 
-fn get(agent: &Agent, key: &str) -> Option<Value> {
-    let identity = agent.identity.borrow().clone()?;
-    if let Some(value) = identity.settings.get(key) {
-        return Some(json!({ "value": value }));
-    }
-    let secret = identity.secrets.get(key)?;
-    Some(match std::str::from_utf8(secret) {
-        Ok(text) => json!({ "value": text }),
-        Err(_) => json!({ "base64": base64::engine::general_purpose::STANDARD.encode(secret) }),
-    })
-}
-
 async fn watch(agent: &Agent, reader: &mut Reader, writer: &mut OwnedWriteHalf) -> io::Result<()> {
     let mut identity = agent.identity.subscribe();
     loop {
@@ -241,17 +226,9 @@ async fn watch(agent: &Agent, reader: &mut Reader, writer: &mut OwnedWriteHalf) 
     }
 }
 
-/// Returns the current session. Waits until there is one.
-async fn link(agent: &Agent) -> Result<Link, Broken> {
-    let mut link = agent.link.subscribe();
-    let there = link.wait_for(Option::is_some).await;
-    let there = there.ok().and_then(|link| link.clone());
-    there.ok_or_else(|| Broken::Lost("the guest's agent is shutting down".to_owned()))
-}
-
 async fn exit(agent: &Agent, code: i32) -> Result<String, Broken> {
     let request = Request::from(request::What::Exit(Exit { code }));
-    let stream = link(agent).await?.open(&request)?;
+    let stream = agent.wait_for_link().await?.open(&request)?;
     // The host answers only if the VM continues to run.
     Ok(match stream.hear::<Answer>().await? {
         Some(answer) => answer.error,
@@ -270,10 +247,18 @@ async fn checkpoint(agent: &Agent, message: &str, code: Option<i32>, step: Strin
     }));
     let before = agent.incarnation();
 
-    let answer = async { link(agent).await?.open(&request)?.hear::<Answer>().await }.await;
+    let answer = async {
+        agent
+            .wait_for_link()
+            .await?
+            .open(&request)?
+            .hear::<Answer>()
+            .await
+    }
+    .await;
 
     // After a lost connection, only the next greeting says whether this is still the same run of the VM.
-    let is_restored = link(agent).await.is_ok() && agent.incarnation() != before;
+    let is_restored = agent.wait_for_link().await.is_ok() && agent.incarnation() != before;
     match answer {
         _ if is_restored && agent.purpose().is_some() => std::future::pending().await,
         _ if is_restored => json!({ "restored": true }),
@@ -286,7 +271,7 @@ async fn checkpoint(agent: &Agent, message: &str, code: Option<i32>, step: Strin
 
 async fn wait(agent: &Agent, children: Vec<String>, writer: &mut OwnedWriteHalf) -> io::Result<()> {
     let request = Request::from(request::What::Wait(Wait { children }));
-    let opened = match link(agent).await {
+    let opened = match agent.wait_for_link().await {
         Ok(link) => link.open(&request),
         Err(broken) => Err(broken),
     };
@@ -368,7 +353,7 @@ fn answer_for_parent(forked: &Forked) -> Value {
 
 async fn ask_for_fork(agent: &Agent, fork_request: &Fork) -> Result<Forked, Broken> {
     let request = Request::from(request::What::Fork(fork_request.clone()));
-    let stream = link(agent).await?.open(&request)?;
+    let stream = agent.wait_for_link().await?.open(&request)?;
     let forked = stream.hear::<Forked>().await?;
     forked
         .ok_or_else(|| Broken::Failed("the host did not report the result of the fork".to_owned()))

@@ -19,9 +19,11 @@ mod port;
 mod resumable;
 mod runner;
 mod sandbox;
+mod secrets;
 mod settle;
 mod shared;
 mod size;
+mod sshd;
 pub mod starter;
 mod steps;
 mod tcp;
@@ -250,6 +252,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         settled: me.settled,
         mounts_volumes: true,
         max_streams: HOST_STREAMS as u32,
+        fetches_secrets: true,
         resumes_streams: true,
         disk_bytes: grow::known_disk_bytes(),
         follows_steps: true,
@@ -315,13 +318,19 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
         agent.identity.send_replace(Some(Arc::clone(&identity)));
     }
 
+    // A VM keeps its SSH host keys, unless a reset has brought back those of another VM.
+    let was_other_vm = before
+        .as_ref()
+        .is_some_and(|before| !before.starts_with(&identity.fork_id));
+    agent.me().wants_host_keys |= was_other_vm;
+
     if !agent.me().settled && (is_new || known.is_none()) {
         prepare_follow_up(agent, identity);
     }
     is_new && before.is_some()
 }
 
-/// Adds the secrets that this VM had before a reset or a suspension. The host forgets them soon after the fork.
+/// Adds the [`Identity::secrets`] that this VM had before a reset or a suspension. The host forgets those soon after the fork.
 fn with_kept_secrets(agent: &Agent, mut identity: Identity) -> Identity {
     if let Some(known) = &*agent.identity.borrow()
         && known.fork_id == identity.fork_id
@@ -375,8 +384,7 @@ fn recall_identity(agent: &Agent, identity: &Identity) {
 fn prepare_follow_up(agent: &Arc<Agent>, identity: Arc<Identity>) {
     let (sender, receiver) = oneshot::channel();
     let mut me = agent.me();
-    // A VM that was reset or booted keeps its SSH host keys.
-    me.wants_host_keys = identity.origin() == Origin::Fork && agent.image().wants_host_keys;
+    me.wants_host_keys |= identity.origin() == Origin::Fork;
     me.settle = Some(sender);
     drop(me);
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use fp_guest::channel::message::{Failed, HostKeys, Identity, Origin, Settle};
-use fp_guest::temporary::Purpose;
+use fp_guest::temporary::{BUILD_SETTING, Purpose};
 use tokio::{
     process::Command,
     task::spawn_blocking,
@@ -21,7 +21,7 @@ use tokio::{
 use super::{
     first_boot,
     identity::{self, Root},
-    kernel,
+    kernel, sshd,
 };
 
 /// The folder with the hooks that run in each fork, in the order of their names.
@@ -63,8 +63,11 @@ pub async fn settle(
         return failed;
     }
 
-    if wants_host_keys {
-        let taken = take_keys(root, message.host_keys);
+    if wants_host_keys
+        && !identity.settings.contains_key(BUILD_SETTING)
+        && identity::wants_host_keys(root)
+    {
+        let taken = take_keys(root, identity, message.host_keys).await;
         failed.extend(Failed::of("ssh-host-keys", taken));
     }
 
@@ -103,11 +106,24 @@ pub async fn settle(
     failed
 }
 
-fn take_keys(root: &Root, keys: Option<HostKeys>) -> Result<(), StepError> {
+async fn take_keys(
+    root: &Root,
+    identity: &Identity,
+    keys: Option<HostKeys>,
+) -> Result<(), StepError> {
     let keys = keys.ok_or(StepError::NoKeys)?;
     identity::set_host_keys(root, &keys.ed25519, &keys.ed25519_public)?;
     tokio::spawn(sync_keys(root.clone()));
-    reload_sshd(root).map_err(StepError::Reload)
+
+    // An RSA key can take many seconds, so only a server that needs one gets one.
+    let servers = sshd::listeners().map_err(StepError::Reload)?;
+    if sshd::refuses_ed25519(root, &servers) {
+        run_to_end(Path::new("ssh-keygen"), &["-A".to_owned()], identity).await?;
+    }
+    for server in servers {
+        server.reload().await.map_err(StepError::Reload)?;
+    }
+    Ok(())
 }
 
 /// The kernel alone would wait for 30 s. A fork that crashed until then would boot with its parent's keys.
@@ -115,22 +131,6 @@ async fn sync_keys(root: Root) {
     sleep(SYNC_DELAY).await;
     if let Ok(Err(error)) = spawn_blocking(move || identity::sync_host_keys(&root)).await {
         eprintln!("fpguest agent: cannot write the SSH host keys to the disk: {error}");
-    }
-}
-
-/// Makes sshd reload its keys, if it is running.
-fn reload_sshd(root: &Root) -> io::Result<()> {
-    let Ok(text) = fs::read_to_string(root.file("run/sshd.pid")) else {
-        return Ok(());
-    };
-    let pid = text
-        .trim()
-        .parse()
-        .ok()
-        .and_then(rustix::process::Pid::from_raw);
-    match pid.map(|pid| rustix::process::kill_process(pid, rustix::process::Signal::HUP)) {
-        None | Some(Ok(()) | Err(rustix::io::Errno::SRCH)) => Ok(()),
-        Some(Err(error)) => Err(error.into()),
     }
 }
 
@@ -166,7 +166,16 @@ fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
 
 /// Runs one hook.
 pub async fn run(hook: &Path, arguments: &[String], identity: &Identity) -> Result<(), StepError> {
-    let mut command = std::process::Command::new(hook);
+    let output = timeout(HOOK_TIMEOUT, run_to_end(hook, arguments, identity)).await;
+    output.map_err(|_| StepError::HookTimeout)?
+}
+
+async fn run_to_end(
+    program: &Path,
+    arguments: &[String],
+    identity: &Identity,
+) -> Result<(), StepError> {
+    let mut command = std::process::Command::new(program);
     kernel::as_ordinary_process(&mut command);
     let child = Command::from(command)
         .args(arguments)
@@ -178,8 +187,7 @@ pub async fn run(hook: &Path, arguments: &[String], identity: &Identity) -> Resu
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
-    let output = timeout(HOOK_TIMEOUT, child.wait_with_output()).await;
-    let output = output.map_err(|_| StepError::HookTimeout)??;
+    let output = child.wait_with_output().await?;
     if output.status.success() {
         return Ok(());
     }

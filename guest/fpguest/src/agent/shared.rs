@@ -10,12 +10,13 @@ use std::{
 use fp_guest::channel::{
     link::Link,
     message::{Failed, Identity, Settle},
+    mux::Broken,
 };
 use tokio::sync::{oneshot, watch};
 
 use super::{
     exec,
-    identity::{self, Root, Tools},
+    identity::{Root, Tools},
     layers,
     resumable::Resumables,
     sandbox,
@@ -66,6 +67,14 @@ impl Agent {
         self.image.get_or_init(|| Image::of(&self.root))
     }
 
+    /// Returns the current session. Waits until there is one.
+    pub(super) async fn wait_for_link(&self) -> Result<Link, Broken> {
+        let mut link = self.link.subscribe();
+        let there = link.wait_for(Option::is_some).await;
+        let there = there.ok().and_then(|link| link.clone());
+        there.ok_or_else(|| Broken::Lost("the guest's agent is shutting down".to_owned()))
+    }
+
     pub(super) fn incarnation(&self) -> Option<String> {
         Some(self.identity.borrow().as_ref()?.incarnation.clone())
     }
@@ -86,7 +95,6 @@ impl Agent {
 pub(super) struct Image {
     pub(super) os: String,
     pub(super) kernel: String,
-    pub(super) wants_host_keys: bool,
 }
 
 impl Image {
@@ -97,7 +105,6 @@ impl Image {
                 .release()
                 .to_string_lossy()
                 .into_owned(),
-            wants_host_keys: identity::wants_host_keys(root),
         }
     }
 }
@@ -119,7 +126,7 @@ pub(super) struct IdentityState {
     /// Waiting fork requests of programs, by request id. A child's identity is sent to the program
     /// that requested the child.
     pub(super) forks: BTreeMap<String, oneshot::Sender<Arc<Identity>>>,
-    /// Whether the follow-up steps need SSH host keys.
+    /// Whether the SSH host keys on the disk, if there are any, are still those of another VM.
     pub(super) wants_host_keys: bool,
     /// Passes the host's message to the task that waits to run the follow-up steps.
     pub(super) settle: Option<oneshot::Sender<Settle>>,

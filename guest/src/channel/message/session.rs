@@ -72,7 +72,11 @@ pub struct Identity {
     /// The settings given with the fork request.
     #[prost(btree_map = "string, string", tag = "9")]
     pub settings: BTreeMap<String, String>,
-    /// The secrets given with the fork request. Only this guest receives them.
+    /// The keys of the secrets given with the fork request, for [`super::FetchSecret`].
+    #[prost(string, repeated, tag = "26")]
+    pub secret_keys: Vec<String>,
+    /// The secrets that the guest must keep, because it cannot fetch them: its agent is from 0.7.0 or earlier, or its
+    /// cluster had such nodes at the time of the fork.
     #[prost(btree_map = "string, bytes", tag = "10")]
     pub secrets: BTreeMap<String, Vec<u8>>,
     /// True if secrets were given with the request but the host no longer has them.
@@ -191,6 +195,9 @@ pub struct Welcome {
     /// How many streams the host may have open. 0 in an older agent, which takes 256.
     #[prost(uint32, tag = "13")]
     pub max_streams: u32,
+    /// False in an older agent, which ignores [`Identity::secret_keys`].
+    #[prost(bool, tag = "19")]
+    pub fetches_secrets: bool,
     /// False in an older agent, which refuses [`super::Carry`].
     #[prost(bool, tag = "14")]
     pub resumes_streams: bool,

@@ -127,6 +127,7 @@ impl FakeHost {
                 resizes_template: false,
                 boots_disk: false,
                 has_secrets: false,
+                secrets: Default::default(),
                 placing: Placing::WithSource,
                 life: Life::Unbounded,
                 constraints: Constraints::default(),

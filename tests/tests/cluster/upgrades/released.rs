@@ -109,10 +109,17 @@ impl Forker {
                 Ok((!self.is_paused.load(Ordering::Relaxed)).then_some(()))
             })?;
             for args in [
-                ["fork", "parent", "--name", "child"],
-                ["vm", "rm", "--force", "child"],
+                &[
+                    "fork",
+                    "parent",
+                    "--name",
+                    "child",
+                    "--secret",
+                    "key=@/proc/version",
+                ][..],
+                &["vm", "rm", "--force", "child"],
             ] {
-                fpagent::run(Some(addresses), &args)?.success()?;
+                fpagent::run(Some(addresses), args)?.success()?;
             }
             self.forks.fetch_add(1, Ordering::Relaxed);
         }

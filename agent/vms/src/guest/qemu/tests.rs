@@ -241,6 +241,7 @@ async fn connect(near: UnixStream) -> (Arc<Qemu>, JoinSet<()>) {
             incarnation: "vm.1".to_owned(),
             ..Default::default()
         },
+        secrets: None,
         is_qemu: true,
         is_withheld: false,
         first_boot: None,

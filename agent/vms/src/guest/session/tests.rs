@@ -70,6 +70,7 @@ fn identity(incarnation: &str) -> Introduction {
     };
     Introduction {
         identity,
+        secrets: None,
         is_qemu: false,
         is_withheld: false,
         first_boot: None,
@@ -297,9 +298,7 @@ async fn what_a_guest_asks_for_is_passed_on_and_too_much_is_refused() {
     host.guest.introduce(identity("vm.1"));
     fake.welcome(|_| ()).await;
     let session = speaking(&host.guest, "vm.1").await;
-    let request = Request::from(guest::channel::message::request::What::Exit(
-        guest::channel::message::Exit { code: 3 },
-    ));
+    let request = Request::from(What::Exit(guest::channel::message::Exit { code: 3 }));
     for number in 1..=6 {
         let open = Frame {
             session: session.link.session(),
@@ -436,6 +435,41 @@ async fn an_agent_that_ignores_its_volumes_is_reported() {
         assert_eq!(
             problem.is_some_and(|text| text.contains("too old")),
             !mounts_volumes
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_a_guest_that_cannot_fetch_secrets_is_greeted_with_them() {
+    for fetches_secrets in [true, false] {
+        let (host, mut fake) = host().await;
+        host.guest.introduce(Introduction {
+            secrets: secrets::take([("token".to_owned(), "sesame".into())].into()).unwrap(),
+            ..identity("vm.1")
+        });
+        fake.welcome(|welcome| welcome.fetches_secrets = fetches_secrets)
+            .await;
+        speaking(&host.guest, "vm.1").await;
+        host.guest.send_time();
+
+        let mut sent = Vec::new();
+        loop {
+            let frame = fake.frame().await;
+            if frame.kind != FrameKind::Hello {
+                break;
+            }
+            sent.extend(
+                Hello::decode(frame.payload)
+                    .unwrap()
+                    .identity
+                    .unwrap()
+                    .secrets
+                    .into_values(),
+            );
+        }
+        assert_eq!(
+            sent,
+            Vec::from_iter((!fetches_secrets).then_some(b"sesame"))
         );
     }
 }

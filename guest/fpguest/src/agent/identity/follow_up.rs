@@ -13,6 +13,11 @@ use super::root::{Root, read_if_exists};
 
 const PRIVATE_KEY: &str = "etc/ssh/ssh_host_ed25519_key";
 const PUBLIC_KEY: &str = "etc/ssh/ssh_host_ed25519_key.pub";
+/// With this file, forks get SSH host keys even if their parent has none yet.
+const ALWAYS_KEYS: &str = "etc/forkypig/ssh-host-keys";
+/// With this file, forks keep their parent's SSH host keys.
+const KEEP_KEYS: &str = "etc/forkypig/keep-ssh-host-keys";
+const FUSE_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// Stores the host name on disk for the next boot.
 ///
@@ -77,9 +82,23 @@ fn overwrite(path: &Path, content: &str, mode: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether each fork of this image needs its own SSH host keys.
+/// Returns whether a fork needs its own SSH host keys: it has some, or its image asks for them.
 pub fn wants_host_keys(root: &Root) -> bool {
-    root.file("etc/forkypig/ssh-host-keys").exists()
+    let Ok(entries) = fs::read_dir(root.file("etc/ssh")) else {
+        return root.file(ALWAYS_KEYS).exists();
+    };
+    let has_keys = entries.flatten().any(|entry| {
+        let name = entry.file_name();
+        name.as_encoded_bytes().starts_with(b"ssh_host_")
+    });
+    (has_keys || root.file(ALWAYS_KEYS).exists())
+        && !root.file(KEEP_KEYS).exists()
+        && !is_on_volume(root)
+}
+
+/// Keys on a volume are the parent's own files, not copies of them.
+fn is_on_volume(root: &Root) -> bool {
+    rustix::fs::statfs(root.file("etc/ssh")).is_ok_and(|about| about.f_type == FUSE_MAGIC)
 }
 
 /// Installs an SSH host key and removes all other host keys.
@@ -169,6 +188,21 @@ mod tests {
             renamed_hosts(text, "web", "web-1"),
             "127.0.0.1 localhost web\n127.0.1.1\tweb.lan\tweb-1\n10.0.0.7 web\n"
         );
+    }
+
+    #[test]
+    fn host_keys_are_wanted_where_there_are_some_unless_the_image_keeps_them() {
+        let (_folder, root) = temporary();
+        assert!(!wants_host_keys(&root));
+        for (file, is_wanted) in [
+            ("etc/ssh/ssh_config", false),
+            ("etc/ssh/ssh_host_rsa_key", true),
+            (KEEP_KEYS, false),
+        ] {
+            fs::create_dir_all(root.file(file).parent().unwrap()).unwrap();
+            fs::write(root.file(file), "").unwrap();
+            assert_eq!(wants_host_keys(&root), is_wanted, "{file}");
+        }
     }
 
     #[test]

@@ -1,0 +1,134 @@
+//! Makes running OpenSSH servers use a fork's new host keys.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{sleep, timeout};
+
+use super::identity::Root;
+
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// An sshd that accepts connections. It has read its keys at its start.
+pub struct Listener {
+    pid: Pid,
+    folder: PathBuf,
+    command_line: String,
+}
+
+/// Searches the processes. A file with a process id may be missing, out of date, or from another namespace.
+pub fn listeners() -> io::Result<Vec<Listener>> {
+    let processes = fs::read_dir("/proc")?.flatten();
+    Ok(processes.filter_map(|entry| Listener::of(&entry)).collect())
+}
+
+impl Listener {
+    fn of(entry: &fs::DirEntry) -> Option<Self> {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let folder = entry.path();
+        let program = fs::read_link(folder.join("exe")).ok()?;
+        if !program.file_name()?.to_str()?.starts_with("sshd") {
+            return None;
+        }
+
+        // Sessions change their title to `sshd: USER`. Listeners have a title since OpenSSH 8.2.
+        let command_line = fs::read_to_string(folder.join("cmdline"))
+            .ok()?
+            .replace('\0', " ");
+        let is_listener = command_line.contains("[listener]") || command_line.starts_with('/');
+        let listener = Self {
+            pid,
+            folder,
+            command_line,
+        };
+        (is_listener && listener.catches_hangup().ok()?).then_some(listener)
+    }
+
+    /// sshd installs its handler for SIGHUP once it listens.
+    fn catches_hangup(&self) -> io::Result<bool> {
+        let status = fs::read_to_string(self.folder.join("status"))?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+        let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        Ok(mask.is_some_and(|mask| mask & 1 != 0))
+    }
+
+    /// Makes the server execute itself again, and waits until it listens. Its sessions continue.
+    pub async fn reload(self) -> io::Result<()> {
+        // This file stays with the old address space, and is empty once that is gone.
+        let old_memory = File::open(self.folder.join("maps"))?;
+        kill_process(self.pid, Signal::HUP)?;
+
+        let is_restarting =
+            || Ok::<_, io::Error>(old_memory.read_at(&mut [0], 0)? > 0 || !self.catches_hangup()?);
+        let restarted = timeout(RELOAD_TIMEOUT, async {
+            // The process is gone if the server has continued in a new one, as it does before OpenSSH 7.4.
+            while is_restarting().unwrap_or(false) {
+                sleep(POLL_INTERVAL).await;
+            }
+        });
+        Ok(restarted.await?)
+    }
+}
+
+/// Returns whether the configuration or the options of a server rule out an Ed25519 host key.
+pub fn refuses_ed25519(root: &Root, servers: &[Listener]) -> bool {
+    let included = fs::read_dir(root.file("etc/ssh/sshd_config.d"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let files = included
+        .map(|entry| entry.path())
+        .chain([root.file("etc/ssh/sshd_config")]);
+    let texts = files
+        .filter_map(|file| fs::read_to_string(file).ok())
+        .chain(servers.iter().map(|server| server.command_line.clone()));
+    lacks_ed25519(&Vec::from_iter(texts).join("\n").to_lowercase())
+}
+
+fn lacks_ed25519(settings: &str) -> bool {
+    let lines = || {
+        settings
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'))
+    };
+    let has = |text| lines().any(|line| line.contains(text));
+    let names_other_keys = has("/etc/ssh/ssh_host_") && !has("ssh_host_ed25519_key");
+
+    // A list that begins with a sign only changes the default one.
+    let lists_other_types = lines()
+        .filter_map(|line| line.trim_start().strip_prefix("hostkeyalgorithms"))
+        .any(|list| !list.contains(['+', '^']) && list.contains(" -") == list.contains("ed25519"));
+    names_other_keys || lists_other_types
+}
+
+#[cfg(test)]
+mod tests {
+    use super::lacks_ed25519;
+
+    #[test]
+    fn only_settings_that_exclude_ed25519_need_other_keys() {
+        for (settings, lacks) in [
+            ("#hostkey /etc/ssh/ssh_host_rsa_key", false),
+            ("hostkey /etc/ssh/ssh_host_rsa_key", true),
+            (
+                "hostkey /etc/ssh/ssh_host_rsa_key\nhostkey /etc/ssh/ssh_host_ed25519_key",
+                false,
+            ),
+            ("/usr/sbin/sshd -h /etc/ssh/ssh_host_ecdsa_key", true),
+            ("hostkeyalgorithms rsa-sha2-512", true),
+            ("hostkeyalgorithms rsa-sha2-512,ssh-ed25519", false),
+            ("hostkeyalgorithms +ssh-rsa", false),
+            ("hostkeyalgorithms -ssh-rsa", false),
+            ("hostkeyalgorithms -ssh-ed25519", true),
+        ] {
+            assert_eq!(lacks_ed25519(settings), lacks, "{settings}");
+        }
+    }
+}
