@@ -13,7 +13,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     io::ioctl_fionread,
-    net::{Shutdown, shutdown},
+    net::{SendFlags, Shutdown, send, shutdown},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -197,6 +197,16 @@ impl Port {
     pub(crate) fn include(&mut self, other: Self) {
         self.streams.extend(other.streams);
         self.gates.extend(other.gates);
+    }
+
+    /// Writes a few bytes to the agent's port at once, whatever the owner of the connection is doing.
+    pub(crate) fn send_now(&self, bytes: &[u8]) -> io::Result<()> {
+        let stream = self.streams.first().and_then(Weak::upgrade);
+        let stream = stream.ok_or(io::ErrorKind::NotConnected)?;
+        if send(&*stream, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)? < bytes.len() {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        Ok(())
     }
 
     /// Stops all reads and writes of the connection.

@@ -117,6 +117,21 @@ impl Frame {
         self.session == 0 && self.kind == FrameKind::Welcome
     }
 
+    /// The frame that the host sends to a guest that it has loaded from a snapshot, before the guest runs. It belongs to
+    /// no session, and carries random bytes for this guest only.
+    pub fn seed(entropy: Bytes) -> Self {
+        Self {
+            kind: FrameKind::Note,
+            payload: entropy,
+            ..Self::begun()
+        }
+    }
+
+    /// Returns whether this is a frame made by [`Self::seed`].
+    pub fn is_seed(&self) -> bool {
+        self.session == 0 && self.kind == FrameKind::Note
+    }
+
     /// Appends the encoded frame to `out`.
     ///
     /// # Errors

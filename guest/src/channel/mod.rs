@@ -9,7 +9,8 @@
 //!
 //! A forked guest continues its parent's session until its own host sends a `Hello`. The input that
 //! it had not read is cut off, and output that it had not finished may be cut off as well: see
-//! [`frame`]. Frames of a session other than the current one are ignored.
+//! [`frame`]. Frames of a session other than the current one are ignored, except for the
+//! [seed](frame::Frame::seed), which is waiting for a fork at its first instruction.
 
 pub mod abortive;
 pub mod check;

@@ -307,6 +307,16 @@ impl Instance {
         Ok(self.state().await? == GuestState::Running)
     }
 
+    /// Sends bytes to Forky Pig's agent in the guest. Does nothing if the machine has no port for that agent.
+    pub fn send_to_agent(&self, bytes: &[u8]) -> std::io::Result<()> {
+        match &self.port {
+            Some(port) if self.record.hardware.devices.contains(&Device::Port) => {
+                port.send_now(bytes)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Stops the traffic between the host and the agent in the guest until the result is dropped. Returns once QEMU no
     /// longer writes to the guest's memory because of it.
     pub async fn block_port(&self) -> Result<Option<PortBlock>, MachineError> {

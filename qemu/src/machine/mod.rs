@@ -315,6 +315,12 @@ impl Machine {
         self.vm.record.boot = boot;
     }
 
+    /// Sends a few bytes to Forky Pig's agent in the guest, if the machine has a port for it. QEMU delivers them also to a
+    /// paused guest, which then begins with the port's interrupt.
+    pub fn send_to_agent(&self, bytes: &[u8]) -> std::io::Result<()> {
+        self.vm.send_to_agent(bytes)
+    }
+
     /// Makes the process the VM without starting its guest.
     pub async fn claim(&mut self) -> Result<(), MachineError> {
         self.vm.raised_priority = None;

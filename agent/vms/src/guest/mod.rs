@@ -11,6 +11,7 @@ mod limits;
 pub mod pending_identities;
 pub mod ports;
 mod qemu;
+pub(crate) mod seed;
 mod session;
 pub mod wait;
 

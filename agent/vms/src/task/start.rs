@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     command::{AfterLoad, BootAttachments, CommandError},
+    guest::seed,
     starter::Starter,
     status::VmPhase,
 };
@@ -422,6 +423,12 @@ impl VmTask {
         machine.set_boot(boot);
         machine.set_layer_disk(layer_disk).await?;
         limit_disks(machine, &self.guest).await?;
+        // A guest that moves here is not a copy.
+        if then != AfterLoad::Arrive
+            && let Err(problem) = seed::send(machine)
+        {
+            tracing::warn!(vm = %self.name, %problem, "a guest gets its random numbers only with its identity");
+        }
         let since = match then {
             AfterLoad::Pause => machine.claim().await.map(|()| Instant::now())?,
             AfterLoad::Run => machine.resume().await?,
