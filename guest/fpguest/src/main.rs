@@ -61,6 +61,11 @@ fn main() -> ExitCode {
     if init::is_asked_for(std::env::args_os()) {
         return init::run();
     }
+    if agent::reseed::runc::is_asked_for() {
+        let Err(error) = agent::reseed::runc::run();
+        eprintln!("fpguest as runc: {error}");
+        return ExitCode::FAILURE;
+    }
     let words: Vec<String> = std::env::args().skip(1).collect();
     let Some((command, rest)) = words.split_first() else {
         eprint!("{USAGE}");

@@ -28,7 +28,8 @@ wait_until() { # COMMAND...
 start_docker() {
     rm -f /run/docker.pid /var/log/docker.log
     # Docker could start containerd itself, but gives it only 15 seconds. On a busy host that is too few.
-    start_daemon $runtime containerd
+    # The guest agent's `runc` makes the services reseed their random numbers in forks.
+    start_daemon $runtime env "PATH=/run/forkypig/reseed/bin:$PATH" containerd
     start_dockerd
 }
 

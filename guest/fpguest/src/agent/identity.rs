@@ -31,7 +31,7 @@ pub use self::{
     follow_up::{keep_hostname, set_host_keys, sync_host_keys, wants_host_keys},
     root::Root,
 };
-use super::kernel::{self, Card};
+use super::{kernel::Card, reseed::Generators};
 
 /// The clock is set if it differs from the host's clock by at least this much.
 const MIN_CLOCK_ERROR: Duration = Duration::from_millis(1);
@@ -50,7 +50,7 @@ const MACHINE_ID: &str = "machine-id";
 #[derive(Debug, Default)]
 pub struct Tools {
     root: Root,
-    random: Option<File>,
+    pub generators: Generators,
     machine_id: Option<File>,
     incarnation: Option<File>,
     settled: Option<File>,
@@ -69,7 +69,7 @@ impl Tools {
     /// Applies an identity. Runs all steps even if some fail, and returns the failed ones.
     pub fn apply(&mut self, hello: &Hello, identity: &Identity) -> Vec<Failed> {
         let mut steps = vec![
-            ("entropy", self.add_entropy(&hello.entropy)),
+            ("entropy", self.generators.reseed(&hello.entropy)),
             ("clock", set_clock(hello.clock_ns)),
             ("machine-id", self.set_machine_id(&identity.machine_id)),
         ];
@@ -134,17 +134,6 @@ impl Tools {
             self.card = Some(Card::named(&first.name)?);
         }
         Ok(())
-    }
-
-    fn add_entropy(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let random = match &self.random {
-            Some(random) => random,
-            None => {
-                let random = File::options().write(true).open("/dev/urandom")?;
-                self.random.insert(random)
-            }
-        };
-        kernel::add_entropy(random, bytes)
     }
 
     /// Sets the machine id. The id is written to a file in memory that is mounted over the one on

@@ -1,4 +1,4 @@
-//! System calls of the agent that have no safe wrapper: entropy, clock, network cards, users.
+//! System calls of the agent that have no safe wrapper: entropy, priorities, clock, network cards, users.
 //! All unsafe code of the agent is in this file and in `runner::spawn`.
 
 use std::{
@@ -324,6 +324,21 @@ pub fn watch(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an OwnedFd returns the same descriptor during its whole lifetime, and nothing takes
     // it out of the AsyncFd.
     Ok(unsafe { AsyncFd::register_with_interest(fd, interest) }?)
+}
+
+/// Gives a thread the lowest real-time priority, or takes it away. The thread's children never inherit it.
+pub fn set_real_time(thread: rustix::thread::Pid, is_real_time: bool) -> io::Result<()> {
+    let policy = if is_real_time {
+        libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK
+    } else {
+        libc::SCHED_OTHER
+    };
+    let parameter = libc::sched_param {
+        sched_priority: is_real_time.into(),
+    };
+    // SAFETY: the call only reads its parameter.
+    check(unsafe { libc::sched_setscheduler(thread.as_raw_pid(), policy, &raw const parameter) })?;
+    Ok(())
 }
 
 /// Lets the kernel kill a program when memory is short, which it may not do to the agent.

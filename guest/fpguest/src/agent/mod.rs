@@ -16,6 +16,7 @@ pub mod layers;
 pub mod local;
 mod oom;
 mod port;
+pub mod reseed;
 mod resumable;
 mod runner;
 mod sandbox;
@@ -93,6 +94,8 @@ pub fn run() -> io::Result<()> {
     let failed_growth = grow::at_boot();
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
+        let failed_reseed = Failed::of("reseed", prepare_reseeding(&agent));
+        agent.me().failed_reseed = failed_reseed;
         agent.me().failed_growth = failed_growth;
         agent.me().failed_size = size::at_boot();
         agent.me().layers = layers::AppLayers::remembered();
@@ -102,6 +105,19 @@ pub fn run() -> io::Result<()> {
         tokio::spawn(exit_after_programs(signal(SignalKind::terminate())?));
         serve(&agent, Wire::new(port), starter.transpose()?).await
     })
+}
+
+/// Comes early in the boot, because programs that have started before it are not reseeded.
+fn prepare_reseeding(agent: &Agent) -> io::Result<()> {
+    if !reseed::is_wanted() {
+        return Ok(());
+    }
+    let generators = &mut agent.me().tools.generators;
+    generators.install()?;
+    if starter::is_waiting() {
+        return Ok(());
+    }
+    generators.cover_programs()
 }
 
 /// Ends the agent after SIGTERM. In a shutdown, systemd sends that to the agent's programs at the same time, and SIGPIPE
@@ -153,6 +169,13 @@ async fn serve(
             }
         };
 
+        if frame.is_seed() {
+            // The identity repeats this step, and reports a failure to the host.
+            if let Err(error) = agent.me().tools.generators.reseed(&frame.payload) {
+                eprintln!("fpguest agent: cannot reseed: {error}");
+            }
+            continue;
+        }
         if frame.kind == FrameKind::Hello {
             if let Some(starter) = starter.take() {
                 become_vm(agent, &starter, &frame).or_else(|error| starter.give_up(&error))?;
@@ -184,6 +207,10 @@ fn become_vm(agent: &Arc<Agent>, starter: &Starter, frame: &Frame) -> io::Result
     let identity = hello.identity.as_ref().ok_or(io::ErrorKind::InvalidData)?;
 
     agent.me().failed_growth = starter.enter_disk(&hello.entropy)?;
+    let covered = agent.me().tools.generators.cover_programs();
+    if let Some(failed) = Failed::of("reseed", covered) {
+        agent.me().failed_reseed = Some(failed);
+    }
     take_identity(agent, &hello, identity);
 
     starter.start_entrypoint()
@@ -342,9 +369,13 @@ fn apply_identity(agent: &Agent, hello: &Hello, identity: &Arc<Identity>, is_fir
     let trusted = trust::install(&agent.root, &identity.egress_authority);
     failed.extend(Failed::of("egress-authority", trusted));
     failed.extend(agent.volumes.apply(identity));
-    let of_size = [me.failed_growth.take(), me.failed_size.take()];
+    let of_boot = [
+        me.failed_growth.take(),
+        me.failed_size.take(),
+        me.failed_reseed.take(),
+    ];
     if is_first {
-        failed.extend(of_size.into_iter().flatten());
+        failed.extend(of_boot.into_iter().flatten());
     }
     me.identity_applied = Some((identity.incarnation.clone(), failed));
     me.settled = false;

@@ -15,7 +15,10 @@ use fp_guest::ports;
 use rustix::event::epoll;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
-use super::kernel;
+use super::{
+    kernel,
+    reseed::{self, precedence::Precedence},
+};
 
 /// An open port.
 #[derive(Debug)]
@@ -25,6 +28,7 @@ pub struct Port {
     changes: AsyncFd<OwnedFd>,
     /// Whether the current hang-up was already reported to the reader.
     at_end: bool,
+    precedence: Precedence,
 }
 
 impl Port {
@@ -42,10 +46,16 @@ impl Port {
         let changes = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let both = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
         epoll::add(&changes, &file, epoll::EventData::new_u64(0), both)?;
+
+        let precedence = Precedence::default();
+        if reseed::is_wanted() {
+            precedence.watch(&file)?;
+        }
         Ok(Self {
             file,
             changes: kernel::watch(changes, Interest::READABLE)?,
             at_end: false,
+            precedence,
         })
     }
 
@@ -88,7 +98,10 @@ impl AsyncRead for Port {
                 Err(rustix::io::Errno::INTR) => continue,
                 Err(error) => return Poll::Ready(Err(error.into())),
             }
-            ready!(self.poll_change(context))?;
+            if self.poll_change(context)?.is_pending() {
+                self.precedence.end()?;
+                return Poll::Pending;
+            }
         }
     }
 }

@@ -114,6 +114,8 @@ pub(super) struct IdentityState {
     pub(super) failed_growth: Option<Failed>,
     /// Likewise if the kernel cannot use its memory slots.
     pub(super) failed_size: Option<Failed>,
+    /// Likewise if programs will not be reseeded.
+    pub(super) failed_reseed: Option<Failed>,
     /// Whether the follow-up steps of the identity are complete.
     pub(super) settled: bool,
     /// Waiting fork requests of programs, by request id. A child's identity is sent to the program

@@ -14,6 +14,7 @@ use fp_guest::container::{Config, PATH};
 use super::{
     identity::Root,
     kernel::{self, Credentials},
+    reseed::preload,
     trust,
 };
 
@@ -56,6 +57,14 @@ impl User {
             .env_clear()
             .envs(self.variables(container))
             .current_dir(self.folder(container));
+        let own = container.and_then(|config| {
+            config
+                .variables()
+                .find(|(name, _)| *name == preload::VARIABLE)
+        });
+        if let Some(libraries) = preload::variable(own.map_or("", |(_, value)| value)) {
+            command.env(preload::VARIABLE, libraries);
+        }
         kernel::as_ordinary_process(&mut command);
         if let Some(credentials) = self.credentials() {
             kernel::with_user(&mut command, credentials);

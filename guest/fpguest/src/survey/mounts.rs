@@ -90,6 +90,7 @@ impl Mounts {
         let path = path.as_os_str();
         path.as_bytes().starts_with(b"/etc/ssh/ssh_host_")
             || self.skipped.iter().any(|one| one.as_os_str() == path)
+            || crate::agent::reseed::preload::is_link(path.as_ref())
     }
 
     /// True if a walk from the root does not reach this path.

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::agent::{
     kernel,
+    reseed::preload,
     users::{UnknownUser, User},
 };
 
@@ -119,6 +120,15 @@ fn describe(
             (Some(key), Some(value)) if !key.is_empty() => variables.insert(key, value),
             _ => return Err(StartError::Environment),
         };
+    }
+
+    let own = variables
+        .get(preload::VARIABLE.as_bytes())
+        .copied()
+        .unwrap_or_default();
+    let libraries = str::from_utf8(own).ok().and_then(preload::variable);
+    if let Some(libraries) = &libraries {
+        variables.insert(preload::VARIABLE.as_bytes(), libraries.as_bytes());
     }
 
     let search_path = variables.get(&b"PATH"[..]).copied().unwrap_or_default();

@@ -1,0 +1,93 @@
+/* Node: reseeds the OpenSSL that is linked into it, and makes it run node.cjs. */
+#include "library.h"
+
+#include <dlfcn.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#pragma weak dladdr
+
+/* OpenSSL's RAND_METHOD. */
+typedef struct {
+    int (*seed)(const void *, int);
+    int (*bytes)(unsigned char *, int);
+    void (*cleanup)(void);
+    int (*add)(const void *, int, double);
+    int (*pseudo_bytes)(unsigned char *, int);
+    int (*status)(void);
+} RandMethod;
+
+OPTIONAL RandMethod *RAND_OpenSSL(void);
+OPTIONAL int RAND_set_rand_method(const RandMethod *);
+OPTIONAL unsigned long OpenSSL_version_num(void);
+OPTIONAL int napi_create_external_arraybuffer(void *, void *, size_t, void *, void *, void **);
+/* Since Node 16.15. An older one could fail to parse node.cjs. */
+OPTIONAL void node_api_symbol_for(void);
+
+static RandMethod method;
+static uint32_t seen;
+
+/* Draws from OpenSSL's own generator. The generators of all threads follow the primary one, which this reseeds. */
+static int draw(unsigned char *out, int size) {
+    uint32_t now = *generation;
+    if (now != __atomic_load_n(&seen, __ATOMIC_ACQUIRE)) {
+        unsigned char fresh[48];
+        if (syscall(SYS_getrandom, fresh, sizeof fresh, 0) == sizeof fresh && method.seed(fresh, sizeof fresh))
+            __atomic_store_n(&seen, now, __ATOMIC_RELEASE);
+    }
+    return RAND_OpenSSL()->bytes(out, size);
+}
+
+static void wrap_openssl(void) {
+    if (!OpenSSL_version_num || !RAND_set_rand_method || !RAND_OpenSSL || !dladdr) return;
+    unsigned long version = OpenSSL_version_num();
+    if (version >> 28 != 3 && version >> 12 != 0x10101) return;
+
+    /* openssl.c covers a shared library. */
+    Dl_info found;
+    if (!dladdr(RAND_OpenSSL, &found) || !found.dli_fname || strstr(found.dli_fname, "libcrypto")) return;
+
+    method = *RAND_OpenSSL();
+    method.bytes = method.pseudo_bytes = draw;
+    seen = first_generation;
+    RAND_set_rand_method(&method);
+}
+
+/* node.cjs loads this library as an addon, and gets the counter as an ArrayBuffer. */
+EXPORT void *napi_register_module_v1(void *env, void *exports) {
+    void *buffer;
+    if (!generation || napi_create_external_arraybuffer(env, (void *)generation, sizeof *generation, NULL, NULL, &buffer))
+        return exports;
+    return buffer;
+}
+
+/* With these options, a --require fails or never runs, or our NODE_OPTIONS would hide the program's own. */
+static bool forbids_script(const char *options) {
+    static const char words[][12] = {"permission",  "policy",     "env-file", "env_file", "config-file",
+                                     "config_file", "sea-config", "snapshot", "--run",    "build-sea"};
+    if (options[strspn(options, " \"")] != '-') return false;
+    for (size_t n = 0; n < COUNT(words); n++)
+        if (strstr(options, words[n])) return true;
+    return false;
+}
+
+/* node.cjs takes itself out of NODE_OPTIONS again. */
+static void require_script(void) {
+    const char *own = getenv("NODE_OPTIONS");
+    if (own && (strstr(own, home) || forbids_script(own))) return;
+    if (!node_api_symbol_for || any_argument(forbids_script)) return;
+
+    char *all;
+    if (asprintf(&all, "--require=%s/" BUILD "/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
+    setenv("NODE_OPTIONS", all, 1);
+    free(all);
+}
+
+void start_node(void) {
+    if (!napi_create_external_arraybuffer || !program_is("node")) return;
+    wrap_openssl();
+    require_script();
+}

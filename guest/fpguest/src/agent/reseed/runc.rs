@@ -1,0 +1,142 @@
+//! Brings the library into the containers of a Compose project, without a change to what Docker and Compose know of them.
+//!
+//! The project's containerd finds `fpguest` under the name `runc`. It adds to the container's configuration, which the
+//! OCI runtime specification describes, and then becomes the real `runc`.
+
+use std::{
+    convert::Infallible,
+    env,
+    ffi::OsString,
+    fs, io,
+    os::unix::process::CommandExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use serde_json::{Value, json};
+
+use super::{
+    homes,
+    library::{COUNTER, SYSGENID},
+    preload::{Preload, VARIABLE},
+};
+
+const NAME: &str = "runc";
+const CONFIG: &str = "config.json";
+const IN_CONTAINER: Preload = Preload {
+    home: homes::IN_CONTAINER,
+    list: "/dev/.forkypig/ld.so.preload",
+};
+
+/// Returns whether the program was started under the name `runc`.
+pub fn is_asked_for() -> bool {
+    let program = PathBuf::from(env::args_os().next().unwrap_or_default());
+    program.file_name() == Some(NAME.as_ref())
+}
+
+/// Returns only on an error.
+pub fn run() -> io::Result<Infallible> {
+    let words: Vec<OsString> = env::args_os().skip(1).collect();
+    let value_of = |option: &str| {
+        words
+            .iter()
+            .skip_while(|word| *word != option)
+            .nth(1)
+            .map(Path::new)
+    };
+
+    if let Some(process) = value_of("--process") {
+        cover_further_process(process)?;
+    } else if let Some(bundle) = value_of("--bundle") {
+        cover_container(bundle)?;
+    }
+
+    let path = env::var_os("PATH").unwrap_or_default();
+    let others =
+        env::split_paths(&path).filter(|directory| !directory.starts_with(homes::IN_GUEST));
+    let others = env::join_paths(others).map_err(io::Error::other)?;
+    Err(Command::new(NAME).args(&words).env("PATH", others).exec())
+}
+
+fn cover_container(bundle: &Path) -> io::Result<()> {
+    let mut config = load(&bundle.join(CONFIG))?;
+    let root = bundle.join(
+        config["root"]["path"]
+            .as_str()
+            .ok_or(io::ErrorKind::InvalidData)?,
+    );
+    let mounts = config["mounts"]
+        .as_array_mut()
+        .ok_or(io::ErrorKind::InvalidData)?;
+    let mount_at = |path: &str| mounts.iter().rfind(|mount| mount["destination"] == path);
+
+    // A read-only /dev has no room for our mounts.
+    let options_of_dev = mount_at("/dev").and_then(|mount| mount["options"].as_array());
+    if options_of_dev.is_none_or(|options| options.contains(&json!("ro"))) {
+        return Ok(());
+    }
+    // A mount could hide the link. And if /etc is a link, it leads out of the container.
+    let can_link = mount_at("/etc")
+        .or(mount_at("/etc/ld.so.preload"))
+        .is_none()
+        && root
+            .join("etc")
+            .symlink_metadata()
+            .is_ok_and(|etc| etc.is_dir());
+
+    // Each container has a list of its own, since its programs may add to it.
+    let list = bundle.join("ld.so.preload");
+    IN_CONTAINER.write_list(&list)?;
+    let home = Path::new(homes::IN_GUEST);
+    mounts.extend([
+        bind(home, IN_CONTAINER.home, "ro"),
+        bind(&home.join(COUNTER), SYSGENID, "ro"),
+        bind(&list, IN_CONTAINER.list, "rw"),
+    ]);
+
+    if can_link {
+        IN_CONTAINER.link(&root)?;
+    }
+    if !can_link || IN_CONTAINER.needs_variable(&root) {
+        set_variable(&mut config["process"]);
+    }
+    fs::write(bundle.join(CONFIG), config.to_string())
+}
+
+/// A process of `docker exec` gets the variable if the container's first one has. containerd runs `runc` in the bundle.
+fn cover_further_process(file: &Path) -> io::Result<()> {
+    let first = load(Path::new(CONFIG))?;
+    if !variable_of(&first["process"]).contains(&IN_CONTAINER.entry()) {
+        return Ok(());
+    }
+
+    let mut process = load(file)?;
+    set_variable(&mut process);
+    fs::write(file, process.to_string())
+}
+
+fn load(file: &Path) -> io::Result<Value> {
+    Ok(serde_json::from_slice(&fs::read(file)?)?)
+}
+
+fn bind(source: &Path, destination: &str, access: &str) -> Value {
+    json!({"type": "bind", "source": source, "destination": destination, "options": ["bind", access]})
+}
+
+/// Returns the value of an entry of the environment, if that is [`VARIABLE`].
+fn value_in(entry: &Value) -> Option<&str> {
+    entry.as_str()?.strip_prefix(VARIABLE)?.strip_prefix('=')
+}
+
+fn variable_of(process: &Value) -> &str {
+    let environment = process["env"].as_array().into_iter().flatten();
+    environment.filter_map(value_in).next_back().unwrap_or("")
+}
+
+fn set_variable(process: &mut Value) {
+    let entry = format!("{VARIABLE}={}", IN_CONTAINER.added_to(variable_of(process)));
+    let mut environment = process["env"].as_array().cloned().unwrap_or_default();
+    environment.retain(|entry| value_in(entry).is_none());
+    environment.push(entry.into());
+    process["env"] = environment.into();
+}
