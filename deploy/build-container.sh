@@ -89,7 +89,7 @@ few_files() { # PATH...
 }
 
 image debian.tar '{"Cmd": ["/sbin/init"], "StopSignal": "SIGRTMIN+3"}' \
-    debian bookworm systemd-sysv,docker.io,nodejs,python3,python3-pip,procps,curl,git,sudo,apt
+    debian bookworm systemd-sysv,docker.io,nodejs,python3,python3-numpy,python3-pip,procps,curl,git,sudo,apt
 image desktop.tar '{"Cmd": ["bash"]}' debian bookworm "$(paste -sd , "$desktop_packages")"
 image docker.tar '{"Cmd": ["bash"]}' debian trixie ca-certificates,docker-buildx,docker-cli,docker-compose,docker.io
 

@@ -46,6 +46,7 @@ The tiny guest has test programs, which words on its kernel command line start:
   fp.rate=MIB           with fp.fill: rewrite MIB MiB of this memory each second
   fp.agent=off          do not run the guest agent
   fp.grow=off           do not grow the root file system to the size of its disk
+  fp.reseed=off         do not reseed the random number generators of running programs in forks
   fp.echo               instead of the guest agent, run a program that sends back everything it receives on
                         the virtio serial port org.forkypig.agent
   fp.hostile=KIND       instead of the guest agent, run a program that violates its protocol, to test the

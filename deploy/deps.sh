@@ -63,7 +63,7 @@ if [ "$with_build" = 1 ]; then
 fi
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools git:git ip:iproute2 jq:jq ssh-keyscan:openssh-client strace:strace
-        /usr/include/sqlite3.h:libsqlite3-dev)
+        /usr/include/sqlite3.h:libsqlite3-dev /usr/lib32/ld-linux.so.2:libc6-i386)
 fi
 if [ "$with_linters" = 1 ]; then needed+=(flake8:flake8 mypy:mypy shellcheck:shellcheck); fi
 if [ "$with_release" = 1 ]; then needed+=(buildah:buildah); fi

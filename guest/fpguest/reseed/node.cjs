@@ -68,13 +68,19 @@ function coverBuffer(generation, owner, name, count, ...example) {
 }
 
 /** Calls a function as soon as Node has loaded the built-in module of that name, however the program asks for it.
- * Loading `crypto` here would add 3 ms to each start.
+ * Loading `crypto` here would add some milliseconds to each start.
  * @param {Map<string, () => void>} actions */
 function afterLoading(actions) {
   /** Node appends each module to this list. A new element is set through the list's prototype. @type {string[]} */
   const loaded = /** @type {any} */ (process).moduleLoadList;
   /** @param {unknown} entry */
-  const notice = (entry) => actions.get(String(entry).replace("NativeModule ", ""))?.();
+  const notice = (entry) => {
+    try {
+      actions.get(String(entry).replace("NativeModule ", ""))?.();
+    } catch {
+      // The program has frozen or replaced the module. Its own import must not fail for that.
+    }
+  };
 
   for (const name of actions.keys()) if (loaded.includes(`NativeModule ${name}`)) notice(name);
   const observer = new Proxy([], {

@@ -5,7 +5,7 @@ counter. The algorithm stays the same, and so does the sequence of each seed.
 """
 from __future__ import annotations
 
-import sys
+from importlib import import_module
 from typing import Any
 
 module: Any
@@ -73,5 +73,5 @@ def cover(random: Any, generation: memoryview) -> None:
     random.set_bit_generator(bits)
 
 
-if (1, 24) <= tuple(map(int, sys.modules["numpy"].__version__.split(".")[:2])) <= (2, 5):
+if (1, 24) <= tuple(map(int, import_module("numpy.version").version.split(".")[:2])) <= (2, 6):
     cover(module, counter.cast("I"))  # noqa: F821

@@ -53,7 +53,7 @@ static bool is_dev_mode(const char *argument) {
 }
 
 static bool is_known(const char *version) {
-    static const char known[][6] = {"3.8.", "3.9.", "3.10.", "3.11.", "3.12.", "3.13.", "3.14."};
+    static const char known[][6] = {"3.8.", "3.9.", "3.10.", "3.11.", "3.12.", "3.13.", "3.14.", "3.15."};
     for (size_t n = 0; n < COUNT(known); n++)
         if (!strncmp(version, known[n], strlen(known[n]))) return true;
     return false;

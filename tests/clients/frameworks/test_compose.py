@@ -84,6 +84,10 @@ def reach_services(folder):
     assert "the VM has debug setup web" in run("exec", "v", "-s", "unused", "--", "true").stderr
     assert fp("logs", "v", "-s", "web") == "started\n"
 
+    # The service has started before the fork, and has the library and the raised counter.
+    script = "grep -q reseed.so /proc/1/maps && od -An -tu4 /dev/sysgenid"
+    assert int(fp("exec", "v", "-s", "web", "--", "sh", "-c", script)) > 1
+
     assert run("exec", "v", "-s", "debug", "--timeout", "20s", "--", "sh", "-c", "sleep 777; :").returncode == 124
     until(lambda: "sleep 777" not in fp("exec", "v", "-s", "debug", "--", "ps"))
 

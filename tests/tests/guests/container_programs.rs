@@ -1,12 +1,11 @@
 //! Programs in a container image find what they find with `docker run`.
 
-use std::{fs, io::Write as _, net::TcpListener};
+use std::{io::Write as _, net::TcpListener};
 
-use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
     containers::{image, save},
-    guests::{exec, ready, shell},
+    guests::{ready, shell},
     repository, wait_for,
 };
 use serde_json::json;
@@ -133,21 +132,13 @@ fn the_agent_survives_a_lack_of_memory_and_of_process_ids() -> anyhow::Result<()
         .map(drop)
 }
 
-/// Starts a container that counts and publishes a port. Starts two programs that answer with random values.
+/// Starts a container that counts and publishes a port.
 const SERVICES: &str = r#"set -e
 mkdir /image; cp /dev/.forkypig/busybox /image/; tar -c -C /image . | docker import - small
-docker run -d --name inner -p 80:80 small /busybox sh -c '/busybox httpd; while :; do echo >>/count; /busybox sleep 1; done'
-chmod +x /etc/forkypig/fork.d/reseed; mkfifo /python /node
-cat >>/reseed.py <<END
-while True: open("/python", "w").write(f"{random.random()} {ssl.RAND_bytes(8).hex()}\n"); open("/python").read()
-END
-python3 /reseed.py >/dev/null 2>&1 &
-node --require /kernel.js -e 'for (const fs = require("fs"), c = require("crypto");;) {
-    fs.writeFileSync("/node", `${Math.random()} ${c.randomBytes(8).toString("hex")} ${c.randomUUID()}\n`); fs.readFileSync("/node") }' >/dev/null 2>&1 &
-cat /python /node"#;
+docker run -d --name inner -p 80:80 small /busybox sh -c '/busybox httpd; while :; do echo >>/count; /busybox sleep 1; done'"#;
 
 #[test]
-fn systemd_docker_and_the_guides_hooks_work_in_forks() -> anyhow::Result<()> {
+fn systemd_and_docker_work_in_forks() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let fp = |words: &str| {
         cluster
@@ -164,38 +155,9 @@ fn systemd_docker_and_the_guides_hooks_work_in_forks() -> anyhow::Result<()> {
     fp("vm create v --image debian --memory 1G --wait")?;
     prints(&cluster, "v", "systemctl is-active docker 2>&1", "active")?;
 
-    let guide = fs::read_to_string(repository().join("docs/guides/identities.md"))?;
-    for (language, file) in [
-        ("python", "/reseed.py"),
-        ("sh", "/etc/forkypig/fork.d/reseed"),
-        ("js", "/kernel.js"),
-    ] {
-        let code = guide
-            .split("```")
-            .find_map(|block| block.strip_prefix(&format!("{language}\n")));
-        let write = r#"mkdir -p "$(dirname "$0")"; printf %s "$1" >"$0""#;
-        exec(
-            &cluster,
-            1,
-            "v",
-            &["sh", "-c", write, file, code.context(language)?],
-        )?;
-    }
     shell(&cluster, 1, "v", SERVICES)?;
-    fp("fork v -n 2")?;
-    let mut values = Vec::new();
-    for vm in ["v-1", "v-2"] {
-        ready(&cluster, 1, vm)?;
-        let said = shell(
-            &cluster,
-            1,
-            vm,
-            "for pipe in /python /node; do : >$pipe; cat $pipe; done",
-        )?;
-        values.extend(said.split_whitespace().map(str::to_owned));
-    }
-    let different: std::collections::BTreeSet<_> = values.iter().collect();
-    assert_eq!(different.len(), 10, "{values:?}");
+    fp("fork v")?;
+    ready(&cluster, 1, "v-1")?;
     let grows = "get() { /dev/.forkypig/busybox wget -qO- http://10.0.2.15/count | wc -l; }
                  before=$(get); until [ $(get) -gt $before ]; do sleep 1; done; fpguest identity";
     shell(&cluster, 1, "v-1", grows)?;

@@ -52,6 +52,7 @@ mod quickstart;
 mod rates;
 mod reconnecting;
 mod registries;
+mod reseeding;
 mod screens;
 mod selffork;
 mod shared_layers;

@@ -79,7 +79,7 @@ pub fn is_installed(home: &Path) -> bool {
     fs::metadata(home.join(COUNTER)).is_ok_and(|counter| counter.len() > 0)
 }
 
-fn fill(home: &Path) -> io::Result<()> {
+pub fn fill(home: &Path) -> io::Result<()> {
     for directory in ["glibc", "musl", "i386", "bin"] {
         create_directory(&home.join(directory))?;
     }

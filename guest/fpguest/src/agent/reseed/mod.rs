@@ -19,6 +19,8 @@ mod library;
 pub mod precedence;
 pub mod preload;
 pub mod runc;
+#[cfg(test)]
+mod tests;
 
 use std::{
     fs::{self, File},

@@ -30,7 +30,7 @@ pub(super) struct Preload {
     pub list: &'static str,
 }
 
-const IN_GUEST: Preload = Preload {
+pub(super) const IN_GUEST: Preload = Preload {
     home: homes::IN_GUEST,
     list: "/run/forkypig/ld.so.preload",
 };
