@@ -83,7 +83,7 @@ function afterLoading(actions) {
   };
 
   for (const name of actions.keys()) if (loaded.includes(`NativeModule ${name}`)) notice(name);
-  const observer = new Proxy([], {
+  const observer = new Proxy(Object.create(Array.prototype), {
     set(target, key, value, list) {
       const isSet = Reflect.set(target, key, value, list);
       notice(value);

@@ -113,9 +113,9 @@ fn the_library_is_loaded_unless_it_is_off_and_leaves_the_image_alone() -> anyhow
             &cluster,
             1,
             vm,
-            &format!("{before} /bin/bash -c 'cat /proc/$$/maps; :' 2>&1"),
+            &format!("{before} /bin/bash -c 'echo $(</proc/$$/maps)' 2>&1"),
         )?;
-        ensure!(!maps.contains("ERROR"), "{maps}");
+        ensure!(maps.contains("libc.so") && !maps.contains("ERROR"), "{maps}");
         Ok(maps.contains("/reseed.so"))
     };
     fp(

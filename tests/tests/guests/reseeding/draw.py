@@ -7,7 +7,7 @@ import ssl
 import sys
 import uuid
 
-import numpy.random
+import numpy.random  # type: ignore
 
 if sys.argv[2:] == ["seeded"]:
     random.seed(42)

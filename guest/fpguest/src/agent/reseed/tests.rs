@@ -46,10 +46,10 @@ fn static_sanitized_and_32_bit_programs_print_as_before() {
 
 #[test]
 fn a_chroot_without_the_library_gets_no_variable_for_it() {
-    let prepare = "mkdir jail; cp --parents /usr/bin/env $(ldd /usr/bin/env | grep -o '/[^ ]*') jail; cp -a etc jail";
+    let prepare = "mkdir jail; cp --parents /usr/bin/env $(LD_PRELOAD=libm.so.6 ldd /usr/bin/env | grep -o '/[^ ]*') jail; cp -a etc jail";
     let script = "env -i LD_PRELOAD=$ENTRY /usr/sbin/chroot jail /usr/bin/env
-        env -i LD_PRELOAD=libc.so.6:$ENTRY /usr/sbin/chroot jail /usr/bin/env";
-    assert_eq!(with_library(prepare, script), "LD_PRELOAD=libc.so.6\n");
+        env -i LD_PRELOAD=libm.so.6:$ENTRY /usr/sbin/chroot jail /usr/bin/env";
+    assert_eq!(with_library(prepare, script), "LD_PRELOAD=libm.so.6\n");
 }
 
 #[test]
