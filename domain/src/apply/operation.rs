@@ -236,7 +236,7 @@ fn end_spent_sessions(state: &mut State, id: OperationId) {
         && state.has_feature(RELEASE_0_8)
     {
         state.vms.change(&vm, |vm| {
-            vm.rollbacks += u64::from(vm.power == crate::Power::Suspended && vm.spec.has_volumes());
+            vm.rollbacks += u64::from(vm.power == Power::Suspended && vm.spec.has_volumes());
         });
     }
 }
