@@ -28,4 +28,4 @@ OPTIONAL Object PyMemoryView_FromMemory(const volatile void *, ptrdiff_t, int);
 OPTIONAL Object PyRun_StringFlags(const char *, int, Object, Object, void *);
 
 /* Wraps the global generator of the module `random`. May leave an exception set. */
-void cover_random(Object module);
+void wrap_random(Object module);

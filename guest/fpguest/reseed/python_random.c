@@ -100,7 +100,7 @@ static bool find_originals(Object module) {
     return generator && generator == PyCFunction_GetSelf(originals[GETRANDBITS]);
 }
 
-void cover_random(Object module) {
+void wrap_random(Object module) {
     if (!find_originals(module)) return;
     /* The VM may have been forked during the import, after the module had seeded itself. */
     seen = first_generation;
