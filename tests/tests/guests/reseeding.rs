@@ -115,7 +115,10 @@ fn the_library_is_loaded_unless_it_is_off_and_leaves_the_image_alone() -> anyhow
             vm,
             &format!("{before} /bin/bash -c 'echo $(</proc/$$/maps)' 2>&1"),
         )?;
-        ensure!(maps.contains("libc.so") && !maps.contains("ERROR"), "{maps}");
+        ensure!(
+            maps.contains("libc.so") && !maps.contains("ERROR"),
+            "{maps}"
+        );
         Ok(maps.contains("/reseed.so"))
     };
     fp(

@@ -72,7 +72,11 @@ fn cover_container(bundle: &Path) -> io::Result<()> {
 
     // A read-only /dev has no room for our mounts.
     let options_of_dev = mount_at("/dev").and_then(|mount| mount["options"].as_array());
-    if options_of_dev.is_none_or(|options| options.contains(&json!("ro"))) {
+    if options_of_dev.is_none_or(|options| {
+        options
+            .iter()
+            .any(|option| option == "ro" || option == "rro")
+    }) {
         return Ok(());
     }
     // A mount could hide the link. And if /etc is a link, it leads out of the container.
@@ -139,4 +143,50 @@ fn set_variable(process: &mut Value) {
     environment.retain(|entry| value_in(entry).is_none());
     environment.push(entry.into());
     process["env"] = environment.into();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the configuration of a container with these files, and whether it has got the link.
+    fn covered(files: &[&str], option_of_dev: &str) -> (Value, bool) {
+        let bundle = tempfile::tempdir().unwrap();
+        let root = bundle.path().join("rootfs");
+        for directory in ["etc", "lib"] {
+            fs::create_dir_all(root.join(directory)).unwrap();
+        }
+        for file in files {
+            fs::write(root.join(file), "").unwrap();
+        }
+        let config = json!({
+            "root": {"path": "rootfs"},
+            "process": {"env": ["LD_PRELOAD=own.so"]},
+            "mounts": [{"destination": "/dev", "options": [option_of_dev]}],
+        });
+        fs::write(bundle.path().join(CONFIG), config.to_string()).unwrap();
+
+        cover_container(bundle.path()).unwrap();
+        let config = load(&bundle.path().join(CONFIG)).unwrap();
+        (config, root.join("etc/ld.so.preload").is_symlink())
+    }
+
+    #[test]
+    fn a_container_gets_the_variable_only_if_the_link_is_of_no_use() {
+        let (config, is_linked) = covered(&[], "nosuid");
+        assert!(is_linked && variable_of(&config["process"]) == "own.so");
+
+        let both = format!("own.so:{}", IN_CONTAINER.entry());
+        for file in ["lib/ld-musl-x86_64.so.1", "etc/ld.so.preload"] {
+            assert_eq!(variable_of(&covered(&[file], "nosuid").0["process"]), both);
+        }
+    }
+
+    #[test]
+    fn nothing_is_mounted_in_a_read_only_dev() {
+        for option in ["ro", "rro"] {
+            let (config, is_linked) = covered(&[], option);
+            assert!(!is_linked && config["mounts"].as_array().unwrap().len() == 1);
+        }
+    }
 }
