@@ -62,8 +62,8 @@ mod vms;
 pub use self::estimates::{CHILD_BYTES, QEMU_BYTES, memory_of_boot, memory_of_fork};
 pub use self::kind::ObjectKind;
 pub use apply::{
-    BUILD_LEASE, PlacementRequest, UPLOAD_TIME, apply, dependents_of_image, dependents_of_snapshot,
-    find_device, memory_of_children, places_of_boots, places_of_fork,
+    BUILD_LEASE, PlacementRequest, SHUTDOWN_SESSIONS, UPLOAD_TIME, apply, dependents_of_image,
+    dependents_of_snapshot, find_device, memory_of_children, places_of_boots, places_of_fork,
 };
 pub use authority::*;
 pub use collector::{BucketIds, Collector};

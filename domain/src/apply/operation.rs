@@ -224,6 +224,10 @@ fn complete(state: &mut State, now: Millis, id: OperationId) {
     }
 }
 
+/// How many incarnations a suspended guest may use up while it shuts down for a boot of its disk: its own, and the next one
+/// if an agent is interrupted.
+pub const SHUTDOWN_SESSIONS: u64 = 2;
+
 /// Gives a VM a new incarnation if it stays suspended after a failed boot of its disk. Its guest may have shut down for that
 /// boot, and used the sessions of its volumes. When it runs again, it must not repeat their requests.
 fn end_spent_sessions(state: &mut State, id: OperationId) {
@@ -236,7 +240,8 @@ fn end_spent_sessions(state: &mut State, id: OperationId) {
         && state.has_feature(RELEASE_0_8)
     {
         state.vms.change(&vm, |vm| {
-            vm.rollbacks += u64::from(vm.power == Power::Suspended && vm.spec.has_volumes());
+            vm.rollbacks += SHUTDOWN_SESSIONS
+                * u64::from(vm.power == Power::Suspended && vm.spec.has_volumes());
         });
     }
 }

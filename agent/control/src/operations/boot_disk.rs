@@ -4,8 +4,16 @@
 //! Each guest writes to a new layer, so the snapshot stays as it is. A VM's result is reported only when its guest is
 //! up. Until then a suspended VM stays suspended in the state, and a failed boot can be dropped.
 
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    path::PathBuf,
+};
+
 use common::host::admission::{self, Need};
-use domain::{Accelerator, ChildResult, Content, FileId, OperationKind, Power, Vm, VmId};
+use domain::{
+    Accelerator, ChildResult, Content, FileId, OperationKind, Power, SHUTDOWN_SESSIONS, Vm, VmId,
+};
 use futures::future::{join_all, try_join};
 use qemu::exits::Cause;
 use storage::{
@@ -68,10 +76,14 @@ impl<'a> DiskBoot<'a> {
         }
 
         // Once the old process is gone, a user can no longer cancel. The next agent completes the reset.
-        shutdown
+        let outcome = shutdown
             .run_until_cancelled(Box::pin(boot.reset()))
             .await
-            .ok_or(OperationError::AgentEnds)?
+            .ok_or(OperationError::AgentEnds)?;
+        if !shutdown.is_cancelled() {
+            let _usually_missing = fs::remove_file(boot.shutdowns_file());
+        }
+        outcome
     }
 
     async fn fork(&self) -> Result<(), OperationError> {
@@ -249,14 +261,36 @@ impl<'a> DiskBoot<'a> {
             return Ok(Saving::Cache);
         };
 
-        // A session of a volume must not run twice, because its server would answer the repeated requests from memory. If
-        // the resume is claimed already, an earlier agent may have used the session, so the guest gets the next one.
-        let boot = vm.boot + u64::from(!job.operation.is_tentative());
-        let volumes = VolumeRoutes::of(job.state, vm, boot);
-        if volumes.is_some() {
-            resume::claim(job).await?;
+        if !vm.spec.has_volumes() {
+            return Ok(Saving::Shutdown(None));
         }
-        Ok(Saving::Shutdown(volumes))
+
+        // A session of a volume must not run twice, because its server would take the requests for repeated ones. After a
+        // restart of the agent, the guest therefore gets the next incarnation, as after a reset.
+        resume::claim(job).await?;
+        let earlier = self.count_shutdown().map_err(OperationError::Flush)?;
+        let routes = VolumeRoutes::of(job.state, vm, vm.boot + earlier);
+        Ok(Saving::Shutdown(
+            routes.filter(|_| earlier < SHUTDOWN_SESSIONS),
+        ))
+    }
+
+    /// Has one byte for each time that the suspended guest has run with its volumes during this operation.
+    fn shutdowns_file(&self) -> PathBuf {
+        let root = self.job.services.vms.engine().layout.root();
+        root.join(format!("run/shutdowns-{}", self.job.operation.id))
+    }
+
+    /// Returns the number of earlier runs.
+    fn count_shutdown(&self) -> io::Result<u64> {
+        let mut file = File::options()
+            .append(true)
+            .create(true)
+            .open(self.shutdowns_file())?;
+        let earlier = file.metadata()?.len();
+        file.write_all(b".")?;
+        file.sync_all()?;
+        Ok(earlier)
     }
 
     /// The memory of those `vms` that replace no process, and the space of the missing disk layers.
