@@ -303,6 +303,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.push(samples::failure_causes::vm_proposal());
     all.push(samples::release_0_8::proposal());
     all.push(samples::release_0_8::fork_with_secrets());
+    all.push(samples::release_0_8::rescue());
     all
 }
 

@@ -356,6 +356,7 @@ impl Transitions {
         let command = SuspendVm {
             operation,
             boots_on_resume: request.boots_on_resume,
+            is_rescue: false,
             vm: request.vm,
             mode: CaptureMode::Auto,
             expires_at: self.coordinator.expiry(),

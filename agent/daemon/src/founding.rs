@@ -63,12 +63,14 @@ pub(super) async fn set_defaults(node: &Node, data_dir: &Path) {
         return;
     }
 
-    let command = SetEgressLimit {
-        owner: EVERYONE.to_owned(),
-        limit: Some(Policy::of(Scope::Public)),
-    };
-    if node.cluster.report(command.into()).await != Some(Ok(())) {
-        return;
+    if !node.cluster.state().egress_limits.contains_key(EVERYONE) {
+        let command = SetEgressLimit {
+            owner: EVERYONE.to_owned(),
+            limit: Some(Policy::of(Scope::Public)),
+        };
+        if node.cluster.report(command.into()).await != Some(Ok(())) {
+            return;
+        }
     }
     if !node.cluster.state().isolation_limits.contains_key(EVERYONE) {
         let command = SetIsolationLimit {

@@ -183,16 +183,7 @@ pub(super) fn narrow_foreign(state: &State, spec: &mut VmSpec) {
     }
 }
 
-pub(super) fn set_limit(
-    state: &mut State,
-    by: &Actor,
-    owner: &str,
-    limit: Option<&Policy>,
-) -> Outcome {
-    // The cluster sets only the default of a new cluster, and an administrator may have been faster.
-    if *by == Actor::cluster() && state.egress_limits.contains_key(owner) {
-        return Ok(Response::Done);
-    }
+pub(super) fn set_limit(state: &mut State, owner: &str, limit: Option<&Policy>) -> Outcome {
     if owner != EVERYONE {
         names::check_owner("owner", owner)?;
     }

@@ -92,6 +92,7 @@ pub use fork::{memory_of_children, places_of_fork};
 pub(super) use leaving::use_stored_points;
 pub(super) use map::end as end_map;
 pub(super) use membership::add_node;
+pub use operation::SHUTDOWN_SESSIONS;
 pub(super) use operation::fail_operation;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
@@ -281,7 +282,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ReportDrainVolumes(c) => drain::report_volumes(state, c),
 
         Command::SetEgress(c) => egress::set(state, by, &c.vm, &c.change),
-        Command::SetEgressLimit(c) => egress::set_limit(state, by, &c.owner, c.limit.as_ref()),
+        Command::SetEgressLimit(c) => egress::set_limit(state, &c.owner, c.limit.as_ref()),
         Command::CreateVault(c) => secrets::create_vault(state, c),
         Command::PutSecret(c) => secrets::put(state, by, now, c),
         Command::DeleteSecret(c) => secrets::delete(state, by, &c.name),

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, ResetVm, SuspendVm},
-    features::{RELEASE_0_8, RESUME_ANYWHERE},
+    features::RESUME_ANYWHERE,
     ids::VmId,
     kind::ObjectKind,
     model::{
@@ -196,14 +196,14 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
         mode,
         expires_at,
         boots_on_resume,
+        ..
     } = command;
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     preconditions::check_capturable(state, &vm)?;
     preconditions::check_no_checkpoint(state, &vm)?;
-    // The cluster suspends a protected VM only to save it, such as before the majority of the voters goes down.
-    let is_rescue = vm.ha != Ha::Off && *by == Actor::cluster() && state.has_feature(RELEASE_0_8);
+    let is_rescue = command.is_rescue && vm.ha != Ha::Off;
     if !is_rescue {
         rescue::check_snapshot_quota(state, &vm)?;
     }

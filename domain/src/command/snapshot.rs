@@ -73,6 +73,9 @@ pub struct SuspendVm {
     pub expires_at: Millis,
     /// See [`crate::Sandbox::boots_on_resume`].
     pub boots_on_resume: bool,
+    /// True if a node saves a protected VM, such as before the majority of the voters goes down. No quota applies, and the
+    /// VM continues by itself.
+    pub is_rescue: bool,
 }
 
 /// Starts to move a VM to `node`. Without `node`, the planner chooses among the online nodes in `candidates`.
@@ -327,7 +330,7 @@ layouts! {
         2: boots_disk in "boot-disk",
         3: undo in "running-steps",
     }
-    struct SuspendVm { operation, vm, mode, expires_at; 1: boots_on_resume in "boot-disk" }
+    struct SuspendVm { operation, vm, mode, expires_at; 1: boots_on_resume in "boot-disk", 2: is_rescue in "release-0.8" }
     struct MoveVm { operation, vm, node, candidates, expires_at }
     struct Arrive { operation, node, content, disk }
     struct Fork {

@@ -183,6 +183,7 @@ fn only_the_marked_suspension_of_a_sandbox_boots() {
         mode: CaptureMode::Auto,
         expires_at: 60_000,
         boots_on_resume: true,
+        is_rescue: false,
     };
     assert!(world.wrong_state(suspend.clone()).contains("sandbox"));
 

@@ -100,6 +100,7 @@ impl World {
             mode: CaptureMode::Auto,
             expires_at: 0,
             boots_on_resume: false,
+            is_rescue: false,
         });
         self.ready(operation);
         self.children(operation, &[(0, "")]);

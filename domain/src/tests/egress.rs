@@ -136,22 +136,6 @@ fn a_restore_opens_no_network() {
 }
 
 #[test]
-fn the_default_of_a_new_cluster_replaces_no_limit() {
-    let mut world = world();
-    for (by, scope) in [
-        (world.by.clone(), Scope::None),
-        (Actor::cluster(), Scope::Public),
-    ] {
-        world.by = by;
-        world.ok(SetEgressLimit {
-            owner: EVERYONE.into(),
-            limit: Some(crate::egress::Policy::of(scope)),
-        });
-    }
-    assert_eq!(world.state.egress_limit("ann").unwrap().scope, Scope::None);
-}
-
-#[test]
 fn the_default_limit_spares_the_local_owner_and_owners_with_their_own() {
     let mut world = world();
     for (owner, scope) in [(EVERYONE, Scope::None), ("bob", Scope::All)] {

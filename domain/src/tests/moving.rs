@@ -206,6 +206,7 @@ fn a_suspended_vm_moves_when_its_moment_is_there() {
         mode: CaptureMode::Auto,
         expires_at: 9_000,
         boots_on_resume: false,
+        is_rescue: false,
     };
     let suspended = world.begun(suspend);
     world.ready(suspended);

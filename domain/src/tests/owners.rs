@@ -105,6 +105,7 @@ fn naming(
             mode: CaptureMode::Auto,
             expires_at: 90_000,
             boots_on_resume: false,
+            is_rescue: false,
         }
         .into(),
         reset(world, vm, None).into(),

@@ -121,6 +121,7 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
             mode: CaptureMode::Auto,
             expires_at: world.now + 60_000,
             boots_on_resume: false,
+            is_rescue: false,
         };
         let operation = world.begun(suspend);
         world.ready(operation);
@@ -186,6 +187,7 @@ fn snapshots_and_images_count() {
             mode: CaptureMode::Auto,
             expires_at: 90_000,
             boots_on_resume: false,
+            is_rescue: false,
         }
         .into(),
     ];

@@ -23,6 +23,7 @@ impl World {
             mode: CaptureMode::Auto,
             expires_at: self.now + 60_000,
             boots_on_resume: false,
+            is_rescue: false,
         }
     }
 
@@ -41,6 +42,22 @@ impl World {
         self.ready(operation);
         self.children(operation, &[(0, "")]);
         operation.snapshot()
+    }
+}
+
+#[test]
+fn only_a_rescue_continues_by_itself() {
+    for is_rescue in [false, true] {
+        let mut world = World::upgraded();
+        let vm = world.running("a");
+        world.state.vms.change(&vm, |vm| vm.ha = Ha::Arming);
+        world.by = Actor::cluster();
+        let suspension = SuspendVm {
+            is_rescue,
+            ..world.suspend_command("a")
+        };
+        world.ok(suspension);
+        assert_eq!(world.find("a").rests_from.is_some(), is_rescue);
     }
 }
 

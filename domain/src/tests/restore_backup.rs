@@ -170,6 +170,7 @@ fn suspend(world: &mut World) {
         mode: CaptureMode::Auto,
         expires_at: HOUR,
         boots_on_resume: false,
+        is_rescue: false,
     });
     world.ready(operation);
     world.children(operation, &[(0, "")]);

@@ -298,6 +298,7 @@ impl World {
             mode: CaptureMode::Auto,
             expires_at: self.now + 60_000,
             boots_on_resume: false,
+            is_rescue: false,
         };
         self.begun(suspension)
     }

@@ -184,6 +184,7 @@ fn resumes() -> Vec<(&'static str, Command)> {
         mode: CaptureMode::Auto,
         expires_at: 70,
         boots_on_resume: true,
+        is_rescue: false,
     };
     let fork = super::proposals()
         .into_iter()

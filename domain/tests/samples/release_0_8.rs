@@ -28,6 +28,18 @@ pub fn fork_with_secrets() -> (String, Proposal) {
     (format!("{RELEASE_0_8}-secrets"), found.unwrap())
 }
 
+pub fn rescue() -> (String, Proposal) {
+    let mut proposals = super::proposals().into_iter();
+    let found = proposals.find_map(|(_, mut proposal)| {
+        let Command::SuspendVm(suspension) = &mut proposal.command else {
+            return None;
+        };
+        suspension.is_rescue = true;
+        Some(proposal)
+    });
+    (format!("{RELEASE_0_8}-rescue"), found.unwrap())
+}
+
 fn secrets() -> SealedSecrets {
     Arc::new([("token".to_owned(), vec![1, 2, 3])].into())
 }

@@ -61,6 +61,16 @@ fn a_cluster_is_rebuilt_from_a_moved_store() -> anyhow::Result<()> {
     fs::rename(bucket.key_file(), moved.key_file())?;
     let mut cluster = moved.rebuild(2, &["--yes"])?;
 
+    // Keys may have been revoked, and networks closed, after the backup.
+    assert_eq!(
+        json(&cluster, "vm egress web")?["deny"],
+        serde_json::json!(["*"])
+    );
+    assert_eq!(
+        json(&cluster, "limit ls")?["items"][0]["deny"],
+        serde_json::json!(["*"])
+    );
+
     json(&cluster, "vm resume web")?;
     assert_eq!(shell(&cluster, 1, "web", "cat /dev/note")?.trim(), "late");
     json(&cluster, "fork @api:v1 --name child --node node2")?;
@@ -86,13 +96,14 @@ fn a_cluster_is_rebuilt_from_a_moved_store() -> anyhow::Result<()> {
         "--oauth2-bearer",
         key["key"].as_str().context("no key")?,
     ]);
-    Answer::from(
+    let answer = Answer::from(
         call.arg(format!(
             "http://{gateway}/forkypig.v1.ClusterService/GetStatus"
         ))
         .output()?,
-    )
-    .success()
+    );
+    assert!(answer.err.contains("401"), "{answer:?}");
+    Ok(())
 }
 
 #[test]

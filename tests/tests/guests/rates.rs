@@ -73,6 +73,7 @@ fn rates_stay_with_a_vm_and_its_forks() -> anyhow::Result<()> {
         "2M",
         "--network-rate",
         LOW_RATE,
+        "--egress=all",
     ];
     boot(&cluster, 1, &[("v", &options)])?;
     check_disk(&cluster, "v", "after the boot")?;

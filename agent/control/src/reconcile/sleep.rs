@@ -247,6 +247,7 @@ fn is_still_due(node: &Node, state: &State, vm: &Vm) -> bool {
 async fn suspend(node: &Node, vm: &Vm, boots_on_resume: bool) {
     let command = SuspendVm {
         boots_on_resume,
+        is_rescue: false,
         operation: OperationId::from_ulid(Ulid::new().0),
         vm: vm.id.to_string(),
         mode: CaptureMode::Auto,

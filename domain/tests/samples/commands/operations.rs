@@ -137,6 +137,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 mode: CaptureMode::Auto,
                 expires_at: 70,
                 boots_on_resume: false,
+                is_rescue: false,
             }
             .into(),
         ),
