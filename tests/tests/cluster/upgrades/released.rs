@@ -66,6 +66,11 @@ fn add_objects(cluster: &Cluster, through: usize, files: &Path) -> anyhow::Resul
         "--wait",
     ])?;
     fp(&["vm", "expose", &name, "8000"])?;
+    let secret = "key=@/proc/version";
+    fp(&[
+        "fork", "parent", "--name", "trusted", "--node", "node3", "--secret", secret,
+    ])?;
+    fp(&["vm", "rm", "--force", "trusted"])?;
     fp(&["key", "create", &name, "--role", "viewer"])?;
     fp(&[
         "layer",
@@ -109,17 +114,10 @@ impl Forker {
                 Ok((!self.is_paused.load(Ordering::Relaxed)).then_some(()))
             })?;
             for args in [
-                &[
-                    "fork",
-                    "parent",
-                    "--name",
-                    "child",
-                    "--secret",
-                    "key=@/proc/version",
-                ][..],
-                &["vm", "rm", "--force", "child"],
+                ["fork", "parent", "--name", "child"],
+                ["vm", "rm", "--force", "child"],
             ] {
-                fpagent::run(Some(addresses), args)?.success()?;
+                fpagent::run(Some(addresses), &args)?.success()?;
             }
             self.forks.fetch_add(1, Ordering::Relaxed);
         }
