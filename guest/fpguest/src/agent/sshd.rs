@@ -65,15 +65,15 @@ impl Listener {
         let old_memory = File::open(self.folder.join("maps"))?;
         kill_process(self.pid, Signal::HUP)?;
 
-        let is_restarting =
-            || Ok::<_, io::Error>(old_memory.read_at(&mut [0], 0)? > 0 || !self.catches_hangup()?);
         let restarted = timeout(RELOAD_TIMEOUT, async {
-            // The process is gone if the server has continued in a new one, as it does before OpenSSH 7.4.
-            while is_restarting().unwrap_or(false) {
+            while old_memory.read_at(&mut [0], 0)? > 0 || !self.catches_hangup()? {
                 sleep(POLL_INTERVAL).await;
             }
+            Ok::<_, io::Error>(())
         });
-        Ok(restarted.await?)
+        restarted
+            .await?
+            .map_err(|_| io::Error::other("its process has ended"))
     }
 }
 
@@ -86,10 +86,11 @@ pub fn refuses_ed25519(root: &Root, servers: &[Listener]) -> bool {
     let files = included
         .map(|entry| entry.path())
         .chain([root.file("etc/ssh/sshd_config")]);
-    let texts = files
-        .filter_map(|file| fs::read_to_string(file).ok())
-        .chain(servers.iter().map(|server| server.command_line.clone()));
-    lacks_ed25519(&Vec::from_iter(texts).join("\n").to_lowercase())
+    let texts = Vec::from_iter(files.filter_map(|file| fs::read_to_string(file).ok()));
+    lacks_ed25519(&texts.join("\n").to_lowercase())
+        || servers
+            .iter()
+            .any(|server| lacks_ed25519(&server.command_line))
 }
 
 fn lacks_ed25519(settings: &str) -> bool {

@@ -84,9 +84,7 @@ fn overwrite(path: &Path, content: &str, mode: u32) -> io::Result<()> {
 
 /// Returns whether a fork needs its own SSH host keys: it has some, or its image asks for them.
 pub fn wants_host_keys(root: &Root) -> bool {
-    let Ok(entries) = fs::read_dir(root.file("etc/ssh")) else {
-        return root.file(ALWAYS_KEYS).exists();
-    };
+    let entries = fs::read_dir(root.file("etc/ssh")).into_iter().flatten();
     let has_keys = entries.flatten().any(|entry| {
         let name = entry.file_name();
         name.as_encoded_bytes().starts_with(b"ssh_host_")
