@@ -238,6 +238,22 @@ fn a_fork_never_keeps_or_gets_back_its_parents_ssh_host_key() -> anyhow::Result<
     fp("vm suspend child")?;
     fp("vm resume child")?;
     assert_eq!(keys("child")?, own);
+
+    // The fork's keys stay when it boots, also those that its user has installed.
+    fp("fork parent --name rebooted")?;
+    keys("rebooted")?;
+    shell(
+        &cluster,
+        1,
+        "rebooted",
+        "echo mine >/etc/ssh/ssh_host_rsa_key; touch /run/before",
+    )?;
+    let own = keys("rebooted")?;
+    fp("exec rebooted --detach -- reboot")?;
+    wait_for("the reboot", TIMEOUT, || {
+        Ok(fp("exec rebooted -- test ! -e /run/before").ok())
+    })?;
+    assert_eq!(keys("rebooted")?, own);
     Ok(())
 }
 

@@ -28,7 +28,9 @@ use self::network::{
 #[cfg(test)]
 pub use self::root::temporary;
 pub use self::{
-    follow_up::{keep_hostname, set_host_keys, sync_host_keys, wants_host_keys},
+    follow_up::{
+        claim_disk, keep_hostname, owns_disk, set_host_keys, sync_host_keys, wants_host_keys,
+    },
     root::Root,
 };
 use super::{kernel::Card, reseed::Generators};

@@ -63,12 +63,16 @@ pub async fn settle(
         return failed;
     }
 
-    if wants_host_keys
-        && !identity.settings.contains_key(BUILD_SETTING)
-        && identity::wants_host_keys(root)
-    {
-        let taken = take_keys(root, identity, message.host_keys).await;
-        failed.extend(Failed::of("ssh-host-keys", taken));
+    if !identity::owns_disk(root, &identity.fork_id) {
+        let mut taken = Ok(());
+        if wants_host_keys
+            && !identity.settings.contains_key(BUILD_SETTING)
+            && identity::wants_host_keys(root)
+        {
+            taken = take_keys(root, identity, message.host_keys).await;
+        }
+        let claimed = taken.and_then(|()| Ok(identity::claim_disk(root, &identity.fork_id)?));
+        failed.extend(Failed::of("ssh-host-keys", claimed));
     }
 
     if let Some(first) = message.first_boot

@@ -17,6 +17,8 @@ const PUBLIC_KEY: &str = "etc/ssh/ssh_host_ed25519_key.pub";
 const ALWAYS_KEYS: &str = "etc/forkypig/ssh-host-keys";
 /// With this file, forks keep their parent's SSH host keys.
 const KEEP_KEYS: &str = "etc/forkypig/keep-ssh-host-keys";
+/// Has the id of the VM that has last set this disk up.
+const DISK_OWNER: &str = "var/lib/forkypig/vm";
 const FUSE_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// Stores the host name on disk for the next boot.
@@ -94,6 +96,23 @@ pub fn wants_host_keys(root: &Root) -> bool {
         && !is_on_volume(root)
 }
 
+/// True if this VM has set the disk up before. A fork that reboots is still a fork, but its keys are its own by then.
+pub fn owns_disk(root: &Root, vm: &str) -> bool {
+    fs::read(root.file(DISK_OWNER)).is_ok_and(|owner| owner == vm.as_bytes())
+}
+
+/// Records that the SSH host keys on the disk are this VM's, including those that it gets later.
+pub fn claim_disk(root: &Root, vm: &str) -> io::Result<()> {
+    let path = root.file(DISK_OWNER);
+    match overwrite(&path, vm, 0o644) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            overwrite(&path, vm, 0o644)
+        }
+        other => other,
+    }
+}
+
 /// Keys on a volume are the parent's own files, not copies of them.
 fn is_on_volume(root: &Root) -> bool {
     rustix::fs::statfs(root.file("etc/ssh")).is_ok_and(|about| about.f_type == FUSE_MAGIC)
@@ -118,8 +137,8 @@ pub fn set_host_keys(root: &Root, private: &str, public: &str) -> io::Result<()>
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        let is_other_key =
-            name.starts_with("ssh_host_") && !name.starts_with("ssh_host_ed25519_key");
+        let is_other_key = name.starts_with("ssh_host_")
+            && !["ssh_host_ed25519_key", "ssh_host_ed25519_key.pub"].contains(&&*name);
         if is_other_key {
             fs::remove_file(entry.path())?;
         }
@@ -207,7 +226,12 @@ mod tests {
     fn new_host_keys_replace_all_others() {
         let (_folder, root) = temporary();
         fs::create_dir(root.file("etc/ssh")).unwrap();
-        for name in ["ssh_host_rsa_key", "ssh_host_rsa_key.pub", "sshd_config"] {
+        for name in [
+            "ssh_host_rsa_key",
+            "ssh_host_rsa_key.pub",
+            "ssh_host_ed25519_key-cert.pub",
+            "sshd_config",
+        ] {
             fs::write(root.file("etc/ssh").join(name), "old").unwrap();
         }
         set_host_keys(&root, "private", "public").unwrap();
