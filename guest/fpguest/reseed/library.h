@@ -22,8 +22,8 @@ extern const char *home;
 
 /* Whether the name of the program's file begins with `prefix`. */
 bool program_is(const char *prefix);
-/* Whether an argument of the program matches. Also true if the arguments cannot be read in full. */
-bool any_argument(bool (*matches)(const char *));
+/* Whether an interpreter's own option matches, as opposed to those of its script. Also true if they cannot be read. */
+bool any_option(bool (*matches)(const char *previous, const char *argument));
 
 void start_node(void);
 void start_python(void);

@@ -65,23 +65,34 @@ EXPORT void *napi_register_module_v1(void *env, void *exports) {
 }
 
 /* With these options, a --require fails or never runs, or our NODE_OPTIONS would hide the program's own. */
-static bool forbids_script(const char *options) {
-    static const char words[][12] = {"permission",  "policy",     "env-file", "env_file", "config-file",
-                                     "config_file", "sea-config", "snapshot", "--run",    "build-sea"};
-    if (options[strspn(options, " \"")] != '-') return false;
-    for (size_t n = 0; n < COUNT(words); n++)
-        if (strstr(options, words[n])) return true;
+static bool forbids_script(const char *previous, const char *option) {
+    static const char names[][24] = {"permission",  "permission-audit", "policy",     "env-file",       "env-file-if-exists",
+                                     "config-file", "default-config-file", "sea-config", "build-sea",   "build-snapshot",
+                                     "build-snapshot-config", "snapshot-blob", "run"};
+    (void)previous;
+    if (strncmp(option, "--", 2)) return false;
+
+    /* Node takes underscores for hyphens. */
+    char name[48] = "";
+    for (size_t n = 0; n < sizeof name - 1 && !strchr("= \"", option[n + 2]); n++)
+        name[n] = option[n + 2] == '_' ? '-' : option[n + 2];
+    const char *plain = strncmp(name, "experimental-", 13) ? name : name + 13;
+
+    for (size_t n = 0; n < COUNT(names); n++)
+        if (!strcmp(plain, names[n])) return true;
     return false;
 }
 
-/* node.cjs takes itself out of NODE_OPTIONS again. */
+/* node.cjs takes itself out of NODE_OPTIONS again. Coverage reports leave it out, because it is in node_modules. */
 static void require_script(void) {
     const char *own = getenv("NODE_OPTIONS");
-    if (own && (strstr(own, home) || forbids_script(own))) return;
-    if (!node_api_symbol_for || any_argument(forbids_script)) return;
+    if (own && strstr(own, home)) return;
+    for (const char *option = own; option && (option = strstr(option, "--")); option += 2)
+        if (forbids_script("", option)) return;
+    if (!node_api_symbol_for || any_option(forbids_script)) return;
 
     char *all;
-    if (asprintf(&all, "--require=%s/" BUILD "/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
+    if (asprintf(&all, "--require=%s/" BUILD "/node_modules/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
     setenv("NODE_OPTIONS", all, 1);
     free(all);
 }

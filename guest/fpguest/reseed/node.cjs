@@ -110,7 +110,7 @@ function coverCrypto(generation) {
 function mapCounter() {
   const addon = { exports: {} };
   try {
-    process.dlopen(addon, `${__dirname}/reseed.so`);
+    process.dlopen(addon, `${__dirname}/../reseed.so`);
   } catch {
     return undefined;
   }

@@ -77,9 +77,10 @@ static int audit(const char *event, Object arguments, void *unused) {
 }
 
 /* Matches `-Xdev`, and the second word of `-X dev`. */
-static bool is_dev_mode(const char *argument) {
+static bool is_dev_mode(const char *previous, const char *argument) {
     const char *x = argument[0] == '-' ? strchr(argument, 'X') : NULL;
-    const char *value = x ? x + 1 : argument;
+    bool follows_x = previous[0] == '-' && previous[strlen(previous) - 1] == 'X';
+    const char *value = x ? x + 1 : follows_x ? argument : "";
     return !strncmp(value, "dev", 3) && (!value[3] || value[3] == '=');
 }
 
@@ -94,7 +95,7 @@ void start_python(void) {
     if (!PySys_AddAuditHook || !Py_GetVersion || !program_is("python") || !is_known(Py_GetVersion())) return;
 
     /* If Python changes its allocator after this point, it frees the hook with the wrong one at its exit, and aborts. */
-    if (getenv("PYTHONMALLOC") || getenv("PYTHONDEVMODE") || any_argument(is_dev_mode)) return;
+    if (getenv("PYTHONMALLOC") || getenv("PYTHONDEVMODE") || any_option(is_dev_mode)) return;
     is_event_late = !strncmp(Py_GetVersion(), "3.15.", 5);
     PySys_AddAuditHook(audit, NULL);
 }

@@ -24,18 +24,26 @@ bool program_is(const char *prefix) {
 }
 
 /* Reads /proc, because musl passes no arguments to a constructor. */
-bool any_argument(bool (*matches)(const char *)) {
+bool any_option(bool (*matches)(const char *previous, const char *argument)) {
     char all[32768];
     int file = open("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);
     if (file < 0) return true;
-    ssize_t size = read(file, all, sizeof all);
+    ssize_t size = read(file, all, sizeof all - 1);
     close(file);
-    if (size <= 0 || size == sizeof all) return true;
+    if (size <= 0) return true;
     all[size] = 0;
 
-    for (const char *argument = all; argument < all + size; argument += strlen(argument) + 1)
-        if (matches(argument)) return true;
-    return false;
+    const char *previous = "";
+    for (const char *argument = all + strlen(all) + 1; argument < all + size; argument += strlen(argument) + 1) {
+        /* Only the interpreter knows which options take a value, so a word after any of them may be one. */
+        bool may_be_value = previous[0] == '-' && !strchr(previous, '=');
+        if (!strcmp(argument, "--") || (argument[0] != '-' && !may_be_value)) return false;
+        if (matches(previous, argument)) return true;
+        /* These end Python's options. */
+        if (program_is("python") && (!strcmp(argument, "-m") || !strcmp(argument, "-c"))) return false;
+        previous = argument;
+    }
+    return size == sizeof all - 1;
 }
 
 static bool map_counter(const char *directory, const char *path) {

@@ -19,8 +19,8 @@ use serde_json::json;
 const PROGRAMS: &str = "tests/tests/guests/reseeding";
 /// Starts the programs as users do: under `sudo`, without an environment, and as a service.
 const START: &str = "cd /reseeding; exec >/tmp/log 2>&1
-    sudo -u nobody python3 draw.py 7001 & env -i /usr/bin/python3 draw.py 7002 seeded &
-    until systemd-run node /reseeding/draw.mjs 7003; do sleep 1; done";
+    sudo -u nobody python3 draw.py 7001 --env dev & env -i /usr/bin/python3 draw.py 7002 seeded &
+    until systemd-run node --heapsnapshot-signal=SIGUSR2 /reseeding/draw.mjs 7003 --run-id 7 --retry-policy=none; do sleep 1; done";
 const DRAW: &str = "echo /dev/hwrng $(head -c 8 /dev/hwrng | od -An -tx8); echo /dev/urandom $(head -c 8 /dev/urandom | od -An -tx8)
     for port in 7001 7002 7003; do bash -c \"cat </dev/tcp/127.0.0.1/$port\" || exit; done";
 
@@ -210,6 +210,12 @@ fn the_generators_behave_as_the_manual_says() -> anyhow::Result<()> {
         Ok((count == "3\n").then_some(()))
     })?;
     shell(&cluster, 1, "v", DRAW)?;
+    let cover = "cd /tmp; echo 'require(\"node:test\")(() => {})' >a.test.js; node --test --experimental-test-coverage a.test.js";
+    let report = shell(&cluster, 1, "v", cover)?;
+    ensure!(
+        report.contains("all files") && !report.contains("node.cjs"),
+        "{report}"
+    );
 
     let answers = ask_copies(&cluster, |vm| shell(&cluster, 1, vm, DRAW))?;
     let mut values = BTreeMap::<_, BTreeSet<_>>::new();

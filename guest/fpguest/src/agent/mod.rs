@@ -111,11 +111,10 @@ pub fn run() -> io::Result<()> {
 
 /// Comes early in the boot, because programs that have started before it are not reseeded.
 fn prepare_reseeding(agent: &Agent) -> io::Result<()> {
-    if !reseed::is_wanted() {
-        return Ok(());
-    }
     let generators = &mut agent.me().tools.generators;
-    generators.install()?;
+    if reseed::is_wanted() {
+        generators.install()?;
+    }
     if starter::is_waiting() {
         return Ok(());
     }

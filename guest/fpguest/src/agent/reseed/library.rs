@@ -28,12 +28,12 @@ const FILES: [(&str, &[u8]); 5] = [
         "glibc/reseed.so",
         include_bytes!(concat!(env!("OUT_DIR"), "/glibc.so")),
     ),
-    ("glibc/node.cjs", NODE_SCRIPT),
+    ("glibc/node_modules/node.cjs", NODE_SCRIPT),
     (
         "musl/reseed.so",
         include_bytes!(concat!(env!("OUT_DIR"), "/musl.so")),
     ),
-    ("musl/node.cjs", NODE_SCRIPT),
+    ("musl/node_modules/node.cjs", NODE_SCRIPT),
     // This one is empty. Without it, the loader of each 32-bit program would print an error.
     (
         "i386/reseed.so",
@@ -80,7 +80,14 @@ pub fn is_installed(home: &Path) -> bool {
 }
 
 pub fn fill(home: &Path) -> io::Result<()> {
-    for directory in ["glibc", "musl", "i386", "bin"] {
+    for directory in [
+        "glibc",
+        "glibc/node_modules",
+        "musl",
+        "musl/node_modules",
+        "i386",
+        "bin",
+    ] {
         create_directory(&home.join(directory))?;
     }
     for (name, content) in FILES {

@@ -63,7 +63,7 @@ impl Generators {
     /// Makes the programs that start from now on load the library, if it is installed. Needs the VM's disk.
     pub fn cover_programs(&self) -> io::Result<()> {
         if self.counter.is_none() {
-            return Ok(());
+            return preload::uncover_guest();
         }
         preload::cover_guest()
     }

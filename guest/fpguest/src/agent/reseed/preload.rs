@@ -88,6 +88,14 @@ pub fn is_link(path: &Path) -> bool {
     path.as_os_str() == FILE && IN_GUEST.is_linked(Path::new("/"))
 }
 
+/// Removes the link of an earlier boot. Nothing would save the entries that a user writes through it.
+pub(super) fn uncover_guest() -> io::Result<()> {
+    if IN_GUEST.is_linked(Path::new("/")) {
+        fs::remove_file(FILE)?;
+    }
+    Ok(())
+}
+
 /// Creates the guest's list and the link to it.
 pub(super) fn cover_guest() -> io::Result<()> {
     if !Path::new(IN_GUEST.list).exists() {
