@@ -1,4 +1,4 @@
-//! Keeps a restored backup from opening what was closed after it: the networks of guests, and users' keys.
+//! Keeps a restored backup from opening what was closed after it: the networks and ports of guests, and users' keys.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn is_closed(policy: &Policy) -> bool {
 
 impl State {
     /// Adds `--deny '*'` to the policies of all VMs and to all limits, since any of them may have been narrowed. Their
-    /// other rules stay, so that users see what they had.
+    /// other rules stay, so that users see what they had. Exposed ports need a key again.
     pub fn close_networks(&mut self) {
         self.features.insert(EGRESS.to_owned());
         let everyone = self.egress_limits.entry(EVERYONE.to_owned());
@@ -33,6 +33,10 @@ impl State {
         }
 
         for vm in Vec::from_iter(self.vms.values().cloned()) {
+            if !vm.serving.exposed.is_empty() {
+                self.vms
+                    .change(&vm.id, |vm| Arc::make_mut(&mut vm.serving).exposed.clear());
+            }
             if vm.spec.network == (Network::User { egress: true }) {
                 let policy = closed(&vm.spec.egress_policy());
                 self.vms
@@ -41,7 +45,7 @@ impl State {
         }
     }
 
-    /// Takes the policies, limits and revocations of a `newer` state.
+    /// Takes the policies, limits, exposed ports, shares and revocations of a `newer` state.
     pub(crate) fn keep_newer_access(&mut self, newer: &State) {
         let needed = [EGRESS, SEPARATE_HOSTS].into_iter();
         self.features.extend(
@@ -52,9 +56,29 @@ impl State {
         self.egress_limits.clone_from(&newer.egress_limits);
 
         for logged in newer.vms.values() {
-            let policy = logged.spec.egress_policy();
-            self.vms
-                .change(&logged.id, |vm| vm.spec.set_egress_policy(policy));
+            self.vms.change(&logged.id, |vm| {
+                vm.spec.set_egress_policy(logged.spec.egress_policy());
+                vm.ownership.clone_from(&logged.ownership);
+                Arc::make_mut(&mut vm.serving)
+                    .exposed
+                    .clone_from(&logged.serving.exposed);
+            });
+        }
+        for logged in newer.snapshots.values() {
+            if let Some(own) = self.snapshots.get_mut(&logged.id) {
+                Arc::make_mut(own).ownership.clone_from(&logged.ownership);
+            }
+        }
+        for logged in newer.images.values() {
+            self.images.change(&logged.id, |own| {
+                own.ownership.clone_from(&logged.ownership)
+            });
+        }
+        for logged in newer.volumes.values() {
+            self.volumes.change(&logged.id, |own| {
+                own.ownership.clone_from(&logged.ownership);
+                own.writers.clone_from(&logged.writers);
+            });
         }
         for (id, certificate) in &mut self.certificates {
             let revoked_at = newer
@@ -83,6 +107,9 @@ impl State {
             .values()
             .filter(|vm| is_closed(&vm.spec.egress_policy()));
         let count = vms.count();
+        if !lines.is_empty() {
+            lines.push("exposed ports need a key again: reopen them with `fpagent vm expose`, and repeat any later `unshare`".to_owned());
+        }
         if count > 0 {
             lines.push(format!(
                 "the egress policies of {count} VMs may have been narrowed after the backup, and now deny everything: set them \

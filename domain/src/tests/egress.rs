@@ -115,9 +115,13 @@ fn a_fork_of_another_owner_is_public_at_most() {
 #[test]
 fn a_restore_opens_no_network() {
     let mut world = world();
-    let mut restored = world.state.clone();
-    world.ok(set("a", scope(Scope::None)));
     let id = world.find("a").id;
+    let mut restored = world.state.clone();
+    restored.vms.change(&id, |vm| {
+        Arc::make_mut(&mut vm.serving).exposed.insert(8000);
+        vm.ownership.everyone = true;
+    });
+    world.ok(set("a", scope(Scope::None)));
 
     restored.close_networks();
     restored.restore_backup(world.now, Users::Revoke);
@@ -127,12 +131,13 @@ fn a_restore_opens_no_network() {
         restored.egress_limit("ann").unwrap().to_string(),
         "--egress all --deny *"
     );
-    assert_eq!(restored.closed_networks().len(), 2);
+    assert_eq!(restored.closed_networks().len(), 3);
+    assert!(restored.vms[&id].serving.exposed.is_empty());
 
     // A newer log knows better.
     restored.compare_with_log(&world.state);
     assert_eq!(restored.vms[&id].spec, world.find("a").spec);
-    assert!(restored.closed_networks().is_empty());
+    assert!(restored.closed_networks().is_empty() && !restored.vms[&id].ownership.everyone);
 }
 
 #[test]

@@ -125,7 +125,7 @@ pub struct RestoreArgs {
     /// By default all of them are revoked, because the backup does not contain later revocations.
     #[arg(long)]
     pub keep_certificates: bool,
-    /// Keep the egress policies and limits of the backup.
+    /// Keep the egress policies, limits and exposed ports of the backup.
     ///
     /// By default they deny everything until they are set again, because they may have been narrowed after the backup. A
     /// node whose own log is newer than the backup takes them from there.

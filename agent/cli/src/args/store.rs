@@ -176,7 +176,7 @@ pub struct StoreRestoreArgs {
     /// Revoke all certificates and API keys of users, which is the default.
     #[arg(long, conflicts_with = "keep_certificates")]
     pub revoke_certificates: bool,
-    /// Keep the egress policies and limits of the backup. By default they deny everything until they are set again.
+    /// Keep the egress policies, limits and exposed ports of the backup. By default they deny everything until they are set again.
     #[arg(long)]
     pub keep_network: bool,
     /// Restore, and take the store over from the old cluster.
