@@ -10,7 +10,7 @@ from support import URL, data, tool
 
 
 def scope(name):
-    return data("vm", "egress", name)["egress"]
+    return data("vm", "egress", name)["scope"]
 
 
 def test_python(vm):
@@ -28,9 +28,10 @@ def test_mcp_and_json(vm):
     assert scope(tool("fork", source=vm.id, network={"allow": []})[0]["name"]) == "none"
     assert "needs a scope or a rule" in tool("fork", source=vm.id, network={})
 
-    answer = httpx.post(f"{URL}/forkypig.v1.VmService/Fork", json={"source": vm.id, "count": 1, "egress": {"allow": []}},
-                        headers={"authorization": f"Bearer {os.environ['FORKYPIG_KEY']}"})
-    assert answer.status_code == 400 and "needs a scope or a rule" in answer.text
+    for egress in {}, {"allow": []}, {"allow": [], "deny": ["192.0.2.1"]}:
+        answer = httpx.post(f"{URL}/forkypig.v1.VmService/Fork", json={"source": vm.id, "count": 1, "egress": egress},
+                            headers={"authorization": f"Bearer {os.environ['FORKYPIG_KEY']}"})
+        assert answer.status_code == 400 and "needs a scope" in answer.text
 
 
 def test_typescript(node, vm):

@@ -139,10 +139,10 @@ def test_failures_name_their_cause(image, build, capsys):
         with pytest.raises(BuildException, match=words):
             build(recipe, "broken")
     assert not Template.exists("broken")
+    fp("limit", "set", "poor", "--egress", "all")
     fp("quota", "set", "poor", "--memory", "128M")
     with pytest.raises(BuildException, match="quota of owner"):
         build(image(), "broken", api_key=new_key("poor"))
-    fp("limit", "set", "closed", "--egress", "public")
     with pytest.raises(BuildException, match="cannot be reached"):
         build(image(), "broken", api_key=new_key("closed"))
     assert "refused (limit of the owner: egress public)" in capsys.readouterr().out

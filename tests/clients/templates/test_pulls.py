@@ -34,6 +34,10 @@ def test_pulls_at_once_give_one_image_which_then_needs_no_registry():
 
 def test_another_owner_needs_a_login_and_a_limit_that_allows_the_registry():
     with forkypig.Cluster(key=new_key("bob")) as cluster:
+        with pytest.raises(forkypig.Error, match="cannot be reached"):
+            cluster.pull_image(IMAGE, login=LOGIN)
+
+        fp("limit", "set", "bob", "--egress", "all")
         with pytest.raises(forkypig.Error, match="cannot pull"):
             cluster.create("app", image=IMAGE)
 

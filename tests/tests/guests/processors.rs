@@ -87,6 +87,11 @@ fn an_administrator_limits_owners_and_doctor_lists_what_is_open() -> anyhow::Res
         check(&cluster, "--untrusted -o json", "nested")?["result"],
         "ok"
     );
+    assert_eq!(
+        check(&cluster, "--untrusted -o json", "egress")?["result"],
+        "ok"
+    );
+    admin("limit rm everyone")?;
     for (name, close) in [
         ("egress", "limit set everyone --egress public"),
         (

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
+use serde_json::Value;
 use tonic::{
     Status,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
@@ -24,6 +25,13 @@ impl Encoding {
             Self::Binary => DynamicMessage::decode(kind.clone(), bytes).map_err(invalid),
             Self::Json => {
                 let text = json_text(&bytes)?;
+                if text.contains("\"allow\"")
+                    && serde_json::from_str(&text).is_ok_and(|json| allows_nothing(&json))
+                {
+                    return Err(invalid(
+                        "an egress policy with an empty allow list needs a scope; EGRESS_SCOPE_NONE closes everything",
+                    ));
+                }
                 let mut json = serde_json::Deserializer::from_str(&text);
                 let message =
                     DynamicMessage::deserialize(kind.clone(), &mut json).map_err(invalid)?;
@@ -39,6 +47,14 @@ impl Encoding {
             Self::Json => (serde_json::to_string(message).map_err(internal)? + "\n").into(),
         })
     }
+}
+
+/// True if a request has a policy with `"allow": []` and no scope. The message would look as if it had no allow list.
+fn allows_nothing(json: &Value) -> bool {
+    json.as_object().is_some_and(|fields| {
+        let is_empty = json["allow"].as_array().is_some_and(Vec::is_empty);
+        is_empty && json["scope"].is_null() || fields.values().any(allows_nothing)
+    })
 }
 
 /// The gRPC codec of a call whose answers have this type.

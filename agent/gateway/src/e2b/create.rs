@@ -208,7 +208,10 @@ async fn restore(
         count: 1,
         name: name(&request_id),
         spread: snapshot.replicas > 1 || snapshot.is_in_bucket && snapshot.template.follows_nodes(),
-        egress: new.egress.clone(),
+        egress: new
+            .egress
+            .clone()
+            .map(|policy| super::outgoing::within(policy, &snapshot.spec.egress_policy())),
         sandbox: Some(v1::Sandbox {
             timeout_ms,
             ..settings

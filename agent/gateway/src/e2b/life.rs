@@ -16,9 +16,10 @@ use super::{
     boot_disk,
     fields::NoOthers,
     guest::Call,
-    outgoing::Outgoing,
+    outgoing::{Outgoing, within},
     size,
     team::{Team, timeout},
+    templates::lookup::{Template, template},
 };
 use crate::{
     answer::{self, Answer},
@@ -256,14 +257,23 @@ async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<()
         .map(drop)
 }
 
-/// Replaces the whole policy of a sandbox.
+/// Replaces the policy of a sandbox, except for the restrictions of its template.
 pub async fn set_network(team: &Team, id: &str, options: Outgoing) -> Result<Answer, Status> {
     let mut policy = options.policy()?;
     if policy.scope() == EgressScope::Unspecified {
         policy.set_scope(EgressScope::Public);
     }
+
+    let sandbox = team.find(id).await?;
+    let state = team.caller.agent.state();
+    let policy = match template(&state, &team.caller.actor(), &sandbox.settings.template) {
+        Ok(Template::Image(_)) => policy,
+        Ok(Template::Snapshot(snapshot)) => within(policy, &snapshot.spec.egress_policy()),
+        // The template is gone, so any restriction of the sandbox may be one of its.
+        Err(_) => within(policy, &sandbox.vm.spec.egress_policy()),
+    };
     let request = SetEgressRequest {
-        vm: team.find(id).await?.vm.id.to_string(),
+        vm: sandbox.vm.id.to_string(),
         policy: Some(policy),
         ..Default::default()
     };

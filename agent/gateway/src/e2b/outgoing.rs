@@ -60,8 +60,14 @@ impl Outgoing {
             ));
         }
 
+        let allows_nothing = self.allow_out.as_ref().is_some_and(Vec::is_empty);
         let mut allow = rules(self.allow_out)?;
         let mut deny = denied_ranges(self.deny_out)?;
+        if allows_nothing && deny.is_empty() && self.internet != Some(false) {
+            return Err(invalid(format_args!(
+                "an empty allowOut restricts nothing: leave it out, or close the network with denyOut [\"{ALL_TRAFFIC}\"]"
+            )));
+        }
         if allow.iter().any(|rule| rule.hosts.is_named()) {
             allow.extend(rules(self.dns_servers)?);
         }
@@ -96,6 +102,23 @@ impl Outgoing {
             headers: header_rules(by_hosts)?,
         })
     }
+}
+
+/// Adds the restrictions of a template to a policy that would open the internet. E2B's options assume an open network, so
+/// their user has not asked for that.
+pub fn within(mut policy: v1::EgressPolicy, template: &Policy) -> v1::EgressPolicy {
+    if policy.scope() == EgressScope::Public {
+        policy
+            .deny
+            .extend(template.deny.iter().map(Rule::to_string));
+        if template.scope == Scope::None {
+            policy.set_scope(EgressScope::None);
+            policy
+                .allow
+                .extend(template.allow.iter().map(Rule::to_string));
+        }
+    }
+    policy
 }
 
 /// Reads a list. Guests have no IPv6, so such entries have nothing to allow or deny.
@@ -253,6 +276,20 @@ mod tests {
             policy(json!({"rules": rules})).separate_hosts,
             ["*.b.a.org", "own.a.org"]
         );
+    }
+
+    #[test]
+    fn an_allowance_adds_to_a_closed_template() {
+        let template = Policy {
+            allow: vec!["pypi.org".parse().unwrap()],
+            ..Policy::of(Scope::None)
+        };
+        let added = within(policy(json!({"allowOut": ["a.org"]})), &template);
+        assert_eq!(added.scope(), EgressScope::None);
+        assert_eq!(added.allow, ["a.org", "pypi.org"]);
+
+        let empty: Outgoing = serde_json::from_value(json!({"allowOut": []})).unwrap();
+        assert!(empty.policy().is_err());
     }
 
     #[test]
