@@ -153,7 +153,7 @@ fn resolve_origin(
     } = command;
 
     let mut origin = origin::find(state, by, source, candidates)?;
-    let source_owner = origin.owner(state).to_owned();
+    let source_owners = origin.owners(state);
     origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
     devices::request(&mut origin.spec, attach)?;
 
@@ -188,7 +188,7 @@ fn resolve_origin(
     isolation::check_inherited(state, &owner, &origin.spec)?;
 
     origin.spec = origin.spec.for_owner(&owner);
-    if source_owner != owner {
+    if source_owners.iter().any(|other| *other != owner) {
         egress::narrow_foreign(state, &mut origin.spec);
         volume_mounts::restrict_foreign(state, &mut origin.spec);
     }

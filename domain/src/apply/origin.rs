@@ -65,10 +65,15 @@ impl Origin {
         }
     }
 
-    /// The owner of the VM or the snapshot.
-    pub(super) fn owner<'a>(&'a self, state: &'a State) -> &'a str {
+    /// The owners who have had a say in the source: that of the captured VM, and that of its snapshot.
+    pub(super) fn owners(&self, state: &State) -> Vec<String> {
         let snapshot = self.existing.and_then(|id| state.snapshots.get(&id));
-        snapshot.map_or(&self.parent.owner, |snapshot| &snapshot.ownership.owner)
+        let of_snapshot = snapshot.map(|snapshot| &snapshot.ownership.owner);
+        [&self.parent.owner]
+            .into_iter()
+            .chain(of_snapshot)
+            .cloned()
+            .collect()
     }
 
     /// A VM that continues on another node: from `content`, or from a capture that is still to come.

@@ -12,7 +12,7 @@ use super::{
     group_places, isolation, layers,
     new_operation::{self, NewOperation, Target},
     preconditions::{self, check_free, check_not_captured, open_of, wrong_state},
-    relocation, rescue,
+    relocation, rescue, volume_mounts,
 };
 use crate::{
     command::{Candidate, ResetVm, SuspendVm},
@@ -63,6 +63,9 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     boot_disk::check(state, &snapshot, boots_disk, *paused, candidates)?;
     if command.to.is_some() {
         isolation::check_reset(state, &vm, &snapshot, boots_disk)?;
+        if command.undo.is_none() {
+            volume_mounts::check_reset(state, &vm, &snapshot)?;
+        }
     }
 
     let is_tentative = vm.power == Power::Suspended && !candidates.is_empty();

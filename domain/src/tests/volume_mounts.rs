@@ -245,6 +245,39 @@ fn another_owner_gets_only_what_is_shared_and_only_while_it_is() {
 }
 
 #[test]
+fn an_own_snapshot_of_a_shared_vm_is_still_foreign() {
+    let mut world = world();
+    world.ok(Share {
+        object: ObjectName::Vm("a".into()),
+        with: Some("bob".into()),
+        stop: false,
+        is_writable: false,
+    });
+    world.grant_bob(Some(VolumeAccess::ReadWrite));
+    let operation = world.capture("ann/a", Some("taken"));
+    world.ready(operation);
+
+    let fork = world.snapshot_fork("taken", "b");
+    world.carry_out(fork);
+    assert_eq!(world.usable("b"), "/data=data:ro");
+}
+
+#[test]
+fn a_reset_gives_no_volume_to_the_programs_of_another_owner() {
+    let mut world = world();
+    world.grant_bob(Some(VolumeAccess::ReadWrite));
+    world.mounts_of_fork("asked", requests(&["/data=ann/data"]));
+    let reset = world.reset_command("asked", Some("s"));
+    world.carry_out(reset);
+
+    // The same machine, but no descendant of that snapshot.
+    let id = world.find("asked").id;
+    world.state.vms.change(&id, |vm| vm.parent = None);
+    let reset = world.reset_command("asked", Some("s"));
+    world.refused_with(reset, "another owner's snapshot");
+}
+
+#[test]
 fn a_vm_never_gets_the_rights_of_an_administrator() {
     let mut world = world();
     world.by = Actor::admin("bob");
