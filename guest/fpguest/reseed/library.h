@@ -22,8 +22,8 @@ extern const char *home;
 
 /* Whether the name of the program's file begins with `prefix`. */
 bool program_is(const char *prefix);
-/* Whether an interpreter's own option matches, as opposed to those of its script. Also true if they cannot be read. */
-bool any_option(bool (*matches)(const char *previous, const char *argument));
+/* Whether an option of the interpreter matches. Also true if its own options cannot be read. */
+bool any_option(bool (*matches)(const char *previous, const char *argument), bool also_of_script);
 
 void start_node(void);
 void start_python(void);

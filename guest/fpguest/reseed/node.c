@@ -83,13 +83,18 @@ static bool forbids_script(const char *previous, const char *option) {
     return false;
 }
 
+/* Node follows these options even after the name of the script. */
+static bool is_env_file(const char *previous, const char *option) {
+    return !strncmp(option, "--env-file", 10) && forbids_script(previous, option);
+}
+
 /* node.cjs takes itself out of NODE_OPTIONS again. Coverage reports leave it out, because it is in node_modules. */
 static void require_script(void) {
     const char *own = getenv("NODE_OPTIONS");
     if (own && strstr(own, home)) return;
     for (const char *option = own; option && (option = strstr(option, "--")); option += 2)
         if (forbids_script("", option)) return;
-    if (!node_api_symbol_for || any_option(forbids_script)) return;
+    if (!node_api_symbol_for || any_option(forbids_script, false) || any_option(is_env_file, true)) return;
 
     char *all;
     if (asprintf(&all, "--require=%s/" BUILD "/node_modules/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;

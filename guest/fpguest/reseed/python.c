@@ -95,7 +95,7 @@ void start_python(void) {
     if (!PySys_AddAuditHook || !Py_GetVersion || !program_is("python") || !is_known(Py_GetVersion())) return;
 
     /* If Python changes its allocator after this point, it frees the hook with the wrong one at its exit, and aborts. */
-    if (getenv("PYTHONMALLOC") || getenv("PYTHONDEVMODE") || any_option(is_dev_mode)) return;
+    if (getenv("PYTHONMALLOC") || getenv("PYTHONDEVMODE") || any_option(is_dev_mode, false)) return;
     is_event_late = !strncmp(Py_GetVersion(), "3.15.", 5);
     PySys_AddAuditHook(audit, NULL);
 }

@@ -24,7 +24,7 @@ bool program_is(const char *prefix) {
 }
 
 /* Reads /proc, because musl passes no arguments to a constructor. */
-bool any_option(bool (*matches)(const char *previous, const char *argument)) {
+bool any_option(bool (*matches)(const char *previous, const char *argument), bool also_of_script) {
     char all[32768];
     int file = open("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);
     if (file < 0) return true;
@@ -37,13 +37,13 @@ bool any_option(bool (*matches)(const char *previous, const char *argument)) {
     for (const char *argument = all + strlen(all) + 1; argument < all + size; argument += strlen(argument) + 1) {
         /* Only the interpreter knows which options take a value, so a word after any of them may be one. */
         bool may_be_value = previous[0] == '-' && !strchr(previous, '=');
-        if (!strcmp(argument, "--") || (argument[0] != '-' && !may_be_value)) return false;
+        if (!strcmp(argument, "--") || (argument[0] != '-' && !may_be_value && !also_of_script)) return false;
         if (matches(previous, argument)) return true;
         /* These end Python's options. */
         if (program_is("python") && (!strcmp(argument, "-m") || !strcmp(argument, "-c"))) return false;
         previous = argument;
     }
-    return size == sizeof all - 1;
+    return size == sizeof all - 1 && !also_of_script;
 }
 
 static bool map_counter(const char *directory, const char *path) {

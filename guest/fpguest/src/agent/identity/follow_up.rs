@@ -109,6 +109,8 @@ pub fn claim_disk(root: &Root, vm: &str) -> io::Result<()> {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
             overwrite(&path, vm, 0o644)
         }
+        // No keys can change on such a disk.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
         other => other,
     }
 }
