@@ -5,9 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use domain::{
     Vm, VmId,
-    egress::{AddressClass, Destination, Rights},
+    egress::{AddressClass, Destination, Policy, Rights},
 };
 use futures::StreamExt as _;
+use guest::temporary::Purpose;
 use proto::{
     rpc::Answers,
     v1::{Connection, ExecEnd, ExecResponse, exec_end::How, exec_response::Part},
@@ -87,6 +88,9 @@ impl Refusals {
 fn describe(vm: &Vm, rights: &Rights, entry: &Connection) -> Option<String> {
     let Connection { name, rule, .. } = entry;
     let owner = &vm.ownership.owner;
+    if Purpose::of(&vm.settings).is_some() && *rights.policy == Policy::default() {
+        return Some("a connection was refused: a temporary fork gets the network of its source only with --network".to_owned());
+    }
     if entry.protocol == "dns" {
         let remedy = rights.remedy_for_name(owner, name);
         return Some(format!("the lookup of {name} was refused ({rule}){remedy}"));

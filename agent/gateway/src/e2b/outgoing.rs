@@ -63,17 +63,17 @@ impl Outgoing {
         let allows_nothing = self.allow_out.as_ref().is_some_and(Vec::is_empty);
         let mut allow = rules(self.allow_out)?;
         let mut deny = denied_ranges(self.deny_out)?;
-        if allows_nothing && deny.is_empty() && self.internet != Some(false) {
-            return Err(invalid(format_args!(
-                "an empty allowOut restricts nothing: leave it out, or close the network with denyOut [\"{ALL_TRAFFIC}\"]"
-            )));
-        }
         if allow.iter().any(|rule| rule.hosts.is_named()) {
             allow.extend(rules(self.dns_servers)?);
         }
 
         let is_closed =
             self.internet == Some(false) || deny.iter().any(|range| range.prefix_len() == 0);
+        if allows_nothing && !is_closed {
+            return Err(invalid(format_args!(
+                "an empty allowOut restricts nothing: leave it out, or close the network with denyOut [\"{ALL_TRAFFIC}\"]"
+            )));
+        }
         if is_closed {
             deny.clear();
         }
@@ -288,7 +288,8 @@ mod tests {
         assert_eq!(added.scope(), EgressScope::None);
         assert_eq!(added.allow, ["a.org", "pypi.org"]);
 
-        let empty: Outgoing = serde_json::from_value(json!({"allowOut": []})).unwrap();
+        let empty: Outgoing =
+            serde_json::from_value(json!({"allowOut": [], "denyOut": ["192.0.2.1"]})).unwrap();
         assert!(empty.policy().is_err());
     }
 
