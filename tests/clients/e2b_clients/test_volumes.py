@@ -81,7 +81,7 @@ def test_volume_errors(volume):
     for problem, call in [("409", lambda: volume.write_file("/file", bytes(20 << 20))),
                           ("507.*full", lambda: volume.write_file("/file", bytes(20 << 20), force=True)),
                           ("root", lambda: volume.remove("/x/..")),
-                          ("folder", lambda: volume.read_file("/")),
+                          ("directory", lambda: volume.read_file("/")),
                           ("07777", lambda: volume.update_metadata("/file", mode=0o10000))]:
         with pytest.raises(e2b.VolumeException, match=problem):
             call()

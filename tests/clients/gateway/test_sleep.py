@@ -31,7 +31,8 @@ def test_each_kind_of_request_wakes_a_vm_and_is_answered(web, vm, tmp_path):
         with cluster.vm(vm).fork(sleep_after=1)[0] as copy:
             until(lambda: asleep(copy.name))
     until(lambda: asleep(vm))
-    assert len([one for one in data("snapshot", "ls")["items"] if one["vmName"] == vm]) == 1
+    # The previous suspension stays until the latest one has its second copy.
+    until(lambda: len([one for one in data("snapshot", "ls")["items"] if one["vmName"] == vm]) == 1)
     assert shell(vm, "cat /root/note") == "disk\n"
 
 

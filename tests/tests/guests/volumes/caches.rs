@@ -45,8 +45,9 @@ fn within_one_guest(cluster: &Cluster) -> anyhow::Result<()> {
 fn dirty_pages_in_forks(cluster: &Cluster) -> anyhow::Result<()> {
     let map = r#"f = open("mapped", "w+b", 0); f.write(b"zero"); os.fsync(f); m = mmap.mmap(f.fileno(), 4); m[:] = b"snap""#;
     python(cluster, "a", map, "")?;
-    run(cluster, "snapshot create a dirty")?;
-    run(cluster, "fork a@dirty --name b")?;
+    // A named snapshot would make the guest write the page first.
+    run(cluster, "fork a --name b")?;
+    run(cluster, "fork a --name late --paused")?;
     // The changed page is the parent's to write.
     python(
         cluster,
@@ -56,7 +57,7 @@ fn dirty_pages_in_forks(cluster: &Cluster) -> anyhow::Result<()> {
     )?;
 
     python(cluster, "a", r#"m[:] = b"next"; m.flush()"#, "")?;
-    run(cluster, "fork a@dirty --name late")?;
+    run(cluster, "vm resume late")?;
     python(cluster, "late", "m.flush()", EIO)?;
     assert_eq!(download(cluster, "mapped")?, "next");
     run(cluster, "vm rm --force late")
