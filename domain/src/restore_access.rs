@@ -6,7 +6,7 @@ use crate::{
     Network, State,
     egress::{Policy, Rule, Scope},
     features::{EGRESS, SEPARATE_HOSTS},
-    owners::EVERYONE,
+    owners::{EVERYONE, Ownership},
 };
 
 fn closed(policy: &Policy) -> Arc<Policy> {
@@ -55,29 +55,36 @@ impl State {
         );
         self.egress_limits.clone_from(&newer.egress_limits);
 
-        for logged in newer.vms.values() {
-            self.vms.change(&logged.id, |vm| {
-                vm.spec.set_egress_policy(logged.spec.egress_policy());
-                vm.ownership.clone_from(&logged.ownership);
-                Arc::make_mut(&mut vm.serving)
-                    .exposed
-                    .clone_from(&logged.serving.exposed);
+        // An object that the newer state lacks was deleted, so it is shared with nobody.
+        let sharing = |own: &Ownership, logged: Option<&Ownership>| {
+            logged.cloned().unwrap_or_else(|| Ownership::of(&own.owner))
+        };
+        for id in Vec::from_iter(self.vms.values().map(|one| one.id)) {
+            let logged = newer.vms.get(&id);
+            self.vms.change(&id, |vm| {
+                vm.ownership = sharing(&vm.ownership, logged.map(|one| &one.ownership));
+                if let Some(logged) = logged {
+                    vm.spec.set_egress_policy(logged.spec.egress_policy());
+                    Arc::make_mut(&mut vm.serving).exposed = logged.serving.exposed.clone();
+                }
             });
         }
-        for logged in newer.snapshots.values() {
-            if let Some(own) = self.snapshots.get_mut(&logged.id) {
-                Arc::make_mut(own).ownership.clone_from(&logged.ownership);
+        for id in Vec::from_iter(self.snapshots.values().map(|one| one.id)) {
+            let logged = newer.snapshots.get(&id).map(|one| &one.ownership);
+            if let Some(own) = self.snapshots.get_mut(&id).map(Arc::make_mut) {
+                own.ownership = sharing(&own.ownership, logged);
             }
         }
-        for logged in newer.images.values() {
-            self.images.change(&logged.id, |own| {
-                own.ownership.clone_from(&logged.ownership)
-            });
+        for id in Vec::from_iter(self.images.values().map(|one| one.id)) {
+            let logged = newer.images.get(&id).map(|one| &one.ownership);
+            self.images
+                .change(&id, |own| own.ownership = sharing(&own.ownership, logged));
         }
-        for logged in newer.volumes.values() {
-            self.volumes.change(&logged.id, |own| {
-                own.ownership.clone_from(&logged.ownership);
-                own.writers.clone_from(&logged.writers);
+        for id in Vec::from_iter(self.volumes.values().map(|one| one.id)) {
+            let logged = newer.volumes.get(&id);
+            self.volumes.change(&id, |own| {
+                own.ownership = sharing(&own.ownership, logged.map(|one| &one.ownership));
+                own.writers = logged.map(|one| one.writers.clone()).unwrap_or_default();
             });
         }
         for (id, certificate) in &mut self.certificates {

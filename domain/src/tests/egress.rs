@@ -134,6 +134,11 @@ fn a_restore_opens_no_network() {
     assert_eq!(restored.closed_networks().len(), 3);
     assert!(restored.vms[&id].serving.exposed.is_empty());
 
+    // A VM that a newer log lacks was deleted.
+    let mut deleted = restored.clone();
+    deleted.compare_with_log(&World::new().state);
+    assert!(!deleted.vms[&id].ownership.everyone);
+
     // A newer log knows better.
     restored.compare_with_log(&world.state);
     assert_eq!(restored.vms[&id].spec, world.find("a").spec);
