@@ -254,7 +254,7 @@ problems! {
     292: ChangedDuringUndo => "has begun another step during the undo, so nothing was undone: see `fpagent log`, and try again";
     293: TooManySteps { max: usize } => "already runs {max} steps";
     294: SuspendedNotStoppable => "is suspended, and must be resumed to shut down; --force discards its memory instead";
-    295: ForeignProgramsOnVolumes => "has volumes, which the programs in another owner's snapshot would get: fork that snapshot with --volume instead";
+    295: ForeignPrograms => "has volumes or secrets, which the programs in another owner's snapshot would get: fork that snapshot instead";
     272: BeforeHistory { oldest: String } => "is before the oldest snapshot, which is {oldest}";
     273: NoHistory => "has no snapshots to go back to: see `fpagent checkpoints --help`";
     274: Unconfirmed { nodes: Vec<String> } =>

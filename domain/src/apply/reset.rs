@@ -12,11 +12,11 @@ use super::{
     group_places, isolation, layers,
     new_operation::{self, NewOperation, Target},
     preconditions::{self, check_free, check_not_captured, open_of, wrong_state},
-    relocation, rescue, volume_mounts,
+    relocation, rescue,
 };
 use crate::{
     command::{Candidate, ResetVm, SuspendVm},
-    features::RESUME_ANYWHERE,
+    features::{RELEASE_0_8, RESUME_ANYWHERE},
     ids::VmId,
     kind::ObjectKind,
     model::{
@@ -64,7 +64,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     if command.to.is_some() {
         isolation::check_reset(state, &vm, &snapshot, boots_disk)?;
         if command.undo.is_none() {
-            volume_mounts::check_reset(state, &vm, &snapshot)?;
+            check_foreign(state, &vm, &snapshot)?;
         }
     }
 
@@ -108,6 +108,23 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
         }
     }
     outcome
+}
+
+/// Refuses a reset that would hand a VM's volumes or secrets to the programs of another owner. The user of a fork has chosen
+/// them for the programs of its parent.
+fn check_foreign(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
+    let owners = [&snapshot.ownership.owner, &snapshot.vm.owner];
+    let is_foreign = owners.iter().any(|other| **other != vm.ownership.owner);
+    let parent = vm.parent.as_ref().map(|parent| parent.vm);
+    let is_known = [Some(vm.id), parent].contains(&Some(snapshot.vm.vm));
+    let has_access = vm.spec.present_volumes().next().is_some()
+        || vm.has_secrets
+        || !vm.spec.egress_policy().headers.is_empty();
+
+    if is_foreign && !is_known && has_access && state.has_feature(RELEASE_0_8) {
+        return Err(wrong_state(vm, Problem::ForeignPrograms));
+    }
+    Ok(())
 }
 
 /// Refuses an undo that would lose a step: one that began after the target was chosen, or all that a redo should restore.

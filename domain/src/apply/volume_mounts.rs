@@ -2,15 +2,15 @@
 //!
 //! The rights are always those of the VM's owner, also if an administrator asks.
 
-use super::{fields::invalid, guest_paths, preconditions::wrong_state};
+use super::{fields::invalid, guest_paths};
 use crate::{
     command::{VolumeRequest, VolumeRequests},
     features::RELEASE_0_8,
     ids::VolumeId,
     kind::ObjectKind,
     model::{
-        GuestAgent, MAX_VOLUME_MOUNTS, Snapshot, State, Vm, VmSource, VmSpec, VolumeAccess,
-        VolumeMount, VolumeMounts,
+        GuestAgent, MAX_VOLUME_MOUNTS, State, Vm, VmSource, VmSpec, VolumeAccess, VolumeMount,
+        VolumeMounts,
     },
     names,
     owners::{Actor, Owned as _},
@@ -126,27 +126,6 @@ pub(super) fn restrict_foreign(state: &State, spec: &mut VmSpec) {
     for mount in spec.attachments.volumes.values_mut() {
         mount.is_read_only |= state.has_feature(RELEASE_0_8);
     }
-}
-
-/// Refuses a reset that would hand a VM's volumes to the programs of another owner. The user of a fork has chosen its
-/// volumes for the programs of its parent.
-pub(super) fn check_reset(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
-    let is_foreign = [&snapshot.ownership.owner, &snapshot.vm.owner]
-        .iter()
-        .any(|other| **other != vm.ownership.owner);
-    let is_known = snapshot.vm.vm == vm.id
-        || vm
-            .parent
-            .as_ref()
-            .is_some_and(|parent| parent.vm == snapshot.vm.vm);
-    if is_foreign
-        && !is_known
-        && vm.spec.present_volumes().next().is_some()
-        && state.has_feature(RELEASE_0_8)
-    {
-        return Err(wrong_state(vm, Problem::ForeignProgramsOnVolumes));
-    }
-    Ok(())
 }
 
 /// Keeps the paths of the volumes that a sandbox does not inherit, so that writes there fail. Its user has not asked to

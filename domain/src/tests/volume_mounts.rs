@@ -272,8 +272,20 @@ fn a_reset_gives_no_volume_to_the_programs_of_another_owner() {
 
     // The same machine, but no descendant of that snapshot.
     let id = world.find("asked").id;
-    world.state.vms.change(&id, |vm| vm.parent = None);
+    world
+        .state
+        .vms
+        .change(&id, |vm| vm.parent.as_mut().unwrap().vm = VmId(7));
     let reset = world.reset_command("asked", Some("s"));
+    world.refused_with(reset, "another owner's snapshot");
+
+    world.mounts_of_fork("secretive", requests(&["/data="]));
+    let id = world.find("secretive").id;
+    world.state.vms.change(&id, |vm| {
+        vm.parent.as_mut().unwrap().vm = VmId(7);
+        vm.has_secrets = true;
+    });
+    let reset = world.reset_command("secretive", Some("s"));
     world.refused_with(reset, "another owner's snapshot");
 }
 
