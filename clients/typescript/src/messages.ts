@@ -27,7 +27,8 @@ export function choice<K extends string, V>(name: string, choices: Record<K, V>,
 
 export function egressPolicy(egress: Egress | undefined) {
   if (egress === undefined) return undefined;
-  if (typeof egress !== "object" || egress === null) throw new TypeError("egress is an object with scope, allow or deny");
+  if (typeof egress !== "object" || egress === null)
+    throw new TypeError("egress is an object with scope, allow or deny");
   const { scope, allow, deny = [], ...others } = egress;
   const [unknown] = Object.keys(others);
   if (unknown) throw new TypeError(`egress has no option ${unknown}`);
