@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use harness::{
     cluster::{Cluster, TIMEOUT},
     containers::{image, save, script},
-    guests::{amount, ready, shell},
+    guests::{Program, amount, ready, shell},
     repository, wait_for,
 };
 use serde_json::json;
@@ -101,6 +101,19 @@ fn a_busy_program_repeats_at_most_one_draw() -> anyhow::Result<()> {
             "two copies have repeated {} draws",
             shared.len()
         );
+    }
+    Ok(())
+}
+
+/// With two CPUs, the thread that watches for a seed looks at the port while bytes arrive.
+#[test]
+fn no_message_to_a_guest_waits_for_the_next_one() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    fp(&cluster, "vm create v --image tiny --cpus 2 --wait")?;
+    let mut echo = Program::start(&cluster, 1, "v", &[], &["cat"])?;
+    for number in 0..5000 {
+        echo.say(&number.to_string())?;
+        assert_eq!(echo.line()?, number.to_string());
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ impl Port {
 
         let precedence = Precedence::default();
         if reseed::is_wanted() {
-            precedence.watch(&file)?;
+            precedence.watch(&file, &changes)?;
         }
         Ok(Self {
             file,
@@ -65,8 +65,8 @@ impl Port {
         let mut events = [epoll::Event {
             flags: epoll::EventFlags::empty(),
             data: epoll::EventData::new_u64(0),
-        }];
-        // Remove the event, so that the same change is not reported again.
+        }; 2];
+        // Remove the events of the port and of its watcher, so that the same change is not reported again.
         epoll::wait(
             self.changes.get_ref(),
             &mut events,
