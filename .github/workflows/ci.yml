@@ -74,6 +74,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          # deploy/released.sh builds the newest release from the history.
+          fetch-depth: 0
           persist-credentials: false
       # Without micromamba, deploy/test.sh would skip S3, the frameworks and two linters.
       - uses: mamba-org/setup-micromamba@v2

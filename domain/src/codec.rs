@@ -1,9 +1,7 @@
 //! Encodes everything that is written to disk or sent to other members. A record is a version byte followed by bincode.
 //!
 //! The log, the state machine and the transport call this module. Replicated values are written by their layouts, in
-//! the version that the cluster uses. All other values are written through serde, in one format.
-
-mod legacy;
+//! the newest format, and read in any. All other values are written through serde, in one format.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +12,7 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     Outcome, Proposal, State, features,
     layout::{Reader, Stored as _, Writer, bincode_options},
+    migrate::formats,
     version::{FIRST, NEWEST, THIRD},
 };
 
@@ -47,7 +46,7 @@ pub enum CodecError {
 
 /// Starts a record.
 fn begin(version: u32) -> Writer {
-    let mut writer = Writer::new(version);
+    let mut writer = Writer::default();
     debug_assert!(
         version <= u32::from(u8::MAX),
         "the versions of the stored format fit a byte"
@@ -95,38 +94,32 @@ pub fn decode<T: DeserializeOwned>(record: &[u8], limit: u64) -> Result<T, Codec
     Ok(decoded.map_err(LayoutError::from)?)
 }
 
-/// Encodes a proposal in the format of `version`.
-pub fn encode_proposal(proposal: &Proposal, version: u32) -> Vec<u8> {
-    encode_proposal_with_features(proposal, version).0
+/// Encodes a proposal.
+pub fn encode_proposal(proposal: &Proposal) -> Vec<u8> {
+    encode_proposal_with_features(proposal).0
 }
 
-/// Like [`encode_proposal`]. Also returns the features that an agent needs to read and apply the proposal.
-pub fn encode_proposal_with_features(
-    proposal: &Proposal,
-    version: u32,
-) -> (Vec<u8>, BTreeSet<&'static str>) {
-    let mut current = begin(version.max(THIRD));
-    proposal.write(&mut current);
-    if version >= THIRD {
-        return (current.bytes, current.features);
-    }
-    let mut older = begin(version);
-    legacy::write_proposal(proposal, &mut older);
-    (older.bytes, current.features)
+/// Like [`encode_proposal`]. Also returns the features that the proposal needs beyond those of a migrated state.
+pub fn encode_proposal_with_features(proposal: &Proposal) -> (Vec<u8>, BTreeSet<&'static str>) {
+    let mut writer = begin(NEWEST);
+    proposal.write(&mut writer);
+    writer
+        .features
+        .retain(|feature| !features::UP_TO_0_7.contains(feature));
+    (writer.bytes, writer.features)
 }
 
 /// Decodes a proposal.
 pub fn decode_proposal(record: &[u8]) -> Result<Proposal, CodecError> {
     read_all(record, |reader| match reader.version {
-        ..THIRD => legacy::read_proposal(reader),
+        ..THIRD => formats::read_proposal(reader),
         _ => reader.read(),
     })
 }
 
-/// Encodes an outcome for the members of a cluster that uses `version`.
-pub fn encode_outcome(outcome: &Outcome, version: u32) -> Vec<u8> {
-    // Version 2 has no format of its own for outcomes.
-    let mut writer = begin(if version < THIRD { FIRST } else { version });
+/// Encodes an outcome.
+pub fn encode_outcome(outcome: &Outcome) -> Vec<u8> {
+    let mut writer = begin(NEWEST);
     outcome.write(&mut writer);
     writer.bytes
 }
@@ -136,26 +129,22 @@ pub fn decode_outcome(record: &[u8]) -> Result<Outcome, CodecError> {
     read_all(record, |reader| reader.read())
 }
 
-fn write_state(state: &State, mut writer: Writer) -> Vec<u8> {
-    state.write(&mut writer);
-    legacy::write_side_tables(state, &mut writer);
-    writer.bytes
-}
-
-/// Encodes a state, in the format of the version that the state has reached.
+/// Encodes a state. An old state keeps its [`State::version`], and so the rules for the entries that follow it.
 pub fn encode_state(state: &State) -> Vec<u8> {
-    write_state(state, begin(state.version))
+    let mut writer = begin(NEWEST);
+    state.write(&mut writer);
+    writer.bytes
 }
 
 /// Decodes a state.
 pub fn decode_state(record: &[u8]) -> Result<State, CodecError> {
     let state = read_all(record, |reader| {
         let mut state: State = reader.read()?;
-        if state.version != reader.version {
-            let problem = "the version of the state differs from the version of its record";
+        if state.version > reader.version {
+            let problem = "the state has a newer version than its record";
             return Err(LayoutError::Invalid(problem));
         }
-        legacy::read_side_tables(&mut state, reader)?;
+        formats::read_side_tables(&mut state, reader)?;
         Ok(state)
     })?;
     check_features(&state)?;
@@ -172,11 +161,12 @@ pub fn check_features(state: &State) -> Result<(), CodecError> {
 
 /// Returns the SHA-256 of the encoded state, in hexadecimal. Members compare their copies of the state by it.
 ///
-/// From version 3 on, the hash leaves out the texts of refusals that were stored in earlier versions. Each member has
+/// The hash leaves out the texts of refusals that were stored in versions 1 and 2. Each member has
 /// these texts in the words of the release that applied the command.
 pub fn digest(state: &State) -> String {
-    let mut writer = begin(state.version);
-    writer.omits_wording = state.version >= THIRD;
-    let hash = Sha256::digest(write_state(state, writer));
+    let mut writer = begin(NEWEST);
+    writer.omits_wording = true;
+    state.write(&mut writer);
+    let hash = Sha256::digest(writer.bytes);
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }

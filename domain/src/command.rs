@@ -32,7 +32,7 @@ pub use self::{
 use crate::layout::layouts;
 
 /// Defines [`Command`] with one variant for each struct, by its stored number. A new command names its feature, as in
-/// `99: Rename in "rename"`.
+/// `99: Rename in "release-0.8"`.
 macro_rules! commands {
     ($($number:literal: $name:ident $(in $feature:literal)?,)+) => {
         /// A change of the replicated state.
@@ -186,6 +186,7 @@ commands! {
     128: ReportHost in "restore-review",
     129: BeginStep in "running-steps",
     130: ThinCheckpoints in "yielding-checkpoints",
+    131: Migrate,
 }
 
 impl Command {
@@ -211,24 +212,6 @@ impl Command {
             | Self::ReplicateSnapshot(ReplicateSnapshot { snapshot, .. })
             | Self::DeleteSnapshot(DeleteSnapshot { snapshot }) => Some(snapshot),
             _ => None,
-        }
-    }
-
-    /// Removes the causes from a node's report, for a cluster without [`crate::features::FAILURE_CAUSES`].
-    pub fn remove_failure_causes(&mut self) {
-        match self {
-            Self::FailOperation(failure) => failure.cause = None,
-            Self::ReportChildren(report) => {
-                for (_, result) in &mut report.results {
-                    result.cause = None;
-                }
-            }
-            Self::ReportGroup(report) => {
-                for (_, result) in report.results.iter_mut().flat_map(|(_, results)| results) {
-                    result.cause = None;
-                }
-            }
-            _ => {}
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Features: the units in which a cluster takes up new fields, commands and rules.
+//! Features: the units in which a cluster takes up new fields, commands and rules. Each release adds one.
 //!
 //! Each agent reports the features that it supports. The leader enables a feature once all nodes have reported it, and
 //! it stays enabled. Until then no proposal may use it, and `apply` must not act on it
-//! ([`crate::State::has_feature`]).
+//! ([`crate::State::has_feature`]). The name of a released feature never changes.
 //!
-//! A feature that adds a field or a variant is declared by its name in the layout of the type. A feature that only
-//! changes a rule of `apply` is declared here. The name of a released feature never changes.
+//! Releases up to 0.7.0 added many features each. A running cluster has all of them, see [`crate::migrate`]. Only this
+//! crate asks for them, because it replays logs that were written before they were enabled.
 
 use std::{
     collections::BTreeSet,
@@ -16,168 +16,150 @@ use std::{
 
 use crate::layout::{LayoutError, Reader, Stored, Writer};
 
+/// All that 0.8.0 changes in the state and its rules.
+pub const RELEASE_0_8: &str = "release-0.8";
+
+/// The features of 0.7.0. Agents and clients of that release look for these names in every node's report.
+pub(crate) const UP_TO_0_7: [&str; 50] = [
+    "boot-disk",
+    "bucket",
+    "checkpoints",
+    "container-settings",
+    "copy-owners",
+    "cpu-features",
+    "disk-layers",
+    "display-card",
+    "display-memory",
+    "durable-copies",
+    "egress",
+    "ended-resets",
+    "ephemeral-nodes",
+    "eviction",
+    "failure-causes",
+    "free-disk",
+    "group-history",
+    "history",
+    "https-ports",
+    "isolation",
+    "kept-restore-points",
+    "kept-sizes",
+    "memory-layers",
+    "node-ids",
+    "oldest-records",
+    "project-sources",
+    "projects",
+    "rates",
+    "reassignment",
+    "released-copies",
+    "rescues",
+    "resizing-forks",
+    "restore-review",
+    "resumable-streams",
+    "resume-anywhere",
+    "returning-nodes",
+    "running-steps",
+    "sandbox-options",
+    "screens",
+    "sealed-tokens",
+    "second-copies",
+    "separate-hosts",
+    "serving-events",
+    "sessions",
+    "sizes",
+    "store-moves",
+    "templates",
+    "vm-failures",
+    "volumes",
+    "yielding-checkpoints",
+];
+
 /// A change of a VM's host ports, public ports, sleep time or sandbox causes the event `VmChanged`.
-pub const SERVING_EVENTS: &str = "serving-events";
-inventory::submit!(Feature(SERVING_EVENTS));
-
-/// The memory of a snapshot can consist of several files, and new VMs have a balloon device.
-pub const MEMORY_LAYERS: &str = "memory-layers";
-
-/// VMs that boot from their disk with a BIOS have a display card, which older agents cannot create for a fork.
-pub const DISPLAY_CARD: &str = "display-card";
-inventory::submit!(Feature(DISPLAY_CARD));
-
-/// That card has 16 MiB instead of 1 MiB.
-pub const DISPLAY_MEMORY: &str = "display-memory";
-inventory::submit!(Feature(DISPLAY_MEMORY));
+pub(crate) const SERVING_EVENTS: &str = "serving-events";
 
 /// Egress policies and secrets. A sandbox reaches only public addresses, and a VM keeps its policy when it is reset or
 /// restored.
-pub const EGRESS: &str = "egress";
+pub(crate) const EGRESS: &str = "egress";
 
 /// Tags of templates, builds on nodes, and locks. `NAME:default` finds the snapshot `NAME`.
-pub const TEMPLATES: &str = "templates";
+pub(crate) const TEMPLATES: &str = "templates";
 
 /// Snapshots have an author and a message, and can be imported. The portable CPU model runs on other processors.
-pub const HISTORY: &str = "history";
-
-/// Sign-in links and sessions of the web console.
-pub const SESSIONS: &str = "sessions";
+pub(crate) const HISTORY: &str = "history";
 
 /// The disk of an image can consist of layers, which images share.
-pub const DISK_LAYERS: &str = "disk-layers";
+pub(crate) const DISK_LAYERS: &str = "disk-layers";
 
 /// Nodes give up spare copies and the caches of builds. Images have requested copies.
-pub const EVICTION: &str = "eviction";
+pub(crate) const EVICTION: &str = "eviction";
 
 /// A bucket holds files of images and snapshots, and backups of the state.
-pub const BUCKET: &str = "bucket";
+pub(crate) const BUCKET: &str = "bucket";
 
 /// Suspended VMs and snapshots get a second copy without a request. A drain takes last copies along.
-pub const SECOND_COPIES: &str = "second-copies";
+pub(crate) const SECOND_COPIES: &str = "second-copies";
 
 /// A suspended VM resumes on any node, and a reset fetches its snapshot.
-pub const RESUME_ANYWHERE: &str = "resume-anywhere";
-inventory::submit!(Feature(RESUME_ANYWHERE));
+pub(crate) const RESUME_ANYWHERE: &str = "resume-anywhere";
 
 /// Forks and resets can boot a snapshot's disk. They are refused at once if no online node can load its memory.
-pub const BOOT_DISK: &str = "boot-disk";
-
-/// Volumes, their mounts and their quotas.
-pub const VOLUMES: &str = "volumes";
-
-/// VMs have maxima for processors and memory. Forks and resizes choose a size within them.
-pub const SIZES: &str = "sizes";
-
-/// New VMs can be without nested virtualization and a PMU. Owners have limits on these and on emulation.
-pub const ISOLATION: &str = "isolation";
+pub(crate) const BOOT_DISK: &str = "boot-disk";
 
 /// After a shrink, a VM counts with its larger size until its node confirms the smaller one.
-pub const KEPT_SIZES: &str = "kept-sizes";
+pub(crate) const KEPT_SIZES: &str = "kept-sizes";
 
 /// A field marks the forks that resize a template. Before, a label did, which users could set.
-pub const RESIZING_FORKS: &str = "resizing-forks";
-
-/// An egress policy can keep the headers of a wildcard from hosts below it.
-pub const SEPARATE_HOSTS: &str = "separate-hosts";
-
-/// A copy into a volume can name the owner of its files. Older agents would ignore that.
-pub const COPY_OWNERS: &str = "copy-owners";
-inventory::submit!(Feature(COPY_OWNERS));
-
-/// Nodes and snapshots list the features of their processors. Under KVM, `portable` is a model of the host's vendor.
-pub const CPU_FEATURES: &str = "cpu-features";
+pub(crate) const RESIZING_FORKS: &str = "resizing-forks";
 
 /// A deleted snapshot that its VM still needs no longer has to be on the nodes that were chosen for its copies.
-pub const RELEASED_COPIES: &str = "released-copies";
-inventory::submit!(Feature(RELEASED_COPIES));
+pub(crate) const RELEASED_COPIES: &str = "released-copies";
 
 /// A VM that is restored during a reset no longer counts as being reset.
-pub const ENDED_RESETS: &str = "ended-resets";
-inventory::submit!(Feature(ENDED_RESETS));
+pub(crate) const ENDED_RESETS: &str = "ended-resets";
 
 /// A node's id in a command never means the node that has this number as its name.
-pub const NODE_IDS: &str = "node-ids";
-inventory::submit!(Feature(NODE_IDS));
-
-/// VMs can have screens, and images plain hardware. A guest without an agent keeps the drive for its first boot.
-pub const SCREENS: &str = "screens";
-
-/// Nodes build Dockerfiles and Compose projects.
-pub const PROJECTS: &str = "projects";
-inventory::submit!(Feature(PROJECTS));
-
-/// A project can bring files from outside its folder, and images. Older agents would ignore both.
-pub const PROJECT_SOURCES: &str = "project-sources";
-inventory::submit!(Feature(PROJECT_SOURCES));
+pub(crate) const NODE_IDS: &str = "node-ids";
 
 /// The gateway's tokens also depend on the vault's key, so that a backup alone cannot derive them.
-pub const SEALED_TOKENS: &str = "sealed-tokens";
-
-/// Failed operations and children have a typed cause.
-pub const FAILURE_CAUSES: &str = "failure-causes";
+pub(crate) const SEALED_TOKENS: &str = "sealed-tokens";
 
 /// A VM that has failed has a typed cause.
-pub const VM_FAILURES: &str = "vm-failures";
+pub(crate) const VM_FAILURES: &str = "vm-failures";
 
 /// New VMs leave a node that stops answering before it has started them. Moves and suspensions of a lost node fail.
-pub const REASSIGNMENT: &str = "reassignment";
-
-/// Nodes report what they have after a restore. The restore of a backup enables this itself.
-pub const RESTORE_REVIEW: &str = "restore-review";
-
-/// Reusable join tokens, nodes that never vote, and drains with a deadline.
-pub const EPHEMERAL_NODES: &str = "ephemeral-nodes";
-
-/// Nodes carry streams that outlive the restart of an agent and the move of a VM.
-pub const RESUMABLE_STREAMS: &str = "resumable-streams";
-inventory::submit!(Feature(RESUMABLE_STREAMS));
+pub(crate) const REASSIGNMENT: &str = "reassignment";
 
 /// VMs can get a snapshot after each step, `VM~N` names a snapshot, and forks can inherit volumes for reading only.
-pub const CHECKPOINTS: &str = "checkpoints";
+pub(crate) const CHECKPOINTS: &str = "checkpoints";
 
 /// A restore keeps the snapshot that it has chosen, even if that belongs to an operation which the restore ends.
-pub const KEPT_RESTORE_POINTS: &str = "kept-restore-points";
-inventory::submit!(Feature(KEPT_RESTORE_POINTS));
+pub(crate) const KEPT_RESTORE_POINTS: &str = "kept-restore-points";
 
 /// The records of removed nodes and ended operations are dropped in the order of their ends, not of their ids.
-pub const OLDEST_RECORDS: &str = "oldest-records";
-inventory::submit!(Feature(OLDEST_RECORDS));
+pub(crate) const OLDEST_RECORDS: &str = "oldest-records";
 
 /// The node that captured a snapshot counts as a copy only once it has synced the files itself.
-pub const DURABLE_COPIES: &str = "durable-copies";
+pub(crate) const DURABLE_COPIES: &str = "durable-copies";
 
 /// Quotas, cordons and groups do not keep the cluster from saving a VM, and a protected VM survives its node's departure.
 /// So does one with a schedule. Neither prefers a snapshot that a reset has discarded.
-pub const RESCUES: &str = "rescues";
-inventory::submit!(Feature(RESCUES));
+pub(crate) const RESCUES: &str = "rescues";
 
 /// A change of the store's location closes the open uploads, and makes the leader compare the state with the new place.
-pub const STORE_MOVES: &str = "store-moves";
-inventory::submit!(Feature(STORE_MOVES));
+pub(crate) const STORE_MOVES: &str = "store-moves";
 
 /// The resumes and rollbacks of a group's member are counted. Its copy continues the count, and begins its steps as a single
 /// fork does.
-pub const GROUP_HISTORY: &str = "group-history";
-inventory::submit!(Feature(GROUP_HISTORY));
+pub(crate) const GROUP_HISTORY: &str = "group-history";
 
 /// A step is in the state from its beginning. An undo keeps the VM's disk size and layers, and the snapshots that the
 /// cluster takes for itself are not steps.
-pub const RUNNING_STEPS: &str = "running-steps";
+pub(crate) const RUNNING_STEPS: &str = "running-steps";
 
 /// Checkpoints are thinned for a full quota, a full disk, and the size of the state. Imports keep commands apart from messages.
-pub const YIELDING_CHECKPOINTS: &str = "yielding-checkpoints";
+pub(crate) const YIELDING_CHECKPOINTS: &str = "yielding-checkpoints";
 
 /// A departure that a reboot has interrupted ends, and the node is as it was before. A cordon outlasts any drain.
-pub const RETURNING_NODES: &str = "returning-nodes";
-
-/// All that 0.8.0 changes in the state and its rules.
-pub const RELEASE_0_8: &str = "release-0.8";
-inventory::submit!(Feature(RELEASE_0_8));
-
-/// The declaration of a feature, by its name.
-pub(crate) struct Feature(pub(crate) &'static str);
-inventory::collect!(Feature);
+pub(crate) const RETURNING_NODES: &str = "returning-nodes";
 
 /// Returns the features of this agent.
 ///
@@ -186,7 +168,7 @@ inventory::collect!(Feature);
 #[expect(clippy::disallowed_methods, reason = "only tests set the variable")]
 pub fn supported() -> &'static FeatureSet {
     static SUPPORTED: LazyLock<FeatureSet> = LazyLock::new(|| {
-        let declared = inventory::iter::<Feature>().map(|feature| feature.0);
+        let declared = UP_TO_0_7.into_iter().chain([RELEASE_0_8]);
         let is_next = cfg!(debug_assertions) && std::env::var_os("FP_NEXT_VERSION").is_some();
         let all = declared.chain(is_next.then_some("next"));
         all.map(str::to_owned).collect()

@@ -60,7 +60,7 @@ pub(crate) trait Stored: Sized {
     fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError>;
 }
 
-/// An enum with a layout. Separate from [`Stored`] for the enums that older versions write in another way.
+/// An enum with a layout. Separate from [`Stored`] for the enums that formats 1 and 2 store in another way.
 pub(crate) trait Variants: Sized {
     /// Writes the variant's number and its fields.
     fn write_variant(&self, writer: &mut Writer);
@@ -75,28 +75,17 @@ pub(crate) fn bincode_options() -> impl bincode::Options {
         .reject_trailing_bytes()
 }
 
-/// Collects the bytes of one record.
-#[derive(Debug)]
+/// Collects the bytes of one record, in the newest format.
+#[derive(Debug, Default)]
 pub(crate) struct Writer {
-    /// The format version that is written.
-    pub(crate) version: u32,
     /// Whether the texts of old refusals are left out: see [`crate::codec::digest`].
     pub(crate) omits_wording: bool,
     pub(crate) bytes: Vec<u8>,
-    /// The features that the values so far need, even if `version` cannot hold their fields.
+    /// The features that the values so far need.
     pub(crate) features: BTreeSet<&'static str>,
 }
 
 impl Writer {
-    pub(crate) fn new(version: u32) -> Self {
-        Self {
-            version,
-            omits_wording: false,
-            bytes: Vec::new(),
-            features: BTreeSet::new(),
-        }
-    }
-
     /// Writes a value that contains no type of ours.
     pub(crate) fn plain<T: Serialize>(&mut self, value: &T) {
         #[allow(clippy::expect_used)]
@@ -129,17 +118,13 @@ impl Writer {
             return;
         }
         self.features.extend(feature);
-        if self.version >= THIRD {
-            tag.write(self);
-            value.write(self);
-        }
+        tag.write(self);
+        value.write(self);
     }
 
     /// Ends the tagged part.
     pub(crate) fn end_tags(&mut self) {
-        if self.version >= THIRD {
-            END.write(self);
-        }
+        END.write(self);
     }
 }
 

@@ -28,6 +28,7 @@ mod kind;
 mod layout;
 mod limits;
 mod loads;
+mod migrate;
 mod model;
 pub mod names;
 mod owned_map;

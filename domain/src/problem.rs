@@ -460,7 +460,6 @@ impl Stored for Problem {
     fn write(&self, writer: &mut Writer) {
         match self {
             Self::Text { .. } if writer.omits_wording => {}
-            _ if writer.version < THIRD => self.to_string().write(writer),
             _ => self.write_variant(writer),
         }
     }

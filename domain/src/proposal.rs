@@ -31,6 +31,7 @@ impl Command {
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Found(_)
+            | Self::Migrate(_)
             | Self::BeginStep(_)
             | Self::RecordSteps(_)
             | Self::ReportNode(_)

@@ -1,14 +1,17 @@
 //! Resized snapshots: copies of a template whose guest already has another size, so that forks of that size need not
 //! change it. Each is an unnamed child of its template, and serves only its own owner.
 //!
+//! A *warm copy* is such a snapshot in the template's own size. It exists for its fork server: an emulating node that has not
+//! captured a template has none of its translated code, and gets it by running the guest for a moment and capturing it again.
+//!
 //! The API makes one with an ordinary fork and capture. See [`State::resizes_template`].
 
 use std::sync::Arc;
 
 use crate::{
     command::Candidate,
-    features::RESIZING_FORKS,
-    ids::SnapshotId,
+    features::{RELEASE_0_8, RESIZING_FORKS},
+    ids::{NodeId, SnapshotId},
     model::{Millis, Size, Snapshot, State, Vm},
     quotas::Usage,
 };
@@ -26,13 +29,14 @@ const QUOTA_HEADROOM: u32 = 8;
 impl Snapshot {
     /// True for a template whose guest may run for a moment without any effect outside. Users expect all other
     /// snapshots to continue at their exact instant.
-    pub(crate) fn can_be_resized_ahead(&self) -> bool {
+    pub(crate) fn can_run_ahead(&self) -> bool {
         let is_template =
             self.is_named() && (self.template.build.is_some() || !self.template.tags.is_empty());
-        is_template
-            && self.spec.maxima.is_some()
-            && !self.spec.has_volumes()
-            && self.spec.self_fork == 0
+        is_template && !self.spec.has_volumes() && self.spec.self_fork == 0
+    }
+
+    pub(crate) fn can_be_resized_ahead(&self) -> bool {
+        self.can_run_ahead() && self.spec.maxima.is_some()
     }
 }
 
@@ -80,6 +84,54 @@ impl State {
         })
     }
 
+    /// The template of a warm copy. `None` for any other snapshot.
+    pub fn template_of_warm(&self, id: SnapshotId) -> Option<&Arc<Snapshot>> {
+        let copy = self
+            .snapshots
+            .get(&id)
+            .filter(|one| one.template.is_resized)?;
+        let template = self.snapshots.get(&copy.parent?)?;
+        (self.has_feature(RELEASE_0_8) && template.spec.size() == copy.spec.size())
+            .then_some(template)
+    }
+
+    /// An owner's warm copies of a template on one node.
+    pub(crate) fn warm_copies(
+        &self,
+        template: SnapshotId,
+        owner: &str,
+        node: NodeId,
+    ) -> impl Iterator<Item = &Arc<Snapshot>> {
+        self.resized_of(template).filter(move |one| {
+            one.ownership.owner == owner
+                && one.nodes.iter().eq([&node])
+                && self.template_of_warm(one.id).is_some()
+        })
+    }
+
+    /// Returns the snapshot that forks of `template` load instead of it, if all their `places` are one node.
+    pub fn warm_copy_for(
+        &self,
+        template: SnapshotId,
+        owner: &str,
+        places: &[NodeId],
+    ) -> Option<SnapshotId> {
+        let node = *places
+            .first()
+            .filter(|first| places.iter().all(|node| node == *first))?;
+        let ready = self
+            .warm_copies(template, owner, node)
+            .filter(|one| one.content.is_some());
+        ready.map(|one| one.id).max()
+    }
+
+    /// True if an owner whose forks of `template` are loaded without translated code should get a warm copy.
+    pub fn wants_warm_copy(&self, template: &Snapshot, owner: &str) -> bool {
+        self.has_feature(RELEASE_0_8)
+            && template.can_run_ahead()
+            && self.has_headroom(template, owner, template.spec.size())
+    }
+
     /// True if an owner who has forked `template` at `size` should get a resized snapshot.
     pub fn wants_resized(&self, template: &Snapshot, owner: &str, size: Size) -> bool {
         if size == template.spec.size() || !template.can_be_resized_ahead() {
@@ -88,8 +140,16 @@ impl State {
 
         let own: Vec<_> = self
             .resized_of(template.id)
-            .filter(|one| one.ownership.owner == owner)
+            .filter(|one| one.ownership.owner == owner && one.spec.size() != template.spec.size())
             .collect();
+        own.len() < MAX_RESIZED
+            && own
+                .iter()
+                .all(|one| one.spec.size() != size || one.is_lost())
+            && self.has_headroom(template, owner, size)
+    }
+
+    fn has_headroom(&self, template: &Snapshot, owner: &str, size: Size) -> bool {
         let usage = Usage {
             vms: 1,
             cpus: u64::from(size.cpus),
@@ -97,10 +157,6 @@ impl State {
             disk_bytes: template.spec.disk_bytes,
             ..Usage::of_snapshot()
         };
-        own.len() < MAX_RESIZED
-            && own
-                .iter()
-                .all(|one| one.spec.size() != size || one.is_lost())
-            && self.check_quota(owner, usage.times(QUOTA_HEADROOM)).is_ok()
+        self.check_quota(owner, usage.times(QUOTA_HEADROOM)).is_ok()
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use crate::{
     Network, State,
     egress::{Policy, Rule, Scope},
-    features::{EGRESS, SEPARATE_HOSTS},
     owners::{EVERYONE, Ownership},
 };
 
@@ -25,7 +24,6 @@ impl State {
     /// Adds `--deny '*'` to the policies of all VMs and to all limits, since any of them may have been narrowed. Their
     /// other rules stay, so that users see what they had. Exposed ports need a key again.
     pub fn close_networks(&mut self) {
-        self.features.insert(EGRESS.to_owned());
         let everyone = self.egress_limits.entry(EVERYONE.to_owned());
         everyone.or_insert_with(|| Policy::of(Scope::All).into());
         for limit in self.egress_limits.values_mut() {
@@ -47,12 +45,6 @@ impl State {
 
     /// Takes the policies, limits, exposed ports, shares and revocations of a `newer` state.
     pub(crate) fn keep_newer_access(&mut self, newer: &State) {
-        let needed = [EGRESS, SEPARATE_HOSTS].into_iter();
-        self.features.extend(
-            needed
-                .filter(|feature| newer.has_feature(feature))
-                .map(str::to_owned),
-        );
         self.egress_limits.clone_from(&newer.egress_limits);
 
         // An object that the newer state lacks was deleted, so it is shared with nobody.

@@ -8,13 +8,11 @@ use crate::{
     Operation, Proposal, Unconfirmed, Vm, VmSource,
     apply::{add_node, apply, end_map, fail_operation, revoke, use_stored_points},
     authority::Replacement,
-    features::RESTORE_REVIEW,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     model::{BucketSettings, Forgotten, Millis, OperationKind, OperationState, State, UploadIds},
     names,
     response::Rejection,
-    version::THIRD,
 };
 
 /// Node numbers to skip. Nodes that joined after the restored state hold these numbers, with valid certificates.
@@ -137,11 +135,6 @@ impl State {
 
     /// Prepares a backup for hosts that have moved on. Nothing that it orders is carried out before they have confirmed it.
     pub fn restore_backup(&mut self, now: Millis, users: Users) {
-        // An agent without the feature would act on the old state, so it must not be able to follow.
-        self.version = self.version.max(THIRD);
-        // Unconfirmed VMs do not fail over, so only a rescue saves them when a lost node is removed.
-        self.features
-            .extend([RESTORE_REVIEW, crate::features::RESCUES].map(str::to_owned));
         self.review_mut().restored_at = Some(now);
         self.recover(now, users);
 
@@ -250,6 +243,8 @@ impl State {
     /// Prepares the newest remaining state for further use, so only lost nodes can have acted on later changes. Deletes
     /// all join tokens, since they may have been used in the meantime.
     pub fn recover(&mut self, now: Millis, users: Users) {
+        self.migrate();
+
         let from = self.newest().saturating_sub(SKEW);
         let before = self.forgotten.as_ref();
         self.forgotten = Some(Forgotten {
@@ -257,13 +252,11 @@ impl State {
             to: before.map_or(now, |before| before.to.max(now)),
         });
 
-        if self.has_feature(RESTORE_REVIEW) {
-            let review = Arc::make_mut(&mut self.review);
-            review
-                .skipped_nodes
-                .extend(self.next_node..self.next_node + NUMBERS_LEFT_OUT);
-            review.unreported = self.nodes.keys().copied().collect();
-        }
+        let review = Arc::make_mut(&mut self.review);
+        review
+            .skipped_nodes
+            .extend(self.next_node..self.next_node + NUMBERS_LEFT_OUT);
+        review.unreported = self.nodes.keys().copied().collect();
         self.next_node += NUMBERS_LEFT_OUT;
         self.tokens.clear();
         if users == Users::Revoke {
@@ -331,7 +324,8 @@ impl State {
             self.apply_offline(now, DeleteNode { node, force: true }.into())?;
         }
 
-        // New nodes have no files that the state has forgotten. They would never delete those that they fetch of that period.
+        // A new node has no files from the forgotten period. End the period, or the node would keep forever the files from it
+        // that it fetches.
         if let Some(forgotten) = &mut self.forgotten {
             forgotten.from = forgotten.to;
         }

@@ -36,8 +36,6 @@ pub enum Retained {
     CopiesPending,
     #[error("not complete here")]
     Incomplete,
-    #[error("not all agents are upgraded")]
-    OlderAgents,
     #[error("last copy")]
     LastCopy,
     #[error("other holders are offline or cordoned")]
@@ -79,9 +77,9 @@ impl Snapshot {
 pub struct Retention<'a> {
     state: &'a State,
     node: NodeId,
-    /// What the work on this node needs here.
+    /// The objects that work on this node needs, each with the reason.
     needed: BTreeMap<Holding, Retained>,
-    /// What must exist somewhere.
+    /// The objects of which some node or the store must keep a copy.
     referenced: BTreeMap<Holding, Retained>,
     /// The snapshots, on any node, that have an image or a parent.
     dependents: BTreeMap<Holding, Vec<&'a Snapshot>>,

@@ -1,10 +1,10 @@
-//! Which format version and features the cluster can take up, and which nodes hold them back. The leader acts on this,
+//! Which features the cluster can take up, and which nodes hold them back. The leader acts on this,
 //! and `apply` checks it again.
 
 use std::collections::BTreeSet;
 
 use crate::{
-    command::{Command, EnableFeatures, RaiseVersion},
+    command::{Command, EnableFeatures},
     features::FeatureSet,
     model::{Node, State},
     version::THIRD,
@@ -12,13 +12,14 @@ use crate::{
 
 impl Node {
     /// The newest format version that the node's agent supports. `None` before its first report.
-    pub fn newest_version(&self) -> Option<u32> {
+    pub(crate) fn newest_version(&self) -> Option<u32> {
         Some(self.capacity.as_ref()?.newest_version)
     }
 
     /// Whether the node's agent supports a feature. `None` if it has yet to report its features.
     pub fn supports(&self, feature: &str) -> Option<bool> {
         let capacity = self.capacity.as_ref()?;
+        // Reports in formats 1 and 2 have no features, even if the agent has some.
         let is_known = capacity.newest_version < THIRD || !capacity.features.is_empty();
         is_known.then(|| capacity.features.contains(feature))
     }
@@ -28,12 +29,6 @@ impl State {
     /// True if the cluster has enabled a feature, so that `apply` may act on it.
     pub fn has_feature(&self, feature: &str) -> bool {
         self.features.contains(feature)
-    }
-
-    /// The newest format version that every node supports. `None` while a node has not reported its version.
-    pub fn common_version(&self) -> Option<u32> {
-        let versions = self.nodes.values().map(|node| node.newest_version());
-        versions.min().flatten()
     }
 
     /// The features that a node supports and the cluster has not enabled.
@@ -63,12 +58,8 @@ impl State {
         nodes
     }
 
-    /// The command that takes up a version or features that all nodes support. `None` if there are none.
+    /// The command that enables the features that all nodes support. `None` if there are none.
     pub fn next_upgrade(&self) -> Option<Command> {
-        let to = self.common_version()?;
-        if to > self.version {
-            return Some(RaiseVersion { to }.into());
-        }
         let pending = self.pending_features().into_iter();
         let common = pending.filter(|feature| self.nodes_without(feature).is_empty());
         let features: FeatureSet = common.map(str::to_owned).collect();

@@ -1,10 +1,10 @@
-//! Format versions of commands, outcomes and states. The members of a cluster may run different releases of this
-//! program, so all of them write the format that the oldest one supports: [`crate::State::version`].
+//! Format versions of commands, outcomes and states. Only the newest is written. [`crate::State::version`] selects the rules
+//! by which old log entries are replayed.
 //!
 //! New fields, commands and rules need no further version. They are [`crate::features`].
 
-/// The first version. Every member supports it.
-pub const FIRST: u32 = 1;
+/// The first version.
+pub(crate) const FIRST: u32 = 1;
 
 /// The second version. Changes:
 ///
@@ -17,11 +17,11 @@ pub const FIRST: u32 = 1;
 /// - A VM's disk can grow, and a VM can continue from a snapshot with a smaller disk.
 /// - VMs can have application layers and devices of their hosts.
 /// - A change of the kind of a drain is an event also within the millisecond in which the drain began.
-pub const SECOND: u32 = 2;
+pub(crate) const SECOND: u32 = 2;
 
 /// The third version. Every struct and variant has a tagged part, refusals are stored as codes with values, and the
 /// state contains the enabled features.
-pub const THIRD: u32 = 3;
+pub(crate) const THIRD: u32 = 3;
 
 /// The newest version that this program supports.
 pub const NEWEST: u32 = THIRD;

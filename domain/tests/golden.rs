@@ -1,4 +1,4 @@
-//! Checks that released storage formats stay readable, and are still written in the same way.
+//! Checks that released storage formats stay readable, and that the newest is still written in the same way.
 //!
 //! Each line of a file in `tests/golden` contains the name of a record and its bytes in hexadecimal. Never replace a
 //! released record: if it can no longer be decoded or is written differently, a fixed part of a layout has changed.
@@ -57,22 +57,6 @@ fn write(file: &str, records: &Records) {
     fs::write(path(file), text).unwrap();
 }
 
-fn proposals() -> Records {
-    let record = |(name, proposal)| (name, codec::encode_proposal(&proposal, 1));
-    samples::proposals().into_iter().map(record).collect()
-}
-
-fn outcomes() -> Records {
-    samples::outcomes()
-        .into_iter()
-        .map(|(name, outcome)| (name, codec::encode_outcome(&outcome, 1)))
-        .collect()
-}
-
-fn states() -> Records {
-    [("full".to_owned(), codec::encode_state(&samples::state()))].into()
-}
-
 #[test]
 fn proposals_are_read_as_they_were_written() {
     let golden = read("v1/proposals.hex");
@@ -86,7 +70,6 @@ fn proposals_are_read_as_they_were_written() {
             "{name}: {HINT}"
         );
     }
-    assert_eq!(proposals(), golden, "{HINT}");
 }
 
 #[test]
@@ -102,7 +85,6 @@ fn outcomes_are_read_as_they_were_written() {
             "{name}: {HINT}"
         );
     }
-    assert_eq!(outcomes(), golden, "{HINT}");
 }
 
 #[test]
@@ -113,7 +95,6 @@ fn states_are_read_as_they_were_written() {
         samples::state(),
         "{HINT}"
     );
-    assert_eq!(states(), golden, "{HINT}");
 }
 
 /// Proposals whose encoding differs between versions 1 and 2.
@@ -206,20 +187,6 @@ fn second_state() -> State {
     state
 }
 
-fn second() -> Records {
-    let record = |(name, proposal): (&str, Proposal)| {
-        (name.to_owned(), codec::encode_proposal(&proposal, 2))
-    };
-    let state = (
-        "whole-state".to_owned(),
-        codec::encode_state(&second_state()),
-    );
-    // Cannot be written again: see `sparse_second_state`.
-    let sparse = read("v2/all.hex").remove_entry("state");
-    let proposals = second_proposals().into_iter().map(record);
-    proposals.chain([state]).chain(sparse).collect()
-}
-
 #[test]
 fn the_second_version_is_read_as_it_was_written() {
     let golden = read("v2/all.hex");
@@ -237,7 +204,6 @@ fn the_second_version_is_read_as_it_was_written() {
             "{name}: {HINT}"
         );
     }
-    assert_eq!(second(), golden, "{HINT}");
 }
 
 /// The request for a VM with the feature `container-settings`.
@@ -304,6 +270,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.push(samples::release_0_8::proposal());
     all.push(samples::release_0_8::fork_with_secrets());
     all.push(samples::release_0_8::rescue());
+    all.extend(samples::release_0_8::founding_and_migration());
     all
 }
 
@@ -315,29 +282,26 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
 fn third_states() -> [(String, State); 20] {
     let full = State {
         version: 3,
-        features: [features::SERVING_EVENTS.to_owned()].into(),
+        features: ["serving-events".to_owned()].into(),
         ..second_state()
     };
     let layered = samples::memory_layers::added_to(full.clone());
     [
+        ("egress".to_owned(), samples::egress::added_to(full.clone())),
         (
-            features::EGRESS.to_owned(),
-            samples::egress::added_to(full.clone()),
-        ),
-        (
-            features::DISK_LAYERS.to_owned(),
+            "disk-layers".to_owned(),
             samples::disk_layers::added_to(full.clone()),
         ),
         (
-            features::EVICTION.to_owned(),
+            "eviction".to_owned(),
             samples::eviction::added_to(full.clone()),
         ),
         (
-            features::TEMPLATES.to_owned(),
+            "templates".to_owned(),
             samples::templates::added_to(full.clone()),
         ),
         (
-            features::HISTORY.to_owned(),
+            "history".to_owned(),
             samples::history::added_to(full.clone()),
         ),
         (
@@ -345,27 +309,27 @@ fn third_states() -> [(String, State); 20] {
             samples::templates::with_two_copies(full.clone()),
         ),
         (
-            features::BUCKET.to_owned(),
+            "bucket".to_owned(),
             samples::durability::added_to(full.clone()),
         ),
         (
-            features::VOLUMES.to_owned(),
+            "volumes".to_owned(),
             samples::resources::added_to(full.clone()),
         ),
         (
-            features::ISOLATION.to_owned(),
+            "isolation".to_owned(),
             samples::isolation::added_to(full.clone()),
         ),
         (
-            features::KEPT_SIZES.to_owned(),
+            "kept-sizes".to_owned(),
             samples::resizing::added_to(full.clone()),
         ),
         (
-            features::SEPARATE_HOSTS.to_owned(),
+            "separate-hosts".to_owned(),
             samples::egress::with_separate_hosts(samples::egress::added_to(full.clone())),
         ),
         (
-            features::SEALED_TOKENS.to_owned(),
+            "sealed-tokens".to_owned(),
             samples::gateway::with_kept_tokens(full.clone()),
         ),
         samples::review::state(),
@@ -373,25 +337,25 @@ fn third_states() -> [(String, State); 20] {
         samples::release_0_8::added_to(full.clone()),
         samples::review::with_last_reset(full.clone()),
         (
-            features::YIELDING_CHECKPOINTS.to_owned(),
+            "yielding-checkpoints".to_owned(),
             samples::yielding::added_to(full.clone()),
         ),
         (
-            features::DURABLE_COPIES.to_owned(),
+            "durable-copies".to_owned(),
             samples::durability::with_unsynced_holder(full.clone()),
         ),
         ("full".to_owned(), full),
-        (features::MEMORY_LAYERS.to_owned(), layered),
+        ("memory-layers".to_owned(), layered),
     ]
 }
 
 fn third() -> [(&'static str, Records); 3] {
     let proposals = third_proposals()
         .into_iter()
-        .map(|(name, one)| (name, codec::encode_proposal(&one, 3)));
+        .map(|(name, one)| (name, codec::encode_proposal(&one)));
     let outcomes = third_outcomes()
         .into_iter()
-        .map(|(name, one)| (name, codec::encode_outcome(&one, 3)));
+        .map(|(name, one)| (name, codec::encode_outcome(&one)));
     let states = third_states().map(|(name, one)| (name, codec::encode_state(&one)));
     [
         ("v3/proposals.hex", proposals.collect()),
@@ -429,13 +393,19 @@ fn the_third_version_is_read_as_it_was_written() {
     }
 }
 
+/// A misspelled feature in a layout would never be enabled.
+#[test]
+fn the_features_of_all_proposals_exist() {
+    for (name, proposal) in third_proposals() {
+        for feature in codec::encode_proposal_with_features(&proposal).1 {
+            assert!(features::supported().contains(feature), "{name}: {feature}");
+        }
+    }
+}
+
 #[test]
 #[ignore = "writes the golden files with which the other tests compare"]
 fn write_the_golden_files() {
-    write("v1/proposals.hex", &proposals());
-    write("v1/outcomes.hex", &outcomes());
-    write("v1/states.hex", &states());
-    write("v2/all.hex", &second());
     for (file, records) in third() {
         write(file, &records);
     }
@@ -443,10 +413,10 @@ fn write_the_golden_files() {
 
 #[test]
 fn what_is_cut_short_altered_or_from_the_future_is_refused() {
-    let (_, proposal) = samples::proposals().into_iter().next().unwrap();
-    for version in 1..=domain::version::NEWEST {
-        check_damage(&codec::encode_proposal(&proposal, version));
+    for file in ["v1/proposals.hex", "v3/proposals.hex"] {
+        check_damage(read(file).values().next().unwrap());
     }
+    check_damage(&read("v2/all.hex")["create"]);
 }
 
 fn check_damage(record: &[u8]) {
@@ -493,8 +463,8 @@ fn the_largest_proposals_are_read() {
         operation: "x".repeat(limit - 20),
     }
     .into();
-    // The smallest possible items, two bytes each, so that their number is as large as possible.
-    let objects = vec![ObjectId::Vm(VmId(1)); limit / 2 - 15];
+    // The smallest possible items, three bytes each, so that their number is as large as possible.
+    let objects = vec![ObjectId::Vm(VmId(1)); limit / 3 - 10];
     let many_small_items = Purged { node: 1, objects }.into();
     for command in [one_long_text, many_small_items] {
         let proposal = Proposal {
@@ -503,7 +473,7 @@ fn the_largest_proposals_are_read() {
             now: 1,
             command,
         };
-        let record = codec::encode_proposal(&proposal, 1);
+        let record = codec::encode_proposal(&proposal);
         assert!(
             (limit - 40..=limit).contains(&record.len()),
             "{} bytes",

@@ -97,22 +97,12 @@ fn find_opener(files: &[PathBuf]) -> io::Result<Option<InUse>> {
     if files.is_empty() {
         return Ok(None);
     }
-    for process in fs::read_dir("/proc")? {
-        let process = process?;
-        // Processes end, and close files, meanwhile.
-        let descriptors = fs::read_dir(process.path().join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let mut open = descriptors.flat_map(|descriptor| fs::read_link(descriptor.path()));
-        if let Some(file) = open.find(|file| files.contains(file)) {
-            return Ok(Some(InUse::Open(
-                process.file_name().display().to_string(),
-                file,
-            )));
-        }
-    }
-    Ok(None)
+    Ok(crate::processes::all()?.find_map(|process| {
+        let (_, file) = process
+            .descriptors()
+            .find(|(_, file)| files.contains(file))?;
+        Some(InUse::Open(process.0.to_string(), file))
+    }))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ pub mod files;
 pub mod group;
 pub mod layers;
 pub mod ports;
+pub mod processes;
 pub mod sandbox;
 pub mod shutdown;
 pub mod starter;

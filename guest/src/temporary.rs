@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-/// The argument of `fpguest survey`. It changes with its protocol and with that of `fpguest tree`, so that a host brings its own program to other guests.
-pub const SURVEY_PROTOCOL: &str = "serve-3";
 /// The setting of a fork that continues a build. It keeps its SSH host keys, so that a step finds the same files with and
 /// without the cache.
 pub const BUILD_SETTING: &str = "forkypig.build";

@@ -30,7 +30,7 @@ const UNIT_OF_VMS: &str = "-vms.service";
 /// The group of the agent's own process in a unit that also holds the VMs: `DelegateSubgroup` in
 /// systemd.resource-control(5).
 const OWN_SUBGROUP: &str = "agent";
-/// The weight of that group. All VMs together have 100.
+/// The CPU weight of the agent's subgroup. All VMs together have 100.
 const OWN_WEIGHT: &str = "1000";
 
 /// Resource limits of a QEMU process; `None` for no limit.
@@ -185,7 +185,7 @@ impl Cgroups {
             .and_then(|mount| {
                 let parent = match parent {
                     Some(parent) => parent.to_owned(),
-                    None => default_parent(&mount, name),
+                    None => default_parent(&mount),
                 };
                 if !is_cgroup2(&parent) {
                     return Err(NoCgroup::NotCgroup(parent));
@@ -351,33 +351,25 @@ impl AgentCgroup {
     }
 }
 
-/// Returns the group that systemd has delegated for the VMs, or else the root of cgroup v2. `name` is that of the agent's
-/// group.
+/// Returns the group that systemd has delegated for the VMs, or else the root of cgroup v2.
 ///
 /// The VMs have a unit of their own. From version 258 on, systemd starts a process in the top group of its unit, and the
 /// kernel refuses that while groups below have controllers. So an agent whose own unit holds its VMs, as in release 0.6.0,
 /// cannot restart while one of them runs.
-fn default_parent(root: &Path, name: &str) -> PathBuf {
+fn default_parent(root: &Path) -> PathBuf {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let own = own_path(&own).unwrap_or_default();
     let beside = unit_of_vms(own).map(|unit| root.join(unit));
 
-    let unit = if let Some(unit) = beside.filter(|unit| unit.exists()) {
-        unit
-    } else if let Some(unit) = delegated_unit(own).map(|unit| root.join(unit)) {
-        if let Err(error) = take_over_unit(&unit) {
-            tracing::warn!(%error, unit = %unit.display(), "cannot give the agent's control group priority over guests");
-        }
-        unit
-    } else {
+    if let Some(unit) = beside.filter(|unit| unit.exists()) {
+        return unit;
+    }
+    let Some(unit) = delegated_unit(own).map(|unit| root.join(unit)) else {
         return root.to_owned();
     };
 
-    // Agents of release 0.4.0 and earlier have their group in the root.
-    let former = root.join(name);
-    if former.exists() {
-        remove_empty_groups(&former);
-        remove_group(&former);
+    if let Err(error) = take_over_unit(&unit) {
+        tracing::warn!(%error, unit = %unit.display(), "cannot give the agent's control group priority over guests");
     }
     unit
 }

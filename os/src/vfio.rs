@@ -3,7 +3,6 @@
 use std::{
     fs::File,
     io,
-    os::unix::fs::chown,
     path::{Path, PathBuf},
 };
 
@@ -27,9 +26,4 @@ pub fn group_file(group: u32) -> PathBuf {
 /// True if a process has the group open. The kernel allows only one, whatever the cluster's state says.
 pub fn is_busy(group: u32) -> bool {
     File::open(group_file(group)).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
-}
-
-/// Lets a user open the group; with `None`, only root.
-pub fn allow(group: u32, user: Option<u32>) -> io::Result<()> {
-    chown(group_file(group), Some(user.unwrap_or(0)), None)
 }

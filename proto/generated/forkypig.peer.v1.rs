@@ -36,6 +36,10 @@ pub struct Copies {
     #[prost(string, repeated, tag = "1")]
     pub objects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmMigrationRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmMigrationResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchImageRequest {
     /// Id of the image.
@@ -52,6 +56,14 @@ pub struct HurrySyncRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HurrySyncResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelCallRequest {
+    /// Digest of the caller's key, its session and the request's id.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub call: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelCallResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewLeaseRequest {
     /// Number of the calling node.
@@ -405,24 +417,12 @@ pub struct DescribeFileRequest {
     /// The file.
     #[prost(message, optional, tag = "1")]
     pub file: ::core::option::Option<HeldFile>,
-    /// Also return digests of the file's pages. Only agents before 0.4.0 ask for them.
-    #[prost(bool, tag = "2")]
-    pub digests: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeFileResponse {
-    /// Size of the file in bytes. Only in the first message.
+    /// Size of the file in bytes.
     #[prost(uint64, tag = "1")]
     pub size: u64,
-    /// Number of the first page in a run of 4 KiB pages. Pages that are in no run contain only zeros.
-    #[prost(uint64, tag = "2")]
-    pub first_page: u64,
-    /// First 16 bytes of the SHA-256 of each page in the run, concatenated. The last page of a file may be shorter.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub digests: ::prost::bytes::Bytes,
-    /// True in the last message. A stream that ends without it is incomplete.
-    #[prost(bool, tag = "4")]
-    pub last: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadFileRequest {
@@ -584,7 +584,7 @@ pub struct EndStepRequest {
     /// The cluster's time at the end of the step.
     #[prost(uint64, tag = "5")]
     pub ended_at_ms: u64,
-    /// Id of the step. Empty from an older agent.
+    /// Id of the step.
     #[prost(string, tag = "6")]
     pub id: ::prost::alloc::string::String,
     /// How the step has ended.
@@ -652,6 +652,8 @@ impl StepEnding {
 }
 crate::rpc::codec::payload!(RenewLeaseRequest);
 crate::rpc::codec::payload!(RenewLeaseResponse);
+crate::rpc::codec::payload!(ConfirmMigrationRequest);
+crate::rpc::codec::payload!(ConfirmMigrationResponse);
 crate::rpc::codec::payload!(ObserveRequest);
 crate::rpc::codec::payload!(ObserveResponse);
 crate::rpc::codec::payload!(PrepareForkRequest);
@@ -667,6 +669,8 @@ crate::rpc::codec::payload!(FetchImageResponse);
 crate::rpc::codec::payload!(Copies);
 crate::rpc::codec::payload!(HurrySyncRequest);
 crate::rpc::codec::payload!(HurrySyncResponse);
+crate::rpc::codec::payload!(CancelCallRequest);
+crate::rpc::codec::payload!(CancelCallResponse);
 crate::rpc::codec::payload!(MeasureSpaceRequest);
 crate::rpc::codec::payload!(PruneNodeRequest);
 crate::rpc::codec::payload!(PruneNodeResponse);
@@ -702,6 +706,16 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::RenewLeaseResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/RenewLease",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
+        /// Succeeds if the agent can apply the migration of a state from before 0.7.0. Older agents answer UNIMPLEMENTED.
+        pub fn confirm_migration(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfirmMigrationRequest>,
+        ) -> crate::rpc::Reply<'_, super::ConfirmMigrationResponse> {
+            self.0.call_for_message(
+                "/forkypig.peer.v1.PeerService/ConfirmMigration",
                 request.into_request().map(crate::rpc::client::one),
             )
         }
@@ -800,6 +814,16 @@ pub mod peer_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
+        /// Ends a call of MCP, if this node's gateway serves it.
+        pub fn cancel_call(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelCallRequest>,
+        ) -> crate::rpc::Reply<'_, super::CancelCallResponse> {
+            self.0.call_for_message(
+                "/forkypig.peer.v1.PeerService/CancelCall",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
         /// SpaceService.GetSpace for this node.
         pub fn measure_space(
             &mut self,
@@ -820,8 +844,7 @@ pub mod peer_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Returns the size of a file that the node holds, and optionally digests of its pages. NOT_FOUND if the node does not
-        /// hold the file.
+        /// Returns the size of a file that the node holds, in one message. NOT_FOUND if the node does not hold the file.
         pub fn describe_file(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeFileRequest>,
@@ -1092,6 +1115,11 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::RenewLeaseRequest>,
         ) -> impl Future<Output = Result<super::RenewLeaseResponse, tonic::Status>> + Send;
+        /// Succeeds if the agent can apply the migration of a state from before 0.7.0. Older agents answer UNIMPLEMENTED.
+        fn confirm_migration(
+            &self,
+            request: tonic::Request<super::ConfirmMigrationRequest>,
+        ) -> impl Future<Output = Result<super::ConfirmMigrationResponse, tonic::Status>> + Send;
         /// Returns the current state of the node's VMs and their processes.
         fn observe(
             &self,
@@ -1142,6 +1170,11 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::HurrySyncRequest>,
         ) -> impl Future<Output = Result<super::HurrySyncResponse, tonic::Status>> + Send;
+        /// Ends a call of MCP, if this node's gateway serves it.
+        fn cancel_call(
+            &self,
+            request: tonic::Request<super::CancelCallRequest>,
+        ) -> impl Future<Output = Result<super::CancelCallResponse, tonic::Status>> + Send;
         /// SpaceService.GetSpace for this node.
         fn measure_space(
             &self,
@@ -1152,8 +1185,7 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::PruneNodeRequest>,
         ) -> impl Future<Output = Result<super::PruneNodeResponse, tonic::Status>> + Send;
-        /// Returns the size of a file that the node holds, and optionally digests of its pages. NOT_FOUND if the node does not
-        /// hold the file.
+        /// Returns the size of a file that the node holds, in one message. NOT_FOUND if the node does not hold the file.
         fn describe_file(
             &self,
             request: tonic::Request<super::DescribeFileRequest>,
@@ -1338,6 +1370,15 @@ pub mod peer_service_server {
                     })
                 }))
             }
+            "/forkypig.peer.v1.PeerService/ConfirmMigration" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer =
+                            T::confirm_migration(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
             "/forkypig.peer.v1.PeerService/Observe" => {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
@@ -1406,6 +1447,14 @@ pub mod peer_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::hurry_sync(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
+                    })
+                }))
+            }
+            "/forkypig.peer.v1.PeerService/CancelCall" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::cancel_call(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))

@@ -275,9 +275,9 @@ impl Allowance {
         }
     }
 }
-crate::rpc::codec::payload!(ShareRequest, find_needs);
+crate::rpc::codec::payload!(ShareRequest);
 crate::rpc::codec::payload!(ShareResponse);
-crate::rpc::codec::payload!(SetQuotaRequest, find_needs);
+crate::rpc::codec::payload!(SetQuotaRequest);
 crate::rpc::codec::payload!(OwnerQuota);
 crate::rpc::codec::payload!(GetQuotaRequest);
 crate::rpc::codec::payload!(ListQuotasRequest);
@@ -639,7 +639,7 @@ pub struct ImportImageHeader {
     #[prost(string, repeated, tag = "10")]
     pub known_disk_layers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// See `Image.hardware`. Only for an image without a kernel.
-    #[prost(enumeration = "PlainHardware", repeated, packed = "false", tag = "11")]
+    #[prost(enumeration = "PlainHardware", repeated, tag = "11")]
     pub hardware: ::prost::alloc::vec::Vec<i32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -941,7 +941,7 @@ impl ImageFileKind {
         }
     }
 }
-crate::rpc::codec::payload!(ImportImageRequest, find_needs);
+crate::rpc::codec::payload!(ImportImageRequest);
 crate::rpc::codec::payload!(Image);
 crate::rpc::codec::payload!(FindImageFilesRequest);
 crate::rpc::codec::payload!(FindImageFilesResponse);
@@ -1625,6 +1625,8 @@ impl EgressScope {
 ///               "hint": what to do about the error, one sentence
 ///               "operation": id of the operation, if the outcome is not known yet
 ///               "limit": "nodes" if no node can take the request, or "maxima" if the VM's largest size forbids it
+///               "cause": with PENDING, "deadline" if the call's time is over, "shutdown" if the agent is shutting down, or
+///               "time-limit" after the hour that an agent waits at most. Unless it is "deadline", repeat the call with the same request id
 ///
 /// New reasons may be added. Clients should handle an unknown reason by its status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4258,24 +4260,24 @@ impl CaptureMode {
         }
     }
 }
-crate::rpc::codec::payload!(CreateVmRequest, find_needs);
+crate::rpc::codec::payload!(CreateVmRequest);
 crate::rpc::codec::payload!(Vm);
 crate::rpc::codec::payload!(ListVmsRequest);
 crate::rpc::codec::payload!(ListVmsResponse);
 crate::rpc::codec::payload!(GetVmRequest);
-crate::rpc::codec::payload!(SetVmPowerRequest, find_needs);
+crate::rpc::codec::payload!(SetVmPowerRequest);
 crate::rpc::codec::payload!(DeleteVmRequest);
 crate::rpc::codec::payload!(DeleteVmResponse);
-crate::rpc::codec::payload!(ResetVmRequest, find_needs);
+crate::rpc::codec::payload!(ResetVmRequest);
 crate::rpc::codec::payload!(ResetVmResponse);
-crate::rpc::codec::payload!(SuspendVmRequest, find_needs);
+crate::rpc::codec::payload!(SuspendVmRequest);
 crate::rpc::codec::payload!(MoveVmRequest);
 crate::rpc::codec::payload!(MoveVmResponse);
-crate::rpc::codec::payload!(ResizeVmRequest, find_needs);
+crate::rpc::codec::payload!(ResizeVmRequest);
 crate::rpc::codec::payload!(ResizeVmResponse);
 crate::rpc::codec::payload!(ProtectVmRequest);
 crate::rpc::codec::payload!(WaitVmRequest);
-crate::rpc::codec::payload!(ForkRequest, find_needs);
+crate::rpc::codec::payload!(ForkRequest);
 crate::rpc::codec::payload!(ForkResponse);
 crate::rpc::codec::payload!(ForkGroupRequest);
 crate::rpc::codec::payload!(ForkGroupResponse);
@@ -5708,11 +5710,11 @@ impl BuildState {
         }
     }
 }
-crate::rpc::codec::payload!(CreateBuildRequest, find_needs);
+crate::rpc::codec::payload!(CreateBuildRequest);
 crate::rpc::codec::payload!(Build);
 crate::rpc::codec::payload!(UploadArchiveRequest);
 crate::rpc::codec::payload!(UploadArchiveResponse);
-crate::rpc::codec::payload!(StartBuildRequest, find_needs);
+crate::rpc::codec::payload!(StartBuildRequest);
 crate::rpc::codec::payload!(ReadBuildRequest);
 crate::rpc::codec::payload!(ReadBuildResponse);
 crate::rpc::codec::payload!(ListBuildsRequest);
@@ -6070,7 +6072,7 @@ pub struct RegistryTransfer {
     #[prost(uint64, tag = "5")]
     pub moved_bytes: u64,
 }
-crate::rpc::codec::payload!(ExportSnapshotRequest, find_needs);
+crate::rpc::codec::payload!(ExportSnapshotRequest);
 crate::rpc::codec::payload!(ExportSnapshotResponse);
 crate::rpc::codec::payload!(ImportSnapshotRequest);
 crate::rpc::codec::payload!(ImportSnapshotResponse);
@@ -6520,7 +6522,7 @@ pub enum NodeState {
     Unspecified = 0,
     /// The node's agent has renewed its lease with the leader in time.
     Online = 1,
-    /// The node's agent has not renewed its lease in time.
+    /// The node's agent has not renewed its lease in time, or has not reported its capacity yet.
     Offline = 2,
     /// The node is online and being drained, and still has VMs.
     Draining = 3,
@@ -7414,7 +7416,7 @@ crate::rpc::codec::payload!(GetStatusRequest);
 crate::rpc::codec::payload!(GetStatusResponse);
 crate::rpc::codec::payload!(CheckHostRequest);
 crate::rpc::codec::payload!(CheckHostResponse);
-crate::rpc::codec::payload!(CreateTokenRequest, find_needs);
+crate::rpc::codec::payload!(CreateTokenRequest);
 crate::rpc::codec::payload!(CreateTokenResponse);
 crate::rpc::codec::payload!(ListTokensRequest);
 crate::rpc::codec::payload!(ListTokensResponse);
@@ -8223,10 +8225,10 @@ pub struct DeleteSecretRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteSecretResponse {}
-crate::rpc::codec::payload!(SetEgressRequest, find_needs);
+crate::rpc::codec::payload!(SetEgressRequest);
 crate::rpc::codec::payload!(ReadConnectionsRequest);
 crate::rpc::codec::payload!(ReadConnectionsResponse);
-crate::rpc::codec::payload!(SetEgressLimitRequest, find_needs);
+crate::rpc::codec::payload!(SetEgressLimitRequest);
 crate::rpc::codec::payload!(EgressLimit);
 crate::rpc::codec::payload!(ListEgressLimitsRequest);
 crate::rpc::codec::payload!(ListEgressLimitsResponse);
@@ -8873,7 +8875,7 @@ pub struct TerminalSize {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExecResponse {
-    #[prost(oneof = "exec_response::Part", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "exec_response::Part", tags = "1, 2, 3, 4, 5, 6")]
     pub part: ::core::option::Option<exec_response::Part>,
 }
 /// Nested message and enum types in `ExecResponse`.
@@ -8896,6 +8898,9 @@ pub mod exec_response {
         /// Only with `like_sshd`: the program has exited, but other processes keep its output open. `end` follows later.
         #[prost(message, tag = "5")]
         Exited(super::ExecEnd),
+        /// Raises the limit of 1 MiB to this many bytes, for the rest of this call. Sent once a program has taken much input.
+        #[prost(uint32, tag = "6")]
+        InputWindow(u32),
     }
 }
 /// Describes how a program ended.
@@ -9246,7 +9251,7 @@ crate::rpc::codec::payload!(ExecRequest);
 crate::rpc::codec::payload!(ExecResponse);
 crate::rpc::codec::payload!(ForwardRequest);
 crate::rpc::codec::payload!(ForwardResponse);
-crate::rpc::codec::payload!(CopyInRequest, find_needs);
+crate::rpc::codec::payload!(CopyInRequest);
 crate::rpc::codec::payload!(CopyInResponse);
 crate::rpc::codec::payload!(CopyOutRequest);
 crate::rpc::codec::payload!(CopyOutResponse);
@@ -9826,8 +9831,8 @@ crate::rpc::codec::payload!(GetHistoryRequest);
 crate::rpc::codec::payload!(History);
 crate::rpc::codec::payload!(DiffRequest);
 crate::rpc::codec::payload!(DiffResponse);
-crate::rpc::codec::payload!(SetCheckpointsRequest, find_needs);
-crate::rpc::codec::payload!(CheckpointPolicy, find_needs);
+crate::rpc::codec::payload!(SetCheckpointsRequest);
+crate::rpc::codec::payload!(CheckpointPolicy);
 crate::rpc::codec::payload!(UndoRequest);
 crate::rpc::codec::payload!(UndoResponse);
 crate::rpc::codec::payload!(BisectRequest);
@@ -10559,7 +10564,7 @@ impl MapState {
         }
     }
 }
-crate::rpc::codec::payload!(StartMapRequest, find_needs);
+crate::rpc::codec::payload!(StartMapRequest);
 crate::rpc::codec::payload!(Map);
 crate::rpc::codec::payload!(ListMapsRequest);
 crate::rpc::codec::payload!(ListMapsResponse);
@@ -10790,6 +10795,10 @@ pub struct Operation {
     /// online and were not restarted since.
     #[prost(message, repeated, tag = "18")]
     pub phases: ::prost::alloc::vec::Vec<OperationPhase>,
+    /// What the user has asked for, if `kind` does not say it. For a reset: `resume`, `undo` or `redo`. For a temporary fork:
+    /// `diff` if it is only read, or `test`.
+    #[prost(string, tag = "19")]
+    pub purpose: ::prost::alloc::string::String,
 }
 /// The time that an operation has spent in one phase on one node.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -42,3 +42,7 @@ pub const CACHE_MISSING: &str =
 /// The values of `limit` in the details of an error, which `errors.proto` describes.
 pub const LIMIT_OF_NODES: &str = "nodes";
 pub const LIMIT_OF_MAXIMA: &str = "maxima";
+
+/// The values of `cause` in the details of a `PENDING` error.
+pub const CAUSE_DEADLINE: &str = "deadline";
+pub const CAUSE_SHUTDOWN: &str = "shutdown";

@@ -1,8 +1,8 @@
 //! The only place that draws conclusions from the wording of our own messages.
 //!
 //! Failures have typed causes. These functions are for what an older version has written: the reasons that agents up to
-//! 0.6.0 have stored, and the answers of the guest agents in old snapshots. Older agents and their clients also read the
-//! marks that [`Cause`] writes, so those must not change.
+//! 0.6.0 have stored, and the answers of the guest agents in old snapshots. The marks that [`Cause`] writes are in
+//! stored reasons, so they must not change.
 
 use std::fmt;
 

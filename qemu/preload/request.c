@@ -13,11 +13,25 @@
 #include "request.h"
 
 static struct prctl_mm_map layout;
-static size_t tid_offset;
+static size_t tid_offset, join_offset;
 
 pid_t *cached_tid(pthread_t thread)
 {
     return (pid_t *)(thread + tid_offset);
+}
+
+int *join_word(pthread_t thread)
+{
+    return (int *)(thread + join_offset);
+}
+
+/* Asks the kernel which word glibc has registered for this thread. A zygote's copy has none, and keeps the zygote's answer. */
+static int find_join_word(void)
+{
+    char *word = NULL;
+    if (!join_offset && !prctl(PR_GET_TID_ADDRESS, &word) && word)
+        join_offset = word - (char *)pthread_self();
+    return join_offset != 0;
 }
 
 /* Finds glibc's copy of a thread's id, as debuggers do. Returns whether that worked. */
@@ -53,7 +67,7 @@ static int read_layout(void)
 
 struct process_request *new_request(void)
 {
-    return find_cached_tid() && read_layout() ? calloc(1, sizeof(struct process_request)) : NULL;
+    return find_cached_tid() && find_join_word() && read_layout() ? calloc(1, sizeof(struct process_request)) : NULL;
 }
 
 int receive_request(int agent, struct process_request *request)

@@ -40,4 +40,8 @@ int show_strings(const char *arguments, const char *variables, const char *end);
 /* Returns glibc's copy of a thread's id, which a copy of the process must correct. Valid after `new_request`. */
 pid_t *cached_tid(pthread_t thread);
 
+/* Returns the word that the kernel must clear when a thread ends, for pthread_join(3). Before glibc 2.43, that is the cached
+ * id. Valid after `new_request`. */
+int *join_word(pthread_t thread);
+
 #pragma GCC visibility pop

@@ -194,12 +194,13 @@ void adopt_own_thread(void)
  * negative error number. */
 static long start_in_context(const struct thread *thread)
 {
-    register pid_t *tid __asm__("r10") = cached_tid(thread->self);
+    pid_t *tid = cached_tid(thread->self);
+    register int *cleared __asm__("r10") = join_word(thread->self);
     register pthread_t storage __asm__("r8") = thread->self;
     long result = SYS_clone;
     __asm__ volatile("syscall; test %%eax, %%eax; jnz 1f; mov $15, %%eax; syscall; 1:"
                      : "+a"(result)
-                     : "D"(THREAD_FLAGS), "S"(thread->context), "d"(tid), "r"(tid), "r"(storage)
+                     : "D"(THREAD_FLAGS), "S"(thread->context), "d"(tid), "r"(cleared), "r"(storage)
                      : "rcx", "r11", "memory");
     return result;
 }

@@ -2,9 +2,9 @@
 //!
 //! QEMU names files by paths relative to the data directory, and gets them as [loans](crate::loan).
 //!
-//! Processes of older agents open these paths themselves. Each has a user of its own and the group of its *lineage*: a
-//! VM that was booted and everything that was forked from it. So files that a lineage shares are readable by its group,
-//! and images by one group that all those processes are in. All other files are private: see [`be_private`].
+//! Each process has a user of its own and the group of its *lineage*: a VM that was booted and everything that was forked
+//! from it. Files that a lineage shares are readable by its group, and images by one group that all processes are in. All
+//! other files are private: see [`be_private`].
 
 use std::{
     collections::BTreeSet,
@@ -280,7 +280,7 @@ impl VmDir {
         self.path.join("seed.iso")
     }
 
-    /// The same, relative to the data directory.
+    /// The path of [`Self::seed`], relative to the data directory.
     pub fn seed_for_qemu(&self) -> String {
         format!("{}/seed.iso", self.relative)
     }

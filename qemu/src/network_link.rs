@@ -32,8 +32,7 @@ pub(crate) struct Card {
 }
 
 impl NetworkLink {
-    /// Returns a non-blocking connection to the card, and the card's process. `None` without a process, without a card,
-    /// and for a process of an older agent, which has QEMU's own network stack.
+    /// Returns a non-blocking connection to the card, and the card's process. `None` without a process or a card.
     ///
     /// QEMU serves the connection once all earlier ones are closed. The frames are untrusted.
     pub fn connect(&self) -> io::Result<Option<(ProcessId, OwnedFd)>> {

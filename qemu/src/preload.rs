@@ -90,7 +90,7 @@ pub fn settings(memory_bytes: u64, socket: RawFd, shared: Option<RawFd>) -> Stri
 
 /// Returns the number of the descriptor of a process's shared memory. `None` if it was not started with shared memory.
 pub fn shared_descriptor(pid: u32) -> io::Result<Option<RawFd>> {
-    // Such an agent can read no environment, and starts no process with shared memory.
+    // Without this privilege, the agent cannot read a process's environment, and starts no process with shared memory.
     if !Privilege::SysPtrace.is_held() {
         return Ok(None);
     }
@@ -150,15 +150,10 @@ impl Library {
     /// Returns the version of the library's protocol. It differs from [`VERSION`] if another release has started the
     /// process.
     pub fn version(&self) -> io::Result<u32> {
-        if let Some(mut socket) = self.probe(Operation::GetVersion)? {
-            let mut version = [0; 4];
-            socket.read_exact(&mut version)?;
-            return Ok(u32::from_ne_bytes(version));
-        }
-
-        // The first two versions cannot be asked, and differ only in this operation.
-        let has_overlay = self.probe(Operation::Overlay)?.is_some();
-        Ok(if has_overlay { 2 } else { 1 })
+        let (_, mut socket) = self.call(Operation::GetVersion, Vec::new(), &[])?;
+        let mut version = [0; 4];
+        socket.read_exact(&mut version)?;
+        Ok(u32::from_ne_bytes(version))
     }
 
     /// Returns the state of the memory.
@@ -189,15 +184,10 @@ impl Library {
     }
 
     /// Replaces runs by private mappings of `file`. Each comes with its first page in the file. The guest must be
-    /// paused. With a library of version 1, this fails as `Unsupported` even without any runs.
+    /// paused.
     pub fn overlay(&self, file: &File, runs: &[(Range<u32>, u32)]) -> io::Result<()> {
-        match self.call(Operation::Overlay, placed_extents(runs), &[file.as_fd()]) {
-            Err(error) if is_refusal(&error) && self.version()? < 2 => Err(io::Error::new(
-                io::ErrorKind::Unsupported,
-                "an older agent has started the VM's process; restart the VM",
-            )),
-            answer => answer.map(drop),
-        }
+        self.call(Operation::Overlay, placed_extents(runs), &[file.as_fd()])
+            .map(drop)
     }
 
     /// Takes the page faults for runs ahead, also those of KVM. Each run comes with its first physical page in the
@@ -320,15 +310,6 @@ impl Library {
         Ok(Status { is_shared, blocks })
     }
 
-    /// Sends a request without extents. Returns `None` if the library does not know the operation.
-    fn probe(&self, operation: Operation) -> io::Result<Option<UnixStream>> {
-        match self.call(operation, Vec::new(), &[]) {
-            Ok((_, socket)) => Ok(Some(socket)),
-            Err(error) if is_refusal(&error) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Sends a request. Returns whether the memory is shared, and the connection with the rest of the answer.
     fn call(
         &self,
@@ -431,11 +412,6 @@ fn placed_extents(runs: &[(Range<u32>, u32)]) -> Vec<[u32; 4]> {
     runs.iter()
         .map(|(run, place)| [run.start, run.end - run.start, 0, *place])
         .collect()
-}
-
-/// All versions answer an invalid request or an unknown operation with `EINVAL`.
-fn is_refusal(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(libc::EINVAL)
 }
 
 fn explain_silence(error: io::Error) -> io::Error {

@@ -65,7 +65,7 @@ pub struct VmRecord {
     pub mapped: Option<MemoryMap>,
     /// The flat base or early base that the next capture builds on, unless there is a map.
     pub delta_base: Option<BaseName>,
-    /// The memory of the last capture, unless that was flat. Read it with [`Self::builds_on`].
+    /// The memory of the last capture. `None` after a flat one, as 0.1.0 made them. Read it with [`Self::builds_on`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub captured: Option<MemoryMap>,
     /// Whether the guest was booted on [shared memory](crate::shared_memory).
@@ -107,11 +107,11 @@ pub struct VmRecord {
     /// Whether devices of the host may be plugged in.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_devices: bool,
-    /// Whether the process reaches networks only through the egress proxy. Older agents started processes without it.
+    /// Always true for a new process. Agents of 0.7.0 read it after a downgrade.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uses_proxy: bool,
-    /// Whether the process has no network stack, and only the files that the agent lends it. Older agents started
-    /// processes that open files and sockets themselves.
+    /// Whether the process has no network stack, and only the files that the agent lends it. False in records from
+    /// 0.4.0 or earlier. The agent does not start while such a process runs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_confined: bool,
     /// Whether the kernel may merge pages of the process.

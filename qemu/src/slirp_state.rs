@@ -1,4 +1,4 @@
-//! Removes the state of libslirp from streams. Older agents ran this network stack inside QEMU, and a process without it
+//! Removes the state of libslirp from streams. Snapshots from 0.4.0 or earlier have this network stack, and a process without it
 //! refuses a stream that has its section. The section has only a counter and DHCP leases, so nothing is lost.
 
 use std::{

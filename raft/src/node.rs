@@ -11,7 +11,7 @@ use std::{
 };
 
 use domain::{
-    ClusterId, NodeId, Outcome, Proposal, Published, State, apply,
+    ClusterId, Command, NodeId, Outcome, Proposal, Published, State, apply,
     codec::{self, CodecError},
 };
 use futures::future::BoxFuture;
@@ -29,9 +29,6 @@ pub use crate::consensus::{
     AWAY, BeginError, Caller, Config, DialError, Dialer, InitializeError, Leading, StartError,
     Status, Unavailable, offline::Position,
 };
-
-/// How long a proposal waits for nodes that have not reported their features.
-const FEATURE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shortest time between two checks of [`Handle::eventually`].
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -64,7 +61,7 @@ impl App for Replicated {
         if self.0.features != features {
             codec::check_features(&self.0).map_err(unreadable)?;
         }
-        Ok(codec::encode_outcome(&outcome, self.0.version))
+        Ok(codec::encode_outcome(&outcome))
     }
 
     fn view(&self) -> Arc<State> {
@@ -116,7 +113,7 @@ pub enum ProposeError {
 }
 
 /// Says which nodes keep the cluster from an upgrade. `nodes` are their names.
-pub fn upgrade_blockers(nodes: &[String]) -> String {
+fn upgrade_blockers(nodes: &[String]) -> String {
     match nodes {
         [] => "the leader has yet to enable it".to_owned(),
         [node] => format!("node {node} holds it back"),
@@ -126,9 +123,8 @@ pub fn upgrade_blockers(nodes: &[String]) -> String {
 
 /// Encodes a proposal so that every member of the cluster can read and apply it.
 fn encode(proposal: &Proposal, state: &State) -> Result<Vec<u8>, ProposeError> {
-    // This node's state may be older than the leader's. That is safe: older formats stay readable, and features stay
-    // enabled.
-    let (record, features) = codec::encode_proposal_with_features(proposal, state.version);
+    // This node's state may be older than the leader's. That is safe, because features stay enabled.
+    let (record, features) = codec::encode_proposal_with_features(proposal);
     let Some(feature) = features.into_iter().find(|one| !state.has_feature(one)) else {
         return Ok(record);
     };
@@ -231,16 +227,24 @@ impl Handle {
     /// Repeats the attempt until the deadline, or until there has been no majority for 2 seconds. The command may
     /// therefore be applied twice, so a proposal without a request id must be idempotent.
     ///
-    /// A proposal that uses a feature fails if a node holds the feature back.
+    /// A proposal that uses a feature fails if a node holds the feature back. In an old state, all commands but
+    /// `Migrate` wait for the migration, because the old rules must not apply them.
     pub fn propose<'a>(
         &'a self,
         proposal: &'a Proposal,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
         Box::pin(async move {
+            if !matches!(proposal.command, Command::Migrate(_)) {
+                let migrated = timeout_at(deadline, self.migrated()).await;
+                migrated.map_err(|_| ProposeError::Consensus(Unavailable::Deadline.into()))?;
+            }
+
             let mut record = encode(proposal, &self.state());
-            if let Err(ProposeError::Feature { feature, .. }) = record {
-                self.wait_for_feature(feature, deadline).await;
+            if record.is_err() {
+                // The feature may be enabled in an entry that this node has yet to apply.
+                let barrier = self.read_barrier(deadline).await;
+                barrier.map_err(|error| ProposeError::Consensus(error.into()))?;
                 record = encode(proposal, &self.state());
             }
 
@@ -262,17 +266,9 @@ impl Handle {
         })
     }
 
-    /// Waits until a feature is enabled or a node is known to lack it. A new or just upgraded cluster enables its
-    /// features within moments. Returns true if the feature is enabled.
-    pub async fn wait_for_feature(&self, feature: &str, deadline: Instant) -> bool {
-        let mut published = self.published();
-        let decided = published.wait_for(|now| {
-            now.view.has_feature(feature) || now.view.lacking(feature).next().is_some()
-        });
-        let deadline = deadline.min(Instant::now() + FEATURE_TIMEOUT);
-        drop(timeout_at(deadline, decided).await);
-
-        self.state().has_feature(feature)
+    /// Waits until the state [needs no migration](State::needs_migration).
+    pub async fn migrated(&self) {
+        self.eventually(|state| !state.needs_migration()).await;
     }
 
     /// Returns the state as this node has applied it.

@@ -23,7 +23,8 @@ const USERS: &str = "ann:$2b$04$NTSsXwtRnQf2mkzxa5tZwek46fcgtAwUl/sFi49zKjWsJ7xj
 /// Creates two layers: busybox and bash, and the user `web` with a folder. The second deletes `/gone`.
 const LAYERS: &str = r#"
 mkdir -p parts/1/usr/bin parts/1/etc parts/2/srv && cd parts
-cp "$(command -v busybox)" 1/usr/bin/ && ln -f 1/usr/bin/busybox 1/usr/bin/sh && ln -sfn usr/bin 1/bin
+cp "$(command -v busybox)" 1/usr/bin/
+ln -f 1/usr/bin/busybox 1/usr/bin/sh && ln -sfn usr/bin 1/bin
 printf 'root:x:0:0::/root:/bin/sh\nweb:x:70:71::/srv:/bin/sh\n' >1/etc/passwd && echo web:x:71: >1/etc/group
 cp /bin/bash 1/usr/bin/ && cp --parents $(ldd /bin/bash | grep -o '/[^ ]*') 1/
 touch 1/gone 2/.wh.gone

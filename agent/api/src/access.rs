@@ -35,10 +35,16 @@ use self::{
     lasting::while_valid,
     table::{Permission, SCREEN_SERVICE, VIEWER, permission_for},
 };
-use super::{call::actor, metrics};
-use crate::errors::ApiError;
+use super::{
+    call::{actor, outlasts_limit},
+    metrics,
+};
+use crate::errors::{ApiError, status::pending_for};
 
 pub(super) use self::check::check_certificate;
+
+/// The `cause` of a `PENDING` error if the agent's own limit for a call has passed.
+const CAUSE_TIME_LIMIT: &str = "time-limit";
 
 /// Checks the permissions of all calls. Records refused calls, and calls that change something, in the audit log.
 #[derive(Debug, Clone)]
@@ -121,6 +127,8 @@ struct IncomingCall {
     peer: Option<Peer>,
     /// `None` if the call is unknown.
     permission: Option<Permission>,
+    /// True if the caller waits longer than an agent does for one call.
+    outlasts_limit: bool,
 }
 
 impl IncomingCall {
@@ -134,6 +142,7 @@ impl IncomingCall {
                 metrics::PATH => Some(VIEWER),
                 _ => permission_for(path),
             },
+            outlasts_limit: outlasts_limit(request.headers()),
         }
     }
 
@@ -184,11 +193,31 @@ impl IncomingCall {
             }
         }
 
+        if let Some(cause) = self.early_end()
+            && let Some(status) = Status::from_header_map(answer.headers())
+            && let Some(status) = pending_for(cause, &status)
+        {
+            return status.into_http();
+        }
+
+        // These calls may revoke their own caller, who must still learn that they have succeeded.
+        let revokes = ["/EndSession", "/RevokeKey", "/RevokeCertificate"]
+            .iter()
+            .any(|method| self.path.ends_with(method));
         match self.role() {
-            Some(PeerRole::User(user)) => {
+            Some(PeerRole::User(user)) if !revokes => {
                 answer.map(|body| while_valid(&self.node, user.clone(), body))
             }
             _ => answer,
+        }
+    }
+
+    /// The reason why this agent stops waiting before the caller does. The caller can then repeat the call.
+    fn early_end(&self) -> Option<&'static str> {
+        if self.node.cancel.is_cancelled() {
+            Some(proto::CAUSE_SHUTDOWN)
+        } else {
+            self.outlasts_limit.then_some(CAUSE_TIME_LIMIT)
         }
     }
 

@@ -65,7 +65,7 @@ impl Authorities {
 
         // The first sandbox needs a vault for its tokens, and none can be created during a replacement.
         let is_replacing = state.replacement.as_ref().is_some_and(|one| one.is_open());
-        if state.has_feature(domain::features::SEALED_TOKENS) && !is_replacing {
+        if !is_replacing {
             crate::vault::open(&self.cluster, deadline).await?;
             state = self.cluster.state();
         }

@@ -97,6 +97,16 @@ pub(super) fn deadline<T>(request: &Request<T>) -> Instant {
     deadline_within(request, MAX_TIMEOUT)
 }
 
+/// True if a call's `grpc-timeout` is longer than [`deadline`] allows.
+pub(super) fn outlasts_limit(headers: &tonic::codegen::http::HeaderMap) -> bool {
+    let header = headers
+        .get("grpc-timeout")
+        .and_then(|value| value.to_str().ok());
+    header
+        .and_then(timeout_header)
+        .is_some_and(|timeout| timeout > MAX_TIMEOUT)
+}
+
 /// Like [`deadline`], but with `longest` as the limit.
 pub(super) fn deadline_within<T>(request: &Request<T>, longest: Duration) -> Instant {
     let header = request

@@ -11,7 +11,7 @@ use domain::{
 };
 use domain::{OperationKind, history::split_steps, names};
 use proto::peer::AwaitCheckpointsRequest;
-use raft::node::{ProposeError, Unavailable, upgrade_blockers};
+use raft::node::{ProposeError, Unavailable};
 use sha2::{Digest as _, Sha256};
 use storage::blobs::hex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -358,7 +358,7 @@ impl ClusterAccess {
         Ok(())
     }
 
-    /// Returns true if the cluster has a feature. Waits for a new or just upgraded cluster to enable it.
+    /// Returns true if the cluster has a feature.
     pub(super) async fn has_feature(
         &self,
         feature: &str,
@@ -368,35 +368,7 @@ impl ClusterAccess {
         if !self.state().has_feature(feature) {
             self.raft.read_barrier(deadline).await?;
         }
-        Ok(self.raft.wait_for_feature(feature, deadline).await)
-    }
-
-    /// Waits until the cluster uses at least the version `needed` of its records. Fails if an agent holds it back.
-    /// `what` says what is not possible until then.
-    pub(super) async fn require_version(
-        &self,
-        needed: u32,
-        deadline: Instant,
-        what: &str,
-    ) -> Result<(), ApiError> {
-        // A new cluster starts with an older version, and raises it within moments.
-        self.wait_for(deadline, |state| {
-            let is_blocked = state.common_version().is_some_and(|all| all < needed);
-            (state.version >= needed || is_blocked).then_some(())
-        })
-        .await;
-        let state = self.state();
-        if state.version >= needed {
-            return Ok(());
-        }
-
-        let nodes = state.nodes.values();
-        let older = nodes.filter(|node| node.newest_version().is_none_or(|newest| newest < needed));
-        let older: Vec<String> = older.map(|node| node.name.clone()).collect();
-        Err(ApiError::Unsupported(format!(
-            "{what} before all agents of the cluster are upgraded: {}",
-            upgrade_blockers(&older)
-        )))
+        Ok(self.state().has_feature(feature))
     }
 }
 

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use domain::{
-    Actor, HostDevice, NodeId, ReclaimDevice, ReleaseDevice, find_device, version::SECOND,
-};
+use domain::{Actor, HostDevice, NodeId, ReclaimDevice, ReleaseDevice, find_device};
 use proto::{
     rpc::Answers,
     v1::{
@@ -72,9 +70,6 @@ impl DeviceService for DeviceApi {
             name,
             ..
         } = request;
-        self.cluster
-            .require_version(SECOND, deadline, "VMs cannot have devices")
-            .await?;
 
         let release = ReleaseDevice {
             node: node.clone(),
@@ -112,9 +107,6 @@ impl DeviceService for DeviceApi {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let ReclaimDeviceRequest { node, address, .. } = request;
-        self.cluster
-            .require_version(SECOND, deadline, "VMs cannot have devices")
-            .await?;
 
         let reclaim = ReclaimDevice {
             node: node.clone(),

@@ -15,10 +15,6 @@ use vms::{
 use super::cluster_access::ClusterAccess;
 use crate::{convert, errors::ApiError, parts::from_node};
 
-/// The warning for a VM whose process does not use the proxy.
-pub(super) const OLD_PROCESS: &str = "an older agent started its process, so its egress policy is not enforced: \
-    `fpagent vm suspend` and `fpagent vm resume` give it a new process";
-
 from_node! {
     /// Reaches the egress proxy of a VM's node.
     EgressNode {
@@ -64,9 +60,6 @@ impl EgressNode {
             return Ok(());
         };
 
-        if handle.bypasses_proxy() {
-            return Err(not_enforced(vm, OLD_PROCESS).into());
-        }
         if can_answer(&handle)
             && let Some(certificate) = identity::egress_authority(&state, vm)
         {

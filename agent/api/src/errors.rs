@@ -4,7 +4,7 @@
 mod answer;
 pub(crate) mod failure;
 mod path;
-mod status;
+pub(crate) mod status;
 mod store;
 mod volume;
 
@@ -86,6 +86,9 @@ pub enum ApiError {
     /// The host has too little free memory.
     #[error("{0}")]
     NoMemory(String),
+    /// The node has refused a new VM that would have started too late.
+    #[error("{0}")]
+    Overloaded(String),
     /// The request has waited for room as long as it may.
     #[error("the cluster had no capacity for {} s: {shortage}", waited.as_secs())]
     QueueTimeout {

@@ -1,15 +1,18 @@
 //! Requests for forks and captures: notifies the nodes early, proposes the operation, waits for its end, and builds the
 //! answer.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, Size, State,
-    features::{CHECKPOINTS, RELEASE_0_8, VOLUMES},
-    memory_of_children, names, places_of_boots, places_of_fork,
+    features::RELEASE_0_8, memory_of_children, names, places_of_boots, places_of_fork,
 };
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
 use tokio::{sync::oneshot, time::Instant};
@@ -26,7 +29,6 @@ use super::{
     coordinator::Coordinator,
     disk_space::has_room,
     gateway::serving,
-    layer::attach,
     lease::lifetime,
     queue::{RoomRequest, is_shortage},
     reachable,
@@ -40,6 +42,9 @@ use crate::{
     errors::{ApiError, failure},
     parts::from_node,
 };
+
+/// See [`shortlist`].
+const OTHER_CANDIDATES: usize = 6;
 
 /// Parses `VM`, `VM~N`, `VM@SNAPSHOT` or `@SNAPSHOT`.
 pub(super) fn fork_source(state: &State, text: &str) -> Result<ForkSource, ApiError> {
@@ -181,6 +186,28 @@ fn choose_placing(
     }
 }
 
+/// Narrows the candidates of a large cluster to those that the fork is likely to use, and a few random others. Every node
+/// receives and evaluates this list, so the cost of a complete one would grow with the square of the cluster's size. The
+/// others let the leader spread the requests of a burst, which have all made the same prediction.
+fn shortlist(state: &State, by: &Actor, command: &Fork) -> Option<Vec<Candidate>> {
+    let all = &command.candidates;
+    if all.len() <= 2 * OTHER_CANDIDATES {
+        return None;
+    }
+
+    let mut nodes = BTreeSet::from_iter(places(state, by, command, &command.placing, all).ok()?);
+    for source in [&command.source, &loaded_source(state, by, command)] {
+        nodes.insert(locate_source(state, by, source, all).ok()?.0);
+    }
+    let random = |_| all[(Ulid::new().random() % all.len() as u128) as usize].node;
+    nodes.extend((0..OTHER_CANDIDATES).map(random));
+
+    let few = Vec::from_iter(all.iter().copied().filter(|one| nodes.contains(&one.node)));
+    places(state, by, command, &command.placing, &few)
+        .is_ok()
+        .then_some(few)
+}
+
 /// For each node to which a fork was announced, the time at which it received the announcement.
 type Announcements = BTreeMap<NodeId, oneshot::Receiver<Instant>>;
 
@@ -190,7 +217,7 @@ pub(super) enum Requester {
     User,
     /// The guest of the source VM.
     Guest,
-    /// The agent itself, to make a resized snapshot of a template.
+    /// The agent itself, to make a resized snapshot or a warm copy of a template.
     Resizer,
 }
 
@@ -275,26 +302,9 @@ impl Forker {
         let mut volumes = convert::volume::requests(&request.volumes, request.no_volumes);
         audit::about(|| with_volumes(forked(by, &source), &volumes));
 
-        // An older cluster has no volumes to drop, and would refuse the field.
-        if volumes.drops_inherited && !self.cluster.state().has_feature(VOLUMES) {
-            volumes.drops_inherited = self.cluster.read(deadline).await?.has_feature(VOLUMES);
-        }
-
         volumes.inherits_read_only = request.read_only_volumes && !request.no_volumes;
 
-        // Likewise, it has no checkpoints to turn off.
-        let has_checkpoints = self.cluster.state().has_feature(CHECKPOINTS);
-        let checkpoints = request
-            .checkpoints
-            .filter(|policy| policy.enabled || has_checkpoints);
-
-        let mut attach = attach(
-            &self.cluster,
-            &request.layers,
-            request.devices.as_ref(),
-            deadline,
-        )
-        .await?;
+        let mut attach = convert::attach::request(&request.layers, request.devices.as_ref());
         attach.volumes = volumes;
 
         let egress = policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
@@ -304,11 +314,9 @@ impl Forker {
             request.sandbox.as_ref(),
             request.keep.as_ref(),
             request.renews_ttl,
-            deadline,
-        )
-        .await?;
+        )?;
 
-        let checkpoints = checkpoints.map(|policy| {
+        let checkpoints = request.checkpoints.map(|policy| {
             let inherited = self.cluster.state().inherited_checkpoints(by, &source);
             convert::history::limits(policy, inherited)
         });
@@ -352,14 +360,18 @@ impl Forker {
         let placing = choose_placing(&self.cluster.state(), by, command, &candidates)
             .unwrap_or_else(|_| command.placing.clone());
 
-        Ok(Fork {
+        let mut renewed = Fork {
             operation: OperationId::from_ulid(Ulid::new().0),
             life: lifetime(&self.cluster, request.keep.as_ref())?,
             expires_at: self.coordinator.expiry(),
             placing,
             candidates,
             ..command.clone()
-        })
+        };
+        if let Some(few) = shortlist(&self.cluster.state(), by, &renewed) {
+            renewed.candidates = few;
+        }
+        Ok(renewed)
     }
 
     /// Puts the encrypted secrets into a fork, or hands them over while nodes with 0.7.0 remain.
@@ -464,9 +476,16 @@ impl Forker {
 
         let state = self.cluster.state();
         let source = loaded_source(&state, by, command);
-        let (node, parent) = locate_source(&state, by, &source, &command.candidates).ok()?;
+        let (node, mut parent) = locate_source(&state, by, &source, &command.candidates).ok()?;
         let places = places(&state, by, command, &command.placing, &command.candidates).ok()?;
         let mut children = BTreeMap::from([(node, Vec::new())]);
+        if let Parent::Snapshot(id) = &mut parent {
+            let warm = state.warm_copy_for(*id, &by.owner, &places);
+            *id = warm.filter(|_| !command.resizes_template).unwrap_or(*id);
+            if state.snapshots.get(id)?.nodes.contains(places.first()?) {
+                children.clear();
+            }
+        }
         for (number, place) in (0..).zip(places) {
             children.entry(place).or_default().push(number);
         }

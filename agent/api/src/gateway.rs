@@ -4,14 +4,13 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use domain::{
     self, CertificateId, CreateKey, Response as Outcome, RevokeCertificate, Sandbox, Serving,
-    ServingChange, SetServing, features::RELEASE_0_8, names, version::SECOND,
+    ServingChange, SetServing, features::RELEASE_0_8, names,
 };
 use proto::v1::{
     self, Certificate, CreateKeyRequest, ListKeysRequest, ListKeysResponse, RevokeKeyRequest,
     SetServingRequest, Vm, gateway_service_server::GatewayService, keep::HowLong,
     set_serving_request::Change,
 };
-use tokio::time::Instant;
 use tonic::{Request, Status};
 use ulid::Ulid;
 
@@ -41,9 +40,6 @@ impl GatewayService for GatewayApi {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let hash = key_hash(&request.sha256)?;
-        self.cluster
-            .require_version(SECOND, deadline, "there are no API keys")
-            .await?;
 
         let now = self.cluster.now();
         let record = domain::Certificate {
@@ -114,9 +110,6 @@ impl GatewayService for GatewayApi {
             Change::TimeoutMs(time) => ServingChange::Timeout(time),
             Change::RetentionMs(time) => ServingChange::Retention(unless_zero(time)),
         };
-        self.cluster
-            .require_version(SECOND, deadline, "VMs cannot sleep or have public ports")
-            .await?;
 
         let command = SetServing {
             vm: request.vm,
@@ -131,13 +124,12 @@ impl GatewayService for GatewayApi {
 }
 
 /// Reads how the VMs of a request are served. `keep` is the lifetime in that request.
-pub(super) async fn serving(
+pub(super) fn serving(
     cluster: &ClusterAccess,
     sleep_after_ms: u64,
     sandbox: Option<&v1::Sandbox>,
     keep: Option<&v1::Keep>,
     renews_ttl: bool,
-    deadline: Instant,
 ) -> Result<Arc<Serving>, ApiError> {
     if sandbox.is_some() && keep.is_some() {
         return Err(invalid("keep", "a sandbox is kept until it times out"));
@@ -177,11 +169,6 @@ pub(super) async fn serving(
         }),
         ..Serving::default()
     };
-    if serving != Serving::default() {
-        cluster
-            .require_version(SECOND, deadline, "VMs cannot sleep or be sandboxes")
-            .await?;
-    }
     Ok(Arc::new(serving))
 }
 

@@ -11,7 +11,7 @@ use common::host::Host;
 use control::node::Settings;
 use domain::{
     Actor, DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
-    SetBootTimeout, State, features::DISK_LAYERS, names, version::SECOND,
+    SetBootTimeout, State, names,
 };
 use futures::StreamExt as _;
 use os::failpoint;
@@ -55,7 +55,7 @@ use crate::{
 
 /// Default boot timeout of an image, milliseconds.
 const BOOT_TIMEOUT_MS: u64 = 60_000;
-/// The same for an image that boots a distribution from its disk. Without KVM this takes minutes.
+/// Default boot timeout of an image that boots a distribution from its disk. Without KVM this takes minutes.
 const DISTRIBUTION_BOOT_TIMEOUT_MS: u64 = 15 * 60_000;
 
 /// Bytes of an outline in one message.
@@ -101,7 +101,7 @@ impl ImageService for ImageApi {
 
         // The upload may have taken longer than a request usually may.
         let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
-        self.check_files(&header, &files, deadline).await?;
+        Self::check_files(&header, &files)?;
         let key = import_key(&header, &files);
         let command = self.import_command(header, files)?.into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
@@ -117,7 +117,6 @@ impl ImageService for ImageApi {
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
 
-        self.require_disk_layers(deadline).await?;
         let state = self.cluster.read(deadline).await?;
         Ok(self.known.find(&state, &by.owner, &request).await?)
     }
@@ -196,9 +195,6 @@ impl ImageService for ImageApi {
         audit::about(|| format!("image {}", request.image));
         let state = self.cluster.read(deadline).await?;
         names::image(&state, &by, &request.image).map_err(ApiError::from)?;
-        self.cluster
-            .require_version(SECOND, deadline, "images cannot be changed")
-            .await?;
 
         let key = request_key(&request, |request| &mut request.request_id);
         let command = SetBootTimeout {
@@ -261,23 +257,8 @@ impl Drop for CollectOnDrop<'_> {
 }
 
 impl ImageApi {
-    /// Fails if an older agent keeps the cluster from using disk layers.
-    async fn require_disk_layers(&self, deadline: Instant) -> Result<(), ApiError> {
-        if self.cluster.has_feature(DISK_LAYERS, deadline).await? {
-            return Ok(());
-        }
-        Err(ApiError::Unsupported(
-            "images cannot share layers before all agents of the cluster are upgraded".to_owned(),
-        ))
-    }
-
-    /// Refuses files that do not fit together, or that the cluster cannot record yet.
-    async fn check_files(
-        &self,
-        header: &ImportImageHeader,
-        files: &UploadedFiles,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
+    /// Refuses files that do not fit together.
+    fn check_files(header: &ImportImageHeader, files: &UploadedFiles) -> Result<(), ApiError> {
         if files.kernel.is_none() && (!header.cmdline.is_empty() || files.initrd.is_some()) {
             return Err(invalid(
                 "kernel",
@@ -291,17 +272,6 @@ impl ImageApi {
             ));
         }
 
-        if files.is_layer {
-            self.cluster
-                .require_version(SECOND, deadline, "a layer cannot be imported")
-                .await?;
-        }
-        if files.boot_firmware().is_some() {
-            let refusal = "an image that boots from its disk cannot be imported";
-            self.cluster
-                .require_version(SECOND, deadline, refusal)
-                .await?;
-        }
         Ok(())
     }
 

@@ -4,15 +4,13 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
 
 use client::failure::chain;
 use common::blocking::blocking;
-use domain::{
-    Actor, Attach, Phase, Power, Response as Outcome, SetLayers, VmId, names, version::SECOND,
-};
+use domain::{Actor, Phase, Power, Response as Outcome, SetLayers, VmId, names};
 use futures::{StreamExt as _, stream};
 use proto::{
     rpc::Answers,
     v1::{
-        DeviceRequest, LayerMount, ReadLayerIndexRequest, ReadLayerIndexResponse, SetLayersRequest,
-        Vm, layer_service_server::LayerService,
+        ReadLayerIndexRequest, ReadLayerIndexResponse, SetLayersRequest, Vm,
+        layer_service_server::LayerService,
     },
 };
 use storage::{Storage, blobs::hex};
@@ -77,9 +75,6 @@ impl LayerService for LayerApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        self.cluster
-            .require_version(SECOND, deadline, "VMs cannot have layers")
-            .await?;
 
         let is_repeated = self.cluster.known_outcome(&by, &key).is_some();
         let step = if is_repeated {
@@ -156,22 +151,6 @@ fn no_index(name: &str) -> ApiError {
 
 fn unreadable(error: io::Error) -> ApiError {
     ApiError::Internal(format!("cannot read the layer: {error}"))
-}
-
-/// Reads the layers and devices of a request for new VMs. Refuses them while the cluster cannot store them.
-pub(super) async fn attach(
-    cluster: &ClusterAccess,
-    layers: &[LayerMount],
-    devices: Option<&DeviceRequest>,
-    deadline: Instant,
-) -> Result<Attach, ApiError> {
-    let attach = attach::request(layers, devices);
-    if attach != Attach::default() {
-        cluster
-            .require_version(SECOND, deadline, "VMs cannot have layers or devices")
-            .await?;
-    }
-    Ok(attach)
 }
 
 /// Waits until the guest of a running VM has mounted its layers.

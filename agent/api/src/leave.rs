@@ -51,7 +51,7 @@ pub(super) fn drain_key(request: &LeaveNodeRequest) -> RequestKey {
         ..request.clone()
     };
     let key = request_key(&timeless, |request| &mut request.request_id);
-    // Older agents use the id itself for the removal, and its plain hash with another body.
+    // The drain needs its own id, because the removal uses the id of the request.
     RequestKey {
         id: hex(&Sha256::digest(format!("drain for {}", key.id))),
         body: key.body,

@@ -73,7 +73,8 @@ mod wait;
 mod wake;
 
 pub use self::{
-    guest::asked::GuestRequests, heartbeat::Heartbeats, steps::unattended::UnattendedSteps,
+    guest::asked::GuestRequests, heartbeat::Heartbeats, resized::ResizedSnapshots,
+    steps::unattended::UnattendedSteps,
 };
 
 use std::sync::Arc;

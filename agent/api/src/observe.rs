@@ -30,12 +30,8 @@ use vms::{
     status::Throttle,
 };
 
-use super::{cluster_access::ClusterAccess, egress_node::OLD_PROCESS};
+use super::cluster_access::ClusterAccess;
 use crate::{convert, errors::ApiError, parts::from_node};
-
-/// The warning for a VM whose process is not confined.
-const UNCONFINED: &str = "an older agent started its process, which therefore sees the host's files: \
-    `fpagent vm suspend` and `fpagent vm resume` confine it";
 
 /// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. While a
 /// lost node still counts as online, each answer about its VMs takes this long.
@@ -169,12 +165,6 @@ pub(super) async fn observe_with_guests(
             observed.guest = guest::inspect(handle.guest(), is_paused).await;
             let warning = observed.guest.as_ref().and_then(oom_warning);
             observed.warnings.extend(warning);
-            observed
-                .warnings
-                .extend(handle.bypasses_proxy().then(|| OLD_PROCESS.to_owned()));
-            observed
-                .warnings
-                .extend(handle.is_unconfined().then(|| UNCONFINED.to_owned()));
         }
     });
     join_all(reports).await;

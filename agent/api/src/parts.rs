@@ -5,6 +5,7 @@ use std::sync::Arc;
 use common::{host::Host, tasks::TaskTracker};
 use control::{
     builds::Builds,
+    cancellations::Cancellations,
     node::{Node, Settings},
     operations::Operations,
 };
@@ -51,6 +52,7 @@ parts! {
     ports: Arc<Ports>,
     activity: Arc<Activity>,
     steps: Arc<StepQueues>,
+    cancellations: Arc<Cancellations>,
     settings: Arc<Settings>,
     cancel: CancellationToken,
     tasks: TaskTracker,

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use control::operations::{ExpectedChildren, Operations, Parent};
+use control::{
+    cancellations::Cancellations,
+    operations::{ExpectedChildren, Operations, Parent},
+};
 use domain::{Actor, MAX_CHILDREN, VmId};
 use futures::StreamExt as _;
 use os::failpoint;
 use proto::{
     peer::{
         AwaitCallRequest, AwaitCallResponse, AwaitCheckpointsRequest, AwaitCheckpointsResponse,
+        CancelCallRequest, CancelCallResponse, ConfirmMigrationRequest, ConfirmMigrationResponse,
         Copies, DescribeFileRequest, DescribeFileResponse, EndStepRequest, EndStepResponse,
         EnforceEgressRequest, EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse,
         FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse,
@@ -66,6 +70,7 @@ from_node! {
         storage: Arc<Storage>,
         vms: Arc<Vms>,
         operations: Arc<Operations>,
+        cancellations: Arc<Cancellations>,
         observer: Observer,
         waiter: Waiter,
         saver: Saver,
@@ -327,6 +332,13 @@ impl PeerService for PeerApi {
             .await?)
     }
 
+    async fn confirm_migration(
+        &self,
+        _: Request<ConfirmMigrationRequest>,
+    ) -> Result<ConfirmMigrationResponse, Status> {
+        Ok(ConfirmMigrationResponse {})
+    }
+
     async fn hurry_sync(
         &self,
         request: Request<HurrySyncRequest>,
@@ -335,6 +347,14 @@ impl PeerService for PeerApi {
         let id = id.map_err(|_| invalid("snapshot", "must be a snapshot's id"))?;
         self.saver.hurry_here(id).await;
         Ok(HurrySyncResponse {})
+    }
+
+    async fn cancel_call(
+        &self,
+        request: Request<CancelCallRequest>,
+    ) -> Result<CancelCallResponse, Status> {
+        self.cancellations.note(request.into_inner().call.into());
+        Ok(CancelCallResponse {})
     }
 
     async fn confirm_copies(&self, request: Request<Copies>) -> Result<Copies, Status> {
@@ -370,9 +390,8 @@ impl PeerService for PeerApi {
         &self,
         request: Request<DescribeFileRequest>,
     ) -> Result<Answers<DescribeFileResponse>, Status> {
-        let request = request.into_inner();
-        let parts = transfer::describe(&self.storage, request.file, request.digests).await?;
-        Ok(parts.boxed())
+        let answer = transfer::describe(&self.storage, request.into_inner().file).await?;
+        Ok(tokio_stream::once(Ok(answer)).boxed())
     }
 
     async fn read_file(

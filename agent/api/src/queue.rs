@@ -11,6 +11,7 @@ use common::{
     host::Host,
     metrics,
 };
+use control::operations::LONGEST_QUEUE;
 use domain::{Actor, Candidate, Problem, Rejection, RequestKey, State};
 use sha2::{Digest as _, Sha256};
 use storage::blobs::hex;
@@ -124,7 +125,9 @@ impl<'a> RoomRequest<'a> {
     /// Otherwise returns the error.
     pub async fn retry_after(&mut self, error: ApiError) -> Result<(), ApiError> {
         self.offer = None;
-        if !self.may_wait() || !is_shortage(&error) {
+        let outlasts_overload =
+            matches!(error, ApiError::Overloaded(_)) && self.longest_wait > LONGEST_QUEUE;
+        if !self.may_wait() || !(is_shortage(&error) || outlasts_overload) {
             return Err(error);
         }
 

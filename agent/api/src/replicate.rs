@@ -5,8 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use client::failure::chain;
 use common::{foreground::Shift, host::Host, tasks::TaskTracker};
 use domain::{
-    Actor, Holding, ImageId, NodeId, Owned as _, SetImageCopies, SnapshotId, State,
-    features::EVICTION, names,
+    Actor, Holding, ImageId, NodeId, Owned as _, SetImageCopies, SnapshotId, State, names,
 };
 use futures::future::join_all;
 use proto::{
@@ -16,7 +15,6 @@ use proto::{
 use storage::{Storage, errors::StorageError, transfer::Until};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 use trust::audit;
 
 use super::cluster_access::ClusterAccess;
@@ -62,15 +60,13 @@ impl Replicator {
         if !request.nodes.is_empty() {
             nodes.extend(&image.copies);
         }
-        if state.has_feature(EVICTION) {
-            let command = SetImageCopies {
-                image: image.id.to_string(),
-                nodes,
-            };
-            self.cluster
-                .change_repeatable(by, command.into(), deadline)
-                .await?;
-        }
+        let command = SetImageCopies {
+            image: image.id.to_string(),
+            nodes,
+        };
+        self.cluster
+            .change_repeatable(by, command.into(), deadline)
+            .await?;
 
         let copies = targets
             .into_iter()
@@ -135,9 +131,6 @@ impl Replicator {
         };
         match timeout_at(deadline, client.fetch_image(request)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Err(not_copied(&name, "its agent is too old: upgrade it"))
-            }
             Ok(Err(status)) => Err(not_copied(&name, status.message())),
             Err(_) => Err(pending(&name)),
         }

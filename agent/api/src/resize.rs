@@ -1,7 +1,7 @@
 //! Requests to resize a VM: records the new size, lets the VM's node apply it, and takes it back if the guest refuses.
 
 use common::tasks::TaskTracker;
-use domain::{Actor, Power, ResizeVm, Response as Outcome, Size, Vm, VmId, names, version::SECOND};
+use domain::{Actor, Power, ResizeVm, Response as Outcome, Size, Vm, VmId, names};
 use proto::{
     peer::{GrowDiskRequest, GrowDiskResponse},
     v1::{ResizeVmRequest, ResizeVmResponse},
@@ -102,9 +102,6 @@ impl Resizes {
         audit::about(|| format!("VM {}", command.vm));
         let state = self.cluster.read(deadline).await?;
         let vm = names::vm(&state, by, &command.vm)?;
-        self.cluster
-            .require_version(SECOND, deadline, "a VM's disk cannot grow")
-            .await?;
 
         if !command.is_only_rates() && is_running(vm) && vm.node != self.cluster.here() {
             self.cluster.client(&state, vm.node).await?;

@@ -1,17 +1,27 @@
-//! Makes a resized snapshot after the first fork of a template at another size (`domain::resized`). This only saves
-//! later forks time, so a failure is logged, and the next such fork tries again.
+//! Makes a resized snapshot after the first fork of a template at another size, and a warm copy after this node has loaded
+//! an emulated template (`domain::resized`). Both only save later forks time, so a failure is logged, and a later fork tries
+//! again.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::Arc,
+    time::Duration,
+};
 
 use common::tasks::TaskTracker;
 use domain::{
-    Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, Note, OperationId, RESIZED_TTL, Size,
-    SnapshotId, State, VmId, features::RESIZING_FORKS,
+    Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, NodeId, Note, OperationId, RESIZED_TTL,
+    Size, SnapshotId, State, VmId,
 };
+use guest::channel::message::{Exec, FromProgram, request::What};
 use proto::v1::{ForkRequest, ForkResponse, Keep, keep::HowLong};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::broadcast::error::RecvError,
+    time::{Instant, sleep, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
+use vms::{Vms, launcher::Launcher};
 
 use super::{
     call::new_request_key,
@@ -25,6 +35,11 @@ use crate::{errors::ApiError, parts::from_node};
 const DELAY: Duration = Duration::from_secs(2);
 /// Time for the guest's own work after its resize, which every fork would otherwise repeat.
 const SETTLING: Duration = Duration::from_secs(1);
+/// A node makes a warm copy of one template at most this often. Its fork server may keep being displaced.
+const WARMING_INTERVAL: Duration = Duration::from_secs(600);
+/// Runs the code that most commands need, such as the shell and the kernel's part in a pipeline, and changes nothing.
+const WARM_UP: &str =
+    "id | cat; bash --norc -c 'if [ \"$(id -u)\" ]; then head -n 1 /etc/profile; fi'";
 
 from_node! {
     /// Makes resized snapshots.
@@ -32,6 +47,8 @@ from_node! {
         cluster: ClusterAccess,
         forker: Forker,
         coordinator: Coordinator,
+        launcher: Arc<Launcher>,
+        vms: Arc<Vms>,
         cancel: CancellationToken,
         tasks: TaskTracker,
     }
@@ -42,6 +59,8 @@ struct Order {
     by: Actor,
     template: SnapshotId,
     size: Size,
+    /// This node, for a warm copy.
+    warms: Option<NodeId>,
 }
 
 impl Order {
@@ -55,21 +74,45 @@ impl Order {
             by: by.clone(),
             template: forked.snapshot.parse().ok()?,
             size: state.vms.get(&child.id.parse::<VmId>().ok()?)?.spec.size(),
+            warms: None,
+        })
+    }
+
+    /// For a child that this node has loaded, from a template or from a warm copy whose fork server has ended.
+    fn to_warm(state: &State, child: VmId) -> Option<Self> {
+        let child = state
+            .vms
+            .get(&child)
+            .filter(|vm| !state.resizes_template(vm))?;
+        let source = child.source.snapshot()?;
+        let template = state
+            .template_of_warm(source)
+            .or(state.snapshots.get(&source))?;
+        (child.spec.size() == template.spec.size()).then(|| Self {
+            by: Actor::user(&child.ownership.owner),
+            template: template.id,
+            size: template.spec.size(),
+            warms: Some(child.node),
         })
     }
 
     /// The name of the fork to capture. Names are unique, so only one node carries out an order at a time.
     fn vm_name(&self) -> String {
         let Size { cpus, memory_bytes } = self.size;
-        format!("resizing-{}-{cpus}x{}", self.template, memory_bytes >> 20).to_lowercase()
+        let name = match self.warms {
+            Some(node) => format!("warming-{}-{node}", self.template),
+            None => format!("resizing-{}-{cpus}x{}", self.template, memory_bytes >> 20),
+        };
+        name.to_lowercase()
     }
 
     fn is_open(&self, state: &State) -> bool {
         let owner = &self.by.owner;
         let template = state.snapshots.get(&self.template);
-        state.has_feature(RESIZING_FORKS)
-            && template.is_some_and(|template| state.wants_resized(template, owner, self.size))
-            && state.vms.named(owner, &self.vm_name()).is_none()
+        template.is_some_and(|template| match self.warms {
+            Some(_) => state.wants_warm_copy(template, owner),
+            None => state.wants_resized(template, owner, self.size),
+        }) && state.vms.named(owner, &self.vm_name()).is_none()
     }
 }
 
@@ -82,10 +125,36 @@ impl ResizedSnapshots {
             return;
         };
 
+        self.begin(order);
+    }
+
+    /// Makes warm copies of the templates that this node has to load. Runs until it is dropped.
+    pub async fn keep_templates_warm(self) {
+        let mut children = self.launcher.cold_children.subscribe();
+        let mut recent = BTreeMap::<_, Instant>::new();
+        loop {
+            let child = match children.recv().await {
+                Ok(child) => child,
+                Err(RecvError::Lagged(_)) => continue,
+                Err(RecvError::Closed) => return,
+            };
+            recent.retain(|_, begun| begun.elapsed() < WARMING_INTERVAL);
+
+            let state = self.cluster.state();
+            if let Some(order) = Order::to_warm(&state, child).filter(|order| order.is_open(&state))
+                && let Entry::Vacant(entry) = recent.entry((order.template, order.by.owner.clone()))
+            {
+                entry.insert(Instant::now());
+                self.begin(order);
+            }
+        }
+    }
+
+    fn begin(&self, order: Order) {
         let maker = self.clone();
         self.tasks.spawn(async move {
             if let Some(Err(error)) = maker.cancel.run_until_cancelled(maker.make(&order)).await {
-                tracing::info!(template = %order.template, %error, "cannot make a resized snapshot");
+                tracing::info!(template = %order.template, %error, "cannot make a resized snapshot or a warm copy");
             }
         });
     }
@@ -106,6 +175,11 @@ impl ResizedSnapshots {
         );
         let child = forked.await?.children.pop().unwrap_or_default();
         let captured = if child.error.is_empty() {
+            if order.warms.is_some() {
+                // A guest without a shell has still translated its kernel and its agent.
+                let _best_effort =
+                    timeout_at(deadline - OPERATION_TIMEOUT / 2, self.warm_up(&child.id)).await;
+            }
             sleep(SETTLING).await;
             self.capture(order, &child.id, deadline).await
         } else {
@@ -123,6 +197,22 @@ impl ResizedSnapshots {
         captured
     }
 
+    async fn warm_up(&self, vm: &str) -> Option<FromProgram> {
+        let exec = Exec {
+            argv: ["sh", "-c", WARM_UP].map(Vec::from).into(),
+            ..Exec::default()
+        };
+        let stream = self
+            .vms
+            .get(vm.parse().ok()?)?
+            .guest()
+            .open(What::Exec(exec))
+            .ok()?;
+        let end = stream.hear().await.ok()?;
+        stream.close();
+        end
+    }
+
     async fn capture(&self, order: &Order, vm: &str, deadline: Instant) -> Result<(), ApiError> {
         let Size { cpus, memory_bytes } = order.size;
         let command = CreateSnapshot {
@@ -136,10 +226,13 @@ impl ResizedSnapshots {
             expires_at: self.coordinator.expiry(),
             note: Note {
                 author: String::new(),
-                message: format!(
-                    "Resized to {cpus} vCPU and {}",
-                    units::show_size(memory_bytes)
-                ),
+                message: match order.warms {
+                    Some(_) => "Keeps the template's translated code on its node".to_owned(),
+                    None => format!(
+                        "Resized to {cpus} vCPU and {}",
+                        units::show_size(memory_bytes)
+                    ),
+                },
             },
         };
 
@@ -153,12 +246,15 @@ impl ResizedSnapshots {
 fn fork_request(order: &Order) -> ForkRequest {
     // The cluster deletes the fork if this agent ends first.
     let lifetime = HowLong::TtlMs(OPERATION_TIMEOUT.as_millis() as u64);
+    // A template without maxima takes no size.
+    let size = order.warms.map_or(order.size, |_| Size::default());
     ForkRequest {
         source: format!("@{}", order.template),
         count: 1,
         name: order.vm_name(),
-        cpus: order.size.cpus,
-        memory_bytes: order.size.memory_bytes,
+        node: order.warms.map(|node| node.to_string()).unwrap_or_default(),
+        cpus: size.cpus,
+        memory_bytes: size.memory_bytes,
         keep: Some(Keep {
             how_long: Some(lifetime),
         }),

@@ -69,7 +69,7 @@ impl Saver {
         })
     }
 
-    /// A node that cannot be asked, such as one with an older agent, still syncs at its usual pace.
+    /// A node that cannot be asked still syncs at its usual pace.
     async fn hurry(&self, id: SnapshotId) {
         match node_to_sync(&self.cluster.state(), id) {
             None => {}

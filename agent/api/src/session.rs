@@ -5,7 +5,7 @@ use std::sync::Arc;
 use control::node::Settings;
 use domain::{
     Certificate, CertificateId, Command, CreateKey, Millis, RedeemLink, Requester,
-    RevokeCertificate, Role, features::SESSIONS,
+    RevokeCertificate, Role,
 };
 use proto::v1::{
     self, CreateLinkRequest, EndSessionRequest, EndSessionResponse, GetSessionRequest,
@@ -105,13 +105,6 @@ impl SessionService for SessionApi {
     async fn create_link(&self, request: Request<CreateLinkRequest>) -> Result<Session, Status> {
         let (by, deadline) = asked(&request)?;
         let hash = key_hash(&request.get_ref().sha256)?;
-        if !self.cluster.has_feature(SESSIONS, deadline).await? {
-            return Err(ApiError::Unsupported(
-                "nobody can sign in to the console before all agents are upgraded and running"
-                    .to_owned(),
-            )
-            .into());
-        }
 
         let id = CertificateId(Ulid::new().0);
         let user = role(&request).and_then(requester);

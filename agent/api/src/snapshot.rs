@@ -7,7 +7,7 @@ use control::operations::{ExpectedChildren, Parent};
 use domain::{
     Actor, Candidate, CreateSnapshot, DeleteSnapshot, Note, ObjectId, OperationId,
     ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot, WarmSnapshot,
-    features::HISTORY, names,
+    names,
 };
 use proto::{
     rpc::Answers,
@@ -60,12 +60,7 @@ impl SnapshotService for SnapshotApi {
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Snapshot, Status> {
         let (by, deadline) = asked(&request)?;
-        // Older agents cannot store an author, which must not keep users from taking snapshots.
-        let author = if self.cluster.state().has_feature(HISTORY) {
-            author(&request)
-        } else {
-            Default::default()
-        };
+        let author = author(&request);
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         let goal = match (request.wait, request.no_wait) {

@@ -213,8 +213,7 @@ impl SpaceApi {
         });
         Ok(PruneNodeResponse {
             pruned: Some(report::pruned(&plan.inventory, &plan.chosen)),
-            proposal: proposal
-                .map(|proposal| codec::encode_proposal(&proposal, state.version).into()),
+            proposal: proposal.map(|proposal| codec::encode_proposal(&proposal).into()),
         })
     }
 
@@ -277,7 +276,6 @@ pub(super) async fn answer_by<T>(
     match timeout_at(deadline, call).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(status)) => Err(match status.code() {
-            Code::Unimplemented => "its agent is too old: upgrade it".to_owned(),
             Code::Unavailable => "it is offline".to_owned(),
             _ => status.message().to_owned(),
         }),

@@ -162,6 +162,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::ReportNode(_)
         | Command::RaiseVersion(_)
         | Command::EnableFeatures(_)
+        | Command::Migrate(_)
         | Command::ReportImage(_)
         | Command::ReportPorts(_)
         | Command::ReportSize(_)

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use domain::{
-    Actor, Candidate, NodeId, ObjectKind, Power, Problem, Rejection, State, Vm, VmId,
-    features::RESUME_ANYWHERE, names,
+    Actor, Candidate, NodeId, ObjectKind, Power, Problem, Rejection, State, Vm, VmId, names,
 };
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +19,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// True if a resume can choose its node. Otherwise it needs no claim, which saves an entry of the log.
 pub(super) fn has_choice(state: &State) -> bool {
-    state.has_feature(RESUME_ANYWHERE) && state.nodes.len() > 1
+    state.nodes.len() > 1
 }
 
 /// Gives the nodes a moment if the choice for a VM is about to improve: a node that has just started or has elected a

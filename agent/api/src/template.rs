@@ -9,7 +9,7 @@ use control::{
 };
 use domain::{
     Actor, AdvanceBuild, BuildId, BuildSpec, BuildState, CreateBuild, DEFAULT_TAG, DeleteTemplate,
-    NodeId, Requester, Response as Outcome, Size, TagTemplate, features::DISK_LAYERS, names,
+    NodeId, Requester, Response as Outcome, Size, TagTemplate, names,
 };
 use proto::v1::{
     Build, CancelBuildRequest, CreateBuildRequest, DeleteTemplateRequest, DeleteTemplateResponse,
@@ -61,9 +61,7 @@ impl TemplateService for TemplateApi {
             return Err(invalid("freeBytes", "must be at most 1 TiB").into());
         }
 
-        // Older agents do not know the option, and copy every template to all nodes.
-        let is_everywhere = (request.all_nodes || self.settings.templates_on_all_nodes)
-            && self.cluster.state().has_feature(DISK_LAYERS);
+        let is_everywhere = request.all_nodes || self.settings.templates_on_all_nodes;
         let command = CreateBuild {
             id: BuildId(Ulid::new().0),
             node: self.node_for(&by.owner, &request.template),

@@ -1,15 +1,12 @@
 //! VMs, their groups and their forks: implements `VmService`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use common::host::Host;
 use domain as model;
 use domain::{
     Actor, Candidate, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction, ProtectVm,
-    Response as Outcome, SetPower, VmId, features::SIZES, names, version::SECOND,
+    Response as Outcome, SetPower, VmId, names,
 };
 use futures::StreamExt as _;
 use proto::{
@@ -42,7 +39,7 @@ use super::{
     gateway::serving,
     group::{self, Groups},
     guest::access::Guests,
-    layer::{attach, wait_for_layers},
+    layer::wait_for_layers,
     lease::lifetime,
     lists::in_parts,
     observe::{Observer, message},
@@ -447,9 +444,8 @@ impl VmApi {
         let keep = request.keep.as_ref();
         let lifetime = lifetime(cluster, keep)?;
         let ha = spec::ha(request.on_host_loss())? == Some(true);
-        let node_ports = self.node_ports(request, deadline).await?;
-        let mut attach =
-            attach(cluster, &request.layers, request.devices.as_ref(), deadline).await?;
+        let node_ports = spec::node_ports(&request.node_ports)?;
+        let mut attach = convert::attach::request(&request.layers, request.devices.as_ref());
         attach.volumes = convert::volume::requests(&request.volumes, false);
 
         let network = request.network.as_ref();
@@ -462,16 +458,13 @@ impl VmApi {
             sandbox,
             keep,
             request.renews_ttl,
-            deadline,
-        )
-        .await?;
+        )?;
 
         let image = self.image(by, &request.image, deadline).await?;
         let boots_from_disk = image
             .as_ref()
             .and_then(|image| image.firmware.map(|_| image.guest_agent));
-        let allows_maxima =
-            image.is_some_and(|image| image.allows_maxima()) && cluster.state().has_feature(SIZES);
+        let allows_maxima = image.is_some_and(|image| image.allows_maxima());
         let spec = spec::of_request(request, boots_from_disk.is_some(), allows_maxima, &attach)?;
         let first_boot = self
             .first_boot(by, request, boots_from_disk, deadline)
@@ -523,10 +516,6 @@ impl VmApi {
             check_container_settings(&self.cluster, by, &request.image, container, deadline)
                 .await?;
         }
-        let refusal = "a VM cannot have settings for its first boot";
-        self.cluster
-            .require_version(SECOND, deadline, refusal)
-            .await?;
 
         let agent = boots_from_disk.unwrap_or(GuestAgent::ForkyPig);
         Ok(Some(spec::first_boot(settings, agent)))
@@ -584,26 +573,6 @@ impl VmApi {
             state = self.cluster.read(deadline).await?;
         }
         Ok(names::image(&state, by, image).ok().cloned())
-    }
-
-    /// Returns the ports of the node that the request maps to ports of the VM.
-    async fn node_ports(
-        &self,
-        request: &CreateVmRequest,
-        deadline: Instant,
-    ) -> Result<BTreeMap<u16, u16>, ApiError> {
-        let ports = spec::node_ports(&request.node_ports)?;
-        if ports.is_empty() {
-            return Ok(ports);
-        }
-        self.cluster
-            .require_version(
-                SECOND,
-                deadline,
-                "a VM's ports on its node cannot be chosen",
-            )
-            .await?;
-        Ok(ports)
     }
 }
 

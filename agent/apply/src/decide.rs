@@ -25,6 +25,8 @@ pub struct Entry {
     /// The content of `result`, if it is neither side's.
     pub merged: Option<Vec<u8>>,
     pub conflict: Option<Conflict>,
+    /// What the source really has, if that must not be applied. `source` is then like the base.
+    pub left_out: Option<Node>,
     /// True if the source's change stays out, and so must be offered again by the next apply.
     pub is_withheld: bool,
     /// True if the user's preference for the target has dropped a change of the source.
@@ -45,6 +47,11 @@ pub enum Conflict {
     Case,
     Dropped,
     Edited,
+    Markers,
+    Owner,
+    Replaced,
+    Moved,
+    Mount,
 }
 
 impl Conflict {
@@ -68,6 +75,17 @@ impl Conflict {
                 "the source has reverted or discarded a change that it had from the target"
             }
             Self::Edited => "it was edited during the apply: repeat the command",
+            Self::Markers => "it still has the conflict markers of an earlier apply",
+            Self::Owner => {
+                "its owner or group has changed, and the permissions would be for someone else"
+            }
+            Self::Replaced => {
+                "the source has replaced it with a link or a special file that cannot be applied"
+            }
+            Self::Moved => {
+                "the source has moved it, or a file in it, to a path that is not applied"
+            }
+            Self::Mount => "a mount hides its files in the source or in the base",
         }
     }
 }
@@ -78,6 +96,15 @@ pub struct Rules {
     pub on_conflict: OnConflict,
     /// The permissions that the source can add.
     pub granted: u32,
+    /// True if the numbers of users and groups mean the same on both sides.
+    pub carries_owners: bool,
+}
+
+impl Rules {
+    /// For a conflict that only a preference for the target can settle.
+    pub fn unless_overruled(self, conflict: Conflict) -> Option<Conflict> {
+        (self.on_conflict != OnConflict::Target).then_some(conflict)
+    }
 }
 
 impl Entry {
@@ -180,6 +207,7 @@ impl Entry {
     /// Lets only the user decide that the source takes the target's own work away. Call this when `result` is complete.
     pub fn protect_work(&mut self, rules: Rules) {
         if !self.may_drop_work
+            || self.is_withheld
             || self.result == self.target.leaf()
             || rules.on_conflict == OnConflict::Source
         {
@@ -249,6 +277,64 @@ impl Entry {
         };
         true
     }
+
+    /// Merges the user and the group, and makes sure that the group gets no permission that was meant for another one.
+    fn settle_owner(&mut self, rules: Rules) {
+        let Self {
+            target,
+            source,
+            result,
+            ..
+        } = *self;
+        if self.is_withheld || !target.exists() || !result.exists() || result.kind != source.kind {
+            return;
+        }
+        let base = if self.base.exists() {
+            self.base.owner
+        } else {
+            source.owner
+        };
+
+        let mut is_conflict = false;
+        let mut has_source_group = source.owner.1 == base.1;
+        if rules.carries_owners {
+            let mut merge = |base, target, source| {
+                is_conflict |= source != base && target != base && target != source;
+                if source == base { target } else { source }
+            };
+            self.result.owner = (
+                merge(base.0, target.owner.0, source.owner.0),
+                merge(base.1, target.owner.1, source.owner.1),
+            );
+            has_source_group = self.result.owner.1 == source.owner.1;
+            if result.kind == Kind::File && self.result.owner != target.owner {
+                self.result.mode &= 0o777;
+            }
+        }
+
+        let has_target_group = !rules.carries_owners || self.result.owner.1 == target.owner.1;
+        let sides = [(has_target_group, target), (has_source_group, source)];
+        let allowed = sides
+            .iter()
+            .filter(|(is_same, _)| *is_same)
+            .fold(result.mode << 3, |bits, (_, side)| bits | side.mode);
+        if !is_conflict && result.mode & !allowed & 0o070 == 0 {
+            return;
+        }
+        match rules.on_conflict {
+            OnConflict::Source if rules.carries_owners => {
+                self.result.owner = source.owner;
+                self.result.mode &= source.mode;
+            }
+            OnConflict::Source => {}
+            OnConflict::Target => {
+                self.result.owner = target.owner;
+                self.result.mode &= target.mode | 0o700;
+                self.is_overruled = true;
+            }
+            OnConflict::Unspecified | OnConflict::Markers => self.withhold(Conflict::Owner),
+        }
+    }
 }
 
 /// Takes each permission that the source has changed. Set-id bits never come from the source.
@@ -268,14 +354,17 @@ pub fn settle_directories(entries: &mut Entries, rules: Rules) {
             entry.keep_target();
             clashes.push(path.clone());
         }
+        entry.settle_owner(rules);
         let change = isize::from(entry.result.exists()) - isize::from(entry.target.exists());
         *growth.entry(names::split(path).0.to_vec()).or_default() += change;
     }
 
     for path in clashes {
-        let conflict =
-            (rules.on_conflict != OnConflict::Target).then_some(Conflict::FileAndDirectory);
-        keep_tree(entries, &path, conflict);
+        keep_tree(
+            entries,
+            &path,
+            rules.unless_overruled(Conflict::FileAndDirectory),
+        );
     }
 }
 

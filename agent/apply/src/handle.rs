@@ -1,16 +1,22 @@
 //! Sends requests to a [`Tree`], here or in a guest, and checks the form of its replies.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+};
 
 use bytes::Bytes;
+pub(crate) use client::diff::garbled;
 use client::{diff::Program, failure::Failure, reach::Reach};
 use parking_lot::Mutex;
 use tree::{
-    Applied, Chunk, Commit, Kind, LENGTH, MAX_TEXT, Node, Piece, Place, Reply, Request, Tree, names,
+    Applied, Chunk, Commit, IgnoreFiles, Kind, MAX_TEXT, Mounts, Node, Piece, Place, Reply,
+    Request, Tree, names,
 };
 
-/// Limit for a guest's reply, bytes.
-const MAX_REPLY: usize = 8 << 20;
+use crate::earlier::Record;
+
 /// Limit for a record of earlier applies, bytes.
 const MAX_RECORD: usize = 64 << 20;
 /// Number of paths in a request whose reply grows with them.
@@ -30,14 +36,18 @@ macro_rules! ask {
 
 #[derive(Default)]
 pub(crate) struct Recalled {
-    pub applied: BTreeMap<Vec<u8>, Applied>,
+    pub applied: Record,
     pub was_interrupted: bool,
 }
 
+#[derive(Default)]
 pub enum Handle {
     Local(Arc<Mutex<Tree>>),
     Guest(Box<Program>),
+    /// Versions of some paths, whose contents are in the selected record of a local tree.
+    Recorded(Arc<Mutex<Tree>>, BTreeMap<Vec<u8>, Node>),
     /// A base that lacks the directory.
+    #[default]
     Empty,
 }
 
@@ -54,47 +64,48 @@ impl Handle {
         fpguest: &str,
         step: &str,
     ) -> Result<Self, Failure> {
-        let program = Program::start(reach, vm, &[fpguest, "tree", tree::PROTOCOL], step).await?;
+        let program = Program::start(reach, vm, fpguest, step).await?;
         Ok(Self::Guest(Box::new(program)))
     }
 
     /// Waits for the end of a guest's program, and so of its step.
     pub(crate) async fn close(self) -> Result<(), Failure> {
         match self {
-            Self::Local(_) | Self::Empty => Ok(()),
-            Self::Guest(program) => program.finish().await,
+            Self::Local(_) | Self::Recorded(..) | Self::Empty => Ok(()),
+            Self::Guest(program) => program.finish().await.map(drop),
         }
     }
 
     async fn exchange(&mut self, request: Request) -> Result<Reply, Failure> {
         let reply = match self {
-            Self::Local(tree) => {
-                let tree = Arc::clone(tree);
-                let answering = tokio::task::spawn_blocking(move || tree.lock().answer(request));
-                answering
-                    .await
-                    .map_err(|error| Failure::refused(error, ""))?
-            }
-            Self::Empty => match request {
-                Request::Stat(paths) => Reply::Nodes(vec![Node::default(); paths.len()]),
+            Self::Local(tree) => answer(tree, request).await?,
+            Self::Recorded(tree, nodes) => match request {
+                Request::Stat(paths) => {
+                    Reply::Nodes(paths.iter().map(|path| nodes[path]).collect())
+                }
+                Request::Read(mut pieces) => {
+                    for piece in &mut pieces {
+                        if let Place::Path(path) = &piece.place {
+                            piece.place = Place::Recorded(nodes[path].hash);
+                        }
+                    }
+                    answer(tree, Request::Read(pieces)).await?
+                }
                 _ => return Err(garbled()),
             },
-            Self::Guest(program) => {
-                program.write(&tree::encode(&request)?).await;
-                let length = program.read_exact(LENGTH).await?;
-                let length =
-                    u32::from_le_bytes(length[..].try_into().map_err(|_| garbled())?) as usize;
-                if length > MAX_REPLY {
-                    return Err(garbled());
-                }
-                tree::decode(&program.read_exact(length).await?).map_err(|_| garbled())?
-            }
+            Self::Empty => match request {
+                Request::Stat(paths) => Reply::Nodes(vec![Node::default(); paths.len()]),
+                Request::List(paths) => Reply::Names(vec![Vec::new(); paths.len()]),
+                _ => return Err(garbled()),
+            },
+            Self::Guest(program) => program.ask(&request).await?.ok_or_else(garbled)?,
         };
+        Ok(reply)
+    }
 
-        match reply {
-            Reply::Failed(problem) => Err(Failure::refused(format!("{problem:.1000}"), "")),
-            reply => Ok(reply),
-        }
+    /// See [`Program::is_old`].
+    pub(crate) fn is_old(&self) -> bool {
+        matches!(self, Self::Guest(program) if program.is_old())
     }
 
     /// Selects the root if `path` is a directory. Returns what is there, and whether its file system ignores case.
@@ -118,6 +129,27 @@ impl Handle {
         Ok(all)
     }
 
+    /// Describes those of `paths` that have one of `sizes`.
+    pub(crate) async fn stat_with_size(
+        &mut self,
+        paths: &[Vec<u8>],
+        sizes: &BTreeSet<u64>,
+    ) -> Result<Vec<Node>, Failure> {
+        let mut all = Vec::new();
+        for batch in paths.chunks(10 * BATCH) {
+            let request = Request::StatWithSize(batch.to_vec(), sizes.clone());
+            all.extend(
+                ask!(self, request, Reply::Nodes(nodes) if nodes.len() <= batch.len() => nodes),
+            );
+        }
+        Ok(all)
+    }
+
+    /// Returns the real path of the root, and all mounts.
+    pub(crate) async fn mounts(&mut self) -> Result<(Vec<u8>, Mounts), Failure> {
+        Ok(ask!(self, Request::Mounts, Reply::Mounts { root, mounts } => (root, mounts)))
+    }
+
     /// Lists directories, and returns what `summarize` makes of each.
     pub(crate) async fn list<T>(
         &mut self,
@@ -134,10 +166,14 @@ impl Handle {
         Ok(all)
     }
 
-    pub(crate) async fn ignored(&mut self, paths: Vec<Vec<u8>>) -> Result<Vec<bool>, Failure> {
+    pub(crate) async fn ignored(
+        &mut self,
+        paths: Vec<Vec<u8>>,
+        planned: IgnoreFiles,
+    ) -> Result<Vec<bool>, Failure> {
         let count = paths.len();
         Ok(
-            ask!(self, Request::Ignored(paths), Reply::Flags(flags) if flags.len() == count => flags),
+            ask!(self, Request::Ignored(paths, planned), Reply::Flags(flags) if flags.len() == count => flags),
         )
     }
 
@@ -152,16 +188,24 @@ impl Handle {
 
     /// Selects and reads the record of the source `key` and its directory `from`.
     pub(crate) async fn recall(&mut self, key: &str, from: &[u8]) -> Result<Recalled, Failure> {
-        let request = Request::Recall {
+        self.read_record(Request::Recall {
             key: key.to_owned(),
             from: from.to_vec(),
-        };
+        })
+        .await
+    }
+
+    /// Sends a `request` that selects a record, and reads that record.
+    pub(crate) async fn read_record(&mut self, request: Request) -> Result<Recalled, Failure> {
         let (count, was_interrupted) = ask!(self, request, Reply::Recalled { count, was_interrupted } => (count, was_interrupted));
         let is_sane = |one: &Applied| {
-            names::is_valid(&one.path) && is_sane(&one.source) && is_sane(&one.base)
+            names::is_valid(&one.path)
+                && [one.base, one.source, one.before, one.result]
+                    .iter()
+                    .all(is_sane)
         };
 
-        let mut applied = BTreeMap::new();
+        let mut applied = Record::new();
         let mut bytes = 0;
         for start in (0..count).step_by(BATCH) {
             let range = start..count.min(start + BATCH);
@@ -169,7 +213,7 @@ impl Handle {
             for one in ask!(self, Request::Applied(range), Reply::Applied(page) if page.len() == length && page.iter().all(is_sane) => page)
             {
                 bytes += one.path.len() + size_of::<Applied>();
-                applied.insert(one.path.clone(), one);
+                applied.entry(one.path.clone()).or_default().push(one);
             }
             if bytes > MAX_RECORD {
                 return Err(Failure::refused(
@@ -272,6 +316,18 @@ impl Handle {
     }
 }
 
+async fn answer(tree: &Arc<Mutex<Tree>>, request: Request) -> Result<Reply, Failure> {
+    let tree = Arc::clone(tree);
+    let answering = tokio::task::spawn_blocking(move || tree.lock().answer(request));
+    match answering
+        .await
+        .map_err(|error| Failure::refused(error, ""))?
+    {
+        Reply::Failed(problem) => Err(Failure::refused(problem, "")),
+        reply => Ok(reply),
+    }
+}
+
 fn is_sane(node: &Node) -> bool {
     node.mode <= 0o7777
         && (!node.is_text || node.kind == Kind::File && node.size <= MAX_TEXT)
@@ -283,11 +339,4 @@ fn ranges(size: u64) -> impl Iterator<Item = std::ops::Range<u64>> {
     (0..size.max(1))
         .step_by(CHUNK as usize)
         .map(move |start| start..size.min(start + CHUNK))
-}
-
-pub(crate) fn garbled() -> Failure {
-    Failure::refused(
-        "a guest's description of its files is incomplete or invalid",
-        "",
-    )
 }

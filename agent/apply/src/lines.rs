@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, fmt::Write as _};
 use proto::v1::OnConflict;
 use similar::{Algorithm, MergeRegion, MergeResolution, TextMerge};
 
+const FIRST_MARKER: &str = "<<<<<<< target";
+
 pub struct Merged {
     pub text: Vec<u8>,
     /// True if lines conflict. `text` then has markers, or the side that the policy prefers.
@@ -14,6 +16,14 @@ pub struct Merged {
 /// Only a line feed ends a line, so a carriage return is a part of its line.
 pub fn split(text: &[u8]) -> Vec<&[u8]> {
     text.split_inclusive(|byte| *byte == b'\n').collect()
+}
+
+/// Counts the conflicts that [`merge`] has marked in a text.
+pub fn count_markers(text: &[u8]) -> usize {
+    split(text)
+        .iter()
+        .filter(|line| line.trim_ascii_end() == FIRST_MARKER.as_bytes())
+        .count()
 }
 
 /// `name` is the source's label in conflict markers.
@@ -88,11 +98,7 @@ fn with_markers(ours: &[&[u8]], theirs: &[&[u8]], name: &str, has_crlf: bool) ->
     let newline = if has_crlf { "\r\n" } else { "\n" };
     let mut text = before.concat();
     let last = format!(">>>>>>> {name}");
-    for (marker, lines) in [
-        ("<<<<<<< target", ours),
-        ("=======", theirs),
-        (&last, after),
-    ] {
+    for (marker, lines) in [(FIRST_MARKER, ours), ("=======", theirs), (&last, after)] {
         if text.last().is_some_and(|byte| *byte != b'\n') {
             text.extend(newline.bytes());
         }

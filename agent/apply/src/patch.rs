@@ -1,14 +1,28 @@
 //! Writes the changes of a source as a patch for `git apply`.
 
-use std::io::{self, Write};
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+    iter,
+    path::Path,
+    process::Command,
+};
 
 use client::failure::Failure;
 use flate2::{Compression, write::ZlibEncoder};
+use ring::digest::{self, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use similar::{Algorithm, DiffTag, capture_diff_slices, group_diff_ops};
 use tokio::try_join;
 use tree::{Kind, Node, names};
 
-use crate::{handle::Handle, lines, select::Selection, source::Source};
+use crate::{
+    handle::Handle,
+    lines,
+    moves::{self, File, MAX_COMPARED},
+    select::{LeftOut, Selection, with_directories},
+    source::Source,
+    source_ignores,
+};
 
 /// Limit for a file, which is kept in memory, bytes.
 const MAX_FILE: u64 = 64 << 20;
@@ -25,11 +39,53 @@ struct Blob {
     content: Vec<u8>,
 }
 
-/// Writes the patch, with paths relative to the source's. Returns notes about what it leaves out.
-pub async fn write_patch(source: &mut Source, out: &mut dyn Write) -> Result<Vec<String>, Failure> {
-    let selection = Selection::of(source, None).await?;
-    let paths = selection.paths();
+/// What a patch contains, and for which repository it is written.
+pub struct PatchOptions {
+    include_ignored: bool,
+    /// The way from the top of the repository to the directory that the patch changes.
+    prefix: Vec<u8>,
+    hash: &'static digest::Algorithm,
+}
+
+impl PatchOptions {
+    /// For a patch that `git apply` takes in `directory`. Git reads names from the top of the repository, and silently skips
+    /// those outside the current directory. Without a repository or without Git, the patch gets Git's defaults.
+    pub fn for_directory(directory: &Path, include_ignored: bool) -> Self {
+        let ask = |option| {
+            let output = Command::new("git")
+                .args(["rev-parse", option])
+                .current_dir(directory)
+                .output();
+            output.map_or(Vec::new(), |output| output.stdout)
+        };
+        Self {
+            include_ignored,
+            prefix: ask("--show-prefix")
+                .strip_suffix(b"/\n")
+                .unwrap_or_default()
+                .to_vec(),
+            hash: if ask("--show-object-format") == b"sha256\n" {
+                &SHA256
+            } else {
+                &SHA1_FOR_LEGACY_USE_ONLY
+            },
+        }
+    }
+}
+
+/// Writes the patch. Returns notes about what it leaves out.
+pub async fn write_patch(
+    source: &mut Source,
+    options: &PatchOptions,
+    out: &mut dyn Write,
+) -> Result<Vec<String>, Failure> {
+    let mut selection = Selection::of(source, iter::empty()).await?;
+    if !options.include_ignored {
+        selection.ignore(source_ignores::ignored(source, selection.questions()).await?);
+    }
+    let paths = with_directories(selection.changed())?;
     let (before, after) = try_join!(source.before.stat(&paths), source.after.stat(&paths))?;
+    check_whole(source, &selection, &paths, [&before, &after]).await?;
 
     let as_git = |node: Node| {
         if node.has_content() {
@@ -63,13 +119,14 @@ pub async fn write_patch(source: &mut Source, out: &mut dyn Write) -> Result<Vec
             Blob::read(&mut source.before, path, old),
             Blob::read(&mut source.after, path, new)
         )?;
+        let path = &names::join(&options.prefix, path);
         match (&old, &new) {
             // Git knows no change of type.
             (Some(old), Some(new)) if old.node.kind != new.node.kind => {
-                write_file(path, Some(old), None, out)?;
-                write_file(path, None, Some(new), out)?;
+                write_file(path, Some(old), None, options, out)?;
+                write_file(path, None, Some(new), options, out)?;
             }
-            _ => write_file(path, old.as_ref(), new.as_ref(), out)?,
+            _ => write_file(path, old.as_ref(), new.as_ref(), options, out)?,
         }
     }
 
@@ -77,7 +134,70 @@ pub async fn write_patch(source: &mut Source, out: &mut dyn Write) -> Result<Vec
         .left_out
         .iter()
         .map(|(path, why)| format!("{} is left out: {}", names::show(path), why.reason()));
-    Ok(source.warnings.iter().cloned().chain(left_out).collect())
+    let prefix = (!options.prefix.is_empty()).then(|| {
+        format!(
+            "the names begin with {}/, so that `git apply` changes the current directory",
+            names::show(&options.prefix)
+        )
+    });
+    Ok(source
+        .warnings
+        .iter()
+        .cloned()
+        .chain(left_out)
+        .chain(prefix)
+        .collect())
+}
+
+/// Refuses a patch that would have only one half of a change. A patch cannot show that as a conflict.
+async fn check_whole(
+    source: &mut Source,
+    selection: &Selection,
+    paths: &[Vec<u8>],
+    [before, after]: [&[Node]; 2],
+) -> Result<(), Failure> {
+    let refuse = |path: &[u8], why: &str| {
+        Err(Failure::refused(
+            format!("{}: {why}", names::show(path)),
+            "name another path, or use `fpagent apply`",
+        ))
+    };
+    if let Some(mount) = selection.mounts.first() {
+        return refuse(mount, LeftOut::Mount.reason());
+    }
+
+    let mut deleted = Vec::new();
+    let mut changed = Vec::new();
+    let mut bytes = 0;
+    for ((path, &old), &new) in paths.iter().zip(before).zip(after) {
+        if new.kind == Kind::Special && old.exists() && old.kind != Kind::Special {
+            return refuse(path, "a device, a socket or a pipe has replaced it");
+        }
+        if new.has_content() {
+            changed.push((path.clone(), old, new));
+        }
+        if old.has_content() && new.kind != old.kind && !selection.left_out_files.is_empty() {
+            let mut text = Vec::new();
+            if old.is_text && bytes < MAX_COMPARED {
+                bytes += old.size;
+                text = source.before.read_frozen(path, &old).await?;
+            }
+            deleted.push(File {
+                path: path.clone(),
+                node: old,
+                text,
+                ..File::default()
+            });
+        }
+    }
+
+    let in_patch = BTreeSet::from_iter(paths);
+    for (old, new) in &moves::find(source, Some(selection), &deleted, changed, false).await? {
+        if !new.iter().any(|path| in_patch.contains(path)) {
+            return refuse(old, "it has moved to a path that Git ignores, or into .git");
+        }
+    }
+    Ok(())
 }
 
 impl Blob {
@@ -100,13 +220,13 @@ impl Blob {
     }
 
     /// Git's name for the content. It accepts a binary patch only with both names.
-    fn id(&self) -> String {
+    fn id(&self, algorithm: &'static digest::Algorithm) -> String {
         let object = [
             format!("blob {}\0", self.content.len()).as_bytes(),
             &self.content,
         ]
         .concat();
-        let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &object);
+        let hash = digest::digest(algorithm, &object);
         hash.as_ref()
             .iter()
             .map(|byte| format!("{byte:02x}"))
@@ -118,6 +238,7 @@ fn write_file(
     path: &[u8],
     old: Option<&Blob>,
     new: Option<&Blob>,
+    options: &PatchOptions,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let [old_name, new_name] = [b"a", b"b"].map(|side| quote(&names::join(side, path)));
@@ -134,7 +255,12 @@ fn write_file(
     if old_content == new_content {
         return Ok(());
     }
-    let [old_id, new_id] = [old, new].map(|blob| blob.map_or_else(|| "0".repeat(40), Blob::id));
+    let [old_id, new_id] = [old, new].map(|blob| {
+        blob.map_or_else(
+            || "00".repeat(options.hash.output_len()),
+            |blob| blob.id(options.hash),
+        )
+    });
     writeln!(out, "index {old_id}..{new_id}")?;
     if [old, new]
         .iter()

@@ -2,39 +2,51 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::failure::Failure;
+use client::{diff::OLD_GUEST_ADVICE, failure::Failure};
 use guest::files::check::stays_within;
 use proto::v1::{ApplyOptions, ApplyResponse, FileChange, OnConflict};
 use tokio::try_join;
-use tree::{Applied, Change, Chunk, Commit, Kind, MAX_BYTES, Node, names};
+use tree::{
+    Applied, Change, Chunk, Commit, IgnoreFiles, Kind, MAX_BYTES, Node, git::IGNORE_FILE, names,
+};
 use unicode_normalization::UnicodeNormalization as _;
 
 use crate::{
     decide::{Conflict, Entries, Entry, Rules, keep_tree, settle_directories},
-    earlier::{self, Missing, Record},
-    handle::{Handle, Recalled},
-    select::{LeftOut, Selection},
+    earlier::{self, Edit, Record, Records, is_like},
+    handle::Handle,
+    select::{LeftOut, Selection, with_directories},
     source::Source,
     target::Target,
-    texts::{Receiver, Texts},
+    texts::Texts,
+    whole,
 };
 
-/// Limit for the texts that were merged by lines, which stay in memory until they are written.
+/// Limit for the texts that were merged by lines, which stay in memory until they are written. Also for the
+/// `.gitignore` files.
 const MAX_MERGED: usize = 64 << 20;
 
 pub struct Plan {
     options: ApplyOptions,
-    is_local: bool,
+    mode: Mode,
     entries: Entries,
     left_out: BTreeMap<Vec<u8>, LeftOut>,
-    /// The target's record of earlier applies.
-    applied: Record,
+    records: Records,
     /// See [`Source::at`].
     at: u128,
     was_interrupted: bool,
     base: String,
     warnings: Vec<String>,
     is_written: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    IntoVm,
+    /// The target is on the user's computer, which must be protected from the source.
+    Local,
+    /// The source is the target's own past.
+    Undo,
 }
 
 impl Plan {
@@ -46,133 +58,214 @@ impl Plan {
     ) -> Result<Self, Failure> {
         // A plan that is made during another apply would only find conflicts.
         target.handle.lock().await?;
-
-        // The last record that the target recalls is the one that it writes.
-        let mut inherited = Record::new();
-        for (vm, left_at) in source.ancestors.iter().rev() {
-            let record = target
-                .handle
-                .recall(&source.key(vm), &source.root)
-                .await?
-                .applied;
-            inherited.extend(record.into_iter().filter(|(_, one)| one.at < *left_at));
-        }
-        let Recalled {
-            applied,
-            was_interrupted,
-        } = target
-            .handle
-            .recall(&source.key(&source.vm), &source.root)
-            .await?;
-        let sent = match target.vm.as_ref().filter(|vm| **vm != source.vm) {
-            Some(vm) => {
-                source
-                    .after
-                    .recall(&source.key(vm), &target.root)
-                    .await?
-                    .applied
-            }
-            None => Record::new(),
+        let (records, was_interrupted) = recall(source, target).await?;
+        let mode = if target.is_local() {
+            Mode::Local
+        } else {
+            Mode::IntoVm
         };
 
-        let ignoring = (!options.include_ignored).then_some(&mut target.handle);
-        let mut selection = Selection::of(source, ignoring).await?;
-        selection.add_recorded(
-            source,
-            applied.keys().chain(sent.keys()).chain(inherited.keys()),
-        )?;
+        let mut selection = Selection::of(source, records.paths()).await?;
+        if !options.include_ignored {
+            let draft = Self::empty(source, mode, records.clone(), options);
+            let planned = draft.ignore_files(source, target, &selection).await?;
+            selection.ignore(
+                target
+                    .handle
+                    .ignored(selection.questions(), planned)
+                    .await?,
+            );
+        }
 
-        let mut plan = Self {
+        let mut plan = Self::empty(source, mode, records, options);
+        plan.was_interrupted = was_interrupted;
+        let paths = with_directories(selection.changed().chain(&selection.recorded))?;
+        plan.merge(source, target, paths).await?;
+        if mode == Mode::Local {
+            plan.check_case(target).await?;
+        }
+        plan.keep_whole(source, target, selection).await?;
+
+        if target.handle.is_old() {
+            plan.check_old_target()?;
+        }
+        plan.check_size()?;
+        plan.check_open_files(&mut target.handle).await?;
+        Ok(plan)
+    }
+
+    /// Plans to take back the apply `source.at` of `received`, which has changed `paths`.
+    pub(crate) async fn undo(
+        source: &mut Source,
+        target: &mut Target,
+        paths: Vec<Vec<u8>>,
+        received: Record,
+        options: ApplyOptions,
+    ) -> Result<Self, Failure> {
+        let mut plan = Self::empty(source, Mode::Undo, Records::default(), options);
+        plan.merge(source, target, paths).await?;
+        plan.records.received = received;
+        plan.check_open_files(&mut target.handle).await?;
+        Ok(plan)
+    }
+
+    fn empty(source: &Source, mode: Mode, records: Records, options: ApplyOptions) -> Self {
+        Self {
             options,
-            is_local: target.is_local(),
-            entries: look_at(selection.paths(), source, &mut target.handle).await?,
-            left_out: selection.left_out,
-            applied,
+            mode,
+            entries: Entries::new(),
+            left_out: BTreeMap::new(),
+            records,
             at: source.at,
-            was_interrupted,
+            was_interrupted: false,
             base: source.base.clone(),
             warnings: source.warnings.clone(),
             is_written: false,
-        };
-        plan.continue_earlier_applies(
-            Texts {
-                source,
-                target: &mut target.handle,
-            },
-            inherited,
-            sent,
-        )
-        .await?;
-        plan.leave_out_unsafe(source, target).await?;
-        plan.merge(source, &mut target.handle).await?;
-
-        plan.check_size()?;
-        if plan.is_local {
-            plan.check_case(target).await?;
         }
-        plan.check_open_files(&mut target.handle).await?;
-        Ok(plan)
     }
 
     fn rules(&self) -> Rules {
         // A hostile guest must not open the user's files to others.
         Rules {
             on_conflict: self.options.on_conflict(),
-            granted: if self.is_local { 0o1755 } else { 0o1777 },
+            granted: if self.mode == Mode::Local {
+                0o1755
+            } else {
+                0o1777
+            },
+            carries_owners: self.mode != Mode::Local,
         }
     }
 
-    /// `inherited` is the target's record of the VMs that the source comes from, and `sent` the source's record of the target.
-    async fn continue_earlier_applies(
-        &mut self,
-        mut texts: Texts<'_>,
-        mut inherited: Record,
-        mut sent: Record,
-    ) -> Result<(), Failure> {
-        // What the target no longer has of another VM is offered again.
-        let lacking = texts
-            .lacking(&inherited, &self.entries, Receiver::Target)
-            .await?;
-        earlier::forget_missing(&mut inherited, &self.entries, &lacking);
-
-        let lacking = texts
-            .lacking(&self.applied, &self.entries, Receiver::Target)
-            .await?;
-        if self.options.again {
-            earlier::forget_missing(&mut self.applied, &self.entries, &lacking);
-        } else {
-            let Missing {
-                discarded,
-                reverted,
-            } = earlier::forget_discarded(&mut self.applied, &self.entries, &lacking);
-            self.warnings.extend(listed(&discarded).map(|paths| format!("the target has discarded an earlier apply to {paths}, which therefore comes again")));
-            self.warnings.extend(listed(&reverted).map(|paths| format!("the target has taken back what an earlier apply did to {paths}; --again repeats it")));
+    /// Returns the `.gitignore` files that the apply is going to write. They decide what else it looks at.
+    async fn ignore_files(
+        mut self,
+        source: &mut Source,
+        target: &mut Target,
+        selection: &Selection,
+    ) -> Result<IgnoreFiles, Failure> {
+        let is_ignore_file = |path: &&Vec<u8>| names::split(path).1 == IGNORE_FILE.as_bytes();
+        let mut files = IgnoreFiles::new();
+        if !selection
+            .changed()
+            .chain(&selection.recorded)
+            .any(|path| is_ignore_file(&path))
+        {
+            return Ok(files);
         }
 
-        // A later apply in this direction has superseded these.
-        sent.retain(|path, one| self.applied.get(path).is_none_or(|later| later.at < one.at));
-        let lacking = texts
-            .lacking(&sent, &self.entries, Receiver::Source)
-            .await?;
-        earlier::mark_dropped(&mut self.entries, &sent, &lacking);
+        // Whether an earlier apply was discarded depends on all of its paths.
+        let needed = selection
+            .changed()
+            .filter(|path| is_ignore_file(path) || self.records.received.contains_key(*path));
+        let paths = with_directories(needed.chain(&selection.recorded))?;
+        self.merge(source, target, paths).await?;
 
-        earlier::advance_bases(&mut self.entries, &[&inherited, &self.applied, &sent]);
+        let mut texts = Texts {
+            source,
+            target: &mut target.handle,
+        };
+        for (path, entry) in self
+            .entries
+            .iter()
+            .filter(|(path, entry)| is_ignore_file(path) && entry.is_written())
+        {
+            files.insert(path.clone(), texts.read(path, entry, &entry.result).await?);
+            check_rules_size(&files)?;
+        }
+        Ok(files)
+    }
+
+    /// Decides what each of `paths` becomes.
+    async fn merge(
+        &mut self,
+        source: &mut Source,
+        target: &mut Target,
+        paths: Vec<Vec<u8>>,
+    ) -> Result<(), Failure> {
+        self.entries = look_at(paths, source, &mut target.handle).await?;
+        let is_parent = target.is_parent;
+        let mut texts = Texts {
+            source,
+            target: &mut target.handle,
+        };
+
+        self.update_records(&mut texts).await?;
+        for (path, entry) in &mut self.entries {
+            entry.base = self.records.base(path, entry);
+        }
+        self.leave_out_unsafe(texts.source, is_parent).await?;
+        self.merge_leaves(&mut texts).await?;
+
+        let lost = self
+            .entries
+            .iter_mut()
+            .filter(|(_, entry)| entry.loses_directory());
+        let (paths, entries): (Vec<_>, Vec<_>) =
+            lost.map(|(path, entry)| (path.clone(), entry)).unzip();
+        for (entry, count) in entries
+            .into_iter()
+            .zip(texts.target.list(&paths, |names| names.len()).await?)
+        {
+            entry.target_names = count;
+        }
+        let rules = self.rules();
+        settle_directories(&mut self.entries, rules);
         Ok(())
     }
 
+    /// Compares the target with its records, by rules 2 and 3 of [`earlier`].
+    async fn update_records(&mut self, texts: &mut Texts<'_>) -> Result<(), Failure> {
+        let Records {
+            received,
+            inherited,
+            ..
+        } = &mut self.records;
+        // What the target no longer has of another VM is offered again.
+        forget_missing(inherited, &self.entries, texts).await?;
+        if self.options.again {
+            return forget_missing(received, &self.entries, texts).await;
+        }
+
+        let discarded = earlier::forget_discarded(received, &self.entries);
+        let mut reverted = Vec::new();
+        for (path, log) in received {
+            if let (Some(entry), Some(last)) = (self.entries.get(path), log.last())
+                && first_missing(texts, entry, log, last.result)
+                    .await?
+                    .is_some()
+            {
+                earlier::note_revert(log, entry.target);
+                reverted.push(path.clone());
+            }
+        }
+        self.warnings.extend(listed(&discarded).map(|paths| {
+            format!(
+                "the target has discarded an earlier apply to {paths}, which therefore comes again"
+            )
+        }));
+        self.warnings.extend(listed(&reverted).map(|paths| {
+            format!(
+                "the target has taken back what an earlier apply did to {paths}; --again repeats it"
+            )
+        }));
+        Ok(())
+    }
+
+    /// `is_parent` is true if the root is above what the user has named.
     async fn leave_out_unsafe(
         &mut self,
         source: &mut Source,
-        target: &Target,
+        is_parent: bool,
     ) -> Result<(), Failure> {
         for (path, entry) in &mut self.entries {
             let why = match entry.source.kind {
                 _ if entry.source.has_content_of(&entry.base) => continue,
                 Kind::Special => LeftOut::Special,
-                Kind::Link if self.is_local => {
+                Kind::Link if self.mode == Mode::Local => {
                     let depth = names::with_ancestors(path)
                         .count()
-                        .checked_sub(1 + usize::from(target.is_parent));
+                        .checked_sub(1 + usize::from(is_parent));
                     let link = source.after.read_frozen(path, &entry.source).await?;
                     if depth.is_some_and(|depth| stays_within(depth, &link)) {
                         continue;
@@ -182,21 +275,37 @@ impl Plan {
                 _ => continue,
             };
             self.left_out.insert(path.clone(), why);
-            entry.source = entry.base;
+            entry.left_out = Some(std::mem::replace(&mut entry.source, entry.base));
         }
         Ok(())
     }
 
-    async fn merge(&mut self, source: &mut Source, target: &mut Handle) -> Result<(), Failure> {
+    async fn merge_leaves(&mut self, texts: &mut Texts<'_>) -> Result<(), Failure> {
         let rules = self.rules();
+        let records = &self.records;
         let mut merged_bytes = 0;
         for (path, entry) in &mut self.entries {
-            if entry.merge_leaf(rules) {
-                Texts { source, target }
-                    .merge(path, entry, rules.on_conflict)
-                    .await?;
+            if texts
+                .has_markers(path, entry, records.received.get(path), entry.target)
+                .await?
+                || texts
+                    .has_markers(path, entry, records.sent.get(path), entry.source)
+                    .await?
+            {
+                entry.withhold(Conflict::Markers);
+                continue;
             }
-            entry.protect_work(rules);
+            if entry.merge_leaf(rules) {
+                texts.merge(path, entry, rules.on_conflict).await?;
+            }
+
+            let applies = Vec::from_iter(records.timeline(path).into_iter().map(|(one, _)| one));
+            let change = Edit::new(entry.target, entry.result);
+            let own_edits = records.own_edits(path, entry);
+            entry.may_drop_work = texts
+                .find_reverted(path, entry, &applies, &own_edits, change)
+                .await?
+                .is_some();
 
             merged_bytes += entry.merged.as_ref().map_or(0, Vec::len);
             if merged_bytes > MAX_MERGED {
@@ -207,23 +316,79 @@ impl Plan {
             }
         }
 
-        let lost = self
-            .entries
-            .iter_mut()
-            .filter(|(_, entry)| entry.loses_directory());
-        let (paths, entries): (Vec<_>, Vec<_>) =
-            lost.map(|(path, entry)| (path.clone(), entry)).unzip();
-        for (entry, count) in entries
-            .into_iter()
-            .zip(target.list(&paths, |names| names.len()).await?)
-        {
-            entry.target_names = count;
+        records.suspect_companions(&mut self.entries);
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.protect_work(rules));
+        Ok(())
+    }
+
+    /// Turns each change of which only a half could be carried into a conflict.
+    async fn keep_whole(
+        &mut self,
+        source: &mut Source,
+        target: &mut Target,
+        selection: Selection,
+    ) -> Result<(), Failure> {
+        let rules = self.rules();
+        for path in self.left_out.keys() {
+            whole::keep_replaced(&mut self.entries, path, rules);
         }
-        settle_directories(&mut self.entries, rules);
+
+        // With a preference for the source, the user accepts the deletion of what has moved out of sight.
+        let searched = Some(&selection).filter(|_| rules.on_conflict != OnConflict::Source);
+        let mut texts = Texts {
+            source,
+            target: &mut target.handle,
+        };
+        let moves = texts.moves(&self.entries, searched).await?;
+        whole::keep_moved(&mut self.entries, &moves, rules);
+        whole::keep_protection(&mut self.entries, &moves, rules);
+
+        for mount in selection.mounts {
+            let conflict = rules.unless_overruled(Conflict::Mount);
+            self.entries.insert(
+                mount,
+                Entry {
+                    conflict,
+                    ..Entry::default()
+                },
+            );
+        }
+        self.left_out.extend(selection.left_out);
+        Ok(())
+    }
+
+    /// The guest agent of 0.7.0 keeps the owner of what it replaces, and asks Git only about the rules that it has already.
+    fn check_old_target(&mut self) -> Result<(), Failure> {
+        let is_beyond = |change: &Change| {
+            let has_new_owner = change.before.exists()
+                && change.after.exists()
+                && change.before.owner != change.after.owner;
+            has_new_owner || names::split(&change.path).1 == IGNORE_FILE.as_bytes()
+        };
+        if let Some(change) = self.writes().find(is_beyond) {
+            let path = names::show(&change.path);
+            let problem = format!(
+                "{path}: the target's guest agent is too old to change an owner or an ignore rule"
+            );
+            return Err(Failure::refused(problem, OLD_GUEST_ADVICE));
+        }
+        self.warnings.push(format!("the target's old guest agent drops the access lists of the files that it replaces: {OLD_GUEST_ADVICE}"));
         Ok(())
     }
 
     fn check_size(&self) -> Result<(), Failure> {
+        if let Some(change) = self
+            .writes()
+            .find(|change| self.mode == Mode::Local && change.before.size > MAX_BYTES)
+        {
+            let problem = format!(
+                "{} is larger than 2 GiB, so its change could not be taken back",
+                names::show(&change.path)
+            );
+            return Err(Failure::refused(problem, "move it away first"));
+        }
         let bytes = self
             .contents()
             .iter()
@@ -318,15 +483,17 @@ impl Plan {
             path: path.clone(),
             before: entry.target,
             after: entry.result,
-            inherits_owner: self.is_local
+            inherits_owner: self.mode == Mode::Local
                 && (!entry.target.exists() || entry.result.is_directory()),
         })
     }
 
-    /// The entries whose source has changed since the last apply, and is dealt with by this one.
+    /// The entries that are written, or whose source has changed since the last apply and is dealt with by this one.
     fn settled(&self) -> impl Iterator<Item = (&Vec<u8>, &Entry)> {
         let is_new = |entry: &Entry| {
-            !entry.source.has_content_of(&entry.base) || entry.source.mode != entry.base.mode
+            entry.is_written()
+                || !entry.source.has_content_of(&entry.base)
+                || entry.source.mode != entry.base.mode
         };
         self.entries
             .iter()
@@ -393,7 +560,7 @@ impl Plan {
         let edited = target
             .commit(Commit {
                 writes: self.writes().collect(),
-                earlier: self.applied.values().cloned().collect(),
+                earlier: earlier::flatten(&self.records.received),
                 applied: self.new_record(),
             })
             .await?;
@@ -411,25 +578,31 @@ impl Plan {
     }
 
     fn new_record(&self) -> Vec<Applied> {
-        let mut record = self.applied.clone();
-        for (path, entry) in self.settled() {
-            let original = record
-                .get(path)
-                .map_or(entry.target, |earlier| earlier.original);
-            record.insert(
-                path.clone(),
-                Applied {
-                    path: path.clone(),
-                    at: self.at,
-                    base: entry.base,
-                    source: entry.source,
-                    original,
-                    before: entry.target,
-                    result: entry.result,
-                },
-            );
+        let mut record = self.records.received.clone();
+        if self.mode == Mode::Undo {
+            for (path, log) in &mut record {
+                log.retain(|one| {
+                    one.at < self.at
+                        || self
+                            .entries
+                            .get(path)
+                            .is_some_and(|entry| entry.is_withheld)
+                });
+            }
+            return earlier::flatten(&record);
         }
-        record.into_values().collect()
+
+        for (path, entry) in self.settled() {
+            record.entry(path.clone()).or_default().push(Applied {
+                path: path.clone(),
+                at: self.at,
+                base: entry.base,
+                source: entry.source,
+                before: entry.target,
+                result: entry.result,
+            });
+        }
+        earlier::flatten(&record)
     }
 
     /// Describes the plan, and whether it was written.
@@ -477,6 +650,87 @@ impl Plan {
     }
 }
 
+/// Reads what the two sides know of each other, and whether the last apply was interrupted.
+async fn recall(source: &mut Source, target: &mut Target) -> Result<(Records, bool), Failure> {
+    let mut records = Records::default();
+    for (vm, left_at) in source.ancestors.iter().rev() {
+        for (path, mut log) in target
+            .handle
+            .recall(&source.key(vm), &source.root)
+            .await?
+            .applied
+        {
+            log.retain(|one| one.at < *left_at);
+            if !log.is_empty() {
+                records.inherited.entry(path).or_default().extend(log);
+            }
+        }
+    }
+    if let Some(vm) = target.vm.as_ref().filter(|vm| **vm != source.vm) {
+        records.sent = source
+            .after
+            .recall(&source.key(vm), &target.root)
+            .await?
+            .applied;
+    }
+
+    // The last record that the target recalls is the one that it writes.
+    let own = target
+        .handle
+        .recall(&source.key(&source.vm), &source.root)
+        .await?;
+    records.received = own.applied;
+    Ok((records, own.was_interrupted))
+}
+
+/// Returns the index of the first apply in `log` whose change the version `complete` has, and the target has reverted.
+async fn first_missing(
+    texts: &mut Texts<'_>,
+    entry: &Entry,
+    log: &[Applied],
+    complete: Node,
+) -> Result<Option<usize>, Failure> {
+    let edits = Vec::from_iter(log.iter().map(|one| Edit::new(one.base, one.source)));
+    let change = Edit::new(complete, entry.target);
+    texts
+        .find_reverted(&log[0].path, entry, &Vec::from_iter(log), &edits, change)
+        .await
+}
+
+/// Forgets the applies whose changes the target has reverted or rejected. The rest stays, so that the source can take it back.
+async fn forget_missing(
+    record: &mut Record,
+    entries: &Entries,
+    texts: &mut Texts<'_>,
+) -> Result<(), Failure> {
+    for (path, log) in record {
+        if let (Some(entry), Some(last)) = (entries.get(path), log.last()) {
+            let reverted = first_missing(texts, entry, log, last.source).await?;
+            let rejected = log.iter().position(|one| {
+                is_like(one.result, one.before) && !is_like(one.result, one.source)
+            });
+            log.truncate(
+                reverted
+                    .into_iter()
+                    .chain(rejected)
+                    .min()
+                    .unwrap_or(log.len()),
+            );
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn check_rules_size(files: &IgnoreFiles) -> Result<(), Failure> {
+    if files.values().map(Vec::len).sum::<usize>() > MAX_MERGED {
+        return Err(Failure::refused(
+            "the .gitignore files have more than 64 MiB",
+            "pass --include-ignored",
+        ));
+    }
+    Ok(())
+}
+
 async fn look_at(
     paths: Vec<Vec<u8>>,
     source: &mut Source,
@@ -521,6 +775,11 @@ fn describe(path: &[u8], entry: &Entry) -> FileChange {
     let detail = match entry.conflict {
         Some(conflict) => conflict.reason().to_owned(),
         None if entry.is_overruled => "the target wins its conflict".to_owned(),
+        None if target.kind == result.kind && target.owner != result.owner => {
+            let [old, new] = [target, result]
+                .map(|node| format!("{}:{} {:o}", node.owner.0, node.owner.1, node.mode));
+            format!("owner and mode {old} -> {new}")
+        }
         None if target.kind == result.kind && target.mode != result.mode => {
             format!("mode {:o} -> {:o}", target.mode, result.mode)
         }

@@ -1,10 +1,19 @@
 //! The base and the source of an apply, and the paths in which they differ.
 
 use std::{
-    collections::BTreeMap, ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path, time::Duration,
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
+    time::Duration,
 };
 
-use client::{failure::Failure, map::lease::Lease, reach::Reach};
+use client::{
+    diff::{OLD_GUEST_ADVICE, mounts_of_old},
+    failure::Failure,
+    map::lease::Lease,
+    reach::Reach,
+};
 use proto::v1::{ChangeSource, FrozenForks, OpenChangesRequest, OpenChangesResponse};
 use tokio::try_join;
 use tonic::Streaming;
@@ -17,6 +26,7 @@ use crate::handle::{Handle, garbled};
 const MAX_LISTED: usize = 500_000;
 const MAX_LISTED_BYTES: usize = 64 << 20;
 
+#[derive(Default)]
 pub struct Source {
     /// The base's directory.
     pub before: Handle,
@@ -24,6 +34,8 @@ pub struct Source {
     pub after: Handle,
     /// The paths that differ, each with whether it is a directory. The empty path is the root.
     pub changed: BTreeMap<Vec<u8>, bool>,
+    /// The mount points at which the two sides have different file systems. The empty path is one at or above the root.
+    pub mounts: BTreeSet<Vec<u8>>,
     /// The absolute path of the root in both guests.
     pub root: Vec<u8>,
     /// Set if the root is the parent of what the user has named: that name.
@@ -87,11 +99,15 @@ impl Source {
             Handle::start(reach, &forks.after_vm, &forks.after_program, ""),
             read_paths(answers, root),
         )?;
+        if before.is_old() || after.is_old() {
+            check_same_mounts(reach, forks).await?;
+        }
 
         Ok(Self {
             before,
             after,
             changed,
+            mounts: BTreeSet::new(),
             root: root.to_vec(),
             name: changes.source.clone(),
             base: forks.base.clone(),
@@ -125,6 +141,7 @@ impl Source {
             ));
         }
         if after == Kind::Directory && !wants_parent {
+            self.compare_mounts().await?;
             if before != Kind::Directory {
                 self.before = Handle::Empty;
             }
@@ -134,6 +151,7 @@ impl Source {
 
         let (parent, name) = parent_and_name(&self.root).ok_or_else(garbled)?;
         let ((before, _), _) = try_join!(self.before.open(&parent), self.after.open(&parent))?;
+        self.compare_mounts().await?;
         if before != Kind::Directory {
             self.before = Handle::Empty;
         }
@@ -144,6 +162,54 @@ impl Source {
         self.root = parent;
         self.only = Some(name);
         Ok(())
+    }
+
+    async fn compare_mounts(&mut self) -> Result<(), Failure> {
+        if self.before.is_old() || self.after.is_old() {
+            return Ok(());
+        }
+        let ((_, before), (root, after)) = try_join!(self.before.mounts(), self.after.mounts())?;
+        let root = Path::new(OsStr::from_bytes(&root));
+        let points = before.keys().chain(after.keys());
+        for point in
+            points.filter(|point| before.get(*point) != after.get(*point) && *point != b"/")
+        {
+            let point = Path::new(OsStr::from_bytes(point));
+            if let Ok(below) = point.strip_prefix(root) {
+                self.mounts.insert(below.as_os_str().as_bytes().to_vec());
+            } else if root.starts_with(point) {
+                self.mounts.insert(Vec::new());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An old guest cannot say where the links in a path lead, so any mount that only one side has could hide files of the source.
+async fn check_same_mounts(reach: &Reach, forks: &FrozenForks) -> Result<(), Failure> {
+    let (before, after) = try_join!(
+        mounts_of_old(reach, &forks.before_vm),
+        mounts_of_old(reach, &forks.after_vm)
+    )?;
+    // Systems mount and unmount these all the time, and nobody keeps work there.
+    let is_volatile = |point: &[u8]| {
+        [&b"/proc/"[..], b"/sys/", b"/run/user/"]
+            .iter()
+            .any(|top| point.starts_with(top))
+    };
+    let mut points = before
+        .keys()
+        .chain(after.keys())
+        .filter(|point| !is_volatile(point));
+    match points.find(|point| before.get(*point) != after.get(*point) && *point != b"/") {
+        None => Ok(()),
+        Some(point) => Err(Failure::refused(
+            format!(
+                "the source and its base have different mounts at {}, and their guest agent is too old to tell what that hides",
+                names::show(point)
+            ),
+            OLD_GUEST_ADVICE,
+        )),
     }
 }
 

@@ -16,7 +16,7 @@ pub struct Target {
     /// True if the root is the parent of what the user has named.
     pub(crate) is_parent: bool,
     /// What the user has named.
-    kind: Kind,
+    pub(crate) kind: Kind,
     pub(crate) ignores_case: bool,
 }
 
@@ -34,7 +34,7 @@ impl Target {
     }
 
     pub(crate) fn is_local(&self) -> bool {
-        matches!(self.handle, Handle::Local(_))
+        self.vm.is_none()
     }
 
     /// Checks that a source at `path` can be applied here.
@@ -64,7 +64,7 @@ impl Target {
     }
 }
 
-fn not_a_directory(path: &[u8]) -> Failure {
+pub(crate) fn not_a_directory(path: &[u8]) -> Failure {
     Failure::refused(
         format!("the target has no directory {}", names::show(path)),
         "create it, or name another",

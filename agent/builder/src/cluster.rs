@@ -143,8 +143,6 @@ impl<'a> Cluster<'a> {
         loop {
             match ask!(self.reach, leases.set_lock, request.clone()) {
                 Err(failure) if failure.reason == Reason::NameTaken => {}
-                // Agents without locks let two builds run the same step, which only takes longer.
-                Err(failure) if failure.reason == Reason::NotSupported => return Ok(()),
                 locked => return locked.map(drop),
             }
             if !std::mem::replace(&mut request.wait, true) {
@@ -160,11 +158,8 @@ impl<'a> Cluster<'a> {
     /// Returns when the new VMs of the build's owner get nested virtualization.
     pub async fn nested_allowance(self) -> Result<v1::Allowance, Failure> {
         let request = v1::ListIsolationLimitsRequest {};
-        match ask!(self.reach, owners.list_isolation_limits, request) {
-            // Older agents give it to every VM.
-            Err(failure) if failure.reason == Reason::NotSupported => Ok(v1::Allowance::Always),
-            listed => Ok(listed?.own.unwrap_or_default().nested()),
-        }
+        let listed = ask!(self.reach, owners.list_isolation_limits, request)?;
+        Ok(listed.own.unwrap_or_default().nested())
     }
 
     /// Returns whether one of these nodes is online.
@@ -288,7 +283,7 @@ impl<'a> Cluster<'a> {
         .map(drop)
     }
 
-    /// Lists the owner's base images on which nothing depends. Older agents list all of its images.
+    /// Lists the owner's base images on which nothing depends.
     pub async fn unused_bases(self) -> Result<Vec<Image>, Failure> {
         let mut images = ask!(
             self.reach,

@@ -197,27 +197,22 @@ impl Container {
         saving.await
     }
 
-    /// Returns how many of the lowest layers the owner has. `None` if the cluster knows no disk layers.
-    pub async fn known_layers(&self, reach: &Reach, tiny: &Tiny) -> Result<Option<usize>, Failure> {
+    /// Returns how many of the lowest layers the owner has.
+    pub async fn known_layers(&self, reach: &Reach, tiny: &Tiny) -> Result<usize, Failure> {
         self.known_of(&Stack::of(&self.image), reach, tiny).await
     }
 
-    async fn known_of(
-        &self,
-        stack: &Stack,
-        reach: &Reach,
-        tiny: &Tiny,
-    ) -> Result<Option<usize>, Failure> {
+    async fn known_of(&self, stack: &Stack, reach: &Reach, tiny: &Tiny) -> Result<usize, Failure> {
         let levels = stack::levels(&self.image, stack, tiny)?;
         let known = Catalog::own(reach).find(&levels, &[]).await?;
-        Ok(known.map(|known| known.layers(&levels)))
+        Ok(known.layers(&levels))
     }
 
     /// Returns the number of the last known layer that may change the system, or 0: see [`root::system`].
     pub async fn known_system_layers(&self, reach: &Reach, tiny: &Tiny) -> Result<usize, Failure> {
         let catalog = Catalog::own(reach);
         let levels = stack::levels(&self.image, &Stack::of(&self.image), tiny)?;
-        let known = catalog.find(&levels, &[]).await?.unwrap_or_default();
+        let known = catalog.find(&levels, &[]).await?;
         let Some(top) = known.chain.last() else {
             return Ok(0);
         };
@@ -244,10 +239,8 @@ impl Container {
             .map(|place| stack::extra_key(&levels[..place], id))
             .collect();
 
-        let found = catalog.find_keys(&keys, &[]).await?;
-        let file = found
-            .and_then(|mut found| found.disk_layers.pop())
-            .unwrap_or_default();
+        let mut found = catalog.find_keys(&keys, &[]).await?;
+        let file = found.disk_layers.pop().unwrap_or_default();
         let Some(after) = keys.iter().position(|key| *key == file.key) else {
             return Ok(None);
         };
@@ -257,11 +250,7 @@ impl Container {
             after,
             archive: None,
         });
-        let covered = self
-            .known_of(&stack, reach, tiny)
-            .await?
-            .unwrap_or(0)
-            .max(after);
+        let covered = self.known_of(&stack, reach, tiny).await?.max(after);
         Ok(catalog.header(&file).await?.map(|header| KnownExtra {
             after,
             covered,

@@ -11,9 +11,12 @@ use sha_crypt::{PasswordHasher as _, ShaCrypt};
 use crate::{
     args::guest::{SecretArg, SecretFrom},
     args::vm::FirstBootArgs,
-    secrets,
-    text::clean,
+    limited, secrets,
+    text::decode,
 };
+
+/// Largest file, in bytes. The cluster's limit for all settings together is far lower.
+const MAX_FILE: u64 = 1 << 20;
 
 /// First lines by which cloud-init recognizes the kind of its data. It ignores a file with another one.
 const BEGINNINGS: [&str; 9] = [
@@ -78,8 +81,9 @@ fn assignment(text: &str) -> Result<String, Failure> {
 }
 
 fn text(path: &Path) -> Result<String, Failure> {
-    let bytes = fs::read(path).map_err(|error| unreadable(path, &error.to_string()))?;
-    String::from_utf8(clean(bytes)).map_err(|_| unreadable(path, "it is not text"))
+    let bytes = fs::File::open(path).and_then(|file| limited::read(file, MAX_FILE));
+    let bytes = bytes.map_err(|error| unreadable(path, &error.to_string()))?;
+    decode(&bytes).map_err(|_| unreadable(path, "it is not text"))
 }
 
 fn unreadable(path: &Path, problem: &str) -> Failure {

@@ -98,7 +98,7 @@ async fn download(
     }
     files
         .iter()
-        .try_for_each(|(_, file)| file.sync_all())
+        .try_for_each(|(_, file)| apply::sync(file))
         .map_err(failed)?;
     Ok(hex(&hash.finalize()))
 }

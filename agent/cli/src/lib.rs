@@ -12,6 +12,7 @@ mod first_boot;
 mod follow;
 mod guest_files;
 pub mod help;
+mod limited;
 mod local_file;
 mod logins;
 mod map;

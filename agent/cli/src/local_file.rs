@@ -17,7 +17,7 @@ pub struct Replacement {
 
 impl Replacement {
     pub fn finish(self, file: &File) -> io::Result<()> {
-        file.sync_data()?;
+        apply::sync(file)?;
         Ok(self.temporary.persist(&self.path)?)
     }
 }

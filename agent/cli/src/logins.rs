@@ -57,8 +57,8 @@ impl Login {
 
 /// Returns the certificates of a file, which may also have a private key.
 pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
-    let text = text::clean(files::read(file)?);
-    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+    let text = text::decode_lossy(&files::read(file)?);
+    match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
         _ => Err(Failure::usage(
             format!("{} has no certificate in PEM format", file.display()),
@@ -88,7 +88,7 @@ impl Logins {
         else {
             return Ok(Self::default());
         };
-        serde_json::from_slice(&text::clean(files::read(&path)?)).map_err(|error| {
+        serde_json::from_str(&text::decode_lossy(&files::read(&path)?)).map_err(|error| {
             // The error's own text could quote a key.
             let problem = format!("{} is damaged at line {}", path.display(), error.line());
             Failure::refused(problem, "repair it, or delete it and log in again")

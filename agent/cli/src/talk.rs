@@ -22,14 +22,14 @@ use crate::signals::Ending;
 
 /// The largest piece of input, bytes: the limit of agents.
 pub const PIECE: usize = 64 << 10;
-/// Standard input is not read while this much of it has not arrived in the guest, bytes.
-const MAX_INPUT: usize = 1 << 20;
+/// Standard input is not read while this much of it has not arrived in the guest, unless the agent allows more, bytes.
+const INPUT_WINDOW: usize = 1 << 20;
 /// The guest is told of received output after this many bytes.
 const REPORT: u64 = 64 << 10;
 /// While the peer has buffered this many bytes, the guest is not told of received output, and so stops by itself.
 pub const CONGESTED: usize = 256 << 10;
 /// Answers are not read beyond this, which only an old or hostile guest reaches. They also report on the input.
-const MAX_QUEUED: usize = 4 << 20;
+const MAX_QUEUED: usize = 8 << 20;
 /// Time after which a guest that reports input has done so for the first time.
 const REPORTS: Duration = Duration::from_secs(5);
 /// Pause between two tries.
@@ -90,6 +90,7 @@ pub struct Talk<'a, P> {
     begun: Instant,
     /// Whether the guest can continue the call. Its first report says so.
     can_resume: bool,
+    input_window: usize,
     ending: Ending,
 }
 
@@ -132,6 +133,7 @@ impl<'a, P: Peer> Talk<'a, P> {
             reported: ExecReceived::default(),
             begun: Instant::now(),
             can_resume: false,
+            input_window: INPUT_WINDOW,
             ending: Ending::new()?,
         };
         Ok((talk, open(reach, start).await?))
@@ -148,6 +150,7 @@ impl<'a, P: Peer> Talk<'a, P> {
                 }
                 Err(Cut::Lost(failure)) => failure,
             };
+            self.input_window = INPUT_WINDOW;
             opened = self.resume(lost).await?;
         }
     }
@@ -170,9 +173,9 @@ impl<'a, P: Peer> Talk<'a, P> {
                         room.send(ExecRequest { part: Some(part) });
                     }
                 }
-                event = self.peer.next(self.input.kept() < MAX_INPUT) => self.note(event?),
+                event = self.peer.next(self.input.kept() < self.input_window) => self.note(event?),
                 () = sleep_until(self.begun + REPORTS), if is_unreported => {
-                    // The agent is of an earlier version, which does not report input.
+                    // The guest agent of an old image or snapshot does not report input.
                     self.input.free_sent();
                 }
                 signal = self.ending.next() => return Err(by_signal(signal).into()),
@@ -220,6 +223,7 @@ impl<'a, P: Peer> Talk<'a, P> {
                 self.can_resume = true;
                 self.input.free(taken);
             }
+            Some(Out::InputWindow(bytes)) => self.input_window = bytes as usize,
             Some(Out::Exited(end)) => self.peer.note_exit(end),
             Some(Out::End(end)) => return Ok(Some(end)),
             // A kind of message from a newer agent.
@@ -230,7 +234,7 @@ impl<'a, P: Peer> Talk<'a, P> {
 
     /// Returns whether the input waits for the guest's first report.
     fn is_unreported(&self) -> bool {
-        !self.can_resume && self.input.kept() >= MAX_INPUT && !self.input.has_next()
+        !self.can_resume && self.input.kept() >= INPUT_WINDOW && !self.input.has_next()
     }
 
     /// Returns whether output must be reported to the guest.

@@ -466,7 +466,7 @@ impl Reach {
             {
                 return Err(status.into());
             }
-            if cause == CallFailure::Pending {
+            if cause == CallFailure::ShuttingDown {
                 pending = Some(status);
             }
 

@@ -9,6 +9,7 @@ use credentials::connect::ConnectError;
 use portable::backoff::Backoff;
 use proto::v1::Reason;
 use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
 
 use super::failure::reason_of;
 
@@ -30,8 +31,8 @@ pub enum CallFailure {
     Unavailable,
     /// The connection broke. The request may have been carried out.
     Broken,
-    /// The agent stopped waiting for work that continues: at the deadline, or because the agent is ending.
-    Pending,
+    /// The agent is shutting down, and has stopped waiting for work that continues.
+    ShuttingDown,
     /// The call's deadline passed.
     TimedOut,
     /// The answer is final: another try would not change it.
@@ -43,7 +44,7 @@ impl CallFailure {
     pub fn is_transient(self) -> bool {
         match self {
             Self::Broken | Self::Unavailable | Self::NotConnected => true,
-            Self::Distrust | Self::Pending | Self::TimedOut | Self::Final => false,
+            Self::Distrust | Self::ShuttingDown | Self::TimedOut | Self::Final => false,
         }
     }
 }
@@ -60,7 +61,9 @@ pub fn classify(status: &Status) -> CallFailure {
     match (status.code(), reason_of(status)) {
         // tonic itself reports "Timeout expired", on both sides.
         (Code::Cancelled, _) if status.message() == "Timeout expired" => CallFailure::TimedOut,
-        (Code::DeadlineExceeded, Reason::Pending) => CallFailure::Pending,
+        (Code::DeadlineExceeded, Reason::Pending) if !is_at_deadline(status) => {
+            CallFailure::ShuttingDown
+        }
         (Code::Unavailable, Reason::NodeOffline) => CallFailure::Final,
         // The host of another agent may be fit.
         (Code::FailedPrecondition, Reason::HostUnfit) => CallFailure::Distrust,
@@ -69,6 +72,14 @@ pub fn classify(status: &Status) -> CallFailure {
         (Code::Unavailable, _) => CallFailure::Unavailable,
         _ => CallFailure::Final,
     }
+}
+
+/// Agents of 0.7.0 name no cause. Their calls are repeated too, so that none fails during an upgrade.
+fn is_at_deadline(status: &Status) -> bool {
+    let cause = status
+        .get_details_error_info()
+        .and_then(|mut info| info.metadata.remove("cause"));
+    cause.is_some_and(|cause| cause == proto::CAUSE_DEADLINE)
 }
 
 /// What to do after a failed try.
@@ -128,14 +139,7 @@ impl RetryBudget {
                 };
                 self.limit = self.limit.max(end.min(self.timeout));
             }
-            CallFailure::Broken => self.limit = self.timeout,
-            CallFailure::Pending => {
-                // Agents answer when 95 % of the time is over. One that answers earlier is ending, and may return.
-                if elapsed >= self.timeout.mul_f64(0.9) {
-                    return RetryDecision::GiveUp;
-                }
-                self.limit = self.timeout;
-            }
+            CallFailure::Broken | CallFailure::ShuttingDown => self.limit = self.timeout,
         }
 
         // Waiting does not make certificates valid.
@@ -168,7 +172,7 @@ impl RetryBudget {
 
 #[cfg(test)]
 mod tests {
-    use tonic_types::{ErrorDetails, StatusExt as _};
+    use tonic_types::ErrorDetails;
 
     use super::*;
 
@@ -249,29 +253,31 @@ mod tests {
     }
 
     #[test]
-    fn another_agent_waits_for_the_work_if_one_ends_early() {
-        let after =
-            |agents, elapsed| RetryBudget::new(agents, MINUTE).after(CallFailure::Pending, elapsed);
-        assert_eq!(after(3, 2_000 * MS), RetryDecision::Again(Duration::ZERO));
-        assert_eq!(
-            after(3, 57_000 * MS),
-            RetryDecision::GiveUp,
-            "the time is over"
-        );
-        assert_eq!(
-            after(1, MS),
-            RetryDecision::Again(100 * MS),
-            "the agent restarts"
-        );
-        let details = ErrorDetails::with_error_info("PENDING", "forkypig", []);
-        let pending = Status::with_error_details(Code::DeadlineExceeded, "not yet", details);
-        assert_eq!(classify(&pending), CallFailure::Pending);
+    fn pending_work_is_awaited_again_only_after_a_shutdown() {
+        let after = |cause: Option<&str>, elapsed| {
+            let metadata = cause.map(|cause| ("cause".to_owned(), cause.to_owned()));
+            let details = ErrorDetails::with_error_info(
+                "PENDING",
+                "forkypig",
+                std::collections::HashMap::from_iter(metadata),
+            );
+            let status = Status::with_error_details(Code::DeadlineExceeded, "not yet", details);
+            RetryBudget::new(1, MINUTE).after(classify(&status), elapsed)
+        };
+        for elapsed in [MS, 57_000 * MS] {
+            assert_eq!(after(Some("deadline"), elapsed), RetryDecision::GiveUp);
+            assert_eq!(
+                after(Some("shutdown"), elapsed),
+                RetryDecision::Again(100 * MS)
+            );
+            assert_eq!(after(None, elapsed), RetryDecision::Again(100 * MS));
+        }
     }
 
     #[test]
     fn an_outage_at_any_moment_ends_no_call_that_was_given_a_time() {
-        use CallFailure::{Broken, NotConnected, Pending, Unavailable};
-        for first in [NotConnected, Unavailable, Broken, Pending] {
+        use CallFailure::{Broken, NotConnected, ShuttingDown, Unavailable};
+        for first in [NotConnected, Unavailable, Broken, ShuttingDown] {
             for second in 0..50 {
                 let mut budget = RetryBudget::new(1, MINUTE).at_least(MINUTE);
                 assert_ne!(

@@ -279,7 +279,7 @@ fn layer_files(state: &State, vm: &Vm) -> AppLayerDisk {
 fn hardware_of(layout: &Layout, record: &VmRecord) -> io::Result<FoundHardware> {
     const { assert!(FoundHardware::SLOT_BYTES == SLOT_BYTES) };
     let has_maxima = record.hardware.devices.contains(&Device::MemorySlots);
-    // Such hardware has one slot more than its guest can use.
+    // Hardware with memory slots has one slot more than its guest can use.
     let reserved_bytes = if has_maxima { SLOT_BYTES } else { 0 };
 
     // The disk can grow while the guest runs, which changes only its top layer.
@@ -314,6 +314,7 @@ mod tests {
                 cluster: ClusterId(1),
                 name: "host-a".to_owned(),
                 address: "h:1".to_owned(),
+                features: domain::features::supported().clone(),
             }
             .into(),
         };
@@ -379,11 +380,11 @@ mod tests {
         let error = Backup::read(&impossible.to_bytes()).unwrap_err();
         assert!(matches!(error, BackupError::Impossible(_)), "{error}");
         let mut newer = backup(None);
-        newer.state.version = domain::version::NEWEST + 1;
+        newer.state.features.insert("of-a-newer-agent".to_owned());
         let error = Backup::read(&newer.to_bytes()).unwrap_err();
         let BackupError::Content(error) = error else {
             panic!("{error}");
         };
-        assert!(matches!(error, CodecError::Version(_)), "{error}");
+        assert!(matches!(error, CodecError::Feature(_)), "{error}");
     }
 }

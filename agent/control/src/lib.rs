@@ -1,6 +1,7 @@
 //! Carries out the desired state on one node: the reconciler, operations and builds, and the work of the leader.
 
 pub mod builds;
+pub mod cancellations;
 pub mod copies;
 pub mod leader;
 pub mod node;

@@ -22,7 +22,7 @@ use vms::{
     launcher::Launcher, network::Networks, pool::Pool, starters::Starters, volumes::Volumes,
 };
 
-use crate::{builds::Builds, operations::Operations, space::Space};
+use crate::{builds::Builds, cancellations::Cancellations, operations::Operations, space::Space};
 
 /// The parts of a running agent.
 #[derive(Debug)]
@@ -60,6 +60,8 @@ pub struct Node {
     pub activity: Arc<Activity>,
     /// The steps that wait for their checkpoints.
     pub steps: Arc<StepQueues>,
+    /// The calls of MCP that were cancelled.
+    pub cancellations: Arc<Cancellations>,
     /// The audit log.
     pub audit: Arc<Audit>,
     /// What the agent was started with.

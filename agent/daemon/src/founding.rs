@@ -6,7 +6,7 @@ use control::node::Node;
 use domain::{
     EVERYONE, Found, IsolationLimit, SetEgressLimit, SetIsolationLimit,
     egress::{Policy, Scope},
-    features::ISOLATION,
+    features,
 };
 use os::files::remove_if_there;
 use trust::identity::Identity;
@@ -42,11 +42,12 @@ pub(super) async fn found(node: &Node) {
         cluster: node.cluster.id(),
         name: node.cluster.identity.name.clone(),
         address: node.cluster.identity.advertise.clone(),
+        features: features::supported().clone(),
     };
     node.cluster.report(command.into()).await;
 }
 
-/// Sets the defaults of a new cluster. The first command cannot carry them, because it has the oldest stored format.
+/// Sets the defaults of a new cluster.
 pub(super) async fn set_defaults(node: &Node, data_dir: &Path) {
     let mark = data_dir.join(MARK);
     if !mark.exists() {
@@ -54,15 +55,6 @@ pub(super) async fn set_defaults(node: &Node, data_dir: &Path) {
     }
 
     node.cluster.catch_up().await;
-    let mut published = node.cluster.raft.published();
-    let enabled = async {
-        let found = published.wait_for(|now| now.view.has_feature(ISOLATION));
-        found.await.is_ok()
-    };
-    if node.cancel.run_until_cancelled(enabled).await != Some(true) {
-        return;
-    }
-
     if !node.cluster.state().egress_limits.contains_key(EVERYONE) {
         let command = SetEgressLimit {
             owner: EVERYONE.to_owned(),

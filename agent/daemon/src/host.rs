@@ -1,9 +1,6 @@
 //! The host: its capabilities, the resources that the agent takes, and processes that an earlier agent left.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use client::failure::chain;
@@ -31,8 +28,10 @@ use qemu::{
     layout::Layout,
     machine::{Engine, capture::EarlyBases},
     memory::Tracking,
+    names::VmName,
     program::Qemu,
-    record::host_boot,
+    record::VmRecord,
+    record::{HOST_BOOT, host_boot},
     shared_memory::Tmpfs,
     working_sets::WorkingSets,
     zygote::Zygotes,
@@ -111,7 +110,6 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Capabil
         working_sets: WorkingSets::new(layout.clone()),
         bases: Bases::open(layout.clone()).context("cannot inspect the files of memory")?,
         layer_use: Default::default(),
-        memory_layers: AtomicBool::new(false),
         tmpfs: tmpfs.ok(),
         overlays: Overlays::new(layout.clone(), options.qemu_img.clone()),
         qemu,
@@ -220,6 +218,35 @@ pub(super) fn raise_priority() {
     }
 }
 
+/// Fails while a QEMU process from 0.4.0 or earlier runs. It has its own network stack and opens its own files, and this
+/// agent supports neither. Call this before the log is opened, so that the older agent can still start.
+pub(super) fn refuse_old_processes(data_dir: &Path) -> anyhow::Result<()> {
+    let layout = Layout::at(data_dir);
+    if !layout.vms().exists() {
+        return Ok(());
+    }
+
+    let this_boot = host_boot(HOST_BOOT.as_ref())?;
+    let mut old = Vec::new();
+    for entry in std::fs::read_dir(layout.vms())? {
+        let name = VmName(entry?.file_name().display().to_string());
+        if let Ok(Some(record)) = VmRecord::load(&layout.vm(&name))
+            && let Some(process) = record.process.filter(|_| !record.is_confined)
+            && record.host_boot == this_boot
+            && os::process::Process::adopt(process)?.is_some()
+        {
+            old.push(format!("{} (process {})", name.0, process.pid));
+        }
+    }
+    anyhow::ensure!(
+        old.is_empty(),
+        "these VMs run in processes from 0.4.0 or earlier: {}. Start the previous agent, suspend or stop them, and upgrade \
+         again. If that agent no longer starts, kill the processes, which loses the VMs' memory",
+        old.join(", ")
+    );
+    Ok(())
+}
+
 /// Kills QEMU processes of this data directory that no record mentions: an earlier agent was killed after it started
 /// the process and before it wrote the record. The guests of such processes never ran.
 pub(super) fn end_strays(node: &Node) -> anyhow::Result<()> {
@@ -252,7 +279,7 @@ pub(super) fn end_strays(node: &Node) -> anyhow::Result<()> {
 fn recorded(node: &Node, pid: u32) -> anyhow::Result<bool> {
     for (vm, _) in node.vms.all() {
         let dir = node.vms.engine().layout.vm(&vms::vm_name(vm));
-        let record = qemu::record::VmRecord::load(&dir)?;
+        let record = VmRecord::load(&dir)?;
         if record
             .and_then(|record| record.process)
             .is_some_and(|process| process.pid == pid)

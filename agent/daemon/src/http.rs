@@ -1,6 +1,6 @@
 //! Connects the HTTP gateway to this node.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
 use api::{
     access::{Access, Guarded},
@@ -67,6 +67,17 @@ impl gateway::Agent for Backend {
 
     async fn create_token_secret(&self, deadline: Instant) -> Result<(), Status> {
         Ok(api::vault::ensure(&self.node, deadline).await?)
+    }
+
+    async fn cancel_call(&self, call: Vec<u8>) {
+        self.node
+            .cancellations
+            .announce(&self.node.cluster, call)
+            .await;
+    }
+
+    fn cancelled_calls(&self) -> watch::Receiver<VecDeque<Vec<u8>>> {
+        self.node.cancellations.subscribe()
     }
 
     fn note_certificate(&self, expires_at: Millis) {

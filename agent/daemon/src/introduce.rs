@@ -4,12 +4,11 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use control::node::Node;
 use domain::{
-    Accelerator, Capacity, CpuFeatures, IssueCertificate, NestedOffer, ReportNode, State, features,
-    version::{NEWEST, THIRD},
+    Accelerator, Capacity, IssueCertificate, NestedOffer, ReportNode, features, version::NEWEST,
 };
 use os::sizing::Sizing;
 use qemu::host;
-use tokio::time::Instant;
+use tokio::time::sleep;
 use trust::{
     authority::{self, load_certificate},
     identity::DataDir,
@@ -85,11 +84,8 @@ fn runs_the_same(one: &Capacity, other: &Capacity) -> bool {
         && one.cpu_features == other.cpu_features
 }
 
-/// Has its default value while older agents could not read another one.
 fn nested_offer(node: &Node) -> NestedOffer {
-    if !node.cluster.state().has_feature(features::ISOLATION) {
-        NestedOffer::OnRequest
-    } else if !node.host.fitness.now().can_nest {
+    if !node.host.fitness.now().can_nest {
         NestedOffer::Unavailable
     } else if node.settings.offers_nested {
         NestedOffer::Always
@@ -98,35 +94,15 @@ fn nested_offer(node: &Node) -> NestedOffer {
     }
 }
 
-/// True if this node last reported in stored format 1 or 2, which cannot carry features.
-fn lacks_features(node: &Node, state: &State) -> bool {
-    let own = state
-        .nodes
-        .get(&node.cluster.here())
-        .and_then(|own| own.capacity.as_ref());
-    state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
-}
-
-/// Counts the enabled features of the cluster that add a field to a node's report.
-fn count_reportable(state: &State) -> usize {
-    let adding = [features::ISOLATION, features::CPU_FEATURES];
-    adding
-        .iter()
-        .filter(|feature| state.has_feature(feature))
-        .count()
-}
-
 async fn report_capacity(node: &Node) {
     let mut reported: Option<Capacity> = None;
     let mut reported_failures = Vec::new();
     loop {
-        let reportable = count_reportable(&node.cluster.state());
         let checks = api::doctor::check(node);
         let capacity = capacity(node, api::doctor::problems(&checks));
         // The texts contain figures that change all the time, so only the names are compared.
         let failures = api::doctor::failed_names(&checks);
-        if lacks_features(node, &node.cluster.state())
-            || failures != reported_failures
+        if failures != reported_failures
             || reported
                 .as_ref()
                 .is_none_or(|reported| !runs_the_same(reported, &capacity))
@@ -142,15 +118,9 @@ async fn report_capacity(node: &Node) {
             reported_failures = failures;
         }
 
-        let outdated = node
-            .cluster
-            .wait_for(Instant::now() + POLL_INTERVAL, |state| {
-                let can_say_more = count_reportable(state) > reportable;
-                (can_say_more || lacks_features(node, state)).then_some(())
-            });
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            _ = outdated => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -176,11 +146,7 @@ fn capacity(node: &Node, problems: Vec<String>) -> Capacity {
         newest_version: NEWEST,
         features: features::supported().clone(),
         nested: nested_offer(node),
-        cpu_features: if node.cluster.state().has_feature(features::CPU_FEATURES) {
-            fitness.cpu_features.all.clone()
-        } else {
-            CpuFeatures::default()
-        },
+        cpu_features: fitness.cpu_features.all.clone(),
         problems,
     }
 }

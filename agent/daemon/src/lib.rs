@@ -8,6 +8,7 @@ mod http;
 mod introduce;
 mod logging;
 mod membership;
+mod migration;
 mod servers;
 mod spare;
 mod systemd;
@@ -43,7 +44,10 @@ use vms::task::QemuHypervisor;
 use self::{
     addresses::save_addresses,
     assemble::{Assembled, Foundation, assemble, egress_settings},
-    host::{end_strays, inspect_host, open_host, raise_priority, report_missing_privileges},
+    host::{
+        end_strays, inspect_host, open_host, raise_priority, refuse_old_processes,
+        report_missing_privileges,
+    },
     logging::Log,
     membership::open_cluster,
     servers::Servers,
@@ -80,6 +84,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
     raise_priority();
     let data = DataDir::new(&options.data_dir);
     let (_lock, local) = lock_and_load(&data, &options)?;
+    refuse_old_processes(data.root())?;
     spare::release(data.root()).context("cannot release the disk space reserved for this start")?;
     tracing::info!(
         node = local.identity.node,
@@ -113,6 +118,7 @@ async fn run_until_signal(options: RunOptions, threads: Threads, log: &Log) -> a
                 Err(anyhow::anyhow!(report))
             }
         }
+        Err(error) = migration::run(&agent.node.cluster) => Err(error),
         never = log.report_losses(&agent.node.cluster) => match never {},
         reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
         ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),

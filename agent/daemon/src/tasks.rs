@@ -70,7 +70,7 @@ impl Background {
             guard(Arc::clone(node)).boxed(),
             Arc::clone(&node.operations).start_prepared().boxed(),
         ] {
-            self.watch(node.tasks.spawn_on(task, calls));
+            self.watch(node.tasks.spawn_on(after_migration(node, task), calls));
         }
 
         let cluster = Arc::clone(&node.cluster);
@@ -140,6 +140,9 @@ impl Background {
                 sweep_uploads(Arc::clone(node)).boxed(),
                 VolumeReconciler::new(&node.volumes).run().boxed(),
                 drain_volumes(node),
+                api::ResizedSnapshots::from_node(node)
+                    .keep_templates_warm()
+                    .boxed(),
                 devices::report(Arc::clone(&node.cluster), root).boxed(),
             ],
         );
@@ -148,17 +151,31 @@ impl Background {
     /// Starts tasks that watch for the shutdown themselves, and end in order.
     fn start_orderly(&self, node: &Node, tasks: impl IntoIterator<Item = Task>) {
         for task in tasks {
-            self.watch(node.tasks.spawn(task));
+            self.watch(node.tasks.spawn(after_migration(node, task)));
         }
     }
 
     /// Starts tasks that can be dropped at any point.
     fn start_droppable(&self, node: &Node, tasks: impl IntoIterator<Item = Task>) {
         for task in tasks {
-            let task = node.cancel.clone().run_until_cancelled_owned(task);
+            let task = node
+                .cancel
+                .clone()
+                .run_until_cancelled_owned(after_migration(node, task));
             self.watch(node.tasks.spawn(task.map(drop)));
         }
     }
+}
+
+/// Delays a task until the state is migrated. See [`crate::migration`].
+fn after_migration(node: &Node, task: Task) -> Task {
+    let raft = node.cluster.raft.clone();
+    let cancel = node.cancel.clone();
+    Box::pin(async move {
+        if cancel.run_until_cancelled(raft.migrated()).await.is_some() {
+            task.await;
+        }
+    })
 }
 
 async fn reconcile_when_caught_up(node: Arc<Node>) {

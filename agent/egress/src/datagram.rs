@@ -64,7 +64,7 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: GuestPort) {
             biased;
             _ = grants.changed() => flow.peers.clear(),
             Some(answer) = queries.next() => flow.deliver_answer(answer).await,
-            packet = flow.guest.receive(vm), if queries.len() < MAX_QUERIES => {
+            packet = flow.guest.packets.recv(), if queries.len() < MAX_QUERIES => {
                 let Some(packet) = packet else { return };
                 vm.bandwidth.outbound.acquire(packet.payload().len() + PACKET_OVERHEAD).await;
 

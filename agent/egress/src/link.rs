@@ -161,7 +161,7 @@ impl<'a> Link<'a> {
 
     fn open_connection(&mut self, stream: netstack::TcpStream) {
         let to = stream.destination();
-        let guest = GuestStream::Link(Arc::new(stream));
+        let guest = GuestStream(Arc::new(stream));
 
         // The guest sees an error as a reset, and the journal has the reasons that matter.
         let flow = tcp::serve(self.proxy, self.vm, to, guest);
@@ -180,7 +180,7 @@ impl<'a> Link<'a> {
         }
 
         if let Some(port) = self.ports.get(&key)
-            && let Some(packet) = Packet::from_link(self.vm, datagram)
+            && let Some(packet) = Packet::new(self.vm, datagram)
         {
             port.usage.lock().count_packet();
             let _dropped = port.queue.try_send(packet);
@@ -193,7 +193,7 @@ impl<'a> Link<'a> {
 
         let (queue, packets) = mpsc::channel(PORT_QUEUE);
         let usage = Arc::default();
-        let guest = GuestPort::Link {
+        let guest = GuestPort {
             stack: self.stack.clone(),
             source: key.1,
             packets,

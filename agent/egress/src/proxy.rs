@@ -1,12 +1,12 @@
 //! What all connections share: the node's settings, and the VMs by their processes.
 
-use std::{collections::BTreeMap, io, os::fd::BorrowedFd, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, os::fd::BorrowedFd, sync::Arc};
 
 use domain::egress::Verdict;
 use os::sys::readiness;
 use parking_lot::RwLock;
 use rustix::process::{Pid, PidfdFlags, Resource, getrlimit, pidfd_open};
-use tokio::{net::UnixStream, sync::watch, time::timeout};
+use tokio::sync::watch;
 
 use crate::{
     control::{Grant, Process, Settings},
@@ -17,10 +17,6 @@ use crate::{
     vm::{Gauge, Slot, Vm},
 };
 
-/// How long a socket of the library waits for the rights of its process, which a new proxy does not have yet.
-const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections that wait so.
-const MAX_WAITING: u32 = 8192;
 /// A VM counts its connections, its sockets and its queries apart.
 const GAUGES_OF_VM: u64 = 3;
 
@@ -44,7 +40,6 @@ pub struct Proxy {
     config: RwLock<Arc<Config>>,
     /// By process id.
     pub vms: watch::Sender<BTreeMap<u32, Arc<Vm>>>,
-    waiting: Gauge,
     /// The connections, sockets and queries of all VMs. Each has a descriptor.
     open: Gauge,
     /// The UDP and ping sockets of all VMs. Each has a port of the host.
@@ -146,22 +141,6 @@ impl Proxy {
         let is_within_share = u64::from(gauge.get()) <= total / 4 / gauges;
         let quarters = if is_within_share { 3 } else { 2 };
         (total / 4 * quarters).try_into().unwrap_or(u32::MAX)
-    }
-
-    /// Returns the VM at the other end of a socket. `None` if the agent gives that process no rights.
-    pub async fn vm_of(&self, socket: &UnixStream) -> Option<Arc<Vm>> {
-        let peer = socket.peer_cred().ok()?;
-        let pid = peer.pid()?.cast_unsigned();
-        let find =
-            |vms: &BTreeMap<u32, Arc<Vm>>| vms.get(&pid).filter(|vm| vm.uid == peer.uid()).cloned();
-        let mut vms = self.vms.subscribe();
-        if let Some(vm) = find(&vms.borrow()) {
-            return Some(vm);
-        }
-
-        let _slot = self.waiting.take(MAX_WAITING)?;
-        let granted = timeout(GRANT_TIMEOUT, vms.wait_for(|vms| find(vms).is_some())).await;
-        find(&*granted.ok()?.ok()?)
     }
 }
 

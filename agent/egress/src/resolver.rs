@@ -33,9 +33,7 @@ pub struct HostConfig {
 impl HostConfig {
     /// Skips lines that it cannot read, and assumes a local name server if there is none, as the C library does.
     pub fn parse(text: &[u8]) -> Self {
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-        let text = String::from_utf8_lossy(text).replace('\r', "\n");
-        let (config, _skipped) = resolv_conf::Config::parse_with_errors(text.as_bytes());
+        let (config, _skipped) = resolv_conf::Config::parse_with_errors(text);
         let servers = config.get_nameservers_or_local();
         Self {
             name_servers: servers
@@ -182,9 +180,7 @@ mod tests {
             search: vec!["a.example".into(), "b.example".into()],
         };
         let others = [
-            format!("# x\n{clean}").replace('\n', "\r"),
             clean.replace('\n', "\r\n"),
-            format!("\u{feff}{clean}"),
             format!("# x\n\nwhat is this\n{clean}"),
         ];
         for text in others.iter().map(String::as_str).chain([clean]) {

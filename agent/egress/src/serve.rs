@@ -19,26 +19,25 @@ use tokio::{
 
 use crate::{
     control::{Attached, Counts, Grant, Process, ToAgent, ToProxy, VERSION},
-    journal,
-    library::{Listeners, next_client},
-    link,
+    journal, link,
     proxy::Proxy,
     vm::Vm,
 };
 
 /// How long a new proxy waits for the agent that started it.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause after a connection could not be accepted, usually for lack of descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum length of a message from the agent, in bytes.
 const MAX_MESSAGE: usize = 64 << 20;
 /// Number of turns of busy VMs after which a thread looks for other VMs' frames.
 const EVENT_INTERVAL: u32 = 4;
 
-/// Runs the proxy in the data directory, as `uid`, until it has neither an agent nor VMs. `qemu_gid` is the group that
-/// all QEMU processes are in. The socket for agents comes from the agent that started the process.
-pub fn run(uid: u32, qemu_gid: u32) -> io::Result<()> {
+/// Runs the proxy in the data directory, as `uid`, until it has neither an agent nor VMs. The socket for agents comes
+/// from the agent that started the process.
+pub fn run(uid: u32) -> io::Result<()> {
     let agents = given_listener()?;
     agents.set_nonblocking(true)?;
-    let listeners = Listeners::bind(qemu_gid)?;
     become_user(uid, uid)?;
 
     // The runtime has a thread for each processor.
@@ -48,7 +47,6 @@ pub fn run(uid: u32, qemu_gid: u32) -> io::Result<()> {
         .build()?;
     let served = runtime.block_on(async {
         let proxy = Arc::new(Proxy::default());
-        listeners.spawn(&proxy)?;
         serve_agents(&proxy, UnixListener::from_std(agents)?).await
     });
     runtime.shutdown_background();
@@ -71,6 +69,16 @@ async fn serve_agents(proxy: &Arc<Proxy>, listener: UnixListener) -> io::Result<
             _ = vms.wait_for(|vms| vms.is_empty()) => return Ok(()),
             next = next_client(&listener) => next,
         };
+    }
+}
+
+/// Returns the next connection, however often accepting one fails.
+async fn next_client(listener: &UnixListener) -> UnixStream {
+    loop {
+        match listener.accept().await {
+            Ok((client, _)) => return client,
+            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+        }
     }
 }
 

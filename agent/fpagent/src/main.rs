@@ -21,9 +21,7 @@ fn main() -> ExitCode {
         CliCommand::PageServer { data_dir } => exit_code(lazy_files::serve::run(&data_dir)),
         CliCommand::Watchdog => exit_code(fence::watchdog::run()),
         CliCommand::Switch { user, group } => exit_code(switch::serve::run(user.zip(group))),
-        CliCommand::EgressProxy { user, qemu_group } => {
-            exit_code(egress::serve::run(user, qemu_group).map_err(Into::into))
-        }
+        CliCommand::EgressProxy { user } => exit_code(egress::serve::run(user).map_err(Into::into)),
         CliCommand::VolumeServer { settings } => exit_code(volume_server::run(&settings)),
         command => cli::run(setup::execute(global, command)),
     }

@@ -1,6 +1,6 @@
 //! What the gateway needs from its agent.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
 
 use domain::{Millis, NodeId, Published, State, VmId};
 use hyper::{Request, Response};
@@ -38,6 +38,10 @@ pub trait Agent: Send + Sync + 'static {
     fn token_secret(&self, state: &State) -> Option<[u8; 32]>;
     /// Gives the cluster a secret for tokens, unless it has one.
     async fn create_token_secret(&self, deadline: Instant) -> Result<(), Status>;
+    /// Adds a call of MCP to the cancelled ones, on all nodes that are online.
+    async fn cancel_call(&self, call: Vec<u8>);
+    /// The calls of MCP that clients have cancelled recently.
+    fn cancelled_calls(&self) -> watch::Receiver<VecDeque<Vec<u8>>>;
     /// Reports when the gateway's certificate expires.
     fn note_certificate(&self, expires_at: Millis);
     /// Records a refused request in the audit log.

@@ -104,7 +104,7 @@ impl Gateway {
             None if path == websocket::PATH => {
                 connect::nested::accept(unauthenticated, request).await
             }
-            None if path == connect::mcp::PATH => {
+            None if connect::mcp::PATHS.contains(&path) => {
                 connect::mcp::answer(unauthenticated, &self.api, request).await
             }
             None if path.starts_with("/forkypig.") => {

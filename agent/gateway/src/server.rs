@@ -212,8 +212,8 @@ impl Client {
             .http2()
             .max_header_list_size(2 * limits::HEADERS)
             .max_concurrent_streams(limits::STREAMS)
-            .initial_stream_window_size(512 << 10)
-            .initial_connection_window_size(16 << 20);
+            .initial_stream_window_size(3 << 20)
+            .initial_connection_window_size(96 << 20);
 
         let mut connection =
             pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));

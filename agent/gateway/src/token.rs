@@ -3,7 +3,7 @@
 //! No token is stored. Every node derives it from the key's hash, so it ends with its key. A *sealed* token also depends
 //! on a secret that only the key of the cluster's authority opens. Tokens from before that feature keep their value.
 
-use domain::{CertificateId, State, features::SEALED_TOKENS};
+use domain::{CertificateId, State};
 use ring::hmac;
 use tokio::time::Instant;
 use tonic::Status;
@@ -65,7 +65,7 @@ impl Tokens<'_> {
             purpose != Purpose::Upload && (1..=record.last_unsealed_id).contains(&subject);
 
         let mut signer = record.key_hash?.to_vec();
-        if self.state.has_feature(SEALED_TOKENS) && !is_kept {
+        if !is_kept {
             signer.extend(self.secret?);
         }
 
@@ -95,12 +95,10 @@ mod tests {
     const OLD_VM: u128 = 7;
     const NEW_VM: u128 = 8;
 
-    fn state(features: &[&str]) -> State {
+    /// The old key has issued unsealed tokens for subjects up to `last_old_id`, and the new key for those up to `last_new_id`.
+    fn state(last_old_id: u128, last_new_id: u128) -> State {
         let mut state = State::new();
-        state
-            .features
-            .extend(features.iter().map(ToString::to_string));
-        for (id, last_unsealed_id) in [(OLD_KEY, OLD_VM), (NEW_KEY, 0)] {
+        for (id, last_unsealed_id) in [(OLD_KEY, last_old_id), (NEW_KEY, last_new_id)] {
             let record = domain::Certificate {
                 name: id.to_string(),
                 owner: "ann".into(),
@@ -121,7 +119,7 @@ mod tests {
     #[test]
     fn a_token_fits_one_key_one_sandbox_and_one_purpose() {
         let tokens = Tokens {
-            state: &state(&[SEALED_TOKENS]),
+            state: &state(OLD_VM, 0),
             secret: Some([9; 32]),
         };
         let token = tokens.derive(NEW_KEY, NEW_VM, Purpose::Ports).unwrap();
@@ -136,10 +134,10 @@ mod tests {
     #[test]
     fn the_state_alone_gives_only_the_tokens_of_old_keys_for_old_sandboxes() {
         let backup = Tokens {
-            state: &state(&[]),
+            state: &state(u128::MAX, u128::MAX),
             secret: None,
         };
-        let state = &state(&[SEALED_TOKENS]);
+        let state = &state(OLD_VM, 0);
 
         for secret in [None, Some([9; 32])] {
             for (key, vm, is_valid) in [

@@ -26,13 +26,12 @@ pub struct ProxyLink {
 }
 
 impl ProxyLink {
-    /// Connects to the running proxy, or starts one as the user `uid`. All QEMU processes are in the group `qemu_gid`.
-    pub async fn reach(process: &HelperProcess, uid: u32, qemu_gid: u32) -> io::Result<Self> {
+    /// Connects to the running proxy, or starts one as the user `uid`.
+    pub async fn reach(process: &HelperProcess, uid: u32) -> io::Result<Self> {
         match Self::greet(process, false).await {
             // A proxy of another version ends instead of answering.
             Err(error) if is_absence(&error) || is_end(&error) => {
-                let args = [format!("--user={uid}"), format!("--qemu-group={qemu_gid}")];
-                process.start(args.map(Into::into))?;
+                process.start([format!("--user={uid}").into()])?;
                 Self::greet(process, true).await
             }
             other => other,

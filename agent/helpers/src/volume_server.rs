@@ -136,7 +136,7 @@ fn record_process(path: &Path, id: ProcessId) -> io::Result<()> {
     symlink(serde_json::to_string(&id)?, path)
 }
 
-/// Agents up to 0.5.0 wrote a regular file.
+/// Data directories from 0.5.0 or earlier have a regular file instead of a link.
 fn recorded_process(path: &Path) -> io::Result<ProcessId> {
     let json = if path.is_symlink() {
         fs::read_link(path)?.into_os_string().into_vec()

@@ -44,9 +44,6 @@ pub enum Error {
     Unreachable(#[from] reqwest::Error),
     #[error("the answer is not from a gateway of Forky Pig")]
     Garbled(#[from] serde_json::Error),
-    /// An agent is too old for the call, with this explanation.
-    #[error("{0}")]
-    Unimplemented(String),
     /// The cluster cannot answer at present, with this explanation.
     #[error("{0}")]
     Unavailable(String),
@@ -122,8 +119,6 @@ impl Api {
                 .as_secs() as u32;
             match outcome {
                 Err(Error::Unreachable(_) | Error::Unavailable(_)) if left > 0 => {}
-                // An agent answers when 95 % of the time is over, or earlier if it ends.
-                Err(Error::TimedOut(_)) if left > seconds / 10 => {}
                 outcome => return outcome,
             }
             sleep(RETRY_PAUSE).await;
@@ -136,7 +131,7 @@ impl Api {
             let mut renewing = request.clone();
             renewing["renewsTtl"] = true.into();
             match self.call(method, renewing).await {
-                // An older agent refuses the field. Any other mistake is refused again.
+                // An agent of 0.7.0 refuses the field. Any other mistake is refused again.
                 Err(Error::Invalid(_)) => {}
                 outcome => return outcome,
             }
@@ -179,8 +174,13 @@ pub(crate) fn refusal(error: &Value) -> Error {
         .as_str()
         .map_or_else(|| error.to_string(), str::to_owned);
 
+    // Agents of 0.7.0 name no cause.
+    let info = &error["details"][0]["debug"];
+    if info["reason"] == "PENDING" && info["metadata"]["cause"] != "deadline" {
+        return Error::Unavailable(message);
+    }
+
     match error["code"].as_str() {
-        Some("unimplemented") => Error::Unimplemented(message),
         Some("deadline_exceeded") => Error::TimedOut(message),
         Some("invalid_argument") => Error::Invalid(message),
         Some("unavailable") => Error::Unavailable(message),

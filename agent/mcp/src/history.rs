@@ -3,6 +3,7 @@
 use rmcp::schemars::{self, JsonSchema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use crate::{
     api::{Api, Error},
@@ -15,7 +16,7 @@ const DIFF_BYTES: usize = 50_000;
 const SHOWN_CHANGES: usize = 300;
 /// Number of steps that an assistant is shown.
 const LOG_STEPS: usize = 100;
-/// A cancelled call cannot delete its fork, which ends this many seconds after the command's time limit.
+/// A fork that its call could not delete ends this many seconds after the command's time limit.
 const FORK_SECONDS: u64 = 600;
 
 #[derive(Deserialize, Serialize, JsonSchema)]
@@ -242,17 +243,22 @@ pub(crate) async fn dry_run(api: &Api, args: DryRun) -> Result<Value, Error> {
     let forked = api.create("VmService/Fork", request, true).await?;
     let fork = &forked["children"][0];
 
+    // A task deletes the fork when this call ends, even if it is cancelled.
+    let (finished, ended) = oneshot::channel::<()>();
+    let request = json!({"vm": fork["id"], "force": true});
+    let owned_api = api.clone();
+    let deletion = tokio::spawn(async move {
+        let _dropped = ended.await;
+        let _else_it_expires = owned_api.call("VmService/DeleteVm", request).await;
+    });
+
     let report = match fork["error"].as_str() {
         Some(error) => Err(Error::Refused(error.to_owned())),
         None => run_and_compare(api, fork["id"].as_str().unwrap_or_default(), &args).await,
     };
 
-    let _else_it_expires = api
-        .call(
-            "VmService/DeleteVm",
-            json!({"vm": fork["id"], "force": true}),
-        )
-        .await;
+    drop(finished);
+    let _else_it_expires = deletion.await;
     report
 }
 

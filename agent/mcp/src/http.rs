@@ -24,9 +24,10 @@ impl Http {
     pub fn new(url: GatewayUrl, key: &str, tls: ClientConfig) -> Result<Self, Error> {
         let mut client = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
-            .connect_timeout(CONNECT_TIMEOUT);
-        if url.is_loopback() {
-            client = client.no_proxy();
+            .connect_timeout(CONNECT_TIMEOUT)
+            .no_proxy();
+        if let Some(proxy) = url.proxy() {
+            client = client.proxy(reqwest::Proxy::all(proxy)?);
         }
         Ok(Self {
             client: client.build()?,

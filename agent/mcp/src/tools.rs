@@ -310,11 +310,8 @@ impl Tools {
                 })
                 .await;
 
-            match listed {
-                // An older agent has no volumes.
-                Ok(()) | Err(Error::Unimplemented(_)) => lists[field] = all.into(),
-                Err(error) => return Err(error),
-            }
+            listed?;
+            lists[field] = all.into();
         }
         Ok(lists.to_string())
     }
@@ -590,7 +587,7 @@ fn bytes(mib: u32) -> u64 {
     u64::from(mib) << 20
 }
 
-/// Leaves out the fields that the assistant has not set. An older agent refuses fields that it does not know.
+/// Leaves out the fields that the assistant has not set. An agent of 0.7.0 refuses fields that it does not know.
 fn without_nulls(mut request: Value) -> Value {
     if let Some(fields) = request.as_object_mut() {
         fields.retain(|_, value| !value.is_null());

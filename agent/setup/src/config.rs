@@ -63,8 +63,7 @@ pub struct Setting {
 /// # Errors `Line` if a line is invalid.
 pub fn parse(text: &str) -> Result<Vec<Setting>, ConfigError> {
     let mut settings = Vec::new();
-    let lines = text.lines().flat_map(|line| line.split('\r'));
-    for (number, line) in lines.enumerate() {
+    for (number, line) in text.lines().enumerate() {
         let number = number + 1;
         let line = line.trim();
         if line.is_empty() || line.starts_with(['#', ';']) {
@@ -178,15 +177,13 @@ fn read(path: &Path) -> Result<String, ConfigError> {
                 "the file has more than {LONGEST} bytes"
             )))
         } else {
-            Ok(text::clean(bytes))
+            text::check_lines(text::decode_lossy(&bytes))
         }
     });
-    let text = read.map_err(|source| ConfigError::File {
+    read.map_err(|source| ConfigError::File {
         path: path.to_owned(),
         source,
-    })?;
-    // Characters that are not UTF-8 are no problem in comments.
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    })
 }
 
 /// Parses the command line `line`, and adds the options from `text`, the content of a configuration file.
@@ -325,16 +322,7 @@ mod tests {
         let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("settings");
-        let old_mac = quoted.replace('\n', "\r");
-        let mixed = format!("{old_mac}\n");
-        for bytes in [
-            plain.as_bytes(),
-            old_mac.as_bytes(),
-            mixed.as_bytes(),
-            quoted.as_bytes(),
-            &umlaut,
-            &utf16,
-        ] {
+        for bytes in [plain.as_bytes(), quoted.as_bytes(), &umlaut, &utf16] {
             std::fs::write(&path, bytes).unwrap();
             let options = load(&line(""), &[&path]).unwrap();
             assert_eq!(options.qemu, Path::new("/a b#c"));

@@ -222,12 +222,8 @@ async fn ask(
 /// Reads a file with one token. It may also have comments and empty lines.
 fn read_token(file: &Path) -> Result<JoinToken, Failure> {
     let bytes = fs::read(file).map_err(|error| Failure::refused(error, ""))?;
-    let lines = text::lines(bytes);
-    let lines = lines
-        .iter()
-        .map(|line| line.trim_ascii())
-        .filter(|line| !line.starts_with(b"#"));
-
-    let token = String::from_utf8_lossy(&Vec::from_iter(lines).concat()).parse();
+    let text = text::decode_lossy(&bytes);
+    let lines = text.lines().map(str::trim);
+    let token = String::from_iter(lines.filter(|line| !line.starts_with('#'))).parse();
     Ok(token.map_err(TrustError::Token)?)
 }

@@ -54,8 +54,8 @@ pub(crate) fn credentials(args: &BucketArgs) -> Result<Credentials, Failure> {
 }
 
 pub(crate) fn read_key(file: &Path) -> Result<Key, Failure> {
-    let content = Zeroizing::new(text::clean(files::read(file)?));
-    Key::parse(&String::from_utf8_lossy(&content))
+    let content = Zeroizing::new(text::decode_lossy(&Zeroizing::new(files::read(file)?)));
+    Key::parse(&content)
         .map_err(|error| Failure::refused(format!("{}: {error}", file.display()), ""))
 }
 

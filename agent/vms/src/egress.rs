@@ -76,8 +76,8 @@ pub struct Egress {
 pub struct EgressDriver {
     pub cluster: Arc<Cluster>,
     pub process: HelperProcess,
-    /// The proxy's user, and the group that all QEMU processes are in.
-    pub ids: (u32, u32),
+    /// The proxy's user id.
+    pub uid: u32,
     /// The settings that come from the agent's options.
     pub settings: Settings,
     pub resolv_conf: PathBuf,
@@ -236,7 +236,7 @@ impl EgressDriver {
         egress: &Egress,
         trusting: &mut BTreeMap<VmId, ProcessId>,
     ) -> io::Result<()> {
-        let mut link = ProxyLink::reach(&self.process, self.ids.0, self.ids.1).await?;
+        let mut link = ProxyLink::reach(&self.process, self.uid).await?;
         let mut sent = Sent::default();
         let mut question: Option<Question> = None;
         self.read_dns_config(&egress.vms);

@@ -72,6 +72,8 @@ pub enum OperationError {
     MoveInterrupted,
     #[error("its new node still has files of it from an earlier stay")]
     TargetNotClean,
+    #[error("the node is overloaded: the VM would wait about {} s for its start", .0.as_secs())]
+    Overloaded(Duration),
     #[error("the old node has stopped sending")]
     SourceStopped,
     #[error("there are already files or a process of it on this node")]
@@ -201,6 +203,7 @@ impl OperationError {
 
             Self::NoRoom(NoRoom::Pressure(_) | NoRoom::Memory(_)) => FailureCause::NoMemory,
             Self::NoRoom(NoRoom::Disk(_)) => FailureCause::NoDisk,
+            Self::Overloaded(_) => FailureCause::Overloaded,
             Self::Capture(error) if error.is_disk_full() => FailureCause::NoDisk,
 
             // These say nothing about the request: another node may be in order.
@@ -234,13 +237,14 @@ impl OperationError {
             FailureCause::NoMemory => Some(exits::Obstacle::HostMemory),
             FailureCause::NoDisk => Some(exits::Obstacle::HostDisk),
             FailureCause::HostIncompatible => Some(exits::Obstacle::HostIncompatible),
-            FailureCause::GuestIncompatible | FailureCause::BootTimeout | FailureCause::Other => {
-                None
-            }
+            FailureCause::GuestIncompatible
+            | FailureCause::BootTimeout
+            | FailureCause::Overloaded
+            | FailureCause::Other => None,
         }
     }
 
-    /// The text for the replicated state. Clients and agents up to 0.5.0 recognise some causes in it, see [`Cause`].
+    /// The text for the replicated state.
     pub fn reason(&self) -> String {
         if self.is_disk_full() {
             format!("{}{}", Cause::NoDisk, chain(self))

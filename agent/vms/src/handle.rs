@@ -38,7 +38,7 @@ pub struct VmHandle {
     pub(super) attached: Arc<Attached>,
 }
 
-/// What the tasks share that give a VM its layers, devices, size and input.
+/// The shared state of the tasks that apply a VM's layers, devices, size and input.
 #[derive(Debug, Default)]
 pub(super) struct Attached {
     /// Locked by the one task that does this in the background.
@@ -81,16 +81,6 @@ impl VmHandle {
     /// The VM's QEMU process; `None` without a process.
     pub fn process(&self) -> Option<ProcessId> {
         *self.process.borrow()
-    }
-
-    /// True if the VM has a process for which no egress policy is enforced.
-    pub fn bypasses_proxy(&self) -> bool {
-        self.seen.borrow().bypasses_proxy && self.process().is_some()
-    }
-
-    /// True if the VM has a process that an older agent has started without today's confinement.
-    pub fn is_unconfined(&self) -> bool {
-        self.seen.borrow().is_unconfined && self.process().is_some()
     }
 
     /// What the fencing needs to know.

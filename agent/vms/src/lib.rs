@@ -14,6 +14,7 @@ pub mod hypervisor;
 pub mod launch;
 pub mod launcher;
 pub mod network;
+pub mod pace;
 pub mod pager;
 pub mod pool;
 mod registry;
@@ -91,6 +92,7 @@ pub struct Vms {
     pending_identities: PendingIdentities,
     /// In memory only.
     pub handed_secrets: Secrets,
+    pub pace: pace::Pace,
 }
 
 impl Vms {
@@ -119,6 +121,7 @@ impl Vms {
             asked,
             pending_identities: PendingIdentities::default(),
             handed_secrets: Secrets::default(),
+            pace: Default::default(),
         }
     }
 
@@ -484,8 +487,6 @@ fn first_status(is_adopted: bool) -> VmStatus {
         exits: ExitHistory::default(),
         runs_on: None,
         has_group_card: false,
-        bypasses_proxy: false,
-        is_unconfined: false,
         phase: if is_adopted {
             VmPhase::Unknown
         } else {

@@ -25,10 +25,6 @@ pub struct VmStatus {
     pub runs_on: Option<RunsOn>,
     /// True if the process has a network card for a group's network.
     pub has_group_card: bool,
-    /// True if an older agent started the last process, so that it has a network of its own.
-    pub bypasses_proxy: bool,
-    /// True if an older agent started the last process, so that it sees the host's files.
-    pub is_unconfined: bool,
     /// The VM's condition.
     pub phase: VmPhase,
 }

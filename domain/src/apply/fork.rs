@@ -14,25 +14,32 @@ use super::{
 use crate::{
     MAX_CHILDREN, Tentative,
     command::{Fork, ForkSource, Placing},
+    features::RELEASE_0_8,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     memory_of_boot,
     model::{
-        CheckpointLimits, Content, Millis, OperationKind, Place, Power, Size, State, Trail, Vm,
+        CheckpointLimits, Content, Millis, OperationKind, OperationPurpose, Place, Power, Size,
+        State, Trail, Vm, VmSource,
     },
     names,
     owners::Actor,
-    problem::Problem,
+    problem::{Problem, Resource},
     response::{Outcome, Rejection},
     version::SECOND,
 };
+
+/// The setting that marks a temporary fork: see `guest::temporary`.
+const TEMPORARY: &str = "forkypig.temporary";
+/// A diff captures at most its two sides.
+const DIFF_CAPTURES: u64 = 2;
 
 pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -> Outcome {
     let &Fork {
         operation, count, ..
     } = command;
     check_fields(state, by, now, command)?;
-    let (origin, owner) = resolve_origin(state, by, command)?;
+    let (mut origin, owner) = resolve_origin(state, by, command)?;
 
     let source = origin.moment(state);
     let demand = PlacementRequest {
@@ -49,6 +56,9 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     } else {
         boot_disk::place_loading(state, &origin, placing, &demand)?
     };
+    let warm = origin
+        .existing
+        .and_then(|id| state.warm_copy_for(id, &owner, &places));
     let names = child_names(
         state,
         &owner,
@@ -63,7 +73,14 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         ..origin.first_child(operation, &owner, now)
     };
     let template = with_options(state, template, now, command)?;
-    state.check_quota(&owner, origin.usage(count))?;
+    let purpose = match command.settings.get(TEMPORARY).map(String::as_str) {
+        Some("diff") => Some(OperationPurpose::Diff),
+        other => other.map(|_| OperationPurpose::Test),
+    };
+    match state.check_quota(&owner, origin.usage(count)) {
+        Err(refusal) if purpose == Some(OperationPurpose::Diff) && may_exceed(state, &refusal) => {}
+        checked => checked?,
+    }
 
     let children = names.into_iter().zip(places);
     let children = children.map(|(name, node)| Vm {
@@ -73,6 +90,19 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     });
     let mut children = Vec::from_iter(children);
     mark_tentative(state, by, command, &origin, &mut children);
+    if let Some(warm) = warm.filter(|_| !command.boots_disk && !command.resizes_template) {
+        origin.existing = Some(warm);
+        children
+            .iter_mut()
+            .for_each(|child| child.source = VmSource::Snapshot(warm));
+    }
+    // Otherwise the first holder would have a part in every fork of a template.
+    let source = origin.existing.and_then(|id| state.snapshots.get(&id));
+    if state.has_feature(RELEASE_0_8)
+        && source.is_some_and(|source| source.nodes.contains(&children[0].node))
+    {
+        origin.node = children[0].node;
+    }
 
     let new = NewOperation {
         kind: OperationKind::Fork,
@@ -88,8 +118,19 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     if command.boots_disk {
         boot_disk::mark(state, operation);
     }
+    if let Some(purpose) = purpose {
+        new_operation::set_purpose(state, operation, purpose);
+    }
     resized::note_use(state, now, origin.snapshot(operation));
     Ok(response)
+}
+
+/// True if only the number of snapshots stands in the way of a diff. Checkpoints fill that quota, and looking at a VM must not
+/// thin them out, so the diff's captures may exceed it a little.
+fn may_exceed(state: &State, refusal: &Rejection) -> bool {
+    let is_slight = |problem: &Problem| matches!(*problem, Problem::OverLimit { resource: Resource::Snapshots, used, allowed, .. } if used < allowed.saturating_add(DIFF_CAPTURES));
+    state.has_feature(RELEASE_0_8)
+        && matches!(refusal, Rejection::OverQuota { exceeded, .. } if exceeded.iter().all(is_slight))
 }
 
 /// Lets other nodes take over children, unless the request names their node.

@@ -8,9 +8,9 @@ use super::{
     leaving, replicas, schedule,
 };
 use crate::{
-    command::{CreateToken, IssueCertificate, Join},
+    command::{CreateToken, Found, IssueCertificate, Join},
     features::{RELEASE_0_8, SEALED_TOKENS},
-    ids::{CertificateId, ClusterId, NodeId, TokenId},
+    ids::{CertificateId, NodeId, TokenId},
     kind::ObjectKind,
     model::{Capacity, Certificate, Labels, Millis, Node, State, Token},
     names,
@@ -19,13 +19,14 @@ use crate::{
     version::THIRD,
 };
 
-pub(super) fn found(
-    state: &mut State,
-    now: Millis,
-    cluster: ClusterId,
-    name: &str,
-    address: &str,
-) -> Outcome {
+pub(super) fn found(state: &mut State, now: Millis, command: &Found) -> Outcome {
+    let &Found {
+        cluster,
+        ref name,
+        ref address,
+        ref features,
+    } = command;
+
     match state.cluster {
         Some(existing) if existing == cluster => return Ok(Response::Done),
         Some(existing) => {
@@ -36,8 +37,20 @@ pub(super) fn found(
     }
     names::check_name("name", name)?;
     check_address(address)?;
+
     state.cluster = Some(cluster);
+    if !features.is_empty() {
+        state.migrate();
+        add_features(state, now, features);
+    }
     Ok(Response::Node(add_node(state, now, name, address, None)))
+}
+
+pub(super) fn migrate(state: &mut State) -> Outcome {
+    if state.needs_migration() {
+        state.migrate();
+    }
+    Ok(Response::Done)
 }
 
 pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken) -> Outcome {
@@ -351,6 +364,7 @@ pub(super) fn move_node(state: &mut State, node: NodeId, address: &str) -> Outco
     Ok(Response::Done)
 }
 
+/// Only logs up to 0.7.0 have this command.
 pub(super) fn raise_version(state: &mut State, to: u32) -> Outcome {
     if state.nodes.is_empty() {
         return Err(invalid("to", Problem::UpgradeBeforeFounding));
@@ -383,8 +397,14 @@ pub(super) fn enable_features(
         }
     }
 
-    if features.contains(SEALED_TOKENS) && !state.has_feature(SEALED_TOKENS) {
-        keep_existing_tokens(state);
+    add_features(state, now, features);
+    Ok(Response::Done)
+}
+
+/// Enables features, and adapts the existing objects to them.
+fn add_features(state: &mut State, now: Millis, features: &BTreeSet<String>) {
+    if features.contains(SEALED_TOKENS) {
+        state.keep_existing_tokens();
     }
     let gets_new_defaults = features.contains(RELEASE_0_8) && !state.has_feature(RELEASE_0_8);
     state.features.extend(features.iter().cloned());
@@ -392,20 +412,6 @@ pub(super) fn enable_features(
         replicas::widen_second_copies(state);
         for vm in Vec::from_iter(state.vms.values().map(|vm| vm.id)) {
             schedule::provide_for_restore(state, now, vm);
-        }
-    }
-    Ok(Response::Done)
-}
-
-/// Records for which VMs and volumes clients may already hold tokens. Ids are ULIDs, so later objects have higher ones.
-fn keep_existing_tokens(state: &mut State) {
-    let vms = state.vms.values().map(|vm| vm.id.0);
-    let volumes = state.volumes.values().map(|volume| volume.id.0);
-    let last_id = vms.chain(volumes).max().unwrap_or_default();
-
-    for record in state.certificates.values_mut() {
-        if record.key_hash.is_some() {
-            record.last_unsealed_id = last_id;
         }
     }
 }

@@ -162,7 +162,8 @@ fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Out
 /// Dispatches a command to its module.
 fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     match command {
-        Command::Found(c) => membership::found(state, now, c.cluster, &c.name, &c.address),
+        Command::Found(c) => membership::found(state, now, c),
+        Command::Migrate(_) => membership::migrate(state),
         Command::CreateToken(c) => membership::create_token(state, now, c),
         Command::RevokeToken(c) => membership::revoke_token(state, &c.id),
         Command::IssueCertificate(c) => membership::issue_certificate(state, now, c),

@@ -4,9 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{fields::invalid, removal};
 use crate::{
+    features::RELEASE_0_8,
     ids::{DERIVED_IDS, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
-    model::{CaptureMode, Millis, ObjectId, Operation, OperationKind, OperationState, State},
+    model::{
+        CaptureMode, Millis, ObjectId, Operation, OperationKind, OperationPurpose, OperationState,
+        State,
+    },
     problem::Problem,
     response::{Outcome, Rejection, Response},
 };
@@ -100,10 +104,20 @@ pub(super) fn begin(
         tentative: None,
         group: new.group,
         undo: None,
+        purpose: None,
     };
     if let Some(vm) = operation.vm {
         super::serving::renew(state, now, vm);
     }
     state.operations.insert(id, Arc::new(operation));
     Ok(Response::Operation(id))
+}
+
+/// Records what an operation is for.
+pub(super) fn set_purpose(state: &mut State, id: OperationId, purpose: OperationPurpose) {
+    if state.has_feature(RELEASE_0_8)
+        && let Some(operation) = state.operations.get_mut(&id)
+    {
+        Arc::make_mut(operation).purpose = Some(purpose);
+    }
 }

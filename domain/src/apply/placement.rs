@@ -594,16 +594,21 @@ impl<'a> Nodes<'a> {
                 // limits then.
                 memory_bytes: capacity.map_or(u64::MAX, |capacity| capacity.memory_bytes),
                 cpus: capacity.map_or(1, |capacity| capacity.cpus),
-                load: self.state.vms.load_of(node.id),
-                vms: self.state.vms.count_of(node.id),
+                load: Default::default(),
+                vms: 0,
                 room: self.rooms.get(&node.id).copied().flatten(),
                 shared_bytes: 0,
                 moves_bytes: 0,
                 disk_bytes: 0,
                 devices_for: None,
             };
-            adjust(node, &mut host);
-            host.ineligible = host.ineligible.or_else(|| isolation.ineligible(node));
+            // In a large cluster, most nodes are no candidates. Every node computes this, so they must cost little.
+            if host.ineligible.is_none() {
+                host.load = self.state.vms.load_of(node.id);
+                host.vms = self.state.vms.count_of(node.id);
+                adjust(node, &mut host);
+                host.ineligible = host.ineligible.or_else(|| isolation.ineligible(node));
+            }
             hosts.push(host);
         }
         hosts

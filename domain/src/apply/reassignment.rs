@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Candidate, ClaimVms, Constraints, Holding, NodeId, Outcome, Placing, ReassignVms, Response,
-    State, Tentative, Vm, VmSource, features::REASSIGNMENT,
+    State, Tentative, Vm, VmId, VmSource, features::REASSIGNMENT,
 };
 
 /// The value of [`Vm::tentative`] for a new VM. A claim costs an entry of the log, so a VM that only its own node can
@@ -44,6 +44,8 @@ pub(super) fn claim(state: &mut State, command: &ClaimVms) -> Outcome {
 
 /// Never refused: VMs that no candidate can take keep waiting for their node.
 pub(super) fn reassign(state: &mut State, command: &ReassignVms) -> Outcome {
+    let vms = Vec::from_iter(state.vms.active_of(command.from).map(|vm| vm.id));
+    vms.iter().for_each(|vm| leave_warm_copy(state, *vm));
     let vms = Vec::from_iter(state.vms.active_of(command.from).cloned());
 
     // Place the VMs one by one: each takes capacity that the next cannot use.
@@ -67,6 +69,21 @@ pub(super) fn reassign(state: &mut State, command: &ReassignVms) -> Outcome {
         }
     }
     Ok(Response::Done)
+}
+
+/// Only the silent node has its warm copy, so a tentative fork of that goes back to the template.
+fn leave_warm_copy(state: &mut State, id: VmId) {
+    let vm = &state.vms[&id];
+    let source = vm.source.snapshot().filter(|_| vm.tentative.is_some());
+    let template = source.and_then(|source| state.template_of_warm(source));
+    if let Some((template, fork)) = template.map(|one| one.id).zip(vm.operation) {
+        state
+            .vms
+            .change(&id, |vm| vm.source = VmSource::Snapshot(template));
+        if let Some(fork) = state.operations.get_mut(&fork) {
+            Arc::make_mut(fork).snapshot = template;
+        }
+    }
 }
 
 /// Returns `None` unless the VM is tentative, and a candidate has capacity for it and can get its files.

@@ -249,6 +249,11 @@ pub(super) fn release_resized(state: &mut State, now: Millis, template: Snapshot
         .resized_of(template)
         .map(|resized| resized.id)
         .collect();
+    release_derived(state, now, all);
+}
+
+/// Turns resized snapshots into ordinary ones without a name.
+pub(super) fn release_derived(state: &mut State, now: Millis, all: Vec<SnapshotId>) {
     for id in all {
         if let Some(resized) = state.snapshots.get_mut(&id).map(Arc::make_mut) {
             resized.template.is_resized = false;

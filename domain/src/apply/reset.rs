@@ -20,8 +20,8 @@ use crate::{
     ids::VmId,
     kind::ObjectKind,
     model::{
-        AppLayers, CaptureMode, DrainHow, Ha, Millis, OperationKind, Phase, Power, Snapshot, State,
-        Undo, Vm, VmSource, VmSpec,
+        AppLayers, CaptureMode, DrainHow, Ha, Millis, OperationKind, OperationPurpose, Phase,
+        Power, Snapshot, State, Undo, Vm, VmSource, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
@@ -100,6 +100,9 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     state.vms.change(&vm.id, |vm| vm.is_going_back = true);
     if boots_disk {
         boot_disk::mark(state, *operation);
+    }
+    if command.to.is_none() {
+        new_operation::set_purpose(state, *operation, OperationPurpose::Resume);
     }
     if let Some(operation) = state.operations.get_mut(operation).map(Arc::make_mut) {
         operation.undo = command.undo;

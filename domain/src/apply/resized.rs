@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use super::preconditions::wrong_state;
+use super::{preconditions::wrong_state, removal};
 use crate::{
     egress::{Policy, Scope},
+    features::RELEASE_0_8,
     ids::SnapshotId,
     model::{Life, Millis, State, Vm, VmSource},
     problem::Problem,
@@ -27,7 +28,8 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
         VmSource::Image => None,
     };
     let fits = template.is_some_and(|template| {
-        template.can_be_resized_ahead()
+        (template.can_be_resized_ahead()
+            || template.can_run_ahead() && state.has_feature(RELEASE_0_8))
             && vm.boot == 1
             && vm.spec.disk_bytes == template.spec.disk_bytes
             && vm.spec.attachments == template.spec.attachments
@@ -37,6 +39,16 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
         return Err(wrong_state(vm, Problem::DiffersFromTemplate));
     }
     Ok(())
+}
+
+/// Lets the earlier warm copies end that the capture of `vm` replaces. Their fork servers are gone.
+pub(super) fn replace_warm_copies(state: &mut State, now: Millis, vm: &Vm, new: SnapshotId) {
+    let Some(template) = state.template_of_warm(new) else {
+        return;
+    };
+    let all = state.warm_copies(template.id, &vm.ownership.owner, vm.node);
+    let earlier = all.map(|one| one.id).filter(|id| *id != new).collect();
+    removal::release_derived(state, now, earlier);
 }
 
 /// Keeps a resized snapshot that is forked. Most forks change nothing.

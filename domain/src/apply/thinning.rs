@@ -4,16 +4,17 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
+    iter,
     sync::Arc,
 };
 
 use super::{fields::invalid, removal};
 use crate::{
-    features::YIELDING_CHECKPOINTS,
+    features::{RELEASE_0_8, YIELDING_CHECKPOINTS},
     history::Line,
     ids::{NodeId, SnapshotId, VmId},
     limits::MAX_CHECKPOINTS,
-    model::{CheckpointLimits, Millis, Snapshot, State, Vm},
+    model::{CheckpointLimits, Millis, Snapshot, State, Trail, Vm},
     owners::Actor,
     problem::Problem,
     quotas::Usage,
@@ -150,11 +151,33 @@ pub(super) fn release_second_newest(state: &mut State, now: Millis, id: VmId) ->
     victim.is_some()
 }
 
-/// The state for a redo, and the target and the saved state of an undo in progress. Earlier attempts have failed.
+/// The checkpoints that a redo or an undo in progress needs. Only the newest attempt at an undo can still succeed.
 fn needed_by_undos(state: &State, now: Millis, vm: &Vm) -> BTreeSet<SnapshotId> {
     let mut needed = BTreeSet::from_iter(vm.trail.as_ref().and_then(|trail| trail.undone));
     if !state.has_feature(YIELDING_CHECKPOINTS) {
         return needed;
+    }
+
+    if state.has_feature(RELEASE_0_8) {
+        // The state that the last undo or redo has left may have work that was no step.
+        let saved =
+            kept(state, vm.id).filter(|one| one.step().is_none() && one.boot != Some(vm.boot));
+        needed.extend(
+            saved
+                .max_by_key(|one| (one.created_at, one.id))
+                .map(|one| one.id),
+        );
+
+        // After a redo, these are the VM's newest checkpoints again.
+        let redo_target =
+            |trail: &Option<Arc<Trail>>| Some(&**state.snapshots.get(&trail.as_ref()?.undone?)?);
+        for saved in iter::successors(redo_target(&vm.trail), |one| redo_target(&one.trail)) {
+            let line = iter::successors(Some(saved), |one| {
+                Some(state.snapshots.get(&one.trail.as_ref()?.previous?)?)
+            });
+            let steps = line.filter(|one| one.step().is_some());
+            needed.extend(steps.take(MIN_COUNT as usize).map(|one| one.id));
+        }
     }
 
     // The reset at the end of an undo begins the VM's next boot.

@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use crate::{
-    features::RUNNING_STEPS,
+    features::{RELEASE_0_8, RUNNING_STEPS},
     history::{self, THINNED},
     ids::{SnapshotId, VmId},
     model::{Snapshot, State, Trail, Undo, Vm},
@@ -121,6 +121,14 @@ pub(super) fn note_undo(state: &mut State, id: VmId, undo: Undo) {
             .and_then(|saved| saved.trail.as_ref());
         then.is_some_and(|then| then.steps_begun == trail.steps_begun)
     };
+
+    // This redo has taken back the steps since the undo, so the next redo must return to them.
+    if undo.is_redo && undo.steps_begun > trail.steps_begun && state.has_feature(RELEASE_0_8) {
+        return change(state, id, |trail| {
+            trail.undone = undo.saved;
+            trail.steps_begun = undo.steps_begun;
+        });
+    }
 
     let undone = if undo.is_redo {
         trail.undone.filter(has_no_later_step)

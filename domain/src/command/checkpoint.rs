@@ -48,7 +48,7 @@ pub struct RecordSteps {
     pub vm: VmId,
     /// Steps of another [boot](crate::Vm::boot) are ignored.
     pub boot: u64,
-    /// For a cluster without [`crate::features::RUNNING_STEPS`].
+    /// Only in logs from before [`crate::features::RUNNING_STEPS`].
     pub steps: Vec<Step>,
     pub ends: Vec<StepEnd>,
     /// Why there must be no checkpoint. Also fails one that an earlier attempt has started.

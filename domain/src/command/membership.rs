@@ -14,7 +14,13 @@ pub struct Found {
     pub cluster: ClusterId,
     pub name: String,
     pub address: String,
+    /// The features with which the cluster starts. Empty in logs up to 0.7.0, which start with version 1.
+    pub features: FeatureSet,
 }
+
+/// Raises an older state to that of 0.7.0: see [`crate::State::needs_migration`]. Agents up to 0.7.0 cannot read this command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Migrate {}
 
 /// Records a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -193,7 +199,8 @@ pub struct StayOnNode {
 }
 
 layouts! {
-    struct Found { cluster, name, address }
+    struct Found { cluster, name, address; 1: features in base }
+    struct Migrate {}
     struct CreateToken { id, key_hash, expires_at, authority; 1: is_ephemeral in "ephemeral-nodes" }
     struct RevokeToken { id }
     struct IssueCertificate { id, name, owner, role, expires_at, authority, replace }

@@ -173,12 +173,11 @@ impl EventWriter<'_> {
         let mut events = Vec::new();
         if before.cluster != after.cluster {
             events.push((EventKind::ClusterFounded, String::new()));
-        }
-        if before.version != after.version {
-            let detail = format!("version {}", after.version);
-            events.push((EventKind::ClusterUpgraded, detail));
-        }
-        if before.features != after.features {
+        } else if before.version != after.version || before.features != after.features {
+            if before.version != after.version {
+                let detail = format!("version {}", after.version);
+                events.push((EventKind::ClusterUpgraded, detail));
+            }
             for feature in after.features.difference(&before.features) {
                 events.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
             }

@@ -4,7 +4,7 @@
 ///
 /// After the fixed fields and a semicolon follow the tagged fields, as `TAG: FIELD in "FEATURE"`. Their types need a
 /// `Default` that means the behaviour without the feature. Each variant has a number; a new variant names its feature
-/// in the same way. `in base` marks the tagged fields that version 3 had from the start.
+/// in the same way. `in base` marks a tagged field that needs no feature.
 ///
 /// Only ever add tagged fields and variants. Never reorder the fixed fields, change a type, or reuse a number. A type
 /// with a field that its layout lacks does not compile.
@@ -16,7 +16,7 @@ macro_rules! layouts {
         }
         $($rest:tt)*
     ) => {
-        $crate::layout::gate!(declare $($($tag $feature)+)?);
+        $crate::layout::gate!(check $($($tag)+)?);
 
         impl $crate::layout::Stored for $name {
             fn write(&self, writer: &mut $crate::layout::Writer) {
@@ -64,10 +64,7 @@ macro_rules! variants {
             $({ $($field:ident),* $(; $($tag:literal: $tagged:ident in $feature:tt),+)? $(,)? })?
             $(in $needs:literal)?
     ),+ $(,)?}) => {
-        $(
-            $($($crate::layout::gate!(declare $($tag $feature)+);)?)?
-            $($crate::layout::gate!(register $needs);)?
-        )+
+        $($($($crate::layout::gate!(check $($tag)+);)?)?)+
 
         impl $crate::layout::Variants for $name {
             fn write_variant(&self, writer: &mut $crate::layout::Writer) {
@@ -111,16 +108,10 @@ macro_rules! variants {
     };
 }
 
-/// Handles the features in a declaration. `declare` checks the tags of a tagged part, and adds their features to those
-/// of this agent. With one argument, returns the feature that a field needs.
+/// `check` checks the tags of a tagged part. With one argument, returns the feature that a field needs.
 macro_rules! gate {
-    (declare $($tag:literal $feature:tt)*) => {
+    (check $($tag:literal)*) => {
         const _: () = assert!($crate::layout::are_ascending(&[$($tag),*]), "tags must ascend from 1");
-        $($crate::layout::gate!(register $feature);)*
-    };
-    (register base) => {};
-    (register $feature:literal) => {
-        inventory::submit!($crate::features::Feature($feature));
     };
     (base) => {
         None

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::{features, version::SECOND};
 
 mod older {
     #[derive(Debug, PartialEq)]
@@ -46,8 +45,8 @@ mod newer {
     }
 }
 
-fn write<T: Stored>(version: u32, value: &T) -> Writer {
-    let mut writer = Writer::new(version);
+fn write<T: Stored>(value: &T) -> Writer {
+    let mut writer = Writer::default();
     value.write(&mut writer);
     writer
 }
@@ -76,9 +75,9 @@ fn unused_fields_change_no_byte() {
         name: "root".into(),
         mode: older::Mode::Cached { mib: 300 },
     };
-    let written = write(THIRD, &disk());
+    let written = write(&disk());
     assert!(written.features.is_empty());
-    assert_eq!(written.bytes, write(THIRD, &old).bytes);
+    assert_eq!(written.bytes, write(&old).bytes);
     assert_eq!(read::<older::Disk>(THIRD, &written.bytes).unwrap(), old);
     assert_eq!(read::<newer::Disk>(THIRD, &written.bytes).unwrap(), disk());
 }
@@ -107,12 +106,8 @@ fn a_used_field_needs_its_feature_and_an_older_agent_refuses_it() {
             "Mode has the unknown variant 2",
         ),
     ] {
-        assert!(features::supported().contains(feature));
-        // The feature is noticed also in a format without tagged parts, where the field would be lost.
-        for version in [SECOND, THIRD] {
-            assert_eq!(write(version, &disk).features, [feature].into());
-        }
-        let bytes = write(THIRD, &disk).bytes;
+        assert_eq!(write(&disk).features, [feature].into());
+        let bytes = write(&disk).bytes;
         assert_eq!(read::<newer::Disk>(THIRD, &bytes).unwrap(), disk);
         let refused = read::<older::Disk>(THIRD, &bytes).unwrap_err().to_string();
         assert_eq!(refused, format!("{refusal}: a newer agent is needed"));
@@ -121,7 +116,7 @@ fn a_used_field_needs_its_feature_and_an_older_agent_refuses_it() {
 
 #[test]
 fn repeated_tags_are_refused() {
-    let mut bytes = write(THIRD, &disk()).bytes;
+    let mut bytes = write(&disk()).bytes;
     bytes.pop();
     bytes.extend([1, 1, 1, 1, 0]);
     assert!(read::<newer::Disk>(THIRD, &bytes).is_err());
@@ -139,7 +134,7 @@ proptest! {
     #[test]
     fn containers_are_plain_bincode(value: Containers) {
         let bytes = bincode_options().serialize(&value).unwrap();
-        prop_assert_eq!(&write(THIRD, &value).bytes, &bytes);
+        prop_assert_eq!(&write(&value).bytes, &bytes);
         prop_assert_eq!(read::<Containers>(THIRD, &bytes).unwrap(), value);
     }
 }

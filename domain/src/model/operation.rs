@@ -40,7 +40,7 @@ pub enum OperationState {
 }
 
 /// The kind of a failure, which tells a client whether another attempt can help. A failure has none if the state machine
-/// itself has decided it, or if it is older than [`crate::features::FAILURE_CAUSES`].
+/// itself has decided it, or if an older release has stored it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureCause {
     /// Another attempt may succeed.
@@ -55,6 +55,8 @@ pub enum FailureCause {
     GuestIncompatible,
     /// The guest did not come up in any attempt. Only a VM has this cause, and no operation.
     BootTimeout,
+    /// The node has more requests than it can serve in time.
+    Overloaded,
 }
 
 /// A long-running piece of work.
@@ -103,6 +105,19 @@ pub struct Operation {
     pub boots_disk: bool,
     /// Set for the reset of an undo or a redo.
     pub undo: Option<super::Undo>,
+    /// Only for display.
+    pub purpose: Option<OperationPurpose>,
+}
+
+/// What a reset or a fork is for, if its user has asked for something else.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OperationPurpose {
+    /// The reset continues a suspended VM.
+    Resume,
+    /// The fork is temporary, and is only read.
+    Diff,
+    /// The fork is temporary, and runs a test.
+    Test,
 }
 
 impl Operation {
@@ -147,9 +162,11 @@ impl ChildResult {
 
 layouts! {
     enum OperationKind { 0: Snapshot, 1: Fork, 2: Reset, 3: Suspend, 4: Move }
+    enum OperationPurpose { 0: Resume, 1: Diff, 2: Test }
     enum OperationState { 0: Open, 1: Complete, 2: Failed { reason, cancelled; 1: cause in "failure-causes" } }
     enum FailureCause {
         0: Other, 1: NoMemory, 2: NoDisk, 3: HostIncompatible, 4: GuestIncompatible, 5: BootTimeout in "vm-failures",
+        6: Overloaded in "release-0.8",
     }
     struct Operation {
         id, owner, kind, state, vm, snapshot, mode, count, paused, results, node, to, created_at, expires_at, ended_at,
@@ -157,6 +174,7 @@ layouts! {
         1: tentative in "resume-anywhere",
         2: boots_disk in "boot-disk",
         3: undo in "running-steps",
+        4: purpose in "release-0.8",
     }
     struct ChildResult { running_us, ready_us, error, lost_process, failed_steps; 1: cause in "failure-causes" }
 }

@@ -233,9 +233,9 @@ pub struct Content {
     pub safety: Safety,
     /// How the capture went.
     pub report: CaptureReport,
-    /// How much the snapshot needs of each file. Empty for snapshots from before [`crate::features::MEMORY_LAYERS`].
+    /// How much the snapshot needs of each file. Empty for snapshots from before the feature `memory-layers`.
     pub files: SnapshotFiles,
-    /// What the guest has under KVM. If they are not known, [`Self::processor`] decides where it can continue.
+    /// The guest's CPU features under KVM. If they are unknown, [`Self::processor`] decides which hosts can load it.
     pub cpu_features: CpuFeatures,
 }
 
@@ -260,7 +260,7 @@ pub struct FileUse {
 }
 
 impl Content {
-    /// True if the memory is one whole file, as in snapshots from before [`crate::features::MEMORY_LAYERS`].
+    /// True if the memory is one whole file, as in snapshots from before the feature `memory-layers`.
     pub fn is_flat(&self) -> bool {
         self.files.memory.is_empty()
     }

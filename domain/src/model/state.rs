@@ -34,8 +34,7 @@ use crate::{
 pub struct State {
     /// The cluster's id. `None` before the first command.
     pub cluster: Option<ClusterId>,
-    /// Format version of commands and records. All members understand it and write it: see [`crate::version`]. Never
-    /// decreases.
+    /// The format version whose rules apply: see [`crate::version`]. Never decreases.
     pub version: u32,
     /// Number of the next node to join.
     pub next_node: NodeId,

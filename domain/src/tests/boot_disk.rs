@@ -226,10 +226,7 @@ fn offering(processor: &str, features: &[&str]) -> Capacity {
 #[test]
 fn any_host_with_the_guests_features_loads_it_and_a_refusal_names_what_is_missing() {
     let mut world = upgraded(&[]);
-    world
-        .state
-        .features
-        .insert(features::CPU_FEATURES.to_owned());
+    world.state.features.insert("cpu-features".to_owned());
     change_snapshot(&mut world, |snapshot| {
         let content = snapshot.content.as_mut().unwrap();
         content.accelerator = Accelerator::Kvm;

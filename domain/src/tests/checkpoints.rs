@@ -176,6 +176,45 @@ fn old_checkpoints_are_thinned_out_in_proportion_to_their_age() {
 }
 
 #[test]
+fn the_last_step_can_be_undone_after_redos_at_the_limit() {
+    for (limit, undos) in [(2, 1), (5, 1), (5, 2), (8, 2)] {
+        let mut world = world(limit);
+        let steps = Vec::from_iter((0..=limit).map(|_| world.step("true")));
+        for _ in 0..undos {
+            world.undo_to(world.back(1).unwrap());
+        }
+        for _ in 0..undos {
+            let undone = world.find("work").trail.as_ref().unwrap().undone;
+            // The state that the first of two undos has left may have been thinned out.
+            if let Some(undone) = undone.filter(|id| world.state.snapshots.contains_key(id)) {
+                world.undo_to(undone);
+            }
+        }
+
+        let (newest, before) = (world.back(0).unwrap(), world.back(1).unwrap());
+        assert!(steps.windows(2).any(|pair| pair == [before, newest]));
+        world.step("rm work");
+        assert_eq!(world.back(1).unwrap(), newest);
+    }
+}
+
+#[test]
+fn the_state_that_a_redo_has_left_stays() {
+    let mut world = world(2);
+    world.step("first");
+    world.step("second");
+    world.undo_to(world.back(1).unwrap());
+
+    world.now += 1;
+    let undone = world.find("work").trail.as_ref().unwrap().undone.unwrap();
+    let redo = world.begin_undo(undone);
+    let left = redo.undo.unwrap().saved.unwrap();
+    world.carry_out(redo);
+    world.step("third");
+    assert!(world.state.snapshots.contains_key(&left));
+}
+
+#[test]
 fn checkpoints_stay_within_their_bytes_and_the_quota() {
     let mut world = world(100);
     let limits = CheckpointLimits {

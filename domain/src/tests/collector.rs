@@ -130,6 +130,7 @@ impl Simulation {
             };
             simulation.world.report_capacity(node, capacity);
         }
+        simulation.send(Migrate {});
         while let Some(upgrade) = simulation.world.state.next_upgrade() {
             simulation.send(upgrade);
         }

@@ -9,6 +9,7 @@ fn a_cluster_is_founded_once() {
         cluster,
         name: "x".into(),
         address: "h:1".into(),
+        features: Default::default(),
     };
     assert_eq!(world.ok(found(ClusterId(1))), Response::Done);
     world.wrong_state(found(ClusterId(2)));

@@ -163,7 +163,7 @@ fn run(first: State, proposals: &[Proposal]) -> Result<(), TestCaseError> {
     // A second member applies the encoded proposals.
     let mut other = first;
     for proposal in proposals {
-        let record = codec::encode_proposal(proposal, other.version);
+        let record = codec::encode_proposal(proposal);
         // The first member applied each proposal twice. The repetition must have had no effect.
         let _ = apply(&mut other, &codec::decode_proposal(&record).unwrap());
     }
@@ -207,7 +207,7 @@ fn check_change(
         );
     }
     // A restored VM gets back the disk of its snapshot, whatever its quota says.
-    if !(matches!(proposal.command, Command::RestoreVms(_)) && state.has_feature(features::SIZES)) {
+    if !(matches!(proposal.command, Command::RestoreVms(_)) && state.has_feature("sizes")) {
         prop_assert_eq!(exceeded_quota(before, state), None, "{:?}", proposal);
     }
 

@@ -11,14 +11,10 @@ const LARGE: Size = Size {
 fn world() -> (World, SnapshotId) {
     let mut world = World::new();
     world.state.version = version::THIRD;
-    world.state.features.extend(
-        [
-            features::TEMPLATES,
-            features::SIZES,
-            features::RESIZING_FORKS,
-        ]
-        .map(str::to_owned),
-    );
+    world
+        .state
+        .features
+        .extend([features::TEMPLATES, "sizes", features::RESIZING_FORKS].map(str::to_owned));
 
     let vm = world.running("vm");
     world.state.vms.change(&vm, |vm| {
@@ -106,6 +102,64 @@ fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
 
     let other = fork(&mut world, "other", Size { cpus: 3, ..LARGE }, false);
     assert_eq!(other.source, VmSource::Snapshot(id));
+}
+
+#[test]
+fn a_fork_loads_the_warm_copy_of_its_node_unless_it_is_reassigned() {
+    let (mut world, id) = world();
+    world
+        .state
+        .features
+        .insert(features::RELEASE_0_8.to_owned());
+    tag(&mut world);
+    let mut warm = || {
+        assert_eq!(
+            fork(&mut world, "warming", Size::default(), true).source,
+            VmSource::Snapshot(id)
+        );
+        let command = CreateSnapshot {
+            life: Life::Until(world.now + RESIZED_TTL),
+            ..world.capture_command("warming", None)
+        };
+        let capture = world.begun(command);
+        world.ready(capture);
+        world.delete("warming");
+        capture.snapshot()
+    };
+    let (replaced, warm) = (warm(), warm());
+    assert!(!world.state.snapshots.contains_key(&replaced));
+
+    let child = fork(&mut world, "child", Size::default(), false);
+    assert_eq!(child.source, VmSource::Snapshot(warm));
+    let owner = &child.ownership.owner;
+    assert_eq!(world.state.warm_copy_for(id, "other", &[child.node]), None);
+    assert_eq!(
+        world
+            .state
+            .warm_copy_for(id, owner, &[child.node, child.node + 1]),
+        None
+    );
+
+    let source = ForkSource::Snapshot {
+        snapshot: "job".into(),
+        vm: None,
+    };
+    let command = world.fork_command(source, 1, Some("tentative"));
+    let operation = world.begun(command);
+    let request = Tentative {
+        by: Actor::user(owner),
+        apart_from: Default::default(),
+        spreads: false,
+    };
+    world.state.vms.change(&operation.child(0), |vm| {
+        vm.tentative = Some(request.into())
+    });
+    world.ok(ReassignVms {
+        from: child.node,
+        candidates: online(1..=2),
+    });
+    assert_eq!(world.find("tentative").source, VmSource::Snapshot(id));
+    assert_eq!(world.state.operations[&operation].snapshot, id);
 }
 
 #[test]

@@ -129,7 +129,7 @@ fn a_reboot_never_undoes_a_cordon_or_a_drain() {
     for (requests, expected) in cases {
         let mut world = world();
         world.state.version = version::THIRD;
-        let needed = [features::EPHEMERAL_NODES, features::RETURNING_NODES];
+        let needed = ["ephemeral-nodes", features::RETURNING_NODES];
         world.state.features.extend(needed.map(str::to_owned));
 
         for request in requests.split(' ') {

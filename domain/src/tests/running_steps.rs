@@ -199,6 +199,26 @@ fn a_step_overlaps_with_all_but_its_own_marks() {
 }
 
 #[test]
+fn a_redo_that_takes_steps_back_can_be_taken_back_itself() {
+    let mut world = world(2);
+    let target = world.step("first");
+    let second = world.step("second");
+    world.undo_to(target);
+
+    let mut left = second;
+    for _ in 0..3 {
+        let id = world.announce("new work");
+        let checkpoint = world.report_end(exited(id));
+        world.ready(checkpoint);
+        world.undo_to(world.undone().unwrap());
+        assert_eq!(world.back(0), Ok(left));
+        left = checkpoint.snapshot();
+    }
+    world.undo_to(world.undone().unwrap());
+    assert_eq!((world.back(0), world.undone()), (Ok(left), None));
+}
+
+#[test]
 fn a_second_redo_does_not_drop_the_steps_between_two_undos() {
     let mut world = world(8);
     let target = world.step("first");

@@ -36,7 +36,7 @@ fn redeem(id: u128, hash: u8) -> RedeemLink {
 fn world() -> World {
     let mut world = World::new();
     world.state.version = version::THIRD;
-    world.state.features.insert(features::SESSIONS.to_owned());
+    world.state.features.insert("sessions".to_owned());
     for command in [key(1, None), key(2, Some(1)), key(3, Some(1))] {
         world.ok(command);
     }

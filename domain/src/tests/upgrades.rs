@@ -22,8 +22,16 @@ impl World {
         self.report_capacity(node, capacity);
     }
 
-    /// Sends the commands that the leader would.
+    /// Sends the commands that a leader of 0.7.0 would.
     fn upgrade(&mut self) {
+        if self
+            .state
+            .nodes
+            .values()
+            .all(|node| node.newest_version() == Some(THIRD))
+        {
+            self.ok(RaiseVersion { to: THIRD });
+        }
         while let Some(command) = self.state.next_upgrade() {
             self.ok(command);
         }
@@ -56,7 +64,6 @@ impl World {
 fn a_feature_is_enabled_once_all_nodes_support_it() {
     let mut world = World::new();
     world.install(1, &["a", "b"]);
-    world.upgrade();
     assert_eq!(
         (world.state.version, world.nodes_without("a")),
         (1, vec!["n2"])
@@ -210,4 +217,41 @@ fn an_upgrade_protects_saved_work_unless_copies_were_turned_off() {
         world.ok(EnableFeatures { features });
         assert_eq!(world.state.second_copies, SecondCopies::Sandboxes);
     }
+}
+
+#[test]
+fn a_new_cluster_starts_with_the_present_rules() {
+    let mut world = World::new();
+    world.state = State::new();
+    world.ok(Found {
+        cluster: ClusterId(1),
+        name: "n1".into(),
+        address: "h1:7000".into(),
+        features: features::supported().clone(),
+    });
+
+    let state = &world.state;
+    assert_eq!(
+        (state.version, &state.features),
+        (THIRD, features::supported())
+    );
+    assert_eq!(state.second_copies, SecondCopies::All);
+    assert!(
+        state
+            .events
+            .iter()
+            .all(|(_, event)| event.kind != EventKind::ClusterUpgraded)
+    );
+}
+
+#[test]
+fn a_migration_does_not_wait_for_nodes_but_the_next_release_does() {
+    let mut world = World::new();
+    world.install(1, &[features::RELEASE_0_8]);
+    assert!(world.state.needs_migration());
+
+    world.ok(Migrate {});
+    assert!(!world.state.needs_migration());
+    assert_eq!(world.state.next_upgrade(), None);
+    assert_eq!(world.nodes_without(features::RELEASE_0_8), ["n2"]);
 }

@@ -25,6 +25,7 @@ impl World {
             cluster: ClusterId(1),
             name: "n1".into(),
             address: "h1:7000".into(),
+            features: Default::default(),
         });
         world.join("n2");
         for node in [1, 2] {

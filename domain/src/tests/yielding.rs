@@ -275,3 +275,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_diff_at_a_full_quota_thins_nothing() {
+    let mut world = world();
+    let checkpoints = steps(&mut world, "a", 8);
+    limit_count(&mut world, 8);
+
+    for (name, are_all_kept) in [("one", true), ("two", true), ("three", false)] {
+        let mut fork = world.fork_command(ForkSource::Vm("a".into()), 1, Some(name));
+        fork.settings = [("forkypig.temporary".into(), "diff".into())].into();
+        world.carry_out(fork);
+        let is_kept = |id| world.state.snapshots.contains_key(id);
+        assert_eq!(checkpoints.iter().all(is_kept), are_all_kept, "{name}");
+    }
+}

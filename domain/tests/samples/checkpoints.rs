@@ -1,6 +1,6 @@
 //! Samples of the records that use the features `checkpoints` and `running-steps`.
 
-use domain::{features::CHECKPOINTS, *};
+use domain::*;
 
 pub fn proposals() -> [(String, Proposal); 3] {
     let set = SetCheckpoints {
@@ -32,7 +32,7 @@ pub fn proposals() -> [(String, Proposal); 3] {
         ("record", record.into()),
         ("save", save.into()),
     ]
-    .map(|(name, command)| named(CHECKPOINTS, name, command))
+    .map(|(name, command)| named("checkpoints", name, command))
 }
 
 pub fn running_step_proposals() -> [(String, Proposal); 3] {
@@ -82,7 +82,7 @@ pub fn running_step_proposals() -> [(String, Proposal); 3] {
         ("record", record.into()),
         ("undo", undo.into()),
     ]
-    .map(|(name, command)| named(features::RUNNING_STEPS, name, command))
+    .map(|(name, command)| named("running-steps", name, command))
 }
 
 fn named(feature: &str, name: &str, command: Command) -> (String, Proposal) {

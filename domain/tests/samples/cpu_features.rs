@@ -1,6 +1,6 @@
 //! Samples of the records that use the feature `cpu-features`.
 
-use domain::{features::CPU_FEATURES, *};
+use domain::*;
 
 pub fn proposals() -> Vec<(String, Proposal)> {
     // The first, a middle and the last of the listed names, and one that is not listed.
@@ -19,5 +19,5 @@ pub fn proposals() -> Vec<(String, Proposal)> {
         now: 1,
         command: report.into(),
     };
-    vec![(format!("{CPU_FEATURES}-report"), proposal)]
+    vec![("cpu-features-report".to_owned(), proposal)]
 }

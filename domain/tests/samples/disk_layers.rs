@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::DISK_LAYERS, *};
+use domain::*;
 
 /// Enables the feature in `state`, and gives its field a value.
 pub fn added_to(mut state: State) -> State {
@@ -22,7 +22,7 @@ pub fn added_to(mut state: State) -> State {
         },
     ];
 
-    state.features.insert(DISK_LAYERS.to_owned());
+    state.features.insert("disk-layers".to_owned());
     state.images.insert(image.id, Arc::new(image));
     state
 }

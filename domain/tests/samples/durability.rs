@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{
-    features::{BOOT_DISK, BUCKET, RESUME_ANYWHERE, SECOND_COPIES},
-    *,
-};
+use domain::*;
 
 const OWNER: u128 = 0x0e;
 const BACKUP: BackupId = BackupId(0xb1);
@@ -239,7 +236,7 @@ fn bucket() -> Bucket {
 pub fn added_to(mut state: State) -> State {
     state
         .features
-        .extend([BOOT_DISK, BUCKET, RESUME_ANYWHERE, SECOND_COPIES].map(str::to_owned));
+        .extend(["boot-disk", "bucket", "resume-anywhere", "second-copies"].map(str::to_owned));
     state.bucket = Some(bucket());
     state.second_copies = SecondCopies::All;
     Arc::make_mut(state.images.get_mut(&ImageId(0x31)).unwrap()).is_in_bucket = true;

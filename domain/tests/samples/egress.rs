@@ -6,7 +6,6 @@ use domain::{
     Command, CreateVault, DeleteSecret, Proposal, PutSecret, Secret, SetEgress, SetEgressLimit,
     State, Vault,
     egress::{HeaderRule, Policy, PolicyChange, Scope},
-    features::EGRESS,
 };
 
 fn change() -> PolicyChange {
@@ -26,9 +25,7 @@ fn change() -> PolicyChange {
 
 /// Enables the feature `separate-hosts` in `state`, and gives its field a value.
 pub fn with_separate_hosts(mut state: State) -> State {
-    state
-        .features
-        .insert(domain::features::SEPARATE_HOSTS.to_owned());
+    state.features.insert("separate-hosts".to_owned());
 
     let change = PolicyChange {
         separate_hosts: vec!["uploads.example.org".parse().unwrap()],
@@ -117,13 +114,13 @@ pub fn proposals() -> Vec<(String, Proposal)> {
     });
     changed
         .chain(new)
-        .map(|(name, proposal)| (format!("{EGRESS}-{name}"), proposal))
+        .map(|(name, proposal)| (format!("egress-{name}"), proposal))
         .collect()
 }
 
 /// Enables the feature in `state`, and gives each of its fields a value.
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(EGRESS.to_owned());
+    state.features.insert("egress".to_owned());
     let vm = state.vms.values().next().unwrap().id;
     state.vms.change(&vm, |vm| {
         vm.spec.egress = Some(change().apply_to(&Policy::default(), "ann").into())

@@ -1,9 +1,6 @@
 //! Samples of the records that use the features `reassignment`, `ephemeral-nodes` and `returning-nodes`.
 
-use domain::{
-    features::{EPHEMERAL_NODES, REASSIGNMENT, RETURNING_NODES},
-    *,
-};
+use domain::*;
 
 pub fn proposals() -> [(String, Proposal); 5] {
     let claim = ClaimVms {
@@ -35,11 +32,11 @@ pub fn proposals() -> [(String, Proposal); 5] {
     };
 
     [
-        (REASSIGNMENT, "claim", claim.into()),
-        (REASSIGNMENT, "reassign", reassignment.into()),
-        (EPHEMERAL_NODES, "token", token.into()),
-        (EPHEMERAL_NODES, "drain", drain.into()),
-        (RETURNING_NODES, "wake", wake.into()),
+        ("reassignment", "claim", claim.into()),
+        ("reassignment", "reassign", reassignment.into()),
+        ("ephemeral-nodes", "token", token.into()),
+        ("ephemeral-nodes", "drain", drain.into()),
+        ("returning-nodes", "wake", wake.into()),
     ]
     .map(|(feature, name, command)| {
         let proposal = Proposal {

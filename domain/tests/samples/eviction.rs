@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::EVICTION, *};
+use domain::*;
 
 pub fn proposals() -> Vec<(String, Proposal)> {
     let evict = Evict {
@@ -35,12 +35,12 @@ fn sample(name: &str, command: Command) -> (String, Proposal) {
         now: 1,
         command,
     };
-    (format!("{EVICTION}-{name}"), proposal)
+    (format!("eviction-{name}"), proposal)
 }
 
 /// Enables the feature in `state`, and gives each of its fields a value.
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(EVICTION.to_owned());
+    state.features.insert("eviction".to_owned());
     Arc::make_mut(state.images.get_mut(&ImageId(0x31)).unwrap()).copies = [1].into();
     state.quotas.values_mut().next().unwrap().image_bytes = Some(50 << 30);
     state

@@ -1,6 +1,6 @@
 //! Samples of the records that use the feature `failure-causes`.
 
-use domain::{FailureCause::*, features::FAILURE_CAUSES, *};
+use domain::{FailureCause::*, *};
 
 pub fn proposals() -> [(String, Proposal); 2] {
     let operation = OperationId(0x40);
@@ -29,7 +29,7 @@ pub fn proposals() -> [(String, Proposal); 2] {
             now: 1,
             command,
         };
-        (format!("{FAILURE_CAUSES}-{name}"), proposal)
+        (format!("failure-causes-{name}"), proposal)
     })
 }
 
@@ -54,5 +54,5 @@ pub fn vm_proposal() -> (String, Proposal) {
         now: 1,
         command: reports.into(),
     };
-    (features::VM_FAILURES.to_owned(), proposal)
+    ("vm-failures".to_owned(), proposal)
 }

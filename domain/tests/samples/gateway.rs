@@ -116,7 +116,7 @@ pub fn sessions() -> [(String, Proposal); 2] {
 
 /// Enables the feature `sealed-tokens` in a state with a key.
 pub fn with_kept_tokens(mut state: State) -> State {
-    state.features.insert(features::SEALED_TOKENS.to_owned());
+    state.features.insert("sealed-tokens".to_owned());
     state
         .certificates
         .values_mut()

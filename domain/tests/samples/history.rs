@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::HISTORY, *};
+use domain::*;
 
 fn note() -> Note {
     Note {
@@ -54,14 +54,14 @@ pub fn proposals() -> Vec<(String, Proposal)> {
         ..capture.clone()
     };
     vec![
-        (format!("{HISTORY}-capture"), capture),
-        (format!("{HISTORY}-import"), import),
+        ("history-capture".to_owned(), capture),
+        ("history-import".to_owned(), import),
     ]
 }
 
 /// Enables the feature in `state`, and gives each of its fields a value.
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(HISTORY.to_owned());
+    state.features.insert("history".to_owned());
     let id = state.snapshots.values().next().unwrap().id;
     let snapshot = Arc::make_mut(state.snapshots.get_mut(&id).unwrap());
     (snapshot.note, snapshot.boot, snapshot.imported) = (note(), Some(3), steps().into());

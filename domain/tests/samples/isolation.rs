@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::ISOLATION, *};
+use domain::*;
 
 const LIMIT: IsolationLimit = IsolationLimit {
     nested: Some(Allowance::Never),
@@ -38,12 +38,12 @@ fn sample(name: &str, command: Command) -> (String, Proposal) {
         now: 1,
         command,
     };
-    (format!("{ISOLATION}-{name}"), proposal)
+    (format!("isolation-{name}"), proposal)
 }
 
 /// Enables the feature in `state`, and gives its fields values.
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(ISOLATION.to_owned());
+    state.features.insert("isolation".to_owned());
     state.isolation_limits = [
         ("ann".to_owned(), LIMIT),
         (EVERYONE.to_owned(), IsolationLimit::OF_NEW_CLUSTER),

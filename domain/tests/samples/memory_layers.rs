@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use domain::{
     Checksums, Command, FileUse, LastCapture, Outcome, Problem, Proposal, Rejection, Safety,
-    SnapshotFiles, State, features::MEMORY_LAYERS,
+    SnapshotFiles, State,
 };
 
 fn files() -> SnapshotFiles {
@@ -34,7 +34,7 @@ pub fn proposals() -> impl Iterator<Item = (String, Proposal)> {
             Command::SetQuota(set) => set.quota.snapshot_bytes = Some(100 << 30),
             _ => return None,
         }
-        Some((format!("{MEMORY_LAYERS}-{name}"), proposal))
+        Some((format!("memory-layers-{name}"), proposal))
     })
 }
 
@@ -47,12 +47,12 @@ pub fn outcome() -> (String, Outcome) {
             allowed: 2 << 30,
         }],
     };
-    (format!("{MEMORY_LAYERS}-quota"), Err(rejection))
+    ("memory-layers-quota".to_owned(), Err(rejection))
 }
 
 /// Enables the feature in `state`, and gives each of its fields a value.
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(MEMORY_LAYERS.to_owned());
+    state.features.insert("memory-layers".to_owned());
     let captured = state.snapshots.values().find(|one| one.content.is_some());
     let snapshot = captured.unwrap().id;
     let changed = Arc::make_mut(state.snapshots.get_mut(&snapshot).unwrap());

@@ -60,5 +60,24 @@ pub fn added_to(mut state: State) -> (String, State) {
         vm.spec.attachments.volumes.insert("/data".into(), mount);
         Arc::make_mut(&mut vm.serving).renewed_ttl = Some(3);
     });
+    let operation = *state.operations.keys().next().unwrap();
+    Arc::make_mut(state.operations.get_mut(&operation).unwrap()).purpose =
+        Some(OperationPurpose::Resume);
     (RELEASE_0_8.to_owned(), state)
+}
+
+pub fn founding_and_migration() -> [(String, Proposal); 2] {
+    let found = Found {
+        cluster: ClusterId(0x11),
+        name: "n1".into(),
+        address: "h1:7000".into(),
+        features: [RELEASE_0_8.to_owned()].into(),
+    };
+    [("found", found.into()), ("migrate", Migrate {}.into())].map(|(name, command)| {
+        let proposal = Proposal {
+            command,
+            ..proposal().1
+        };
+        (format!("{RELEASE_0_8}-{name}"), proposal)
+    })
 }

@@ -1,9 +1,6 @@
 //! Samples of the records that use the features `kept-sizes` and `resizing-forks`.
 
-use domain::{
-    features::{KEPT_SIZES, RESIZING_FORKS},
-    *,
-};
+use domain::*;
 
 pub fn proposals() -> Vec<(String, Proposal)> {
     let report = ReportSize {
@@ -17,14 +14,14 @@ pub fn proposals() -> Vec<(String, Proposal)> {
         now: 1,
         command: report.into(),
     };
-    vec![(format!("{KEPT_SIZES}-report"), proposal)]
+    vec![("kept-sizes-report".to_owned(), proposal)]
 }
 
 /// Enables the features in `state`, and gives their fields values.
 pub fn added_to(mut state: State) -> State {
     state
         .features
-        .extend([KEPT_SIZES, RESIZING_FORKS].map(str::to_owned));
+        .extend(["kept-sizes", "resizing-forks"].map(str::to_owned));
 
     let vm = state.vms.values().next().unwrap().id;
     state.vms.change(&vm, |vm| {

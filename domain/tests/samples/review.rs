@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::RESTORE_REVIEW, *};
+use domain::*;
 
 const FOUND: FoundVm = FoundVm {
     boot: 3,
@@ -30,7 +30,7 @@ pub fn proposal() -> (String, Proposal) {
         now: 1,
         command: report.into(),
     };
-    (RESTORE_REVIEW.to_owned(), proposal)
+    ("restore-review".to_owned(), proposal)
 }
 
 pub fn state() -> (String, State) {
@@ -56,11 +56,11 @@ pub fn state() -> (String, State) {
         review: Arc::new(review),
         ..State::new()
     };
-    (RESTORE_REVIEW.to_owned(), state)
+    ("restore-review".to_owned(), state)
 }
 
 pub fn with_last_reset(mut state: State) -> (String, State) {
-    state.features.insert(features::RESCUES.to_owned());
+    state.features.insert("rescues".to_owned());
     let vm = state.vms.values().next().unwrap().id;
     let reset = LastReset {
         boot: 1,
@@ -72,7 +72,7 @@ pub fn with_last_reset(mut state: State) -> (String, State) {
         ..Snapshot::clone(state.snapshots.values().next().unwrap())
     };
     state.snapshots.insert(snapshot.id, Arc::new(snapshot));
-    (features::RESCUES.to_owned(), state)
+    ("rescues".to_owned(), state)
 }
 
 pub fn trial() -> (String, State) {
@@ -81,5 +81,5 @@ pub fn trial() -> (String, State) {
         is_trial: true,
         ..State::new()
     };
-    (format!("{RESTORE_REVIEW}.trial"), state)
+    ("restore-review.trial".to_owned(), state)
 }

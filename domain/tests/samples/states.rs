@@ -412,6 +412,7 @@ fn add_operations(state: &mut State) {
             group: (number == 3).then_some(id),
             state: how,
             undo: None,
+            purpose: None,
         };
         state.operations.insert(id, Arc::new(operation));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::TEMPLATES, *};
+use domain::*;
 
 fn spec() -> BuildSpec {
     let requester = Requester {
@@ -70,7 +70,7 @@ pub fn proposals() -> Vec<(String, Proposal)> {
         .zip(commands)
         .map(|(number, command)| {
             (
-                format!("{TEMPLATES}-{number}"),
+                format!("templates-{number}"),
                 Proposal {
                     command,
                     ..first.clone()
@@ -82,7 +82,7 @@ pub fn proposals() -> Vec<(String, Proposal)> {
 
 /// Enables the feature in `state`, and gives each of its fields a value.
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(TEMPLATES.to_owned());
+    state.features.insert("templates".to_owned());
     let id = BuildId(7);
     let build = Build {
         id,
@@ -154,7 +154,7 @@ pub fn everywhere() -> [(String, Proposal); 2] {
 /// Limits the copies of a template in `state`.
 pub fn with_two_copies(state: State) -> State {
     let mut state = added_to(state);
-    state.features.insert(features::DISK_LAYERS.to_owned());
+    state.features.insert("disk-layers".to_owned());
 
     let id = state.snapshots.values().next().unwrap().id;
     let snapshot = Arc::make_mut(state.snapshots.get_mut(&id).unwrap());

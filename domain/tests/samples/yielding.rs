@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{features::YIELDING_CHECKPOINTS, *};
+use domain::*;
 
 pub fn proposals() -> [(String, Proposal); 2] {
     let save = SaveBeforeUndo {
@@ -23,12 +23,12 @@ pub fn proposals() -> [(String, Proposal); 2] {
             now: 1,
             command,
         };
-        (format!("{YIELDING_CHECKPOINTS}-{name}"), proposal)
+        (format!("yielding-checkpoints-{name}"), proposal)
     })
 }
 
 pub fn added_to(mut state: State) -> State {
-    state.features.insert(YIELDING_CHECKPOINTS.to_owned());
+    state.features.insert("yielding-checkpoints".to_owned());
     let id = *state.snapshots.keys().next().unwrap();
     let snapshot = Arc::make_mut(state.snapshots.get_mut(&id).unwrap());
     snapshot.checkpoint = Some(Checkpoint {

@@ -10,19 +10,16 @@ mod options;
 mod record;
 mod sftp;
 mod survey;
+mod tree_server;
 mod volumes;
 
 use std::{
-    io,
     os::unix::process::CommandExt as _,
     process::{Command, ExitCode},
 };
 
 /// Commands that `fptest` carries out.
 const TEST_COMMANDS: [&str; 6] = ["beat", "churn", "echo", "fill", "hostile", "pulse"];
-
-/// Where a VM remembers what was applied to it. `fpagent diff` leaves this directory out.
-const APPLIED: &str = "/var/lib/forkypig/applied";
 
 const USAGE: &str = "\
 usage: fpguest agent
@@ -86,8 +83,7 @@ fn main() -> ExitCode {
         options::Command::Ask(ask) => ask::run(&ask),
         options::Command::Record { program } => record::run(&program, &rest[1..]),
         options::Command::Sftp => sftp::run(),
-        options::Command::Survey => survey::run(rest),
-        options::Command::Tree => serve_tree(rest),
+        options::Command::Tree => tree_server::serve(rest),
         options::Command::Volumes => volumes::run(),
         options::Command::Up => ask::wait_until_known(),
     });
@@ -102,14 +98,4 @@ fn main() -> ExitCode {
             ExitCode::from(2)
         }
     }
-}
-
-/// Reads and changes a directory for `fpagent apply`.
-fn serve_tree(words: &[String]) -> io::Result<()> {
-    if words != [tree::PROTOCOL] {
-        return Err(io::Error::other(
-            "only the `fpagent apply` of this version runs this command",
-        ));
-    }
-    tree::Tree::of_guest(APPLIED.into()).serve(io::stdin().lock(), io::stdout().lock())
 }

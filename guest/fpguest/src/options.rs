@@ -17,9 +17,7 @@ pub enum Command {
     Record { program: String },
     /// `fpguest sftp`
     Sftp,
-    /// `fpguest survey`, which reads its own arguments
-    Survey,
-    /// `fpguest tree`, likewise
+    /// `fpguest tree`, which reads its own arguments
     Tree,
     /// `fpguest volumes`
     Volumes,
@@ -57,7 +55,6 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
                 .clone();
             return Ok(Command::Record { program });
         }
-        "survey" => return Ok(Command::Survey),
         "tree" => return Ok(Command::Tree),
         "fork" => parse_fork(words)?,
         "checkpoint" => parse_checkpoint(words)?,

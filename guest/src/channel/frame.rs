@@ -11,7 +11,7 @@
 //! | 8 | the session: a number chosen by the host |
 //! | 4 | the stream; 0 for the session itself |
 //! | 4 | length of the payload |
-//! | 1 | kind |
+//! | 1 | kind; the highest bit is set if the payload is [masked](Frame::encode_masked) |
 //! | 1 | lane of the stream; 0 if the kind has no lane |
 //! | | payload |
 
@@ -24,6 +24,10 @@ pub const DELIMITER: u8 = 0;
 /// The longest payload in bytes.
 pub const MAX_PAYLOAD: usize = 64 << 10;
 const HEAD: usize = 18;
+/// Marks a masked frame in the byte of its kind.
+const MASKED: u8 = 0x80;
+/// Is XORed into each byte of a masked payload. UTF-8 never has this byte, and programs seldom do.
+const MASK: u8 = 0xF5;
 /// The longest encoded frame in bytes, without the delimiter.
 const MAX_ENCODED: usize = most_stuffed(HEAD + MAX_PAYLOAD);
 
@@ -137,17 +141,32 @@ impl Frame {
     /// # Errors
     /// Returns [`Malformed::TooLong`] if the payload is too long.
     pub fn encode(&self, out: &mut BytesMut) -> Result<(), Malformed> {
-        if self.payload.len() > MAX_PAYLOAD {
+        self.encode_as(self.kind as u8, &self.payload, out)
+    }
+
+    /// Like [`Self::encode`], but masks a payload with many zeros. Each zero ends a run of the stuffing, which makes a
+    /// sparse file ten times as slow in an emulated guest. The guest agents of 0.7.0 and earlier cannot decode such a frame.
+    pub fn encode_masked(&self, out: &mut BytesMut) -> Result<(), Malformed> {
+        if !has_many_zeros(&self.payload) {
+            return self.encode(out);
+        }
+        let mut masked = self.payload.to_vec();
+        mask(&mut masked);
+        self.encode_as(self.kind as u8 | MASKED, &masked, out)
+    }
+
+    fn encode_as(&self, kind: u8, payload: &[u8], out: &mut BytesMut) -> Result<(), Malformed> {
+        if payload.len() > MAX_PAYLOAD {
             return Err(Malformed::TooLong);
         }
         let mut head = BytesMut::with_capacity(HEAD);
         head.put_u64_le(self.session);
         head.put_u32_le(self.stream);
-        head.put_u32_le(self.payload.len() as u32);
-        head.put_u8(self.kind as u8);
+        head.put_u32_le(payload.len() as u32);
+        head.put_u8(kind);
         head.put_u8(self.lane);
-        out.reserve(most_stuffed(HEAD + self.payload.len()) + 1);
-        stuffing::stuff(&[&head, &self.payload], out);
+        out.reserve(most_stuffed(HEAD + payload.len()) + 1);
+        stuffing::stuff(&[&head, payload], out);
         out.put_u8(DELIMITER);
         Ok(())
     }
@@ -167,14 +186,31 @@ impl Frame {
         if body.len() != length {
             return Err(Malformed::Length);
         }
+        if kind & MASKED != 0 {
+            mask(&mut body);
+        }
         Ok(Self {
             session,
             stream,
-            kind: FrameKind::of(kind).ok_or(Malformed::Kind(kind))?,
+            kind: FrameKind::of(kind & !MASKED).ok_or(Malformed::Kind(kind))?,
             lane,
-            payload: body,
+            payload: body.freeze(),
         })
     }
+}
+
+/// Looks at a sample, whose stride is a prime so that it meets all fields of a table.
+fn has_many_zeros(payload: &[u8]) -> bool {
+    let zeros = payload.iter().step_by(251).filter(|byte| **byte == 0);
+    zeros.count() > 2 + payload.len() / 251 / 32
+}
+
+fn mask(bytes: &mut [u8]) {
+    let (words, rest) = bytes.as_chunks_mut();
+    for word in words {
+        *word = (u64::from_ne_bytes(*word) ^ u64::from_ne_bytes([MASK; 8])).to_ne_bytes();
+    }
+    rest.iter_mut().for_each(|byte| *byte ^= MASK);
 }
 
 /// The received bytes are not a valid frame.
@@ -341,6 +377,21 @@ mod tests {
             let torn = got.len() - 1;
             prop_assert!(got[..torn].iter().all(Result::is_err), "{:?}", got);
             prop_assert_eq!(&got[torn], &Ok(next));
+        }
+    }
+
+    #[test]
+    fn zeros_are_masked_and_text_is_not() {
+        for (byte, is_masked) in [(0, true), (b'a', false), (MASK, false)] {
+            let frame = frame(vec![byte; 4099]);
+            let (mut plain, mut sent) = (BytesMut::new(), BytesMut::new());
+            frame.encode(&mut plain).unwrap();
+            frame.encode_masked(&mut sent).unwrap();
+            assert_eq!(sent != plain, is_masked);
+
+            let mut decoder = Decoder::default();
+            decoder.push(&sent);
+            assert_eq!(all(&mut decoder), [Ok(frame)]);
         }
     }
 

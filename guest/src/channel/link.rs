@@ -200,6 +200,8 @@ pub struct Wire<T> {
     io: T,
     decoder: Decoder,
     out: BytesMut,
+    /// True if the other side has said in this session that it decodes [masked frames](Frame::encode_masked).
+    pub masks: bool,
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Wire<T> {
@@ -210,6 +212,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Wire<T> {
             io,
             decoder: Decoder::default(),
             out: BytesMut::new(),
+            masks: false,
         };
         wire.begin_anew();
         wire
@@ -268,8 +271,12 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Wire<T> {
                     break;
                 };
                 // Cannot fail: the session makes no frame that is too long.
-                frame
-                    .encode(&mut self.out)
+                let encode = if self.masks {
+                    Frame::encode_masked
+                } else {
+                    Frame::encode
+                };
+                encode(&frame, &mut self.out)
                     .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             }
             if self.out.is_empty() {

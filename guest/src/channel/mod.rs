@@ -12,6 +12,7 @@
 //! [`frame`]. Frames of a session other than the current one are ignored, except for the
 //! [seed](frame::Frame::seed), which is waiting for a fork at its first instruction.
 
+pub mod abilities;
 pub mod abortive;
 pub mod check;
 pub mod frame;

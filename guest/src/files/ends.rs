@@ -5,8 +5,9 @@ use tokio::sync::mpsc;
 use super::{AHEAD, Reply, SenderMessage, error::CopyError, protocol::Peer};
 use crate::channel::mux::Broken;
 
-/// Capacity of the message queues between the thread and the task.
-const QUEUE: usize = 4;
+/// Capacity of the message queues between the thread and the task. With a short queue, they would take turns for each small
+/// file, and each answer would cross the channel alone.
+const QUEUE: usize = 64;
 
 /// The blocking end of a conversation, for the thread that copies.
 #[derive(Debug)]

@@ -29,6 +29,7 @@ pub mod check;
 mod ends;
 mod error;
 mod holes;
+pub mod no_follow;
 mod part;
 pub mod protocol;
 mod read;

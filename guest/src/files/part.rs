@@ -10,14 +10,11 @@ use std::{
 };
 
 use rustix::{
-    fs::{
-        AtFlags, FileType, FlockOperation, Mode, OFlags, flock, fstat, ftruncate, openat, statat,
-        unlinkat,
-    },
+    fs::{AtFlags, FileType, FlockOperation, OFlags, flock, fstat, ftruncate, statat, unlinkat},
     io::Errno,
 };
 
-use super::{CHUNK, Have, check};
+use super::{CHUNK, Have, check, no_follow};
 
 /// The suffix of a partial file's name. The name also begins with a dot.
 pub const PART_ENDING: &str = ".fpcp-part";
@@ -49,8 +46,7 @@ pub fn is_part(name: &[u8]) -> bool {
 
 /// Returns what an earlier attempt left of a file that now has `bytes` bytes.
 pub(super) fn had(folder: impl AsFd, part: &[u8], bytes: u64) -> Option<Have> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = openat(folder.as_fd(), part, flags, Mode::empty()).ok()?;
+    let file = no_follow::open(folder.as_fd(), part, OFlags::RDONLY).ok()?;
     let size = own_size(folder, part, &file).ok()??;
     if !(1..=bytes).contains(&size) {
         return None;
@@ -61,8 +57,7 @@ pub(super) fn had(folder: impl AsFd, part: &[u8], bytes: u64) -> Option<Have> {
 
 /// Opens a partial file to continue writing at `offset`, and truncates it there.
 pub(super) fn resume(folder: impl AsFd, part: &[u8], offset: u64) -> Result<File, Errno> {
-    let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(openat(folder.as_fd(), part, flags, Mode::empty())?);
+    let file = File::from(no_follow::open(folder.as_fd(), part, OFlags::WRONLY)?);
     lock(&file)?;
     match own_size(folder, part, &file)? {
         Some(size) if size >= offset => {}
@@ -85,12 +80,10 @@ pub(super) fn begin(folder: impl AsFd, part: &[u8]) -> Result<File, Errno> {
         Ok(()) | Err(Errno::NOENT) => {}
         Err(error) => return Err(error),
     }
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = File::from(openat(
+    let file = File::from(no_follow::open(
         folder.as_fd(),
         part,
-        flags,
-        Mode::RUSR | Mode::WUSR,
+        OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL,
     )?);
     lock(&file)?;
     Ok(file)

@@ -8,11 +8,11 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstatfs, openat, readlinkat, statat},
+    fs::{AtFlags, Dir, FileType, OFlags, Stat, fstatfs, readlinkat, statat},
     io::Errno,
 };
 
-use super::{CopyError, NAMED, Piece, PieceKind, TreeEnd, check, part, shown};
+use super::{CopyError, NAMED, Piece, PieceKind, TreeEnd, check, no_follow, part, shown};
 
 /// Maximum number of names that are read from a folder and sorted at a time.
 const NAMES: usize = 1024;
@@ -41,10 +41,7 @@ impl FoundFile {
             Self::Open(file) => return Ok(Some(file)),
             Self::In(folder, name) => (folder, name),
         };
-        // The file may have been replaced by a pipe or a link. `NONBLOCK` prevents waiting for a
-        // pipe's writer, and `NOFOLLOW` does not follow links.
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        match openat(&*folder, &name[..], flags, Mode::empty()) {
+        match no_follow::open(&*folder, &name, OFlags::RDONLY) {
             Ok(file) => {
                 let stat = rustix::fs::fstat(&file)?;
                 let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
@@ -215,8 +212,7 @@ impl Walk {
                 let piece = self.piece(PieceKind::Folder, &stat);
                 // `check::piece` rejects trees that are too deep. This also limits the number of
                 // open folders.
-                let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let inner = openat(&**folder, name, flags, Mode::empty())?;
+                let inner = no_follow::open(&**folder, name, OFlags::RDONLY | OFlags::DIRECTORY)?;
                 self.levels.push(Level::new(inner)?);
                 Ok(Some((piece, None)))
             }

@@ -92,6 +92,7 @@ impl Destination for LocalTree {
             name: name.to_vec(),
             path: shown(&folder.path, &[name.to_vec()]),
             twin: folder.names.borrow_mut().add(name),
+            is_in_new_folder: folder.is_new,
         }
     }
 
@@ -115,11 +116,16 @@ impl Destination for LocalTree {
         piece: &Piece,
     ) -> Result<(Incoming, Wanted), CopyError> {
         place.check_case()?;
-        let existing = place.existing_entry()?;
+        let existing = if place.is_in_new_folder {
+            None
+        } else {
+            place.existing_entry()?
+        };
         let replaced = existing.filter(|old| FileType::from_raw_mode(old.st_mode).is_file());
         let part = part::part_name(&place.name);
         let have = piece
             .bytes
+            .filter(|_| !place.is_in_new_folder)
             .and_then(|bytes| part::had(&*place.folder, &part, bytes));
         let digest = replaced
             .filter(|old| have.is_none() && permissions(old) == piece.mode)

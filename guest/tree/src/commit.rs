@@ -2,7 +2,8 @@
 //!
 //! A file system has no transactions, so all that can fail or take long happens before the tree changes:
 //!
-//! 1. The record notes the commit, so that the next apply can find out how far an interrupted one has come.
+//! 1. The record notes the commit, so that the next apply can find out how far an interrupted one has come. It also keeps
+//!    the contents that the commit replaces, so that the apply can be taken back.
 //! 2. Each new content is *staged*: written and synced under a hidden name, in the nearest directory that exists. A full
 //!    disk or a missing permission shows here.
 //! 3. Each path is compared with what the plan has seen. If one was edited meanwhile, the commit ends without a change.
@@ -16,27 +17,28 @@ use std::{
     sync::Arc,
 };
 
-use rustix::{
-    fs::{
-        AtFlags, Gid, Mode, OFlags, Stat, Uid, chownat, fchmod, fstat, mkdirat, openat, renameat,
-        symlinkat, unlinkat,
-    },
-    io::Errno,
-    process::geteuid,
+use rustix::fs::{
+    AtFlags, Mode, OFlags, RawMode, Stat, mkdirat, openat, renameat, symlinkat, unlinkat,
 };
 
 use crate::{
+    attributes::{self, set_mode, set_owner},
     message::{Change, Commit, Kind},
     names::{self, STAGED, about, split},
     record::Record,
-    root::{Root, look_up},
+    root::{Root, kind_of, look_up, sync},
 };
 
 /// Changes whenever a file is written or replaced. `None` for a missing one.
 type Stamp = Option<[i128; 4]>;
 
 /// Returns the indexes of the writes whose paths were edited since the plan. If there are any, nothing was written.
-pub fn run(root: &mut Root, record: &mut Record, commit: &Commit) -> io::Result<Vec<usize>> {
+pub fn run(
+    root: &mut Root,
+    record: &mut Record,
+    commit: &Commit,
+    can_undo: bool,
+) -> io::Result<Vec<usize>> {
     let writes = &commit.writes;
     if let Some(change) = writes.iter().find(|change| !is_allowed(change)) {
         return Err(about(&change.path, io::Error::other("may not be written")));
@@ -44,7 +46,10 @@ pub fn run(root: &mut Root, record: &mut Record, commit: &Commit) -> io::Result<
     remove_staged(root, &record.interrupted)?;
     record.begin(commit)?;
 
-    let checked = stage_all(root, record, writes).and_then(|()| check(root, writes));
+    let checked = record
+        .keep_replaced(root, commit, can_undo)
+        .and_then(|()| stage_all(root, record, writes))
+        .and_then(|()| check(root, writes));
     let stamps = match checked {
         Ok(Checked::Unchanged(stamps)) => stamps,
         Ok(Checked::Edited(indexes)) => return give_up(root, record, writes).and(Ok(indexes)),
@@ -92,6 +97,23 @@ fn staged_name(path: &[u8]) -> String {
     format!("{STAGED}{:.16}", blake3::hash(path).to_hex().as_str())
 }
 
+/// The staged content in the private directory `name`.
+fn inside(name: &str) -> String {
+    format!("{name}/new")
+}
+
+/// Removes a staged file or directory, if it exists.
+fn unstage(directory: &File, name: &str) -> io::Result<()> {
+    let Some(stat) = look_up(directory, name.as_bytes())? else {
+        return Ok(());
+    };
+    if kind_of(&stat) != Kind::Directory {
+        return Ok(unlinkat(directory, name, AtFlags::empty())?);
+    }
+    let _else_the_directory_stays = unlinkat(directory, inside(name), AtFlags::empty());
+    Ok(unlinkat(directory, name, AtFlags::REMOVEDIR)?)
+}
+
 /// The existing directories above `path`, the nearest first.
 fn directories_above(root: &mut Root, path: &[u8]) -> io::Result<Vec<Arc<File>>> {
     let ancestors = names::with_ancestors(path).map(|part| root.directory(split(part).0));
@@ -119,22 +141,32 @@ fn remove_staged(root: &mut Root, writes: &[Change]) -> io::Result<()> {
     for change in writes.iter().filter(|change| change.needs_content()) {
         let name = staged_name(&change.path);
         for directory in directories_above(root, &change.path)? {
-            if look_up(&directory, name.as_bytes())?.is_some() {
-                unlinkat(&*directory, &name, AtFlags::empty())?;
-            }
+            unstage(&directory, &name)?;
         }
     }
     Ok(())
 }
 
 fn stage_all(root: &mut Root, record: &Record, writes: &[Change]) -> io::Result<()> {
+    let is_new_and_private = |Change { before, after, .. }: &&Change| {
+        after.is_directory() && !before.is_directory() && after.mode & 0o011 != 0o011
+    };
+    let private = BTreeSet::from_iter(
+        writes
+            .iter()
+            .filter(is_new_and_private)
+            .map(|change| change.path.as_slice()),
+    );
+
     for change in writes {
-        stage(root, record, change).map_err(|error| about(&change.path, error))?;
+        let is_private = names::with_ancestors(&change.path).any(|part| private.contains(part));
+        stage(root, record, change, is_private).map_err(|error| about(&change.path, error))?;
     }
     Ok(())
 }
 
-fn stage(root: &mut Root, record: &Record, change: &Change) -> io::Result<()> {
+/// `is_private` is true if a directory that does not exist yet is going to protect the entry.
+fn stage(root: &mut Root, record: &Record, change: &Change, is_private: bool) -> io::Result<()> {
     let directory = nearest(root, &change.path, |_| Ok(true))?;
     if !change.needs_content() {
         // A deletion or a new directory that is going to fail must do so now.
@@ -153,9 +185,11 @@ fn stage(root: &mut Root, record: &Record, change: &Change) -> io::Result<()> {
     }
 
     // Another apply that was interrupted may have left this name.
-    let name = staged_name(&change.path);
-    if look_up(&directory, name.as_bytes())?.is_some() {
-        unlinkat(&*directory, &name, AtFlags::empty())?;
+    let mut name = staged_name(&change.path);
+    unstage(&directory, &name)?;
+    if is_private {
+        mkdirat(&*directory, &name, Mode::RWXU)?;
+        name = inside(&name);
     }
 
     let mut content = record.content(&change.after.hash)?;
@@ -167,43 +201,25 @@ fn stage(root: &mut Root, record: &Record, change: &Change) -> io::Result<()> {
     }
 
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    let mut file = File::from(openat(&*directory, &name, flags, Mode::RUSR | Mode::WUSR)?);
-    io::copy(&mut content, &mut file)?;
+    let is_new = change.before.kind != Kind::File;
+    let mode = Mode::from_raw_mode(if is_new {
+        change.after.mode as RawMode
+    } else {
+        0o600
+    });
+    let mut file = File::from(openat(&*directory, &name, flags, mode)?);
     set_owner(&directory, name.as_bytes(), change)?;
-    set_mode(&file, change)?;
-    file.sync_all()
-}
-
-fn set_mode(file: &File, change: &Change) -> io::Result<()> {
-    Ok(fchmod(
-        file,
-        Mode::from_raw_mode(change.after.mode as rustix::fs::RawMode),
-    )?)
-}
-
-fn set_owner(directory: &File, name: &[u8], change: &Change) -> io::Result<()> {
-    let (user, group) = match change.inherits_owner {
-        // The system's own choice is right for ordinary users.
-        true if !geteuid().is_root() => return Ok(()),
-        true => fstat(directory).map(|stat| (stat.st_uid, stat.st_gid))?,
-        false => change.after.owner,
-    };
-
-    let (user, group) = (
-        Uid::from_raw_unchecked(user),
-        Gid::from_raw_unchecked(group),
-    );
-    match chownat(
-        directory,
-        name,
-        Some(user),
-        Some(group),
-        AtFlags::SYMLINK_NOFOLLOW,
-    ) {
-        // Only root can give files away, and some file systems have no owners.
-        Err(Errno::PERM | Errno::NOTSUP) => Ok(()),
-        changed => Ok(changed?),
+    // If the old file is gone, the check for edits reports that.
+    if !is_new
+        && let Some(old) = root
+            .entry(&change.path)?
+            .filter(|old| kind_of(&old.stat) == Kind::File)
+    {
+        attributes::copy(&old.open()?, &file)?;
     }
+    set_mode(&file, change)?;
+    io::copy(&mut content, &mut file)?;
+    sync(&file)
 }
 
 enum Checked {
@@ -339,11 +355,19 @@ fn create(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
             Ok(look_up(directory, staged.as_bytes())?.is_some())
         })?;
         let (directory, name) = unedited(root, change, stamp)?;
+        if look_up(&from, staged.as_bytes())?.is_some_and(|stat| kind_of(&stat) == Kind::Directory)
+        {
+            renameat(&*from, inside(&staged), &*directory, name)?;
+            return unstage(&from, &staged);
+        }
         return Ok(renameat(&*from, staged, &*directory, name)?);
     }
 
     let (directory, name) = unedited(root, change, stamp)?;
-    if !change.after.is_directory() {
+    if stamp.is_some() && change.before.owner != change.after.owner {
+        set_owner(&directory, name, change)?;
+    }
+    if change.after.kind == Kind::File {
         return set_mode(
             &root.entry(&change.path)?.ok_or_else(edited)?.open()?,
             change,
@@ -353,7 +377,7 @@ fn create(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
         mkdirat(
             &*directory,
             name,
-            Mode::from_raw_mode(change.after.mode as rustix::fs::RawMode) | Mode::RWXU,
+            Mode::from_raw_mode(change.after.mode as RawMode) | Mode::RWXU,
         )?;
         root.forget_directories();
         set_owner(&directory, name, change)?;

@@ -1,104 +1,144 @@
 //! Asks Git what it ignores. Only Git knows all of its rules, and which files are tracked in spite of them.
+//!
+//! The rules that count are those after the apply, which has not been written yet. So Git gets the real repository, but a
+//! temporary working tree that contains nothing but the future `.gitignore` files.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    ffi::{OsStr, OsString},
+    fs,
     io::{self, Write as _},
-    path::Path,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
 };
 
-use crate::{
-    message::Kind,
-    names,
-    root::{Root, kind_of},
-};
+use crate::message::IgnoreFiles;
 
-#[derive(Default)]
-pub struct Git {
-    /// Read when the first path matches a rule.
-    tracked: Option<BTreeSet<Vec<u8>>>,
-}
+pub const IGNORE_FILE: &str = ".gitignore";
 
-impl Git {
-    /// Returns for each path whether Git ignores it. Outside a working tree, it ignores nothing.
-    pub fn ignored(&mut self, root: &mut Root, paths: &[Vec<u8>]) -> io::Result<Vec<bool>> {
-        let is_repository = |git: &Path| git.is_file() || git.join("HEAD").exists();
-        if !root
-            .path()
-            .ancestors()
-            .any(|directory| is_repository(&directory.join(".git")))
+/// Returns for each path below `root` whether Git would ignore it, if the files in `planned` replaced those on the disk.
+/// The nearest repository above a path decides. Outside a working tree, Git ignores nothing.
+pub fn ignored(root: &Path, paths: &[Vec<u8>], planned: &IgnoreFiles) -> io::Result<Vec<bool>> {
+    let absolute = |path: &[u8]| root.join(OsStr::from_bytes(path));
+    let planned = BTreeMap::from_iter(planned.iter().map(|(path, text)| (absolute(path), text)));
+    let paths = Vec::from_iter(paths.iter().map(|path| absolute(path)));
+
+    let is_top = |directory: &&Path| {
+        directory.join(".git").is_file() || directory.join(".git/HEAD").exists()
+    };
+    let mut tops = BTreeMap::new();
+    let mut by_top = BTreeMap::<&Path, Vec<&Path>>::new();
+    for path in &paths {
+        if let Some(top) = tops
+            .entry(path.parent())
+            .or_insert_with(|| path.ancestors().skip(1).find(is_top))
         {
-            return Ok(vec![false; paths.len()]);
+            by_top.entry(top).or_default().push(path);
         }
-
-        // Without `./`, a name that begins with a colon would be a pattern.
-        let questions = paths
-            .iter()
-            .map(|path| Ok([b"./", up_to_link(root, path)?].concat()));
-        let questions = questions.collect::<io::Result<Vec<_>>>()?;
-        let input = Vec::from_iter(
-            questions
-                .iter()
-                .flat_map(|path| path.iter().copied().chain([0])),
-        );
-
-        // With the index, Git would search all of it for each path, and would fail inside submodules.
-        let matches = run(
-            root.path(),
-            &["check-ignore", "--no-index", "-z", "--stdin"],
-            &input,
-        )?;
-        if !matches.is_empty() && self.tracked.is_none() {
-            self.tracked = Some(run(
-                root.path(),
-                &["ls-files", "-z", "--recurse-submodules"],
-                b"",
-            )?);
-        }
-
-        let is_tracked = |path| {
-            self.tracked
-                .as_ref()
-                .is_some_and(|tracked| tracked.contains(path))
-        };
-        Ok(paths
-            .iter()
-            .zip(&questions)
-            .map(|(path, question)| matches.contains(question) && !is_tracked(path))
-            .collect())
     }
+
+    let mut ignored = BTreeSet::new();
+    for (top, paths) in by_top {
+        ignored.extend(ignored_in(top, &paths, &planned)?);
+    }
+    Ok(paths.iter().map(|path| ignored.contains(path)).collect())
 }
 
-/// Git refuses a path that leads through a link, so it is asked about the link.
-fn up_to_link<'a>(root: &mut Root, path: &'a [u8]) -> io::Result<&'a [u8]> {
-    let parent = names::split(path).0;
-    if root.directory(parent)?.is_none() {
-        for ancestor in names::with_ancestors(parent) {
-            if root
-                .entry(ancestor)?
-                .is_some_and(|entry| kind_of(&entry.stat) == Kind::Link)
-            {
-                return Ok(ancestor);
-            }
-        }
+/// Returns those of `paths` that the repository at `top` ignores. All paths are absolute.
+fn ignored_in(
+    top: &Path,
+    paths: &[&Path],
+    planned: &BTreeMap<PathBuf, &Vec<u8>>,
+) -> io::Result<Vec<PathBuf>> {
+    // Unlike `strip_prefix`, this keeps a final slash. Without `./`, a name that begins with a colon would be a pattern.
+    let start = top.join("").as_os_str().len();
+    let relative = |path: &Path| [b"./", &path.as_os_str().as_bytes()[start..]].concat();
+
+    let work_tree = tempfile::tempdir()?;
+    let directories = paths.iter().flat_map(|path| {
+        path.ancestors()
+            .skip(1)
+            .take_while(|directory| directory.starts_with(top))
+    });
+    for directory in BTreeSet::from_iter(directories) {
+        let file = directory.join(IGNORE_FILE);
+        let text = match planned.get(&file) {
+            Some(text) => text.to_vec(),
+            None if file.symlink_metadata().is_ok_and(|found| found.is_file()) => fs::read(&file)?,
+            None => continue,
+        };
+        let copy = work_tree.path().join(OsStr::from_bytes(&relative(&file)));
+        copy.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(copy, text)?;
     }
-    Ok(path)
+
+    // In a guest, root works in the repositories of other users. Git refuses those only if it has to search for them, and
+    // before 2.38 no option overrides that. A monitor is the only program that these commands would start.
+    let mut options =
+        Vec::from(["-c", "core.fsmonitor=", "--work-tree=.", "--git-dir"].map(OsString::from));
+    options.push(top.join(".git").into());
+    if let Some(file) = run(
+        work_tree.path(),
+        &options,
+        &["config", "-z", "--path", "core.excludesFile"],
+        b"",
+    )?
+    .pop_first()
+    {
+        // This path may be relative to the real working tree.
+        let setting =
+            [OsStr::new("core.excludesFile"), top.join(file).as_os_str()].join(OsStr::new("="));
+        options.extend(["-c".into(), setting]);
+    }
+
+    // With the index, Git would search all of it for each path.
+    let input = Vec::from_iter(
+        paths
+            .iter()
+            .flat_map(|path| relative(path).into_iter().chain([0])),
+    );
+    let matches = run(
+        work_tree.path(),
+        &options,
+        &["check-ignore", "--no-index", "-z", "--stdin"],
+        &input,
+    )?;
+    if matches.is_empty() {
+        return Ok(Vec::new());
+    }
+    let tracked = run(work_tree.path(), &options, &["ls-files", "-z"], b"")?;
+    let tracked = BTreeSet::from_iter(tracked.iter().map(|path| top.join(path)));
+    let matches = matches.iter().map(|path| top.join(path));
+    Ok(matches.filter(|path| !tracked.contains(path)).collect())
+}
+
+/// Makes `directory` an empty repository.
+pub fn init(directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    run(directory, &[], &["init", "--quiet", "--template="], b"").map(drop)
 }
 
 /// Returns the paths that Git prints.
-fn run(directory: &Path, arguments: &[&str], input: &[u8]) -> io::Result<BTreeSet<Vec<u8>>> {
+fn run(
+    directory: &Path,
+    options: &[OsString],
+    arguments: &[&str],
+    input: &[u8],
+) -> io::Result<BTreeSet<PathBuf>> {
     let failure = |problem: &str| {
         io::Error::other(format!(
-            "the target is in a Git working tree, but Git cannot say what it ignores: {problem}; \
-             correct that, or pass --include-ignored"
+            "Git cannot say which files it ignores: {problem}; correct that, or pass --include-ignored"
         ))
     };
 
-    // In a guest, root works in the repositories of other users. A monitor is the only program that these commands start.
+    // A hook's variables would name another repository.
     let mut git = Command::new("git")
-        .args(["-c", "core.fsmonitor=", "-c", "safe.directory=*"])
+        .args(options)
         .args(arguments)
+        .env_remove("GIT_DIR")
+        .env_remove("GIT_INDEX_FILE")
         .current_dir(directory)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -113,7 +153,7 @@ fn run(directory: &Path, arguments: &[&str], input: &[u8]) -> io::Result<BTreeSe
         git.wait_with_output()
     })?;
 
-    // 1 means that nothing is ignored.
+    // 1 means that nothing is ignored, or that a setting is absent.
     if !matches!(output.status.code(), Some(0 | 1)) {
         return Err(failure(
             String::from_utf8_lossy(&output.stderr)
@@ -125,6 +165,6 @@ fn run(directory: &Path, arguments: &[&str], input: &[u8]) -> io::Result<BTreeSe
     let paths = output.stdout.split(|byte| *byte == 0);
     Ok(paths
         .filter(|path| !path.is_empty())
-        .map(<[u8]>::to_vec)
+        .map(|path| OsStr::from_bytes(path).into())
         .collect())
 }

@@ -4,24 +4,27 @@
 //! Names and contents come from a hostile guest, so this crate enforces the rules of safety itself: [`names`] says which
 //! paths may be written, and `root` never follows a link.
 
+mod attributes;
 mod commit;
-mod git;
+pub mod git;
 mod message;
+pub mod mounts;
 pub mod names;
 mod open_files;
 mod record;
 mod root;
+mod stored;
 
 use std::{
     ffi::OsStr,
     fs::{DirBuilder, File},
-    io::{self, Read, Write},
+    io,
     os::unix::{ffi::OsStrExt as _, fs::DirBuilderExt as _},
     path::{Path, PathBuf},
 };
 
-pub use self::message::*;
-use self::{git::Git, names::about, record::Record, root::Root};
+pub use self::{message::*, root::sync};
+use self::{names::about, record::Record, root::Root};
 
 /// A directory, once it has been opened.
 pub struct Tree {
@@ -33,7 +36,8 @@ pub struct Tree {
     root: Option<Root>,
     /// The last one is written. The others only provide their texts.
     recalled: Vec<Record>,
-    git: Git,
+    /// True if the records keep all that a commit replaces, and not only texts. A VM has snapshots for that.
+    can_undo: bool,
 }
 
 impl Tree {
@@ -45,7 +49,7 @@ impl Tree {
             records,
             root: None,
             recalled: Vec::new(),
-            git: Git::default(),
+            can_undo: true,
         }
     }
 
@@ -53,22 +57,9 @@ impl Tree {
     pub fn of_guest(records: PathBuf) -> Self {
         Self {
             gate: "/".into(),
+            can_undo: false,
             ..Self::new(records)
         }
-    }
-
-    /// Answers encoded requests until `input` ends.
-    pub fn serve(mut self, mut input: impl Read, mut output: impl Write) -> io::Result<()> {
-        let mut length = [0; LENGTH];
-        while input.read(&mut length[..1])? == 1 {
-            input.read_exact(&mut length[1..])?;
-            let mut request = vec![0; u32::from_le_bytes(length) as usize];
-            input.read_exact(&mut request)?;
-
-            output.write_all(&encode(&self.answer(decode(&request)?))?)?;
-            output.flush()?;
-        }
-        Ok(())
     }
 
     pub fn answer(&mut self, request: Request) -> Reply {
@@ -79,6 +70,13 @@ impl Tree {
     fn carry_out(&mut self, request: Request) -> io::Result<Reply> {
         if let Request::Open(path) = &request {
             return self.open(Path::new(OsStr::from_bytes(path)));
+        }
+        if let Request::Mounts = request {
+            let root = self.root.as_ref().map_or(Path::new(""), Root::path);
+            return Ok(Reply::Mounts {
+                root: root.as_os_str().as_bytes().to_vec(),
+                mounts: mounts::read()?,
+            });
         }
         if matches!(
             request,
@@ -91,21 +89,31 @@ impl Tree {
         let record = self.recalled.last_mut().ok_or_else(out_of_order);
 
         Ok(match request {
-            Request::Open(_) => return Err(out_of_order()),
+            Request::Open(_) | Request::Mounts | Request::Survey(_) => return Err(out_of_order()),
             Request::Lock => Reply::Done,
             Request::Stat(paths) => Reply::Nodes(each(&paths, |path| root.node(path))?),
             Request::List(paths) => Reply::Names(each(&paths, |path| root.names(path))?),
-            Request::Ignored(paths) => Reply::Flags(self.git.ignored(root, &paths)?),
+            Request::StatWithSize(paths, sizes) => {
+                let nodes = each(&paths, |path| {
+                    let entry = root
+                        .entry(path)?
+                        .filter(|entry| sizes.contains(&(entry.stat.st_size as u64)));
+                    entry.map(|entry| entry.node()).transpose()
+                })?;
+                Reply::Nodes(nodes.into_iter().flatten().collect())
+            }
+            Request::Ignored(paths, planned) => {
+                Reply::Flags(git::ignored(root.path(), &paths, &planned)?)
+            }
             Request::OpenFiles(paths) => Reply::OpenFiles(open_files::among(root.path(), &paths)),
             Request::Read(pieces) => Reply::Bytes(read(root, &self.recalled, &pieces)?.into()),
             Request::Recall { key, from } => {
                 let record = Record::load(&self.records, &key, &from, root)?;
-                let reply = Reply::Recalled {
-                    count: record.applied.len(),
-                    was_interrupted: record.was_interrupted(),
-                };
-                self.recalled.push(record);
-                reply
+                self.select(record)
+            }
+            Request::RecallLast => {
+                let record = Record::load_last(&self.records, root)?;
+                self.select(record)
             }
             Request::Applied(range) => Reply::Applied(
                 record?
@@ -119,8 +127,19 @@ impl Tree {
                 chunks.iter().try_for_each(|chunk| record.put(chunk))?;
                 Reply::Done
             }
-            Request::Commit(commit) => Reply::Edited(commit::run(root, record?, &commit)?),
+            Request::Commit(commit) => {
+                Reply::Edited(commit::run(root, record?, &commit, self.can_undo)?)
+            }
         })
+    }
+
+    fn select(&mut self, record: Record) -> Reply {
+        let reply = Reply::Recalled {
+            count: record.applied.len(),
+            was_interrupted: record.was_interrupted(),
+        };
+        self.recalled.push(record);
+        reply
     }
 
     /// Waits for all other applies, and keeps them out until the tree is dropped. Those into other directories count too:

@@ -1,12 +1,17 @@
-//! The requests to a [`crate::Tree`], and its replies. Paths are relative to the tree's root, and have `/` between names.
+//! The protocol of `diff` and `apply`: the requests to a [`crate::Tree`] or to `fpguest tree`, and their replies. Paths are
+//! relative to the tree's root, and have `/` between names.
 
-use std::{io, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    ops::Range,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The argument of `fpguest tree`. It changes with the messages.
-pub const PROTOCOL: &str = "tree-1";
+/// The argument of `fpguest tree`. It changes with the messages. [`Applied`] and [`Commit`] are also stored: see `record`.
+pub const PROTOCOL: &str = "tree-2";
 /// Limit for all contents of one apply, bytes.
 pub const MAX_BYTES: u64 = 2 << 30;
 /// Limit for a file that is merged by lines, bytes.
@@ -16,6 +21,10 @@ pub const LENGTH: usize = size_of::<u32>();
 
 /// The BLAKE3 hash of a content.
 pub type Hash = [u8; 32];
+/// The contents of `.gitignore` files, by their paths.
+pub type IgnoreFiles = BTreeMap<Vec<u8>, Vec<u8>>;
+/// Absolute mount points, each with a description of what is mounted there.
+pub type Mounts = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
@@ -34,7 +43,7 @@ pub enum Kind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub kind: Kind,
-    /// The permission bits. 0 for a link.
+    /// The permission bits. 0 for a link. With an access list, only those that grant nobody more than the list does.
     pub mode: u32,
     /// User and group.
     pub owner: (u32, u32),
@@ -87,8 +96,12 @@ pub enum Request {
     Stat(Vec<Vec<u8>>),
     /// Lists directories.
     List(Vec<Vec<u8>>),
-    /// Asks which paths Git ignores. Those of directories end with `/`.
-    Ignored(Vec<Vec<u8>>),
+    /// Describes those of the paths that have one of these sizes. The others are not read.
+    StatWithSize(Vec<Vec<u8>>, BTreeSet<u64>),
+    /// Lists all mounts of the computer. Needs no root.
+    Mounts,
+    /// Asks which paths Git would ignore if these files were written. The paths of directories end with `/`.
+    Ignored(Vec<Vec<u8>>, IgnoreFiles),
     /// Asks which of the files programs have open.
     OpenFiles(Vec<Vec<u8>>),
     /// Returns the pieces, one after another.
@@ -98,11 +111,49 @@ pub enum Request {
         key: String,
         from: Vec<u8>,
     },
+    /// Selects the record of the last apply that has changed something below the root, whatever its source.
+    RecallLast,
     /// Returns a part of the record.
     Applied(Range<usize>),
     /// Stores contents for the next commit, outside the tree.
     Put(Vec<Chunk>),
     Commit(Commit),
+    /// Only for a temporary fork. Needs no root.
+    Survey(Question),
+}
+
+/// What `diff` asks about a whole guest. The reply has [`Reply::Bytes`], with a NUL after each record. `fpguest`'s module
+/// `survey` describes the records. Paths are absolute.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Question {
+    /// Stops all programs, and lists them and the listening ports.
+    Freeze,
+    /// Reads the inode tables for a comparison below `root`, and summarizes them in ranges.
+    Digests {
+        root: Vec<u8>,
+        parted: u32,
+        salt: u32,
+    },
+    /// Describes the inodes of these ranges.
+    Inodes(BTreeSet<u32>),
+    /// Asks the kernel for the paths of these inodes.
+    Paths(BTreeSet<u32>),
+    /// Searches all directories for these inodes.
+    Search(BTreeSet<u32>),
+    /// Lists directories with their inodes.
+    Names(Vec<Vec<u8>>),
+    /// Lists the places whose changes the inode tables do not show.
+    Untracked,
+    /// Selects all files below a path.
+    Root(Vec<u8>),
+    /// Selects some files and trees.
+    Places(Vec<Vec<u8>>),
+    /// Describes the next page of the selected files.
+    Files,
+    /// Hashes files.
+    Sums(Vec<Vec<u8>>),
+    /// Reads files of up to 1 MiB.
+    Texts(Vec<Vec<u8>>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -116,6 +167,11 @@ pub enum Reply {
     Nodes(Vec<Node>),
     Names(Vec<Vec<Vec<u8>>>),
     Flags(Vec<bool>),
+    Mounts {
+        /// The path of the root without links, if one is open.
+        root: Vec<u8>,
+        mounts: Mounts,
+    },
     /// Paths, each with a description of a program.
     OpenFiles(Vec<(Vec<u8>, String)>),
     Bytes(Bytes),
@@ -138,7 +194,7 @@ pub struct Piece {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Place {
     Path(Vec<u8>),
-    /// A text that the record has kept.
+    /// A content that the record has kept.
     Recorded(Hash),
 }
 
@@ -156,7 +212,7 @@ pub struct Commit {
     pub writes: Vec<Change>,
     /// The record on which the plan rests. It lacks what the user has discarded.
     pub earlier: Vec<Applied>,
-    /// The new record, in the order of its paths.
+    /// The new record, in the order of its paths. The entries of one path are in the order of their applies.
     pub applied: Vec<Applied>,
 }
 
@@ -166,7 +222,7 @@ pub struct Change {
     pub path: Vec<u8>,
     pub before: Node,
     pub after: Node,
-    /// True if a new entry belongs to the owner of its directory, and not to that of `after`.
+    /// True if a new entry is created as any program would do it: for the owner of its directory, and with the umask.
     pub inherits_owner: bool,
 }
 
@@ -177,22 +233,26 @@ impl Change {
     }
 }
 
-/// What earlier applies from one source have done at a path.
+/// What one apply has done at one path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     pub path: Vec<u8>,
-    /// Identifies the last apply. A later one has a greater number.
+    /// Identifies the apply. A later one has a greater number.
     pub at: u128,
-    /// The base of the last apply.
+    /// The base of the merge.
     pub base: Node,
-    /// The source's version at the last apply, which is the base of the next.
+    /// The source's version, which is the base of the next merge.
     pub source: Node,
-    /// The target's version before the first apply.
-    pub original: Node,
-    /// The target's version before the last apply.
+    /// The target's version before the apply.
     pub before: Node,
-    /// The target's version after the last apply.
+    /// The target's version after the apply.
     pub result: Node,
+}
+
+impl Applied {
+    pub fn is_written(&self) -> bool {
+        self.before != self.result
+    }
 }
 
 /// Encodes a message, after its length.

@@ -6,13 +6,14 @@
 //!
 //! | in the record's directory | content |
 //! |---|---|
-//! | `applied` | An [`Applied`] for each path |
+//! | `applied` | An [`Applied`] for each apply and each of its paths, in the format of [`stored`] |
 //! | `pending-HASH` | The [`Commit`] that is being written, or was interrupted |
-//! | `contents/HASH` | The source's texts, which are the bases of later merges. During a commit also all else that it needs |
+//! | `contents/HASH` | The versions of texts, for later merges, and what the last applies have replaced. During a commit also all else that it needs |
 //! | `incoming/HASH` | Contents that are not verified yet |
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
+    ffi::OsStr,
     fs::{self, DirBuilder, File},
     io,
     ops::Range,
@@ -24,19 +25,26 @@ use std::{
     time::Duration,
 };
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 
 use crate::{
-    message::{Applied, Change, Chunk, Commit, Hash, LENGTH, PROTOCOL, decode, encode},
+    message::{Applied, Change, Chunk, Commit, Hash},
     names::{about, join, split},
-    root::{Root, read_range},
+    root::{Root, read_range, sync},
+    stored::{self, Log},
 };
 
+/// Hashed into the name of each record's directory. A change would lose all records.
+const NAME_SALT: &[u8] = b"tree-1";
+/// The number of applies that can be taken back. Of older ones, only the texts are kept.
+const UNDO_DEPTH: usize = 8;
 /// A record is deleted this long after its last apply.
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
 pub struct Record {
     directory: PathBuf,
+    /// See [`Log::target`].
+    target: Vec<u8>,
     /// The path of the root in the stored record.
     prefix: Vec<u8>,
     /// The stored entries that are not below the root.
@@ -59,9 +67,55 @@ impl Record {
         }
 
         let [from, to] = [from, to].map(|path| path.strip_prefix(b"/").unwrap_or(path));
-        let name = [PROTOCOL.as_bytes(), key.as_bytes(), from, to].join(&0);
+        let name = [NAME_SALT, key.as_bytes(), from, to].join(&0);
+        let directory = records.join(hex(blake3::hash(&name).as_bytes()));
+        let log = read_file(&directory, "applied", stored::decode_log)?.unwrap_or_default();
+        Self::new(directory, to.to_vec(), prefix, log.applied, root)
+    }
+
+    /// Reads the record with the latest apply that has written below `root`. Changes nothing.
+    pub fn load_last(records: &Path, root: &mut Root) -> io::Result<Self> {
+        let mut found = Vec::new();
+        for directory in fs::read_dir(records)? {
+            let directory = directory?.path();
+            let Some(Log {
+                target: Some(target),
+                applied,
+            }) = read_file(&directory, "applied", stored::decode_log)?
+            else {
+                continue;
+            };
+            if let Ok(prefix) = root
+                .path()
+                .strip_prefix(Path::new("/").join(OsStr::from_bytes(&target)))
+            {
+                let prefix = prefix.as_os_str().as_bytes().to_vec();
+                let record = Self::new(directory, target, prefix, applied, root)?;
+                let last = record
+                    .applied
+                    .iter()
+                    .filter(|one| one.is_written())
+                    .map(|one| one.at)
+                    .max();
+                found.extend(last.map(|at| (at, record)));
+            }
+        }
+        let last = found.into_iter().max_by_key(|(at, _)| *at);
+        Ok(last
+            .ok_or_else(|| io::Error::other("no apply to this directory is left to take back"))?
+            .1)
+    }
+
+    fn new(
+        directory: PathBuf,
+        target: Vec<u8>,
+        prefix: Vec<u8>,
+        all: Vec<Applied>,
+        root: &mut Root,
+    ) -> io::Result<Self> {
         let mut record = Self {
-            directory: records.join(hex(blake3::hash(&name).as_bytes())),
+            directory,
+            target,
             prefix,
             others: Vec::new(),
             applied: Vec::new(),
@@ -74,10 +128,7 @@ impl Record {
         } else {
             [&record.prefix, b"/".as_slice()].concat()
         };
-        for one in record
-            .read_file::<Vec<Applied>>("applied")?
-            .unwrap_or_default()
-        {
+        for one in all {
             match one.path.strip_prefix(start.as_slice()) {
                 Some(path) => record.applied.push(Applied {
                     path: path.to_vec(),
@@ -86,7 +137,11 @@ impl Record {
                 None => record.others.push(one),
             }
         }
-        if let Some(pending) = record.read_file(&record.pending_name())? {
+        if let Some(pending) = read_file(
+            &record.directory,
+            &record.pending_name(),
+            stored::decode_commit,
+        )? {
             record.add_interrupted(pending, root)?;
         }
         Ok(record)
@@ -102,33 +157,43 @@ impl Record {
             path: join(&self.prefix, &one.path),
             ..*one
         });
+        let applied = self.others.iter().cloned().chain(own).collect();
         self.write_file(
             "applied",
-            &Vec::from_iter(self.others.iter().cloned().chain(own)),
+            &Log {
+                target: Some(self.target.clone()),
+                applied,
+            },
         )
     }
 
     /// Counts as applied what an interrupted commit has written.
-    fn add_interrupted(&mut self, pending: Commit, root: &mut Root) -> io::Result<()> {
+    fn add_interrupted(&mut self, mut pending: Commit, root: &mut Root) -> io::Result<()> {
         let mut unwritten = BTreeSet::new();
         for change in &pending.writes {
             let node = root.node(&change.path)?;
-            if !node.has_content_of(&change.after) || node.mode != change.after.mode {
+            let is_replaced = change.before.is_directory() != change.after.is_directory();
+            if is_replaced && change.before.exists() && change.after.exists() && !node.exists() {
+                // Only the removal has happened. It must stay undoable, and the next apply must bring the rest.
+                if let Some(one) = pending
+                    .applied
+                    .iter_mut()
+                    .rfind(|one| one.path == change.path)
+                {
+                    one.result = node;
+                    one.source = one.base;
+                }
+            } else if !node.has_content_of(&change.after) || node == change.before {
                 unwritten.insert(&change.path);
             }
         }
 
+        self.applied.retain(|one| unwritten.contains(&one.path));
         let written = pending
             .applied
             .into_iter()
             .filter(|one| !unwritten.contains(&one.path));
-        let all = BTreeMap::from_iter(
-            self.applied
-                .drain(..)
-                .chain(written)
-                .map(|one| (one.path.clone(), one)),
-        );
-        self.applied = all.into_values().collect();
+        self.applied.extend(written);
         self.interrupted = pending.writes;
         Ok(())
     }
@@ -192,11 +257,41 @@ impl Record {
             .finalize()
             != *hash
         {
-            return Err(io::Error::other(
-                "a content differs from the source's description of it",
-            ));
+            return Err(io::Error::other("a content differs from its description"));
         }
         fs::rename(path, self.directory.join("contents").join(hex(hash)))
+    }
+
+    /// Copies the target's present texts, and with `can_undo` all else that `commit` replaces, into the record.
+    pub fn keep_replaced(
+        &self,
+        root: &mut Root,
+        commit: &Commit,
+        can_undo: bool,
+    ) -> io::Result<()> {
+        let latest = commit
+            .applied
+            .chunk_by(|one, next| one.path == next.path)
+            .filter_map(<[_]>::last);
+        for one in latest {
+            let is_needed = one.before.is_text
+                || can_undo && one.before.has_content() && !one.result.has_content_of(&one.before);
+            // A file that differs now is from an older apply, or the commit is going to find it edited.
+            if !is_needed
+                || self.content(&one.before.hash).is_ok()
+                || root.node(&one.path)? != one.before
+            {
+                continue;
+            }
+
+            let mut copy =
+                File::create(self.directory.join("incoming").join(hex(&one.before.hash)))?;
+            let copied = root.copy(&one.path, &mut copy).and_then(|()| sync(&copy));
+            copied
+                .and_then(|()| self.accept(&one.before.hash))
+                .map_err(|error| self.failure(about(&one.path, error)))?;
+        }
+        Ok(())
     }
 
     /// Ends a commit that has written all its changes.
@@ -217,14 +312,17 @@ impl Record {
         fs::remove_file(self.directory.join(self.pending_name()))?;
         fs::remove_dir_all(self.directory.join("incoming"))?;
 
-        let versions = self
-            .others
-            .iter()
-            .chain(&self.applied)
-            .flat_map(|one| [one.base, one.source]);
+        let all = || self.others.iter().chain(&self.applied);
+        let applies = BTreeSet::from_iter(all().filter(|one| one.is_written()).map(|one| one.at));
+        let too_old = applies.iter().nth_back(UNDO_DEPTH);
+        let replaced =
+            all().filter(|one| Some(&one.at) > too_old && !one.result.has_content_of(&one.before));
+        let texts = all()
+            .flat_map(|one| [one.base, one.source, one.before, one.result])
+            .filter(|node| node.is_text);
         let needed = BTreeSet::from_iter(
-            versions
-                .filter(|node| node.is_text)
+            texts
+                .chain(replaced.map(|one| one.before))
                 .map(|node| hex(&node.hash)),
         );
         for content in fs::read_dir(self.directory.join("contents"))? {
@@ -258,31 +356,46 @@ impl Record {
         create("incoming").and(create("contents"))
     }
 
-    fn read_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
-        match fs::read(self.directory.join(name)).and_then(|bytes| decode(&bytes)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).map_err(|error| self.failure(error)),
-        }
-    }
-
     fn write_file(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let temporary = self.directory.join("new");
         let file = File::create(&temporary)?;
-        file.write_all_at(&encode(value)?[LENGTH..], 0)?;
-        file.sync_all()?;
+        file.write_all_at(&stored::encode(value)?, 0)?;
+        sync(&file)?;
         fs::rename(temporary, self.directory.join(name))
     }
 
     fn failure(&self, error: io::Error) -> io::Error {
-        about(
-            &[
-                b"the record of applies in ",
-                self.directory.as_os_str().as_bytes(),
-            ]
-            .concat(),
-            error,
-        )
+        failure(&self.directory, error)
     }
+}
+
+fn read_file<T>(
+    directory: &Path,
+    name: &str,
+    decode: fn(&[u8]) -> io::Result<T>,
+) -> io::Result<Option<T>> {
+    match fs::read(directory.join(name)).and_then(|bytes| decode(&bytes)) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
+            Ok(None)
+        }
+        read => read.map(Some).map_err(|error| failure(directory, error)),
+    }
+}
+
+fn failure(directory: &Path, error: io::Error) -> io::Error {
+    about(
+        &[
+            b"the record of applies in ",
+            directory.as_os_str().as_bytes(),
+        ]
+        .concat(),
+        error,
+    )
 }
 
 fn hex(hash: &Hash) -> String {

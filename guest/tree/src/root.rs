@@ -4,22 +4,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Write as _},
     ops::Range,
     os::unix::{ffi::OsStrExt as _, fs::FileExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use guest::files::no_follow;
 use rustix::{
     fs::{
-        AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat, flock, fstat, openat,
-        readlinkat, statat,
+        AtFlags, Dir, FileType, FlockOperation, OFlags, Stat, flock, fstat, fsync, readlinkat,
+        statat,
     },
     io::Errno,
 };
 
 use crate::{
+    attributes::mode_without_list,
     message::{Kind, MAX_BYTES, MAX_TEXT, Node},
     names::{self, split},
 };
@@ -157,6 +159,15 @@ impl Root {
             .map_or(Ok(Vec::new()), |directory| list(&directory))
     }
 
+    /// Writes all of a file, or a link's target, to `copy`.
+    pub fn copy(&mut self, path: &[u8], copy: &mut File) -> io::Result<()> {
+        let entry = self.entry(path)?.ok_or(io::ErrorKind::NotFound)?;
+        if kind_of(&entry.stat) == Kind::Link {
+            return copy.write_all(&entry.target()?);
+        }
+        io::copy(&mut entry.open()?, copy).map(drop)
+    }
+
     /// Appends a part of a file, or of a link's target, to `bytes`.
     pub fn read(&mut self, path: &[u8], range: &Range<u64>, bytes: &mut Vec<u8>) -> io::Result<()> {
         let entry = self.entry(path)?.ok_or(io::ErrorKind::NotFound)?;
@@ -177,8 +188,7 @@ impl Root {
 impl Entry<'_> {
     /// Opens a file or a directory. Does not block if it has just been replaced by a pipe.
     pub fn open(&self) -> io::Result<File> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        Ok(openat(&*self.directory, self.name, flags, Mode::empty())?.into())
+        Ok(no_follow::open(&*self.directory, self.name, OFlags::RDONLY)?.into())
     }
 
     fn target(&self) -> io::Result<Vec<u8>> {
@@ -206,6 +216,7 @@ impl Entry<'_> {
             }
             Kind::File => {
                 let file = self.open()?;
+                node.mode = mode_without_list(&file, node.mode)?;
                 let mut beginning = Vec::new();
                 (&file).take(BINARY_PROBE).read_to_end(&mut beginning)?;
 
@@ -215,7 +226,11 @@ impl Entry<'_> {
                 node.hash = hasher.finalize().into();
                 node.is_text = node.size <= MAX_TEXT && !beginning.contains(&0);
             }
-            Kind::Missing | Kind::Directory | Kind::Special => {}
+            Kind::Directory => match self.open() {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                directory => node.mode = mode_without_list(&directory?, node.mode)?,
+            },
+            Kind::Missing | Kind::Special => {}
         }
         Ok(node)
     }
@@ -252,6 +267,17 @@ fn list(directory: &File) -> io::Result<Vec<Vec<u8>>> {
     }
     names.retain(|name| name != b"." && name != b"..");
     Ok(names)
+}
+
+/// Like [`File::sync_all`]. On a Mac, that uses `F_FULLFSYNC`, which SMB shares and some other file systems do not know.
+pub fn sync(file: &File) -> io::Result<()> {
+    match file
+        .sync_all()
+        .map_err(|error| (Errno::from_io_error(&error), error))
+    {
+        Err((Some(Errno::NOTSUP | Errno::NOTTY | Errno::INVAL), _)) => Ok(fsync(file)?),
+        synced => synced.map_err(|(_, error)| error),
+    }
 }
 
 /// Waits for a directory's lock, which lasts as long as the file.

@@ -32,6 +32,7 @@ const FILES: &[&str] = &[
     "forkypig/v1/map.proto",
     "forkypig/v1/node.proto",
     "forkypig/v1/operation.proto",
+    "forkypig/v1/options.proto",
     "forkypig/v1/owner.proto",
     "forkypig/v1/screen.proto",
     "forkypig/v1/snapshot.proto",

@@ -11,7 +11,6 @@ pub(crate) mod server;
 
 pub use self::{
     codec::Reply,
-    needs::{FeatureCheck, Need},
+    needs::{FeatureCheck, Need, is_set},
     server::Answers,
 };
-pub(crate) use needs::is_set;

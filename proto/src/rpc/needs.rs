@@ -11,7 +11,8 @@ pub struct Need {
     pub feature: &'static str,
 }
 
-pub(crate) fn is_set<T: Default + PartialEq>(field: &T) -> bool {
+/// For the generated code.
+pub fn is_set<T: Default + PartialEq>(field: &T) -> bool {
     *field != T::default()
 }
 

@@ -36,13 +36,17 @@ use crate::{
 };
 
 pub(crate) use self::server::{Captured, StartedServer};
-pub use self::server::{ForkServer, ServedFor};
+pub use self::server::{ForkServer, Purpose, ServedFor};
 
 /// A fork server's only argument, shown by `ps`.
 pub const ARGUMENT: &str = "--forkypig-fork-server";
 
 /// Time without a fork after which a fork server ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The same for a suspension.
+const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(300);
+/// Suspensions have this many times the limit, apart from other snapshots. In a burst, all of them wait for their resume at once.
+const SUSPENSION_FACTOR: usize = 4;
 /// For how many snapshots the node remembers why they have no fork server.
 const KEPT_REASONS: usize = 256;
 
@@ -67,7 +71,7 @@ pub enum NoCopy {
     OtherOwner,
     #[error("the machine or its disk differs from the source's")]
     OtherMachine,
-    #[error("the fork server was ended for newer ones, or after an hour without a fork")]
+    #[error("the fork server was ended for newer ones, or because it was idle")]
     Unused,
     #[error("the fork server was ended, because memory was short")]
     MemoryShort,
@@ -96,6 +100,21 @@ struct Entry {
     has_served: bool,
 }
 
+impl Entry {
+    fn is_suspension(&self) -> bool {
+        self.server.served_for.purpose == Purpose::Suspension
+    }
+
+    fn is_idle(&self) -> bool {
+        let timeout = if self.is_suspension() {
+            SUSPENSION_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
+        self.used_at.elapsed() > timeout
+    }
+}
+
 impl Registry {
     fn remove(&mut self, stream: &StreamName, reason: NoCopy) {
         self.servers.remove(stream);
@@ -105,13 +124,22 @@ impl Registry {
         self.reasons.push_front((stream.clone(), reason));
     }
 
-    /// Ends fork servers beyond `limit`. Those that have never served go first while they are the larger half, so that
-    /// a stream of checkpoints does not displace a template. The newest always stays.
+    /// Ends the least recently used fork servers beyond `limit`, among those that share their limit with `newest`, which stays.
+    /// Servers that have served later forks are spared while they fill at most half of the limit. So a stream of checkpoints or
+    /// of live forks does not displace a template.
     fn shrink(&mut self, limit: usize, newest: &StreamName) {
-        while self.servers.len() > limit {
-            let served = self.servers.values().filter(|entry| entry.has_served);
+        let is_suspension = self.servers[newest].is_suspension();
+        let limit = limit * if is_suspension { SUSPENSION_FACTOR } else { 1 };
+        loop {
+            let peers = self
+                .servers
+                .iter()
+                .filter(|(_, entry)| entry.is_suspension() == is_suspension);
+            let served = peers.clone().filter(|(_, entry)| entry.has_served);
             let spares_served = served.count() * 2 <= limit;
-            let others = self.servers.iter().filter(|(stream, _)| *stream != newest);
+            let is_over = peers.clone().count() > limit;
+
+            let others = peers.filter(|(stream, _)| is_over && *stream != newest);
             let oldest =
                 others.min_by_key(|(_, entry)| (spares_served && entry.has_served, entry.used_at));
             let Some((stream, _)) = oldest else { return };
@@ -158,7 +186,7 @@ impl ForkServers {
         }
 
         entry.used_at = Instant::now();
-        entry.has_served = true;
+        entry.has_served = entry.server.served_for.purpose != Purpose::Fork;
         Ok(Arc::clone(&entry.server))
     }
 
@@ -186,7 +214,7 @@ impl ForkServers {
             .retain(|_, entry| is_snapshot_here(&entry.server.served_for.snapshot));
 
         let ended = registry.servers.iter().filter_map(|(stream, entry)| {
-            let reason = match (is_memory_short, entry.used_at.elapsed() > IDLE_TIMEOUT) {
+            let reason = match (is_memory_short, entry.is_idle()) {
                 (true, _) => NoCopy::MemoryShort,
                 (false, true) => NoCopy::Unused,
                 (false, false) => return None,

@@ -29,6 +29,18 @@ pub struct ServedFor {
     pub owner: String,
     /// The id of the snapshot, with which the fork server ends.
     pub snapshot: String,
+    pub purpose: Purpose,
+}
+
+/// What a snapshot was captured for. This decides how long its fork server stays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// It may be forked many times.
+    Snapshot,
+    /// It has its forks already. Only a reset needs it again.
+    Fork,
+    /// It is resumed once, and was meant to free memory.
+    Suspension,
 }
 
 /// What a fork server, and so each new copy, has of the captured machine.

@@ -90,11 +90,9 @@ impl DiskChain {
             vm.update_record(|record| record.next_layer = None)?;
         }
 
-        if vm.record.is_confined {
-            let limit = disk::max_file_bytes(&vm.engine.layout, vm.record.layers.first(), size);
-            let limited = vm.process.limit_file_size(vm.record.process_user(), limit);
-            limited.map_err(system("cannot let QEMU grow its disk"))?;
-        }
+        let limit = disk::max_file_bytes(&vm.engine.layout, vm.record.layers.first(), size);
+        let limited = vm.process.limit_file_size(vm.record.process_user(), limit);
+        limited.map_err(system("cannot let QEMU grow its disk"))?;
 
         self.known_size = None;
         for layer in self.spare.iter().chain(vm.record.layers.first()) {

@@ -47,7 +47,8 @@ use crate::{
     stream::PagesInStream,
 };
 
-/// Describes all that a copy would keep of an older process, although a new one gets it from the host.
+/// Returns a fingerprint of the QEMU binary, our library and the settings. A copy inherits these, so a process is copied only
+/// if its fingerprint matches the host's.
 fn build(engine: &Engine, program: &Program) -> Option<String> {
     let settings = (
         FileId::of(program.path.clone())?,

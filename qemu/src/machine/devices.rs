@@ -35,7 +35,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 const OTHER_MEMORY: u64 = 256 << 20;
 
 const CANNOT_GIVE: &str = "cannot give QEMU a device";
-const CANNOT_PROTECT: &str = "cannot protect a device";
 
 /// Plugs in those devices that are missing, each into the port of its position. Returns false if none was missing.
 pub(super) async fn plug(
@@ -52,8 +51,6 @@ pub(super) async fn plug(
             add(vm, capturer, port, device).await?;
             is_new = true;
         }
-        // An agent may have ended before it took the device back from the user.
-        vfio::allow(device.group, None).map_err(system(CANNOT_PROTECT))?;
     }
     Ok(is_new)
 }
@@ -92,17 +89,13 @@ async fn add(
     let id = format!("{PREFIX}{port}");
     let bus = format!("port{port}");
     let options = json!({"driver": "vfio-pci", "id": id, "bus": bus, "sysfsdev": device.folder});
-    if vm.record.is_confined {
-        add_confined(vm, device, DeviceAdd(options)).await?;
-    } else {
-        add_unconfined(vm, device, DeviceAdd(options)).await?;
-    }
+    lend_and_add(vm, device, DeviceAdd(options)).await?;
     failpoint::reached("device.plugged");
     Ok(())
 }
 
 /// Lends QEMU the files of VFIO. QEMU reads the number of the group from `/sys`, so its root folder gets that one link.
-async fn add_confined(
+async fn lend_and_add(
     vm: &Instance,
     device: &Passed,
     command: DeviceAdd,
@@ -122,22 +115,6 @@ async fn add_confined(
     vm.run_with(loans.into(), command).await?;
     // QEMU does not take a file that it has open for another device.
     vm.lend(Vec::new()).await
-}
-
-/// Lets the process of an older agent open the device.
-async fn add_unconfined(
-    vm: &Instance,
-    device: &Passed,
-    command: DeviceAdd,
-) -> Result<(), MachineError> {
-    let user = vm.record.user.map(|(user, _)| user);
-    vfio::allow(device.group, user).map_err(system(CANNOT_GIVE))?;
-    let added = vm.qmp.run(command).await;
-
-    // QEMU keeps the open file. Its user id will belong to another VM one day.
-    vfio::allow(device.group, None).map_err(system(CANNOT_PROTECT))?;
-    added?;
-    Ok(())
 }
 
 /// Returns the ids of the devices that are plugged in. Only QEMU knows them: a guest can eject a device at any time.

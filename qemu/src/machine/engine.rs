@@ -1,10 +1,6 @@
 //! What all machines of a node share. The daemon creates it.
 
-use std::{
-    fs::File,
-    io,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{fs::File, io, sync::Arc};
 
 use os::{
     cgroups::Cgroups,
@@ -45,8 +41,6 @@ pub struct Engine {
     pub working_sets: WorkingSets,
     /// Which memory layers have forks.
     pub layer_use: MemoryLayerUse,
-    /// Whether snapshots may have memory layers. False while other nodes could not load them; never false again.
-    pub memory_layers: AtomicBool,
     /// Provides the memory of booted guests. `None` if they get anonymous memory.
     pub tmpfs: Option<Tmpfs>,
     pub overlays: Overlays,

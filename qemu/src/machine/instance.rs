@@ -200,13 +200,8 @@ impl Instance {
         .await
     }
 
-    /// Lets the process open these files, instead of those that it was lent before. The process of an older agent opens
-    /// its files by itself.
+    /// Lets the process open these files, instead of those that it was lent before.
     pub async fn lend(&self, loans: Vec<Loan>) -> Result<(), MachineError> {
-        if !self.record.is_confined {
-            return Ok(());
-        }
-
         let library = self.library();
         let data = self.engine.layout.root().to_owned();
         in_thread("cannot pass files to QEMU", move || {

@@ -46,7 +46,7 @@ impl AppLayerFiles {
         !self.has_window && self.current.as_ref().is_some_and(AppLayerDisk::is_empty)
     }
 
-    /// Does nothing in a machine from an older agent, which has no layer disk. Its guest reports that.
+    /// Does nothing in a machine from a stored snapshot whose hardware has no layer disk. Its guest reports that.
     pub async fn set(&mut self, vm: &Instance, files: &AppLayerDisk) -> Result<(), MachineError> {
         if self.current.as_ref() != Some(files) && vm.has_device(Device::AppLayerDisk) {
             self.switch(vm, files).await?;

@@ -618,11 +618,6 @@ impl Machine {
         self.vm.has_device(Device::GroupNetwork)
     }
 
-    /// Whether the process has a network that does not lead through the egress proxy.
-    pub fn bypasses_proxy(&self) -> bool {
-        !self.vm.record.uses_proxy && self.vm.has_device(Device::Network)
-    }
-
     /// Takes the switch's end of the group network from the QEMU process. Each message is one frame. The data is
     /// untrusted, since a guest may control the process.
     pub async fn group_end(&self) -> Result<OwnedFd, MachineError> {

@@ -1,12 +1,6 @@
 //! Starts QEMU processes, and adopts those that an earlier agent started.
 
-use std::{
-    convert::Infallible,
-    fs,
-    path::Path,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{convert::Infallible, fs, path::Path, sync::Arc, time::Duration};
 
 use futures::future::try_join;
 use os::{
@@ -145,7 +139,10 @@ pub(super) async fn adopt(
     let socket = dir.socket("qmp").map_err(system(NO_SOCKETS))?;
     let (qmp, events) = Qmp::connect(socket.path(), process.id().pid, ADOPT_TIMEOUT).await?;
 
-    let card = (record.is_confined && record.hardware.devices.contains(&Device::Network))
+    let card = record
+        .hardware
+        .devices
+        .contains(&Device::Network)
         .then(|| network_link.attach(&dir, process.id()))
         .transpose()
         .map_err(system(NO_SOCKETS))?;
@@ -279,11 +276,7 @@ async fn create_files(
 /// memory, and a limit would count the pages twice that the guest overwrites after its first capture.
 fn tmpfs_for<'a>(engine: &'a Engine, launch: &Launch) -> Option<&'a Tmpfs> {
     let fits = launch.start.boots() && !engine.merge_memory && launch.limits.memory_bytes.is_none();
-    if fits && engine.memory_layers.load(Ordering::Relaxed) {
-        engine.tmpfs.as_ref()
-    } else {
-        None
-    }
+    engine.tmpfs.as_ref().filter(|_| fits)
 }
 
 fn bind_to_numa_node(engine: &Engine, pid: u32, record: &VmRecord) -> Option<Resident> {

@@ -101,7 +101,6 @@ fn trial_engine(node: &Engine, program: &Program, folder: PathBuf) -> io::Result
         bases: Bases::open(layout.clone())?,
         working_sets: WorkingSets::new(layout.clone()),
         layer_use: Default::default(),
-        memory_layers: true.into(),
         tmpfs: None,
         overlays: node.overlays.in_layout(layout.clone()),
         qemu: Qemu::new(&program.path),

@@ -139,7 +139,7 @@ fn with_version(version: u32, test: &dyn Fn(&Library)) -> Vec<Vec<u32>> {
 
 #[test]
 fn the_oldest_library_gets_the_requests_that_it_knows() {
-    let requests = with_version(1, &|library| {
+    let requests = with_version(7, &|library| {
         let status = library.status().unwrap();
         assert!(status.is_shared);
         assert_eq!(status.freed().first(), Some(&(0..1024)));
@@ -163,15 +163,10 @@ fn the_oldest_library_gets_the_requests_that_it_knows() {
 }
 
 #[test]
-fn each_version_is_recognized_and_only_the_first_lacks_overlays() {
-    for version in 1..=VERSION + 1 {
+fn each_version_is_recognized() {
+    for version in 7..=VERSION + 1 {
         with_version(version, &|library| {
             assert_eq!(library.version().unwrap(), version);
-            let error = library.overlay(&tempfile::tempfile().unwrap(), &[]).err();
-            assert_eq!(
-                error.map(|error| error.kind()),
-                (version == 1).then_some(io::ErrorKind::Unsupported)
-            );
         });
     }
 }

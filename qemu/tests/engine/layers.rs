@@ -1,6 +1,6 @@
 //! Memory in several files: sealed shared memory, layers on top of it, and pages that are freed.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use qemu::{
@@ -129,36 +129,31 @@ async fn pages_that_nobody_needs_are_freed_and_the_rest_stays_exact() -> anyhow:
     Ok(())
 }
 
-/// While other nodes cannot load layers, each snapshot has one whole base. Later snapshots build on it.
+/// A snapshot from 0.1.0 has one whole base, and no memory map in its stream. Later snapshots build on that base.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn layers_begin_on_top_of_a_flat_base() -> anyhow::Result<()> {
-    let host = Host::flat()?;
+    let host = Host::new()?;
     let mut vm = host.boot("vm", 1, "fp.churn=48").await?;
-    let (mut bases, mut round) = (Vec::new(), 0);
-    while bases.len() < 2 {
-        round += 1;
-        ensure!(round < 100, "the guest writes too little for a second base");
-        let name = format!("flat{round}");
-        let (captured, mut child) = fork(&host, &mut vm, &name).await?;
-        assert!(captured.is_flat && captured.memory.len() == 1);
-        assert_eq!(host.engine.bases.map_of(&StreamName(name))?, None);
-        bases.extend(
-            captured
-                .report
-                .new_base
-                .then(|| captured.memory[0].0.clone()),
-        );
-        child.kill().await?;
-        vm.resume().await?;
-        sleep(Duration::from_secs(1)).await;
-    }
-    host.engine.memory_layers.store(true, Ordering::Relaxed);
-    let (captured, mut child) = fork(&host, &mut vm, "layered").await?;
-    assert!(!captured.is_flat);
+    let (first, mut child) = fork(&host, &mut vm, "first").await?;
+    child.kill().await?;
+    vm.kill().await?;
+
+    let name = StreamName("first".into());
+    let map = host.engine.bases.map_of(&name)?.context("no map")?;
+    let stream = std::fs::File::options()
+        .write(true)
+        .open(host.engine.layout.stream(&name))?;
+    stream.set_len(stream.metadata()?.len() - qemu::stream::map_trailer(&map).len() as u64)?;
     assert_eq!(
-        child.record().builds_on().context("no map")?.flat_base(),
-        bases.last()
+        (host.engine.bases.map_of(&name)?, first.memory.len()),
+        (None, 1)
     );
+
+    let mut vm = host.load_edited("flat", &first, "first").await?;
+    vm.resume().await?;
+    let (_, mut child) = fork(&host, &mut vm, "layered").await?;
+    let map = child.record().builds_on().context("no map")?;
+    assert_eq!(map.flat_base(), Some(&first.memory[0].0));
     child.kill().await?;
     vm.kill().await?;
     Ok(())

@@ -16,6 +16,7 @@ use qemu::{
         Machine,
         capture::{AfterCapture, Captured, Mode},
     },
+    memory_map::MemoryMap,
     names::StreamName,
 };
 use test_guest::pages::Page;
@@ -28,62 +29,64 @@ use crate::support::{
 
 const PAGE: usize = 4096;
 
-/// A guest that was captured twice against the same base and ran in between.
+/// A guest whose last capture has added no memory file, so that its stream has the latest changes.
 struct Captures {
     host: Host,
     parent: Machine,
     captured: Captured,
+    map: MemoryMap,
     stream: Vec<u8>,
 }
 
 impl Captures {
     async fn new(machine: MachineType) -> anyhow::Result<Self> {
-        // The stream of a flat snapshot has all pages that differ from the base.
-        let mut host = Host::flat()?;
+        let mut host = Host::new()?;
         host.disk = DISK + (4 << 20);
         let topology = Topology { machine, cpus: 1 };
         let mut parent = host
             .boot("parent", topology, "fp.pulse=all fp.grow=off")
             .await?;
         records::started(&parent, 1).await?;
-        host.capture(
-            &mut parent,
-            "first",
-            Mode::Auto,
-            true,
-            AfterCapture::StayPaused,
-        )
-        .await?;
-        // Let the guest write several records, so that the base is more than one record behind.
-        for _ in 0..4 {
-            let moment = records::in_memory(&parent.main_memory().await?)?;
-            records::resume(&mut parent, &moment).await?;
-            parent.pause().await?;
+
+        // A capture after many changes writes them to a memory layer. So capture until the changes fit the stream.
+        let mut files_before = Vec::new();
+        for round in 0..10 {
+            let name = format!("capture{round}");
+            let captured = host
+                .capture(
+                    &mut parent,
+                    &name,
+                    Mode::Auto,
+                    true,
+                    AfterCapture::StayPaused,
+                )
+                .await?;
+            let name = StreamName(name);
+            let map = host.engine.bases.map_of(&name)?.context("no map")?;
+            if map.files() == files_before {
+                let stream = fs::read(host.engine.layout.stream(&name))?;
+                return Ok(Self {
+                    host,
+                    parent,
+                    captured,
+                    map,
+                    stream,
+                });
+            }
+            files_before = map.files().to_vec();
+
+            // Let the guest write several records, so that the files are more than one record behind.
+            for _ in 0..4 {
+                let moment = records::in_memory(&parent.main_memory().await?)?;
+                records::resume(&mut parent, &moment).await?;
+                parent.pause().await?;
+            }
+            parent.resume().await?;
         }
-        parent.resume().await?;
-        let captured = host
-            .capture(
-                &mut parent,
-                "second",
-                Mode::Auto,
-                true,
-                AfterCapture::StayPaused,
-            )
-            .await?;
-        assert!(
-            !captured.report.new_base,
-            "a new base was created, so the stream has too few pages: {captured:?}"
-        );
-        let stream = fs::read(host.engine.layout.stream(&StreamName("second".into())))?;
-        Ok(Self {
-            host,
-            parent,
-            captured,
-            stream,
-        })
+        anyhow::bail!("each capture has added a memory layer")
     }
 
-    /// Loads a fork of the second capture after `leave_out` has removed something from the stream.
+    /// Loads a fork of the last capture after `leave_out` has removed something from the stream.
     async fn child(
         &self,
         name: &str,
@@ -98,15 +101,25 @@ impl Captures {
         self.host.load_edited(name, &self.captured, name).await
     }
 
-    /// Returns the pages of the stream whose content differs from the base.
+    /// Returns the pages of the stream whose content differs from the memory files.
     async fn changed_pages(&self) -> anyhow::Result<Vec<(u32, Vec<u8>)>> {
-        let base = self.host.engine.bases.read(&self.captured.memory[0].0)?;
         let memory = self.parent.main_memory().await?;
         let mut changed = Vec::new();
         for page in planted::pages(&self.stream)? {
             let (mut now, mut then) = (vec![0; PAGE], vec![0; PAGE]);
             memory.read(u64::from(page) * PAGE as u64, &mut now)?;
-            base.read_exact_at(&mut then, u64::from(page) * PAGE as u64)?;
+            if let Some(source) = self
+                .map
+                .within(page..page + 1)
+                .find_map(|extent| extent.source)
+            {
+                let file = self
+                    .host
+                    .engine
+                    .bases
+                    .read(&self.map.files()[source.file as usize])?;
+                file.read_exact_at(&mut then, u64::from(source.page) * PAGE as u64)?;
+            }
             if now != then {
                 changed.push((page, now));
             }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Each learner adds this much to the interval between two messages to any of them: all together get 5,000 a second.
-const INTERVAL_PER_LEARNER: Duration = Duration::from_micros(200);
+/// Each learner adds this much to the interval between two messages to any of them: all together get 2,000 a second.
+const INTERVAL_PER_LEARNER: Duration = Duration::from_micros(500);
 /// The pause counts towards the message's time limit, which is a heartbeat.
-const LONGEST_INTERVAL: Duration = Duration::from_millis(25);
+const LONGEST_INTERVAL: Duration = Duration::from_millis(50);
 /// This many messages need no pause after a quiet time. That is enough for the entries of one fork.
 const BURST: u32 = 8;
 
@@ -45,7 +45,7 @@ mod tests {
             }
             for _ in 0..20 {
                 let pause = pace.pause_after_message(now, 100);
-                assert_eq!(pause, Duration::from_millis(20));
+                assert_eq!(pause, Duration::from_millis(50));
                 now += pause;
             }
             now += Duration::from_secs(1);

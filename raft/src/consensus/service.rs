@@ -212,10 +212,6 @@ async fn receive(
     first: Bytes,
     header: &wire::SnapshotHeader,
 ) -> Result<Bytes, Status> {
-    if header.length > wire::SNAPSHOT_LIMIT {
-        return Err(Status::invalid_argument("the snapshot is too large"));
-    }
-
     let length = usize::try_from(header.length).map_err(|_| damaged_snapshot())?;
     let mut state = BytesMut::from(&first[..]);
     while let Some(chunk) = chunks.message().await? {

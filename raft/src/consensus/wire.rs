@@ -15,9 +15,6 @@ pub const MESSAGE_LIMIT: usize = 32 << 20;
 /// Largest part of a snapshot in one message, in bytes.
 pub const CHUNK: usize = 1 << 20;
 
-/// Largest snapshot in bytes.
-pub const SNAPSHOT_LIMIT: u64 = 1 << 30;
-
 /// Entries from a leader. Without entries, this is a heartbeat.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Append {

@@ -75,6 +75,7 @@ async fn the_store_does_not_grow_with_what_was_written() {
         cluster: ClusterId(1),
         name: "a".into(),
         address: "a:1".into(),
+        features: domain::features::supported().clone(),
     }
     .into();
     propose(&node, found).await;

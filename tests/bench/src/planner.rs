@@ -62,6 +62,7 @@ impl World {
                 cluster: ClusterId(1),
                 name: "n1".to_owned(),
                 address: "h1:1".to_owned(),
+                features: features::supported().clone(),
             }
             .into(),
         )?;
@@ -107,7 +108,7 @@ impl World {
                     address: format!("h{node}:1"),
                     newest_version: version::NEWEST,
                     start_by: 1_000,
-                    features: Default::default(),
+                    features: features::supported().clone(),
                 }
                 .into(),
             )?;

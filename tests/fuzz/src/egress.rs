@@ -4,7 +4,6 @@ use domain::egress::{Rule, host_name};
 use egress::{
     dns::Query,
     opening::{self, Opening},
-    request,
     resolver::{self, HostConfig},
 };
 
@@ -15,7 +14,6 @@ pub fn run(bytes: &[u8]) {
     match parser % 4 {
         0 => first_bytes(bytes),
         1 => dns(bytes),
-        2 => packet(bytes),
         _ => settings(bytes),
     }
 }
@@ -38,13 +36,6 @@ fn dns(bytes: &[u8]) {
         check_name(&name);
     }
     assert!(resolver::addresses(bytes).len() <= bytes.len() / 4);
-}
-
-fn packet(bytes: &[u8]) {
-    if let Some(parsed @ (kind, address, payload)) = request::parse(bytes) {
-        let again = request::packet(kind, address, payload);
-        assert_eq!(request::parse(&again), Some(parsed));
-    }
 }
 
 fn settings(bytes: &[u8]) {

@@ -102,7 +102,7 @@ fn framed(input: &mut Input<'_>) {
 
 fn outcome(record: &[u8]) {
     if let Ok(outcome) = bounded(record, codec::decode_outcome) {
-        let again = codec::decode_outcome(&codec::encode_outcome(&outcome, record[0].into()));
+        let again = codec::decode_outcome(&codec::encode_outcome(&outcome));
         assert!(again.is_ok_and(|again| again == outcome), "{outcome:?}");
     }
 }
@@ -119,7 +119,7 @@ fn proposals(input: &mut Input<'_>, version: u32) {
         let Ok(proposal) = bounded(&record, codec::decode_proposal) else {
             return;
         };
-        let written = codec::encode_proposal(&proposal, version);
+        let written = codec::encode_proposal(&proposal);
         assert!(codec::decode_proposal(&written).is_ok_and(|again| again == proposal));
         let before = state.clone();
         if domain::apply(&mut state, &proposal).is_err() {

@@ -1,10 +1,10 @@
 //! Short runs that steer towards what random faults rarely reach. They only set the scene: the oracle judges them like any
 //! other run, and each must reach its [marks](Scenario::marks).
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use domain::{Ha, NodeId, OperationState, Phase, Power, Vm};
+use domain::{NodeId, Power};
 use futures::FutureExt as _;
 use proto::v1::{self, PowerAction, keep::HowLong, undo_request::Target};
 
@@ -12,17 +12,15 @@ use crate::{
     coverage::Mark,
     faults::{self, Kind, Repair},
     operator,
-    requests::Request,
     runtime::{chance, time},
-    scenario, workload,
-    world::{IMAGE, Membership, Size, World},
+    scenario,
+    stage::{
+        SECOND, SPOT, TIMEOUT, begin, create, create_protected, during, find, name, populate,
+        snapshot, wait_until_drained, wait_until_running_elsewhere,
+    },
+    sweeps, workload,
+    world::{Membership, Size, World},
 };
-
-/// The ephemeral node that each scenario has beside three voters.
-const SPOT: NodeId = 4;
-const SECOND: Duration = Duration::from_secs(1);
-/// Time limit for what the cluster does by itself.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub enum Scenario {
@@ -30,8 +28,10 @@ pub enum Scenario {
     Deletions,
     Departure,
     EarlyCopy,
+    EveryState,
     Failover,
     ForcedRemoval,
+    HostShutdowns,
     Lifetimes,
     Maintenance,
     MissedDeadline,
@@ -39,6 +39,7 @@ pub enum Scenario {
     Reassignment,
     Restore,
     SecondCopies,
+    Space,
 }
 
 impl Scenario {
@@ -49,6 +50,9 @@ impl Scenario {
             Self::Deletions => &[DeletedInOperation],
             Self::Departure => &[Departure, Quota, QuotaRescue, RescueSuspension, SplitGroup],
             Self::EarlyCopy => &[UnsyncedHolder, Eviction],
+            Self::EveryState => &[GuestEnd, DiskBoot],
+            Self::HostShutdowns => &[HostShutdown],
+            Self::Space => &[Eviction],
             Self::Failover => &[FailoverChoice],
             Self::ForcedRemoval => &[AbandonedVm, HaltedGuest, LostSnapshot, Rollback],
             Self::Lifetimes => &[Expiry, DeadNode],
@@ -71,8 +75,10 @@ impl Scenario {
             Self::Deletions => deletions,
             Self::Departure => departure,
             Self::EarlyCopy => early_copy,
+            Self::EveryState => sweeps::every_state,
             Self::Failover => failover,
             Self::ForcedRemoval => forced_removal,
+            Self::HostShutdowns => sweeps::host_shutdowns,
             Self::Lifetimes => lifetimes,
             Self::Maintenance => maintenance,
             Self::MissedDeadline => missed_deadline,
@@ -80,6 +86,7 @@ impl Scenario {
             Self::Reassignment => reassignment,
             Self::Restore => restore,
             Self::SecondCopies => second_copies,
+            Self::Space => sweeps::space,
         };
         steer(&mut world)?;
         operator::revive(&mut world)?;
@@ -255,7 +262,11 @@ fn failover(world: &mut World) -> anyhow::Result<()> {
     world.run_until("a scheduled snapshot", TIMEOUT, |world| {
         Ok(restore_point(world)? != first)
     })?;
+    operator::send_all(world, |world| workload::lift_quota(&world.state()))?;
     during(world, Kind::Isolation, SPOT, |world| {
+        begin(world, workload::capture(vm.clone()).into());
+        world.run_for(SECOND)?;
+        operator::restrict(world)?;
         wait_until_running_elsewhere(world, &vm)
     })
 }
@@ -265,11 +276,23 @@ fn forced_removal(world: &mut World) -> anyhow::Result<()> {
     let vms = populate(world)?;
     let saved = snapshot(world, &vms.running, 2)?;
     world.demand(workload::resetting(vms.running.clone(), saved))?;
+
+    // Only the earlier of this VM's two suspensions has a copy.
+    let sleeper = create(world, SPOT)?;
+    world.demand(workload::suspension(sleeper.clone()))?;
+    world.wait_for_rest()?;
+    world.demand(workload::power(sleeper.clone(), PowerAction::Resume))?;
+    (1..SPOT).try_for_each(|node| world.hosts[&node].disk.fill(0))?;
+    world.demand(workload::suspension(sleeper))?;
+
     world.demand(workload::forced_removal(name(SPOT)))?;
+    (1..SPOT).try_for_each(|node| Repair::MakeRoom(node).carry_out(world))?;
     world.run_until("the end of its agent", TIMEOUT, |world| {
         Ok(world.hosts[&SPOT].is_gone)
     })?;
 
+    // Heartbeats must first report that the disks have space again.
+    world.run_for(5 * SECOND)?;
     create(world, 3)?;
     during(world, Kind::Kill, 3, |world| {
         world.demand(workload::forced_removal(name(3)))?;
@@ -492,118 +515,4 @@ fn second_copies(world: &mut World) -> anyhow::Result<()> {
     during(world, Kind::PowerFailure, 1, |_| Ok(()))?;
     world.wait_for_health()?;
     world.demand(workload::moving(vm, name(2))).map(drop)
-}
-
-struct Population {
-    /// It has checkpoints and a named snapshot.
-    running: String,
-    protected: String,
-}
-
-/// Gives [`SPOT`] a VM of each kind and in each state.
-fn populate(world: &mut World) -> anyhow::Result<Population> {
-    for (group, action) in [
-        ("", PowerAction::Pause),
-        ("", PowerAction::Stop),
-        ("app", PowerAction::Resume),
-        ("app", PowerAction::Stop),
-    ] {
-        let vm = world.demand(v1::CreateVmRequest {
-            node: name(SPOT),
-            group: group.to_owned(),
-            ..workload::creation(IMAGE)
-        })?;
-        world.demand(workload::power(vm, action))?;
-    }
-    let suspended = create(world, SPOT)?;
-    world.demand(workload::suspension(suspended))?;
-
-    let running = create(world, SPOT)?;
-    snapshot(world, &running, 0)?;
-    world.demand(workload::checkpoints(running.clone()))?;
-    for _ in 0..4 {
-        world.end_step(&*find(world, &running)?);
-        world.run_for(SECOND / 4)?;
-        world.run_until("a checkpoint", TIMEOUT, |world| {
-            Ok(world
-                .state()
-                .operations
-                .values()
-                .all(|one| one.state != OperationState::Open))
-        })?;
-    }
-    Ok(Population {
-        running,
-        protected: create_protected(world)?,
-    })
-}
-
-fn name(node: NodeId) -> String {
-    format!("node{node}")
-}
-
-fn find(world: &World, vm: &str) -> anyhow::Result<Arc<Vm>> {
-    world
-        .state()
-        .vms
-        .get(&vm.parse()?)
-        .cloned()
-        .context("a VM is gone")
-}
-
-fn create(world: &mut World, node: NodeId) -> anyhow::Result<String> {
-    world.demand(v1::CreateVmRequest {
-        node: name(node),
-        ..workload::creation(IMAGE)
-    })
-}
-
-fn create_protected(world: &mut World) -> anyhow::Result<String> {
-    let id = create(world, SPOT)?;
-    world.demand(workload::protection(id.clone()))?;
-    world.run_until("the protection", TIMEOUT, |world| {
-        let vm = find(world, &id)?;
-        Ok(vm.ha == Ha::Restore && world.state().restore_point(&vm).is_some())
-    })?;
-    Ok(id)
-}
-
-fn snapshot(world: &mut World, vm: &str, replicas: u32) -> anyhow::Result<String> {
-    let id = world.demand(v1::CreateSnapshotRequest {
-        replicas,
-        ..workload::capture(vm.to_owned())
-    })?;
-    Ok(format!("@{id}"))
-}
-
-/// Sends a request through a voter, without waiting for its outcome.
-fn begin(world: &World, request: Request) {
-    let mut sender = world.sender();
-    sender.through = Some(world.voters());
-    world.clients.spawn(sender.send(request).map(drop));
-}
-
-/// Does `work` while `node` has a fault.
-fn during(
-    world: &mut World,
-    kind: Kind,
-    node: NodeId,
-    work: impl FnOnce(&mut World) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let repair = faults::cause(kind, node, world)?;
-    work(world)?;
-    repair.map_or(Ok(()), |repair| repair.carry_out(world))
-}
-
-fn wait_until_running_elsewhere(world: &mut World, vm: &str) -> anyhow::Result<()> {
-    world.run_until("a protected VM to run again", TIMEOUT, |world| {
-        find(world, vm).map(|vm| vm.node != SPOT && vm.phase == Phase::Running)
-    })
-}
-
-fn wait_until_drained(world: &mut World) -> anyhow::Result<()> {
-    world.run_until("the drain", TIMEOUT, |world| {
-        let state = world.state();
-        Ok(state.is_drained(&state.nodes[&SPOT]))
-    })
 }

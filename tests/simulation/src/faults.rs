@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use domain::{NodeId, OperationState};
+use control::reconcile::host_shutdown;
+use domain::{NodeId, OperationState, VmId};
 use futures::FutureExt as _;
+use qemu::exits::Cause;
 
 use crate::{
     coverage::Mark,
+    oracle::Wish,
     runtime::{chance, time, trace::event},
     workload,
     world::{Membership, World},
@@ -36,9 +39,15 @@ pub enum Kind {
     Leave,
     /// A host vanishes for good.
     Loss,
+    /// A host saves its VMs and reboots, as at `shutdown -r`.
+    Shutdown,
+    /// A guest ends in one of the [`GUEST_ENDS`].
+    GuestEnd,
 }
 
-const KINDS: [(u64, Kind); 16] = [
+const KINDS: [(u64, Kind); 18] = [
+    (4, Kind::GuestEnd),
+    (1, Kind::Shutdown),
     (4, Kind::Kill),
     (6, Kind::Crash),
     (2, Kind::Hang),
@@ -59,6 +68,10 @@ const KINDS: [(u64, Kind); 16] = [
 
 /// The time that a host has to leave.
 const NOTICE: Duration = Duration::from_secs(12);
+
+/// The time that a host has to save its VMs. Without a majority, the guests shut down after 10 s.
+pub const SHUTDOWN_TIME: Duration = Duration::from_secs(15);
+pub const GUEST_ENDS: [Cause; 4] = [Cause::Crash, Cause::Panic, Cause::Reboot, Cause::Poweroff];
 
 /// What ends a fault.
 #[derive(Debug)]
@@ -111,10 +124,10 @@ impl Faults {
             && let Some(kind) = chance::weighted(&self.kinds)
         {
             self.next = now + chance::millis(0..=self.longest_calm);
-            let length = if matches!(kind, Kind::Leave) {
-                NOTICE
-            } else {
-                length()
+            let length = match kind {
+                Kind::Leave => NOTICE,
+                Kind::Shutdown => SHUTDOWN_TIME,
+                _ => length(),
             };
             let repair = cause(kind, victim(world), world)?;
             self.repairs
@@ -226,7 +239,30 @@ pub fn cause(kind: Kind, node: NodeId, world: &mut World) -> anyhow::Result<Opti
             None
         }
         Kind::Leave | Kind::Loss => take_away(kind, node, world)?,
+        Kind::Shutdown => world.hosts[&node].node().cloned().map(|agent| {
+            world.oracle.allow(Wish::ShutDown(node));
+            world.hosts[&node].spawn(async move {
+                host_shutdown::save_vms(&agent).await;
+            });
+            Repair::Reboot(node)
+        }),
+        Kind::GuestEnd => {
+            let vm = chance::pick(world.state().vms.of(node)).map(|vm| vm.id);
+            if let Some((vm, cause)) = vm.zip(chance::pick(GUEST_ENDS)) {
+                end_guest(world, vm, cause);
+            }
+            None
+        }
     })
+}
+
+/// Does nothing unless the guest runs.
+pub fn end_guest(world: &World, vm: VmId, cause: Cause) {
+    if cause == Cause::Poweroff {
+        world.oracle.allow(Wish::Stop(vm));
+    }
+    Mark::Fault.count();
+    Mark::GuestEnd.count_if(world.processes.end_guest(vm, cause));
 }
 
 /// Takes at most one permanent node in a run, so that a majority of the voters remains.
@@ -307,6 +343,7 @@ impl Repair {
             }
             Self::Reboot(node) => {
                 world.host_mut(node)?.lose_power()?;
+                world.oracle.withdraw(Wish::ShutDown(node));
                 world.host_mut(node)?.start_agent()?;
             }
             Self::Continue(node) => world.host_mut(node)?.hangs = false,

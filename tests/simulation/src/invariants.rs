@@ -189,7 +189,7 @@ fn is_saved_work(state: &State, snapshot: &Snapshot) -> bool {
     let is_suspension = state.vms.get(&snapshot.vm.vm).is_some_and(|vm| {
         vm.power == Power::Suspended && vm.source.snapshot() == Some(snapshot.id)
     });
-    is_suspension || snapshot.name.is_some()
+    is_suspension || snapshot.name.is_some() && !snapshot.is_build_cache()
 }
 
 /// How many nodes must have a snapshot, by the manual. 0 if nothing was promised.

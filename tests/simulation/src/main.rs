@@ -18,7 +18,9 @@ mod scale;
 mod scenario;
 mod search;
 mod sender;
+mod stage;
 mod steps;
+mod sweeps;
 mod workload;
 mod world;
 
@@ -48,6 +50,7 @@ use self::{
   simulation 1 --scenario departure
   simulation 1 --grow 100
   simulation 1 --nodes 100 --sandboxes 50000 --span 10s
+  simulation 1 --nodes 100 --burst 10000
   simulation 1 --steps-among 1000")]
 struct Options {
     /// Decides all that happens in the run
@@ -76,6 +79,9 @@ struct Options {
     /// The number of sandboxes in the measured cluster
     #[arg(long, value_name = "N", default_value_t = 1000, requires = "nodes")]
     sandboxes: u32,
+    /// Measure a burst of this many creations in that cluster instead
+    #[arg(long, value_name = "N", requires = "nodes", conflicts_with_all = ["sandboxes", "span"])]
+    burst: Option<u32>,
     /// Print requests, faults, and what happens to guests
     #[arg(long)]
     trace: bool,
@@ -95,6 +101,10 @@ impl Options {
         }
         if let Some(nodes) = self.grow {
             return vec![format!("--grow={nodes}")];
+        }
+
+        if let Some((nodes, count)) = self.nodes.zip(self.burst) {
+            return vec![format!("--nodes={nodes}"), format!("--burst={count}")];
         }
 
         let mut arguments = vec![format!("--span={}ms", self.span.as_millis())];
@@ -122,7 +132,10 @@ fn main() -> anyhow::Result<ExitCode> {
     let outcome = match (options.nodes, options.grow, options.steps_among) {
         (_, _, Some(vms)) => steps::run(vms, options.span),
         (_, Some(nodes), _) => growth::run(nodes),
-        (Some(nodes), ..) => scale::run(nodes, options.sandboxes, options.span),
+        (Some(nodes), ..) => match options.burst {
+            Some(count) => scale::burst(nodes, count),
+            None => scale::run(nodes, options.sandboxes, options.span),
+        },
         _ if options.contract => rig::run(),
         _ => options
             .scenario

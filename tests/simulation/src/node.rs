@@ -1,9 +1,6 @@
 //! Starts the real code of an agent on the models of a host.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{path::PathBuf, sync::Arc};
 
 use agent::{
     assemble::{Foundation, assemble},
@@ -135,7 +132,6 @@ impl Start {
             bases: Bases::open(layout.clone())?,
             working_sets: WorkingSets::new(layout.clone()),
             layer_use: Default::default(),
-            memory_layers: AtomicBool::new(false),
             tmpfs: None,
             overlays: Overlays::new(layout.clone(), options.qemu_img.clone()),
             qemu: Qemu::simulated(VERSION, &DEVICES),

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use proto::v1::{
-    self, history_service_client::HistoryServiceClient, lease_service_client::LeaseServiceClient,
-    node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
-    owner_service_client::OwnerServiceClient, snapshot_service_client::SnapshotServiceClient,
-    space_service_client::SpaceServiceClient, store_service_client::StoreServiceClient,
-    vm_service_client::VmServiceClient,
+    self, history_service_client::HistoryServiceClient, image_service_client::ImageServiceClient,
+    lease_service_client::LeaseServiceClient, node_service_client::NodeServiceClient,
+    operation_service_client::OperationServiceClient, owner_service_client::OwnerServiceClient,
+    snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
+    store_service_client::StoreServiceClient, vm_service_client::VmServiceClient,
 };
 use tonic::{Status, Streaming, transport::Channel};
 
@@ -70,6 +70,7 @@ requests! {
     Snapshot(CreateSnapshotRequest) => SnapshotServiceClient::create_snapshot, created_snapshot;
     Replicate(ReplicateSnapshotRequest) => SnapshotServiceClient::replicate_snapshot, done;
     DeleteSnapshot(DeleteSnapshotRequest) => SnapshotServiceClient::delete_snapshot, done;
+    DeleteImage(DeleteImageRequest) => ImageServiceClient::delete_image, done;
     Cancel(CancelOperationRequest) => OperationServiceClient::cancel_operation, done;
     Drain(DrainNodeRequest) => NodeServiceClient::drain_node, done;
     Cordon(CordonNodeRequest) => NodeServiceClient::cordon_node, done;
@@ -85,6 +86,7 @@ requests! {
     Keep(SetKeepRequest) => LeaseServiceClient::set_keep, done;
     Lease(CreateLeaseRequest) => LeaseServiceClient::create_lease, leased;
     Renew(RenewLeaseRequest) => LeaseServiceClient::renew_lease, leased;
+    EndLease(EndLeaseRequest) => LeaseServiceClient::end_lease, done;
     Checkpoints(SetCheckpointsRequest) => HistoryServiceClient::set_checkpoints, done;
     Undo(UndoRequest) => HistoryServiceClient::undo, done;
 }

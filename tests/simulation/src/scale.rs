@@ -14,7 +14,6 @@ use futures::FutureExt as _;
 use proto::v1::{
     PowerAction, {self},
 };
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::time::sleep;
 use ulid::Ulid;
 
@@ -39,15 +38,12 @@ const RUNNING_SHARE: u32 = 5;
 const RUN_TIME: Duration = Duration::from_secs(600);
 /// How long it then stays paused. Its upload is complete by then.
 const PAUSE_TIME: Duration = Duration::from_secs(3);
+/// Creations in each second of a burst: the most that the largest users have published for one cluster.
+const BURST_RATE: u32 = 500;
 const DAY_MS: u64 = 86_400_000;
 
 /// Measures for `span` at rest, and for `span` under load.
 pub fn run(nodes: u64, sandboxes: u32, span: Duration) -> anyhow::Result<World> {
-    // Each guest has its files of memory open.
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit)?;
-
     let options = vec!["--ready-forks=0".to_owned()];
     let mut world = World::found(nodes, Size::Large, options)?;
     let sender = world.sender();
@@ -72,8 +68,37 @@ pub fn run(nodes: u64, sandboxes: u32, span: Duration) -> anyhow::Result<World> 
     Ok(world)
 }
 
-/// Creates the template, and forks it `count` times, evenly over the nodes.
-fn fork_sandboxes(world: &mut World, sender: &Sender, count: u32) -> anyhow::Result<()> {
+/// Creates `count` sandboxes with one request each, through all nodes, and prints what that costs.
+pub fn burst(nodes: u64, count: u32) -> anyhow::Result<World> {
+    let mut world = World::found(nodes, Size::Large, vec!["--ready-forks=0".to_owned()])?;
+    let sender = world.patient_sender();
+    create_template(&mut world, &sender, nodes as u32)?;
+    world.wait_for_rest()?;
+
+    let pause = Duration::from_secs(1) / BURST_RATE;
+    world.clients.spawn(async move {
+        for number in 0..count {
+            let fork = v1::ForkRequest {
+                spread: true,
+                queue_ms: 45_000,
+                ..sandboxes(format!("sandbox{number}"), 1)
+            };
+            tokio::spawn(sender.demand(fork));
+            sleep(pause).await;
+        }
+    });
+    let title = format!("{nodes} nodes, {count} creations");
+    let leader_time = measure(&mut world, &title, pause * count + Duration::from_secs(1))?;
+    let rate = f64::from(count) / leader_time.as_secs_f64();
+    println!("{rate:10.0} creations for each second of the leader's processor time");
+
+    world.run_until("the sandboxes", Duration::from_secs(60), |world| {
+        Ok(running_sandboxes(&world.state()).count() == count as usize)
+    })?;
+    Ok(world)
+}
+
+fn create_template(world: &mut World, sender: &Sender, replicas: u32) -> anyhow::Result<()> {
     let parent = v1::CreateVmRequest {
         name: "parent".to_owned(),
         image: IMAGE.to_owned(),
@@ -87,25 +112,37 @@ fn fork_sandboxes(world: &mut World, sender: &Sender, count: u32) -> anyhow::Res
     let template = v1::CreateSnapshotRequest {
         vm: parent.name.clone(),
         name: TEMPLATE.to_owned(),
+        replicas,
         wait: true,
         ..Default::default()
     };
     world.run_client(sender.demand(parent))?;
-    world.run_client(sender.demand(template))?;
+    world.run_client(sender.demand(template)).map(drop)
+}
+
+fn sandboxes(name: String, count: u32) -> v1::ForkRequest {
+    v1::ForkRequest {
+        source: format!("@{TEMPLATE}"),
+        count,
+        name,
+        sandbox: Some(v1::Sandbox {
+            template: TEMPLATE.to_owned(),
+            timeout_ms: DAY_MS,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Creates the template, and forks it `count` times, evenly over the nodes.
+fn fork_sandboxes(world: &mut World, sender: &Sender, count: u32) -> anyhow::Result<()> {
+    create_template(world, sender, 0)?;
 
     let nodes = world.hosts.len() as u32;
     for node in 0..nodes.min(count) {
         let fork = v1::ForkRequest {
-            source: format!("@{TEMPLATE}"),
-            count: (count - node).div_ceil(nodes),
-            name: format!("sandbox{node}"),
             node: format!("node{}", node + 1),
-            sandbox: Some(v1::Sandbox {
-                template: TEMPLATE.to_owned(),
-                timeout_ms: DAY_MS,
-                ..Default::default()
-            }),
-            ..Default::default()
+            ..sandboxes(format!("sandbox{node}"), (count - node).div_ceil(nodes))
         };
         world.clients.spawn(sender.demand(fork).map(drop));
     }
@@ -219,8 +256,8 @@ fn pause_and_resume(
     }
 }
 
-/// Runs for `span`, and prints the work of each second.
-fn measure(world: &mut World, title: &str, span: Duration) -> anyhow::Result<()> {
+/// Runs for `span`, and prints the work of each second. Returns the leader's processor time.
+fn measure(world: &mut World, title: &str, span: Duration) -> anyhow::Result<Duration> {
     let leader = world.leader().context("the cluster has no leader")?;
     let first_entry = world.latest.index;
     meters::take();
@@ -238,14 +275,16 @@ fn measure(world: &mut World, title: &str, span: Duration) -> anyhow::Result<()>
     }
 
     meters.hosts.remove(&CLIENTS);
-    print_work("the leader", meters.hosts.remove(&leader), seconds);
+    let of_leader = meters.hosts.remove(&leader).unwrap_or_default();
+    let leader_time = of_leader.processor_time;
+    print_work("the leader", [of_leader], seconds);
     let others = meters.hosts.len() as f64;
     print_work(
         "each other node",
         meters.hosts.into_values(),
         seconds * others,
     );
-    Ok(())
+    Ok(leader_time)
 }
 
 /// Prints the sum of `meters`, divided by `seconds`.

@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 /// Returns a request, or `None` if the state has nothing that it could be about.
 type Action = fn(&State) -> Option<Request>;
 
-const ACTIONS: [(u64, Action); 25] = [
+const ACTIONS: [(u64, Action); 26] = [
     (10, list),
     (4, protect),
     (4, create),
@@ -49,6 +49,7 @@ const ACTIONS: [(u64, Action); 25] = [
     (2, set_quota),
     (2, set_lifetime),
     (2, renew_lease),
+    (1, end_lease),
     (2, enable_checkpoints),
     (3, undo),
 ];
@@ -116,7 +117,11 @@ fn create(state: &State) -> Option<Request> {
         return None;
     }
 
-    let restart = chance::pick([v1::RestartPolicy::Never, v1::RestartPolicy::Always])?;
+    let restart = chance::pick([
+        v1::RestartPolicy::Never,
+        v1::RestartPolicy::OnFailure,
+        v1::RestartPolicy::Always,
+    ])?;
     let request = v1::CreateVmRequest {
         node: maybe_node(state),
         restart: restart.into(),
@@ -234,6 +239,7 @@ fn fork(state: &State, source: String) -> Option<Request> {
         owner: chance::pick(OWNERS)?.to_owned(),
         keep: chance::one_in(6).then(|| any_lifetime(state)),
         paused: chance::one_in(6),
+        boot_disk: source.starts_with('@') && chance::one_in(8),
         spread: node.is_empty() && chance::one_in(2),
         node,
         ..forks(source, chance::number(1..=3) as u32)
@@ -296,6 +302,7 @@ fn set_power(state: &State) -> Option<Request> {
         PowerAction::Start,
         PowerAction::Start,
         PowerAction::Stop,
+        PowerAction::ForceStop,
         PowerAction::Pause,
         PowerAction::Resume,
         PowerAction::Restart,
@@ -507,6 +514,14 @@ pub fn renew_lease(state: &State) -> Option<Request> {
         }
         .into(),
     })
+}
+
+fn end_lease(state: &State) -> Option<Request> {
+    let request = v1::EndLeaseRequest {
+        lease: chance::pick(state.leases.keys())?.to_string(),
+        request_id: request_id(),
+    };
+    Some(request.into())
 }
 
 fn enable_checkpoints(state: &State) -> Option<Request> {

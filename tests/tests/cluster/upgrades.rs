@@ -155,3 +155,32 @@ fn pids(cluster: &Cluster) -> anyhow::Result<Vec<(String, Value)>> {
     all.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(all)
 }
+
+#[test]
+fn an_agent_does_not_start_beside_an_unconfined_process() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_minimal(1)?;
+    cluster
+        .node(1)
+        .fp(&["vm", "create", "old", "--image", "minimal", "--wait"])?
+        .success()?;
+    let before = pids(&cluster)?;
+    let vm = cluster.vm(1, "old")?;
+    let id = vm["id"].as_str().context("no id")?;
+    let agent = cluster.node_mut(1);
+    agent.terminate()?;
+
+    // The records of 0.4.0 lack this field.
+    let file = agent.data.join("vms").join(id).join("vm.json");
+    let original = std::fs::read(&file)?;
+    let mut record: serde_json::Map<String, Value> = serde_json::from_slice(&original)?;
+    record.remove("isConfined").context("no field")?;
+    std::fs::write(&file, serde_json::to_vec(&record)?)?;
+    agent.refuses_to_run(&[id, "0.4.0", "suspend"])?;
+
+    std::fs::write(&file, original)?;
+    agent.start()?;
+    agent.wait_answers()?;
+    cluster.wait_online(1)?;
+    assert_eq!(pids(&cluster)?, before);
+    Ok(())
+}

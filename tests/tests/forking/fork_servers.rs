@@ -221,6 +221,77 @@ fn copies_share_nothing_writable_and_run_only_their_own_code() -> anyhow::Result
     Ok(())
 }
 
+/// Before it exits, QEMU joins threads that the copy has started anew.
+#[test]
+fn a_recent_suspension_is_resumed_as_a_copy() -> anyhow::Result<()> {
+    let cluster = cluster_with_parent()?;
+    shell(&cluster, 1, "parent", "echo kept >/dev/shm/note")?;
+    wait_for("a copy", TIMEOUT, || {
+        fp(&cluster, "vm suspend parent")?;
+        fp(&cluster, "vm resume parent")?;
+        Ok((origin(&cluster)? == COPIED).then_some(()))
+    })?;
+    assert_eq!(shell(&cluster, 1, "parent", "cat /dev/shm/note")?, "kept\n");
+    Ok(())
+}
+
+#[test]
+fn a_node_that_has_to_load_a_template_makes_a_warm_copy_of_it() -> anyhow::Result<()> {
+    let mut cluster = cluster_with_parent()?;
+    shell(&cluster, 1, "parent", "echo kept >/dev/shm/note")?;
+    fp(&cluster, "snapshot create parent base")?;
+    fp(&cluster, "template tag base base:v1")?;
+    fp(&cluster, "vm rm --force parent")?;
+    let count = |cluster: &Cluster, kind| {
+        anyhow::Ok(
+            fp(cluster, &format!("{kind} ls"))?["items"]
+                .as_array()
+                .map(Vec::len),
+        )
+    };
+
+    // Each new agent has lost the fork servers, and replaces the earlier copy.
+    for _ in 0..2 {
+        cluster
+            .node_mut(1)
+            .restart_with(&["--fork-servers", "2", "--ready-forks", "0"])?;
+        cluster.wait_online(1)?;
+        wait_for("a copy", TIMEOUT, || {
+            fp(&cluster, "fork @base --name child")?;
+            let is_copied = origin(&cluster).is_ok_and(|origin| origin == COPIED);
+            assert_eq!(
+                shell(&cluster, 1, "child", "hostname; cat /dev/shm/note")?,
+                "child\nkept\n"
+            );
+            fp(&cluster, "vm rm --force child")?;
+            Ok(is_copied.then_some(()))
+        })?;
+        wait_for("the end of the warm-up", TIMEOUT, || {
+            Ok((count(&cluster, "vm")? == Some(0)).then_some(()))
+        })?;
+        assert_eq!(count(&cluster, "snapshot")?, Some(2));
+    }
+
+    fp(&cluster, "snapshot rm base")?;
+    assert_eq!(count(&cluster, "snapshot")?, Some(0));
+    Ok(())
+}
+
+#[test]
+fn a_fork_ends_when_its_guest_powers_off() -> anyhow::Result<()> {
+    let cluster = cluster_with_parent()?;
+    copy(&cluster, "parent", "child")?;
+    shell(
+        &cluster,
+        1,
+        "child",
+        "(sleep 1; poweroff -f) >/dev/null 2>&1 &",
+    )?;
+    let ended = cluster.wait_vm(1, "child", "stopped")?;
+    assert_eq!(ended["ending"]["cause"], "poweroff");
+    Ok(())
+}
+
 #[test]
 fn a_parent_that_is_idle_after_a_merge_of_its_layers_is_copied() -> anyhow::Result<()> {
     let cluster = cluster_with_parent()?;

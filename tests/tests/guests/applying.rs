@@ -74,6 +74,10 @@ fn the_changes_of_a_fork_arrive_here_and_in_its_parent() -> anyhow::Result<()> {
     assert_eq!(shell(&project, LISTING)?, before);
 
     shell(&project, "seq 10 >parser")?;
+    let before = shell(&project, LISTING)?;
+    local(&cluster, "apply try:/src src")?.success()?;
+    local(&cluster, "apply --undo src")?.success()?;
+    assert_eq!(shell(&project, LISTING)?, before);
     local(&cluster, "apply try:/src src")?.success()?;
     assert_eq!(
         shell(&project, &format!("sed -i /^10$/d parser && {LISTING}"))?,
@@ -170,6 +174,38 @@ fn the_base_is_where_two_forks_have_parted() -> anyhow::Result<()> {
 
     fp(&cluster, "apply early:/missing work:/src")?.refused(&["/missing"])?;
     fp(&cluster, "apply early:/src work:/other")?.refused(&["no directory /other"])?;
+    Ok(())
+}
+
+#[test]
+fn mounts_owners_and_steps_are_not_mistaken() -> anyhow::Result<()> {
+    let cluster = start(1)?;
+    ok(
+        &cluster,
+        "exec work -- mkdir -p '/src/up loads'; cd /src; echo 1 | tee key 'up loads/one'; chmod 600 key",
+    )?;
+    ok(&cluster, "fork work --name try")?;
+    // The last checkpoint in the fork's history is its parent's.
+    fp(&cluster, "apply try:/src work:/src --step")?.refused(&["no checkpoint"])?;
+
+    ok(
+        &cluster,
+        "exec try -- cd /src; mount -t tmpfs scratch 'up loads'; chgrp 101 key; chmod 640 key",
+    )?;
+    let refused = fp(&cluster, "apply try:/src work:/src --theirs")?;
+    assert!(
+        refused.code == 1 && refused.out.contains("a mount hides"),
+        "{}{}",
+        refused.out,
+        refused.err
+    );
+    assert_eq!(
+        peek(&cluster, "cd /src; cat */one; stat -c '%a %g' key")?,
+        "1 640 101"
+    );
+
+    ok(&cluster, "exec try -- mount -t tmpfs scratch /src")?;
+    fp(&cluster, "apply try:/src work:/src")?.refused(&["different mounts"])?;
     Ok(())
 }
 

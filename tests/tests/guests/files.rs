@@ -217,6 +217,11 @@ fn refusals(cluster: &Cluster, here: &str) -> anyhow::Result<()> {
     one.fp(&["cp", here, "v:/mnt/large"])?
         .refused(&["/mnt/large", "no space is left"])?;
     assert_eq!(output_of(cluster, "v", "ls -A /mnt")?, "kept");
+
+    output_of(cluster, "v", "mount -t tmpfs -o nr_inodes=1 none /mnt")?;
+    fs::write(here, "small")?;
+    one.fp(&["cp", here, "v:/mnt/small"])?
+        .refused(&["no inodes left"])?;
     Ok(())
 }
 

@@ -140,7 +140,7 @@ fn streams_outlive_restarts_of_agents_and_a_move() -> anyhow::Result<()> {
 }
 
 /// Writes a new certificate and its key. Windows programs save text like this.
-fn write_certificate(folder: &Path) -> anyhow::Result<()> {
+pub(super) fn write_certificate(folder: &Path) -> anyhow::Result<()> {
     let made =
         rcgen::generate_simple_self_signed(["localhost", "api.localhost"].map(str::to_owned))?;
     fs::write(folder.join("trusted.pem"), made.cert.pem())?;

@@ -310,6 +310,8 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("FetchImage", NODE),
             ("ConfirmCopies", NODE),
             ("HurrySync", NODE),
+            ("CancelCall", NODE),
+            ("ConfirmMigration", NODE),
             ("FetchCopies", NODE),
             ("MeasureSpace", NODE),
             ("PruneNode", NODE),

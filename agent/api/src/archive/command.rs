@@ -121,12 +121,7 @@ impl Draft {
                 author: self.author.clone(),
                 message: "imported".to_owned(),
             },
-            history: manifest
-                .history
-                .iter()
-                .cloned()
-                .map(|step| history_step(step, state))
-                .collect(),
+            history: manifest.history.iter().cloned().map(history_step).collect(),
             node: self.node,
         }
     }
@@ -270,12 +265,9 @@ fn vm_spec(manifest: &Manifest, image: ImageId, accelerator: Accelerator) -> VmS
     }
 }
 
-fn history_step(mut step: manifest::Step, state: &State) -> HistoryStep {
-    // An older archive does not say which messages are commands. Checkpoints have no names, unless they were tagged.
-    if step.command.is_none()
-        && step.name.is_empty()
-        && state.has_feature(domain::features::YIELDING_CHECKPOINTS)
-    {
+fn history_step(mut step: manifest::Step) -> HistoryStep {
+    // An archive up to 0.6.0 does not say which messages are commands. Checkpoints have no names, unless they were tagged.
+    if step.command.is_none() && step.name.is_empty() {
         step.command = Some(std::mem::take(&mut step.message));
     }
 
@@ -348,9 +340,6 @@ mod tests {
 
     #[test]
     fn unnamed_steps_of_older_archives_have_commands_as_their_messages() {
-        let mut state = State::new();
-        state.features = domain::features::supported().clone();
-
         for (fields, message, command) in [
             (r#""name": """#, "", "text"),
             (r#""name": "release""#, "text", ""),
@@ -359,7 +348,7 @@ mod tests {
             let json = format!(
                 r#"{{{fields}, "author": "ann", "message": "text", "timeMs": 1, "addedBytes": 2}}"#
             );
-            let step = history_step(serde_json::from_str(&json).unwrap(), &state);
+            let step = history_step(serde_json::from_str(&json).unwrap());
             assert_eq!((&*step.note.message, &*step.command), (message, command));
         }
     }

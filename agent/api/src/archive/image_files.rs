@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs::File, sync::Arc};
 
 use archive::manifest::{Key, Manifest};
-use domain::{Actor, Blob, DiskBlob, DiskLayer, Image, MAX_DISK_LAYERS, features::DISK_LAYERS};
+use domain::{Actor, Blob, DiskBlob, DiskLayer, Image, MAX_DISK_LAYERS};
 use futures::future::join_all;
 use proto::v1::ImageFileKind;
 use storage::{
@@ -117,10 +117,9 @@ impl ImageFiles {
     }
 
     /// True if the snapshot's disk can become an image that shares the layers of the archive's image.
-    pub fn can_stack(&self, manifest: &Manifest) -> bool {
+    pub fn can_stack(manifest: &Manifest) -> bool {
         manifest.image.is_layered()
             && manifest.image.disk_layers.len() + manifest.disk.len() <= MAX_DISK_LAYERS
-            && self.cluster.state().has_feature(DISK_LAYERS)
     }
 
     /// Stores the snapshot's layers on top of its image's `disk`.

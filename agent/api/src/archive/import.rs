@@ -15,11 +15,7 @@ use archive::{
 };
 use client::failure::chain;
 use common::{blocking::blocking, host::Host};
-use domain::{
-    Actor, Command, ImportImage, Snapshot,
-    features::{DISK_LAYERS, HISTORY},
-    names,
-};
+use domain::{Actor, Command, ImportImage, Snapshot, names};
 use os::{failpoint, sizing::Sizing};
 use proto::v1::{ImportSnapshotRequest, ImportSnapshotResponse};
 use storage::{
@@ -123,9 +119,6 @@ impl SnapshotImporter {
         records.decoder.push(&first.chunk);
         let (manifest, json) = records.manifest().await?;
         let name = snapshot_name(&first.name, &manifest)?;
-        if !first.disk_only {
-            self.require_feature(&manifest).await?;
-        }
 
         let pin = self.storage.pins.pin();
         let blobs = self.image_files.known(&by, &manifest, &pin).await;
@@ -178,24 +171,6 @@ impl SnapshotImporter {
         imported
     }
 
-    /// Fails if an older agent keeps the cluster from recording the snapshot.
-    async fn require_feature(&self, manifest: &Manifest) -> Result<(), ApiError> {
-        let feature = if manifest.image.is_layered() {
-            DISK_LAYERS
-        } else {
-            HISTORY
-        };
-
-        let deadline = Instant::now() + DEFAULT_TIMEOUT;
-        if self.cluster.has_feature(feature, deadline).await? {
-            return Ok(());
-        }
-        Err(ApiError::Unsupported(
-            "this snapshot cannot be imported before all agents are upgraded and running"
-                .to_owned(),
-        ))
-    }
-
     /// Refuses what would be refused at the end. Returns the files to collect.
     async fn admit(
         &self,
@@ -216,7 +191,7 @@ impl SnapshotImporter {
         };
 
         keys.retain(|key| !draft.blobs.contains_key(key));
-        let is_stacked = is_disk_only && self.image_files.can_stack(manifest);
+        let is_stacked = is_disk_only && ImageFiles::can_stack(manifest);
         self.check_disk_space(manifest, &keys, is_stacked).await?;
         Ok(keys)
     }
@@ -250,7 +225,7 @@ impl SnapshotImporter {
             ..draft.image(manifest)
         };
         if let Some(disk) = &mut command.disk
-            && !self.image_files.can_stack(manifest)
+            && !ImageFiles::can_stack(manifest)
         {
             disk.lower.clear();
         }
@@ -452,7 +427,7 @@ impl SnapshotImporter {
         };
 
         command.disk = Some(match command.disk.take() {
-            Some(below) if self.image_files.can_stack(manifest) => {
+            Some(below) if ImageFiles::can_stack(manifest) => {
                 self.image_files.stack(staging, below, pin).await?
             }
             below => {

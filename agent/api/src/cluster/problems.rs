@@ -66,10 +66,7 @@ pub(super) fn problems(
             online.filter(|online| !has_broken_link && !online.contains(&node.id))
         {
             let name = &node.name;
-            // Agents before the restore's review do not report that they have followed.
-            let has_followed = state.has_feature(domain::features::RESTORE_REVIEW)
-                && !state.awaits_report(node.id);
-            problems.push(match state.forgotten.as_ref().filter(|_| !has_followed) {
+            problems.push(match state.forgotten.as_ref().filter(|_| state.awaits_report(node.id)) {
                 None if node.is_ephemeral => offline_ephemeral(name, state.is_dispensable(node.id, online)),
                 None => format!("node {name} is offline: start its agent (fpagent run)"),
                 // After a recovery, a node of the old incarnation must not return with its old state.

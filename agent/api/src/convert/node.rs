@@ -117,6 +117,8 @@ fn node_state(state: &State, node: &Node, online: Option<&BTreeSet<NodeId>>) -> 
     match (online, &node.drain) {
         (None, _) => v1::NodeState::Unspecified,
         (Some(online), _) if !online.contains(&node.id) => v1::NodeState::Offline,
+        // Placement needs the node's first report, and scripts wait for `online` before they create VMs.
+        _ if node.capacity.is_none() => v1::NodeState::Offline,
         (_, None) => v1::NodeState::Online,
         (_, Some(_)) if !state.is_drained(node) => v1::NodeState::Draining,
         (_, Some(_)) => v1::NodeState::Drained,

@@ -3,7 +3,7 @@
 use common::cluster::clock::timestamp;
 use domain::{
     self, Actor, CaptureMode, CaptureReport, Holding, Node, Operation, OperationKind,
-    OperationState, Safety, Snapshot, SnapshotId, SnapshotSpace, State, VmId,
+    OperationPurpose, OperationState, Safety, Snapshot, SnapshotId, SnapshotSpace, State, VmId,
 };
 use proto::v1;
 
@@ -168,10 +168,12 @@ pub fn snapshot(
 
 /// Converts an operation to a message for `by`.
 pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operation {
-    let is_captured = state
-        .snapshots
-        .get(&operation.snapshot)
-        .is_some_and(|snapshot| snapshot.content.is_some());
+    // The snapshot of a finished operation may have been deleted since.
+    let is_captured = operation.state == OperationState::Complete
+        || state
+            .snapshots
+            .get(&operation.snapshot)
+            .is_some_and(|snapshot| snapshot.content.is_some());
     let has_capture = match operation.kind {
         OperationKind::Snapshot | OperationKind::Fork => operation.vm.is_some(),
         OperationKind::Suspend => true,
@@ -223,6 +225,18 @@ pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operat
             .to
             .map_or_else(String::new, |to| state.node_name(to)),
         pause_ms: pause_ms(operation),
+        purpose: purpose(operation).to_owned(),
+    }
+}
+
+fn purpose(operation: &Operation) -> &'static str {
+    match (operation.undo, operation.purpose) {
+        (Some(undo), _) if undo.is_redo => "redo",
+        (Some(_), _) => "undo",
+        (None, Some(OperationPurpose::Resume)) => "resume",
+        (None, Some(OperationPurpose::Diff)) => "diff",
+        (None, Some(OperationPurpose::Test)) => "test",
+        (None, None) => "",
     }
 }
 

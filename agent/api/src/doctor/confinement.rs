@@ -33,18 +33,6 @@ pub(super) fn gap(node: &Node) -> Option<(String, &'static str)> {
         ));
     }
 
-    let active = node.vms.active();
-    let unconfined = active.iter().filter(|(_, vm)| vm.is_unconfined()).count();
-    if unconfined > 0 {
-        let found = format!(
-            "an older agent started the processes of {unconfined} VMs, so they see the host's files"
-        );
-        return Some((
-            found,
-            "`fpagent vm show` names them; suspend and resume, move, or restart them",
-        ));
-    }
-
     if !engine.confinement.can_find_writers().unwrap_or(false) {
         let found =
             "the kernel cannot tell whether a QEMU process still writes to the disk of a snapshot";

@@ -68,23 +68,8 @@ fn missing_links(node: &Node) -> Option<Verdict> {
 }
 
 pub(super) fn check(node: &Node) -> Verdict {
-    let old = node
-        .vms
-        .all()
-        .iter()
-        .filter(|(_, handle)| handle.bypasses_proxy())
-        .count();
-
     if let Some(problem) = node.egress.problem() {
         return Verdict::failed(problem.to_string(), "see DATA/run/egress-proxy.log");
-    }
-    if old > 0 {
-        return Verdict::warning(
-            format!(
-                "an older agent started the processes of {old} VMs, so their policies are not enforced"
-            ),
-            "`fpagent vm show` names them; suspend and resume them",
-        );
     }
     if let Some(verdict) = missing_links(node) {
         return verdict;

@@ -1,6 +1,6 @@
 //! Asks the administrator of an upgraded cluster to decide about nested virtualization and emulation.
 
-use domain::{EVERYONE, State, features::ISOLATION};
+use domain::{EVERYONE, State};
 
 use super::verdict::Verdict;
 
@@ -27,13 +27,8 @@ pub(super) fn check(state: &State) -> Verdict {
         }
     };
 
-    let hint = if state.has_feature(ISOLATION) {
-        DECIDE.to_owned()
-    } else {
-        format!("upgrade all nodes, then {DECIDE}")
-    };
     let found = format!("as in earlier releases, {found}");
-    Verdict::warning(found, &hint)
+    Verdict::warning(found, DECIDE)
 }
 
 #[cfg(test)]
@@ -46,9 +41,6 @@ mod tests {
     #[test]
     fn an_upgraded_cluster_is_asked_until_both_parts_are_stated() {
         let mut state = State::new();
-        assert!(check(&state).hint.starts_with("upgrade all nodes"));
-
-        state.features.insert(ISOLATION.to_owned());
         let mut limit = IsolationLimit {
             nested: Some(Allowance::Always),
             emulation: None,

@@ -131,6 +131,11 @@ impl ApiError {
                 Reason::NoCapacity,
                 "stop or delete VMs on the node, use another one, or give its agent a smaller --reserve-memory",
             ),
+            Self::Overloaded(_) => Answer::new(
+                ResourceExhausted,
+                Reason::NoCapacity,
+                "try again in a minute, start fewer VMs at once, or add a node",
+            ),
             Self::QueueTimeout { .. } | Self::QueueFull => Answer::new(
                 ResourceExhausted,
                 Reason::NoCapacity,

@@ -17,6 +17,7 @@ pub(crate) fn error(text: &str, cause: Option<FailureCause>) -> ApiError {
         },
         FailureCause::GuestIncompatible => ApiError::GuestIncompatible(text.to_owned()),
         FailureCause::BootTimeout => ApiError::BootTimeout(text.to_owned()),
+        FailureCause::Overloaded => ApiError::Overloaded(text.to_owned()),
         FailureCause::Other => ApiError::WorkFailed(text.to_owned()),
     }
 }
@@ -41,12 +42,13 @@ pub(crate) fn of_vm(vm: &Vm) -> ApiError {
                 hint: "use a node that has what the VM needs (`fpagent node ls`), or --accel auto or tcg if it lacks KVM",
             }
         }
-        FailureCause::HostIncompatible | FailureCause::GuestIncompatible | FailureCause::Other => {
-            ApiError::VmFailed {
-                vm: vm.name.clone(),
-                problem,
-            }
-        }
+        FailureCause::HostIncompatible
+        | FailureCause::GuestIncompatible
+        | FailureCause::Overloaded
+        | FailureCause::Other => ApiError::VmFailed {
+            vm: vm.name.clone(),
+            problem,
+        },
     }
 }
 
@@ -57,7 +59,7 @@ pub(crate) fn reason(text: &str, cause: Option<FailureCause>) -> Reason {
     }
     match cause.unwrap_or_else(|| marked_cause(text)) {
         FailureCause::NoDisk => Reason::DiskFull,
-        FailureCause::NoMemory => Reason::NoCapacity,
+        FailureCause::NoMemory | FailureCause::Overloaded => Reason::NoCapacity,
         FailureCause::HostIncompatible => Reason::HostUnfit,
         FailureCause::GuestIncompatible => Reason::GuestUnfit,
         FailureCause::BootTimeout => Reason::BootTimeout,

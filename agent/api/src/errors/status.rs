@@ -4,6 +4,7 @@ use std::{collections::HashMap, time::Duration};
 
 use client::failure::chain;
 use domain::{Problem, Rejection};
+use proto::v1::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -33,6 +34,9 @@ impl From<ApiError> for Status {
         if let Some(limit) = limit_of(&error) {
             metadata.insert("limit".to_owned(), limit.to_owned());
         }
+        if reason == Reason::Pending {
+            metadata.insert("cause".to_owned(), proto::CAUSE_DEADLINE.to_owned());
+        }
 
         let message = chain(&error);
         let name = reason.as_str_name().trim_start_matches("REASON_");
@@ -44,9 +48,23 @@ impl From<ApiError> for Status {
             details.set_retry_info(Some(Duration::from_millis(200)));
         } else if matches!(error, ApiError::QueueTimeout { .. } | ApiError::QueueFull) {
             details.set_retry_info(Some(Duration::from_secs(1)));
+        } else if matches!(error, ApiError::Overloaded(_)) {
+            details.set_retry_info(Some(control::operations::LONGEST_QUEUE));
         }
         Status::with_error_details(code, one_line(&message), details)
     }
+}
+
+/// Returns a `PENDING` status with another `cause` than the deadline. `None` for any other status.
+pub(crate) fn pending_for(cause: &str, status: &Status) -> Option<Status> {
+    let mut info = status.get_details_error_info()?;
+    cause.clone_into(info.metadata.get_mut("cause")?);
+    let details = ErrorDetails::with_error_info(info.reason, info.domain, info.metadata);
+    Some(Status::with_error_details(
+        status.code(),
+        status.message(),
+        details,
+    ))
 }
 
 /// The limit that a refused request has met, for clients that advise in their own terms.
@@ -100,6 +118,23 @@ mod tests {
             ("NOT_FOUND", DOMAIN)
         );
         assert!(info.metadata["hint"].contains("fpagent vm ls"));
+    }
+
+    #[test]
+    fn only_pending_work_gets_a_shutdown_as_its_cause() {
+        let details = |status: &Status| status.get_details_error_info().unwrap();
+        let pending = Status::from(ApiError::Pending {
+            what: "work".to_owned(),
+            operation: None,
+        });
+        assert_eq!(details(&pending).metadata["cause"], "deadline");
+
+        let at_shutdown = details(&pending_for("shutdown", &pending).unwrap());
+        assert_eq!(
+            (&*at_shutdown.reason, &*at_shutdown.metadata["cause"]),
+            ("PENDING", "shutdown")
+        );
+        assert!(pending_for("shutdown", &ApiError::Cancelled.into()).is_none());
     }
 
     #[test]

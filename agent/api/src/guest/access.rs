@@ -97,6 +97,19 @@ pub(super) async fn guest(
     if !guest.answers() {
         guest.session().map_err(|problem| found.unheard(problem))?;
     }
+    if let Ok(session) = guest.session() {
+        // The wait never fails a call: the rest of its time is for the guest.
+        let limit = deadline.saturating_duration_since(Instant::now()) * 2 / 3;
+        let owner = state
+            .vms
+            .get(&found.vm)
+            .map_or("", |vm| &vm.ownership.owner);
+        guests
+            .vms
+            .pace
+            .begin_call(owner, handle.pid(), session.since.elapsed(), limit)
+            .await;
+    }
     Ok(guest)
 }
 

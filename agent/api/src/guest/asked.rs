@@ -179,7 +179,7 @@ impl GuestRequests {
             });
         let _else_a_gap = settled.await;
 
-        // An older agent does not say which program has made the mark.
+        // The guest agent in a snapshot from 0.6.0 or earlier does not say which program has made the mark.
         let marked_by = match (&mark.step, self.cluster.state().vms.get(&id)) {
             (Some(step), _) => Vec::from_iter(step.parse()),
             (None, vm) => vm

@@ -36,8 +36,10 @@ const MAX_INPUT: usize = 64 << 10;
 /// Extra time for a guest to report that a program reached its time limit.
 const LATE: Duration = Duration::from_secs(5);
 /// Input that is read ahead of the program, bytes.
-/// Callers with a key send at most 1 MiB that was not reported as taken.
-const AHEAD: usize = 1 << 20;
+/// Callers with a key send at most this much that was not reported as taken.
+const AHEAD: usize = 3 << 20;
+/// Callers learn of [`AHEAD`] once a program has taken this many bytes. Until then they keep to 1 MiB.
+const MUCH_INPUT: u64 = 1 << 20;
 /// Minimum length of a program's key, bytes. Whoever knows the key can continue the call.
 const SHORTEST_KEY: usize = 16;
 /// Maximum length of a program's key, bytes.
@@ -370,18 +372,22 @@ fn end(reported: FromProgram) -> ExecEnd {
 
 /// Forwards the guest's messages. Returns the last one, which reports the end of the program.
 async fn messages(stream: &Stream, answers: &Answer) -> Result<FromProgram, Broken> {
+    let mut window = Some(Out::InputWindow(AHEAD as u32));
     loop {
         let reported = stream.hear::<FromProgram>().await?.ok_or_else(|| {
             Broken::Failed("the guest's agent did not report how the program ended".to_owned())
         })?;
+        let window = window.take_if(|_| reported.input_taken > Some(MUCH_INPUT));
         let part = match reported.input_taken {
             None => return Ok(reported),
             Some(_) if reported.end.is_some() => Out::Exited(end(reported)),
             Some(taken) => Out::InputTaken(taken),
         };
-        let answer = ExecResponse { part: Some(part) };
-        if answers.send(Ok(answer)).await.is_err() {
-            return Err(Broken::Lost(GONE.to_owned()));
+        for part in std::iter::once(part).chain(window) {
+            let answer = ExecResponse { part: Some(part) };
+            if answers.send(Ok(answer)).await.is_err() {
+                return Err(Broken::Lost(GONE.to_owned()));
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Forwards connections to guests' ports.
 
 use futures::{StreamExt as _, stream::BoxStream};
+use guest::channel::abilities::Ability;
 use guest::channel::{
     link::Stream,
     message::{Carry, Forward, Sandbox, request::What},
@@ -93,13 +94,9 @@ pub(super) async fn open_carrier(
     deadline: Instant,
 ) -> Result<Answers<ForwardResponse>, ApiError> {
     let guest = super::access::guest(guests, found, deadline).await?;
-    if guest
-        .session()
-        .is_ok_and(|session| !session.welcome.resumes_streams)
-    {
-        return Err(ApiError::Unsupported(
-            "the guest's agent cannot resume streams".to_owned(),
-        ));
+    if let Ok(session) = guest.session() {
+        let able = session.welcome.require(Ability::ResumableStreams);
+        able.map_err(|error| ApiError::Unsupported(error.to_string()))?;
     }
 
     let stream = guest

@@ -21,7 +21,7 @@
 
 use std::time::Duration;
 
-use domain::{NodeId, Phase, Power, Vm, VmId, features::RESUMABLE_STREAMS};
+use domain::{NodeId, Phase, Power, Vm, VmId};
 use futures::StreamExt as _;
 use guest::channel::{
     link::Stream,
@@ -72,7 +72,7 @@ pub(super) async fn open(
     deadline: Instant,
 ) -> Result<Option<Stream>, Status> {
     let state = guests.cluster.state();
-    if state.nodes.len() < 2 || !state.has_feature(RESUMABLE_STREAMS) {
+    if state.nodes.len() < 2 {
         return Ok(None);
     }
 

@@ -35,8 +35,20 @@ pub fn resolve(
     let unfiltered = |side: &Side<'_>| Side::find(state, &cluster, &side.source);
 
     let mut source = Side::find(state, by, &changes.source)?;
-    if changes.step && source.vm.is_some() {
+    if let Some(vm) = source.vm.filter(|_| changes.step) {
         source = Side::find(state, by, &format!("{}~0", changes.source))?;
+        // Otherwise the latest snapshot is not the VM's last step: it is older, or even a step of the VM's parent.
+        let is_own = source
+            .line
+            .snapshots()
+            .next()
+            .is_some_and(|(_, last)| last.vm.vm == vm.id);
+        if !is_own || !vm.spec.checkpoints.is_on() {
+            return Err(invalid(
+                "step",
+                "the source has no checkpoint of its last step: ask for all its changes, or name a snapshot as the source",
+            ));
+        }
     }
     let past = unfiltered(&source)?;
     let target = (!target_vm.is_empty())

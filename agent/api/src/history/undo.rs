@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use domain::{
     Actor, Network, OperationId, Owned as _, Phase, Power, RequestKey, ResetVm, Response,
-    SaveBeforeUndo, SnapshotId, State, Trail, Undo, Vm, features::RUNNING_STEPS, names,
+    SaveBeforeUndo, SnapshotId, State, Trail, Undo, Vm, names,
 };
 use proto::v1::{ResetVmRequest, UndoRequest, UndoResponse, undo_request::Target};
 use sha2::{Digest as _, Sha256};
@@ -118,9 +118,8 @@ impl Undoer {
                 paused: vm.power == Power::Paused,
                 ..Default::default()
             };
-            let terms = state.has_feature(RUNNING_STEPS).then_some(undo);
             self.transitions
-                .reset_with_key(by, key, reset, terms, deadline)
+                .reset_with_key(by, key, reset, Some(undo), deadline)
                 .await?
         } else {
             self.transitions
@@ -195,11 +194,7 @@ impl Undoer {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: vm.id.to_string(),
             expires_at: self.coordinator.expiry(),
-            target: target.filter(|_| {
-                self.cluster
-                    .state()
-                    .has_feature(domain::features::YIELDING_CHECKPOINTS)
-            }),
+            target,
         };
         Ok(self
             .coordinator

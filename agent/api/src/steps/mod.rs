@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 use common::tasks::TaskTracker;
 use domain::{
     BeginStep, FailOperation, Phase, Problem, Rejection, RunningStep, State, Step, StepEnd, StepId,
-    Vm, VmId, features::RUNNING_STEPS,
+    Vm, VmId,
 };
 use proto::peer::{EndStepRequest, StepEnding};
 use sha2::{Digest as _, Sha256};
@@ -103,9 +103,7 @@ impl Steps {
 
         let boot = Box::pin(self.wait_until_ready(vm)).await;
         let mut step = OpenStep::new(self, vm, boot, id, command);
-        if self.has_running_steps() {
-            Box::pin(self.announce(&mut step)).await?;
-        }
+        Box::pin(self.announce(&mut step)).await?;
         step.on_drop = Ending::Killed;
         Ok(Some(step))
     }
@@ -124,7 +122,7 @@ impl Steps {
             .vms
             .get(&vm)
             .and_then(|vm| vm.trail.clone());
-        if trail.is_none_or(|trail| trail.steps_begun == 0) || !self.has_running_steps() {
+        if trail.is_none_or(|trail| trail.steps_begun == 0) {
             return self.begin(vm, id, || command).await;
         }
         if command.is_empty() || !self.has_checkpoints(vm) {
@@ -186,10 +184,6 @@ impl Steps {
             .vms
             .get(&vm)
             .is_some_and(|vm| vm.spec.checkpoints.is_on())
-    }
-
-    fn has_running_steps(&self) -> bool {
-        self.cluster.state().has_feature(RUNNING_STEPS)
     }
 
     fn boot_of(&self, vm: VmId) -> u64 {
@@ -273,7 +267,7 @@ impl Steps {
 
     /// Tells the checkpoints that were taken during a step that they have a part of it.
     async fn announce_unwatched(&self, vm: VmId, boot: u64, step: RunningStep) {
-        if !self.has_running_steps() || self.boot_of(vm) != boot {
+        if self.boot_of(vm) != boot {
             return;
         }
         let deadline = Instant::now() + COMMIT_TIMEOUT;

@@ -117,11 +117,6 @@ impl OpenStep {
 
     /// What the VM's node must learn. `None` if there is nothing.
     fn report_of(&self, ending: Ending) -> Option<StepEnding> {
-        // An older agent would take any report for a finished step. There, the call that continues a program records it.
-        if !self.steps.has_running_steps() && matches!(ending, Ending::Withdrawn | Ending::Lost) {
-            return None;
-        }
-
         match (self.standing, ending) {
             (Standing::Continued | Standing::Unwatched, Ending::Withdrawn) => None,
             (_, Ending::Withdrawn) => Some(StepEnding::Withdrawn),

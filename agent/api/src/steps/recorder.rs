@@ -4,9 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use common::tasks::TaskTracker;
 use control::operations::{ExpectedChildren, Parent};
-use domain::{
-    CaptureMode, Command, OperationId, RecordSteps, StepEnd, VmId, features::RUNNING_STEPS,
-};
+use domain::{CaptureMode, Command, OperationId, RecordSteps, StepEnd, VmId};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -63,13 +61,6 @@ impl Recorder {
             obstacle: None,
             expires_at: self.coordinator.expiry(),
         };
-        if !self.cluster.state().has_feature(RUNNING_STEPS) {
-            let steps = command.ends.drain(..).filter_map(|end| match end {
-                StepEnd::Unannounced { step, .. } => Some(step),
-                StepEnd::Announced { .. } | StepEnd::Withdrawn { .. } => None,
-            });
-            command.steps.extend(steps);
-        }
 
         match self.vms.get(vm) {
             Some(handle) if handle.screen().is_holding() => {

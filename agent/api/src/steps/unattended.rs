@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::tasks::TaskTracker;
 use domain::{NodeId, Phase, StepEnd, StepId, Vm, VmId};
+use guest::channel::abilities::Ability;
 use guest::channel::message::{AwaitStep, StepEnded, request::What};
 use proto::peer::AwaitCallRequest;
 use tokio::time::{sleep, timeout};
@@ -179,7 +180,7 @@ impl UnattendedSteps {
         };
         let guest = handle.guest();
         let cannot_tell = match guest.contact() {
-            Contact::Speaking(session) => !session.welcome.follows_steps,
+            Contact::Speaking(session) => !session.welcome.has(Ability::FollowingSteps),
             Contact::Qemu(_) | Contact::Unsound(_) => true,
             Contact::Silent => guest.is_absent(),
         };

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use common::store_contents::{list_backups, missing_uploads};
-use domain::{Actor, Bucket, BucketSettings, RequestKey, SetBucket, features::BUCKET};
-use raft::node::ProposeError;
+use domain::{Actor, Bucket, BucketSettings, RequestKey, SetBucket};
 use store::{BucketError, Objects};
 use tokio::time::{Instant, timeout, timeout_at};
 use ulid::Ulid;
@@ -42,7 +41,6 @@ impl StoreSetup {
         change: StoreChange,
         deadline: Instant,
     ) -> Result<(), ApiError> {
-        self.require_feature(deadline).await?;
         let sealed_secrets = vault::open(&self.cluster, deadline)
             .await?
             .encrypt_bucket_secrets(&change.secrets)
@@ -60,27 +58,6 @@ impl StoreSetup {
             .change(by, change.request, SetBucket { settings }.into(), deadline)
             .await?;
         Ok(())
-    }
-
-    /// Refuses before anything is written to the store.
-    async fn require_feature(&self, deadline: Instant) -> Result<(), ApiError> {
-        self.cluster.read(deadline).await?;
-        if self.cluster.has_feature(BUCKET, deadline).await? {
-            return Ok(());
-        }
-
-        let nodes = self
-            .cluster
-            .state()
-            .nodes_without(BUCKET)
-            .into_iter()
-            .map(|node| node.name.clone())
-            .collect();
-        Err(ProposeError::Feature {
-            feature: BUCKET,
-            nodes,
-        }
-        .into())
     }
 
     async fn set_first(
@@ -192,7 +169,7 @@ impl StoreSetup {
     }
 
     /// Refuses a copy of the store that lacks a part of the files which the state had `before` the listing, and still has.
-    /// The leader finds those that were uploaded since, when it adopts the new place.
+    /// Files that were uploaded after the listing are checked by the leader, when it adopts the new location.
     async fn check_copied(
         &self,
         before: &Bucket,

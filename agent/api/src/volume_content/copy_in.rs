@@ -1,13 +1,13 @@
 //! A volume as the destination of a [copy](guest::files).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use guest::{
     files::{
         CHUNK, Content, Have, Limits, Meter, Piece, PieceKind, Reply, SenderMessage, Wanted, api,
         protocol::{self, Destination, Peer, Root},
     },
-    volume::SetAttributes,
+    volume::{FileId, SetAttributes},
 };
 use proto::v1::{
     CopyInRequest, CopyInResponse, CopyInStart, FilePermissions, copy_in_request::Part as Message,
@@ -23,7 +23,8 @@ use super::{
     entry::{Entry, Place, modified_at, permissions},
     part::Part,
     path::{self, LastLink, Resolved},
-    session::Session,
+    session::{Session, unless},
+    small_files::SmallFiles,
 };
 use crate::errors::{ApiError, invalid};
 
@@ -32,6 +33,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn receive(
     session: Session,
+    small_files: SmallFiles,
     start: CopyInStart,
     inputs: Streaming<CopyInRequest>,
     answers: AnswerSender<CopyInResponse>,
@@ -43,10 +45,12 @@ pub async fn receive(
     }))?;
     let mut tree = VolumeTree {
         session,
+        small_files,
         answers: &answers,
         owner,
         start,
         root: None,
+        new_folders: BTreeSet::new(),
     };
     let mut caller = Caller {
         inputs,
@@ -54,7 +58,9 @@ pub async fn receive(
     };
 
     let meter = Meter::default();
-    let done = protocol::receive(&mut tree, Limits::OF_HOSTS, &mut caller, &meter).await?;
+    let done = protocol::receive(&mut tree, Limits::OF_HOSTS, &mut caller, &meter).await;
+    let written = tree.small_files.finish().await;
+    let done = done.and_then(|done| written.map(|()| done))?;
     if let Some(root) = &tree.root {
         tree.session.sync_name(root).await?;
     }
@@ -92,12 +98,15 @@ impl Peer<Reply, SenderMessage> for Caller<'_> {
 
 struct VolumeTree<'a> {
     session: Session,
+    small_files: SmallFiles,
     answers: &'a AnswerSender<CopyInResponse>,
     /// The user and the group that the call has named, if any.
     owner: SetAttributes,
     start: CopyInStart,
     /// The place of the tree's root. Absent for a destination that only gets the source's content.
     root: Option<Place>,
+    /// The open folders that this copy has created. Their names need no lookup.
+    new_folders: BTreeSet<FileId>,
 }
 
 struct Folder {
@@ -150,13 +159,25 @@ impl Destination for VolumeTree<'_> {
 
     async fn enter_folder(&mut self, place: Place, piece: &Piece) -> Result<Folder, ApiError> {
         let permissions = self.permissions_for(piece, None);
+        let entry = match unless(
+            Errno::EXIST,
+            self.session.create_folder(&place, permissions).await,
+        )? {
+            Some(created) => {
+                self.new_folders.insert(created.attributes.id);
+                created
+            }
+            None => self.session.ensure_folder(&place, permissions).await?,
+        };
         Ok(Folder {
-            entry: self.session.ensure_folder(&place, permissions).await?,
+            entry,
             modified_ns: Some(piece.modified_ns),
         })
     }
 
     async fn close_folder(&mut self, folder: Folder) -> Result<(), ApiError> {
+        self.small_files.finish().await?;
+        self.new_folders.remove(&folder.entry.attributes.id);
         if let Some(time) = folder.modified_ns {
             let change = SetAttributes {
                 mtime: modified_at(time).mtime,
@@ -231,6 +252,12 @@ impl Destination for VolumeTree<'_> {
             return Ok(());
         }
 
+        let is_whole = content.offset == 0 && content.last;
+        if is_whole && file.part.is_none() && file.adopted.is_none() {
+            let (place, bytes) = (file.place.clone(), content.bytes.clone());
+            return self.small_files.write(place, bytes, file.attributes).await;
+        }
+
         let part = match file.part.take() {
             Some(part) => part,
             None => self.begin(file, content).await?,
@@ -264,6 +291,9 @@ impl Destination for VolumeTree<'_> {
 impl VolumeTree<'_> {
     /// Returns the file or link that a new one would replace. Fails for other types.
     async fn replaced(&self, place: &Place) -> Result<Option<Entry>, ApiError> {
+        if self.new_folders.contains(&place.folder) {
+            return Ok(None);
+        }
         let existing = self.session.look_up(place).await?;
         if let Some(entry) = existing.as_ref().filter(|entry| !entry.kind().is_symlink()) {
             entry.check_file()?;
@@ -304,9 +334,6 @@ impl VolumeTree<'_> {
             Some(mut part) => {
                 part.truncate(session, first.offset).await?;
                 Ok(part)
-            }
-            None if first.last => {
-                Part::private(session, &file.place, FileType::RegularFile, Vec::new()).await
             }
             None => Part::resumable(session, &file.place).await,
         }

@@ -10,6 +10,7 @@ mod files;
 mod part;
 mod path;
 mod session;
+mod small_files;
 mod walk;
 
 use std::{sync::Arc, time::Duration};
@@ -44,6 +45,7 @@ use self::{
     answers::AnswerSender,
     path::LastLink,
     session::{Grant, Session},
+    small_files::SmallFiles,
     walk::Walk,
 };
 use super::{
@@ -176,7 +178,17 @@ impl VolumeContentService for VolumeContentApi {
         let mut inputs = request.into_inner();
         let start = start_in(first(&mut inputs).await?)?;
         let session = self.connect(caller, &start.vm, ReadWrite).await?;
-        Ok(self.stream(|answers| copy_in::receive(session, start, inputs, answers)))
+        let (api, grant) = (self.clone(), session.grant().clone());
+        let small_files = SmallFiles::new(Box::new(move || {
+            let (api, grant) = (api.clone(), grant.clone());
+            Box::pin(async move {
+                let started = api
+                    .start_session(grant, false, Instant::now() + CONNECT_TIMEOUT)
+                    .await;
+                started.map_err(|status| ApiError::VolumeUnavailable(status.message().to_owned()))
+            })
+        }));
+        Ok(self.stream(|answers| copy_in::receive(session, small_files, start, inputs, answers)))
     }
 
     async fn copy_out(
@@ -216,9 +228,18 @@ impl VolumeContentApi {
         grant.check()?;
 
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
+        self.start_session(grant, read_only, deadline).await
+    }
+
+    async fn start_session(
+        &self,
+        grant: Grant,
+        read_only: bool,
+        deadline: Instant,
+    ) -> Result<Session, Status> {
         loop {
             let client = Client::Api { read_only };
-            match self.volumes.connect(volume.id, client).await {
+            match self.volumes.connect(grant.volume, client).await {
                 Err(error) if error.is_temporary() && Instant::now() + CONNECT_PAUSE < deadline => {
                     sleep(CONNECT_PAUSE).await
                 }

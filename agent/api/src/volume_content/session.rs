@@ -27,6 +27,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 const FOLDER_MODE: u32 = 0o755;
 
 /// What a session may do, for as long as the state agrees.
+#[derive(Clone)]
 pub struct Grant {
     pub cluster: ClusterAccess,
     pub by: Actor,
@@ -88,6 +89,10 @@ impl Session {
             client: started.map_err(broken)?,
             grant,
         })
+    }
+
+    pub fn grant(&self) -> &Grant {
+        &self.grant
     }
 
     /// Sends a request about `file`. Errors name `place`. A deleted file always gives `ENOENT`.

@@ -3,9 +3,15 @@
 //! `FP_MERGES=REPOSITORY cargo test -p fp-apply real_merges -- --ignored` replays the merges of any repository.
 #![allow(clippy::unwrap_used)]
 
+mod ignoring;
+mod model;
+mod permissions;
 mod random;
+mod records;
 mod rules;
 mod trees;
+mod undoing;
+mod whole;
 
 use std::{env, path::Path};
 
@@ -110,7 +116,7 @@ fn git_apply_takes_the_patch() {
     for seed in 0..80 {
         let [base, _, source] = random::triple(seed);
         let triple = Triple::new([&base, &base, &source]);
-        let patch = triple.patch();
+        let patch = triple.patch().unwrap();
 
         if base != source {
             trees::git(&triple.target, &["apply", "--whitespace=nowarn"], &patch);
@@ -120,6 +126,25 @@ fn git_apply_takes_the_patch() {
             source,
             "seed {seed}: {}",
             String::from_utf8_lossy(&patch)
+        );
+    }
+}
+
+#[test]
+fn a_patch_applies_in_a_subdirectory_of_any_kind_of_repository() {
+    for format in ["--object-format=sha1", "--object-format=sha256"] {
+        let triple = rules::fork(&[("text", "1"), ("binary", "\0 1")]);
+        trees::git(triple.home.path(), &["init", format], b"");
+        rules::write(
+            &triple.source,
+            &[("text", "2"), ("binary", "\0 2"), ("new", "\0")],
+        );
+
+        trees::git(&triple.target, &["apply"], &triple.patch().unwrap());
+        assert_eq!(
+            trees::read(&triple.target),
+            trees::read(&triple.source),
+            "{format}"
         );
     }
 }

@@ -14,7 +14,7 @@ use proto::v1::{ApplyOptions, ApplyResponse, OnConflict};
 use crate::trees::{self, ALL, Mode, Tree, Triple};
 
 /// A word stands for a line.
-fn tree(files: &[(&str, &str)]) -> Tree {
+pub fn tree(files: &[(&str, &str)]) -> Tree {
     let text =
         |words: &str| Vec::from_iter(words.split(' ').flat_map(|word| word.bytes().chain(*b"\n")));
     files
@@ -23,16 +23,16 @@ fn tree(files: &[(&str, &str)]) -> Tree {
         .collect()
 }
 
-fn write(root: &Path, files: &[(&str, &str)]) {
+pub fn write(root: &Path, files: &[(&str, &str)]) {
     trees::write(root, &tree(files));
 }
 
 /// A base, and a target and a source that are still like it.
-fn fork(files: &[(&str, &str)]) -> Triple {
+pub fn fork(files: &[(&str, &str)]) -> Triple {
     Triple::new([&tree(files); 3])
 }
 
-fn lines(report: &ApplyResponse) -> Vec<String> {
+pub fn lines(report: &ApplyResponse) -> Vec<String> {
     report
         .changes
         .iter()
@@ -98,6 +98,7 @@ fn the_last_apply_comes_again_if_only_that_was_discarded() {
 #[test]
 fn applying_back_does_not_repeat_what_came_from_the_target() {
     let mut triple = fork(&[("f", "1 2 3 4 5")]);
+    triple.in_vm = true;
     write(&triple.source, &[("f", "debug 2 3 4 5"), ("debug", "x")]);
     triple.apply(ALL);
 
@@ -113,6 +114,7 @@ fn applying_back_does_not_repeat_what_came_from_the_target() {
 fn applying_back_after_a_discard_deletes_no_work() {
     for edited in ["1 2 3 4 other", "1 other 3 4 5"] {
         let mut triple = fork(&[("f", "1 2 3 4 5")]);
+        triple.in_vm = true;
         write(&triple.source, &[("f", "work 2 3 4 5"), ("work", "x")]);
         triple.apply(ALL);
         fs::remove_file(triple.target.join("work")).unwrap();
@@ -125,6 +127,28 @@ fn applying_back_after_a_discard_deletes_no_work() {
             ..ALL
         });
         assert_eq!(trees::read(&triple.target), trees::read(&triple.source));
+    }
+}
+
+#[test]
+fn the_source_can_rework_any_received_change_but_revert_none() {
+    for (edited, expected) in [
+        ("1 2 3 second 5", "conflict f"),
+        ("first 2 3 second 5", "conflict f"),
+        ("other words 2 3 second 5", "conflict f"),
+        ("first-line 2 3 second 5", "changed f"),
+        ("2 3 second 5 first line", "changed f"),
+    ] {
+        let mut triple = fork(&[("f", "1 2 3 4 5")]);
+        triple.in_vm = true;
+        for text in ["first line 2 3 4 5", "first line 2 3 second 5"] {
+            write(&triple.source, &[("f", text)]);
+            triple.apply(ALL);
+        }
+
+        write(&triple.target, &[("f", edited)]);
+        std::mem::swap(&mut triple.source, &mut triple.target);
+        assert_eq!(lines(&triple.apply(ALL)), [expected], "{edited}");
     }
 }
 
@@ -154,14 +178,15 @@ fn a_rejected_file_stays_out_until_again_and_again_forgets_nothing() {
 }
 
 #[test]
-fn lines_that_the_target_has_reverted_or_moved_are_named_and_not_repeated() {
-    for edited in ["1 2 3 mine 5 6", "1 2 3 4 5 new 6"] {
+fn lines_that_the_target_has_reverted_or_moved_are_not_repeated() {
+    for (edited, is_revert) in [("1 2 3 mine 5 6", true), ("1 2 3 4 5 new 6", false)] {
         let triple = fork(&[("f", "1 2 3 4 5 6")]);
         write(&triple.source, &[("f", "1 new 2 3 4 5 6")]);
         triple.apply(ALL);
 
         write(&triple.target, &[("f", edited)]);
-        assert!(triple.apply(ALL).warnings[0].contains("--again"));
+        let warnings = triple.apply(ALL).warnings;
+        assert_eq!(warnings.concat().contains("--again"), is_revert);
         assert_eq!(trees::read(&triple.target), tree(&[("f", edited)]));
     }
 }
@@ -196,7 +221,10 @@ fn markers_are_written_once_and_other_conflicts_stay_open() {
         lines(&triple.apply(markers)),
         ["conflict f", "conflict gone"]
     );
-    assert_eq!(lines(&triple.apply(markers)), ["conflict gone"]);
+    assert_eq!(
+        lines(&triple.apply(markers)),
+        ["conflict f", "conflict gone"]
+    );
     let text = fs::read_to_string(triple.target.join("f")).unwrap();
     assert_eq!(
         text,
@@ -347,7 +375,7 @@ fn a_commit_that_stops_halfway_is_completed_by_the_next() {
     );
 
     let marked = fs::read(triple.target.join("a")).unwrap();
-    assert_eq!(lines(&triple.apply(markers)), ["added z/new"]);
+    assert_eq!(lines(&triple.apply(markers)), ["conflict a", "added z/new"]);
     assert_eq!(fs::read(triple.target.join("a")).unwrap(), marked);
     assert_eq!(trees::read(&triple.target).len(), 2);
 }

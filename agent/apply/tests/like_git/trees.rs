@@ -7,16 +7,21 @@ use std::{
     io::Write as _,
     os::unix::{
         ffi::OsStrExt as _,
-        fs::{PermissionsExt as _, symlink},
+        fs::{MetadataExt as _, PermissionsExt as _, symlink},
     },
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
-use apply::{Handle, Plan, Source, Target};
+use apply::{Handle, PatchOptions, Plan, Source, Target};
 use client::failure::Failure;
 use proto::v1::{ApplyOptions, ApplyResponse, OnConflict};
 use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
+
+/// Numbers the applies. It begins after those in the samples of records.
+static CLOCK: AtomicU64 = AtomicU64::new(2000);
 
 pub const ALL: ApplyOptions = ApplyOptions {
     on_conflict: 0,
@@ -108,6 +113,10 @@ pub struct Triple {
     pub target: PathBuf,
     pub source: PathBuf,
     pub home: TempDir,
+    /// True if the target follows the rules for a VM, and the source has a record of it.
+    pub in_vm: bool,
+    /// See [`Source::mounts`]. Real mounts are tested with guests.
+    pub mounts: Vec<&'static str>,
 }
 
 impl Triple {
@@ -123,11 +132,9 @@ impl Triple {
             target,
             source,
             home,
+            in_vm: false,
+            mounts: Vec::new(),
         }
-    }
-
-    fn handle(&self) -> Handle {
-        Handle::local(self.home.path().join("records"))
     }
 
     /// Lists the changes as a `diff` does.
@@ -135,8 +142,9 @@ impl Triple {
         let sides = [&self.base, &self.source].map(|root| (walk(root), read(root)));
         let [old, new] = sides.each_ref().map(|(all, leaves)| {
             move |path| {
-                all.get(path)
-                    .map(|found: &fs::Metadata| (found.permissions(), leaves.get(path)))
+                all.get(path).map(|found: &fs::Metadata| {
+                    (found.mode(), found.uid(), found.gid(), leaves.get(path))
+                })
             }
         });
         let all = sides.iter().flat_map(|(all, _)| all);
@@ -144,7 +152,7 @@ impl Triple {
             .filter(|(path, _)| old(*path) != new(*path))
             .map(|(path, found)| (path.clone(), found.is_dir()));
 
-        let (mut before, mut after) = (self.handle(), self.handle());
+        let (mut before, mut after) = (handle(&self.base), handle(&self.source));
         before.open(self.base.as_os_str().as_bytes()).await.unwrap();
         after
             .open(self.source.as_os_str().as_bytes())
@@ -156,12 +164,14 @@ impl Triple {
             changed: changed.collect(),
             root: self.source.as_os_str().as_bytes().to_vec(),
             name: "fork".to_owned(),
-            base: String::new(),
-            vm: self.source.display().to_string(),
-            at: ulid::Ulid::new().0,
-            only: None,
-            ancestors: Vec::new(),
-            warnings: Vec::new(),
+            vm: name(&self.source),
+            at: CLOCK.fetch_add(1, Ordering::Relaxed).into(),
+            mounts: self
+                .mounts
+                .iter()
+                .map(|mount| mount.as_bytes().to_vec())
+                .collect(),
+            ..Source::default()
         }
     }
 
@@ -178,8 +188,8 @@ impl Triple {
         block_on(async {
             let mut source = self.open_source().await;
             let mut target =
-                Target::open(self.handle(), self.target.as_os_str().as_bytes()).await?;
-            target.vm = Some(self.target.display().to_string());
+                Target::open(handle(&self.target), self.target.as_os_str().as_bytes()).await?;
+            target.vm = self.in_vm.then(|| name(&self.target));
             let mut plan = Plan::new(&mut source, &mut target, options).await?;
             meanwhile();
             plan.write(&mut source, &mut target.handle).await?;
@@ -187,19 +197,43 @@ impl Triple {
         })
     }
 
-    pub fn patch(&self) -> Vec<u8> {
+    pub fn undo(&self, options: ApplyOptions) -> Result<ApplyResponse, Failure> {
+        block_on(apply::undo(&self.target, records(&self.target), options))
+    }
+
+    /// The patch, as `diff --git` prints it in the target.
+    pub fn patch(&self) -> Result<Vec<u8>, Failure> {
         let mut patch = Vec::new();
-        block_on(async { apply::write_patch(&mut self.open_source().await, &mut patch).await })
-            .unwrap();
-        patch
+        let options = PatchOptions::for_directory(&self.target, false);
+        block_on(async {
+            apply::write_patch(&mut self.open_source().await, &options, &mut patch).await
+        })?;
+        Ok(patch)
     }
 }
 
+/// Where a side keeps its records. As in a VM, each side has its own.
+pub fn records(side: &Path) -> PathBuf {
+    side.with_extension("records")
+}
+
+fn name(side: &Path) -> String {
+    side.file_name().unwrap().display().to_string()
+}
+
+fn handle(side: &Path) -> Handle {
+    Handle::local(records(side))
+}
+
+pub fn copy(from: &Path, to: &Path) {
+    write(to, &read(from));
+}
+
 fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .build()
-        .unwrap()
-        .block_on(work)
+    thread_local! {
+        static RUNTIME: Runtime = Builder::new_current_thread().build().unwrap();
+    }
+    RUNTIME.with(|runtime| runtime.block_on(work))
 }
 
 fn try_git(directory: &Path, arguments: &[&str], input: &[u8]) -> Output {
@@ -278,7 +312,11 @@ impl Git {
             }
             writeln!(script, "\nget-mark :{mark}").unwrap();
         }
-        let commits = git(&self.directory, &["fast-import", "--quiet"], &script);
+        let commits = git(
+            &self.directory,
+            &["fast-import", "--quiet", "--force"],
+            &script,
+        );
         String::from_utf8(commits)
             .unwrap()
             .lines()

@@ -6,7 +6,7 @@ use client::{failure::Failure, progress::Progress};
 use container::image::{Location, Pull};
 use serde_json::{Value, json};
 
-use super::{docker::script, local};
+use super::{docker::script, local, model::PullPolicy};
 use crate::{
     import::Container,
     machine::{RunningVm, check, show},
@@ -22,23 +22,25 @@ pub(super) struct Images(BTreeMap<String, Container>);
 
 impl Images {
     pub async fn find(
-        names: BTreeMap<String, bool>,
+        names: BTreeMap<String, PullPolicy>,
         pull: &Pull,
         is_on_node: bool,
     ) -> Result<Self, Failure> {
         let mut images = BTreeMap::new();
-        for (name, must_pull) in names {
-            let found = if must_pull {
+        for (name, policy) in names {
+            let found = if policy == PullPolicy::Always {
                 let fresh = Pull {
                     refreshes: true,
                     saved: BTreeMap::new(),
                     ..pull.clone()
                 };
                 Container::find(&Location::Registry(name.clone()), fresh).await
+            } else if is_on_node && policy == PullPolicy::Never && !pull.saved.contains_key(&name) {
+                Err(local::missing())
             } else if is_on_node {
                 Container::find(&Location::Registry(name.clone()), pull.clone()).await
             } else {
-                local::find(&name, pull).await
+                local::find(&name, policy, pull).await
             };
             let found = found.map_err(|failure| about(&name, &failure))?;
             images.insert(name, found);

@@ -6,6 +6,7 @@ use client::failure::Failure;
 use container::image::{Location, Pull};
 use tokio::process::Command;
 
+use super::model::PullPolicy;
 use crate::{
     import::Container,
     work::{Work, refused},
@@ -16,13 +17,25 @@ const PLATFORM: &str = "linux/amd64";
 
 /// Takes an image from the user's Docker if that has it, as Compose does. Docker cannot tell whether it has built an image or
 /// pulled it: its containerd store gives a digest to both.
-pub(super) async fn find(name: &str, pull: &Pull) -> Result<Container, Failure> {
+pub(super) async fn find(
+    name: &str,
+    policy: PullPolicy,
+    pull: &Pull,
+) -> Result<Container, Failure> {
     let format = "{{.Os}}/{{.Architecture}}";
     let platform = docker(&["inspect", "--format", format, name], Stdio::piped()).await;
-    if platform.is_err() {
+    let platform = platform.as_deref().map(str::trim).ok();
+    if policy == PullPolicy::Never {
+        return if platform == Some(PLATFORM) {
+            save(name, pull).await
+        } else {
+            Err(missing())
+        };
+    }
+
+    if platform.is_none() {
         warn_unless_missing(name).await;
     }
-    let platform = platform.as_deref().map(str::trim).ok();
     if let Some(other) = platform.filter(|platform| *platform != PLATFORM) {
         eprintln!(
             "warning: your Docker has {name} for {other}, so the image for {PLATFORM} comes from its registry"
@@ -37,7 +50,18 @@ pub(super) async fn find(name: &str, pull: &Pull) -> Result<Container, Failure> 
             return found;
         }
     }
+    save(name, pull).await
+}
 
+/// The error for an image that may not be pulled.
+pub(super) fn missing() -> Failure {
+    Failure::refused(
+        format!("its pull_policy is never, and your Docker does not have it for {PLATFORM}"),
+        "build or pull it with Docker first, or remove the pull_policy",
+    )
+}
+
+async fn save(name: &str, pull: &Pull) -> Result<Container, Failure> {
     eprintln!("    taking {name} from your Docker");
     let work = Work::new()?;
     let (file, archive) = work.scratch().create()?;

@@ -19,6 +19,14 @@ use crate::{
     work::{about, refused},
 };
 
+/// When an image comes from its registry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PullPolicy {
+    Never,
+    Missing,
+    Always,
+}
+
 /// The output of `docker compose config`. It has only the services of the enabled profiles.
 #[derive(Deserialize)]
 pub(super) struct Model {
@@ -97,15 +105,22 @@ impl Model {
         Ok(())
     }
 
-    /// Returns the full names of the images that the project does not build itself, each with true if it must be pulled.
-    pub async fn images(&self, machine: &RunningVm<'_>) -> Result<BTreeMap<String, bool>, Failure> {
+    /// Returns the full names of the images that the project does not build itself. If services differ about an
+    /// image, the one that pulls more often decides.
+    pub async fn images(
+        &self,
+        machine: &RunningVm<'_>,
+    ) -> Result<BTreeMap<String, PullPolicy>, Failure> {
         let mut needed = Vec::new();
         let mut built = BTreeSet::new();
         for (name, service) in &self.services {
             let Some(build) = &service.build else {
-                let must_pull = !["", "missing", "if_not_present", "never", "build"]
-                    .contains(&&*service.pull_policy);
-                needed.extend(service.image.clone().map(|image| (image, must_pull)));
+                let policy = match &*service.pull_policy {
+                    "never" => PullPolicy::Never,
+                    "" | "missing" | "if_not_present" | "build" => PullPolicy::Missing,
+                    _ => PullPolicy::Always,
+                };
+                needed.extend(service.image.clone().map(|image| (image, policy)));
                 continue;
             };
             let result = service
@@ -117,13 +132,19 @@ impl Model {
             let bases = build.images(name, machine).await;
             let bases =
                 bases.map_err(|failure| about(format_args!("the service {name}"), &failure))?;
-            needed.extend(bases.into_iter().map(|base| (base, build.pull)));
+            let policy = if build.pull {
+                PullPolicy::Always
+            } else {
+                PullPolicy::Missing
+            };
+            needed.extend(bases.into_iter().map(|base| (base, policy)));
         }
 
         let mut images = BTreeMap::new();
-        for (name, must_pull) in needed {
+        for (name, policy) in needed {
             let name = full_name(&name).map_err(|error| about(&name, &refused(error)))?;
-            *images.entry(name).or_default() |= must_pull;
+            let known = images.entry(name).or_insert(policy);
+            *known = policy.max(*known);
         }
         images.retain(|name, _| !built.contains(name));
         Ok(images)
@@ -172,9 +193,7 @@ impl Build {
     }
 
     fn images_in(&self, dockerfile: &str) -> Result<Vec<String>, SyntaxError> {
-        let text = dockerfile
-            .trim_start_matches('\u{feff}')
-            .replace("\r\n", "\n");
+        let text = dockerfile.replace("\r\n", "\n");
         let file = Dockerfile::parse(&text)?;
         let arguments = self
             .args

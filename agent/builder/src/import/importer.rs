@@ -41,18 +41,7 @@ pub(super) struct Importer<'a> {
 impl Importer<'_> {
     pub async fn run(&self) -> Result<v1::Image, Failure> {
         for _ in 0..ATTEMPTS {
-            let Some(known) = self.find_known().await? else {
-                eprintln!(
-                    "the image shares no layers with others, because the cluster has older agents"
-                );
-                let flat = ChainPlan {
-                    reused: 0,
-                    files: Vec::new(),
-                };
-                return self.convert_and_send(&KnownFiles::default(), flat).await;
-            };
-
-            match self.build_on(known).await {
+            match self.build_on(self.find_known().await?).await {
                 Err(failure) if failure.reason == Reason::NotFound => {
                     eprintln!("warning: the import starts again: {}", failure.message());
                 }
@@ -71,7 +60,7 @@ impl Importer<'_> {
         }
     }
 
-    async fn find_known(&self) -> Result<Option<KnownFiles>, Failure> {
+    async fn find_known(&self) -> Result<KnownFiles, Failure> {
         self.catalog().find(&self.levels, &self.boot_files).await
     }
 
@@ -114,7 +103,7 @@ impl Importer<'_> {
     ) -> Result<KnownFiles, Failure> {
         loop {
             lock.take(&name).await?;
-            let known = self.find_known().await?.unwrap_or_default();
+            let known = self.find_known().await?;
             let next = self.lock_name(&known);
             if next.as_ref() == Some(&name) {
                 return Ok(known);

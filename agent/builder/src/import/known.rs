@@ -54,16 +54,14 @@ impl<'a> Catalog<'a> {
         Self { reach, owner: "" }
     }
 
-    /// Finds the chain that has most of `levels`. Returns `None` if the cluster knows no disk layers.
+    /// Finds the chain that has most of `levels`.
     pub async fn find(
         self,
         levels: &[Level],
         boot_files: &[String],
-    ) -> Result<Option<KnownFiles>, Failure> {
+    ) -> Result<KnownFiles, Failure> {
         let keys: Vec<_> = levels.iter().map(|level| level.key.clone()).collect();
-        let Some(found) = self.find_keys(&keys, boot_files).await? else {
-            return Ok(None);
-        };
+        let found = self.find_keys(&keys, boot_files).await?;
 
         let mut known = KnownFiles {
             boot_files: found.files,
@@ -79,23 +77,20 @@ impl<'a> Catalog<'a> {
             known.ends.push(known.levels() + skipped + 1);
             known.chain.push(file);
         }
-        Ok(Some(known))
+        Ok(known)
     }
 
     pub async fn find_keys(
         self,
         keys: &[String],
         files: &[String],
-    ) -> Result<Option<FindImageFilesResponse>, Failure> {
+    ) -> Result<FindImageFilesResponse, Failure> {
         let request = FindImageFilesRequest {
             keys: keys[keys.len().saturating_sub(MAX_KEYS)..].to_vec(),
             files: files.to_vec(),
             owner: self.owner.to_owned(),
         };
-        match ask!(self.reach, images.find_image_files, request.clone()) {
-            Err(failure) if failure.reason == Reason::NotSupported => Ok(None),
-            found => found.map(Some),
-        }
+        ask!(self.reach, images.find_image_files, request.clone())
     }
 
     /// Fails with `Reason::NotFound` if the outline is gone or damaged.

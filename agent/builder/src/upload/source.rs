@@ -37,8 +37,7 @@ const EXPANDED_LIMIT: u64 = 1 << 40;
 enum Reading {
     /// Every byte is sent.
     Whole,
-    /// Long runs of zeros are only counted. Agents of earlier versions do not accept this, and they accept only disks
-    /// in qcow2, which have no such runs.
+    /// Long runs of zeros are only counted.
     Sparse,
     /// The file is decompressed, and long runs of zeros are only counted.
     Packed(Compression),

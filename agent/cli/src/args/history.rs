@@ -1,6 +1,6 @@
 //! Arguments of `checkpoints`, `log`, `diff`, `undo`, `bisect` and `apply`.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand, value_parser};
 use client::throwaway::Effects;
@@ -40,9 +40,13 @@ pub struct DiffArgs {
     /// Also show the changed lines of text files.
     #[arg(short, long)]
     pub patch: bool,
-    /// Print only a patch for `git apply`, with binary files, and with names relative to PATH.
+    /// Print only a patch, with binary files. With `git apply`, it changes the current directory as PATH has changed. In another
+    /// subdirectory of a repository, it needs `git apply --directory`.
     #[arg(long, conflicts_with = "patch")]
     pub git: bool,
+    /// Also put into that patch what Git ignores in the later side.
+    #[arg(long, requires = "git")]
+    pub include_ignored: bool,
 }
 
 pub const APPLY_EXAMPLES: &str = "\
@@ -50,17 +54,23 @@ Examples:
   fpagent apply try-3:/src .                      # what try-3 has changed since its fork
   fpagent apply try-1:/src main:/src --dry-run
   fpagent apply try-2~4:/etc main:/etc --step     # only what that step did
+  fpagent apply --undo .                          # take the last apply back
 
 Your own changes in the target stay. Text files that both sides have changed are merged by
 lines. If anything conflicts, the command lists it, changes nothing, and exits with 1.
-Applying again brings only what is new. In a VM, `undo` takes an apply back.";
+Applying again brings only what is new. In a VM, `fpagent undo` takes an apply back.";
 
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
     /// VM:PATH, VM~N:PATH or @SNAPSHOT:PATH, with the absolute path of a directory or a file.
-    pub source: OsString,
+    #[arg(required_unless_present = "undo")]
+    pub source: Option<OsString>,
     /// A directory of this computer, or VM:PATH.
-    pub target: OsString,
+    #[arg(required_unless_present = "undo")]
+    pub target: Option<OsString>,
+    /// Take back the last apply to this directory of this computer. Your later edits stay.
+    #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["source", "since", "step", "again", "include_ignored", "no_snapshot"])]
+    pub undo: Option<PathBuf>,
     /// Apply the changes since this snapshot [default: the one that the source has in common with a target VM, or else the
     /// one that it comes from].
     #[arg(long, value_name = "SNAPSHOT")]
@@ -80,7 +90,7 @@ pub struct ApplyArgs {
     /// In a conflict, take the source's lines or file.
     #[arg(long, group = "conflicts")]
     pub theirs: bool,
-    /// Also apply what Git ignores in the target.
+    /// Also apply what Git is going to ignore in the target.
     #[arg(long)]
     pub include_ignored: bool,
     /// Also apply what an earlier apply has brought, and the target no longer has.

@@ -12,6 +12,8 @@ use super::{
 };
 
 /// Help of `map`.
+pub const MAX_ITEMS: u32 = 1_000_000;
+
 pub const MAP_EXAMPLES: &str = "\
 Examples:
   fpagent map demo -n 100 --spread -- sh -c 'run-shard $FP_INDEX $FP_COUNT'
@@ -55,11 +57,11 @@ pub struct MapArgs {
     /// VM to fork, or a snapshot: VM@SNAPSHOT or @SNAPSHOT.
     pub source: String,
     /// Number of items. Each program finds its item, 0 to N-1, in FP_INDEX, and N in FP_COUNT.
-    #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000),
+    #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ITEMS)),
           required_unless_present = "input")]
     pub count: Option<u32>,
     /// File with one item per line, or - for standard input. Each program reads its line from
-    /// standard input.
+    /// standard input. At most 1,000,000 lines and 256 MiB.
     #[arg(long, value_name = "FILE", conflicts_with = "count")]
     pub input: Option<PathBuf>,
     /// Number of items that run at once [default: all, at most 64].

@@ -247,7 +247,7 @@ Expects a listening socket as file descriptor 3."
         hide = true,
         after_help = "\
 Examples:
-  fpagent egress-proxy --user 200003 --qemu-group 200000
+  fpagent egress-proxy --user 200003
 
 Runs in the data directory. Expects a listening socket as file descriptor 3."
     )]
@@ -255,9 +255,6 @@ Runs in the data directory. Expects a listening socket as file descriptor 3."
         /// User and group id to run as.
         #[arg(long, value_name = "UID")]
         user: u32,
-        /// The group that all QEMU processes are in.
-        #[arg(long, value_name = "GID")]
-        qemu_group: u32,
     },
     /// Serve the files of one volume. The agent starts this command.
     #[command(

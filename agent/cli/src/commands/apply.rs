@@ -21,13 +21,6 @@ use crate::{
 };
 
 pub(super) async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
-    let (source, path) = in_vm(&args.source)?;
-    let changes = ChangeSource {
-        source,
-        path,
-        since: args.since.clone().unwrap_or_default(),
-        step: args.step,
-    };
     let options = ApplyOptions {
         on_conflict: on_conflict(&args).into(),
         dry_run: args.dry_run,
@@ -35,32 +28,72 @@ pub(super) async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failur
         again: args.again,
     };
 
-    let reach = context.reach()?;
-    let progress = Progress::spinner(format!("applying {}", changes.source));
-    let mut vm = String::new();
-    let applied = if let CopySide::Here(directory) = CopySide::of(&args.target) {
-        apply::into_directory(&reach, &changes, &directory, records()?, options).await?
-    } else {
-        let path;
-        (vm, path) = in_vm(&args.target)?;
-        let request = ApplyRequest {
-            changes: Some(changes),
-            vm: vm.clone(),
-            path,
-            options: Some(options),
-            no_snapshot: args.no_snapshot,
-        };
-        into_vm(&reach, &request).await?
+    let (applied, way_back) = match (&args.source, &args.target, &args.undo) {
+        (Some(source), Some(target), _) => bring(context, source, target, &args, options).await?,
+        (.., Some(directory)) => (apply::undo(directory, records()?, options).await?, None),
+        _ => unreachable!("the parser requires a source and a target, or --undo"),
     };
-    drop(progress);
 
     // A closed pipe must not hide a conflict.
     let printed = if context.for_people() {
-        print(context, &applied, &vm)
+        print(context, &applied, way_back)
     } else {
         context.data(&applied)
     };
     outcome(&applied, options).and(printed)
+}
+
+/// Applies the changes of `source`. Also returns a note on how to take them back.
+async fn bring(
+    context: &Context,
+    source: &OsStr,
+    target: &OsStr,
+    args: &ApplyArgs,
+    options: ApplyOptions,
+) -> Result<(ApplyResponse, Option<String>), Failure> {
+    let (source, path) = in_vm(source)?;
+    let changes = ChangeSource {
+        source,
+        path,
+        since: args.since.clone().unwrap_or_default(),
+        step: args.step,
+    };
+    let reach = context.reach()?;
+    let _progress = Progress::spinner(format!("applying {}", changes.source));
+
+    if let CopySide::Here(path) = CopySide::of(target) {
+        // A file or a new directory is written through its parent.
+        let directory = if path.is_dir() {
+            path.clone()
+        } else {
+            std::path::absolute(&path)?.with_file_name("")
+        };
+        let applied = apply::into_directory(&reach, &changes, &path, records()?, options).await?;
+        return Ok((
+            applied,
+            Some(format!(
+                "`fpagent apply --undo {}` takes this back",
+                directory.display()
+            )),
+        ));
+    }
+
+    let (vm, path) = in_vm(target)?;
+    let request = ApplyRequest {
+        changes: Some(changes),
+        vm,
+        path,
+        options: Some(options),
+        no_snapshot: args.no_snapshot,
+    };
+    let applied = into_vm(&reach, &request).await?;
+    let way_back = (!applied.saved.is_empty()).then(|| {
+        format!(
+            "`fpagent undo {} @{}` takes this back, for a day",
+            request.vm, applied.saved
+        )
+    });
+    Ok((applied, way_back))
 }
 
 fn in_vm(text: &OsStr) -> Result<(String, String), Failure> {
@@ -124,7 +157,11 @@ async fn into_vm(reach: &Reach, request: &ApplyRequest) -> Result<ApplyResponse,
     Ok(whole)
 }
 
-fn print(context: &Context, applied: &ApplyResponse, vm: &str) -> Result<(), Failure> {
+fn print(
+    context: &Context,
+    applied: &ApplyResponse,
+    way_back: Option<String>,
+) -> Result<(), Failure> {
     let (ignored, shown): (Vec<_>, Vec<_>) = applied
         .changes
         .iter()
@@ -145,13 +182,8 @@ fn print(context: &Context, applied: &ApplyResponse, vm: &str) -> Result<(), Fai
             first.path
         ));
     }
-    if applied.written && !applied.saved.is_empty() {
-        notes.push(format!(
-            "`fpagent undo {vm} @{}` takes this back, for a day",
-            applied.saved
-        ));
-    }
-    if shown.is_empty() {
+    notes.extend(way_back.filter(|_| applied.written));
+    if shown.is_empty() && !applied.base.is_empty() {
         notes.push(format!(
             "there is nothing new to apply since {}",
             applied.base
@@ -190,7 +222,11 @@ fn outcome(applied: &ApplyResponse, options: ApplyOptions) -> Result<(), Failure
     ))
 }
 
-pub(super) async fn print_patch(context: &Context, changes: &ChangeSource) -> Result<(), Failure> {
+pub(super) async fn print_patch(
+    context: &Context,
+    changes: &ChangeSource,
+    include_ignored: bool,
+) -> Result<(), Failure> {
     if !context.for_people() {
         return Err(Failure::usage(
             "a patch for Git is neither JSON nor YAML",
@@ -199,16 +235,17 @@ pub(super) async fn print_patch(context: &Context, changes: &ChangeSource) -> Re
     }
 
     let reach = context.reach()?;
+    let options = apply::PatchOptions::for_directory(".".as_ref(), include_ignored);
     let notes = apply::with_source(&reach, changes, "", async |source| {
         source.open(false).await?;
         if !io::stdout().is_terminal() {
             let mut out = BufWriter::new(io::stdout());
-            let notes = apply::write_patch(source, &mut out).await?;
+            let notes = apply::write_patch(source, &options, &mut out).await?;
             return Ok(out.flush().and(Ok(notes))?);
         }
 
         let mut patch = Vec::new();
-        let notes = apply::write_patch(source, &mut patch).await?;
+        let notes = apply::write_patch(source, &options, &mut patch).await?;
         context
             .say(patch_text(&String::from_utf8_lossy(&patch)))
             .and(Ok(notes))

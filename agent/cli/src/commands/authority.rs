@@ -4,7 +4,6 @@ use proto::v1::{
     FinishAuthorityRequest, GetAuthorityRequest, ListCertificatesRequest, ListKeysRequest,
     ListTokensRequest, ReplaceAuthorityRequest, Token,
 };
-use tonic::{Code, Response};
 
 use crate::{
     args::cluster::AuthorityCommand,
@@ -103,22 +102,10 @@ async fn certificates_of(
     let certificates = ask!(reach, cluster.list_certificates, ListCertificatesRequest {})?
         .certificates
         .into_iter();
-    let listed = reach.call(async |attempt| {
-        match attempt
-            .gateway()
-            .list_keys(attempt.request(ListKeysRequest {}))
-            .await
-        {
-            // While an older agent runs, the cluster has no keys.
-            Err(status) if status.code() == Code::Unimplemented => {
-                Ok(Response::new(Default::default()))
-            }
-            listed => listed,
-        }
-    });
+    let listed = ask!(reach, gateway.list_keys, ListKeysRequest {})?;
 
     Ok(certificates
-        .chain(listed.await?.keys)
+        .chain(listed.keys)
         .map(CertificateView::from)
         .filter(|certificate| {
             certificate.authority == fingerprint && certificate.revoked_at.is_none()

@@ -193,9 +193,9 @@ fn cache_options(args: &BuildArgs) -> CacheOptions {
 fn read(path: &Path) -> Result<Option<String>, Failure> {
     let text = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => {
-            bytes.and_then(|bytes| String::from_utf8(text::clean(bytes)).map_err(io::Error::other))
-        }
+        bytes => bytes
+            .and_then(|bytes| text::decode(&bytes))
+            .and_then(text::check_lines),
     };
     text.map(Some)
         .map_err(|error| about(path.display(), &refused(error)))

@@ -62,7 +62,7 @@ pub async fn other_qemu(
         qemu_machines: machines,
         untrusted: false,
     };
-    special_checks(reach, request, "another QEMU").await
+    Ok(ask!(reach, cluster.check_host, request.clone())?.checks)
 }
 
 /// Asks what is open to guests that nobody trusts.
@@ -71,23 +71,5 @@ async fn untrusted(reach: &Reach) -> Result<Vec<HostCheck>, Failure> {
         untrusted: true,
         ..CheckHostRequest::default()
     };
-    special_checks(reach, request, "what is open to untrusted guests").await
-}
-
-/// Asks for other checks than those of the host. `subject` says what they are about.
-async fn special_checks(
-    reach: &Reach,
-    request: CheckHostRequest,
-    subject: &str,
-) -> Result<Vec<HostCheck>, Failure> {
-    let answer = ask!(reach, cluster.check_host, request.clone())?;
-
-    // An older agent ignores the question, and checks its host.
-    if answer.checks.iter().any(|check| check.name == "kvm") {
-        return Err(Failure::refused(
-            format!("this agent cannot check {subject}"),
-            "upgrade the agent",
-        ));
-    }
-    Ok(answer.checks)
+    Ok(ask!(reach, cluster.check_host, request.clone())?.checks)
 }

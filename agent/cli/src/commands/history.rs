@@ -90,6 +90,7 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
         path,
         patch,
         git,
+        include_ignored,
     } = args;
     let path = path
         .or_else(|| second.take_if(|word| word.starts_with('/')))
@@ -110,7 +111,7 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
             since: before,
             step: false,
         };
-        return super::apply::print_patch(context, &changes).await;
+        return super::apply::print_patch(context, &changes, include_ignored).await;
     }
 
     let request = DiffRequest {

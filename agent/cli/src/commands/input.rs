@@ -1,6 +1,6 @@
 //! `fpagent input`: reads actions from the command line, and sends them to a VM's keyboard and pointer.
 
-use std::{fs, io::Read as _, time::Duration};
+use std::time::Duration;
 
 use client::failure::Failure;
 use proto::v1::{
@@ -8,11 +8,11 @@ use proto::v1::{
 };
 use units::{millis, parse_duration};
 
-use crate::{args::screen::InputArgs, context::Context, text};
+use crate::{args::screen::InputArgs, context::Context, limited, text};
 
 /// Default time limit. A long text takes minutes, and the agent itself gives up on a guest that takes no keys.
 const TIMEOUT: Duration = Duration::from_secs(3600);
-/// Bytes of a file that are read. The agent refuses a text long before that.
+/// Largest file, in bytes. The agent refuses a text long before that.
 const MAX_FILE: u64 = 1 << 20;
 
 const HINT: &str = "`fpagent input --help` lists the actions";
@@ -122,14 +122,10 @@ fn not_a(text: &str, what: &str) -> Failure {
 }
 
 fn read_text(path: &str) -> Result<String, Failure> {
-    let mut bytes = Vec::new();
-    let read = match path {
-        "-" => std::io::stdin().take(MAX_FILE).read_to_end(&mut bytes),
-        _ => fs::File::open(path).and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes)),
-    };
-    read.map_err(|error| Failure::refused(format!("cannot read {path}: {error}"), ""))?;
+    let bytes = limited::read_path(path.as_ref(), MAX_FILE)
+        .map_err(|error| Failure::refused(format!("cannot read {path}: {error}"), ""))?;
 
-    String::from_utf8(text::clean(bytes))
+    text::decode(&bytes)
         .map_err(|_| Failure::refused(format!("{path} is no text in UTF-8 or UTF-16"), ""))
 }
 

@@ -227,7 +227,7 @@ fn read_key(url: &GatewayUrl) -> Result<String, Failure> {
     };
     read.map_err(|error| Failure::refused(format!("cannot read the key: {error}"), ""))?;
 
-    let text = String::from_utf8_lossy(&text::clean(input)).into_owned();
+    let text = text::decode_lossy(&input);
     let mut lines = text
         .lines()
         .map(str::trim)

@@ -1,15 +1,14 @@
 //! `fpagent node`: shows, labels, drains and removes nodes.
 
-use std::{cell::RefCell, collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use client::reach::Address;
 use proto::v1::{
     CordonNodeRequest, DeleteNodeRequest, DrainNodeRequest, GetNodeRequest, GetStatusRequest,
-    LabelNodeRequest, LeaveNodeRequest, LeaveNodeResponse, ListNodesRequest, Node, Reason,
+    LabelNodeRequest, LeaveNodeRequest, LeaveNodeResponse, ListNodesRequest, Node,
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::image::{COPIED_WITHIN, replicate};
 use crate::{
     args::{
         Change,
@@ -21,7 +20,7 @@ use crate::{
 };
 use client::{
     ask, change,
-    failure::{Failure, FailureKind, reason_of},
+    failure::{Failure, FailureKind},
     progress::Progress,
     reach::{Attempt, Reach},
 };
@@ -193,7 +192,6 @@ async fn send_leave(
     request: &LeaveNodeRequest,
     end: Instant,
 ) -> Result<LeaveNodeResponse, Failure> {
-    let sent = RefCell::new(Vec::new());
     let send = async |attempt: Attempt| {
         let left = end
             .saturating_duration_since(Instant::now())
@@ -202,22 +200,7 @@ async fn send_leave(
         request.within_ms = request
             .within_ms
             .min(units::millis(left).next_multiple_of(100));
-        let mut earlier = sent.borrow().clone().into_iter();
-        sent.borrow_mut().push(request.within_ms);
-
-        loop {
-            let answer = attempt
-                .nodes()
-                .leave_node(attempt.request(request.clone()))
-                .await;
-            // Agents up to 0.6.0 recognize a repetition only by the time of the attempt that began the drain.
-            match (&answer, earlier.next()) {
-                (Err(status), Some(time)) if reason_of(status) == Reason::RequestIdReused => {
-                    request.within_ms = time
-                }
-                _ => return answer,
-            }
-        }
+        attempt.nodes().leave_node(attempt.request(request)).await
     };
     reach.change(&request.request_id, send).await
 }
@@ -294,7 +277,6 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
     }
     drop(progress);
 
-    copy_images(context, &mut node).await?;
     drained_as(context, NodeView::from(node))
 }
 
@@ -305,32 +287,6 @@ fn left_to_drain(node: &Node) -> u64 {
         drain.images.len() + drain.snapshots.len() + drain.volumes.len()
     });
     u64::from(node.vms) + copies as u64
-}
-
-/// Copies the images that only the drained node holds to another node. A cluster with older agents leaves this to
-/// the client.
-async fn copy_images(context: &Context, node: &mut Node) -> Result<(), Failure> {
-    let reach = context.reach_for(context.global.timeout.unwrap_or(COPIED_WITHIN))?;
-    let drain = node
-        .drain
-        .as_mut()
-        .filter(|drain| !drain.suspends && drain.copy_problem.is_empty());
-    let Some(drain) = drain else { return Ok(()) };
-
-    for image in std::mem::take(&mut drain.images) {
-        let _progress = Progress::spinner(format!("copying image {image}"));
-        // A failure is only a warning: no VM depends on the copy, and another node may hold the
-        // image later.
-        if let Err(failure) = replicate(&reach, image.clone(), Vec::new(), 1).await {
-            eprintln!(
-                "{} (image {image} is on {} only)",
-                failure.line(),
-                node.name
-            );
-            drain.images.push(image);
-        }
-    }
-    Ok(())
 }
 
 /// Prints the result of draining, and returns a failure if VMs, volumes or last copies are left.

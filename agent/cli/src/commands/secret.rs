@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, IsTerminal as _, Read as _},
+    io::{self, IsTerminal as _},
     path::Path,
 };
 
@@ -10,7 +10,7 @@ use client::{ask, change, failure::Failure};
 use proto::v1::{CreateSecretRequest, DeleteSecretRequest, ListSecretsRequest};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::{args::egress::SecretCommand, context::Context, text};
+use crate::{args::egress::SecretCommand, context::Context, limited, text};
 
 /// More than the longest secret takes in UTF-16.
 const MAX_INPUT: u64 = 64 << 10;
@@ -68,15 +68,12 @@ pub(super) async fn run(context: &Context, command: SecretCommand) -> Result<(),
 
 /// Reads a value without the white space around it, which HTTP would drop anyway.
 fn read(file: Option<&Path>) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    match file {
-        Some(path) => drop(File::open(path)?.take(MAX_INPUT).read_to_end(&mut bytes)?),
-        None if io::stdin().is_terminal() => bytes = ask()?.into(),
-        None => drop(io::stdin().take(MAX_INPUT).read_to_end(&mut bytes)?),
-    }
-    let text = String::from_utf8(text::clean(bytes))
-        .map_err(|_| io::Error::other("it is not text in UTF-8 or UTF-16"))?;
-    Ok(text.trim().to_owned())
+    let bytes = match file {
+        Some(path) => limited::read(File::open(path)?, MAX_INPUT)?,
+        None if io::stdin().is_terminal() => ask()?.into(),
+        None => limited::read(io::stdin(), MAX_INPUT)?,
+    };
+    Ok(text::decode(&bytes)?.trim().to_owned())
 }
 
 /// Reads a line from the terminal without showing it.

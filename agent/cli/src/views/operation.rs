@@ -13,6 +13,8 @@ pub struct OperationView {
     pub id: String,
     pub owner: String,
     pub kind: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub purpose: String,
     pub state: &'static str,
     pub source: String,
     pub snapshot: String,
@@ -72,6 +74,7 @@ impl From<v1::Operation> for OperationView {
             id: operation.id,
             owner: operation.owner,
             kind,
+            purpose: operation.purpose,
             state,
             source: operation.source,
             snapshot: operation.snapshot,
@@ -103,6 +106,7 @@ impl OperationView {
         let texts: Vec<String> = self.transfers.iter().map(transfer_text).collect();
         match (texts.is_empty(), self.to.as_str(), self.state) {
             (true, to, "open") if !to.is_empty() => format!("to {to}"),
+            (true, ..) => self.purpose.clone(),
             _ => texts.join(", "),
         }
     }

@@ -2,13 +2,13 @@
 
 mod search;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use proto::v1::{
     BisectRequest, BisectResponse, BisectTest, EgressPolicy, ForkRequest, HistoryStep,
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 
 use self::search::{Next, Search, Verdict};
 use crate::{
@@ -26,6 +26,8 @@ use crate::{
 
 const DEFAULT_JOBS: usize = 3;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// After a test that took this long, the tests run on all nodes. Shorter ones would lose more by fetching their steps.
+const LONG_TEST: Duration = Duration::from_secs(2);
 /// The exit code for a step that cannot be tested, as in `git bisect run`.
 const SKIP: u8 = 125;
 /// Bytes that are kept of each output of a test.
@@ -43,18 +45,32 @@ pub struct Bisection {
     pub results: mpsc::Sender<BisectResponse>,
 }
 
+/// What the temporary forks of one search share.
+struct Forks<'a> {
+    reach: &'a Reach,
+    lease: &'a Lease<'a>,
+    /// False while the forks stay on the node that has the steps.
+    spreads: Cell<bool>,
+}
+
 impl Bisection {
     pub async fn run(&self, reach: &Reach) -> Result<(), Failure> {
         throwaway::with_lease(reach, async |lease| {
+            let spreads = Cell::new(false);
+            let forks = Forks {
+                reach,
+                lease,
+                spreads,
+            };
             tokio::select! {
-                searched = self.search(reach, lease) => searched,
+                searched = self.search(&forks) => searched,
                 () = self.results.closed() => Ok(()),
             }
         })
         .await
     }
 
-    async fn search(&self, reach: &Reach, lease: &Lease<'_>) -> Result<(), Failure> {
+    async fn search(&self, forks: &Forks<'_>) -> Result<(), Failure> {
         let testable = (0..self.steps.len()).filter(|step| self.steps[*step].gap.is_empty());
         let mut search = Search::new(testable.collect());
         let mut jobs = match self.request.jobs {
@@ -65,7 +81,7 @@ impl Bisection {
         while let Next::Test(round) = search.next(jobs) {
             let mut tests: FuturesUnordered<_> = round
                 .iter()
-                .map(|&step| async move { (step, self.test(reach, lease, step).await) })
+                .map(|&step| async move { (step, self.test(forks, step).await) })
                 .collect();
             while let Some((step, outcome)) = tests.next().await {
                 match outcome {
@@ -85,8 +101,8 @@ impl Bisection {
         } = end
         {
             self.check_same_egress(&self.steps[last_good], &self.steps[first_bad])?;
-            self.confirm(reach, lease, first_bad, Verdict::Bad).await?;
-            self.confirm(reach, lease, last_good, Verdict::Good).await?;
+            self.confirm(forks, first_bad, Verdict::Bad).await?;
+            self.confirm(forks, last_good, Verdict::Good).await?;
         }
 
         let _run_notices = self.results.send(self.conclude(&end)?).await;
@@ -113,12 +129,11 @@ impl Bisection {
     /// Repeats a test. A single wrong verdict of an unreliable test would blame an innocent step.
     async fn confirm(
         &self,
-        reach: &Reach,
-        lease: &Lease<'_>,
+        forks: &Forks<'_>,
         step: usize,
         expected: Verdict,
     ) -> Result<(), Failure> {
-        let outcome = self.test(reach, lease, step).await?;
+        let outcome = self.test(forks, step).await?;
         if self.judge(step, outcome).await? == expected {
             return Ok(());
         }
@@ -134,15 +149,10 @@ impl Bisection {
     }
 
     /// Tests a step. Tries once more if the fork or its host fails, and then skips the step.
-    async fn test(
-        &self,
-        reach: &Reach,
-        lease: &Lease<'_>,
-        step: usize,
-    ) -> Result<ProgramOutcome, Failure> {
-        let mut outcome = self.attempt(reach, lease, step).await;
+    async fn test(&self, forks: &Forks<'_>, step: usize) -> Result<ProgramOutcome, Failure> {
+        let mut outcome = self.attempt(forks, step).await;
         if matches!(outcome, Err(Broken::Again(_))) {
-            outcome = self.attempt(reach, lease, step).await;
+            outcome = self.attempt(forks, step).await;
         }
 
         outcome.or_else(|broken| match broken {
@@ -155,12 +165,7 @@ impl Bisection {
         })
     }
 
-    async fn attempt(
-        &self,
-        reach: &Reach,
-        lease: &Lease<'_>,
-        step: usize,
-    ) -> Result<ProgramOutcome, Broken> {
+    async fn attempt(&self, forks: &Forks<'_>, step: usize) -> Result<ProgramOutcome, Broken> {
         let effects = Effects {
             network: self.request.network,
             writable_volumes: self.request.writable_volumes,
@@ -171,16 +176,27 @@ impl Bisection {
         } else {
             Purpose::Test
         };
-        let request = ForkRequest {
-            spread: true,
-            ..throwaway::request("fpbisect", purpose, &source, effects, lease)
-        };
-        let vm = match throwaway::fork(reach, request).await {
-            Err(failure) if is_no_room(failure.reason) => return Err(Broken::Final(failure)),
-            forked => forked?,
+        let Forks {
+            reach,
+            lease,
+            spreads,
+        } = forks;
+        let vm = loop {
+            let spread = spreads.get();
+            let request = ForkRequest {
+                spread,
+                ..throwaway::request("fpbisect", purpose, &source, effects, lease)
+            };
+            match throwaway::fork(reach, request).await {
+                Err(_) if !spread => spreads.set(true),
+                Err(failure) if is_no_room(failure.reason) => return Err(Broken::Final(failure)),
+                forked => break forked?,
+            }
         };
 
+        let begun = Instant::now();
         let outcome = self.program().run(reach, &vm).await;
+        spreads.set(spreads.get() || begun.elapsed() > LONG_TEST);
         let _else_with_the_lease = change!(
             reach,
             vms.delete_vm,

@@ -3,6 +3,7 @@
 //! [`suspects`].
 
 mod entry;
+mod old_guest;
 mod program;
 mod survey;
 mod suspects;
@@ -12,19 +13,24 @@ use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, path::PathBuf, ti
 use proto::v1::{DiffRequest, Difference, FrozenForks, OpenChangesResponse};
 use similar::TextDiff;
 use tokio::{sync::mpsc, try_join};
+use tree::Question;
 
-pub use self::program::{Program, with_fpguest};
 use self::{
     entry::Pair,
-    program::garbled,
     survey::{Sides, Survey},
     suspects::NoSuspects,
+};
+pub use self::{
+    old_guest::ADVICE as OLD_GUEST_ADVICE,
+    program::{Program, garbled, mounts_of_old, with_fpguest},
 };
 use crate::{failure::Failure, map::lease::Lease, reach::Reach, throwaway};
 
 const TIME_LIMIT: Duration = Duration::from_secs(3600);
 /// Number of files whose contents one request reads.
 const BATCH: usize = 2000;
+/// Number of texts in one answer. Each may have 1 MiB.
+const TEXTS: usize = 30;
 /// Time after which the search for the shortest patch of a file settles for a longer one.
 const PATCH_TIME: Duration = Duration::from_secs(1);
 
@@ -159,8 +165,10 @@ impl Comparison {
             parted => suspects::find(sides, root, parted).await,
         };
         match suspects {
-            Ok(places) => sides.ask("places", &places).await.and(Ok(false)),
-            Err(NoSuspects::Unavailable) => sides.ask("root", &[root.into()]).await.and(Ok(true)),
+            Ok(places) => sides.ask(Question::Places(places)).await.and(Ok(false)),
+            Err(NoSuspects::Unavailable) => {
+                sides.ask(Question::Root(root.into())).await.and(Ok(true))
+            }
             Err(NoSuspects::Failed(failure)) => Err(failure),
         }
     }
@@ -225,7 +233,10 @@ impl Comparison {
                 .iter()
                 .filter(|pair| pair.differs(self.parted).is_none()),
         );
-        let [old, new] = sides.ask("sums", &undecided).await?.ok_or_else(garbled)?;
+        let [old, new] = sides
+            .ask(Question::Sums(undecided))
+            .await?
+            .ok_or_else(garbled)?;
         let mut are_equal = old.iter().zip(&new).map(|(old, new)| old == new);
         batch.retain(|pair| pair.differs(self.parted).is_some() || are_equal.next() != Some(true));
         Ok(())
@@ -237,32 +248,21 @@ async fn send_patches(
     changed: &[Pair],
     results: &mpsc::Sender<Difference>,
 ) -> Result<(), Failure> {
-    let paths = paths(changed.iter());
-    sides.old.request("texts", &paths).await;
-    sides.new.request("texts", &paths).await;
+    for batch in changed.chunks(TEXTS) {
+        let texts = sides.ask(Question::Texts(paths(batch.iter()))).await?;
+        let [old, new] = texts
+            .filter(|texts| texts.iter().all(|side| side.len() == batch.len()))
+            .ok_or_else(garbled)?;
 
-    let mut changed = changed.iter();
-    loop {
-        match (
-            changed.next(),
-            sides.old.record().await?,
-            sides.new.record().await?,
-        ) {
-            (Some(pair), Some(old), Some(new)) => {
-                let patch = patch(&old, &new);
-                send(
-                    results,
-                    Difference {
-                        patch,
-                        ..pair.describe()
-                    },
-                )
-                .await;
-            }
-            (None, None, None) => return Ok(()),
-            _ => return Err(garbled()),
+        for ((pair, old), new) in batch.iter().zip(old).zip(new) {
+            let difference = Difference {
+                patch: patch(&old, &new),
+                ..pair.describe()
+            };
+            send(results, difference).await;
         }
     }
+    Ok(())
 }
 
 /// Sends the programs and listening ports that only one side has.

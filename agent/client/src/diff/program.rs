@@ -1,28 +1,33 @@
-//! A program in a guest that answers requests, such as `fpguest survey`. Its answers may be hostile.
+//! `fpguest tree` in a guest, which answers the requests of `diff` and `apply`. Its replies may be hostile.
 
 use std::path::Path;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use guest::{channel::message::INPUT_ENDS_IN_FORKS, steps::LABEL};
 use proto::v1::{
     ExecRequest, ExecStart, exec_end::How, exec_request::Part as In, exec_response::Part as Out,
 };
+use tree::{LENGTH, Reply, Request};
 
+use super::old_guest;
 use crate::{exec, failure::Failure, reach::Reach};
 
 /// The running agent's own program.
 const OWN: &str = "/proc/self/exe";
+/// Another path to the same program, which marks it as [that of 0.7.0](old_guest).
+const OLD: &str = "/proc/thread-self/exe";
 /// Where the node's `fpguest` is put into a guest whose agent is of another release.
 const COPY: &str = "/dev/.fpsurvey";
 /// The guest of a container image has this, even if the image has no shell.
 const BUSYBOX: &str = "/dev/.forkypig/busybox";
-/// Limit for one record, bytes.
-const MAX_RECORD: usize = 2 << 20;
+/// Limit for a reply, bytes.
+const MAX_REPLY: usize = 32 << 20;
 
 pub struct Program {
     call: exec::Opened,
     buffer: BytesMut,
     errors: String,
+    is_old: bool,
 }
 
 impl Program {
@@ -33,16 +38,31 @@ impl Program {
     pub async fn start(
         reach: &Reach,
         vm: &str,
-        words: &[&str],
+        fpguest: &str,
         step: &str,
     ) -> Result<Self, Failure> {
-        Self::start_with(
-            reach,
-            vm,
-            words,
-            &[&format!("{LABEL}={step:.1000}"), INPUT_ENDS_IN_FORKS],
-        )
-        .await
+        Self::serve(reach, vm, fpguest, old_guest::TREE, step).await
+    }
+
+    /// Like [`Self::start`], for [`Request::Survey`].
+    pub(super) async fn survey(reach: &Reach, vm: &str, fpguest: &str) -> Result<Self, Failure> {
+        Self::serve(reach, vm, fpguest, old_guest::SURVEY, "").await
+    }
+
+    async fn serve(
+        reach: &Reach,
+        vm: &str,
+        fpguest: &str,
+        old_words: [&str; 2],
+        step: &str,
+    ) -> Result<Self, Failure> {
+        let [command, protocol] = if fpguest == OLD {
+            old_words
+        } else {
+            ["tree", tree::PROTOCOL]
+        };
+        let env = [&format!("{LABEL}={step:.1000}"), INPUT_ENDS_IN_FORKS];
+        Self::start_with(reach, vm, &[fpguest, command, protocol], &env).await
     }
 
     async fn start_with(
@@ -63,10 +83,45 @@ impl Program {
             call: exec::open(reach, start).await?,
             buffer: BytesMut::new(),
             errors: String::new(),
+            is_old: words[0] == OLD,
         })
     }
 
-    pub async fn write(&self, input: &[u8]) {
+    /// True for a guest that cannot list its mounts, keep access lists, or follow changed ignore rules.
+    pub fn is_old(&self) -> bool {
+        self.is_old
+    }
+
+    /// Sends a request, and returns its reply. `None` if that is too large to keep.
+    pub async fn ask(&mut self, request: &Request) -> Result<Option<Reply>, Failure> {
+        let reply = match request {
+            Request::Survey(question) if self.is_old => {
+                self.write(&old_guest::encode_question(question)).await;
+                let records = self.read_records().await?;
+                return Ok(records.map(Reply::Bytes));
+            }
+            _ if self.is_old => {
+                self.write(&old_guest::encode_request(request)?).await;
+                let message = self.read_message().await?;
+                message.map(|message| old_guest::decode_reply(&message))
+            }
+            _ => {
+                self.write(&tree::encode(request)?).await;
+                let message = self.read_message().await?;
+                message.map(|message| tree::decode(&message))
+            }
+        };
+
+        match reply.transpose().map_err(|_| garbled())? {
+            Some(Reply::Failed(problem)) => {
+                let advice = if self.is_old { old_guest::ADVICE } else { "" };
+                Err(Failure::refused(format!("{problem:.1000}"), advice))
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    async fn write(&self, input: &[u8]) {
         for piece in input.chunks(64 << 10) {
             self.send(In::Input(Bytes::copy_from_slice(piece))).await;
         }
@@ -77,21 +132,36 @@ impl Program {
         let _ended = self.call.0.send(ExecRequest { part: Some(part) }).await;
     }
 
-    /// Returns the output up to the next NUL.
-    pub(super) async fn read_record(&mut self) -> Result<Bytes, Failure> {
-        loop {
-            if let Ok(length) =
-                std::ffi::CStr::from_bytes_until_nul(&self.buffer).map(|text| text.count_bytes())
-            {
-                return Ok(self.buffer.split_to(length + 1).freeze().slice(..length));
+    /// Reads a message after its length. Skips one that is too large.
+    async fn read_message(&mut self) -> Result<Option<Bytes>, Failure> {
+        let length = self.read_exact(LENGTH).await?.get_u32_le() as usize;
+        if length <= MAX_REPLY {
+            return self.read_exact(length).await.map(Some);
+        }
+
+        for start in (0..length).step_by(MAX_REPLY) {
+            self.read_exact(MAX_REPLY.min(length - start)).await?;
+        }
+        Ok(None)
+    }
+
+    /// Reads the answer of an [old survey](old_guest), which ends with an empty record. Skips one that is too large.
+    async fn read_records(&mut self) -> Result<Option<Bytes>, Failure> {
+        let mut fits = true;
+        while self.buffer != b"\0"[..] && !self.buffer.ends_with(b"\0\0") {
+            if self.buffer.len() > MAX_REPLY {
+                self.buffer.advance(MAX_REPLY - 1);
+                fits = false;
             }
-            if self.buffer.len() >= MAX_RECORD || !self.receive().await? {
+            if !self.receive().await? {
                 return Err(garbled());
             }
         }
+        let answer = self.buffer.split().freeze();
+        Ok(fits.then(|| answer.slice(..answer.len() - 1)))
     }
 
-    pub async fn read_exact(&mut self, length: usize) -> Result<Bytes, Failure> {
+    async fn read_exact(&mut self, length: usize) -> Result<Bytes, Failure> {
         while self.buffer.len() < length {
             if !self.receive().await? {
                 return Err(garbled());
@@ -100,13 +170,15 @@ impl Program {
         Ok(self.buffer.split_to(length).freeze())
     }
 
-    /// Ends the input, and waits until the program has succeeded.
-    pub async fn finish(mut self) -> Result<(), Failure> {
+    /// Ends the input, and waits until the program has succeeded. Returns the output that was not read.
+    pub async fn finish(mut self) -> Result<Bytes, Failure> {
         self.send(In::InputEnd(true)).await;
         while self.receive().await? {
-            self.buffer.clear();
+            if self.buffer.len() > MAX_REPLY {
+                return Err(garbled());
+            }
         }
-        Ok(())
+        Ok(self.buffer.freeze())
     }
 
     /// Waits for the next answer of the call. Returns false when the program has succeeded.
@@ -147,7 +219,7 @@ impl Program {
 }
 
 /// Calls `start` with the path of the guest's own `fpguest`. If that fails, as with an agent of another release, repeats it
-/// with a copy of the node's `fpguest`. Returns also the path that has worked.
+/// with a copy of the node's `fpguest`, or in the protocol of 0.7.0 if the node has none. Returns also the path that has worked.
 pub async fn with_fpguest<T>(
     reach: &Reach,
     vm: &str,
@@ -158,12 +230,17 @@ pub async fn with_fpguest<T>(
         Ok(started) => return Ok((started, OWN)),
         Err(failure) => failure,
     };
-    let program = std::fs::read(fpguest).map_err(|error| {
-        failure.and(&format!(
-            "an older guest needs the node's {}: {error}",
-            fpguest.display()
-        ))
-    })?;
+    let program = match std::fs::read(fpguest) {
+        Ok(program) => program,
+        Err(error) => {
+            let hint = format!(
+                "an older guest needs the node's {}: {error}",
+                fpguest.display()
+            );
+            let started = start(OLD).await.map_err(|_| failure.and(&hint))?;
+            return Ok((started, OLD));
+        }
+    };
 
     install(reach, vm, &program).await?;
     Ok((start(COPY).await?, COPY))
@@ -172,31 +249,39 @@ pub async fn with_fpguest<T>(
 /// Copies `fpguest` into a guest. An earlier copy may still be running, so it is replaced, and not overwritten.
 async fn install(reach: &Reach, vm: &str, program: &[u8]) -> Result<(), Failure> {
     let script = r#"$1 cat >"$0.$$" && $1 chmod 700 "$0.$$" && $1 mv "$0.$$" "$0""#;
-    match run_with_input(reach, vm, &["sh", "-c", script, COPY], program).await {
-        Ok(()) => Ok(()),
-        Err(failure) => {
-            let with_busybox = [BUSYBOX, "sh", "-c", script, COPY, BUSYBOX];
-            run_with_input(reach, vm, &with_busybox, program)
-                .await
-                .or(Err(failure))
-        }
+    run_script(reach, vm, script, COPY, program).await.map(drop)
+}
+
+/// Lists the mounts of a guest for which [`Program::is_old`] holds.
+pub async fn mounts_of_old(reach: &Reach, vm: &str) -> Result<tree::Mounts, Failure> {
+    let table = run_script(reach, vm, r#"$1 cat "$0""#, "/proc/self/mountinfo", b"").await?;
+    Ok(tree::mounts::parse(&table))
+}
+
+/// Runs a script with `path` as its `$0`. If the guest has no shell, `$1` is the program that has the script's tools.
+async fn run_script(
+    reach: &Reach,
+    vm: &str,
+    script: &str,
+    path: &str,
+    input: &[u8],
+) -> Result<Bytes, Failure> {
+    let run = async |words: &[&str]| {
+        let shell = Program::start_with(reach, vm, words, &[&format!("{LABEL}=")]).await?;
+        shell.write(input).await;
+        shell.finish().await
+    };
+    match run(&["sh", "-c", script, path]).await {
+        Err(failure) => run(&[BUSYBOX, "sh", "-c", script, path, BUSYBOX])
+            .await
+            .or(Err(failure)),
+        output => output,
     }
 }
 
-async fn run_with_input(
-    reach: &Reach,
-    vm: &str,
-    words: &[&str],
-    input: &[u8],
-) -> Result<(), Failure> {
-    let shell = Program::start_with(reach, vm, words, &[&format!("{LABEL}=")]).await?;
-    shell.write(input).await;
-    shell.finish().await
-}
-
-pub(super) fn garbled() -> Failure {
+pub fn garbled() -> Failure {
     Failure::refused(
-        "the guest's description of itself is incomplete or invalid",
+        "a guest's description of its files is incomplete or invalid",
         "",
     )
 }

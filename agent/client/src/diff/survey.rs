@@ -1,4 +1,4 @@
-//! A temporary fork, in which `fpguest survey` reads one side of a comparison. Its answers may be hostile.
+//! A temporary fork, in which `fpguest` reads one side of a comparison. Its answers may be hostile.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -6,8 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use guest::temporary::{Purpose, SURVEY_PROTOCOL};
+use guest::temporary::Purpose;
 use proto::v1::ForkRequest;
+use tree::{Question, Reply, Request};
 
 use super::{
     entry::Entry,
@@ -20,10 +21,9 @@ use crate::{
     throwaway::{self, Effects},
 };
 
-/// Limit for an answer that is kept as a whole, bytes.
-const MAX_ANSWER: usize = 32 << 20;
+/// Limit for the number of records in an answer.
+const MAX_RECORDS: usize = 1 << 20;
 
-/// A request has records as its arguments, and records as its answer. Both end with an empty one.
 pub struct Survey {
     program: Program,
     /// The id of the fork.
@@ -59,14 +59,14 @@ impl Survey {
 
     async fn freeze(reach: &Reach, vm: &str, fpguest: &'static str) -> Result<Self, Failure> {
         let mut survey = Self {
-            program: Program::start(reach, vm, &[fpguest, "survey", SURVEY_PROTOCOL], "").await?,
+            program: Program::survey(reach, vm, fpguest).await?,
             vm: vm.to_owned(),
             fpguest,
             activity: BTreeSet::new(),
             files: VecDeque::new(),
         };
 
-        for record in survey.ask("freeze", &[]).await?.ok_or_else(garbled)? {
+        for record in survey.ask(Question::Freeze).await?.ok_or_else(garbled)? {
             survey
                 .activity
                 .insert(String::from_utf8_lossy(&record).into_owned());
@@ -74,43 +74,27 @@ impl Survey {
         Ok(survey)
     }
 
-    /// Sends a request. Its answer must be read to the end with [`Self::record`].
-    pub async fn request(&self, name: &str, arguments: &[Vec<u8>]) {
-        let mut records = vec![name.as_bytes()];
-        records.extend(arguments.iter().map(Vec::as_slice));
-        records.push(b"\0");
-        self.program.write(&records.join(&0)).await;
-    }
+    /// Returns the records of the answer. `None` if they are too large to keep.
+    pub async fn ask(&mut self, question: Question) -> Result<Option<Vec<Bytes>>, Failure> {
+        let answer = match self.program.ask(&Request::Survey(question)).await? {
+            Some(Reply::Bytes(answer)) => answer,
+            Some(_) => return Err(garbled()),
+            None => return Ok(None),
+        };
 
-    /// Returns the next record of an answer, or `None` at its end.
-    pub async fn record(&mut self) -> Result<Option<Bytes>, Failure> {
-        let record = self.program.read_record().await?;
-        Ok((!record.is_empty()).then_some(record))
-    }
-
-    /// Sends a request, and returns its answer. `None` if that is too large to keep.
-    pub async fn ask(
-        &mut self,
-        name: &str,
-        arguments: &[Vec<u8>],
-    ) -> Result<Option<Vec<Bytes>>, Failure> {
-        self.request(name, arguments).await;
-
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        while let Some(record) = self.record().await? {
-            bytes += record.len() + size_of::<Bytes>();
-            if bytes <= MAX_ANSWER {
-                records.push(record);
-            }
-        }
-        Ok((bytes <= MAX_ANSWER).then_some(records))
+        let records = answer
+            .split(|byte| *byte == 0)
+            .filter(|record| !record.is_empty());
+        let records = records
+            .take(MAX_RECORDS + 1)
+            .map(|record| answer.slice_ref(record));
+        Ok(Some(Vec::from_iter(records)).filter(|records| records.len() <= MAX_RECORDS))
     }
 
     /// Returns the next of the selected files.
     pub async fn next_file(&mut self) -> Result<Option<Entry>, Failure> {
         if self.files.is_empty() {
-            self.files = self.ask("files", &[]).await?.ok_or_else(garbled)?.into();
+            self.files = self.ask(Question::Files).await?.ok_or_else(garbled)?.into();
         }
         let record = self.files.pop_front();
         record
@@ -127,13 +111,8 @@ pub struct Sides {
 
 impl Sides {
     /// Like [`Survey::ask`], for both sides at once.
-    pub async fn ask(
-        &mut self,
-        name: &str,
-        arguments: &[Vec<u8>],
-    ) -> Result<Option<[Vec<Bytes>; 2]>, Failure> {
-        let (old, new) =
-            tokio::try_join!(self.old.ask(name, arguments), self.new.ask(name, arguments))?;
+    pub async fn ask(&mut self, question: Question) -> Result<Option<[Vec<Bytes>; 2]>, Failure> {
+        let (old, new) = tokio::try_join!(self.old.ask(question.clone()), self.new.ask(question))?;
         Ok(old.zip(new).map(Into::into))
     }
 }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tree::Question;
 
 use super::{program::garbled, survey::Sides};
 use crate::failure::Failure;
@@ -39,22 +40,22 @@ enum Extent {
 /// The numbers of inodes that are in use on both sides, and differ.
 #[derive(Default)]
 struct Changes {
-    modified: BTreeSet<u64>,
+    modified: BTreeSet<u32>,
     /// These belong to another file now.
-    reused: BTreeSet<u64>,
+    reused: BTreeSet<u32>,
 }
 
-/// Returns the arguments of the request `places` for a comparison below `root`.
+/// Returns the arguments of [`Question::Places`] for a comparison below `root`.
 pub async fn find(sides: &mut Sides, root: &str, parted: u64) -> Result<Vec<Vec<u8>>, NoSuspects> {
     let ranges = changed_ranges(sides, root, parted).await?;
-    let changes = changed_inodes(sides, &ranges).await?;
+    let changes = changed_inodes(sides, ranges).await?;
     let modified = paths_of(sides, changes.modified).await?;
     let renamed = changed_names(sides, &modified, &changes.reused).await?;
 
     let mut suspects = BTreeMap::new();
     suspects.extend(modified.into_iter().map(|path| (path, Extent::File)));
     suspects.extend(renamed.into_iter().map(|path| (path, Extent::Tree)));
-    for place in ask(sides, "untracked", &[]).await?.iter().flatten() {
+    for place in ask(sides, Question::Untracked).await?.iter().flatten() {
         suspects.insert(path(&place[1..]), Extent::Tree);
     }
     Ok(places(&suspects, root.as_ref()))
@@ -64,12 +65,13 @@ async fn changed_ranges(
     sides: &mut Sides,
     root: &str,
     parted: u64,
-) -> Result<BTreeSet<u64>, NoSuspects> {
-    let [old, new] = ["0", "1"].map(|salt| [root, &parted.to_string(), salt].map(Vec::from));
-    let (old, new) = tokio::try_join!(
-        sides.old.ask("digests", &old),
-        sides.new.ask("digests", &new)
-    )?;
+) -> Result<BTreeSet<u32>, NoSuspects> {
+    let digests = |salt| Question::Digests {
+        root: root.into(),
+        parted: u32::try_from(parted).unwrap_or(u32::MAX),
+        salt,
+    };
+    let (old, new) = tokio::try_join!(sides.old.ask(digests(0)), sides.new.ask(digests(1)))?;
     let [old, new] = [old, new].map(|digests| BTreeSet::from_iter(digests.unwrap_or_default()));
     if old.is_empty() || new.is_empty() {
         return Err(NoSuspects::Unavailable);
@@ -80,8 +82,8 @@ async fn changed_ranges(
         .collect()
 }
 
-async fn changed_inodes(sides: &mut Sides, ranges: &BTreeSet<u64>) -> Result<Changes, NoSuspects> {
-    let [old, new] = ask(sides, "inodes", &decimal(ranges)).await?;
+async fn changed_inodes(sides: &mut Sides, ranges: BTreeSet<u32>) -> Result<Changes, NoSuspects> {
+    let [old, new] = ask(sides, Question::Inodes(ranges)).await?;
     let old: BTreeMap<_, _> = old
         .iter()
         .map(|record| numbered(record))
@@ -107,15 +109,15 @@ async fn changed_inodes(sides: &mut Sides, ranges: &BTreeSet<u64>) -> Result<Cha
 /// The paths on one side suffice: any others are changed names.
 async fn paths_of(
     sides: &mut Sides,
-    mut inodes: BTreeSet<u64>,
+    mut inodes: BTreeSet<u32>,
 ) -> Result<BTreeSet<PathBuf>, NoSuspects> {
-    let mut records = ask(sides, "paths", &decimal(&inodes)).await?.concat();
+    let mut records = ask(sides, Question::Paths(inodes.clone())).await?.concat();
     for record in &records {
         inodes.remove(&numbered(record)?.0);
     }
 
     if !inodes.is_empty() {
-        let found = sides.new.ask("search", &decimal(&inodes)).await?;
+        let found = sides.new.ask(Question::Search(inodes)).await?;
         records.extend(found.ok_or(NoSuspects::Unavailable)?);
     }
     records
@@ -128,13 +130,13 @@ async fn paths_of(
 async fn changed_names(
     sides: &mut Sides,
     modified: &BTreeSet<PathBuf>,
-    reused: &BTreeSet<u64>,
+    reused: &BTreeSet<u32>,
 ) -> Result<Vec<PathBuf>, NoSuspects> {
     let folders: Vec<_> = modified
         .iter()
         .map(|path| path.as_os_str().as_bytes().to_vec())
         .collect();
-    let [old, new] = ask(sides, "names", &folders)
+    let [old, new] = ask(sides, Question::Names(folders))
         .await?
         .map(BTreeSet::from_iter);
 
@@ -169,31 +171,17 @@ fn places(suspects: &BTreeMap<PathBuf, Extent>, root: &Path) -> Vec<Vec<u8>> {
     places
 }
 
-async fn ask(
-    sides: &mut Sides,
-    name: &str,
-    arguments: &[Vec<u8>],
-) -> Result<[Vec<Bytes>; 2], NoSuspects> {
-    sides
-        .ask(name, arguments)
-        .await?
-        .ok_or(NoSuspects::Unavailable)
+async fn ask(sides: &mut Sides, question: Question) -> Result<[Vec<Bytes>; 2], NoSuspects> {
+    sides.ask(question).await?.ok_or(NoSuspects::Unavailable)
 }
 
 /// Splits a record after its first number.
-fn numbered(record: &[u8]) -> Result<(u64, &[u8]), Failure> {
+fn numbered(record: &[u8]) -> Result<(u32, &[u8]), Failure> {
     let mut fields = record.splitn(2, |byte| *byte == b' ');
     let number = fields
         .next()
         .and_then(|field| str::from_utf8(field).ok()?.parse().ok());
     number.zip(fields.next()).ok_or_else(garbled)
-}
-
-fn decimal(numbers: &BTreeSet<u64>) -> Vec<Vec<u8>> {
-    numbers
-        .iter()
-        .map(|number| number.to_string().into())
-        .collect()
 }
 
 fn path(bytes: &[u8]) -> PathBuf {

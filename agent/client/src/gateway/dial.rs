@@ -26,6 +26,7 @@ use super::url::GatewayUrl;
 use crate::failure::Failure;
 
 const SOCKS_PORT: u16 = 1080;
+const PROXY_FORMS: &str = "use one with http://, https:// or socks5://";
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -61,20 +62,27 @@ pub(super) async fn dial(
     url: &GatewayUrl,
     tls: impl Fn() -> Result<ClientConfig, Failure>,
 ) -> Result<Box<dyn Stream>, DialError> {
-    let uri = url.to_string().parse().map_err(hyper::http::Error::from)?;
-    // A proxy's loopback address is not this computer's.
-    let stream = match Matcher::from_env()
-        .intercept(&uri)
-        .filter(|_| !url.is_loopback())
-    {
-        None => Box::new(tcp(&url.host, url.port).await?),
-        Some(proxy) => through(&proxy, url, &tls)
-            .await
-            .map_err(|error| match error {
-                DialError::Refused { .. } => error,
-                _ => DialError::Proxy(proxy.uri().to_string(), error.into()),
-            })?,
+    let Some(proxy) = url.proxy() else {
+        return secure(Box::new(tcp(&url.host, url.port).await?), url, &tls).await;
     };
+
+    let uri = url.to_string().parse().map_err(hyper::http::Error::from)?;
+    let proxy = Matcher::builder()
+        .all(proxy)
+        .build()
+        .intercept(&uri)
+        .ok_or_else(|| {
+            DialError::refused(
+                "the proxy in HTTPS_PROXY, HTTP_PROXY or ALL_PROXY is no address",
+                PROXY_FORMS,
+            )
+        })?;
+    let stream = through(&proxy, url, &tls)
+        .await
+        .map_err(|error| match error {
+            DialError::Refused { .. } => error,
+            _ => DialError::Proxy(proxy.uri().to_string(), error.into()),
+        })?;
     secure(stream, url, &tls).await
 }
 
@@ -94,10 +102,7 @@ async fn through(
     }
     let Some(address) = GatewayUrl::of_origin(proxy.uri()) else {
         let problem = format!("the proxy {} is not supported", proxy.uri());
-        return Err(DialError::refused(
-            problem,
-            "use one with http://, https:// or socks5://",
-        ));
+        return Err(DialError::refused(problem, PROXY_FORMS));
     };
 
     let mut request = Request::connect(url.host_and_port()).header(HOST, url.host_and_port());

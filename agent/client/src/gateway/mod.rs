@@ -12,6 +12,7 @@
 
 mod dial;
 mod handshake;
+mod proxy;
 mod url;
 pub mod websocket;
 

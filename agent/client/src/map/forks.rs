@@ -4,10 +4,7 @@
 use std::{cell::RefCell, collections::VecDeque, convert::Infallible};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use proto::{
-    Cause,
-    v1::{DeleteVmRequest, ForkRequest, ForkedVm, Reason},
-};
+use proto::v1::{DeleteVmRequest, ForkRequest, ForkedVm, Reason};
 use tokio::sync::{Notify, oneshot};
 use ulid::Ulid;
 
@@ -130,7 +127,7 @@ impl<'a> Forks<'a> {
 
     fn hand_out(&self, batch: Vec<Answer>, children: Vec<ForkedVm>) {
         for (answer, child) in batch.into_iter().zip(children) {
-            let is_host_full = is_host_full(&child);
+            let is_host_full = is_no_room(child.error_reason());
             let fork = match child.error {
                 error if error.is_empty() => Ok(Fork {
                     id: child.id,
@@ -169,18 +166,6 @@ impl<'a> Forks<'a> {
         if let Err(failure) = removed {
             tracing::debug!(fork = fork.name, why = failure.message(), "not deleted");
         }
-    }
-}
-
-/// True if a fork failed because its host has no memory or disk left.
-fn is_host_full(child: &ForkedVm) -> bool {
-    match child.error_reason() {
-        // Agents up to 0.5.0 only mark the text.
-        Reason::Unspecified => matches!(
-            Cause::split(&child.error),
-            Some((Cause::NoMemory | Cause::NoDisk, _))
-        ),
-        reason => is_no_room(reason),
     }
 }
 

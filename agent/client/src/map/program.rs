@@ -162,7 +162,7 @@ impl ProgramOutcome {
             Some(Out::Errors(bytes)) => self.is_cut |= keep(&mut self.errors, &bytes, most),
             Some(Out::End(end)) => return Some(end),
             // Only for programs with a key, or a kind of message from a newer agent.
-            Some(Out::InputTaken(_) | Out::Exited(_)) | None => {}
+            Some(Out::InputTaken(_) | Out::InputWindow(_) | Out::Exited(_)) | None => {}
         }
         None
     }

@@ -236,8 +236,8 @@ impl Cluster {
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        // Founding a cluster must not wait: its node is the only voter.
-        if !matches!(command, Command::Found(_)) {
+        // The cluster time is known only after these commands.
+        if !matches!(command, Command::Found(_) | Command::Migrate(_)) {
             self.until_ready_to_propose(deadline).await?;
         }
 
@@ -289,11 +289,7 @@ impl Cluster {
 
     /// Reports a fact to the cluster. Retries until a leader accepts or refuses it, or the agent ends (`None`): the
     /// next agent finds the same fact again. A refusal means that the fact is already known or too late.
-    pub async fn report(&self, mut command: Command) -> Option<Result<(), Rejection>> {
-        if !self.state().has_feature(domain::features::FAILURE_CAUSES) {
-            command.remove_failure_causes();
-        }
-
+    pub async fn report(&self, command: Command) -> Option<Result<(), Rejection>> {
         loop {
             let deadline = Instant::now() + REPORT_TIMEOUT;
             let attempt = async {

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use domain::{Build, Candidate, NodeId, State, features::DISK_LAYERS};
+use domain::{Build, Candidate, NodeId, State};
 use sha2::{Digest as _, Sha256};
 
 /// Number of an owner's open builds on a node from which the next node is preferred.
@@ -23,12 +23,6 @@ pub fn choose(
             .get(&candidate.node)
             .is_some_and(|node| node.schedulable)
     });
-
-    // As older agents choose, so that all builds of a template find its uploads.
-    if !state.has_feature(DISK_LAYERS) {
-        let nodes = online.iter().map(|candidate| candidate.node);
-        return nodes.max_by_key(|node| Sha256::digest(format!("{owner}/{template}/{node}")));
-    }
 
     let builds = state.builds.values().map(AsRef::as_ref);
     let open: Vec<&Build> = builds

@@ -5,10 +5,7 @@ use std::{mem::discriminant, sync::Arc, time::Duration};
 
 use client::failure::chain;
 use common::{cluster::peers::PeerError, foreground::Shift};
-use domain::{
-    DrainCopies, Holding, NodeId, Problem, ReportDrainCopies, State, VmSource,
-    features::SECOND_COPIES,
-};
+use domain::{DrainCopies, Holding, NodeId, Problem, ReportDrainCopies, State, VmSource};
 use os::{backoff::Backoff, sizing::Sizing};
 use proto::peer::Copies;
 use tokio::time::Instant;
@@ -85,12 +82,8 @@ impl<'a> ToNodes<'a> {
         self.seen = Some((Arc::clone(state), situation));
     }
 
-    /// `None` beside older agents, and without a leader.
+    /// `None` without a leader.
     fn situation(&self, state: &State) -> Option<Situation> {
-        if !state.has_feature(SECOND_COPIES) {
-            return None;
-        }
-
         let cluster = &self.node.cluster;
         let online = cluster.heartbeats.online()?;
         Some(Situation::of(state, cluster.here(), online, |other| {

@@ -5,11 +5,11 @@ use std::{pin::pin, time::Duration};
 use common::metrics;
 use domain::{
     Accelerator, Content, CpuFeatures, FileId, FileUse, OperationKind, Rejection, Safety,
-    SnapshotFiles, VmId, features::CPU_FEATURES,
+    SnapshotFiles, VmId,
 };
 use os::failpoint;
 use qemu::{
-    fork_server::ServedFor,
+    fork_server::{Purpose, ServedFor},
     machine::capture::{AfterCapture, CaptureRequest, Captured, Ticket},
     names::StreamName,
 };
@@ -98,16 +98,23 @@ pub(super) async fn capture(
     let PendingCapture { stream, cancel, .. } = &*prepared
         .capture
         .get_or_insert_with(|| PendingCapture::new(vm.id, id));
+    let purpose = match job.operation.kind {
+        OperationKind::Snapshot => Some(Purpose::Snapshot),
+        OperationKind::Fork => Some(Purpose::Fork),
+        OperationKind::Suspend => Some(Purpose::Suspension),
+        // A VM that moves does not continue here.
+        OperationKind::Move | OperationKind::Reset => None,
+    };
     let request = CaptureRequest {
         stream: stream.clone(),
         layer: names::layer_name(fresh_file(id)),
         disk_bytes: vm.spec.disk_bytes,
         mode: engine_mode(job.operation.mode),
         after_capture,
-        // A suspension is to free memory, and a VM that moves is not forked here.
-        served_for: (after_capture == AfterCapture::Resume).then(|| ServedFor {
+        served_for: purpose.map(|purpose| ServedFor {
             owner: vm.ownership.owner.clone(),
             snapshot: job.snapshot.id.to_string(),
+            purpose,
         }),
         ticket: with,
         cancel: cancel.clone(),
@@ -138,13 +145,11 @@ pub(super) async fn capture(
     )
     .ok_or(OperationError::InvalidCaptureName)?;
 
-    if job.state.has_feature(CPU_FEATURES) {
-        // The host has left out what it does not offer of the guest's model.
-        let present = captured.hardware.cpu_features.present.split(',');
-        content.cpu_features = present
-            .filter(|name| fitness.cpu_features.all.contains(name))
-            .collect();
-    }
+    // The host has left out what it does not offer of the guest's model.
+    let present = captured.hardware.cpu_features.present.split(',');
+    content.cpu_features = present
+        .filter(|name| fitness.cpu_features.all.contains(name))
+        .collect();
     Ok(content)
 }
 
@@ -222,11 +227,7 @@ fn content_of(
         stream_bytes: captured.stream_bytes,
         stream_checksum: captured.stream_checksum,
         layer_bytes: captured.layer_bytes,
-        files: if captured.is_flat {
-            SnapshotFiles::default()
-        } else {
-            files
-        },
+        files,
         safety: Safety::Memory,
         report: report::capture_report(&captured.report),
     })

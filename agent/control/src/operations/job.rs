@@ -8,11 +8,11 @@ use common::{
     host::{Host, admission::Need},
     metrics,
     tasks::TaskTracker,
-    turns::{Turn, Turns},
+    turns::{TooLate, Turn, Turns},
 };
 use domain::{
     AppLayers, CHILD_BYTES, ChildResult, Content, Operation, OperationId, OperationKind,
-    OperationState, ReportChildren, Snapshot, State, Vm,
+    OperationState, ReportChildren, Snapshot, State, Vm, features::RELEASE_0_8,
 };
 use os::failpoint;
 use qemu::hardware::Hardware;
@@ -34,6 +34,10 @@ use vms::{
 };
 
 use super::phases::{Phase, Timeline};
+
+/// The longest wait of a snapshot's fork for its turn. Clients give a call 60 s, and the later calls of a burst's VMs, which are
+/// never refused, wait about as long as their creation.
+pub const LONGEST_QUEUE: Duration = Duration::from_secs(50);
 
 /// The parts of the node that operations use.
 #[derive(Debug)]
@@ -74,8 +78,34 @@ impl Services {
     /// Waits for the turn of an operation of `owner`, and pauses background work on files.
     pub(super) async fn priority(&self, owner: &str, timeline: &Timeline) -> OperationPriority<'_> {
         timeline.enter(Phase::Queue);
+        let gate = self.vms.pace.wait(owner);
+        self.begin_turn(self.turns.take_after(owner, gate).await)
+    }
+
+    /// Like [`Self::priority`], for the start of an operation. Refuses new VMs that would get their turn too late.
+    pub(super) async fn admit(
+        &self,
+        operation: &Operation,
+        timeline: &Timeline,
+    ) -> Result<OperationPriority<'_>, OperationError> {
+        let is_creation = operation.kind == OperationKind::Fork && operation.vm.is_none();
+        if !is_creation || !self.cluster.state().has_feature(RELEASE_0_8) {
+            return Ok(self.priority(&operation.owner, timeline).await);
+        }
+
+        timeline.enter(Phase::Queue);
+        let gate = self.vms.pace.wait(&operation.owner);
+        let turn = self
+            .turns
+            .take_within(&operation.owner, gate, &self.vms.pace.line, LONGEST_QUEUE)
+            .await;
+        let turn = turn.map_err(|TooLate(wait)| OperationError::Overloaded(wait))?;
+        Ok(self.begin_turn(turn))
+    }
+
+    fn begin_turn(&self, turn: Turn) -> OperationPriority<'_> {
         OperationPriority::Taken {
-            _turn: self.turns.take(owner).await,
+            _turn: turn,
             _io: self.storage.snapshots.pause_background_io(),
         }
     }

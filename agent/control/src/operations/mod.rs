@@ -28,7 +28,7 @@ mod suspend;
 
 pub use self::{
     inbox::{Arrival, Delivery},
-    job::Services,
+    job::{LONGEST_QUEUE, Services},
     prepare::{ExpectedChildren, Parent},
     runner::Operations,
 };

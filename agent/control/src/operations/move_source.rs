@@ -336,7 +336,7 @@ impl<'a> MoveSource<'a> {
             now: cluster.now(),
             command: arrive.into(),
         };
-        codec::encode_proposal(&proposal, cluster.state().version).into()
+        codec::encode_proposal(&proposal).into()
     }
 
     /// Like [`Self::wait_for_arrival`], without a timeout.

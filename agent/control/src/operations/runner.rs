@@ -31,13 +31,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
 use domain::{
     CaptureMode, FailOperation, Operation, OperationId, OperationKind, ReportChildren, State, VmId,
-    features::MEMORY_LAYERS,
 };
 use os::failpoint;
 use parking_lot::Mutex;
@@ -286,15 +285,11 @@ impl Operations {
     ///
     /// The reconciler would start them, too, but first observes all VMs and files of the node. Only operations with an
     /// unverified snapshot are left to it. This task runs on the threads of the consensus, so that a new state wakes no
-    /// other thread. It also tells the engine when all nodes can load memory layers.
+    /// other thread.
     pub async fn start_prepared(self: Arc<Self>) {
-        let Services { cluster, vms, .. } = &self.services;
-        let mut published = cluster.raft.published();
+        let mut published = self.services.cluster.raft.published();
         loop {
             let state = Arc::clone(&published.borrow_and_update().view);
-            if state.has_feature(MEMORY_LAYERS) {
-                vms.engine().memory_layers.store(true, Ordering::Relaxed);
-            }
 
             let due: Vec<_> = self
                 .preparing
@@ -375,7 +370,7 @@ impl Operations {
         }
 
         let outcome = tokio::select! {
-            outcome = self.run(&operation.owner, ids, &mut prepared, &timeline, cancel) => outcome,
+            outcome = self.run(operation, ids, &mut prepared, &timeline, cancel) => outcome,
             never = timeline.log_while_slow() => match never {},
         };
         timeline.finish(match &outcome {
@@ -438,16 +433,16 @@ impl Operations {
     /// Waits for the owner's turn, and carries out one operation, or those of a group.
     async fn run(
         &self,
-        owner: &str,
+        operation: &Operation,
         ids: &[OperationId],
         prepared: &mut [Prepared],
         timeline: &Timeline,
         cancel: &CancellationToken,
     ) -> Result<(), OperationError> {
         let priority = cancel
-            .run_until_cancelled(self.services.priority(owner, timeline))
+            .run_until_cancelled(self.services.admit(operation, timeline))
             .await
-            .ok_or(OperationError::Cancelled)?;
+            .ok_or(OperationError::Cancelled)??;
 
         let state = self.services.cluster.state();
         let jobs = ids

@@ -23,7 +23,6 @@ use domain::{
     Actor, Candidate, CaptureMode, Drain, DrainHow, Ha, Holding, Millis, MoveVm, Node as Member,
     NodeId, Operation, OperationId, OperationKind, OperationState, Phase, Power, PowerAction,
     Rejection, ResetVm, SetPower, State, StayOnNode, SuspendVm, Vm, VmId, VmSource, WakeNode,
-    features::RESCUES,
 };
 use os::{backoff::Backoff, sizing::Sizing};
 use qemu::{footprint, sparse::allocated_bytes};
@@ -656,7 +655,7 @@ pub(super) fn move_command(node: &Node, vm: VmId) -> domain::Command {
 fn hosts_for_resume(node: &Node, vm: VmId) -> Vec<Candidate> {
     let state = node.cluster.state();
     let is_protected = state.vms.get(&vm).is_some_and(|vm| vm.ha != Ha::Off);
-    if is_protected && state.has_feature(RESCUES) {
+    if is_protected {
         node.candidates()
     } else {
         Vec::new()

@@ -28,7 +28,7 @@ use std::{
 };
 
 use common::{cluster::clock, metrics};
-use domain::{ReportPorts, ReportSteps, State, version::SECOND};
+use domain::{ReportPorts, ReportSteps, State};
 use os::{backoff::Backoff, ticks::next_tick};
 use tokio::time::sleep;
 use vms::{
@@ -148,9 +148,6 @@ fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
 
 /// Reports the node's ports of published ports, so that a VM keeps its ports when it moves to another node.
 fn report_ports(node: &Arc<Node>, state: &State) {
-    if state.version < SECOND {
-        return;
-    }
     // One report at a time: the resulting change of the state triggers the next round.
     if let Some((vm, ports)) = node.ports.unreported(state) {
         execute::report(node, ReportPorts { vm, ports }.into());

@@ -47,8 +47,7 @@ fn may_need(node: NodeId, state: &State, snapshot: &Snapshot) -> bool {
 
 /// True if something has changed that belongs to no single node, and that a plan or a guest's settings depend on.
 fn has_other_changes(before: &State, state: &State) -> bool {
-    state.version != before.version
-        || state.features != before.features
+    state.features != before.features
         || state.review != before.review
         || state.nodes != before.nodes
         || state.quotas != before.quotas

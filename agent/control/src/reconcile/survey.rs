@@ -40,7 +40,7 @@ pub struct OtherCopies {
     pub online: BTreeSet<NodeId>,
     /// Copies that the state lists, but whose nodes have not confirmed them.
     pub missing: BTreeSet<(NodeId, Holding)>,
-    /// The same for the bucket.
+    /// Copies that the state lists in the bucket, but that the bucket has not confirmed.
     pub missing_in_bucket: BTreeSet<Holding>,
     /// True if the bucket does not answer, or has another owner.
     pub is_bucket_failing: bool,
@@ -277,9 +277,6 @@ impl Survey<'_> {
         used_at: Millis,
     ) -> Result<Removal, Retained> {
         let evictable = evictable?;
-        if !self.state.has_feature(domain::features::EVICTION) {
-            return Err(Retained::OlderAgents);
-        }
         if matches!(evictable.ground, EvictionGround::BuildCache(_)) {
             self.check_no_build(owner, used_at)?;
         }

@@ -5,6 +5,7 @@ use std::{io, pin::pin};
 use bytes::{Bytes, BytesMut};
 use domain::VmId;
 use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
+use guest::channel::abilities::TooOld;
 use guest::sandbox::{self, Failure, Frame, PayloadKind, Selector, What};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
@@ -50,7 +51,7 @@ impl Call {
         let call = Self::connect(caller, vm, "", String::new()).await?;
         let mut call = call.ask("root", What::StepOf { process }).await?;
         match in_time(call.answer()).await {
-            // An older guest cannot tell, so each input gets a line.
+            // The agent in a snapshot from 0.6.0 or earlier cannot tell, so each input gets a line.
             Err(status) if status.code() == Code::Unimplemented => Ok(String::new()),
             answer => parse(&answer?),
         }
@@ -177,9 +178,9 @@ fn status_of(failure: Failure) -> Status {
         Failure::User(text) => Status::unauthenticated(text),
         Failure::Full(text) => Status::out_of_range(text),
         Failure::TimedOut(text) => Status::deadline_exceeded(text),
-        Failure::Other(text) if proto::wording::is_unknown_request(&text) => Status::unimplemented(
-            "the guest's agent is too old for this call: build the template again",
-        ),
+        Failure::Other(text) if proto::wording::is_unknown_request(&text) => {
+            Status::unimplemented(TooOld("this call").to_string())
+        }
         Failure::Other(text) => Status::internal(text),
     }
 }

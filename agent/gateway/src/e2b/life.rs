@@ -1,6 +1,6 @@
 //! Changes, pauses, resumes and ends sandboxes.
 
-use domain::{Power, State, Vm, VmGap, VmId, VmSource, features::BOOT_DISK};
+use domain::{Power, State, Vm, VmGap, VmId, VmSource};
 use guest::sandbox::What;
 use hyper::StatusCode;
 use proto::v1::{
@@ -180,8 +180,7 @@ fn has_saved_disk(state: &State, vm: &Vm) -> bool {
     let (Power::Suspended, VmSource::Snapshot(id)) = (vm.power, vm.source) else {
         return false;
     };
-    state.has_feature(BOOT_DISK)
-        && vm.spec.disk_bytes > 0
+    vm.spec.disk_bytes > 0
         && state
             .snapshots
             .get(&id)

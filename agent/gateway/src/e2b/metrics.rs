@@ -68,7 +68,7 @@ async fn read_history(
 ) -> Result<(Sample, Vec<Sample>), Status> {
     call.tell(&(start..=end)).await?;
     let current = parse(&call.answer().await?)?;
-    // An older agent keeps no history, and ends the call here.
+    // The guest agent in an old snapshot keeps no history, and ends the call here.
     let recorded = call
         .next()
         .await?

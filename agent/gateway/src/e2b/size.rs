@@ -7,7 +7,7 @@ use tonic::Status;
 use super::team::Team;
 use crate::caller::change;
 
-/// Returns a size that states only what differs from `spec`. A cluster with older agents refuses any stated size.
+/// Returns a size that states only what differs from `spec`.
 pub fn difference(spec: &VmSpec, cpus: Option<u32>, memory_mib: Option<u32>) -> Size {
     let memory_bytes = memory_mib.map(|mib| u64::from(mib) << 20);
     Size {

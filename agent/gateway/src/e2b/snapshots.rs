@@ -78,7 +78,6 @@ pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
         .versions(&team.caller.user.owner, name)
         .next()
         .is_none();
-    // This needs no tags, and so also works while a cluster has older agents.
     // A repeated request would find the name taken, and so differ from the first.
     let is_plain = is_new && !team.may_repeat() && names::is_valid(name);
     if is_plain {

@@ -22,10 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    outdated,
-    wire::{ToAgent, ToSwitch},
-};
+use super::wire::{ToAgent, ToSwitch};
 use crate::supervisor::{HelperProcess, is_absence, line};
 
 /// How long the switch may take to answer.
@@ -160,13 +157,7 @@ impl Switch {
                     Some(existing) => link.insert(existing),
                     None => link.insert(self.reach().await?),
                 };
-                match to.plug(member, socket).await {
-                    Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                        self.replace(to).await?;
-                        to.plug(member, socket).await
-                    }
-                    other => other,
-                }
+                to.plug(member, socket).await
             };
             match exchange.await {
                 Ok(()) => return Ok(()),
@@ -187,17 +178,6 @@ impl Switch {
             Err(error) if is_absence(&error) => self.process.clear_away(),
             Err(error) => return Err(error),
         }
-        Ok(())
-    }
-
-    /// Replaces the switch of an earlier version. The reconciler then connects all members again.
-    async fn replace(&self, link: &mut Link) -> io::Result<()> {
-        timeout(TIMEOUT, outdated::kill(link.stream.get_mut())).await??;
-        self.plugged.lock().vms.clear();
-        self.changed.notify_one();
-
-        self.start()?;
-        *link = self.connect(&self.process.socket()?).await?;
         Ok(())
     }
 
@@ -260,7 +240,6 @@ impl Switch {
 }
 
 impl Link {
-    /// Fails with [`io::ErrorKind::Unsupported`] if the switch ignores the member's rate.
     async fn plug(&mut self, member: &Member, socket: &OwnedFd) -> io::Result<()> {
         let rate = member.bandwidth.share(member.rate)?;
         let files = rate.as_deref().into_iter().chain([socket]);
@@ -286,10 +265,7 @@ impl Link {
                 problem: Some(problem),
                 ..
             })) => Err(io::Error::other(problem)),
-            Ok(Ok(ToAgent::Done { shares_rates, .. })) if shares_rates || member.rate == 0 => {
-                Ok(())
-            }
-            Ok(Ok(ToAgent::Done { .. })) => Err(io::ErrorKind::Unsupported.into()),
+            Ok(Ok(ToAgent::Done { .. })) => Ok(()),
         }
     }
 }

@@ -7,7 +7,6 @@
 //! Like QEMU, it outlives the agent, so that groups keep their network while the agent is away.
 
 mod link;
-mod outdated;
 mod segments;
 pub mod serve;
 mod wire;

@@ -31,7 +31,7 @@ pub enum ToAgent {
     Done {
         /// The reason for a failure; `None` after success.
         problem: Option<String>,
-        /// False for the switch of an earlier version, which ignores the file of a rate.
+        /// Always true. An agent of 0.7.0 replaces a switch that does not say so.
         #[serde(default)]
         shares_rates: bool,
     },

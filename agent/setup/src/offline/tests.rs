@@ -17,6 +17,7 @@ fn backup() -> (Backup, Authority) {
             cluster: ClusterId(cluster.0),
             name: "host-a".to_owned(),
             address: "10.0.0.1:7400".to_owned(),
+            features: domain::features::supported().clone(),
         }
         .into(),
         IssueCertificate {

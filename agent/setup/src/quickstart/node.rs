@@ -105,7 +105,7 @@ fn enable_gateway(address: &str) -> Result<(), Failure> {
         )
     };
     let text = fs::read_to_string(SERVICE_SETTINGS).map_err(|error| failed(&error))?;
-    let settings = config::parse(text.trim_start_matches('\u{feff}'));
+    let settings = config::parse(&cli::text::decode_lossy(text.as_bytes()));
     let settings = settings.map_err(|error| failed(&error))?;
     if settings.iter().any(|setting| setting.name == "http") {
         return Ok(());

@@ -11,8 +11,6 @@ use rustix::{
     io::Errno,
 };
 
-use crate::hash::Sha256;
-
 /// Maximum size of a part before compression, in bytes.
 pub const PART: usize = 256 << 10;
 /// Zstandard's level 1 compresses faster than a disk reads.
@@ -21,20 +19,6 @@ const LEVEL: i32 = 1;
 const URGENT_LEVEL: i32 = -1;
 /// The page size, as a file offset.
 const PAGE_BYTES: u64 = PAGE as u64;
-
-/// The digest of a page's content.
-pub type Digest = [u8; 16];
-
-/// Returns the digest of a page, or `None` if all its bytes are zero.
-pub fn digest(page: &[u8]) -> Option<Digest> {
-    if is_empty(page) {
-        return None;
-    }
-    let hash = Sha256::of(page);
-    let mut digest = Digest::default();
-    digest.copy_from_slice(&hash[..16]);
-    Some(digest)
-}
 
 fn is_empty(page: &[u8]) -> bool {
     match page.len() {

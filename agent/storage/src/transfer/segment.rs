@@ -74,7 +74,6 @@ impl Fetch<'_> {
     async fn size_at_node(&self, node: NodeId) -> Result<u64, FetchError> {
         let request = DescribeFileRequest {
             file: Some(self.wanted.file.message()),
-            digests: false,
         };
         let mut client = self.storage.cluster.peers.file_client(node)?;
         let answer = timeout(SILENCE, client.describe_file(request)).await;

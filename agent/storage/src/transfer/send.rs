@@ -1,9 +1,9 @@
-//! Answers other nodes that fetch files: sends the length and page digests of a file, and requested parts.
+//! Answers other nodes that fetch files: sends the length of a file, and requested parts.
 
 use std::{fs::File, io, ops::Range, sync::Arc};
 
 use common::{blocking::blocking, foreground::Shift};
-use os::{PAGE, failpoint};
+use os::failpoint;
 use proto::peer::{DescribeFileResponse, HeldFile, ReadFileRequest, ReadFileResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{
     file::FileName,
-    pack::{ALL_SENT, Reader, digest, next_data},
+    pack::{ALL_SENT, Reader},
     relay::Relay,
 };
 use crate::Storage;
@@ -20,80 +20,18 @@ use crate::Storage;
 const AHEAD: usize = 2;
 /// Maximum number of ranges in a request.
 const MAX_RANGES: usize = 4096;
-/// Maximum number of digests in a message: 64 KiB.
-const MAX_DIGESTS: usize = 4096;
 
 /// A stream of messages in an answer.
 pub type Parts<T> = ReceiverStream<Result<T, Status>>;
 
-/// Sends the length of a file and, with `digests`, the digests of its pages. Only older agents ask for digests. They
-/// take a page without a digest for zeros, so the request must not be ignored.
+/// Returns the length of a file.
 pub async fn describe(
     storage: &Arc<Storage>,
     file: Option<HeldFile>,
-    digests: bool,
-) -> Result<Parts<DescribeFileResponse>, Status> {
+) -> Result<DescribeFileResponse, Status> {
     let file = open(storage, name_of(file)?).await?;
-    let turn = Arc::clone(&storage.transfers.sending).acquire_owned().await;
-    let turn = turn.map_err(|closed| Status::unavailable(closed.to_string()))?;
     let size = file.metadata().map_err(failed)?.len();
-
-    let (sender, receiver) = mpsc::channel(AHEAD);
-    storage.tasks.spawn_blocking(move || {
-        let _turn = turn;
-        let first = DescribeFileResponse {
-            size,
-            last: !digests,
-            ..Default::default()
-        };
-        // The receiver may have disconnected.
-        if sender.blocking_send(Ok(first)).is_err() || !digests {
-            return;
-        }
-
-        let sent = send_digests(&file, size, |run| sender.blocking_send(Ok(run)).is_ok());
-        let end = sent.map_err(failed).map(|()| DescribeFileResponse {
-            last: true,
-            ..Default::default()
-        });
-        let _gone = sender.blocking_send(end);
-    });
-    Ok(ReceiverStream::new(receiver))
-}
-
-/// Calls `emit` with runs of page digests, until it returns `false`. Pages of zeros have no digest.
-fn send_digests(
-    file: &File,
-    size: u64,
-    mut emit: impl FnMut(DescribeFileResponse) -> bool,
-) -> io::Result<()> {
-    let mut run = DescribeFileResponse::default();
-    let mut at = 0;
-    let mut digests = Vec::new();
-    while let Some((from, data)) = next_data(file, at, size)? {
-        at = from + data.len() as u64;
-        for (page, bytes) in (from / PAGE as u64..).zip(data.chunks(PAGE)) {
-            let Some(digest) = digest(bytes) else {
-                continue;
-            };
-            let continues = run.first_page + (digests.len() / digest.len()) as u64 == page;
-            if (!continues || digests.len() / digest.len() == MAX_DIGESTS) && !digests.is_empty() {
-                run.digests = std::mem::take(&mut digests).into();
-                if !emit(std::mem::take(&mut run)) {
-                    return Ok(());
-                }
-            }
-            if digests.is_empty() {
-                run.first_page = page;
-            }
-            digests.extend_from_slice(&digest);
-        }
-    }
-    run.digests = digests.into();
-    if !run.digests.is_empty() {
-        emit(run);
-    }
-    Ok(())
+    Ok(DescribeFileResponse { size })
 }
 
 /// Sends the data in the requested ranges of a file.
@@ -223,34 +161,4 @@ async fn open(storage: &Arc<Storage>, name: FileName) -> Result<File, Status> {
 
 fn failed(error: io::Error) -> Status {
     Status::internal(format!("the file cannot be read: {error}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::FileExt as _;
-
-    use sha2::{Digest as _, Sha256};
-
-    use super::*;
-
-    #[test]
-    fn older_agents_get_a_digest_of_each_page_with_data() {
-        let pages: [&[u8]; 5] = [&[1; PAGE], &[2; PAGE], &[0; PAGE], &[4; PAGE], &[5; 10]];
-        let content = pages.concat();
-        let file = tempfile::tempfile().unwrap();
-        file.write_all_at(&content, 0).unwrap();
-
-        let mut runs = Vec::new();
-        send_digests(&file, content.len() as u64, |run| {
-            runs.push((run.first_page, run.digests.to_vec()));
-            true
-        })
-        .unwrap();
-
-        let digests = pages.map(|page| Sha256::digest(page)[..16].to_vec());
-        assert_eq!(
-            runs,
-            [(0, digests[..2].concat()), (3, digests[3..].concat())]
-        );
-    }
 }

@@ -20,7 +20,7 @@ use credentials::tls::{ALPN_HTTP2, provider};
 use crate::names::node_of_server_name;
 pub use crate::names::{AGENT_SERVER_NAME, node_server_name};
 
-/// HTTP/2 as well, for a connection that carries much data. Older agents choose [`ALPN_HTTP2`] instead.
+/// HTTP/2 as well, for a connection that carries much data.
 const ALPN_BULK: &[u8] = b"forkypig-bulk";
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ impl Attacher {
         }
 
         let id = vm.id;
-        if size::is_due(state, vm, &handle) {
+        if size::is_due(vm, &handle) {
             let cluster = Arc::clone(&self.cluster);
             let handle = handle.clone();
             self.spawn_resize(id, async move {

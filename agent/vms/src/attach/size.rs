@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use client::failure::chain;
 use common::cluster::Cluster;
-use domain::{ReportSize, State, Vm, VmId, VmSpec, features::KEPT_SIZES};
+use domain::{ReportSize, Vm, VmId, VmSpec};
+use guest::channel::abilities::TooOld;
 use guest::channel::{
     check::shown,
     message::{Resize, Resized, request::What},
@@ -38,9 +39,7 @@ enum Problem {
     Refused(String),
     #[error("{0}")]
     SlowKernel(String),
-    #[error(
-        "its fpguest is too old; build or import its image again, or stop the VM and resize it then"
-    )]
+    #[error("{}, or stop the VM and resize it then", TooOld("resizing"))]
     OldAgent,
     #[error("it has not answered within {} s", ANSWER_TIMEOUT.as_secs())]
     TimedOut,
@@ -84,7 +83,7 @@ pub async fn apply(cluster: &Cluster, id: VmId, handle: &VmHandle) -> Result<(),
     };
 
     // The turn is still held, so the guest cannot grow before the report.
-    if let Some(report) = due_report(&cluster.state(), &vm, &attempt)
+    if let Some(report) = due_report(&vm, &attempt)
         && let Err(error) = cluster
             .propose(None, report.into(), Instant::now() + REPORT_TIMEOUT)
             .await
@@ -95,16 +94,15 @@ pub async fn apply(cluster: &Cluster, id: VmId, handle: &VmHandle) -> Result<(),
 }
 
 /// True if [`apply`] has work to do, and is not running.
-pub(super) fn is_due(state: &State, vm: &Vm, handle: &VmHandle) -> bool {
-    let is_open =
-        |attempt: Attempt| !attempt.is_current() || due_report(state, vm, &attempt).is_some();
+pub(super) fn is_due(vm: &Vm, handle: &VmHandle) -> bool {
+    let is_open = |attempt: Attempt| !attempt.is_current() || due_report(vm, &attempt).is_some();
     vm.spec.maxima.is_some()
         && last_attempt(handle, &vm.spec).is_none_or(is_open)
         && handle.attached.size.turn.try_lock().is_ok()
 }
 
 /// The report to send if the VM counts with less than its guest has, or with more than the guest has confirmed.
-fn due_report(state: &State, vm: &Vm, attempt: &Attempt) -> Option<ReportSize> {
+fn due_report(vm: &Vm, attempt: &Attempt) -> Option<ReportSize> {
     let counted = vm.counted_size();
     let kept_bytes = match attempt.result {
         Ok(()) if vm.kept_size.is_stated() => 0,
@@ -116,7 +114,7 @@ fn due_report(state: &State, vm: &Vm, attempt: &Attempt) -> Option<ReportSize> {
         Ok(()) | Err(_) => return None,
     };
 
-    state.has_feature(KEPT_SIZES).then_some(ReportSize {
+    Some(ReportSize {
         vm: vm.id,
         generation: vm.generation,
         kept_bytes,

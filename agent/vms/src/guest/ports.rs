@@ -13,7 +13,8 @@ use std::{
 
 use common::tasks::TaskTracker;
 use domain::{NodePort, State, VmId};
-use guest::channel::{message::Forward, mux::HOST_STREAMS, relay};
+use guest::channel::abilities::Ability;
+use guest::channel::{message::Forward, relay};
 use parking_lot::Mutex;
 use proto::v1::PublishedPort;
 use qemu::layout::Layout;
@@ -32,7 +33,7 @@ const FILE: &str = "ports.json";
 const FREED_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent connections to one published port. It leaves streams of the channel for other requests.
 const MAX_CONNECTIONS: u32 = 512;
-/// The same for a guest whose agent is older, and takes fewer streams.
+/// The maximum for a guest from an old snapshot or image, whose agent takes fewer streams.
 const FEW_CONNECTIONS: u32 = 128;
 /// Number of connections that wait in the kernel's queue. The default of 128 would drop some of a burst.
 const BACKLOG: i32 = 1024;
@@ -281,7 +282,7 @@ async fn accept(
 
 fn max_connections(guest: &Guest) -> u32 {
     match guest.session() {
-        Ok(session) if session.welcome.max_streams as usize >= HOST_STREAMS => MAX_CONNECTIONS,
+        Ok(session) if session.welcome.has(Ability::ManyStreams) => MAX_CONNECTIONS,
         _ => FEW_CONNECTIONS,
     }
 }

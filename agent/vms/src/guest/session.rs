@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use ::qemu::port::Connection;
+use guest::channel::abilities::Ability;
 use guest::channel::{
     check,
     frame::{Frame, FrameKind, Malformed},
@@ -88,7 +89,7 @@ enum End {
 }
 
 impl End {
-    /// What the session's streams are told.
+    /// The reason with which the session's open streams fail.
     fn reason(&self) -> String {
         match self {
             Self::Gone => "the VM's process has ended or was replaced".to_owned(),
@@ -204,6 +205,7 @@ impl Greeting {
             identity: (!self.known.is_withheld).then_some(identity),
             clock_ns: now_ns(),
             entropy: self.entropy.clone(),
+            takes_masks: true,
         };
         Frame {
             session: self.session,
@@ -235,7 +237,7 @@ async fn session(
 
     // Guest agents up to 0.7.0 take secrets only with their identity, also from a repeated greeting.
     if let Some(secrets) = &greeting.known.secrets
-        && !welcome.fetches_secrets
+        && !welcome.has(Ability::FetchingSecrets)
         && let Err(malformed) = wire.send(&greeting.frame_with(Identity {
             secrets: secrets::values(secrets),
             ..greeting.known.identity.clone()
@@ -244,6 +246,7 @@ async fn session(
         return End::Unsound(format!("its secrets cannot be sent: {malformed}"));
     }
 
+    wire.masks = welcome.has(Ability::MaskedFrames);
     let link = Link::new(Side::Host, greeting.session);
     let mut streams = OpenStreams {
         link: link.clone(),
@@ -349,11 +352,12 @@ fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
     };
     let mut welcome = checked.map_err(|incompatible| End::Unsound(incompatible.to_string()))?;
 
-    if !identity.volumes.is_empty() && !welcome.mounts_volumes {
+    if !identity.volumes.is_empty()
+        && let Err(too_old) = welcome.require(Ability::Volumes)
+    {
         welcome.failed.push(Failed {
             step: VOLUMES_STEP.to_owned(),
-            reason: "the guest's fpguest is too old for volumes: build its image or template again"
-                .to_owned(),
+            reason: too_old.to_string(),
         });
     }
     Ok(welcome)

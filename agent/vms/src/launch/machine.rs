@@ -8,7 +8,6 @@ use domain::{
     Nested, Network, PlainHardware, State, Vm, VmSpec,
     compatible::{self, Misfit},
     cpu_model,
-    features::{CPU_FEATURES, DISPLAY_CARD, DISPLAY_MEMORY, MEMORY_LAYERS, SCREENS, VOLUMES},
 };
 use qemu::{
     hardware::{self, Device, GuestFeatures, Hardware, MachineType, UEFI_FIRMWARE},
@@ -25,13 +24,12 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
     let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
     if hardware.accelerator == hardware::Accelerator::Kvm
         && hardware.cpu_model == compatible::PORTABLE_CPU
-        && state.has_feature(CPU_FEATURES)
     {
         hardware.cpu_model = cpu_model::portable(&fitness.cpu_features.all);
     }
 
     // Also without volumes, because a fork may get some.
-    if image.guest_agent == GuestAgent::ForkyPig && state.has_feature(VOLUMES) {
+    if image.guest_agent == GuestAgent::ForkyPig {
         hardware.devices.push(Device::VolumePort);
     }
     if image.firmware.is_some() {
@@ -43,24 +41,22 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         }
         hardware.devices.push(Device::Uefi);
     }
-    // Last, so that network cards keep the addresses, and thus the names, that they had under older agents.
+    // Last, so that network cards keep the addresses, and thus the names, that guests from old images have stored.
     if [Device::Disk, Device::Port]
         .iter()
         .all(|needed| hardware.devices.contains(needed))
     {
         hardware.devices.push(Device::AppLayerDisk);
     }
-    if state.has_feature(MEMORY_LAYERS) {
-        hardware.devices.push(Device::Balloon);
-    }
-    hardware.devices.extend(display_devices(state, spec, image));
+    hardware.devices.push(Device::Balloon);
+    hardware.devices.extend(display_devices(spec, image));
     hardware
         .devices
         .extend(plain_devices(image, hardware.accelerator));
 
     // Without an agent, nothing says that the guest could release a disk.
     let has_seed = image.firmware.is_some() && !image.is_black_box();
-    if has_seed && image.guest_agent == GuestAgent::None && state.has_feature(SCREENS) {
+    if has_seed && image.guest_agent == GuestAgent::None {
         hardware.devices.push(Device::SeedDrive);
     }
 
@@ -69,7 +65,7 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
 }
 
 /// The display card, and with a screen also the pointer.
-fn display_devices(state: &State, spec: &VmSpec, image: &Image) -> Vec<Device> {
+fn display_devices(spec: &VmSpec, image: &Image) -> Vec<Device> {
     if let Some(domain::Screen { width, height }) = spec.screen {
         let pointer = if image.hardware.contains(&PlainHardware::UsbTablet) {
             Device::UsbTablet
@@ -81,13 +77,7 @@ fn display_devices(state: &State, spec: &VmSpec, image: &Image) -> Vec<Device> {
 
     let needs_card =
         image.firmware == Some(Firmware::Bios) || image.hardware.contains(&PlainHardware::Vga);
-    if !needs_card || !state.has_feature(DISPLAY_CARD) {
-        Vec::new()
-    } else if state.has_feature(DISPLAY_MEMORY) {
-        vec![Device::Display]
-    } else {
-        vec![Device::SmallDisplay]
-    }
+    Vec::from_iter(needs_card.then_some(Device::Display))
 }
 
 /// The rest of the hardware that an image names.

@@ -1,7 +1,7 @@
 //! Decides which VMs can come from a starter, and which of them from the same one.
 
 use common::host::fitness::Fitness;
-use domain::{Image, State, Vm, features::DISK_LAYERS};
+use domain::{Image, State, Vm};
 use guest::starter::{self, EMPTY_DISK_BYTES};
 use qemu::{
     hardware::{Device, Hardware},
@@ -43,8 +43,6 @@ impl Profile {
         let is_possible = starter::is_possible(&cmdline)
             && launch.hardware.devices.contains(&Device::Port)
             && launch.disk_bytes > EMPTY_DISK_BYTES
-            // Older agents would trim the starter's base, and give it to one lineage.
-            && state.has_feature(DISK_LAYERS)
             // The firmware must see PCI devices, and the kernel the address of the card on a group's network.
             && !vm.spec.has_devices()
             && vm.group.is_none();

@@ -200,7 +200,7 @@ impl VmTask {
         }
     }
 
-    /// What holds between any two commands or events.
+    /// Checks the invariants that hold between any two commands or events.
     fn assert_invariants(&self) {
         debug_assert_eq!(
             *self.process.borrow(),
@@ -232,13 +232,10 @@ impl VmTask {
             machine: machine.record().hardware.machine.name().to_owned(),
         };
         let has_group_card = machine.has_group_card();
-        let bypasses_proxy = machine.bypasses_proxy();
         self.seen.send_modify(|seen| {
             seen.runs_on = Some(runs_on);
             seen.paging.bytes_on_disk = machine.paged_out_bytes();
             seen.has_group_card = has_group_card;
-            seen.bypasses_proxy = bypasses_proxy;
-            seen.is_unconfined = !machine.record().is_confined;
         });
         self.machine = Some(machine);
         self.shutdown = None;

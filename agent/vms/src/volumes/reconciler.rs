@@ -4,9 +4,7 @@
 use std::{io, path::Path, sync::Arc, time::Duration};
 
 use common::{blocking::blocking, tasks::TaskTracker};
-use domain::{
-    ObjectId, ReportVolumeFolder, ReportVolumeUsage, State, Volume, VolumeId, features::VOLUMES,
-};
+use domain::{ObjectId, ReportVolumeFolder, ReportVolumeUsage, State, Volume, VolumeId};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -58,13 +56,7 @@ impl VolumeReconciler {
     pub async fn run(self) {
         let cluster = &self.servers.cluster;
         cluster.catch_up().await;
-        let mut published = cluster.raft.published();
-        let is_enabled = published
-            .wait_for(|published| published.view.has_feature(VOLUMES))
-            .await
-            .is_ok();
-
-        if is_enabled && cluster.has_caught_up() {
+        if cluster.has_caught_up() {
             tokio::join!(
                 self.schedule_rounds(),
                 self.watch_shared_folder(),

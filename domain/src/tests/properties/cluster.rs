@@ -12,7 +12,8 @@ pub(super) fn membership() -> impl Strategy<Value = Command> {
         (1..3u128, name()).prop_map(|(cluster, name)| Found {
             cluster: ClusterId(cluster),
             name,
-            address: "h:1".into()
+            address: "h:1".into(),
+            features: Default::default(),
         }
         .into()),
         (1..4u128, key(), 0..90u64).prop_map(|(id, key_hash, expires_at)| CreateToken {

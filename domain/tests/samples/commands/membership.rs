@@ -12,6 +12,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 cluster: ClusterId(0x11),
                 name: "n1".into(),
                 address: "h1:7000".into(),
+                features: Default::default(),
             }
             .into(),
         ),

@@ -11,9 +11,10 @@ use std::{
     io,
     net::{SocketAddr, SocketAddrV4},
     os::fd::AsFd as _,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
+use fp_guest::processes::{self, Process};
 use rustix::{
     net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with},
     thread::{LinkNameSpaceType, move_into_link_name_space},
@@ -33,7 +34,7 @@ pub fn probe_all() -> io::Result<()> {
 
     for process in other_namespaces()? {
         // The process may have ended.
-        if let Ok(namespace) = File::open(process.join("ns/net")) {
+        if let Ok(namespace) = File::open(process.file("ns/net")) {
             enter(&namespace)?;
             let probed = probe(Path::new(OWN));
             enter(&own)?;
@@ -47,17 +48,11 @@ fn enter(namespace: &File) -> rustix::io::Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
 }
 
-fn namespace_of(process: &Path) -> io::Result<PathBuf> {
-    fs::read_link(process.join("ns/net"))
-}
-
 /// Returns one process of each other network namespace.
-fn other_namespaces() -> io::Result<impl Iterator<Item = PathBuf>> {
-    let processes = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
-    let mut all: BTreeMap<_, _> = processes
-        .filter_map(|process| Some((namespace_of(&process).ok()?, process)))
-        .collect();
-    all.remove(&namespace_of(Path::new(OWN))?);
+fn other_namespaces() -> io::Result<impl Iterator<Item = Process>> {
+    let all = processes::all()?.filter_map(|process| Some((process.link("ns/net")?, process)));
+    let mut all = BTreeMap::from_iter(all);
+    all.remove(&fs::read_link(format!("{OWN}/ns/net"))?);
     Ok(all.into_values())
 }
 

@@ -8,6 +8,7 @@ use std::{
     ffi::OsString,
     os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use fp_guest::{
@@ -18,9 +19,15 @@ use fp_guest::{
     },
     files::{self, CopyError, From, Limits, Meter, Mover, To, wire},
 };
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::{
+    task::{JoinError, spawn_blocking},
+    time::sleep,
+};
 
 use super::users::{UnknownUser, User};
+
+/// While the receiving thread has more to do, its answers collect for this long. A write to the port costs more than a small file.
+const ANSWER_DELAY: Duration = Duration::from_millis(5);
 
 /// Sends files to the host.
 pub async fn send(stream: Stream, request: Send) {
@@ -65,11 +72,16 @@ pub async fn receive(stream: Stream, request: Receive) {
     let (mut ends, Mover { mut said, heard }) = files::receiver();
     let work =
         spawn_blocking(move || files::receive(to, Limits::OF_HOSTS, &mut ends, &Meter::default()));
+    let backlog = heard.downgrade();
     let inward = tokio::spawn({
         let stream = stream.clone();
         async move {
             let mut hearing = wire::MessageAssembler::default();
             loop {
+                // Otherwise the thread would wake this task for each message that it takes.
+                if heard.capacity() == 0 {
+                    drop(heard.reserve_many(heard.max_capacity() / 2).await);
+                }
                 let next = hearing.next(&stream).await;
                 let is_broken = next.is_err();
                 if heard.send(next).await.is_err() || is_broken {
@@ -81,6 +93,12 @@ pub async fn receive(stream: Stream, request: Receive) {
     while let Some(next) = said.recv().await {
         if wire::answer(&stream, next).await.is_err() {
             break;
+        }
+        let has_backlog = backlog
+            .upgrade()
+            .is_some_and(|heard| heard.capacity() < heard.max_capacity());
+        if has_backlog && said.is_empty() {
+            sleep(ANSWER_DELAY).await;
         }
     }
     drop(said);

@@ -257,6 +257,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
             });
         }
         wire.begin_anew();
+        wire.masks = hello.takes_masks;
         if is_compatible {
             *link = Some(Link::new(Side::Guest, frame.session));
         }
@@ -282,6 +283,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         resumes_streams: true,
         disk_bytes: grow::known_disk_bytes(),
         follows_steps: true,
+        takes_masks: true,
     };
     let answer = Frame {
         session: frame.session,

@@ -4,10 +4,10 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::FileExt as _,
-    path::PathBuf,
     time::Duration,
 };
 
+use fp_guest::processes::{self, Process};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
@@ -19,50 +19,47 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// An sshd that accepts connections. It has read its keys at its start.
 pub struct Listener {
     pid: Pid,
-    folder: PathBuf,
+    process: Process,
     command_line: String,
 }
 
 /// Searches the processes. A file with a process id may be missing, out of date, or from another namespace.
 pub fn listeners() -> io::Result<Vec<Listener>> {
-    let processes = fs::read_dir("/proc")?.flatten();
-    Ok(processes.filter_map(|entry| Listener::of(&entry)).collect())
+    Ok(processes::all()?.filter_map(Listener::of).collect())
 }
 
 impl Listener {
-    fn of(entry: &fs::DirEntry) -> Option<Self> {
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        let folder = entry.path();
-        let program = fs::read_link(folder.join("exe")).ok()?;
-        if !program.file_name()?.to_str()?.starts_with("sshd") {
+    fn of(process: Process) -> Option<Self> {
+        if !process
+            .link("exe")?
+            .file_name()?
+            .to_str()?
+            .starts_with("sshd")
+        {
             return None;
         }
 
         // Sessions change their title to `sshd: USER`. Listeners have a title since OpenSSH 8.2.
-        let command_line = fs::read_to_string(folder.join("cmdline"))
-            .ok()?
-            .replace('\0', " ");
+        let command_line = process.read("cmdline").replace('\0', " ");
         let is_listener = command_line.contains("[listener]") || command_line.starts_with('/');
         let listener = Self {
-            pid,
-            folder,
+            pid: Pid::from_raw(process.0.cast_signed())?,
+            process,
             command_line,
         };
         (is_listener && listener.catches_hangup().ok()?).then_some(listener)
     }
 
-    /// sshd installs its handler for SIGHUP once it listens.
+    /// sshd installs its handler for SIGHUP once it listens. Fails if the process has ended.
     fn catches_hangup(&self) -> io::Result<bool> {
-        let status = fs::read_to_string(self.folder.join("status"))?;
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-        let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        Ok(mask.is_some_and(|mask| mask & 1 != 0))
+        fs::metadata(self.process.file("status"))?;
+        Ok(self.process.has_signal("SigCgt:", libc::SIGHUP))
     }
 
     /// Makes the server execute itself again, and waits until it listens. Its sessions continue.
     pub async fn reload(self) -> io::Result<()> {
         // This file stays with the old address space, and is empty once that is gone.
-        let old_memory = File::open(self.folder.join("maps"))?;
+        let old_memory = File::open(self.process.file("maps"))?;
         kill_process(self.pid, Signal::HUP)?;
 
         let restarted = timeout(RELOAD_TIMEOUT, async {

@@ -2,13 +2,12 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsStr,
     fs,
     io::{self, Write},
-    os::unix::ffi::OsStrExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
+use fp_guest::processes::{self, Process};
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 
 use crate::agent::kernel;
@@ -31,7 +30,7 @@ pub fn stop_programs(has_volume_client: bool) {
 
 /// Process 1 ignores SIGSTOP from its own namespace, but a debugger can stop it.
 fn stop_first_process() {
-    for thread in pids_in("/proc/1/task") {
+    for thread in Process(1).threads().filter_map(pid) {
         let _may_be_stopped_already = kernel::stop_as_debugger(thread);
     }
 }
@@ -48,7 +47,10 @@ pub fn freeze(out: &mut dyn Write) -> io::Result<BTreeSet<PathBuf>> {
         if line != VOLUME_CLIENT && pid != getpid() && Some(pid) != getppid() {
             let _may_have_ended = kill_process(pid, Signal::STOP);
             write!(out, "program {:.1000}\0", line.trim_end())?;
-            mapped.extend(shared_mappings(format!("/proc/{pid}").as_ref()));
+            let mappings = Process(pid.as_raw_pid().cast_unsigned())
+                .mappings()
+                .into_iter();
+            mapped.extend(mappings.filter_map(|(file, is_shared)| is_shared.then_some(file)));
         }
     }
     print_ports(out)?;
@@ -57,17 +59,17 @@ pub fn freeze(out: &mut dyn Write) -> io::Result<BTreeSet<PathBuf>> {
 
 /// All processes that have a command line, with it.
 fn programs() -> impl Iterator<Item = (Pid, String)> {
-    pids_in("/proc").filter_map(|pid| {
-        let line = fs::read(format!("/proc/{pid}/cmdline"))
-            .ok()
-            .filter(|line| !line.is_empty())?;
-        Some((pid, String::from_utf8_lossy(&line).replace('\0', " ")))
-    })
+    processes::all()
+        .into_iter()
+        .flatten()
+        .filter_map(|process| {
+            let line = process.read("cmdline").replace('\0', " ");
+            pid(process.0).zip((!line.is_empty()).then_some(line))
+        })
 }
 
-fn pids_in(directory: &str) -> impl Iterator<Item = Pid> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+fn pid(id: u32) -> Option<Pid> {
+    Pid::from_raw(id.cast_signed())
 }
 
 fn print_ports(out: &mut dyn Write) -> io::Result<()> {
@@ -88,20 +90,4 @@ fn print_ports(out: &mut dyn Write) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The files that a process has mapped shared and writable.
-fn shared_mappings(process: &Path) -> Vec<PathBuf> {
-    let maps = fs::read(process.join("maps")).unwrap_or_default();
-    let lines = io::BufRead::split(&maps[..], b'\n').map_while(Result::ok);
-    lines
-        .filter_map(|line| {
-            let mut fields = line.splitn(6, |byte| *byte == b' ');
-            let [_, b'w', _, b's'] = fields.nth(1)? else {
-                return None;
-            };
-            Some(OsStr::from_bytes(fields.last()?.trim_ascii_start()).into())
-        })
-        .filter(|path: &PathBuf| path.is_absolute())
-        .collect()
 }

@@ -1,6 +1,7 @@
 //! Lets the host find the changed inodes of the root file system, and their paths, without a walk of all files.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, Write},
     os::{
@@ -72,7 +73,7 @@ impl Inodes {
     }
 
     /// Prints `NUMBER GENERATION STAMP` for the inodes of these ranges.
-    pub fn print_ranges(&self, ranges: &[u32], out: &mut dyn Write) -> io::Result<()> {
+    pub fn print_ranges(&self, ranges: &BTreeSet<u32>, out: &mut dyn Write) -> io::Result<()> {
         for &range in ranges {
             let start = self.0.partition_point(|inode| inode.number / RANGE < range);
             for inode in self.0[start..]
@@ -111,7 +112,7 @@ fn stamp(inode: &Inode) -> u64 {
 }
 
 /// Prints `NUMBER PATH` for those inodes whose only path the kernel knows: all folders, and files that were used lately.
-pub fn print_paths(numbers: &[u32], out: &mut dyn Write) -> io::Result<()> {
+pub fn print_paths(numbers: &BTreeSet<u32>, out: &mut dyn Write) -> io::Result<()> {
     let root = File::open("/")?;
     for &number in numbers {
         if let Some(path) = only_path(&root, number) {
@@ -135,8 +136,7 @@ fn only_path(root: &File, number: u32) -> Option<PathBuf> {
 }
 
 /// Prints `NUMBER PATH` for all paths of these inodes. Reads all folders, but no other inodes.
-pub fn search(mounts: &Mounts, mut numbers: Vec<u32>, out: &mut dyn Write) -> io::Result<()> {
-    numbers.sort_unstable();
+pub fn search(mounts: &Mounts, numbers: &BTreeSet<u32>, out: &mut dyn Write) -> io::Result<()> {
     let mut folders = vec![PathBuf::from("/")];
     print_path("0 ", &folders[0], out)?;
 
@@ -149,7 +149,7 @@ pub fn search(mounts: &Mounts, mut numbers: Vec<u32>, out: &mut dyn Write) -> io
             .flatten()
         {
             let entry = entry?;
-            if numbers.binary_search(&(entry.ino() as u32)).is_ok() {
+            if numbers.contains(&(entry.ino() as u32)) {
                 print_path(format_args!("{} ", entry.ino()), &entry.path(), out)?;
             }
             if entry.file_type()?.is_dir() {

@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::{OsStr, OsString},
+    ffi::OsStr,
     fmt::Display,
     fs::{self, Metadata},
     io::{self, Write},
@@ -64,12 +64,8 @@ impl Walk {
     }
 
     /// Selects places, which must be sorted and must not overlap.
-    pub fn begin_with(&mut self, mounts: &Mounts, places: &[OsString]) -> io::Result<()> {
-        for (letter, path) in places
-            .iter()
-            .rev()
-            .filter_map(|place| place.as_bytes().split_first())
-        {
+    pub fn begin_with(&mut self, mounts: &Mounts, places: &[Vec<u8>]) -> io::Result<()> {
+        for (letter, path) in places.iter().rev().filter_map(|place| place.split_first()) {
             let path = Path::new(OsStr::from_bytes(path));
             if !mounts.hides(path) {
                 self.push(path, *letter == b't')?;

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use fp_guest::processes::{self, Process};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// Most programs that a warning names.
@@ -46,17 +47,10 @@ impl Folder {
     /// Names the programs whose working folder is in this one, or that have one of its files open for writing. Asks no
     /// volume.
     pub fn occupants(&self) -> Option<String> {
-        let processes = fs::read_dir("/proc").ok()?.flatten();
-        let mut names: Vec<_> = processes
-            .filter_map(|process| {
-                let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-                let process = Some(process.path()).filter(|process| self.is_used_by(process))?;
-                let name = fs::read(process.join("comm")).ok()?;
-                Some(format!(
-                    "{} (pid {pid})",
-                    String::from_utf8_lossy(&name).trim()
-                ))
-            })
+        let mut names: Vec<_> = processes::all()
+            .ok()?
+            .filter(|process| self.is_used_by(*process))
+            .map(|process| format!("{} (pid {})", process.read("comm").trim(), process.0))
             .take(MAX_NAMED + 1)
             .collect();
 
@@ -66,19 +60,17 @@ impl Folder {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    fn is_used_by(&self, process: &Path) -> bool {
+    fn is_used_by(&self, process: Process) -> bool {
         // The link of a descriptor has the mode with which its file is open.
-        let is_writable = |link: &fs::DirEntry| {
-            link.metadata()
+        let is_writable = |link: &Path| {
+            link.symlink_metadata()
                 .is_ok_and(|link| link.permissions().mode() & libc::S_IWUSR != 0)
         };
-
-        self.contains(&process.join("cwd"))
-            || fs::read_dir(process.join("fd")).is_ok_and(|links| {
-                links
-                    .flatten()
-                    .any(|link| self.contains(&link.path()) && is_writable(&link))
-            })
+        let mut links = process
+            .descriptors()
+            .map(|(number, _)| process.file(&format!("fd/{number}")));
+        self.contains(&process.file("cwd"))
+            || links.any(|link| self.contains(&link) && is_writable(&link))
     }
 
     /// A program in a container may have the same path on another file system.

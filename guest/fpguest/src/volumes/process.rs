@@ -2,27 +2,19 @@
 
 use std::{fs, iter::successors};
 
-fn status_field(thread: u32, name: &str, radix: u32) -> Option<u64> {
-    let status = fs::read(format!("/proc/{thread}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-    u64::from_str_radix(value.trim(), radix).ok()
-}
+use fp_guest::processes::Process;
 
 /// The kernel shows every signal that ends a process as a SIGKILL for each of its threads.
 pub fn is_killed(thread: u32) -> bool {
-    status_field(thread, "SigPnd:", 16)
-        .is_some_and(|pending| pending & (1 << (libc::SIGKILL - 1)) != 0)
+    Process(thread).has_signal("SigPnd:", libc::SIGKILL)
 }
 
-/// Returns the thread's process, and the ancestors of that.
+/// Returns the thread's process and its ancestors.
 pub fn lineage(thread: u32) -> impl Iterator<Item = u32> {
-    let id = |thread, name| {
-        status_field(thread, name, 10)
-            .map(|id| id as u32)
-            .filter(|id| *id != 0)
-    };
-    successors(id(thread, "Tgid:"), move |process| id(*process, "PPid:"))
+    successors(Process(thread).related("Tgid:"), |process| {
+        process.related("PPid:")
+    })
+    .map(|process| process.0)
 }
 
 /// Whether the thread has a descriptor of the file with this inode number. Linux tells that since 5.14.

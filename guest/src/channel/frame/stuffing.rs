@@ -2,7 +2,7 @@
 //! Copies whole runs, unlike the `cobs` crate, which copies byte by byte: all traffic of a guest
 //! passes here four times, half of that inside the guest, which may be emulated.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, BytesMut};
 
 /// The longest run of bytes that is not followed by an implicit zero.
 pub(super) const RUN: usize = 254;
@@ -47,7 +47,7 @@ pub(super) fn stuff(parts: &[&[u8]], out: &mut BytesMut) {
 }
 
 /// Decodes `encoded`. Returns `None` if it is not a valid encoding.
-pub(super) fn unstuff(encoded: &[u8]) -> Option<Bytes> {
+pub(super) fn unstuff(encoded: &[u8]) -> Option<BytesMut> {
     let mut out = BytesMut::with_capacity(encoded.len());
     let mut rest = encoded;
     while let Some((code, after)) = rest.split_first() {
@@ -59,7 +59,7 @@ pub(super) fn unstuff(encoded: &[u8]) -> Option<Bytes> {
         }
         rest = after;
     }
-    Some(out.freeze())
+    Some(out)
 }
 
 #[cfg(test)]

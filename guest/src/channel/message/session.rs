@@ -27,6 +27,9 @@ pub struct Hello {
     /// Random bytes for this guest only.
     #[prost(bytes = "vec", tag = "6")]
     pub entropy: Vec<u8>,
+    /// True if the host decodes masked frames.
+    #[prost(bool, tag = "7")]
+    pub takes_masks: bool,
 }
 
 /// How this incarnation of a guest came to be.
@@ -204,6 +207,9 @@ pub struct Welcome {
     /// False in an older agent, which refuses [`super::AwaitStep`].
     #[prost(bool, tag = "15")]
     pub follows_steps: bool,
+    /// False in an older agent, which cannot decode masked frames.
+    #[prost(bool, tag = "20")]
+    pub takes_masks: bool,
     /// The size of the root disk when its file system last grew, or at the boot. 0 if that is unknown.
     #[prost(uint64, tag = "16")]
     pub disk_bytes: u64,

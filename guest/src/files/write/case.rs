@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, os::fd::OwnedFd};
 
 use rustix::{
-    fs::{AtFlags, Mode, OFlags, openat, statat, unlinkat},
+    fs::{AtFlags, OFlags, statat, unlinkat},
     io::Errno,
 };
 
-use crate::files::part;
+use crate::files::{no_follow, part};
 
 /// The names that a copy has sent for one folder, by their lower case.
 #[derive(Default)]
@@ -27,9 +27,7 @@ impl Names {
 /// content may still be on its way.
 pub(super) fn is_ignored_in(folder: &OwnedFd) -> Result<bool, Errno> {
     let probe = part::part_name(format!("case-{}", std::process::id()).as_bytes());
-    let flags =
-        OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    openat(folder, &probe[..], flags, Mode::RUSR | Mode::WUSR)?;
+    no_follow::open(folder, &probe, OFlags::WRONLY | OFlags::CREATE)?;
 
     let found = statat(
         folder,

@@ -47,6 +47,7 @@ pub(super) fn resolve(
         name: name.as_bytes().to_vec(),
         path: bytes.to_vec(),
         twin: None,
+        is_in_new_folder: false,
     }))
 }
 
@@ -82,6 +83,7 @@ fn resolve_in_folder(
         name: name.to_vec(),
         path: shown(bytes, &[name.to_vec()]),
         twin: None,
+        is_in_new_folder: false,
     }))
 }
 

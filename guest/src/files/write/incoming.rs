@@ -1,5 +1,5 @@
 //! Writes the content of one file: first into a partial file, which gets its final name once it is
-//! complete.
+//! complete. A small file that replaces nothing is written under its name at once, with half as many system calls.
 
 use std::{
     fs::File,
@@ -7,12 +7,12 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, Gid, Mode, RawMode, Uid, fchmod, fchown, futimens, renameat, unlinkat},
+    fs::{AtFlags, Gid, Mode, OFlags, RawMode, Uid, fchmod, fchown, futimens, renameat, unlinkat},
     io::Errno,
 };
 
 use super::place::{Place, times};
-use crate::files::{Content, CopyError, part};
+use crate::files::{Content, CopyError, no_follow, part};
 
 /// A file whose content the receiver asked for.
 pub(super) struct Incoming {
@@ -29,6 +29,11 @@ pub(super) struct Incoming {
 
 impl Incoming {
     pub(super) fn write(&mut self, content: &Content) -> Result<(), CopyError> {
+        let is_whole = self.open.is_none() && content.offset == 0 && content.last;
+        if is_whole && self.owner.is_none() && self.create(&content.bytes)? {
+            return Ok(());
+        }
+
         let (file, offset) = match self.open.take() {
             Some(open) => open,
             None => (self.open_part(content.offset)?, content.offset),
@@ -37,6 +42,34 @@ impl Incoming {
         let written = self.write_to(&file, offset, content);
         self.open = Some((file, content.offset + content.bytes.len() as u64));
         written.map_err(|error| CopyError::io(&self.place.path, error))
+    }
+
+    /// Creates the file with all of its content. Returns false if the name is taken.
+    fn create(&self, content: &[u8]) -> Result<bool, CopyError> {
+        let Place { folder, name, .. } = &self.place;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let mut file = match no_follow::open(&**folder, name, flags) {
+            Err(Errno::EXIST) => return Ok(false),
+            created => File::from(created.map_err(|error| self.place.failed(error))?),
+        };
+
+        let written = file
+            .write_all(content)
+            .and_then(|()| self.set_attributes(&file));
+        // In a volume, only close(2) reports a failed write.
+        if let Err(error) = written.and_then(|()| Ok(nix::unistd::close(file)?)) {
+            let _the_error_matters_more = unlinkat(&**folder, &name[..], AtFlags::empty());
+            return Err(CopyError::io(&self.place.path, error));
+        }
+        Ok(true)
+    }
+
+    fn set_attributes(&self, file: &File) -> io::Result<()> {
+        if let Some((uid, gid)) = self.owner {
+            let _needs_root = fchown(file, Some(uid), Some(gid));
+        }
+        fchmod(file, Mode::from_raw_mode(self.mode as RawMode))?;
+        Ok(futimens(file, &times(self.modified_ns))?)
     }
 
     /// `file` stands at `offset`.
@@ -51,11 +84,7 @@ impl Incoming {
             return Ok(());
         }
 
-        if let Some((uid, gid)) = self.owner {
-            let _needs_root = fchown(file, Some(uid), Some(gid));
-        }
-        fchmod(file, Mode::from_raw_mode(self.mode as RawMode))?;
-        futimens(file, &times(self.modified_ns))?;
+        self.set_attributes(file)?;
         crate::volume::confirm_writes(file)?;
 
         let Place { folder, name, .. } = &self.place;
@@ -77,7 +106,7 @@ impl Incoming {
                 path,
                 "the partial file of an earlier copy was deleted or changed",
             ),
-            error => CopyError::io(path, error),
+            error => self.place.failed(error),
         })
     }
 

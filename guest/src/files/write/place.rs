@@ -5,14 +5,13 @@ use std::{cell::RefCell, os::fd::OwnedFd, rc::Rc};
 use rustix::{
     fs::{
         AtFlags, FileType, Mode, OFlags, RawMode, Stat, Timespec, Timestamps, UTIME_OMIT, fchmod,
-        fstatvfs, futimens, mkdirat, openat, readlinkat, renameat, statat, symlinkat, unlinkat,
-        utimensat,
+        fstatvfs, futimens, mkdirat, readlinkat, renameat, statat, symlinkat, unlinkat, utimensat,
     },
     io::Errno,
 };
 
 use super::case::{self, Names};
-use crate::files::{CopyError, Have, Piece, part, walk::modified_ns};
+use crate::files::{CopyError, Have, Piece, no_follow, part, walk::modified_ns};
 
 /// Free disk space is checked before a transfer of at least this many bytes. For a smaller one, a
 /// failed write reports a full disk soon enough.
@@ -26,10 +25,18 @@ pub(super) struct Place {
     pub(super) path: Vec<u8>,
     /// An earlier name of this copy in the folder that differs only in case.
     pub(super) twin: Option<String>,
+    /// True if this copy has created the folder, so that the name is most likely free.
+    pub(super) is_in_new_folder: bool,
 }
 
 impl Place {
-    fn failed(&self, error: Errno) -> CopyError {
+    pub(super) fn failed(&self, error: Errno) -> CopyError {
+        let lacks_inodes =
+            || fstatvfs(&*self.folder).is_ok_and(|disk| disk.f_files > 0 && disk.f_ffree == 0);
+        if error == Errno::NOSPC && lacks_inodes() {
+            let problem = "its disk has no inodes left: it cannot hold a larger number of files";
+            return CopyError::at(&self.path, problem);
+        }
         CopyError::io(&self.path, error)
     }
 
@@ -77,8 +84,7 @@ impl Place {
         if !piece.may_equal(bytes, modified_ns(there)) {
             return None;
         }
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = openat(&*self.folder, &self.name[..], flags, Mode::empty()).ok()?;
+        let file = no_follow::open(&*self.folder, &self.name, OFlags::RDONLY).ok()?;
         part::digest(&file.into(), bytes).ok()
     }
 
@@ -120,8 +126,11 @@ impl Place {
             Err(Errno::EXIST) => false,
             Err(error) => return Err(self.failed(error)),
         };
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let folder = openat(&*self.folder, &self.name[..], flags, Mode::empty());
+        let folder = no_follow::open(
+            &*self.folder,
+            &self.name,
+            OFlags::RDONLY | OFlags::DIRECTORY,
+        );
         let folder = folder.map_err(|error| match error {
             Errno::NOTDIR | Errno::LOOP => CopyError::at(
                 &self.path,

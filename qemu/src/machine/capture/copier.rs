@@ -162,10 +162,8 @@ impl Copier<'_> {
         }
 
         let draft = &self.prepared.draft;
-        // Pages that were only read for the first time can count as written. Comparing is cheaper than a new base.
-        let sift = !self.guest.is_delta_exact() || draft.needs_flat_base(&changes.written);
         let has_files = !draft.map.files().is_empty();
-        self.store(changes, has_files && sift)
+        self.store(changes, has_files && !self.guest.is_delta_exact())
     }
 
     /// With `sift`, skips pages that were reported as written but have not changed.

@@ -15,7 +15,7 @@ use crate::{
     memory::{Changes, Memory},
     memory_map::MemoryMap,
     names::BaseName,
-    page_set::{PageSet, page_count, push, split},
+    page_set::{PageSet, push, split},
     preload::BLOCK_PAGES,
     sparse::{self, CHUNK_PAGES},
     stream::Pages,
@@ -23,9 +23,6 @@ use crate::{
 
 /// Changed pages up to this number stay in the stream: 4 MiB. The next capture stores them again.
 const STREAM_PAGES: usize = 1024;
-/// The same for flat snapshots, where the alternative is a whole new base: 32 MiB. Every fork has to load the stream,
-/// at about 3 GiB/s.
-pub(super) const FLAT_STREAM_PAGES: usize = 8192;
 /// Maximum number of holes of a base that become extents of zeros.
 const MAX_HOLES: usize = 4096;
 
@@ -37,8 +34,6 @@ pub(super) struct Target {
     pub(super) name: BaseName,
     /// The group that may read the file.
     pub(super) lineage: Option<u32>,
-    /// Whether the memory may have layers. Otherwise it is one flat base.
-    pub(super) has_layers: bool,
 }
 
 /// The file that a capture writes.
@@ -79,11 +74,6 @@ impl Draft {
         self.file.is_some()
     }
 
-    /// Whether the snapshot is flat, and `written` are too many pages for its stream.
-    pub(super) fn needs_flat_base(&self, written: &[Range<u32>]) -> bool {
-        !self.target.has_layers && page_count(written) > FLAT_STREAM_PAGES
-    }
-
     /// Removes files from the map that were deleted. Returns their pages, which the guest still has.
     pub(super) fn drop_missing_files(&mut self) -> Vec<Range<u32>> {
         let files = self.map.files().iter();
@@ -112,17 +102,9 @@ impl Draft {
         self.zero(&changes.freed);
         let mut copied = self.rewrite(&changes.written, from)?;
 
-        let stream_limit = if self.target.has_layers {
-            STREAM_PAGES
-        } else {
-            FLAT_STREAM_PAGES
-        };
-        if self.file.is_none()
-            && (self.map.files().is_empty()
-                || !self.target.has_layers && self.pending.len() > stream_limit)
-        {
+        if self.file.is_none() && self.map.files().is_empty() {
             copied += self.begin_base(from)?;
-        } else if self.pending.len() > stream_limit {
+        } else if self.pending.len() > STREAM_PAGES {
             let allowance = if self.has_file() { 0 } else { ALLOWANCE };
             let runs = plan::plan_layer(&self.map, &self.pending.runs(), allowance);
             copied += self.add(&runs, from)?;
@@ -162,10 +144,6 @@ impl Draft {
     /// Completes the file after the pause. If the guest wrote faster than it was copied, moves pages there from the
     /// stream.
     pub(super) fn finish(&mut self) -> io::Result<()> {
-        if !self.target.has_layers {
-            return Ok(());
-        }
-
         if self.pending.len() > STREAM_PAGES {
             self.move_buffered_pages_to_file()?;
         }
@@ -286,11 +264,7 @@ impl Draft {
         copied += self.write(&placed, true, from)?;
         failpoint::write("capture.base-copied")?;
 
-        self.map = if self.target.has_layers {
-            MemoryMap::of_base(name, pages)
-        } else {
-            MemoryMap::flat(name, pages)
-        };
+        self.map = MemoryMap::of_base(name, pages);
         self.settle(&runs);
         Ok(copied)
     }

@@ -8,14 +8,14 @@ pub(super) mod settings;
 
 use std::{fs::File, future::pending, io, mem, ops::Range, sync::Arc, time::Duration};
 
-use os::{PAGE, failpoint, process::cpu_time, sys::write_back::write_back};
+use os::{failpoint, process::cpu_time, sys::write_back::write_back};
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{Instant, sleep_until},
 };
 
 use super::{
-    draft::{FLAT_STREAM_PAGES, large_holes},
+    draft::large_holes,
     errors::{CaptureError, memory, write},
     guest_memory::GuestMemory,
     page_copy::{PageReader, copy_pages},
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// A guest must grow by this much at least to get another base, bytes.
-const NEW_BASE_BYTES: u64 = (FLAT_STREAM_PAGES * PAGE) as u64;
+const NEW_BASE_BYTES: u64 = 32 << 20;
 
 /// Pages copied per step: 16 MiB.
 const STEP_PAGES: u32 = 4096;
@@ -73,7 +73,7 @@ enum Phase {
     Watching,
     /// Waits for its turn.
     Waiting,
-    /// Has its turn, but no file yet.
+    /// The copy has its permit, but has not created its file yet.
     Starting(OwnedSemaphorePermit),
     Copying(Copying),
 }

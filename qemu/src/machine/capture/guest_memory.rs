@@ -115,8 +115,7 @@ impl GuestMemory {
     /// Fails if the process can still write to the memory that it should have sealed, and so change its forks. The first
     /// call waits until the process has taken down its old page tables.
     pub async fn verify_seal(&mut self, vm: &Instance) -> Result<(), CaptureError> {
-        let is_wanted = vm.engine.verifies_seals && vm.record.is_confined;
-        if self.is_seal_verified || !vm.record.has_shared_memory || !is_wanted {
+        if self.is_seal_verified || !vm.record.has_shared_memory || !vm.engine.verifies_seals {
             return Ok(());
         }
 

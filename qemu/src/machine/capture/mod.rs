@@ -168,19 +168,17 @@ impl Capturer {
             .served_for
             .map(|served_for| (served_for, copy::check_source(vm)))
         {
-            Some((served_for, Ok(build))) if prepared.draft.target.has_layers => {
-                Some(PlannedServer {
-                    served_for,
-                    disk_bytes: if vm.record.layers.is_empty() {
-                        0
-                    } else {
-                        disk.size(vm).await?
-                    },
-                    has_layer_files,
-                    has_disk_rates: vm.disk_rates != Some(DiskRates::default()),
-                    build,
-                })
-            }
+            Some((served_for, Ok(build))) => Some(PlannedServer {
+                served_for,
+                disk_bytes: if vm.record.layers.is_empty() {
+                    0
+                } else {
+                    disk.size(vm).await?
+                },
+                has_layer_files,
+                has_disk_rates: vm.disk_rates != Some(DiskRates::default()),
+                build,
+            }),
             Some((_, Err(reason))) => {
                 vm.engine.fork_servers.remove(&request.stream, reason);
                 None

@@ -1,7 +1,7 @@
 //! The first part of a capture: opens the disk's next overlay, flushes the disk, and copies memory once while the guest
 //! runs.
 
-use std::{fs::File, os::unix::fs::fchown, sync::atomic::Ordering};
+use std::{fs::File, os::unix::fs::fchown};
 
 use os::{failpoint, files::remove_if_there};
 use tokio::time::Instant;
@@ -19,7 +19,6 @@ use super::{
     tasks::unless_cancelled,
 };
 use crate::{
-    hardware::Device,
     layout,
     loan::{self, Loan},
     machine::{chain::DiskChain, instance::Instance},
@@ -92,9 +91,6 @@ pub(super) async fn lend_files_for_pause(vm: &Instance) -> Result<(), CaptureErr
     let devices = vm.dir.device_state();
     let path = vm.engine.layout.root().join(&devices);
     remove_if_there(&path).map_err(write("devices' state"))?;
-    if !vm.record.is_confined {
-        return Ok(());
-    }
 
     let (uid, gid) = vm.record.user.unzip();
     File::create_new(&path)
@@ -114,20 +110,13 @@ async fn begin_draft(
     early_map: Option<MemoryMap>,
     name: BaseName,
 ) -> Result<(Draft, MemoryPlan), CaptureError> {
-    // An agent that has just started may not know yet that the cluster has memory layers.
-    let needs_layers = vm.record.has_shared_memory
-        || vm.record.captured.is_some()
-        || vm.record.mapped.is_some()
-        || vm.has_device(Device::Balloon);
     let target = Target {
         layout: vm.engine.layout.clone(),
         bases: vm.engine.bases.clone(),
         name,
         lineage: vm.record.lineage(),
-        has_layers: needs_layers || vm.engine.memory_layers.load(Ordering::Relaxed),
     };
 
-    let early_map = if target.has_layers { early_map } else { None };
     let (map, plan) = match early_map.or_else(|| vm.record.builds_on()) {
         Some(map) => (map, MemoryPlan::Copy),
         None if vm.record.has_shared_memory => seal::begin(vm, guest, &target.name).await?,

@@ -86,8 +86,6 @@ pub struct Expected {
 pub struct Captured {
     /// The files of the memory, oldest first, with the bytes that the snapshot uses of each. Never empty.
     pub memory: Vec<(BaseName, u64)>,
-    /// Whether the memory is one flat base, and the stream has no memory map.
-    pub is_flat: bool,
     /// Layers of the disk, newest first.
     pub layers: Vec<DiskLayerName>,
     /// Disk space of each of `layers`, bytes.

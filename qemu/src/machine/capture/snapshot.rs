@@ -54,7 +54,7 @@ pub(super) async fn save(
         record.sealed_as = Some(draft.target.name);
     }
     record.delta_base = draft.map.files().first().cloned();
-    record.captured = draft.target.has_layers.then_some(draft.map);
+    record.captured = Some(draft.map);
 
     // If this fails, the capture's files are removed, and the next one must build on the previous map.
     record.save(&vm.dir).map_err(MachineError::from)?;
@@ -140,7 +140,6 @@ impl SnapshotWriter {
         let captured = Captured {
             new_memory_bytes: new_memory.map_or(0, |(_, bytes)| *bytes),
             memory,
-            is_flat: !draft.target.has_layers,
             layer_bytes: new_layer.map_or(0, |bytes| *bytes),
             layers: state.layers,
             layer_sizes,
@@ -168,9 +167,7 @@ impl SnapshotWriter {
             &state.firmware,
             &devices,
         )?;
-        if draft.target.has_layers {
-            content.add_map(&draft.map);
-        }
+        content.add_map(&draft.map);
 
         let path = self.engine.layout.stream(&state.prepared.stream);
         let checksum = write_stream(&path, &content).map_err(write("stream"))?;
@@ -187,7 +184,7 @@ impl SnapshotWriter {
         if let Some(newest) = layers.first()
             && !self.engine.overlays.is_frozen(newest)?
         {
-            // It has named the next overlay since before the pause.
+            // The record has named the next overlay since before the pause, so a sync is enough.
             VmRecord::sync(&self.dir)?;
         }
 

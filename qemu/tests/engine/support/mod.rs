@@ -11,7 +11,7 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock, atomic::Ordering},
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -152,13 +152,6 @@ impl Host {
         Ok(host)
     }
 
-    /// A host in a cluster whose other nodes cannot load memory layers.
-    pub fn flat() -> anyhow::Result<Self> {
-        let host = Self::new()?;
-        host.engine.memory_layers.store(false, Ordering::Relaxed);
-        Ok(host)
-    }
-
     /// Allows KSM to merge the pages of the guests.
     pub fn merging(track_writes: bool) -> anyhow::Result<Self> {
         Self::with(track_writes, true)
@@ -193,7 +186,6 @@ impl Host {
             working_sets: WorkingSets::new(layout.clone()),
             bases: Bases::open(layout.clone())?,
             layer_use: Default::default(),
-            memory_layers: true.into(),
             tmpfs: Some(Tmpfs::new()?),
             overlays: Overlays::new(layout.clone(), "qemu-img".into()),
             layout,
@@ -264,12 +256,7 @@ impl Host {
                             .flat_map(|_| [Device::Port, Device::FewPorts]),
                     )
                     .chain(has_clock.then_some(Device::Rtc))
-                    .chain(
-                        self.engine
-                            .memory_layers
-                            .load(Ordering::Relaxed)
-                            .then_some(Device::Balloon),
-                    )
+                    .chain([Device::Balloon])
                     .collect(),
             },
             limits: Limits::default(),
@@ -348,6 +335,7 @@ impl Host {
     ) -> Result<Captured, qemu::machine::capture::CaptureError> {
         let request = CaptureRequest {
             served_for: Some(ServedFor {
+                purpose: qemu::fork_server::Purpose::Snapshot,
                 owner: "test".to_owned(),
                 snapshot: name.to_owned(),
             }),

@@ -188,7 +188,21 @@ impl PeerService for Calls {
         without_guests()
     }
 
+    async fn confirm_migration(
+        &self,
+        _: Request<ConfirmMigrationRequest>,
+    ) -> Result<ConfirmMigrationResponse, Status> {
+        Ok(ConfirmMigrationResponse {})
+    }
+
     async fn hurry_sync(&self, _: Request<HurrySyncRequest>) -> Result<HurrySyncResponse, Status> {
+        without_guests()
+    }
+
+    async fn cancel_call(
+        &self,
+        _: Request<CancelCallRequest>,
+    ) -> Result<CancelCallResponse, Status> {
         without_guests()
     }
 

@@ -408,7 +408,6 @@ impl Machine {
 
         Captured {
             memory: files.zip(used_bytes).collect(),
-            is_flat: false,
             layer_sizes: vec![PAGE as u64; layers.len()],
             layers,
             hardware: self.record.hardware.clone(),

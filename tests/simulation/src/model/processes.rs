@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use domain::{NodeId, VmId};
 use os::process::ProcessId;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use qemu::names::{StreamName, VmName};
+use qemu::{
+    exits::Cause,
+    names::{StreamName, VmName},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::guest::{Guest, Moment};
@@ -81,6 +84,8 @@ struct Table {
     alive: BTreeMap<u32, Process>,
     /// The [moments](super::guest::Moment::id) that the guest of each VM has reached, and when.
     moments: BTreeMap<VmName, Vec<(Duration, u64)>>,
+    /// Why guests have ended by themselves, by process id.
+    causes: BTreeMap<u32, Cause>,
     /// What the oracle has yet to see.
     events: Vec<GuestEvent>,
 }
@@ -142,6 +147,25 @@ impl Processes {
             event!("node{} kills the process of {}", process.host, process.name);
             process.ended.cancel();
         }
+    }
+
+    /// Lets the guest of a VM end by itself. Returns false unless it was running.
+    pub fn end_guest(&self, vm: VmId, cause: Cause) -> bool {
+        let mut table = self.0.lock();
+        let mut running = table.alive.iter().filter(|(_, process)| process.executes());
+        let Some((&pid, _)) = running.find(|(_, process)| process.name.0.parse() == Ok(vm)) else {
+            return false;
+        };
+        table.causes.insert(pid, cause);
+        drop(table);
+
+        self.end(ProcessId { pid, started: 0 }, GuestEventKind::Lost);
+        true
+    }
+
+    /// Says why a process has ended that no task has killed.
+    pub fn cause_of_end(&self, id: ProcessId) -> Cause {
+        self.0.lock().causes.remove(&id.pid).unwrap_or(Cause::Crash)
     }
 
     pub fn lose_power(&self, host: NodeId) {

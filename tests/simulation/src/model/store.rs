@@ -2,6 +2,7 @@
 
 use std::{io, path::Path};
 
+use domain::ClusterId;
 use rustix::mount::{MountFlags, UnmountFlags, unmount};
 
 use crate::runtime::isolation;
@@ -24,6 +25,11 @@ impl Store {
             isolation::mount_tmpfs(Path::new(FOLDER), 1 << 20, MountFlags::RDONLY)?;
         }
         Ok(())
+    }
+
+    /// Deletes the files of all images and snapshots, as a bucket's lifecycle rule does.
+    pub fn lose_uploads(&self, cluster: ClusterId) -> io::Result<()> {
+        std::fs::remove_dir_all(format!("{FOLDER}/{cluster}/files"))
     }
 
     pub fn show(&mut self) -> io::Result<()> {

@@ -23,7 +23,7 @@ use tokio::{
     time::Instant,
 };
 use vms::{
-    command::{AfterLoad, BootAttachments, CommandError, VmCommand},
+    command::{AfterLoad, BootAttachments, CommandError, ShutdownReason, VmCommand},
     hypervisor::{Hypervisor, TaskSetup},
     status::{VmPhase, VmStatus},
 };
@@ -115,9 +115,11 @@ impl Task {
                 command = commands.recv() => return command,
             }
 
-            let boot = self.machine.as_ref()?.record.boot;
+            let machine = self.machine.as_ref()?;
+            let boot = machine.record.boot;
+            let cause = self.site.processes.cause_of_end(machine.process());
             self.end_process().await;
-            self.record_end(boot, Cause::Crash, "its process was killed");
+            self.record_end(boot, cause, "its process has ended");
         }
     }
 
@@ -146,6 +148,12 @@ impl Task {
             VmCommand::Pause => self.pause(),
             VmCommand::Resume => self.resume().await,
 
+            VmCommand::Stop(ShutdownReason::Host) => {
+                if let Some(boot) = self.machine.as_ref().map(|machine| machine.record.boot) {
+                    self.end_process().await;
+                    self.record_end(boot, Cause::Reboot, "it was shut down with its host");
+                }
+            }
             VmCommand::Stop(_) | VmCommand::Kill => self.kill("it was stopped").await,
             VmCommand::LoseFiles { problem } => self.kill(&problem).await,
             VmCommand::EndSuspended { done } => {

@@ -74,7 +74,9 @@ pub fn check(call: &Call, request: &Request, outcome: Outcome<'_>) -> Verdict {
 fn has_effect(request: &Request, state: &State, before: &Vm, after: &Vm) -> bool {
     match request {
         Request::Power(power) => match power.action() {
-            PowerAction::Stop => matches!(after.power, Power::Stopped { .. }),
+            PowerAction::Stop | PowerAction::ForceStop => {
+                matches!(after.power, Power::Stopped { .. })
+            }
             PowerAction::Pause => after.power == Power::Paused,
             PowerAction::Restart => after.power == Power::Running && after.boot > before.boot,
             _ => after.power == Power::Running,

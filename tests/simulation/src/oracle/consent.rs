@@ -1,9 +1,12 @@
 //! What clients have allowed the cluster to destroy. It follows from their requests and the true time, never from the
 //! state. A request counts from when it is sent, unless it is refused.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use domain::{NodeId, State, Vm, VmId};
+use domain::{ImageId, NodeId, State, Vm, VmId};
 use proto::v1::{self, PowerAction, keep::HowLong, set_keep_request::Object};
 
 use super::{Call, Outcome, REQUEST_LABEL};
@@ -25,6 +28,8 @@ pub enum Wish {
     Protect(VmId),
     Leave(NodeId),
     Abandon(NodeId),
+    ShutDown(NodeId),
+    DeleteImage(ImageId),
 }
 
 /// A lifetime that a client has asked for.
@@ -44,6 +49,7 @@ pub struct Consent {
     lifetimes: BTreeMap<String, Vec<Lifetime>>,
     /// Until when each lease is certain to last.
     leases: BTreeMap<String, Duration>,
+    ended_leases: BTreeSet<String>,
 }
 
 fn wish(state: &State, request: &Request) -> Option<Wish> {
@@ -54,7 +60,9 @@ fn wish(state: &State, request: &Request) -> Option<Wish> {
     };
     let node = |name: &str| domain::names::node(state, name).ok().map(|node| node.id);
     match request {
-        Request::Power(power) if power.action() == PowerAction::Stop => {
+        Request::Power(power)
+            if matches!(power.action(), PowerAction::Stop | PowerAction::ForceStop) =>
+        {
             vm(&power.vm).map(Wish::Stop)
         }
         Request::Power(power)
@@ -62,6 +70,8 @@ fn wish(state: &State, request: &Request) -> Option<Wish> {
         {
             vm(&power.vm).map(Wish::Restart)
         }
+        Request::Power(power) if power.boot_disk => vm(&power.vm).map(Wish::Reset),
+        Request::DeleteImage(deletion) => deletion.image.parse().ok().map(Wish::DeleteImage),
         Request::Reset(reset) => vm(&reset.vm).map(Wish::Reset),
         Request::Undo(undo) => vm(&undo.vm).map(Wish::Reset),
         Request::Protect(protect) => vm(&protect.vm).map(Wish::Protect),
@@ -87,7 +97,10 @@ fn lifetime(request: &Request) -> Option<(&String, Option<&v1::Keep>)> {
 impl Consent {
     pub fn begin(&mut self, call: &Call, request: &Request) {
         if let Some(wish) = wish(&call.states[0], request) {
-            *self.wishes.entry(wish).or_default() += 1;
+            self.add(wish);
+        }
+        if let Request::EndLease(end) = request {
+            self.ended_leases.insert(end.lease.clone());
         }
         if let Some((key, keep)) = lifetime(request) {
             self.lifetimes
@@ -124,6 +137,14 @@ impl Consent {
         }
     }
 
+    pub fn add(&mut self, wish: Wish) {
+        *self.wishes.entry(wish).or_default() += 1;
+    }
+
+    pub fn withdraw(&mut self, wish: Wish) {
+        self.wishes.remove(&wish);
+    }
+
     pub fn has(&self, wish: Wish) -> bool {
         self.wishes.get(&wish).is_some_and(|count| *count > 0)
     }
@@ -154,6 +175,7 @@ impl Consent {
     fn end_of(&self, lifetime: &Lifetime) -> Duration {
         match &lifetime.how_long {
             Some(HowLong::TtlMs(ttl)) => lifetime.sent + Duration::from_millis(*ttl),
+            Some(HowLong::Lease(lease)) if self.ended_leases.contains(lease) => Duration::ZERO,
             Some(HowLong::Lease(lease)) => self.leases.get(lease).copied().unwrap_or_default(),
             None => time::NEVER,
         }

@@ -36,6 +36,7 @@ impl Contents {
             }
             // Such a child has only its source's disk, which `guests` checks.
             (Request::Fork(fork), _) if fork.boot_disk => Ok(()),
+            (Request::Reset(reset), _) if reset.boot_disk => Ok(()),
             (Request::Fork(fork), Answer::Forked(response)) => {
                 if fork.source.starts_with('@') {
                     return self.check_children(&fork.source, response);

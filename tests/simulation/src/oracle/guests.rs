@@ -98,6 +98,11 @@ impl Guests {
             }
             GuestEventKind::Ran => history.latest = Some(event.moment),
             GuestEventKind::Lost => history.has_lost_memory = true,
+            GuestEventKind::Killed if consent.has(Wish::ShutDown(event.host)) => {
+                let is_saved = vm.is_none_or(|vm| history.may_kill(state, vm, &event, consent));
+                Mark::HostShutdown.count_if(!is_saved);
+                history.has_lost_memory |= !is_saved;
+            }
             GuestEventKind::Killed => {
                 Mark::Kill.count();
                 if vm.is_some_and(|vm| !history.may_kill(state, vm, &event, consent)) {

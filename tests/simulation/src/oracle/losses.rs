@@ -32,9 +32,13 @@ impl Transition<'_> {
             }
         }
         for (id, then, now) in self.state.images.differences(&self.before.images) {
-            let is_kept =
-                then.is_some_and(|then| !then.nodes.iter().all(|node| self.is_abandoned(*node)));
-            if is_kept && now.is_none_or(|now| now.is_lost()) {
+            let is_kept = then.is_some_and(|then| {
+                !then.is_build_cache() && !then.nodes.iter().all(|node| self.is_abandoned(*node))
+            });
+            if is_kept
+                && !self.consent.has(Wish::DeleteImage(*id))
+                && now.is_none_or(|now| now.is_lost())
+            {
                 return Err(format!("image {id} is lost"));
             }
         }

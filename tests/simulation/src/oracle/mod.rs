@@ -21,7 +21,10 @@ use parking_lot::Mutex;
 use self::{
     consent::Consent, contents::Contents, guests::Guests, losses::Transition, objects::Objects,
 };
-pub use self::{consent::LEASE_TTL, objects::REQUEST_LABEL};
+pub use self::{
+    consent::{LEASE_TTL, Wish},
+    objects::REQUEST_LABEL,
+};
 use crate::{
     coverage::Mark,
     host::Hosts,
@@ -114,6 +117,15 @@ impl Oracle {
     pub fn note_restored(&self, restored: &State) {
         let known = &mut *self.0.lock();
         known.objects.note_restored(&known.state, restored);
+    }
+
+    /// Takes a wish that no request expresses.
+    pub fn allow(&self, wish: Wish) {
+        self.0.lock().consent.add(wish);
+    }
+
+    pub fn withdraw(&self, wish: Wish) {
+        self.0.lock().consent.withdraw(wish);
     }
 
     /// Judges what the newest state would accept.

@@ -11,8 +11,9 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use control::node::Node;
 use domain::{
-    Blob, Command, CreateToken, DiskBlob, GuestAgent, ImageId, ImportImage, Join, NodeId,
-    OperationId, Published, RecordSteps, Step, TokenId, Vm, features, version::NEWEST,
+    BUILD_MARK, BUILD_PREFIX, Blob, Command, CreateToken, DiskBlob, GuestAgent, ImageId,
+    ImportImage, Join, NodeId, OperationId, Published, RecordSteps, Step, TokenId, Vm, features,
+    version::NEWEST,
 };
 use qemu::{confinement::Confinement, layout::Layout};
 use sha2::{Digest as _, Sha256};
@@ -246,7 +247,12 @@ impl World {
                 virtual_bytes: 64 << 20,
                 lower: Vec::new(),
             }),
-            cmdline: String::new(),
+            cmdline: if name.starts_with(BUILD_PREFIX) {
+                BUILD_MARK
+            } else {
+                ""
+            }
+            .to_owned(),
             ready_line: None,
             boot_timeout_ms: 60_000,
             guest_agent: GuestAgent::None,
@@ -281,7 +287,7 @@ impl World {
     }
 
     /// Proposes a command on the first node, and runs until it is applied.
-    fn propose(&mut self, command: impl Into<Command>) -> anyhow::Result<()> {
+    pub fn propose(&mut self, command: impl Into<Command>) -> anyhow::Result<()> {
         let command = command.into();
         let (host, node) = self.first_agent()?;
         let (done, mut outcome) = oneshot::channel();

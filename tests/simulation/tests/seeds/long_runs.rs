@@ -34,14 +34,17 @@ mod directed {
         deletions,
         departure,
         early_copy,
+        every_state,
         failover,
         forced_removal,
+        host_shutdowns,
         lifetimes,
         maintenance,
         missed_deadline,
         one_way_links,
         reassignment,
         restore,
-        second_copies
+        second_copies,
+        space
     );
 }

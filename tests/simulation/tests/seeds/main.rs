@@ -55,3 +55,11 @@ fn a_cluster_with_paused_sandboxes_is_measured() -> anyhow::Result<()> {
     assert!(printed.contains("sent by the leader"), "{printed}");
     Ok(())
 }
+
+/// With this many nodes, each fork names only some of them as candidates.
+#[test]
+fn a_burst_of_creations_is_measured() -> anyhow::Result<()> {
+    let printed = simulate(1, &["--nodes=14", "--burst=30"])?;
+    assert!(printed.contains("creations for each second"), "{printed}");
+    Ok(())
+}

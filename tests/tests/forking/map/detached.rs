@@ -175,6 +175,19 @@ fn a_detached_map_deletes_all_it_created() -> anyhow::Result<()> {
     fp(&["map", "nobody", "--detach", "-n", "1", "--", "true"])?.refused(&["nobody"])?;
     let many = ["map", "demo", "--detach", "-n", "20000", "--", "true"];
     fp(&many)?.refused(&["10000"])?;
+    let lines = cluster.folder().join("lines").display().to_string();
+    fs::write(&lines, "1\n".repeat(1_000_001))?;
+    fp(&["map", "demo", "--input", &lines, "--", "true"])?.refused(&["1,000,000 items"])?;
+    fp(&[
+        "map",
+        "demo",
+        "--detach",
+        "--input",
+        "/dev/zero",
+        "--",
+        "true",
+    ])?
+    .refused(&["512 KiB"])?;
     let id = start_detached(
         &cluster,
         1,

@@ -32,11 +32,8 @@ pub(super) fn accelerator(node: &Node) -> Verdict {
 }
 
 pub(super) fn confinement(node: &Node) -> Verdict {
-    let unconfined = vms_here(node, &node.cluster.state(), |vm| {
-        node.vms.get(vm).is_some_and(|vm| vm.is_unconfined())
-    });
     match confinement::gap(node) {
-        Some((found, hint)) => Verdict::failed(found, hint).about(unconfined),
+        Some((found, hint)) => Verdict::failed(found, hint),
         None => Verdict::ok("all QEMU processes of this host are confined"),
     }
 }

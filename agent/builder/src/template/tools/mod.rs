@@ -56,13 +56,7 @@ pub struct ToolsImport<'a> {
 impl ToolsImport<'_> {
     pub async fn run(&self) -> Result<Imported, Failure> {
         let Cluster { reach, lease } = self.cluster;
-        if self.layer_count() == 0
-            || self
-                .container
-                .known_layers(reach, self.tiny)
-                .await?
-                .is_none()
-        {
+        if self.layer_count() == 0 {
             return Ok(Imported::NoToolsLayer);
         }
 
@@ -134,10 +128,7 @@ impl ToolsImport<'_> {
         } = self;
         let reach = self.cluster.reach;
         // In this order, a layer that is imported in between cannot pass for one that leaves the system alone.
-        let layers = container
-            .known_layers(reach, tiny)
-            .await?
-            .unwrap_or_default();
+        let layers = container.known_layers(reach, tiny).await?;
         let plain = KnownPrefix::plain(layers, container.known_system_layers(reach, tiny).await?);
 
         let mut installations = Vec::new();

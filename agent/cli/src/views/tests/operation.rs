@@ -38,6 +38,7 @@ fn an_operation_is_printed() {
         }],
         to: String::new(),
         pause_ms: 0.0,
+        purpose: "diff".into(),
     });
     check_json(
         &operation,
@@ -46,7 +47,7 @@ fn an_operation_is_printed() {
             "node": "host-b", "createdAt": "2023-11-14T22:13:20.250Z", "endedAt": null, "error": "",
             "cancelRequested": false, "done": 1, "total": 2,
             "transfers": [{"node": "host-c", "doneBytes": 3_145_728, "totalBytes": 4_194_304, "movedBytes": 1000}],
-            "to": "", "pauseMs": 0.0,
+            "to": "", "purpose": "diff", "pauseMs": 0.0,
         "phases": [{"node": "host-b", "name": "load", "durationMs": 1.3, "current": true}],
         }),
     );

@@ -9,8 +9,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{HostDevice, NodeId, Released, ReportDevices, State, version::SECOND};
-use os::vfio;
+use domain::{HostDevice, NodeId, Released, ReportDevices, State};
 use tokio::time::Instant;
 
 use super::{
@@ -29,24 +28,21 @@ pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
     cluster.catch_up().await;
     let node = cluster.here();
     let mut names = Names::default();
-    let mut is_first = true;
 
     loop {
         let before = released_on(&cluster.state(), node);
-        if let Some(released) = before.clone() {
-            let data = data.clone();
-            let is_first = std::mem::take(&mut is_first);
-            match blocking(move || prepare(&data, &released, is_first)).await {
-                Ok(mut all) => {
-                    names.describe(&mut all);
-                    let state = cluster.state();
-                    let known = state.nodes.get(&node).and_then(|own| own.devices.as_ref());
-                    if known.map_or(&[][..], |known| known) != all {
-                        cluster.report(ReportDevices { node, all }.into()).await;
-                    }
+        let released = before.clone();
+        let data = data.clone();
+        match blocking(move || prepare(&data, &released)).await {
+            Ok(mut all) => {
+                names.describe(&mut all);
+                let state = cluster.state();
+                let known = state.nodes.get(&node).and_then(|own| own.devices.as_ref());
+                if known.map_or(&[][..], |known| known) != all {
+                    cluster.report(ReportDevices { node, all }.into()).await;
                 }
-                Err(error) => tracing::warn!(%error, "cannot list the devices of this host"),
             }
+            Err(error) => tracing::warn!(%error, "cannot list the devices of this host"),
         }
 
         cluster
@@ -58,7 +54,7 @@ pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
 }
 
 /// Changes drivers as necessary, and then lists all devices.
-fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec<HostDevice>> {
+fn prepare(data: &Path, released: &[Released]) -> io::Result<Vec<HostDevice>> {
     let all = inventory::list(Path::new(BUSES))?;
     let mut results = BTreeMap::new();
     let present: Vec<_> = all
@@ -67,16 +63,8 @@ fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec
         .collect();
 
     for device in &all {
-        if let Some(release) = release_of(released, device) {
-            let taken = binding::take(data, device);
-            if let Ok(passed) = &taken
-                && release.vm.is_none()
-                && is_first
-            {
-                // An earlier agent may have been killed while it gave the device to a VM that has ended since.
-                vfio::allow(passed.group, None)?;
-            }
-            results.insert(&device.address, taken);
+        if release_of(released, device).is_some() {
+            results.insert(&device.address, binding::take(data, device));
         } else if !present.iter().any(|other| go_together(device, other))
             && let Err(error) = binding::give_back(data, device)
         {
@@ -95,9 +83,8 @@ fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec
     Ok(changed)
 }
 
-/// The released devices of `node`. `None` while the cluster's stored format has no devices.
-fn released_on(state: &State, node: NodeId) -> Option<Vec<Released>> {
-    (state.version >= SECOND).then(|| state.released_on(node).cloned().collect())
+fn released_on(state: &State, node: NodeId) -> Vec<Released> {
+    state.released_on(node).cloned().collect()
 }
 
 fn release_of<'a>(released: &'a [Released], device: &HostDevice) -> Option<&'a Released> {

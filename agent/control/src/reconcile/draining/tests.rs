@@ -67,6 +67,7 @@ fn add_move(state: &mut State, number: u128, vm: u128, created_at: Millis, faile
         tentative: None,
         group: None,
         undo: None,
+        purpose: None,
     };
     state.operations.insert(id, Arc::new(operation));
 }

@@ -157,8 +157,6 @@ fn set_phase(observed: &mut Observed, vm: VmId, phase: VmPhase) {
             runs_on: None,
             has_group_card: false,
             phase,
-            bypasses_proxy: false,
-            is_unconfined: false,
         },
     );
 }
@@ -233,5 +231,6 @@ fn operation(id: OperationId, expires_at: Millis) -> Operation {
         tentative: None,
         group: None,
         undo: None,
+        purpose: None,
     }
 }

@@ -1,8 +1,7 @@
 //! Plans the next step of one VM: compares its desired state with the observed one.
 
 use domain::{
-    EndCause, Ending, FailureCause, Millis, Phase, Power, SnapshotId, State, Vm, VmReport,
-    VmSource, features::VM_FAILURES,
+    EndCause, Ending, FailureCause, Millis, Phase, Power, SnapshotId, State, Vm, VmReport, VmSource,
 };
 use qemu::exits::{Cause, End, ExitHistory, Obstacle};
 use vms::status::{Paging, Throttle, VmPhase, VmStatus};
@@ -131,8 +130,6 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
         exits: ExitHistory::default(),
         runs_on: None,
         has_group_card: false,
-        bypasses_proxy: false,
-        is_unconfined: false,
         phase: VmPhase::Absent,
     };
 
@@ -174,7 +171,6 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
             let mut next = plan_after_end(vm, status, end, now);
             if let Some(report) = &mut next.report
                 && report.phase == Phase::Failed
-                && state.has_feature(VM_FAILURES)
             {
                 report.failure = Some(failure_cause(end));
             }

@@ -8,7 +8,9 @@ use crate::agent::runner::OutputPipe;
 
 /// The program waits while this many bytes are kept. Larger than what a host may receive before it
 /// reports that, which is 64 KiB.
-const MOST: usize = 512 << 10;
+const LEAST_WINDOW: usize = 512 << 10;
+/// The window grows up to this with the output that has arrived. That is 100 MiB/s at a round trip of 30 ms.
+const LARGEST_WINDOW: usize = 3 << 20;
 
 #[derive(Debug)]
 struct State {
@@ -20,6 +22,15 @@ struct State {
     /// Whether all writers have closed the output. It ends only with the cut, so that a warning can follow.
     is_closed: bool,
     ended: bool,
+}
+
+impl State {
+    /// An output that nobody reads keeps the small window, so that hundreds of them do not fill the guest's memory.
+    fn is_full(&self) -> bool {
+        let kept = self.bytes.kept();
+        let arrived = usize::try_from(self.bytes.end()).unwrap_or(usize::MAX) - kept;
+        kept >= arrived.clamp(LEAST_WINDOW, LARGEST_WINDOW)
+    }
 }
 
 /// One output of a program.
@@ -45,7 +56,7 @@ impl Output {
             return self.finish_at_cut().await;
         };
         loop {
-            self.wait_until(|state| state.is_cut || state.bytes.kept() < MOST)
+            self.wait_until(|state| state.is_cut || !state.is_full())
                 .await;
             let read = tokio::select! {
                 biased;
@@ -113,7 +124,7 @@ impl Output {
 
     /// Returns whether the writers wait for the host.
     pub fn is_full(&self) -> bool {
-        self.0.borrow().bytes.kept() >= MOST
+        self.0.borrow().is_full()
     }
 
     /// Returns the next bytes to send, at most `most`, or `None` at the end.

@@ -4,12 +4,13 @@
 //! those that the reset took back, drop them, and accept what follows: a gap in the stream that neither end notices.
 
 use std::{
-    fs, io, iter,
+    io, iter,
     net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
     path::Path,
 };
 
+use fp_guest::processes::{self, Process};
 use rustix::{
     fs::{OFlags, fcntl_getfl, fcntl_setfl},
     io::Errno,
@@ -78,12 +79,12 @@ fn abort_queue(listener: &OwnedFd) -> io::Result<()> {
 
 /// Visits the sockets of all processes, also of those in containers.
 fn for_each_socket(visit: impl Fn(&OwnedFd) -> io::Result<()>) -> io::Result<()> {
-    for process in fs::read_dir("/proc")?.flatten() {
-        let Some(pid) = number(&process).and_then(Pid::from_raw) else {
-            continue;
-        };
-        for descriptor in socket_descriptors(&process.path()) {
-            match borrow(pid, descriptor) {
+    for process in processes::all()? {
+        let sockets = process
+            .descriptors()
+            .filter(|(_, target)| target.to_string_lossy().starts_with("socket:"));
+        for (descriptor, _) in sockets {
+            match borrow(process, descriptor) {
                 // The process has ended, or has closed the socket.
                 Err(Errno::SRCH | Errno::BADF) => {}
                 socket => visit(&socket?)?,
@@ -93,22 +94,14 @@ fn for_each_socket(visit: impl Fn(&OwnedFd) -> io::Result<()>) -> io::Result<()>
     Ok(())
 }
 
-fn number(entry: &fs::DirEntry) -> Option<i32> {
-    entry.file_name().to_str()?.parse().ok()
-}
-
-fn socket_descriptors(process: &Path) -> impl Iterator<Item = i32> + use<> {
-    let entries = fs::read_dir(process.join("fd")).into_iter().flatten();
-    entries.flatten().filter_map(|entry| {
-        let target = fs::read_link(entry.path()).ok()?;
-        number(&entry).filter(|_| target.to_string_lossy().starts_with("socket:"))
-    })
-}
-
 /// Duplicates a descriptor of another process. Needs Linux 5.6.
-fn borrow(pid: Pid, descriptor: i32) -> Result<OwnedFd, Errno> {
-    let process = pidfd_open(pid, PidfdFlags::empty())?;
-    pidfd_getfd(process, descriptor, PidfdGetfdFlags::empty())
+fn borrow(process: Process, descriptor: u32) -> Result<OwnedFd, Errno> {
+    let pid = Pid::from_raw(process.0.cast_signed()).ok_or(Errno::SRCH)?;
+    pidfd_getfd(
+        pidfd_open(pid, PidfdFlags::empty())?,
+        descriptor.cast_signed(),
+        PidfdGetfdFlags::empty(),
+    )
 }
 
 fn tcp_peer(socket: &OwnedFd) -> Option<IpAddr> {

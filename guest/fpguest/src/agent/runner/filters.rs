@@ -6,6 +6,7 @@
 
 use std::{fs, io, os::fd::OwnedFd, path::Path};
 
+use fp_guest::processes::{self, Process};
 use rustix::{
     fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, fstat, open, statx},
     pipe::{SpliceFlags, tee},
@@ -44,16 +45,16 @@ impl Pipes {
 
     /// Looks at all processes that write to the outputs.
     pub fn filters(&self) -> Filters {
-        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let states = processes.filter_map(|process| self.filter(&process.path()));
+        let processes = processes::all().into_iter().flatten();
+        let states = processes.filter_map(|process| self.filter(process));
         states.max().unwrap_or(Filters::Absent)
     }
 
     /// Returns `None` if the process is no filter of these outputs, or has exited.
-    fn filter(&self, process: &Path) -> Option<Filters> {
+    fn filter(&self, process: Process) -> Option<Filters> {
         let mut outputs = ["fd/1", "fd/2"]
             .into_iter()
-            .filter_map(|fd| pipe_inode(&process.join(fd)));
+            .filter_map(|fd| pipe_inode(&process.file(fd)));
         if !outputs.any(|inode| self.outputs.contains(&inode)) {
             return None;
         }
@@ -62,7 +63,7 @@ impl Pipes {
         if Activity::of(process)? == Activity::Starting {
             return Some(Filters::Running);
         }
-        let input = process.join("fd/0");
+        let input = process.file("fd/0");
         if !is_fifo(&input) || pipe_inode(&input) == Some(self.input) {
             return None;
         }
@@ -85,9 +86,8 @@ enum Activity {
 }
 
 impl Activity {
-    fn of(process: &Path) -> Option<Self> {
-        let stat = fs::read(process.join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
+    fn of(process: Process) -> Option<Self> {
+        let stat = process.read("stat");
         let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));
         let [
             state,

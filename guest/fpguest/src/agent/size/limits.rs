@@ -2,6 +2,7 @@
 
 use std::{fs, io};
 
+use fp_guest::processes::{self};
 use rustix::{
     fs::{CWD, statvfs},
     mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_string, fspick},
@@ -56,12 +57,12 @@ fn raise_process_limits(count: u64) -> io::Result<()> {
         return Ok(());
     }
 
-    for entry in fs::read_dir("/proc")? {
-        let name = entry?.file_name();
-        let pid = name
-            .to_str()
-            .and_then(|name| Pid::from_raw(name.parse().ok()?));
-        if let Some(pid) = pid.filter(|pid| process_limit(*pid) == default) {
+    for process in processes::all()? {
+        let limits = process.read("limits");
+        let current = limits
+            .split_once("Max processes")
+            .and_then(|(_, rest)| first_number(rest));
+        if let Some(pid) = Pid::from_raw(process.0.cast_signed()).filter(|_| current == default) {
             let limit = Rlimit {
                 current: Some(count),
                 maximum: Some(count),
@@ -70,11 +71,6 @@ fn raise_process_limits(count: u64) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-fn process_limit(pid: Pid) -> Option<u64> {
-    let limits = fs::read_to_string(format!("/proc/{}/limits", pid.as_raw_nonzero())).ok()?;
-    first_number(limits.split_once("Max processes")?.1)
 }
 
 fn first_number(text: &str) -> Option<u64> {

@@ -45,9 +45,9 @@ impl Sources {
     /// Adds a file, and returns its text.
     pub fn read(&mut self, file: &Path) -> Result<String, Failure> {
         self.add(file, "")?;
-        let bytes = fs::read(self.absolute(file));
-        let bytes = bytes.map_err(|error| about(file.display(), &refused(error)))?;
-        Ok(String::from_utf8_lossy(&text::clean(bytes)).into_owned())
+        fs::read(self.absolute(file))
+            .and_then(|bytes| text::check_lines(text::decode_lossy(&bytes)))
+            .map_err(|error| about(file.display(), &refused(error)))
     }
 
     /// Like [`Self::read`], for a file that need not exist.

@@ -52,7 +52,10 @@ fn a_move_concerns_both_of_its_ends() {
 }
 
 #[test]
-fn the_version_concerns_all_nodes_and_no_change_none() {
-    assert_eq!(concerned(|state| state.version += 1), [1, 2, 3]);
+fn a_feature_concerns_all_nodes_and_no_change_none() {
+    assert_eq!(
+        concerned(|state| state.features.extend(["next".to_owned()])),
+        [1, 2, 3]
+    );
     assert!(concerned(|_| {}).is_empty());
 }

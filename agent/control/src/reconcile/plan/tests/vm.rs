@@ -120,8 +120,6 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
                     boots_again: None,
                     exits,
                     phase,
-                    bypasses_proxy: false,
-                    is_unconfined: false,
                     paging: Default::default(),
                 },
             );
@@ -212,8 +210,6 @@ fn crashed_vm(source: VmSource, has_run: bool) -> (State, Observed) {
         runs_on: None,
         has_group_card: false,
         phase,
-        bypasses_proxy: false,
-        is_unconfined: false,
         paging: Default::default(),
     };
     observed.vms.insert(VmId(1), seen);
