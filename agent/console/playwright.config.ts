@@ -8,7 +8,8 @@ export default defineConfig({
   timeout: 240_000,
   expect: { timeout: 30_000 },
   projects: [
-    { name: "tests", testMatch: "*.spec.ts" },
+    { name: "tests", testMatch: "*.spec.ts", testIgnore: "daily/**" },
+    { name: "daily", testMatch: "daily/*.spec.ts", outputDir: "../../target/console-daily" },
     { name: "bench", testMatch: "bench.ts" },
     { name: "readme", testMatch: "readme.ts" },
   ],

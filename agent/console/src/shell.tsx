@@ -15,7 +15,7 @@ import { Operations } from "./pages/operations";
 import { Volumes } from "./pages/volumes";
 import { Wall } from "./pages/wall";
 import { route } from "./route";
-import { ActionDialog, openAction } from "./ui/action";
+import { ActionDialog, openActions } from "./ui/action";
 import { IconButton } from "./ui/parts";
 
 const START = { path: "", title: "Forks", Icon: GitFork, Page: Forks };
@@ -38,7 +38,7 @@ export function Shell(): VNode {
     follow(stop.signal);
     return () => {
       stop.abort();
-      openAction.value = undefined;
+      openActions.value = [];
     };
   }, []);
   useEffect(() => {
@@ -70,7 +70,9 @@ export function Shell(): VNode {
         <h1 class={current === START ? "unseen" : ""}>{current.title}</h1>
         {isLoaded.value ? <current.Page /> : <p class="busy">Connecting…</p>}
       </main>
-      {openAction.value && <ActionDialog key={openAction.value} of={openAction.value} />}
+      {openActions.value.map((one) => (
+        <ActionDialog key={one} of={one} />
+      ))}
     </div>
   );
 }

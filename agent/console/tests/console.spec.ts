@@ -254,8 +254,11 @@ test("a lost connection is repaired, and a killed node is reported", async ({ pa
   fp("fork web --name far --node node3");
   await context.setOffline(false);
   await expect(card(page, "far")).toContainText("running");
+  await card(page, "far").click();
+  await expect(page.getByRole("figure").first()).toContainText("%");
   process.kill(Number(process.env.FP_LAST_AGENT), "SIGKILL");
   await expect(page.getByRole("alert")).toHaveText("node3 is offline.");
   await expect(card(page, "far")).toContainText("unknown");
+  await expect(page.getByRole("figure")).toHaveText(["Processor–", "Private memory–"]);
   await inspect(page, "offline");
 });

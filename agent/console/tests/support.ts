@@ -43,7 +43,8 @@ export async function act(page: Page, name: string, fields: Record<string, strin
   for (const [label, value] of Object.entries(fields)) await dialog.getByLabel(new RegExp(`^${label}`)).fill(value);
   const command = await dialog.locator("code").innerText();
   await dialog.locator("[type=submit]").click();
-  await expect(dialog).toHaveText([]);
+  // Some actions wait for a boot.
+  await expect(dialog).toHaveText([], { timeout: 120_000 });
   return command;
 }
 

@@ -22,7 +22,7 @@ test("a step is compared, forked and undone", async ({ page }) => {
   await expect(card(page, "branch")).toBeVisible();
 
   await page.getByRole("button", { name: "httpd -p 80 >" }).click();
-  expect(await act(page, "Undo to work~2")).toBe("fpagent undo work work~2");
+  expect(await act(page, "Return to work~2")).toBe("fpagent undo work work~2");
   await expect(page.getByRole("button", { name: "sed -i" })).toHaveCount(0);
   await act(page, "Redo work");
   await expect(page.getByRole("button", { name: "sed -i" })).toBeVisible();

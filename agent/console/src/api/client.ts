@@ -13,19 +13,36 @@ export type Reply<M extends Method> = Body<Post<M>["responses"][200]>;
 /** The session's key. It is no cookie, because browsers share cookies with guests' pages on the same domain. */
 export const sessionKey = signal(localStorage.getItem("session") ?? "");
 
+/** True once the cluster has refused the session's key. */
+export const hasExpired = signal(false);
+
 interface Problem {
-  code: string | number;
+  code: string;
   message: string;
-  details?: { debug?: { metadata?: { hint?: string } } }[];
+  details?: { debug?: { reason?: string; metadata?: { hint?: string; field?: string } } }[];
 }
 
 export class ApiError extends Error {
-  readonly code: Problem["code"];
+  readonly code: string;
+  readonly reason?: string;
+  /** The invalid field of the request. */
+  readonly field?: string;
 
   constructor({ code, message, details }: Problem) {
-    super([message, details?.[0]?.debug?.metadata?.hint].filter(Boolean).join("; "));
+    const { reason, metadata } = details?.[0]?.debug ?? {};
+    super([message, metadata?.hint].filter(Boolean).join("; "));
     this.code = code;
+    this.reason = reason;
+    this.field = metadata?.field;
   }
+}
+
+/** True if a call has not been refused, so that it may have had its effect, or may work later. */
+export const isUnanswered = (error: unknown): boolean =>
+  error instanceof ApiError && ["unavailable", "deadline_exceeded"].includes(error.code);
+
+function noAnswer(): never {
+  throw new ApiError({ code: "unavailable", message: "the gateway does not answer" });
 }
 
 interface Options {
@@ -41,18 +58,20 @@ async function post(method: Method, request: unknown, { signal, key = sessionKey
     body: JSON.stringify(request),
     credentials: "omit",
     signal,
-  }).catch(() => {
-    throw new Error("the gateway does not answer");
-  });
+  }).catch(noAnswer);
   if (response.ok) return response;
-  if (response.status === 401 && key === sessionKey.peek()) sessionKey.value = "";
-  throw new ApiError(
-    await response.json().catch(() => ({ code: response.status, message: `HTTP status ${response.status}` })),
-  );
+  if (response.status === 401 && key && key === sessionKey.peek()) {
+    hasExpired.value = true;
+    sessionKey.value = "";
+  }
+
+  // An answer without JSON is that of a proxy.
+  const code = response.status >= 500 ? "unavailable" : "unknown";
+  throw new ApiError(await response.json().catch(() => ({ code, message: `HTTP status ${response.status}` })));
 }
 
 export async function call<M extends Method>(method: M, request: Request<M>, options: Options = {}): Promise<Reply<M>> {
-  return (await post(method, request, options)).json();
+  return (await post(method, request, options)).json().catch(noAnswer);
 }
 
 /** Reads only as fast as the caller does. Leaving the loop cancels the call. */
@@ -66,7 +85,9 @@ export async function* stream<M extends Method>(
   const decoder = new TextDecoder();
   let rest = "";
   try {
-    for (let read = await reader.read(); !read.done; read = await reader.read()) {
+    for (;;) {
+      const read = await reader.read().catch(noAnswer);
+      if (read.done) return;
       const lines = (rest + decoder.decode(read.value, { stream: true })).split("\n");
       rest = lines.pop() ?? "";
       for (const line of lines) {
@@ -76,7 +97,7 @@ export async function* stream<M extends Method>(
       }
     }
   } finally {
-    await reader.cancel();
+    await Promise.allSettled([reader.cancel()]);
   }
 }
 
@@ -117,7 +138,9 @@ export function connect<M extends Method>(method: M, first: Request<M>, receive:
       else receive(message);
     };
     socket.onclose = ({ wasClean }) =>
-      wasClean ? resolve() : reject(new Error("the connection to the gateway is lost"));
+      wasClean
+        ? resolve()
+        : reject(new ApiError({ code: "unavailable", message: "the connection to the gateway is lost" }));
   });
   return { send, close: () => socket.close(), ended };
 }

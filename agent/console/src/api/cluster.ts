@@ -12,6 +12,9 @@ export const isLoaded = signal(false);
 /** Why the copy is outdated. */
 export const lost = signal<Error>();
 
+/** The setting that marks the forks of a diff, a bisection or a dry run. The copy leaves them out. */
+export const TEMPORARY = "forkypig.temporary";
+
 const TICK_MS = 100;
 /** While events keep coming, longer pauses leave the page time for its user. */
 const BUSY_TICK_MS = 400;
@@ -118,7 +121,7 @@ class Outdated {
       if (newVms) {
         const kept = new Map(isEverything ? [] : vms.value);
         for (const id of ids) kept.delete(id);
-        vms.value = new Map([...kept, ...entries(newVms)]);
+        vms.value = new Map([...kept, ...entries(newVms.filter((vm) => !vm.settings?.[TEMPORARY]))]);
       }
       if (newSnapshots) snapshots.value = new Map(entries(newSnapshots));
       // A checkpoint has no events, and is listed only once a VM comes from it.

@@ -9,9 +9,12 @@ export async function runScript(
   script: string,
   path: string,
   limit: number,
-  signal?: AbortSignal,
+  signal: AbortSignal,
+  onProgress?: (bytes: number) => void,
 ): Promise<Blob> {
-  const start = { vm, argv: ["sh", "-c", script, "sh", path].map(encode), user: "root", timeoutMs: "300000" };
+  // These scripts only read, so they are no steps in the VM's history.
+  const env = [encode("FORKYPIG_STEP=")];
+  const start = { vm, argv: ["sh", "-c", script, "sh", path].map(encode), env, user: "root" };
   const parts: BlobPart[] = [];
   let size = 0;
   let errors = "";
@@ -20,12 +23,13 @@ export async function runScript(
       const output = decode(reply.output);
       parts.push(output);
       size += output.length;
+      onProgress?.(size);
     }
-    if (size > limit) break;
+    // With any other type, a browser could open the guest's data as a page of the console's origin.
+    if (size > limit || reply.end?.code === 0) return new Blob(parts, { type: "application/octet-stream" });
+
     errors = (errors + decodeText(reply.errors)).slice(0, 500);
-    if (reply.end && reply.end.code !== 0)
-      throw new Error(reply.end.notStarted || errors || "the guest's program failed");
+    if (reply.end) throw new Error(reply.end.notStarted || errors || "the guest's program failed");
   }
-  // With any other type, a browser could open the guest's data as a page of the console's origin.
-  return new Blob(parts, { type: "application/octet-stream" });
+  throw new Error("the connection to the guest broke before the end");
 }

@@ -2,7 +2,7 @@
 
 import { effect, signal } from "@preact/signals";
 import { encode } from "./bytes";
-import { type Api, call, sessionKey } from "./client";
+import { type Api, call, hasExpired, sessionKey } from "./client";
 
 export const session = signal<Api["Session"]>({});
 
@@ -29,6 +29,7 @@ export async function newKey(): Promise<{ key: string; sha256: string }> {
 export async function signInWithLink(link: string): Promise<void> {
   const { key, sha256 } = await newKey();
   await call("SessionService/RedeemLink", { sha256 }, { key: link });
+  hasExpired.value = false;
   sessionKey.value = key;
 }
 
@@ -43,5 +44,6 @@ export async function signInWithKey(key: string): Promise<void> {
 /** The browser forgets the key even if the cluster cannot be reached. */
 export async function signOut(): Promise<void> {
   await Promise.allSettled([call("SessionService/EndSession", {}, { signal: AbortSignal.timeout(5000) })]);
+  hasExpired.value = false;
   sessionKey.value = "";
 }

@@ -1,9 +1,9 @@
-// How a machine differs from its origin, or a step from the one before.
+// How a machine differs from its origin or another machine, or a step from the one before.
 
 import type { VNode } from "preact";
 import { useState } from "preact/hooks";
-import { type Api, stream } from "../api/client";
-import { setParameter } from "../route";
+import { type Api, ApiError, stream } from "../api/client";
+import { parameter, setParameter } from "../route";
 import { Loaded, useLoad } from "../ui/load";
 import { Command, Empty, State, Table } from "../ui/parts";
 
@@ -11,13 +11,12 @@ import { Command, Empty, State, Table } from "../ui/parts";
 const BUDGET = 5_000_000;
 
 async function compare(
-  after: string,
-  path: string,
+  request: Api["DiffRequest"],
   signal: AbortSignal,
 ): Promise<{ rows: Api["Difference"][]; isCut: boolean }> {
   const rows: Api["Difference"][] = [];
   let used = 0;
-  for await (const { differences = [] } of stream("HistoryService/Diff", { after, path, patch: true }, { signal })) {
+  for await (const { differences = [] } of stream("HistoryService/Diff", { ...request, patch: true }, { signal })) {
     rows.push(...differences);
     used += JSON.stringify(differences).length;
     if (used > BUDGET) break;
@@ -25,35 +24,46 @@ async function compare(
   return { rows, isCut: used > BUDGET };
 }
 
-export function Diff({ source, path }: { source: string; path: string }): VNode {
-  const [draft, setDraft] = useState(path);
+export function Diff({ source }: { source: string }): VNode {
+  const before = parameter("before");
+  const path = parameter("path");
+  const [draft, setDraft] = useState({ before, path });
   return (
     <>
       <form
         class="spread"
         onSubmit={(event) => {
           event.preventDefault();
-          setParameter("path", draft);
+          setParameter("before", draft.before);
+          setParameter("path", draft.path);
         }}
       >
         <input
+          aria-label="VM or snapshot to compare with"
+          placeholder="With a VM or @snapshot"
+          value={draft.before}
+          onInput={(event) => setDraft({ ...draft, before: event.currentTarget.value })}
+        />
+        <input
           aria-label="File or folder to compare"
           placeholder="Only a folder, such as /etc"
-          value={draft}
-          onInput={(event) => setDraft(event.currentTarget.value)}
+          value={draft.path}
+          onInput={(event) => setDraft({ ...draft, path: event.currentTarget.value })}
         />
-        <button type="submit" disabled={draft === path}>
+        <button type="submit" disabled={draft.before === before && draft.path === path}>
           Compare
         </button>
       </form>
-      <Differences source={source} path={path} earlier="the origin" />
-      <Command words={["diff", source, ...(path ? [path] : []), "-p"]} />
+      <Differences of={{ before, after: source, path }} earlier={before || "the origin"} />
+      <Command words={["diff", before, source, path, "-p"].filter(Boolean)} />
     </>
   );
 }
 
-export function Differences({ source, path = "", earlier }: { source: string; path?: string; earlier: string }): VNode {
-  const compared = useLoad((signal) => compare(source, path, signal));
+export function Differences({ of, earlier }: { of: Api["DiffRequest"]; earlier: string }): VNode {
+  const compared = useLoad((signal) => compare(of, signal));
+  if (!of.before && compared.error instanceof ApiError && compared.error.field === "before")
+    return <Empty>It comes from no snapshot that you can see. Name a VM or a snapshot above to compare it with.</Empty>;
   return (
     <Loaded of={compared} note={`Comparing with ${earlier}, in two temporary forks`}>
       {({ rows, isCut }) => (

@@ -15,6 +15,8 @@ const LIST = String.raw`cd "$1" && for f in .[!.]* ..?* *; do
   if [ -d "$f" ]; then printf '%s/\0' "$f"; elif [ -e "$f" ] || [ -L "$f" ]; then printf '%s\0' "$f"; fi
 done`;
 const READ = `[ -f "$1" ] && exec cat <"$1"; echo "this is not a regular file" >&2; exit 1`;
+/** Prints nothing in a guest without `stat`. */
+const SIZE = `stat -Lc %s "$1" || true`;
 const SHOWN_BYTES = 256 << 10;
 const DOWNLOAD_BYTES = 256 << 20;
 
@@ -33,7 +35,7 @@ export function Files({ vm, path }: { vm: Api["Vm"]; path: string }): VNode {
         <nav class="path" aria-label="Path">
           {steps.map((step, at) => (
             <a key={at} href={linkTo(steps.slice(0, at + 1).join(""))}>
-              {at === 0 ? `${vm.name}:${step}` : step}
+              {at === 0 ? `${nameOf(vm)}:${step}` : step}
             </a>
           ))}
         </nav>
@@ -83,9 +85,14 @@ const download = (vm: Api["Vm"], path: string): Action => ({
   icon: Download,
   effect: `Saves the file on this computer. Above ${size(DOWNLOAD_BYTES)}, use the command.`,
   command: () => ["cp", `${nameOf(vm)}:${path}`, "."],
-  async run() {
-    const content = await runScript(vm.id ?? "", READ, path, DOWNLOAD_BYTES);
-    if (content.size > DOWNLOAD_BYTES) throw new Error("the file is too large: use the command");
+  isCancellable: true,
+  async run(_, { signal, onProgress }) {
+    const total = Number(await (await runScript(vm.id ?? "", SIZE, path, 100, signal)).text());
+    const report = (bytes: number): void => onProgress(bytes, Math.max(bytes, total));
+    const content =
+      total <= DOWNLOAD_BYTES && (await runScript(vm.id ?? "", READ, path, DOWNLOAD_BYTES, signal, report));
+    if (!content || content.size > DOWNLOAD_BYTES) throw new Error("the file is too large: use the command");
+
     const link = Object.assign(document.createElement("a"), {
       href: URL.createObjectURL(content),
       download: path.split("/").at(-1),

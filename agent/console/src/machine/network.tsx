@@ -4,7 +4,7 @@ import type { VNode } from "preact";
 import { type Api, call, list } from "../api/client";
 import { runScript } from "../api/guest";
 import { mayChange, nameOf, session } from "../api/session";
-import { time } from "../format";
+import { time, word } from "../format";
 import { type Action, Actions } from "../ui/action";
 import { Loaded, useLoad } from "../ui/load";
 import { Command, Empty, Problem, State, Table } from "../ui/parts";
@@ -13,10 +13,13 @@ import { Command, Empty, Problem, State, Table } from "../ui/parts";
 const LISTENER = /:([0-9A-F]{4}) 0{8,32}:0000 0A /g;
 
 export function Ports({ vm }: { vm: Api["Vm"] }): VNode {
-  const { value: listening, error } = useLoad(async (signal) => {
+  const { value, error } = useLoad(async (signal) => {
+    // A call would wake a sleeping VM.
+    if (vm.state !== "VM_STATE_RUNNING") throw new Error(`The VM is ${word(vm.state)}.`);
     const sockets = await runScript(vm.id ?? "", "cat /proc/net/tcp*", "", 1 << 20, signal);
     return Array.from((await sockets.text()).matchAll(LISTENER), ([, port]) => Number(`0x${port}`));
   }, 5000);
+  const listening = error ? undefined : value;
   const ports = [...new Set([listening ?? [], vm.exposed ?? [], vm.publish ?? []].flat())].sort(
     (one, other) => one - other,
   );

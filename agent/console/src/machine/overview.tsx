@@ -58,8 +58,11 @@ function origin(vm: Api["Vm"]): VNode | string | undefined {
 }
 
 export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
-  const { value: samples = [], error } = useLoad<Sample[]>((signal, earlier) => sample(vm.id, signal, earlier), 1000);
-  const { copies: copied, guest, memoryUse, rates: limits, warnings = [] } = samples.at(-1)?.vm ?? vm;
+  const { value = [], error } = useLoad<Sample[]>((signal, earlier) => sample(vm.id, signal, earlier), 1000);
+  const latest = (!error && value.at(-1)?.vm) || vm;
+  // Nothing is measured without a process, or on a host that does not answer.
+  const samples = latest.memoryUse ? value.filter((one) => one.vm.memoryUse) : [];
+  const { copies: copied, guest, memoryUse, rates: limits, warnings = [] } = latest;
   return (
     <>
       <Problem error={error} />

@@ -15,6 +15,7 @@ import { Diff } from "./diff";
 import { Files } from "./files";
 import { Connections, Ports } from "./network";
 import { SnapshotOverview, VmOverview } from "./overview";
+import { Reading } from "./reading";
 import { ScreenTab } from "./screen";
 import { Terminal } from "./terminal";
 import { Timeline } from "./timeline";
@@ -22,21 +23,33 @@ import { Timeline } from "./timeline";
 /** These tabs run programs in the guest or in its forks. */
 const ACTIVE = ["Terminal", "Files", "Ports", "Diff"];
 
-const historyTabs = (source: string, hasScreen: boolean, vm?: Api["Vm"]): Record<string, VNode> => ({
-  Log: <Timeline source={source} hasScreen={hasScreen} vm={vm} />,
-  Diff: <Diff key={parameter("path")} source={source} path={parameter("path")} />,
-});
-
 const vmTabs = (vm: Api["Vm"]): Record<string, VNode> => ({
   Overview: <VmOverview vm={vm} />,
   ...(vm.screen && { Screen: <ScreenTab vm={vm} /> }),
   Terminal: <Terminal vm={vm} />,
   Console: <ConsoleLog vm={vm} />,
-  Files: <Files key={parameter("path")} vm={vm} path={parameter("path") || "/"} />,
-  Ports: <Ports vm={vm} />,
+  Files: (
+    <Reading key={`files${parameter("path")}`} vm={vm}>
+      <Files vm={vm} path={parameter("path") || "/"} />
+    </Reading>
+  ),
+  Ports: <Ports key={vm.state} vm={vm} />,
   Connections: <Connections vm={vm} />,
-  ...historyTabs(nameOf(vm), !!vm.screen, vm),
+  Log: <Timeline source={nameOf(vm)} hasScreen={!!vm.screen} vm={vm} />,
+  Diff: (
+    <Reading key={comparison()} vm={vm} readsPaused>
+      <Diff source={nameOf(vm)} />
+    </Reading>
+  ),
 });
+
+const snapshotTabs = (snapshot: Api["Snapshot"]): Record<string, VNode> => ({
+  Overview: <SnapshotOverview snapshot={snapshot} />,
+  Log: <Timeline source={`@${nameOf(snapshot)}`} hasScreen={!!snapshot.hasScreen} />,
+  Diff: <Diff key={comparison()} source={`@${nameOf(snapshot)}`} />,
+});
+
+const comparison = (): string => `diff ${parameter("before")} ${parameter("path")}`;
 
 export function Panel(): VNode {
   const { id } = route.value;
@@ -44,7 +57,9 @@ export function Panel(): VNode {
   return (
     <section class="panel" aria-labelledby="selected">
       <header class="spread">
-        <h2 id="selected">{snapshot ? `@${snapshotName(snapshot) ?? id}` : (vm?.name ?? "Not found")}</h2>
+        <h2 id="selected">
+          {snapshot ? `@${nameOf({ ...snapshot, name: snapshotName(snapshot) })}` : vm ? nameOf(vm) : "Not found"}
+        </h2>
         <State of={(vm ?? snapshot)?.state} />
         <IconButton icon={X} label="Close the panel" onClick={() => location.assign(href("#/"))} />
       </header>
@@ -57,12 +72,7 @@ export function Panel(): VNode {
       {snapshot && (
         <>
           <Actions of={snapshotActions(snapshot)} />
-          <Tabs
-            of={{
-              Overview: <SnapshotOverview snapshot={snapshot} />,
-              ...historyTabs(`@${nameOf(snapshot)}`, !!snapshot.hasScreen),
-            }}
-          />
+          <Tabs of={snapshotTabs(snapshot)} />
         </>
       )}
       {!vm && !snapshot && <Empty>It was deleted, or you may not see it.</Empty>}

@@ -3,24 +3,25 @@
 import { signal } from "@preact/signals";
 import type { VNode } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { decode, encode } from "../api/bytes";
-import { type Api, connect, type Socket } from "../api/client";
+import type { Api } from "../api/client";
 import { nameOf } from "../api/session";
-import { Command, Problem } from "../ui/parts";
-import type { Terminal as Screen } from "../xterm";
-
-const SHELL = "command -v bash >/dev/null && exec bash -l; exec sh -l";
-const CHUNK = 32 << 10;
-const SIGHUP = 1;
+import { runShell } from "../api/shell";
+import { word } from "../format";
+import { Command, Empty, Problem } from "../ui/parts";
 
 /** Off by default, because in this mode the library ignores text from on-screen keyboards. */
 const isReadAloud = signal(false);
 
 export function Terminal({ vm }: { vm: Api["Vm"] }): VNode {
+  const isRunning = vm.state === "VM_STATE_RUNNING";
   const [attempt, setAttempt] = useState(0);
+  // With checkpoints, a shell is a step, which merely opening this view must not add.
+  if (attempt === 0 && isRunning && !vm.checkpoints) setAttempt(1);
   return (
     <>
-      <Shell key={attempt} vm={vm.id ?? ""} />
+      {!isRunning && <Problem error={new Error(`The VM is ${word(vm.state)}.`)} />}
+      {attempt > 0 && <Screen key={attempt} vm={vm.id ?? ""} />}
+      {attempt === 0 && isRunning && <Empty>Press “New shell” to begin. The shell is one step in the VM's log.</Empty>}
       <div class="actions">
         <span class="muted">Shift+Tab leaves the terminal.</span>
         <button
@@ -32,7 +33,7 @@ export function Terminal({ vm }: { vm: Api["Vm"] }): VNode {
         >
           Screen reader
         </button>
-        <button type="button" onClick={() => setAttempt(attempt + 1)}>
+        <button type="button" disabled={!isRunning} onClick={() => setAttempt(attempt + 1)}>
           New shell
         </button>
       </div>
@@ -41,12 +42,13 @@ export function Terminal({ vm }: { vm: Api["Vm"] }): VNode {
   );
 }
 
-function Shell({ vm }: { vm: string }): VNode {
+function Screen({ vm }: { vm: string }): VNode {
   const frame = useRef<HTMLDivElement>(null);
   const [error, setError] = useState<Error>();
   useEffect(() => {
     const stop = new AbortController();
-    if (frame.current) open(frame.current, vm, stop.signal).catch(setError);
+    const note = (text: string): void => setError(text ? new Error(text) : undefined);
+    if (frame.current) open(frame.current, vm, stop.signal, note).catch(setError);
     return () => stop.abort();
   }, [vm]);
   return (
@@ -59,7 +61,7 @@ function Shell({ vm }: { vm: string }): VNode {
   );
 }
 
-async function open(element: HTMLElement, vm: string, stop: AbortSignal): Promise<void> {
+async function open(element: HTMLElement, vm: string, stop: AbortSignal, note: (text: string) => void): Promise<void> {
   const library = await import("../xterm");
   if (stop.aborted) return;
   const screen = new library.Terminal({
@@ -79,48 +81,18 @@ async function open(element: HTMLElement, vm: string, stop: AbortSignal): Promis
   screen.focus();
   const observer = new ResizeObserver(() => fitter.fit());
   observer.observe(element);
-  const shell = attach(screen, vm);
   const unsubscribe = isReadAloud.subscribe((isOn) => {
     screen.options.screenReaderMode = isOn;
   });
   stop.onabort = () => {
     unsubscribe();
-    shell.send({ signal: SIGHUP });
-    shell.close();
     observer.disconnect();
     screen.dispose();
   };
-  await shell.ended;
-}
 
-/** With a key, the program waits until its output is confirmed. So a guest cannot flood the page. */
-function attach(screen: Screen, vm: string): Socket<"GuestService/Exec"> {
-  const size = (): Api["TerminalSize"] => ({ rows: screen.rows, columns: screen.cols });
-  const key = encode(crypto.getRandomValues(new Uint8Array(16)));
-  const start = {
-    vm,
-    key,
-    argv: ["sh", "-c", SHELL].map(encode),
-    env: ["TERM=xterm-256color", "LANG=C.UTF-8"].map(encode),
-    terminal: size(),
-    input: true,
-  };
-  let [shown, confirmed] = [0, 0];
-  const shell = connect("GuestService/Exec", { start }, ({ output, end }) => {
-    if (end) screen.write(`\r\n[${end.notStarted ?? "The shell has ended."}]`);
-    if (!output) return;
-    const bytes = decode(output);
-    screen.write(bytes, () => {
-      shown += bytes.length;
-      if (shown - confirmed < CHUNK) return;
-      confirmed = shown;
-      shell.send({ received: { output: String(shown) } });
-    });
-  });
-  screen.onResize(() => shell.send({ size: size() }));
-  screen.onData((text) => {
-    const bytes = new TextEncoder().encode(text);
-    for (let at = 0; at < bytes.length; at += CHUNK) shell.send({ input: encode(bytes.subarray(at, at + CHUNK)) });
-  });
-  return shell;
+  const reason = await runShell(screen, vm, stop, note).catch(({ message }: Error) => `: ${message}`);
+  if (stop.aborted) return;
+  // Hides the cursor.
+  screen.write("\x1b[?25l");
+  note(`The shell has ended${reason ?? "."}`);
 }

@@ -3,7 +3,7 @@
 import type { VNode } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { type Api, call } from "../api/client";
-import { snapshots } from "../api/cluster";
+import { snapshots, TEMPORARY } from "../api/cluster";
 import { isOperator } from "../api/session";
 import { size, time } from "../format";
 import { href } from "../route";
@@ -42,13 +42,7 @@ export function Timeline({ source, ...machine }: { source: string } & Machine): 
                   >
                     <Summary step={step} />
                   </button>
-                  {step.snapshot === chosen && (
-                    <Details
-                      step={step}
-                      earlier={steps.slice(at + 1).find((one) => one.snapshot && one.reference)}
-                      {...machine}
-                    />
-                  )}
+                  {step.snapshot === chosen && <Details step={step} steps={steps} {...machine} />}
                 </li>
               ))}
               <li>
@@ -99,18 +93,19 @@ function title({ snapshot, name, vm, gap }: Step): string {
   return name ? `@${name}` : `State of ${vm ?? "a VM"}`;
 }
 
-function Details({ step, earlier, vm, hasScreen }: { step: Step; earlier?: Step } & Machine): VNode {
+function Details({ step, steps, vm, hasScreen }: { step: Step; steps: Step[] } & Machine): VNode {
+  const earlier = steps.slice(steps.indexOf(step) + 1).find((one) => one.snapshot && one.reference);
   const source = `@${step.snapshot}`;
   return (
     <div class="stack">
       <div class="spread">
-        <Actions of={stepActions(step, vm)} />
+        <Actions of={stepActions(step, steps, vm)} />
         {snapshots.value.has(step.snapshot ?? "") && (
           <a href={href(`#/snapshot/${step.snapshot}`)}>Open the snapshot</a>
         )}
       </div>
       {hasScreen && <Picture source={source} />}
-      {earlier && <Differences source={source} earlier={`~${earlier.back}`} />}
+      {earlier && <Differences of={{ after: source }} earlier={`~${earlier.back}`} />}
     </div>
   );
 }
@@ -137,7 +132,9 @@ function Picture({ source }: { source: string }): VNode {
 
 /** A snapshot has its screen in its memory, so a fork can show it without running. */
 async function screenshot(source: string): Promise<ImageBitmap> {
-  const request = { source, count: 1, paused: true, noVolumes: true, keep: { ttlMs: "120000" } };
+  const settings = { [TEMPORARY]: "diff" };
+  const name = `fpscreen-${crypto.randomUUID()}`;
+  const request = { source, name, settings, count: 1, paused: true, noVolumes: true, keep: { ttlMs: "120000" } };
   const [fork = {}] = (await call("VmService/Fork", request)).children ?? [];
   try {
     if (fork.error) throw new Error(fork.error);

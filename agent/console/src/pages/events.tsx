@@ -3,6 +3,7 @@
 import type { VNode } from "preact";
 import { type Api, ApiError, stream } from "../api/client";
 import { vms } from "../api/cluster";
+import { nameOf } from "../api/session";
 import { time } from "../format";
 import { parameter, setParameter } from "../route";
 import { Loaded, useLoad } from "../ui/load";
@@ -51,8 +52,10 @@ export function Events(): VNode {
             columns={{
               Time: ({ at }) => time(at),
               Kind: ({ kind }) => <span class="tag">{kind}</span>,
-              Object: ({ id = "", name }) =>
-                vms.peek().has(id) ? <a href={`#/vm/${id}`}>{name}</a> : (name ?? <code>{id}</code>),
+              Object: ({ id = "", name }) => {
+                const vm = vms.peek().get(id);
+                return vm ? <a href={`#/vm/${id}`}>{nameOf(vm)}</a> : (name ?? <code>{id}</code>);
+              },
               Host: ({ node }) => node,
               Detail: ({ detail }) => detail,
             }}

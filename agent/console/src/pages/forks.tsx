@@ -4,7 +4,7 @@ import { computed, signal } from "@preact/signals";
 import type { VNode } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { hosts, snapshots, vms } from "../api/cluster";
-import { isOperator } from "../api/session";
+import { isOperator, session } from "../api/session";
 import { count, word } from "../format";
 import { Panel } from "../machine/panel";
 import { href, parameter, route, setParameter } from "../route";
@@ -13,7 +13,7 @@ import { type Branch, forest, search } from "../tree/forest";
 import { asOutline, layout } from "../tree/layout";
 import { Empty } from "../ui/parts";
 
-const trees = computed(() => forest(vms.value, snapshots.value));
+const trees = computed(() => forest(vms.value, snapshots.value, session.value.owner));
 
 const narrow = matchMedia("(width < 640px)");
 const isNarrow = signal(narrow.matches);

@@ -35,7 +35,7 @@ function Host({ node }: { node: Api["Node"] }): VNode {
       </header>
       <Facts
         of={{
-          Runs: <a href={href("#/", { q: name })}>{count(node.vms ?? 0, "VM")}</a>,
+          VMs: <a href={href("#/", { q: name })}>{count(node.vms ?? 0, "VM")}</a>,
           Memory: room && capacity && (
             <Bar value={memory - Number(room.freeMemoryBytes ?? 0)} max={memory} show={size} />
           ),

@@ -155,9 +155,10 @@ const boot = (image: Api["Image"]): Action =>
       `${memory}M`,
       ...option("--volume", volume),
     ],
-    async run({ name, cpus, memory, volume }) {
+    async run({ name, cpus, memory, volume }, { requestId }) {
       const vm = await call("VmService/CreateVm", {
         name,
+        requestId,
         image: image.id,
         cpus: Number(cpus),
         memoryBytes: String(Number(memory) * 2 ** 20),

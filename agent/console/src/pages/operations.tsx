@@ -4,14 +4,17 @@ import type { VNode } from "preact";
 import { decodeText } from "../api/bytes";
 import { type Api, call, list } from "../api/client";
 import { snapshots, vms } from "../api/cluster";
-import { mayChange } from "../api/session";
+import { mayChange, nameOf } from "../api/session";
 import { duration, size, time, word } from "../format";
 import { type Action, Actions } from "../ui/action";
 import { Loaded, useLoad } from "../ui/load";
 import { Bar, Empty, Section, State, Table } from "../ui/parts";
 
-const sourceName = ({ source = "" }: { source?: string }): string =>
-  (vms.value.get(source) ?? snapshots.value.get(source))?.name ?? source;
+function sourceName({ source = "" }: { source?: string }): string {
+  const snapshot = snapshots.value.get(source);
+  const named = vms.value.get(source) ?? (snapshot?.name ? snapshot : vms.value.get(snapshot?.vm ?? ""));
+  return named ? nameOf(named) : source;
+}
 
 export function Operations(): VNode {
   const operations = useLoad(
@@ -57,7 +60,7 @@ export function Operations(): VNode {
               rows={rows}
               empty={<Empty command="fork web -n 3">Fork a VM, and its progress appears here.</Empty>}
               columns={{
-                Kind: ({ kind }) => <strong>{word(kind)}</strong>,
+                Kind: ({ kind, purpose }) => <strong>{purpose ?? word(kind)}</strong>,
                 Source: sourceName,
                 State: ({ state, error }) => (
                   <>
@@ -97,9 +100,9 @@ const cancelMap = ({ id = "" }: Api["Map"]): Action => ({
   run: () => call("MapService/CancelMap", { map: id }),
 });
 
-const cancelOperation = ({ id = "", kind }: Api["Operation"]): Action => ({
+const cancelOperation = ({ id = "", kind, purpose }: Api["Operation"]): Action => ({
   verb: "Cancel",
-  object: `the ${word(kind)}`,
+  object: `the ${purpose ?? word(kind)}`,
   effect: "If it can no longer be undone, it completes.",
   command: () => ["op", "cancel", id],
   run: () => call("OperationService/CancelOperation", { operation: id }),

@@ -2,7 +2,7 @@
 
 import type { VNode } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { ApiError, call, sessionKey } from "../api/client";
+import { ApiError, call, hasExpired, sessionKey } from "../api/client";
 import { signInWithKey, signInWithLink } from "../api/session";
 import { setParameter } from "../route";
 import { Command, Problem } from "../ui/parts";
@@ -29,6 +29,7 @@ export function SignIn({ link }: { link: string }): VNode {
     <main class="sign-in card stack">
       <img src="/console/icon.svg" alt="" />
       <h1>Sign in to Forky Pig</h1>
+      {hasExpired.value && <p role="status">Your session has ended.</p>}
       <Problem error={error} />
       {mustAsk ? (
         <>

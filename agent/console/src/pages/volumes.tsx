@@ -83,7 +83,8 @@ const create = (): Action =>
       ...sizeOption("--size", limit, "G"),
       ...option("--node", node),
     ],
-    run: ({ name, limit, node }) => call("VolumeService/CreateVolume", { name, node, limitBytes: bytes(limit, "G") }),
+    run: ({ name, limit, node }, { requestId }) =>
+      call("VolumeService/CreateVolume", { name, node, requestId, limitBytes: bytes(limit, "G") }),
   });
 
 const resize = (volume: Volume): Action =>

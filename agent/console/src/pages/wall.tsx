@@ -31,7 +31,7 @@ function Tile({ vm }: { vm: Api["Vm"] }): VNode {
         <LiveScreen vm={vm} />
       </a>
       <div class="caption">
-        <strong>{vm.name}</strong>
+        <strong>{nameOf(vm)}</strong>
         <State of={vm.state} />
         <span class="muted">{vm.node}</span>
         <Actions of={vmActions(vm).filter((one) => one && VERBS.includes(one.verb))} />

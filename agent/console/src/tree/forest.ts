@@ -23,14 +23,26 @@ const described = new WeakMap<Api["Vm"], Branch>();
 
 export const snapshotName = ({ name, tags }: Api["Snapshot"]): string | undefined => name ?? tags?.[0];
 
-function ofVm(id: string, vm: Api["Vm"]): Branch {
+/** The named snapshots of a VM and the one that it comes from, newest first. Suspensions and undos leave others. */
+export function ownSnapshots(vm: Api["Vm"], snapshots: Map<string, Api["Snapshot"]>): Api["Snapshot"][] {
+  let origin = snapshots.get(vm.snapshot ?? "");
+  while (origin && origin.vm === vm.id) origin = snapshots.get(origin.parent ?? "");
+
+  const own = [...snapshots.values()].filter((one) => one === origin || (one.vm === vm.id && snapshotName(one)));
+  return own.filter(({ state }) => state === "SNAPSHOT_STATE_READY").reverse();
+}
+
+/** Names of different owners can be equal. */
+const prefix = (owner: string | undefined, user: string | undefined): string => (owner === user ? "" : `${owner}/`);
+
+function ofVm(id: string, vm: Api["Vm"], user?: string): Branch {
   const state = word(vm.state);
-  const facts = [id, vm.name, vm.owner, vm.node, state, vm.sandbox?.template];
+  const facts = [id, `${vm.owner}/${vm.name}`, vm.node, state, vm.sandbox?.template];
   const text = [...facts, ...pairs(vm.labels), ...pairs(vm.sandbox?.metadata)].join(" ").toLowerCase();
   return {
     kind: "vm",
     id,
-    name: vm.name ?? id,
+    name: prefix(vm.owner, user) + vm.name,
     state,
     detail: `${state} · ${vm.node}`,
     took: vm.forkMs ? duration(vm.forkMs) : "",
@@ -39,8 +51,8 @@ function ofVm(id: string, vm: Api["Vm"]): Branch {
   };
 }
 
-function ofSnapshot(id: string, snapshot: Api["Snapshot"]): Branch {
-  const [name, state] = [`@${snapshotName(snapshot)}`, word(snapshot.state)];
+function ofSnapshot(id: string, snapshot: Api["Snapshot"], user?: string): Branch {
+  const [name, state] = [`@${prefix(snapshot.owner, user)}${snapshotName(snapshot)}`, word(snapshot.state)];
   const detail = `snapshot · ${state === "ready" ? size(snapshot.addedBytes) : state}`;
   return {
     kind: "snapshot",
@@ -54,7 +66,7 @@ function ofSnapshot(id: string, snapshot: Api["Snapshot"]): Branch {
 }
 
 /** Each branch hangs on its nearest ancestor that is shown and older. Resets could otherwise make a cycle. */
-export function forest(vms: Map<string, Api["Vm"]>, snapshots: Map<string, Api["Snapshot"]>): Branch[] {
+export function forest(vms: Map<string, Api["Vm"]>, snapshots: Map<string, Api["Snapshot"]>, user?: string): Branch[] {
   const roots: Branch[] = [];
   const placed = new Map<string | undefined, Branch>();
   const nearest = (id = ""): Branch | undefined => {
@@ -63,14 +75,14 @@ export function forest(vms: Map<string, Api["Vm"]>, snapshots: Map<string, Api["
   };
   const all: Branch[] = [
     ...[...vms].map(([id, vm]) => {
-      const branch = described.get(vm) ?? ofVm(id, vm);
+      const branch = described.get(vm) ?? ofVm(id, vm, user);
       described.set(vm, branch);
       return { ...branch, children: [] };
     }),
     // The steps of builds are a cache.
     ...[...snapshots]
       .filter(([, one]) => snapshotName(one)?.startsWith("fpbuild-") === false)
-      .map(([id, one]) => ofSnapshot(id, one)),
+      .map(([id, one]) => ofSnapshot(id, one, user)),
   ];
   // Ids are ULIDs, so their order is that of creation.
   for (const branch of all.sort((one, other) => (one.id < other.id ? -1 : 1))) {
