@@ -32,8 +32,6 @@ RETRY_SECONDS = 10
 """How long a call is repeated while the cluster elects a leader, or the gateway restarts."""
 _DEFAULT_TIMEOUT = 60
 """The deadline that agents give a call without one."""
-_FORMAT_WITH_FEATURES = 3
-"""A new cluster begins with an older stored format, in which its nodes cannot report their features."""
 
 
 class _Channel(Channel):
@@ -112,29 +110,17 @@ class Api:
         """Keeps a request from agents that would ignore one of its fields. The .proto files say what a field needs."""
         for message in request if isinstance(request, list) else [request]:
             for field, feature in _needs(message):
-                await self._require(feature, f"the option `{field}` needs")
+                await self._require(field, feature)
 
-    async def _require(self, feature: str, subject: str) -> None:
-        """Fails if an agent lacks a feature. `subject` begins the error's sentence."""
+    async def _require(self, field: str, feature: str) -> None:
+        """Fails if an agent lacks the feature that a field needs."""
         if feature in self._features:
             return
 
-        deadline = time.monotonic() + RETRY_SECONDS
-        while not await self._is_confirmed(feature, subject):
-            if time.monotonic() > deadline:
-                raise Error(f"{subject} all agents to report their features: start them", "NOT_SUPPORTED")
-            await asyncio.sleep(0.1)
-        self._features.add(feature)
-
-    async def _is_confirmed(self, feature: str, subject: str) -> bool:
-        """Fails if an agent lacks a feature. Returns false while an agent has yet to report its features."""
-        is_confirmed = True
         for node in (await call(self.nodes.ListNodes, node_pb2.ListNodesRequest())).nodes:
-            if node.capacity.newest_version >= _FORMAT_WITH_FEATURES and not node.capacity.features:
-                is_confirmed = False
-            elif node.HasField("capacity") and feature not in node.capacity.features:
-                raise Error(f"{subject} a newer agent on {node.name}", "NOT_SUPPORTED")
-        return is_confirmed
+            if node.HasField("capacity") and feature not in node.capacity.features:
+                raise Error(f"the option `{field}` needs a newer agent on {node.name}", "NOT_SUPPORTED")
+        self._features.add(feature)
 
 
 @cache
@@ -167,7 +153,9 @@ def translated() -> Iterator[None]:
         for detail in error.details or ():
             if isinstance(detail, ErrorInfo):
                 message = "; ".join(filter(None, [error.message, detail.metadata["hint"]]))
-                raise Error(message, detail.reason, may_pass) from None
+                # Agents of 0.7.0 name no cause.
+                is_shutdown = detail.reason == "PENDING" and detail.metadata["cause"] != "deadline"
+                raise Error(message, detail.reason, may_pass or is_shutdown) from None
         raise Error(str(error.message), error.status.name) from None
     except (OSError, StreamTerminatedError) as error:
         raise Error(f"the connection to the gateway failed: {error}", "UNAVAILABLE") from error
@@ -196,8 +184,7 @@ async def call(
                 return await method(request, **options)
         except Error as error:
             elapsed = time.monotonic() - begun
-            # An agent answers when 95 % of the time is over, or earlier if it ends.
-            is_ending = error.reason == "PENDING" and elapsed < 0.9 * limit
+            is_ending = error.reason == "PENDING" and error.may_pass
             if not is_ending and error.reason not in ("NO_QUORUM", "UNAVAILABLE"):
                 raise
 

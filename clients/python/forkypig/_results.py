@@ -73,7 +73,7 @@ class ConflictError(Error):
 
 
 def fork_error(child: vm_pb2.ForkedVm) -> Error:
-    """Earlier agents state no reason, and later ones may state one that is unknown here."""
+    """A later agent may state a reason that is unknown here."""
     if not child.error_reason or child.error_reason not in errors_pb2.Reason.values():
         return Error(child.error)
     return Error(child.error, errors_pb2.Reason.Name(child.error_reason).removeprefix("REASON_"))

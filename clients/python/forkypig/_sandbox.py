@@ -19,6 +19,10 @@ from .v1 import guest_pb2, vm_pb2
 SERVICES = "/usr/local/bin/fpservice"
 """The script in a guest with a Compose project."""
 BUSYBOX = "/dev/.forkypig/busybox"
+STEP = "FORKYPIG_STEP"
+"""This variable describes a command in its VM's history. If it is empty, the command is not a step."""
+NO_STEP = {STEP: ""}
+"""The environment of a program that only reads, and so gets no checkpoint."""
 
 _MAX_COMMAND = 48 << 10
 """Bytes of arguments and variables that fit into a request."""
@@ -57,7 +61,7 @@ class Sandbox:
         variables = [f"{name}={value}" for name, value in (env or {}).items()]
         user = user or self.user
         folder = self.path(cwd)
-        step = f"FORKYPIG_STEP={shlex.join(argv):.1000}"
+        step = f"{STEP}={(env or {}).get(STEP, shlex.join(argv)):.1000}"
         if self.service:
             argv = [SERVICES, "execute", self.service, user, folder, *variables, "--", *argv]
             variables, user, folder = [step], "", "/"
@@ -98,15 +102,18 @@ class Sandbox:
         path = self.path(path)
         folder, name = posixpath.split(path)
         if self.service:
-            await self.tool([SERVICES, "get", self.service, path, "-"], stdout=archive)
+            await self.tool([SERVICES, "get", self.service, path, "-"], stdout=archive, is_step=False)
         else:
-            follows_link = [] if name == "." else ["-h"]
-            await self.tool([BUSYBOX, "tar", "c", *follows_link, "-C", folder, f"./{name}"], stdout=archive)
+            tar = [BUSYBOX, "tar", "c"] + ([] if name == "." else ["-h"])
+            await self.tool([*tar, "-C", folder, f"./{name}"], stdout=archive, is_step=False)
         archive.seek(0)
 
-    async def tool(self, argv: list[str], stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None) -> str:
+    async def tool(
+        self, argv: list[str], stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None, is_step: bool = True,
+    ) -> str:
         """Runs a program in the VM itself, as root. Raises OSError if it fails."""
-        start = guest_pb2.ExecStart(argv=[word.encode() for word in argv], cwd=b"/")
+        env = [] if is_step else [f"{STEP}=".encode()]
+        start = guest_pb2.ExecStart(argv=[word.encode() for word in argv], env=env, cwd=b"/")
         result = await self._run(start, stdin or io.BytesIO(), stdout=stdout, max_output=_MAX_OUTPUT)
         if result.exit_code != 0:
             raise OSError(str(CommandError(result)))
@@ -136,8 +143,8 @@ async def find(api: Api, vm_id: str, has_services: bool) -> dict[str, Sandbox]:
     """Returns a sandbox for each service, or else one with an empty name."""
     vm = Sandbox(api, vm_id, "", "", "/")
     if not has_services:
-        config = json.loads(await vm.tool([BUSYBOX, "cat", "/etc/forkypig/container.json"]))
+        config = json.loads(await vm.tool([BUSYBOX, "cat", "/etc/forkypig/container.json"], is_step=False))
         return {"": replace(vm, user=config["User"], folder=config["WorkingDir"] or "/")}
 
-    lines = [line.split(" ", 1) for line in (await vm.tool([SERVICES, "folders"])).splitlines()]
+    lines = [line.split(" ", 1) for line in (await vm.tool([SERVICES, "folders"], is_step=False)).splitlines()]
     return {service: replace(vm, service=service, folder=folder or "/") for service, folder in lines}

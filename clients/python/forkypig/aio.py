@@ -21,7 +21,7 @@ from ._egress import Egress
 from ._files import REPLACE_FILE
 from ._rates import Rates
 from ._results import CommandError, Error, Output, Result, fork_error
-from ._sandbox import SERVICES
+from ._sandbox import NO_STEP, SERVICES, STEP
 from ._screen import Screen
 from .v1 import (
     archive_pb2, egress_pb2, gateway_pb2, guest_pb2, history_pb2, lease_pb2, map_pb2, screen_pb2, snapshot_pb2,
@@ -30,9 +30,6 @@ from .v1 import (
 
 Command = str | Sequence[str]
 """A command line for `sh -c`, or a program with its arguments."""
-
-_STEP = "FORKYPIG_STEP"
-"""This variable describes a command in its VM's history. If it is empty, the command is not a step."""
 
 
 class Identified(Protocol):
@@ -428,9 +425,9 @@ class Vm(Source):
         argv = _argv(command)
         variables = [f"{name}={value}".encode() for name, value in (env or {}).items()]
         if service:
-            step = (env or {}).get(_STEP, command if isinstance(command, str) else " ".join(command))
+            step = (env or {}).get(STEP, command if isinstance(command, str) else " ".join(command))
             argv = [*_argv([SERVICES, "execute", service, user, cwd]), *variables, b"--", *argv]
-            variables, user, cwd = [f"{_STEP}={step:.1000}".encode()], "", ""
+            variables, user, cwd = [f"{STEP}={step:.1000}".encode()], "", ""
 
         start = guest_pb2.ExecStart(
             vm=self.id, argv=argv, env=variables, cwd=cwd.encode(), user=user, timeout_ms=_ms(timeout),
@@ -443,11 +440,11 @@ class Vm(Source):
 
     async def read(self, path: str) -> Output:
         """Returns the content of a file."""
-        return (await self.run(["cat", "--", "./-" if path == "-" else path], env={_STEP: ""})).stdout
+        return (await self.run(["cat", "--", "./-" if path == "-" else path], env=NO_STEP)).stdout
 
     async def write(self, path: str, content: str | bytes) -> None:
         """Creates or overwrites a file, which keeps its owner, mode and links. A failed write leaves the old file."""
-        await self.run(["sh", "-c", REPLACE_FILE, "sh", path], stdin=content, env={_STEP: f"(upload) {path}"})
+        await self.run(["sh", "-c", REPLACE_FILE, "sh", path], stdin=content, env={STEP: f"(upload) {path}"})
 
     async def wait_for_port(self, port: int, timeout: float = 60) -> None:
         """Waits until a program in the guest accepts connections."""

@@ -27,7 +27,7 @@ from ._egress import Egress
 from ._files import replacing
 from ._projects import Compose, Dockerfile, Project, read
 from ._results import BuildError
-from ._sandbox import SERVICES, Sandbox
+from ._sandbox import NO_STEP, SERVICES, Sandbox
 from ._sources import read_text
 from ._trials import Trial
 
@@ -199,7 +199,7 @@ class Environment(BaseEnvironment):
     async def upload_file(self, source_path: Path | str, target_path: str) -> None:
         sandbox = self._sandbox()
         is_folder = sandbox.own_script('[ -d "$1" ]', _from_root(target_path))
-        if target_path.endswith("/") or (await sandbox.run(is_folder, cwd="/", user="0")).exit_code == 0:
+        if target_path.endswith("/") or (await sandbox.run(is_folder, env=NO_STEP, cwd="/", user="0")).exit_code == 0:
             target_path = posixpath.join(target_path, Path(source_path).name)
         await self._upload({target_path: Path(source_path).resolve()})
 

@@ -27,7 +27,7 @@ from ._egress import Egress
 from ._files import REPLACE_FILE
 from ._projects import Compose, Dockerfile, Inputs, Project, read
 from ._results import BuildError, Result
-from ._sandbox import Sandbox, SandboxEnded
+from ._sandbox import NO_STEP, Sandbox, SandboxEnded
 from ._sources import read_text
 from ._trials import Trial
 
@@ -129,15 +129,18 @@ class Provider(SandboxEnvironment):
     async def read_file(self, file: str, text: bool = True, *, user: str | None = None) -> str | bytes:
         limit = SandboxEnvironmentLimits.MAX_READ_FILE_SIZE
         script = f'[ ! -d "$1" ] || {{ echo "Is a directory" >&2; exit 1; }}; head -c {limit + 1} "$1"'
-        content = await self._access(script, file, b"", user, limit + 1)
+        content = await self._access(script, file, b"", user, limit + 1, NO_STEP)
         if len(content) > limit:
             raise OutputLimitExceededError(SandboxEnvironmentLimits.MAX_READ_FILE_SIZE_STR, None)
         return content.decode() if text else content
 
-    async def _access(self, script: str, file: str, stdin: str | bytes, user: str | None, limit: int) -> bytes:
+    async def _access(
+        self, script: str, file: str, stdin: str | bytes, user: str | None, limit: int,
+        env: dict[str, str] | None = None,
+    ) -> bytes:
         """Runs a script for a file with a user's rights. Raises the error that Python's `open` would."""
         command = self._sandbox.own_script(script, self._sandbox.path(file))
-        code, result = await self._run(command, stdin, user, _FILE_SECONDS, limit, cwd="/")
+        code, result = await self._run(command, stdin, user, _FILE_SECONDS, limit, cwd="/", env=env)
         if code == 0:
             return bytes(result.stdout)
 

@@ -25,8 +25,6 @@ const RETRY_MS = 10_000;
 const PAUSE_MS = 250;
 /** The deadline that agents give a call without one. */
 const DEFAULT_TIMEOUT_MS = 60_000;
-/** A new cluster begins with an older stored format, in which its nodes cannot report their features. */
-const FORMAT_WITH_FEATURES = 3;
 
 export interface CallOptions {
   /** Ends the call, which then throws the signal's reason. */
@@ -157,19 +155,12 @@ export class Api {
 
   /** Keeps a request from agents that would ignore one of its fields. */
   async #require(field: string, feature: string, signal?: AbortSignal): Promise<void> {
-    const deadline = performance.now() + RETRY_MS;
-    while (!this.#features.has(feature)) {
-      const { nodes } = await this.call(NodeService.method.listNodes, {}, { signal });
-      const lacking = nodes.filter(({ capacity }) => capacity && !capacity.features.includes(feature));
-      const older = lacking.find(
-        ({ capacity }) => capacity && (capacity.newestVersion < FORMAT_WITH_FEATURES || capacity.features.length > 0),
-      );
+    if (this.#features.has(feature)) return;
 
-      if (older) throw new ForkyPigError(`the option ${field} needs a newer agent on ${older.name}`, "NOT_SUPPORTED");
-      if (lacking.length === 0) this.#features.add(feature);
-      else if (performance.now() < deadline) await sleep(PAUSE_MS);
-      else throw new ForkyPigError(`the option ${field} needs all agents to report their features`, "NOT_SUPPORTED");
-    }
+    const { nodes } = await this.call(NodeService.method.listNodes, {}, { signal });
+    const older = nodes.find(({ capacity }) => capacity && !capacity.features.includes(feature));
+    if (older) throw new ForkyPigError(`the option ${field} needs a newer agent on ${older.name}`, "NOT_SUPPORTED");
+    this.#features.add(feature);
   }
 }
 
@@ -212,9 +203,8 @@ async function repeated<T>(limits: Limits, attempt: (timeoutMs?: number) => Prom
       const error = translated(thrown, signal);
       if (!(error instanceof ForkyPigError)) throw error;
 
-      // An agent answers when 95 % of the time is over, or earlier if it ends.
       const elapsed = performance.now() - begun;
-      const isEnding = error.reason === "PENDING" && elapsed < 0.9 * limit;
+      const isEnding = error.reason === "PENDING" && error.mayPass;
       if (!isEnding && !["NO_QUORUM", "UNAVAILABLE"].includes(error.reason)) throw error;
 
       const wasWorking = giveUp === undefined && elapsed > RETRY_MS;

@@ -8,9 +8,10 @@ import http2 from "node:http2";
 import type { Socket } from "node:net";
 import { text } from "node:stream/consumers";
 import { HttpsProxyAgent } from "https-proxy-agent";
-import { getProxyForUrl } from "proxy-from-env";
-import { createWebSocketStream, WebSocket } from "ws";
+// This is the package `ws`. Under that name, Bun loads a module of its own, which has no socket.
+import { createWebSocketStream, WebSocket } from "original-ws";
 import { ForkyPigError } from "./errors.js";
+import { proxyFor } from "./proxy.js";
 
 const CONNECT_TIMEOUT_MS = 15_000;
 /** Less than the minute after which most proxies close a silent connection. */
@@ -104,6 +105,17 @@ class Session {
       stream.destroy(new Error("the call was cancelled"));
     };
 
+    // Bun reports a premature close for an answer that is complete before its reader starts.
+    stream[Symbol.asyncIterator] = async function* () {
+      try {
+        yield* stream.iterator();
+      } catch (error) {
+        if (!stream.readableEnded || (error as NodeJS.ErrnoException).code !== "ERR_STREAM_PREMATURE_CLOSE")
+          throw error;
+      }
+      return undefined;
+    };
+
     if (this.#calls++ === 0) this.socket.ref();
     stream.once("close", () => {
       if (--this.#calls === 0) this.socket.unref();
@@ -129,8 +141,7 @@ class Session {
 }
 
 async function dial(url: URL, key: string, authority: string): Promise<Session> {
-  // A proxy's loopback address is not this computer's.
-  const proxy = /^(localhost|127\.[\d.]+|\[::1\])$/.test(url.hostname) ? "" : getProxyForUrl(url.href);
+  const proxy = proxyFor(url);
   if (proxy && !(/^https?:/i.test(proxy) && URL.canParse(proxy) && !/%(?![\da-f]{2})/i.test(proxy))) {
     const form = "http://USER:PASSWORD@HOST:PORT, with %25 for a percent sign";
     throw new ForkyPigError(`the proxy in HTTPS_PROXY or ALL_PROXY must look like ${form}`, "NOT_SUPPORTED");

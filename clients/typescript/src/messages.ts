@@ -1,6 +1,7 @@
 /** Turns arguments into the fields of requests. */
 
 import { Readable } from "node:stream";
+import { isUint8Array } from "node:util/types";
 import { EgressScope } from "./gen/forkypig/v1/egress_policy_pb.js";
 
 /** A command line for `sh -c`, or a program with its arguments. */
@@ -47,7 +48,7 @@ export function words(command: Command): string[] {
 
 export function bytes(value: string | Uint8Array): Uint8Array {
   if (typeof value === "string") return Buffer.from(value);
-  if (value instanceof Uint8Array) return value;
+  if (isUint8Array(value)) return value;
   throw new TypeError("expected a string or a Uint8Array");
 }
 
@@ -83,7 +84,7 @@ const taken = new WeakSet<object>();
 
 /** Refuses what would silently be an empty or partial input. */
 export function checkInput(input: Input): void {
-  if (typeof input === "string" || input instanceof Uint8Array) return;
+  if (typeof input === "string" || isUint8Array(input)) return;
   if (!(Symbol.asyncIterator in Object(input))) throw new TypeError("expected a string, a Uint8Array or a stream");
   if (taken.has(input) || (input instanceof Readable && input.readableEnded)) {
     throw new TypeError("this stream has been read already");
@@ -95,7 +96,7 @@ export async function* pieces(input: Input): AsyncGenerator<Uint8Array> {
   // Other iterables start from their beginning each time.
   if (typeof input === "object" && ("next" in input || "pipe" in input || "getReader" in input)) taken.add(input);
 
-  for await (const chunk of typeof input === "string" || input instanceof Uint8Array ? [input] : input) {
+  for await (const chunk of typeof input === "string" || isUint8Array(input) ? [input] : input) {
     const data = bytes(chunk);
     for (let at = 0; at < data.length; at += PIECE) yield data.subarray(at, at + PIECE);
   }

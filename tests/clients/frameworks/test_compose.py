@@ -159,6 +159,12 @@ def test_files_from_outside_digests_and_the_users_own_images_arrive(tmp_path, mo
             cluster.build("outside", project)
 
 
+def test_an_image_is_not_pulled_against_its_policy(tmp_path):
+    write(tmp_path, {"compose.yaml": "services: {app: {image: small, pull_policy: never}}"})
+    with forkypig.Cluster() as cluster, pytest.raises(forkypig.BuildError, match="pull_policy is never"):
+        cluster.build("never", forkypig.Compose(tmp_path, ready_timeout=SECONDS, **SIZE))
+
+
 def use_own_images(cluster, folder):
     """`mine` was never in a registry. `renamed` has a digest, but its registry lacks it."""
     text = f"FROM {MIRROR}/renamed\nCOPY --from=mine /built /\nRUN grep secret /built"

@@ -211,7 +211,7 @@ def test_a_wait_outlasts_a_restart_with_the_time_that_is_left(monkeypatch):
     async def method(request, timeout):
         times.append(timeout)
         if failures:
-            raise forkypig.Error("restarting", failures.pop(0))
+            raise forkypig.Error("restarting", failures.pop(0), may_pass=True)
 
     asyncio.run(_api.call(method, None, 600, retry_for=600))
     assert len(times) == 4 and times[-1] < 599.5

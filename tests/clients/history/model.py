@@ -54,7 +54,10 @@ class Model:
         self.restore(self.lines[back:])
 
     def redo(self) -> None:
-        self.restore(self.undone.pop())
+        target = self.undone.pop()
+        if self.has_stepped:
+            self.undone = [self.lines]
+        self.restore(target)
 
     def restore(self, lines: list[Line]) -> None:
         self.lines = list(lines)

@@ -62,4 +62,5 @@ def node(tmp_path_factory):
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
+    run.project = project
     return run

@@ -98,6 +98,42 @@ def test_a_call_ends_with_its_request_or_its_key(ending):
     until(lambda: shell(vm, f"test -e /proc/{pid} || echo ended"))
 
 
+def post(url, key, message, **headers):
+    headers |= {"authorization": f"Bearer {key}", "accept": "*/*"}
+    return httpx.post(url, json={"jsonrpc": "2.0", **message}, headers=headers)
+
+
+def test_a_notice_to_any_node_cancels_only_the_call_of_its_session(key):
+    hello = {"protocolVersion": PREVIOUS, "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}}
+    starts = [post(URL + path, key, {"id": 0, "method": "initialize", "params": hello}) for path in ("/mcp", "/mcp/")]
+    own, other = ({"mcp-session-id": start.headers["mcp-session-id"]} for start in starts)
+    notice = {"method": "notifications/cancelled", "params": {"requestId": 1}}
+
+    vm = unique()
+    fp("fork", "@base", "--name", vm)
+    with long_call(URLS[0], key, vm, **own) as answer:
+        pid = until(lambda: shell(vm, "cat /pid 2>/dev/null || true").strip())
+        assert post(f"{URLS[0]}/mcp", key, notice).status_code == 400
+        assert post(f"{URLS[0]}/mcp", key, notice, **other).status_code == 202
+        assert post(f"{URLS[0]}/mcp", new_key(), notice, **own).status_code == 202
+        shell(vm, f"test -e /proc/{pid}")
+
+        assert post(f"{URLS[-1]}/mcp", key, notice, **own).status_code == 202
+        assert b"result" not in answer.read()
+        until(lambda: shell(vm, f"test -e /proc/{pid} || echo ended"))
+
+
+def test_a_cancelled_run_in_a_fork_leaves_no_vm(key):
+    arguments = {"source": "@base", "command": "touch /begun; sleep 900", "seconds": 900}
+    message = {"jsonrpc": "2.0", "id": 1, "method": "tools/call",
+               "params": {"name": "run_in_fork", "arguments": arguments}}
+    headers = {"authorization": f"Bearer {key}", "mcp-protocol-version": PREVIOUS}
+    with httpx.stream("POST", f"{URL}/mcp", json=message, headers=headers, timeout=120):
+        [vm] = until(lambda: [vm for vm in data("vm", "ls")["items"] if vm["state"] == "running"])
+        shell(vm["id"], "until test -e /begun; do sleep 1; done")
+    until(lambda: not data("vm", "ls")["items"])
+
+
 def test_strangers_and_web_pages_are_refused(key):
     with long_call(URL, "fp_wrong", "x") as answer:
         assert (answer.status_code, answer.headers["www-authenticate"]) == (401, "Bearer")

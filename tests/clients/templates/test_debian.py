@@ -1,3 +1,8 @@
+import os
+import shutil
+from collections import defaultdict
+from pathlib import Path
+
 from e2b import Sandbox
 
 
@@ -18,3 +23,22 @@ def test_failed_packages_are_tried_again_and_other_steps_stay_cached(image, buil
         assert any(line.startswith("installing") for line in log)
         assert any("the next build tries again" in line for line in log)
         assert ("ran" in log) == is_first
+
+
+def test_the_programs_of_a_start_command_draw_their_own_random_numbers(image, build, tmp_path):
+    shutil.copytree(Path(__file__).parents[2] / "tests/guests/reseeding", tmp_path / "programs")
+    start = "cd /programs; sudo python3 draw.py 7001 & node draw.mjs 7003"
+    draw = "cat </dev/tcp/127.0.0.1/7001 && cat </dev/tcp/127.0.0.1/7003"
+    recipe = image("debian").copy("programs", "/programs").set_start_cmd(start, f"bash -c '{draw}'")
+    build(recipe, "random", cpu_count=2, memory_mb=1024)
+
+    forks, values = int(os.environ.get("FP_FORKS", 3)), defaultdict(set)
+    for _ in range(forks):
+        with Sandbox.create("random") as box:
+            for line in box.commands.run(draw).stdout.splitlines():
+                name, value = line.split(" ", 1)
+                values[name].add(value)
+
+    repeating = {name for name, drawn in values.items() if len(drawn) < forks}
+    assert {"ssl", "random.random", "crypto.randomUUID", "Math.random"} <= values.keys()
+    assert repeating == {"random.Random()", "numpy.random.default_rng()", "vm.runInNewContext"}
