@@ -359,22 +359,25 @@ impl Plan {
         Ok(())
     }
 
-    /// The guest agent of 0.7.0 keeps the owner of what it replaces, and asks Git only about the rules that it has already.
-    fn check_old_target(&mut self) -> Result<(), Failure> {
-        let is_beyond = |change: &Change| {
-            let has_new_owner = change.before.exists()
-                && change.after.exists()
-                && change.before.owner != change.after.owner;
-            has_new_owner || names::split(&change.path).1 == IGNORE_FILE.as_bytes()
-        };
-        if let Some(change) = self.writes().find(is_beyond) {
+    /// The guest agent of 0.7.0 keeps the owner of a file that it replaces, drops its access list, and asks Git only about the
+    /// rules that it has already.
+    fn check_old_target(&self) -> Result<(), Failure> {
+        for change in self.writes() {
+            let (before, after) = (change.before, change.after);
+            let action = if names::split(&change.path).1 == IGNORE_FILE.as_bytes() {
+                "change an ignore rule"
+            } else if before.exists() && after.exists() && before.owner != after.owner {
+                "change an owner"
+            } else if before.kind == Kind::File && change.needs_content() && after.mode & 0o77 != 0
+            {
+                "replace a file and keep its access list"
+            } else {
+                continue;
+            };
             let path = names::show(&change.path);
-            let problem = format!(
-                "{path}: the target's guest agent is too old to change an owner or an ignore rule"
-            );
+            let problem = format!("{path}: the target's guest agent is too old to {action}");
             return Err(Failure::refused(problem, OLD_GUEST_ADVICE));
         }
-        self.warnings.push(format!("the target's old guest agent drops the access lists of the files that it replaces: {OLD_GUEST_ADVICE}"));
         Ok(())
     }
 

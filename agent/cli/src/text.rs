@@ -4,10 +4,10 @@ use std::io;
 
 use encoding_rs::{Encoding, UTF_8};
 
-/// Fails if the bytes are not text.
+/// Fails if the bytes are not text. UTF-32 would pass for UTF-16 with a NUL after each character.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     match UTF_8.decode(bytes) {
-        (text, _, false) => Ok(text.replace("\r\n", "\n")),
+        (text, _, false) if !text.contains('\0') => Ok(text.replace("\r\n", "\n")),
         _ => Err(io::Error::other("it is not text in UTF-8 or UTF-16")),
     }
 }
@@ -17,12 +17,16 @@ pub fn decode_lossy(bytes: &[u8]) -> String {
     UTF_8.decode(bytes).0.replace("\r\n", "\n")
 }
 
-/// Refuses a text whose lines end with a carriage return alone. A comment in its first line would hide all of it.
+/// Refuses a text in which lines end with a carriage return alone: all lines, or a comment, which would hide the next line.
 pub fn check_lines(text: String) -> io::Result<String> {
     let lines = text.trim_end();
-    if lines.contains('\r') && !lines.contains('\n') {
+    let hides_line = |line: &str| {
+        line.split_once('#')
+            .is_some_and(|(_, comment)| comment.trim_end().contains('\r'))
+    };
+    if lines.contains('\r') && !lines.contains('\n') || lines.lines().any(hides_line) {
         return Err(io::Error::other(
-            "its lines end with a carriage return alone: save it with LF or CRLF",
+            "a line ends with a carriage return alone: save the file with LF or CRLF",
         ));
     }
     Ok(text)
@@ -41,6 +45,13 @@ mod tests {
     fn lines_that_end_with_a_carriage_return_are_refused() {
         let check = |bytes: &[u8]| check_lines(decode_lossy(bytes)).is_ok();
         assert!(!check(b"# comment\rkey = 1\r") && !check(b"# comment\rkey = 1\n"));
+        assert!(!check(b"a = 1\n# comment\rkey = 1\nb = 2\n"));
         assert!(check(b"key = 1\r") && check(b"a\r\nb\r\n") && check(b"a\nsed 's/\r//'\n"));
+    }
+
+    #[test]
+    fn utf_32_is_not_taken_for_utf_16() {
+        assert!(decode(b"\xff\xfe\0\0a\0\0\0").is_err());
+        assert_eq!(decode(b"\xff\xfea\0").unwrap(), "a");
     }
 }

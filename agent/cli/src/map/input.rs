@@ -1,6 +1,6 @@
 //! Reads the inputs of a map's items.
 
-use std::io::ErrorKind;
+use std::{io::ErrorKind, path::Path};
 
 use client::failure::Failure;
 use domain::{MAP_ITEMS, MAP_JOB};
@@ -50,23 +50,18 @@ pub(super) fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
         })?;
 
     let mut text = match text::decode(&bytes) {
+        Ok(text) if text.trim_end().contains('\r') => return Err(bad_lines(path)),
         Ok(text) => text.into_bytes(),
         Err(error) if text::has_byte_order_mark(&bytes) => {
             let problem = format!("{} has a byte order mark, but {error}", path.display());
-            return Err(Failure::refused(problem, "remove the invalid bytes"));
+            return Err(Failure::refused(problem, "save it as UTF-8"));
         }
         // Binary input stays as it is.
         Err(_) => bytes,
     };
     while text.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
     if text.is_empty() || (text.contains(&b'\r') && !text.contains(&b'\n')) {
-        return Err(Failure::refused(
-            format!(
-                "{} is empty, or its lines end with a carriage return alone",
-                path.display()
-            ),
-            "each line is one item's input, and ends with LF or CRLF",
-        ));
+        return Err(bad_lines(path));
     }
 
     // Count before splitting: a short line takes far more memory than its bytes.
@@ -76,4 +71,14 @@ pub(super) fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
     let lines = text.split(|byte| *byte == b'\n');
     let item = |line: &[u8]| Some([line.strip_suffix(b"\r").unwrap_or(line), b"\n"].concat());
     Ok(lines.map(item).collect())
+}
+
+fn bad_lines(path: &Path) -> Failure {
+    Failure::refused(
+        format!(
+            "{} is empty, or a line ends with a carriage return alone",
+            path.display()
+        ),
+        "each line is one item's input, and ends with LF or CRLF",
+    )
 }
