@@ -104,6 +104,12 @@ impl Content {
 }
 
 impl Piece {
+    /// True for content that has neither a size nor a mode of its own. An empty file has no size either, because files that the
+    /// kernel generates look the same.
+    pub fn is_stream(&self) -> bool {
+        self.bytes.is_none() && self.stored_bytes != Some(0)
+    }
+
     /// True if an existing file with this size and time is worth comparing with the announced one.
     /// A large file that is mostly holes is sent faster than it is hashed.
     pub fn may_equal(&self, bytes: u64, modified_ns: i64) -> bool {

@@ -84,6 +84,7 @@ impl Source for LocalSource {
                 while let Some((mut piece, file)) = next_in(walk)? {
                     if file.is_none() || files.contains(&piece.path.join(&b'/')) {
                         piece.bytes = None;
+                        piece.stored_bytes = None;
                         return Ok(Some((piece, file)));
                     }
                 }

@@ -137,9 +137,8 @@ impl Destination for LocalTree {
         let incoming = Incoming {
             place,
             part,
-            // A stream has neither a size nor a mode of its own.
             mode: match replaced {
-                Some(old) if piece.bytes.is_none() => permissions(&old) & self.modes,
+                Some(old) if piece.is_stream() => permissions(&old) & self.modes,
                 _ => piece.mode,
             },
             owner: replaced.map(|old| (Uid::from_raw(old.st_uid), Gid::from_raw(old.st_gid))),

@@ -303,8 +303,7 @@ impl VolumeTree<'_> {
 
     /// The owner and mode of an entry. What the call does not state is taken from the file that it replaces.
     fn permissions_for(&self, piece: &Piece, replaced: Option<&Entry>) -> SetAttributes {
-        // A stream has neither a size nor a mode of its own.
-        let keeps_mode = |old: &&Entry| piece.bytes.is_none() && old.kind().is_file();
+        let keeps_mode = |old: &&Entry| piece.is_stream() && old.kind().is_file();
         SetAttributes {
             mode: Some(replaced.filter(keeps_mode).map_or(piece.mode, Entry::mode)),
             uid: self.owner.uid.or(replaced.map(|old| old.attributes.uid)),

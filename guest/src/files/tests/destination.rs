@@ -48,6 +48,18 @@ fn destinations_are_resolved_as_cp_does() {
 }
 
 #[test]
+fn an_empty_file_brings_its_mode() {
+    let folder = tempfile::tempdir().unwrap();
+    let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+    for (path, mode) in [(&from, 0o600), (&to, 0o644)] {
+        fs::write(path, "").unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+    copy(&from, &to, "from", Limits::OF_HOSTS).received.unwrap();
+    assert_eq!(fs::metadata(to).unwrap().permissions().mode(), 0o100_600);
+}
+
+#[test]
 fn a_file_replaces_a_link_but_not_a_folder() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
