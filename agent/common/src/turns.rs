@@ -1,13 +1,8 @@
 //! Limits how much work of one kind runs on this node at once, so that the first requests of a burst finish early.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+mod line;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -15,6 +10,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
+
+use self::line::{Line, Place};
 
 /// After all turns were taken for this long, no new one begins during a [`BREAK`], unless processors are idle.
 const WORK: Duration = Duration::from_millis(1500);
@@ -26,10 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a request watches its line before it predicts its wait. A shorter time would judge by one slow turn.
 const PREDICT_AFTER: Duration = Duration::from_secs(5);
 
-/// Gives out turns: to each owner in the order of the requests, and to the owners in rotation.
+/// Gives out turns: to the owners in rotation, and to each owner's requests in the order of their [line](Line).
 #[derive(Debug)]
 pub struct Turns {
-    count: usize,
     /// Time after which a turn passes on, although its work continues. A large or stuck guest must not block the node.
     longest: Duration,
     free: Arc<Semaphore>,
@@ -40,20 +36,20 @@ pub struct Turns {
     is_host_busy: fn() -> bool,
 }
 
-/// The requests of one owner.
-#[derive(Debug, Default)]
-struct Line {
-    /// Only the first request waits for a free turn. The others wait here.
-    first: tokio::sync::Mutex<()>,
-    /// The number of requests that have got their turn.
-    served: AtomicU32,
-    /// Each waiting request has a reference.
-    places: Arc<()>,
+/// Who asks for a turn.
+#[derive(Debug, Clone, Copy)]
+pub struct Requester<'a> {
+    pub owner: &'a str,
+    /// How long ago the work began that this request continues. Older work comes first.
+    pub seniority: Duration,
 }
 
-impl Line {
-    fn waiting(&self) -> u32 {
-        Arc::strong_count(&self.places) as u32 - 1
+impl<'a> From<&'a str> for Requester<'a> {
+    fn from(owner: &'a str) -> Self {
+        Self {
+            owner,
+            seniority: Duration::ZERO,
+        }
     }
 }
 
@@ -70,7 +66,6 @@ pub struct Turn {
 impl Turns {
     pub fn new(count: usize, longest: Duration) -> Self {
         Self {
-            count,
             longest,
             free: Arc::new(Semaphore::new(count)),
             owners: Mutex::default(),
@@ -87,72 +82,37 @@ impl Turns {
         }
     }
 
-    /// The number of turns that can be held at once.
-    pub fn count(&self) -> usize {
-        self.count
-    }
-
     /// Waits for a turn. Dropping the future gives up the place in line.
     pub async fn take(&self, owner: &str) -> Turn {
-        self.take_after(owner, async {}).await
+        self.take_after(owner.into(), async {}).await
     }
 
     /// Like [`Self::take`], but the request also waits for `gate` once it is the first of its owner and a turn is free.
-    pub async fn take_after(&self, owner: &str, gate: impl Future<Output = ()>) -> Turn {
-        self.take_in(&self.line_of(owner), gate).await
+    pub async fn take_after(&self, by: Requester<'_>, gate: impl Future<Output = ()>) -> Turn {
+        self.take_from(&self.join(by), gate).await
     }
 
-    /// Like [`Self::take_after`], but gives up as soon as the line moves too slowly for a turn within `limit`. The gate waits in
-    /// the owner's line of `next`, behind requests of another kind.
+    /// Like [`Self::take_after`], but gives up after `limit`, or as soon as the line moves much too slowly for that.
     pub async fn take_within(
         &self,
-        owner: &str,
+        by: Requester<'_>,
         gate: impl Future<Output = ()>,
-        next: &Self,
         limit: Duration,
     ) -> Result<Turn, TooLate> {
-        let requested = Instant::now();
-        let (line, next) = (self.line_of(owner), next.line_of(owner));
-        let place = line.waiting() + 1;
-        let before = [&line, &next].map(|line| line.served.load(Relaxed));
-
-        let too_late = async {
-            sleep(PREDICT_AFTER).await;
-            loop {
-                let served = line.served.load(Relaxed).wrapping_sub(before[0]);
-                let others = next
-                    .served
-                    .load(Relaxed)
-                    .wrapping_sub(before[1])
-                    .saturating_sub(served);
-                let ahead = place.saturating_sub(served) + next.waiting();
-                let waited = requested.elapsed();
-                let expected = waited + waited * ahead / served.max(others).max(1);
-
-                // An early prediction may rest on a stall, so it must be further beyond the limit.
-                let margin = (limit / 2).div_duration_f64(waited).max(1.0);
-                if expected > limit.mul_f64(margin) {
-                    return TooLate(expected);
-                }
-                sleep(PREDICT_AFTER / 5).await;
-            }
-        };
+        let place = self.join(by);
         tokio::select! {
             biased;
-            turn = self.take_in(&line, gate) => Ok(turn),
-            too_late = too_late => Err(too_late),
+            turn = self.take_from(&place, gate) => Ok(turn),
+            too_late = watch(&place, limit) => Err(too_late),
         }
     }
 
-    async fn take_in(&self, line: &Line, gate: impl Future<Output = ()>) -> Turn {
-        let requested = Instant::now();
-        let _place = Arc::clone(&line.places);
-        let _first_of_owner = line.first.lock().await;
+    async fn take_from(&self, place: &Place, gate: impl Future<Output = ()>) -> Turn {
+        place.wait_until_first().await;
         // The semaphore is never closed.
         let permit = Arc::clone(&self.free).acquire_owned().await;
-        self.take_break_if_due(requested.elapsed()).await;
+        self.take_break_if_due(place.waited()).await;
         gate.await;
-        line.served.fetch_add(1, Relaxed);
 
         let longest = self.longest;
         let holder = tokio::spawn(async move {
@@ -181,10 +141,29 @@ impl Turns {
         *self.full_since.lock() = Some(Instant::now());
     }
 
-    fn line_of(&self, owner: &str) -> Arc<Line> {
+    fn join(&self, by: Requester<'_>) -> Place {
         let mut owners = self.owners.lock();
         owners.retain(|_, line| Arc::strong_count(line) > 1);
-        Arc::clone(owners.entry(owner.to_owned()).or_default())
+        let line = owners.entry(by.owner.to_owned()).or_default();
+        line.join(by.seniority)
+    }
+}
+
+/// Returns when a request cannot get its turn within `limit`.
+async fn watch(place: &Place, limit: Duration) -> TooLate {
+    let mut most_ahead = place.ahead();
+    loop {
+        sleep(PREDICT_AFTER / 5).await;
+        let (ahead, waited) = (place.ahead(), place.waited());
+        most_ahead = most_ahead.max(ahead);
+        let expected = waited + waited * ahead / (most_ahead - ahead).max(1);
+
+        // An early prediction may rest on a stall, so it must be further beyond the limit. A late one is still too high, because
+        // an overdue request comes first.
+        let margin = 1.5 * (limit / 2).div_duration_f64(waited).max(1.0).powi(2);
+        if waited >= limit || waited >= PREDICT_AFTER && expected > limit.mul_f64(margin) {
+            return TooLate(expected);
+        }
     }
 }
 
@@ -218,12 +197,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_burst_is_served_up_to_the_limit_and_the_rest_is_refused_early() {
         let turns = Turns::new(1, LONGEST_TURN);
-        let unused = Turns::new(1, LONGEST_TURN);
         let limit = Duration::from_secs(30);
         let begun = Instant::now();
         let outcomes = join_all((0..1000).map(async |number| {
             let owner = if number == 999 { "late" } else { "burst" };
-            let turn = turns.take_within(owner, async {}, &unused, limit).await;
+            let turn = turns.take_within(owner.into(), async {}, limit).await;
             let waited = begun.elapsed();
             sleep(Duration::from_millis(100)).await;
             (turn.is_ok(), waited)
@@ -235,29 +213,39 @@ mod tests {
             .take_while(|(is_served, _)| *is_served)
             .count();
         assert!((285..=310).contains(&served), "{served}");
-        for (is_served, waited) in &outcomes[310..999] {
-            assert!(!is_served && *waited <= limit / 2);
+        assert!(outcomes[310..999].iter().all(|(is_served, _)| !is_served));
+        for (_, waited) in &outcomes[460..999] {
+            assert!(*waited <= limit / 2);
         }
-        assert_eq!(outcomes[998].1, PREDICT_AFTER);
         assert!(outcomes[999].0, "another owner has its own line");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_line_that_stands_still_while_the_next_one_moves_refuses_nothing() {
-        let (turns, next) = (Turns::new(1, LONGEST_TURN), Turns::new(1, LONGEST_TURN));
-        let calls = join_all((0..60).map(async |_| {
-            let _turn = next.take("a").await;
-            sleep(Duration::from_millis(300)).await;
-        }));
-        let starts = join_all((0..20).map(async |_| {
-            let gate = async { drop(next.take("a").await) };
-            turns
-                .take_within("a", gate, &next, Duration::from_secs(30))
-                .await
-                .is_ok()
-        }));
-        let (_, served) = tokio::join!(biased; calls, starts);
-        assert_eq!(served, [true; 20]);
+    async fn work_that_has_begun_is_finished_first_unless_other_work_is_overdue() {
+        let turns = Turns::new(1, LONGEST_TURN);
+        let begun = Instant::now();
+        // Each job has ten steps of 100 ms.
+        let ends = join_all((0..40).map(async |number| {
+            sleep(Duration::from_millis(number)).await;
+            let born = Instant::now();
+            let mut longest_wait = Duration::ZERO;
+            for _ in 0..10 {
+                let by = Requester {
+                    owner: "a",
+                    seniority: born.elapsed(),
+                };
+                let asked = Instant::now();
+                let _turn = turns.take_after(by, async {}).await;
+                longest_wait = longest_wait.max(asked.elapsed());
+                sleep(Duration::from_millis(100)).await;
+            }
+            (begun.elapsed().as_secs(), longest_wait.as_secs())
+        }))
+        .await;
+
+        // In the order of the requests, no job would end before 36 s.
+        assert!(ends[0].0 <= 3 && ends[20].0 <= 24, "{ends:?}");
+        assert!(ends.iter().all(|(_, wait)| *wait <= 31), "{ends:?}");
     }
 
     #[tokio::test(start_paused = true)]

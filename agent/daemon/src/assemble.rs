@@ -3,7 +3,7 @@
 use std::{
     path::Path,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use anyhow::Context as _;
@@ -46,9 +46,6 @@ use vms::{
 };
 
 use super::{addresses::listen_ip, users::User};
-
-/// Time after which the next operation, or the next new guest, no longer waits for an earlier one.
-const LONGEST_TURN: Duration = Duration::from_secs(3);
 
 /// The parts of a node that reach the world outside the agent. The simulation brings its own.
 #[derive(Debug)]
@@ -179,8 +176,8 @@ impl Base<'_> {
         });
 
         Services {
-            turns: Turns::new(Sizing::here().turns, LONGEST_TURN).with_breaks(),
-            starting_guests: Turns::new(Sizing::here().head_starts, LONGEST_TURN).with_breaks(),
+            starting_guests: Turns::new(Sizing::here().head_starts, vms::pace::LONGEST_TURN)
+                .with_breaks(),
             cluster: self.cluster.clone(),
             host: self.host.clone(),
             networks: Arc::new(self.networks(&vms)),

@@ -2,14 +2,16 @@
 //!
 //! An operation has a higher priority than any guest, and is soon done. Left alone, a node would start all guests of a burst
 //! before the first had finished its command. They would share the CPUs, all finish late, and need more CPU time, too: a
-//! guest's timers run by the clock. So operations, and the calls to new guests, wait while earlier calls keep the CPUs busy.
+//! guest's timers run by the clock. So operations, and the calls to new guests, wait in one line while earlier calls keep the CPUs
+//! busy. The requests for the oldest of these guests come first.
 //!
 //! A call counts only while its guest computes, and only for its first seconds of CPU time. A guest that computes for ever
 //! therefore holds up nobody, and neither does one that waits. Calls to older guests never wait, so terminals stay responsive.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, iter::successors, time::Duration};
 
-use common::turns::{Turn, Turns};
+use common::turns::{Requester, TooLate, Turn, Turns};
+use domain::{Millis, OperationId, State, Vm, VmId};
 use os::{
     backoff::Backoff,
     process::{ThreadState, cpu_time, threads},
@@ -28,14 +30,16 @@ const DELIVERY: Duration = Duration::from_millis(4);
 const SETTLED: Duration = Duration::from_millis(50);
 /// The longest wait of the first request in a line.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
+/// Time after which the next operation, or the next new guest, no longer waits for an earlier one.
+pub const LONGEST_TURN: Duration = Duration::from_secs(3);
 const POLLS: Backoff = Backoff::from_millis(2, 20);
 
 #[derive(Debug)]
 pub struct Pace {
     /// The latest call to each guest, by the id of its process.
     calls: Mutex<BTreeMap<u32, Call>>,
-    /// The calls and operations that wait.
-    pub line: Turns,
+    /// An operation keeps its turn, and a call only passes through.
+    turns: Turns,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -49,20 +53,44 @@ impl Default for Pace {
     fn default() -> Self {
         Self {
             calls: Mutex::default(),
-            line: Turns::new(1, LONGEST_WAIT),
+            turns: Turns::new(Sizing::here().turns, LONGEST_TURN).with_breaks(),
         }
+    }
+}
+
+/// Describes a request of `owner` that concerns `vm`. A new VM has the seniority of its job, which began with the creation of
+/// the VM, or of the new VM that it was forked from.
+pub fn requester<'a>(
+    owner: &'a str,
+    vm: Option<VmId>,
+    state: &State,
+    now: Millis,
+) -> Requester<'a> {
+    let forked_from = |vm: &Vm| {
+        let fork = OperationId::of_child(vm.id, vm.place?.index);
+        state.vms.get(&state.operations.get(&fork)?.vm?)
+    };
+    let job = successors(vm.and_then(|id| state.vms.get(&id)), |vm| forked_from(vm));
+    let ages = job.map(|vm| Duration::from_millis(now.saturating_sub(vm.created_at)));
+    Requester {
+        owner,
+        seniority: ages
+            .take_while(|age| *age < NEW_FOR)
+            .last()
+            .unwrap_or_default(),
     }
 }
 
 impl Pace {
     /// Counts a call to the guest in process `pid`, which has run for `age`. A new guest first waits for its turn, but at most
     /// for `limit`.
-    pub async fn begin_call(&self, owner: &str, pid: u32, age: Duration, limit: Duration) {
+    pub async fn begin_call(&self, by: Requester<'_>, pid: u32, age: Duration, limit: Duration) {
         let Ok(cpu_time) = cpu_time(pid) else {
             return;
         };
-        let _turn = if age < NEW_FOR && cpu_time < SHORT_WORK {
-            timeout(limit, self.take_turn(owner)).await.ok()
+        let is_new = age < NEW_FOR && cpu_time < SHORT_WORK;
+        let _turn = if is_new && qemu::host::is_busy().unwrap_or(false) {
+            timeout(limit, self.take_turn(by)).await.ok()
         } else {
             None
         };
@@ -78,13 +106,20 @@ impl Pace {
         );
     }
 
-    /// Waits behind the owner's earlier calls, and then for the CPUs. Returns at once on a host with spare CPUs.
-    pub async fn wait(&self, owner: &str) {
-        drop(self.take_turn(owner).await);
+    /// Waits for a turn, and then for the CPUs.
+    pub async fn take_turn(&self, by: Requester<'_>) -> Turn {
+        self.turns.take_after(by, self.wait_for_cpus()).await
     }
 
-    async fn take_turn(&self, owner: &str) -> Turn {
-        self.line.take_after(owner, self.wait_for_cpus()).await
+    /// Like [`Self::take_turn`], but gives up if that would take longer than `limit`.
+    pub async fn take_turn_within(
+        &self,
+        by: Requester<'_>,
+        limit: Duration,
+    ) -> Result<Turn, TooLate> {
+        self.turns
+            .take_within(by, self.wait_for_cpus(), limit)
+            .await
     }
 
     /// Waits while more calls compute than there are CPUs.
@@ -149,7 +184,8 @@ mod tests {
                 let child = Command::new("sh").args(["-c", script]).spawn().unwrap();
                 let pid = child.id();
                 guests.0.push(child);
-                pace.begin_call("ann", pid, NEW_FOR, Duration::ZERO).await;
+                pace.begin_call("ann".into(), pid, NEW_FOR, Duration::ZERO)
+                    .await;
             }
             guests
         }

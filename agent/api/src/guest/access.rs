@@ -104,10 +104,11 @@ pub(super) async fn guest(
             .vms
             .get(&found.vm)
             .map_or("", |vm| &vm.ownership.owner);
+        let by = vms::pace::requester(owner, Some(found.vm), &state, guests.cluster.now());
         guests
             .vms
             .pace
-            .begin_call(owner, handle.pid(), session.since.elapsed(), limit)
+            .begin_call(by, handle.pid(), session.since.elapsed(), limit)
             .await;
     }
     Ok(guest)

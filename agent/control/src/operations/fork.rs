@@ -170,7 +170,7 @@ impl<'a> Fork<'a> {
     async fn queue_again(&mut self) -> Result<(), OperationError> {
         let job = self.job;
         if matches!(self.priority, OperationPriority::Released) {
-            let turn = job.services.priority(&job.operation.owner, job.timeline);
+            let turn = job.services.priority(job.operation, job.timeline);
             self.priority = job.unless_cancelled(turn).await?;
         }
         Ok(())

@@ -8,7 +8,7 @@ use common::{
     host::{Host, admission::Need},
     metrics,
     tasks::TaskTracker,
-    turns::{TooLate, Turn, Turns},
+    turns::{Requester, TooLate, Turn, Turns},
 };
 use domain::{
     AppLayers, CHILD_BYTES, ChildResult, Content, Operation, OperationId, OperationKind,
@@ -30,13 +30,13 @@ use vms::{
     launch,
     launcher::Launcher,
     network::Networks,
+    pace,
     pool::Pool,
 };
 
 use super::phases::{Phase, Timeline};
 
-/// The longest wait of a snapshot's fork for its turn. Clients give a call 60 s, and the later calls of a burst's VMs, which are
-/// never refused, wait about as long as their creation.
+/// The longest wait of a snapshot's fork for its turn. Clients give a call 60 s.
 pub const LONGEST_QUEUE: Duration = Duration::from_secs(50);
 
 /// The parts of the node that operations use.
@@ -51,8 +51,6 @@ pub struct Services {
     pub launcher: Arc<Launcher>,
     pub pool: Arc<Pool>,
     pub networks: Arc<Networks>,
-    /// The turns of operations.
-    pub turns: Turns,
     /// The turns of new guests to run before all other guests.
     pub starting_guests: Turns,
     pub tasks: TaskTracker,
@@ -75,11 +73,23 @@ impl OperationPriority<'_> {
 }
 
 impl Services {
-    /// Waits for the turn of an operation of `owner`, and pauses background work on files.
-    pub(super) async fn priority(&self, owner: &str, timeline: &Timeline) -> OperationPriority<'_> {
+    /// Waits for the turn of an operation, and pauses background work on files.
+    pub(super) async fn priority(
+        &self,
+        operation: &Operation,
+        timeline: &Timeline,
+    ) -> OperationPriority<'_> {
         timeline.enter(Phase::Queue);
-        let gate = self.vms.pace.wait(owner);
-        self.begin_turn(self.turns.take_after(owner, gate).await)
+        self.begin_turn(self.vms.pace.take_turn(self.requester(operation)).await)
+    }
+
+    fn requester<'a>(&self, operation: &'a Operation) -> Requester<'a> {
+        pace::requester(
+            &operation.owner,
+            operation.vm,
+            &self.cluster.state(),
+            self.cluster.now(),
+        )
     }
 
     /// Like [`Self::priority`], for the start of an operation. Refuses new VMs that would get their turn too late.
@@ -90,14 +100,14 @@ impl Services {
     ) -> Result<OperationPriority<'_>, OperationError> {
         let is_creation = operation.kind == OperationKind::Fork && operation.vm.is_none();
         if !is_creation || !self.cluster.state().has_feature(RELEASE_0_8) {
-            return Ok(self.priority(&operation.owner, timeline).await);
+            return Ok(self.priority(operation, timeline).await);
         }
 
         timeline.enter(Phase::Queue);
-        let gate = self.vms.pace.wait(&operation.owner);
         let turn = self
-            .turns
-            .take_within(&operation.owner, gate, &self.vms.pace.line, LONGEST_QUEUE)
+            .vms
+            .pace
+            .take_turn_within(self.requester(operation), LONGEST_QUEUE)
             .await;
         let turn = turn.map_err(|TooLate(wait)| OperationError::Overloaded(wait))?;
         Ok(self.begin_turn(turn))

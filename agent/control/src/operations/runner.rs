@@ -180,7 +180,7 @@ impl Operations {
         let recent = preparing
             .values()
             .filter(|preparation| preparation.begun.elapsed() < COMMIT_TIME);
-        if recent.count() + self.running.lock().len() >= self.services.turns.count() {
+        if recent.count() + self.running.lock().len() >= os::sizing::Sizing::here().turns {
             return;
         }
 
