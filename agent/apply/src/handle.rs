@@ -15,7 +15,7 @@ use tree::{
     Request, Tree, names,
 };
 
-use crate::earlier::Record;
+use crate::{earlier::Record, mirror::Link};
 
 /// Limit for a record of earlier applies, bytes.
 const MAX_RECORD: usize = 64 << 20;
@@ -44,8 +44,9 @@ pub(crate) struct Recalled {
 pub enum Handle {
     Local(Arc<Mutex<Tree>>),
     Guest(Box<Program>),
-    /// Versions of some paths, whose contents are in the selected record of a local tree.
-    Recorded(Arc<Mutex<Tree>>, BTreeMap<Vec<u8>, Node>),
+    Mirror(Link),
+    /// Versions of some paths, whose contents another tree has recorded.
+    Recorded(Box<Self>, BTreeMap<Vec<u8>, Node>),
     /// A base that lacks the directory.
     #[default]
     Empty,
@@ -71,7 +72,7 @@ impl Handle {
     /// Waits for the end of a guest's program, and so of its step.
     pub(crate) async fn close(self) -> Result<(), Failure> {
         match self {
-            Self::Local(_) | Self::Recorded(..) | Self::Empty => Ok(()),
+            Self::Local(_) | Self::Mirror(_) | Self::Recorded(..) | Self::Empty => Ok(()),
             Self::Guest(program) => program.finish().await.map(drop),
         }
     }
@@ -79,17 +80,21 @@ impl Handle {
     async fn exchange(&mut self, request: Request) -> Result<Reply, Failure> {
         let reply = match self {
             Self::Local(tree) => answer(tree, request).await?,
+            Self::Mirror(link) => link.ask(&request).await?,
             Self::Recorded(tree, nodes) => match request {
-                Request::Stat(paths) => {
-                    Reply::Nodes(paths.iter().map(|path| nodes[path]).collect())
-                }
+                Request::Stat(paths) => Reply::Nodes(
+                    paths
+                        .iter()
+                        .map(|path| nodes.get(path).copied().unwrap_or_default())
+                        .collect(),
+                ),
                 Request::Read(mut pieces) => {
                     for piece in &mut pieces {
                         if let Place::Path(path) = &piece.place {
                             piece.place = Place::Recorded(nodes[path].hash);
                         }
                     }
-                    answer(tree, Request::Read(pieces)).await?
+                    Box::pin(tree.exchange(Request::Read(pieces))).await?
                 }
                 _ => return Err(garbled()),
             },
@@ -275,6 +280,19 @@ impl Handle {
         contents: &[(&[u8], Node)],
         target: &mut Self,
     ) -> Result<(), Failure> {
+        let last = self.send_all_but_last(contents, target).await?;
+        if last.is_empty() {
+            return Ok(());
+        }
+        target.put(last).await
+    }
+
+    /// Like [`Self::send`], but returns the last chunks, so that they can travel with another request.
+    pub(crate) async fn send_all_but_last(
+        &mut self,
+        contents: &[(&[u8], Node)],
+        target: &mut Self,
+    ) -> Result<Vec<Chunk>, Failure> {
         let all = contents
             .iter()
             .flat_map(|(path, node)| ranges(node.size).map(move |range| (*path, node.hash, range)));
@@ -298,9 +316,12 @@ impl Handle {
                 offset: range.start,
                 bytes: bytes.split_to((range.end - range.start) as usize),
             });
+            if all.peek().is_none() {
+                return Ok(chunks.collect());
+            }
             target.put(chunks.collect()).await?;
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     pub(crate) async fn put(&mut self, chunks: Vec<Chunk>) -> Result<(), Failure> {
@@ -328,7 +349,7 @@ async fn answer(tree: &Arc<Mutex<Tree>>, request: Request) -> Result<Reply, Fail
     }
 }
 
-fn is_sane(node: &Node) -> bool {
+pub(crate) fn is_sane(node: &Node) -> bool {
     node.mode <= 0o7777
         && (!node.is_text || node.kind == Kind::File && node.size <= MAX_TEXT)
         && (node.kind == Kind::File || node.size <= 4096)

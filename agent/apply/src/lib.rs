@@ -20,6 +20,7 @@ mod decide;
 mod earlier;
 mod handle;
 mod lines;
+pub mod mirror;
 mod moves;
 mod patch;
 mod plan;

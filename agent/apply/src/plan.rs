@@ -38,6 +38,17 @@ pub struct Plan {
     base: String,
     warnings: Vec<String>,
     is_written: bool,
+    /// True once the target has all that the plan has for it, even if that is nothing.
+    is_carried_out: bool,
+}
+
+/// What an apply has done with a change of its source.
+pub(crate) enum Fate {
+    /// The target has dealt with this version.
+    Applied(Node),
+    Ignored,
+    LeftOut,
+    Pending,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +132,7 @@ impl Plan {
             base: source.base.clone(),
             warnings: source.warnings.clone(),
             is_written: false,
+            is_carried_out: false,
         }
     }
 
@@ -544,6 +556,7 @@ impl Plan {
     /// Writes the changes, unless a conflict or a dry run prevents that. `target` has the root and the record of the plan.
     pub async fn write(&mut self, source: &mut Source, target: &mut Handle) -> Result<(), Failure> {
         if !self.may_write() || self.settled().next().is_none() && !self.was_interrupted {
+            self.is_carried_out = self.may_write();
             return Ok(());
         }
 
@@ -567,6 +580,7 @@ impl Plan {
                 applied: self.new_record(),
             })
             .await?;
+        self.is_carried_out = edited.is_empty();
         self.is_written = edited.is_empty() && self.changes_files();
 
         let edited = BTreeSet::from_iter(edited);
@@ -606,6 +620,18 @@ impl Plan {
             });
         }
         earlier::flatten(&record)
+    }
+
+    pub(crate) fn fate(&self, path: &[u8]) -> Fate {
+        let entry = self.entries.get(path);
+        let is_open = entry.is_some_and(|entry| entry.is_withheld && entry.conflict.is_some());
+        let left_out = names::with_ancestors(path).find_map(|part| self.left_out.get(part));
+        match (left_out, entry) {
+            _ if is_open || !self.is_carried_out => Fate::Pending,
+            (Some(LeftOut::Ignored), _) => Fate::Ignored,
+            (None, Some(entry)) => Fate::Applied(entry.source.leaf()),
+            _ => Fate::LeftOut,
+        }
     }
 
     /// Describes the plan, and whether it was written.

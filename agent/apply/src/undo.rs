@@ -66,8 +66,8 @@ pub async fn undo(
 
     let paths = Vec::from_iter(later.keys().cloned());
     let mut source = Source {
-        before: Handle::Recorded(Arc::clone(&tree), later),
-        after: Handle::Recorded(tree, earlier),
+        before: Handle::Recorded(Handle::Local(Arc::clone(&tree)).into(), later),
+        after: Handle::Recorded(Handle::Local(tree).into(), earlier),
         name: "before the apply".to_owned(),
         at,
         ..Source::default()

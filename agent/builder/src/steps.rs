@@ -254,7 +254,10 @@ impl<'a> Steps<'a> {
             kept => kept?,
         }
         self.remove_machine().await?;
-        eprintln!("    unchanged");
+        // The first snapshot is no instruction.
+        if !self.snapshot.is_empty() {
+            eprintln!("    unchanged");
+        }
         self.snapshot = found.id;
         Ok(true)
     }
@@ -271,6 +274,21 @@ impl<'a> Steps<'a> {
             .await?;
         self.cluster.unlock().await
     }
+}
+
+/// Returns the cached snapshot for `inputs`. If there is none, captures the VM that `make` returns, while other builds wait.
+pub async fn cached<'a>(
+    cluster: Cluster<'a>,
+    cache: CacheOptions,
+    inputs: Value,
+    make: impl AsyncFnOnce() -> Result<RunningVm<'a>, Failure>,
+) -> Result<String, Failure> {
+    let mut steps = Steps::after(cluster, cache, String::new());
+    let name = cache_name(&inputs);
+    if !steps.reuse_or_lock(&name).await? {
+        steps.save(make().await?, &name).await?;
+    }
+    steps.end().await
 }
 
 /// Lets the following programs change `/etc/machine-id`.

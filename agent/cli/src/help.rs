@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 11] = [
     (
         "daily work",
         &[
-            "fork", "vm", "exec", "cp", "snapshot", "image", "volume", "tree",
+            "fork", "dev", "vm", "exec", "cp", "snapshot", "image", "volume", "tree",
         ],
     ),
     (

@@ -17,6 +17,7 @@ mod local_file;
 mod logins;
 mod map;
 pub mod output;
+mod project;
 mod secrets;
 pub mod signals;
 mod talk;

@@ -8,6 +8,7 @@ mod compatibility;
 pub mod diff;
 pub mod exec;
 pub mod failure;
+pub mod forward;
 pub mod gateway;
 pub mod installed;
 pub mod map;

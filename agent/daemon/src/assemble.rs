@@ -1,10 +1,6 @@
 //! Builds the node's parts from the options and the data directory.
 
-use std::{
-    path::Path,
-    sync::Arc,
-    time::SystemTime,
-};
+use std::{path::Path, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
 use common::{

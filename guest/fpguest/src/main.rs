@@ -6,6 +6,7 @@
 mod agent;
 mod ask;
 mod init;
+mod mirror_server;
 mod options;
 mod record;
 mod sftp;
@@ -84,6 +85,7 @@ fn main() -> ExitCode {
         options::Command::Record { program } => record::run(&program, &rest[1..]),
         options::Command::Sftp => sftp::run(),
         options::Command::Tree => tree_server::serve(rest),
+        options::Command::Mirror => mirror_server::run(rest),
         options::Command::Volumes => volumes::run(),
         options::Command::Up => ask::wait_until_known(),
     });

@@ -19,6 +19,8 @@ pub enum Command {
     Sftp,
     /// `fpguest tree`, which reads its own arguments
     Tree,
+    /// `fpguest mirror`, likewise
+    Mirror,
     /// `fpguest volumes`
     Volumes,
 }
@@ -56,6 +58,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
             return Ok(Command::Record { program });
         }
         "tree" => return Ok(Command::Tree),
+        "mirror" => return Ok(Command::Mirror),
         "fork" => parse_fork(words)?,
         "checkpoint" => parse_checkpoint(words)?,
         "exit" => {

@@ -114,6 +114,48 @@ fn ignored_in(
     Ok(matches.filter(|path| !tracked.contains(path)).collect())
 }
 
+/// Lists the paths below `directory` that Git tracks or does not ignore. A nested repository is one path.
+pub(crate) fn files(directory: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let arguments = [
+        "ls-files",
+        "-z",
+        "--cached",
+        "--others",
+        "--exclude-standard",
+    ];
+    let output = call(directory, &[], &arguments, b"")?;
+    let paths = output
+        .split(|byte| *byte == 0)
+        .filter(|path| !path.is_empty());
+    Ok(paths.map(<[u8]>::to_vec).collect())
+}
+
+/// Where Git keeps its data for a directory of a worktree.
+pub struct Directories {
+    pub own: PathBuf,
+    /// The same for all worktrees of the repository.
+    pub common: PathBuf,
+    /// The directory's path in the worktree.
+    pub prefix: PathBuf,
+}
+
+pub fn directories(directory: &Path) -> io::Result<Directories> {
+    let arguments = [
+        "rev-parse",
+        "--git-dir",
+        "--git-common-dir",
+        "--show-prefix",
+    ];
+    let output = call(directory, &[], &arguments, b"")?;
+    let mut lines = output.split(|byte| *byte == b'\n').map(OsStr::from_bytes);
+    let mut next = || lines.next().unwrap_or_default();
+    Ok(Directories {
+        own: directory.join(next()),
+        common: directory.join(next()),
+        prefix: next().into(),
+    })
+}
+
 /// Makes `directory` an empty repository.
 pub fn init(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
@@ -127,24 +169,37 @@ fn run(
     arguments: &[&str],
     input: &[u8],
 ) -> io::Result<BTreeSet<PathBuf>> {
-    let failure = |problem: &str| {
+    let output = call(directory, options, arguments, input).map_err(|problem| {
         io::Error::other(format!(
             "Git cannot say which files it ignores: {problem}; correct that, or pass --include-ignored"
         ))
-    };
+    })?;
+    let paths = output
+        .split(|byte| *byte == 0)
+        .filter(|path| !path.is_empty());
+    Ok(paths.map(|path| OsStr::from_bytes(path).into()).collect())
+}
 
+/// Returns Git's output.
+fn call(
+    directory: &Path,
+    options: &[OsString],
+    arguments: &[&str],
+    input: &[u8],
+) -> io::Result<Vec<u8>> {
     // A hook's variables would name another repository.
     let mut git = Command::new("git")
         .args(options)
         .args(arguments)
         .env_remove("GIT_DIR")
         .env_remove("GIT_INDEX_FILE")
+        .env_remove("GIT_WORK_TREE")
         .current_dir(directory)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(|error| failure(&format!("cannot start git: {error}")))?;
+        .map_err(|error| io::Error::other(format!("cannot start git: {error}")))?;
 
     let stdin = git.stdin.take();
     let output = thread::scope(|scope| {
@@ -155,16 +210,12 @@ fn run(
 
     // 1 means that nothing is ignored, or that a setting is absent.
     if !matches!(output.status.code(), Some(0 | 1)) {
-        return Err(failure(
+        return Err(io::Error::other(
             String::from_utf8_lossy(&output.stderr)
                 .lines()
                 .next()
                 .unwrap_or("it was ended"),
         ));
     }
-    let paths = output.stdout.split(|byte| *byte == 0);
-    Ok(paths
-        .filter(|path| !path.is_empty())
-        .map(|path| OsStr::from_bytes(path).into())
-        .collect())
+    Ok(output.stdout)
 }

@@ -8,12 +8,14 @@ mod attributes;
 mod commit;
 pub mod git;
 mod message;
+pub mod mirror;
 pub mod mounts;
 pub mod names;
 mod open_files;
 mod record;
 mod root;
 mod stored;
+pub mod worktree;
 
 use std::{
     ffi::OsStr,
@@ -89,7 +91,9 @@ impl Tree {
         let record = self.recalled.last_mut().ok_or_else(out_of_order);
 
         Ok(match request {
-            Request::Open(_) | Request::Mounts | Request::Survey(_) => return Err(out_of_order()),
+            Request::Open(_) | Request::Mounts | Request::Survey(_) | Request::Mirror(_) => {
+                return Err(out_of_order());
+            }
             Request::Lock => Reply::Done,
             Request::Stat(paths) => Reply::Nodes(each(&paths, |path| root.node(path))?),
             Request::List(paths) => Reply::Names(each(&paths, |path| root.names(path))?),

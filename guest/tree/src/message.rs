@@ -10,6 +10,8 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::mirror::{Base, MirrorRequest, Status};
+
 /// The argument of `fpguest tree`. It changes with the messages. [`Applied`] and [`Commit`] are also stored: see `record`.
 pub const PROTOCOL: &str = "tree-2";
 /// Limit for all contents of one apply, bytes.
@@ -120,6 +122,8 @@ pub enum Request {
     Commit(Commit),
     /// Only for a temporary fork. Needs no root.
     Survey(Question),
+    /// Only for the server of a [mirror](crate::mirror).
+    Mirror(MirrorRequest),
 }
 
 /// What `diff` asks about a whole guest. The reply has [`Reply::Bytes`], with a NUL after each record. `fpguest`'s module
@@ -182,6 +186,8 @@ pub enum Reply {
     Applied(Vec<Applied>),
     /// The indexes of the writes whose paths have changed since they were planned. If there are any, nothing was written.
     Edited(Vec<usize>),
+    Status(Status),
+    Base(Base),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

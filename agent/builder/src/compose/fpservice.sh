@@ -100,6 +100,21 @@ boot() {
 
 # Functions for clients.
 
+# Makes the services see changed files. COPYING names those whose images have a copy of them. A mount of a single file keeps
+# showing a file that was replaced, so its service restarts.
+refresh() { # COPYING [SERVICE MOUNTED_PATH]...
+    # shellcheck disable=SC2086 # one word for each service
+    [ -z "$1" ] || compose --progress quiet up --build --no-deps --wait $1
+    shift
+    while [ $# != 0 ]; do
+        if [ -f "$2" ] && [ "$2" -nt "$services/$1" ]; then
+            compose --progress quiet restart --no-deps "$1"
+            touch "$services/$1"
+        fi
+        shift 2
+    done
+}
+
 # Prints each service and the folder of its programs.
 folders() { cat $services/* | cut -d ' ' -f 2-; }
 

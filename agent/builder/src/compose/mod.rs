@@ -23,7 +23,7 @@ use crate::{
     cluster::{Cluster, last_vm, new_name},
     dockerfile::{check_name, repeat_until_success, store_config},
     machine::{RunningVm, check, show, tool},
-    steps::{CacheOptions, VmOptions},
+    steps::{CacheOptions, Steps, VmOptions},
     tiny::Tiny,
     work::about,
 };
@@ -53,7 +53,7 @@ impl Project {
     }
 
     /// The path of the folder in the guest.
-    fn folder(&self) -> String {
+    pub fn folder(&self) -> String {
         self.own_folder().unwrap_or_else(|| self.usual_folder())
     }
 
@@ -134,6 +134,53 @@ pub(crate) async fn build_warm(
     cluster: Cluster<'_>,
     inputs: &ComposeBuild,
 ) -> Result<String, Failure> {
+    let (mut steps, _) = build_services(cluster, inputs).await?;
+
+    eprintln!("==> starting the services");
+    let starting = steps.step(json!(["up", inputs.ready]), async |machine| {
+        health::start_services(machine, inputs.ready_timeout).await?;
+        if !inputs.ready.is_empty() {
+            let ready = tool(&["sh", "-c", &inputs.ready]);
+            let waited = repeat_until_success(machine, ready, inputs.ready_timeout).await;
+            waited.map_err(|failure| about("the ready command", &failure))?;
+        }
+        machine.run(script(&["record_services"])).await
+    });
+    starting.await?;
+    steps.end().await
+}
+
+/// A project whose services are built, but have not started.
+pub struct Cold {
+    /// A snapshot of the cache.
+    pub snapshot: String,
+    /// The program that makes running services see changed files of the project.
+    pub refresh: Vec<String>,
+}
+
+pub async fn build_cold(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<Cold, Failure> {
+    let (steps, model) = build_services(cluster, inputs).await?;
+    let mut refresh = Vec::from([SCRIPT, "refresh"].map(str::to_owned));
+    refresh.extend(model.refresh_arguments(&inputs.project.folder()));
+    Ok(Cold {
+        snapshot: steps.end().await?,
+        refresh,
+    })
+}
+
+/// Starts the services in a fork of a [`Cold`] snapshot, whose files may have changed since.
+pub async fn start(machine: &RunningVm<'_>, timeout: Duration) -> Result<(), Failure> {
+    eprintln!("==> starting the services");
+    let built = machine.run(script(&["build"])).await;
+    built.map_err(|failure| about("docker compose build", &failure))?;
+    health::start_services(machine, timeout).await?;
+    machine.run(script(&["record_services"])).await
+}
+
+async fn build_services<'a>(
+    cluster: Cluster<'a>,
+    inputs: &ComposeBuild,
+) -> Result<(Steps<'a>, Model), Failure> {
     eprintln!("==> starting Docker");
     let mut steps = docker::start(
         cluster,
@@ -179,19 +226,7 @@ pub(crate) async fn build_warm(
         Ok(())
     });
     building.await?;
-
-    eprintln!("==> starting the services");
-    let starting = steps.step(json!(["up", inputs.ready]), async |machine| {
-        health::start_services(machine, inputs.ready_timeout).await?;
-        if !inputs.ready.is_empty() {
-            let ready = tool(&["sh", "-c", &inputs.ready]);
-            let waited = repeat_until_success(machine, ready, inputs.ready_timeout).await;
-            waited.map_err(|failure| about("the ready command", &failure))?;
-        }
-        machine.run(script(&["record_services"])).await
-    });
-    starting.await?;
-    steps.end().await
+    Ok((steps, model))
 }
 
 /// Gives a guest the project's files and settings.

@@ -81,6 +81,36 @@ impl Model {
             .any(|service| service.build.is_some())
     }
 
+    /// Returns the arguments of the script's `refresh`, for the project in `folder`.
+    pub fn refresh_arguments(&self, folder: &str) -> Vec<String> {
+        let mut copying = Vec::new();
+        let mut mounts = Vec::new();
+        for (name, service) in &self.services {
+            let sources = service.volumes.iter().map(|mount| &mount.source);
+            let sources =
+                Vec::from_iter(sources.filter(|source| Path::new(source).starts_with(folder)));
+            let is_mounted = |build: &Build| {
+                sources
+                    .iter()
+                    .any(|source| Path::new(&build.context).starts_with(source))
+            };
+            if service
+                .build
+                .as_ref()
+                .is_some_and(|build| !is_mounted(build))
+            {
+                copying.push(name.as_str());
+            }
+            mounts.extend(
+                sources
+                    .into_iter()
+                    .flat_map(|source| [name.clone(), source.clone()]),
+            );
+        }
+        mounts.insert(0, copying.join(" "));
+        mounts
+    }
+
     /// Refuses bind mounts whose sources have not arrived. Docker would mount an empty folder in their place.
     pub async fn check_mounts(
         &self,

@@ -110,7 +110,7 @@ pub(super) async fn start(
 }
 
 /// Stores the settings of the result, and deletes the files of mounts.
-pub(crate) async fn store_config(machine: &RunningVm<'_>, config: &Config) -> Result<(), Failure> {
+pub async fn store_config(machine: &RunningVm<'_>, config: &Config) -> Result<(), Failure> {
     const STORE_CONFIG: &str = r#"printf %s "$1" >"$0" && rm -rf "$2" && sync"#;
 
     let config = serde_json::to_string(config).map_err(refused)?;
@@ -127,7 +127,7 @@ pub(crate) async fn store_config(machine: &RunningVm<'_>, config: &Config) -> Re
 }
 
 /// Runs the entry point until `ready` succeeds. Shows the console if it does not.
-async fn wait_until_ready(
+pub async fn wait_until_ready(
     cluster: Cluster<'_>,
     machine: &RunningVm<'_>,
     ready: ExecStart,

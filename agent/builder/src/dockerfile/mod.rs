@@ -8,11 +8,16 @@ mod stage;
 use std::collections::BTreeMap;
 
 use client::failure::Failure;
+use container::dockerfile::Scope;
 use proto::v1::{Image, Snapshot};
 
-pub(crate) use self::finish::{check_name, repeat_until_success, store_config};
+pub(crate) use self::finish::{check_name, repeat_until_success};
 use self::stage::Stages;
-pub use self::{secrets::Secrets, stage::DockerfileBuild};
+pub use self::{
+    finish::{store_config, wait_until_ready},
+    secrets::Secrets,
+    stage::DockerfileBuild,
+};
 use crate::{cluster::Cluster, import::name_ports, work::about};
 
 /// Runs the build. The caller renews and ends the cluster's lease.
@@ -25,6 +30,16 @@ pub async fn build(
     let built = built.map_err(|failure| about(&inputs.path, &failure))?;
     name_ports(&built.scope.config);
     finish::finish(cluster, built, &inputs.name, inputs.ready_timeout).await
+}
+
+/// Runs the instructions. Returns a snapshot of the cache, and the settings that [`store_config`] has yet to give it.
+pub async fn build_cold(
+    cluster: Cluster<'_>,
+    inputs: &DockerfileBuild,
+) -> Result<(String, Scope), Failure> {
+    let built = Stages::new(cluster, inputs).build(inputs.target).await;
+    let built = built.map_err(|failure| about(&inputs.path, &failure))?;
+    Ok((built.steps.end().await?, built.scope))
 }
 
 /// What a caller changes about the start of a Dockerfile's result.

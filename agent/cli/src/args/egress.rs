@@ -119,6 +119,7 @@ fn header_rule(text: &str) -> Result<v1::HeaderRule, ValueError> {
 #[derive(Debug, Args)]
 pub struct SetEgressArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     #[command(flatten)]
     pub policy: EgressArgs,
@@ -130,6 +131,7 @@ pub struct SetEgressArgs {
 #[derive(Debug, Args)]
 pub struct ConnectionsArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Continue with new entries, until interrupted.
     #[arg(short, long)]

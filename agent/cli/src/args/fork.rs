@@ -74,6 +74,7 @@ impl From<ConstraintArgs> for v1::Constraints {
 #[derive(Debug, Args)]
 pub struct ForkArgs {
     /// VM to fork, or a snapshot: VM@SNAPSHOT, @SNAPSHOT or VM~N.
+    #[arg(value_parser = crate::project::vm_name)]
     pub parent: String,
     /// Number of forks.
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1)]

@@ -1,9 +1,9 @@
-//! A second parser with only `fork` and `exec`, which scripts call thousands of times. Building the parser of all
+//! A second parser with only `fork`, `exec` and `dev`, which scripts call thousands of times. Building the parser of all
 //! commands takes longer than the rest of such a call's own work.
 
 use clap::{Parser, Subcommand};
 
-use super::{Cli, CliCommand, ExecArgs, ForkArgs, Global};
+use super::{Cli, CliCommand, ExecArgs, ForkArgs, Global, dev::DevArgs};
 
 #[derive(Debug, Parser)]
 pub struct FrequentCli {
@@ -17,6 +17,7 @@ pub struct FrequentCli {
 enum FrequentCommand {
     Fork(Box<ForkArgs>),
     Exec(Box<ExecArgs>),
+    Dev(DevArgs),
 }
 
 impl From<FrequentCli> for Cli {
@@ -24,6 +25,7 @@ impl From<FrequentCli> for Cli {
         let command = match command {
             FrequentCommand::Fork(args) => CliCommand::Fork(args),
             FrequentCommand::Exec(args) => CliCommand::Exec(*args),
+            FrequentCommand::Dev(args) => CliCommand::Dev(args),
         };
         Self { global, command }
     }

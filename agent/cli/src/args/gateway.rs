@@ -95,6 +95,7 @@ pub struct McpArgs {
 #[derive(Debug, Args)]
 pub struct ExposeArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Port in the guest.
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
@@ -110,6 +111,7 @@ pub struct ExposeArgs {
 #[derive(Debug, Args)]
 pub struct SleepArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Idle time after which the VM sleeps, such as 10m.
     #[arg(long, value_name = "TIME", value_parser = timeout, required_unless_present = "never")]

@@ -19,6 +19,7 @@ was stopped or powered off, and 1 if it failed. After --timeout the exit code is
 #[derive(Debug, Args)]
 pub struct WaitArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Condition to wait for: running, ready, exit, or port:N for a TCP port that accepts
     /// connections.

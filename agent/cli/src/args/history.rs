@@ -30,10 +30,10 @@ Two temporary forks without a network do the reading, so neither side changes.";
 #[derive(Debug, Args)]
 pub struct DiffArgs {
     /// VM, VM~N or @SNAPSHOT. Without B, it is compared with the snapshot that it comes from.
-    #[arg(value_name = "A")]
+    #[arg(value_name = "A", value_parser = crate::project::vm_name)]
     pub first: String,
     /// The later side.
-    #[arg(value_name = "B")]
+    #[arg(value_name = "B", value_parser = crate::project::vm_name)]
     pub second: Option<String>,
     /// Compare only this file or directory. Begins with a slash.
     pub path: Option<String>,
@@ -116,6 +116,7 @@ pub enum CheckpointsCommand {
     #[command(after_help = CHECKPOINTS_EXAMPLES)]
     On {
         /// VM or @SNAPSHOT.
+        #[arg(value_parser = crate::project::vm_name)]
         source: String,
         /// Number of checkpoints beyond which old ones are thinned out [default: unchanged, at first 256].
         #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..=2000))]
@@ -130,6 +131,7 @@ pub enum CheckpointsCommand {
     #[command(after_help = CHECKPOINTS_EXAMPLES)]
     Off {
         /// VM or @SNAPSHOT.
+        #[arg(value_parser = crate::project::vm_name)]
         source: String,
         #[command(flatten)]
         change: Change,
@@ -166,6 +168,7 @@ Files, processes and memory go back. Volumes and all effects outside the VM do n
 #[derive(Debug, Args)]
 pub struct UndoArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Number of steps, or a snapshot [default: the last step, or the latest snapshot of a VM without checkpoints].
     #[arg(value_name = "N|SNAPSHOT")]
@@ -196,6 +199,7 @@ other code below 128 bad. A higher code ends the search. A test that takes longe
 #[derive(Debug, Args)]
 pub struct BisectArgs {
     /// VM, VM~N or @SNAPSHOT in which the test fails.
+    #[arg(value_parser = crate::project::vm_name)]
     pub source: String,
     /// The oldest snapshot to test [default: the one before the first checkpoint, or else the oldest].
     #[arg(long, value_name = "SNAPSHOT")]

@@ -54,6 +54,7 @@ pub enum LayerCommand {
     #[command(after_help = "Examples:\n  fpagent layer mount web /srv/app=v2 /srv/data=samples:ro")]
     Mount {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// A path in the guest and its layers, lowest first. With :ro, the guest cannot write there.
         #[arg(required = true, value_name = MOUNT, value_parser = mount)]
@@ -65,6 +66,7 @@ pub enum LayerCommand {
     #[command(after_help = "Examples:\n  fpagent layer unmount web /srv/app")]
     Unmount {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// The path in the guest.
         path: String,

@@ -55,6 +55,7 @@ A finished map is deleted with its results after a day, or after the time of
 #[derive(Debug, Args)]
 pub struct MapArgs {
     /// VM to fork, or a snapshot: VM@SNAPSHOT or @SNAPSHOT.
+    #[arg(value_parser = crate::project::vm_name)]
     pub source: String,
     /// Number of items. Each program finds its item, 0 to N-1, in FP_INDEX, and N in FP_COUNT.
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ITEMS)),

@@ -7,6 +7,7 @@ pub mod build;
 pub mod choices;
 pub mod cluster;
 mod common;
+pub mod dev;
 pub mod device;
 pub mod egress;
 mod error;
@@ -379,6 +380,9 @@ means that a check failed.")]
     /// Run a program in a VM.
     #[command(after_help = work::EXEC_EXAMPLES)]
     Exec(ExecArgs),
+    /// Run a program in this worktree's own machine, and bring its changes back.
+    #[command(after_help = dev::EXAMPLES)]
+    Dev(dev::DevArgs),
     /// Run a program in many forks, and collect the results. For detached runs, see `maps`.
     #[command(after_help = map::MAP_EXAMPLES)]
     Map(Box<MapArgs>),
@@ -444,6 +448,7 @@ The link works once, within 15 minutes. The session has your role, and lasts 12 
     #[command(visible_alias = "history",after_help = history::LOG_EXAMPLES)]
     Log {
         /// VM, @SNAPSHOT or VM@SNAPSHOT.
+        #[arg(value_parser = crate::project::vm_name)]
         source: String,
     },
     /// Compare the files, programs and listening ports of two VMs or snapshots.

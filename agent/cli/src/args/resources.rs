@@ -31,6 +31,7 @@ const NO_LIMIT: &str = "none";
     .args(RateArgs::IDS))]
 pub struct ResizeArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     vm: String,
     #[command(flatten)]
     size: SizeArgs,

@@ -20,6 +20,7 @@ Prints the picture's checksum, which is the same for equal pictures.";
 #[derive(Debug, Args)]
 pub struct ScreenshotArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// PNG file to write, or - for standard output [default: VM.png].
     pub file: Option<PathBuf>,
@@ -61,6 +62,7 @@ Examples:
 #[derive(Debug, Args)]
 pub struct InputArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Actions with their values, which are carried out in order.
     #[arg(required = true, value_name = "ACTION", allow_negative_numbers = true)]
@@ -84,6 +86,7 @@ Prints a new password for the viewer at each start.";
 #[derive(Debug, Args)]
 pub struct VncArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Port on 127.0.0.1; 0 selects a free one.
     #[arg(long, default_value_t = 5900)]

@@ -32,6 +32,7 @@ Examples:
   fpagent snapshot create demo golden --replicas 2 --wait")]
     Create {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// Name of the snapshot.
         #[arg(default_value = "", hide_default_value = true)]

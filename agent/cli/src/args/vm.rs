@@ -63,6 +63,7 @@ Examples:
     #[command(after_help = "Examples:\n  fpagent vm show demo")]
     Show {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
     },
     /// Wait until a VM runs, is ready, has ended, or accepts connections.
@@ -143,6 +144,7 @@ Its disk may be smaller. The files in volumes are not reset. If the reset fails,
 continues unchanged.")]
     Reset {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// Snapshot to reset to: SNAPSHOT, @SNAPSHOT or VM@SNAPSHOT.
         #[arg(long, value_name = "SNAPSHOT")]
@@ -169,6 +171,7 @@ Examples:
 its disk.")]
     Suspend {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         #[command(flatten)]
         change: Change,
@@ -185,6 +188,7 @@ closed. If the move fails, the VM continues on its node. Stopped and suspended V
 moved, too.")]
     Move {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// Name or number of the target node [default: the most suitable other node].
         #[arg(
@@ -220,6 +224,7 @@ Older snapshots beyond --keep are deleted once newer ones are on as many hosts a
 are deleted with the VM, also after `off`.")]
     Protect {
         /// Name or id of the VM.
+        #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// Take a snapshot at this interval while the VM runs, such as 5m (at least 10s); `off`
         /// stops the schedule.
@@ -239,7 +244,7 @@ are deleted with the VM, also after `off`.")]
     )]
     Rm {
         /// Names or ids of the VMs.
-        #[arg(required = true, value_name = "VM")]
+        #[arg(required = true, value_name = "VM", value_parser = crate::project::vm_name)]
         vms: Vec<String>,
         /// Also delete running VMs.
         #[arg(long)]
@@ -524,6 +529,7 @@ pub struct FirstBootArgs {
 #[derive(Debug, Args)]
 pub struct PowerArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Return at once, without waiting for the VM to reach the state.
     #[arg(long)]

@@ -57,6 +57,7 @@ pub enum OperationCommand {
 #[derive(Debug, Args)]
 pub struct ConsoleArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Time to keep printing after the end of the input, if the input is not a terminal.
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1s")]
@@ -67,6 +68,7 @@ pub struct ConsoleArgs {
 #[derive(Debug, Args)]
 pub struct LogsArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Keep printing new output.
     #[arg(long, short)]

@@ -13,6 +13,7 @@ use proto::v1::FilePermissions;
 
 use super::volume::{FILE_OWNER, file_owner};
 use super::{common::label, error::ValueError};
+use crate::project::vm_name;
 
 /// Help of `exec`.
 pub const EXEC_EXAMPLES: &str = "\
@@ -37,6 +38,7 @@ printed.";
 /// Help of `forward`.
 pub const FORWARD_EXAMPLES: &str = "\
 Examples:
+  fpagent forward demo 8000
   fpagent forward demo 8080:80
   fpagent forward demo 0:22 0.0.0.0:5432:5432
 
@@ -65,9 +67,10 @@ To continue an interrupted copy, run the command again. Copies from a VM or a vo
 no set-user-id bits, and no links that point outside the copied directory.";
 
 /// Arguments of `exec`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct ExecArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Pass standard input to the program.
     #[arg(long, short)]
@@ -130,7 +133,9 @@ impl Remote {
         if let Some(volume) = name.strip_prefix("volume@") {
             return Some(Self::Volume(volume.to_owned()));
         }
-        (!text.contains(&b'/') || is_owned(text)).then(|| Self::Vm(name.into_owned()))
+        // Outside a worktree, the agent refuses the name `.`.
+        let vm = || Self::Vm(vm_name(&name).unwrap_or_else(|_| name.to_string()));
+        (!text.contains(&b'/') || is_owned(text)).then(vm)
     }
 
     pub fn name(&self) -> &str {
@@ -200,8 +205,9 @@ pub fn name_at(path: &[u8]) -> Vec<u8> {
 #[derive(Debug, Args)]
 pub struct ForwardArgs {
     /// Name or id of the VM.
+    #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
-    /// Ports to forward, as LOCAL:GUEST or ADDRESS:LOCAL:GUEST.
+    /// Ports to forward, as PORT, LOCAL:GUEST or ADDRESS:LOCAL:GUEST.
     #[arg(required = true, value_name = "LOCAL:GUEST", value_parser = port_pair)]
     pub ports: Vec<PortPair>,
     /// Forward to this service of the VM's Compose project, which need not publish the ports.
@@ -220,7 +226,7 @@ pub struct PortPair {
 
 fn port_pair(text: &str) -> Result<PortPair, ValueError> {
     let wrong = || ValueError::PortPair(text.to_owned());
-    let (local, guest) = text.rsplit_once(':').ok_or_else(wrong)?;
+    let (local, guest) = text.rsplit_once(':').unwrap_or((text, text));
     let guest: u16 = guest.parse().map_err(|_| wrong())?;
     if guest == 0 {
         return Err(ValueError::ZeroGuestPort);

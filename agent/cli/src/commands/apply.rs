@@ -22,7 +22,7 @@ use crate::{
 
 pub(super) async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let options = ApplyOptions {
-        on_conflict: on_conflict(&args).into(),
+        on_conflict: on_conflict(args.markers, args.ours, args.theirs).into(),
         dry_run: args.dry_run,
         include_ignored: args.include_ignored,
         again: args.again,
@@ -112,17 +112,17 @@ fn in_vm(text: &OsStr) -> Result<(String, String), Failure> {
     ))
 }
 
-fn on_conflict(args: &ApplyArgs) -> OnConflict {
-    match args {
-        ApplyArgs { markers: true, .. } => OnConflict::Markers,
-        ApplyArgs { ours: true, .. } => OnConflict::Target,
-        ApplyArgs { theirs: true, .. } => OnConflict::Source,
+pub(super) fn on_conflict(markers: bool, ours: bool, theirs: bool) -> OnConflict {
+    match (markers, ours, theirs) {
+        (true, ..) => OnConflict::Markers,
+        (_, true, _) => OnConflict::Target,
+        (.., true) => OnConflict::Source,
         _ => OnConflict::Unspecified,
     }
 }
 
 /// Where this user's computer remembers what was applied to it.
-fn records() -> Result<PathBuf, Failure> {
+pub(super) fn records() -> Result<PathBuf, Failure> {
     let state = env::var_os("XDG_STATE_HOME")
         .map(PathBuf::from)
         .filter(|path| path.is_absolute());

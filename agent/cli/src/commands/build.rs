@@ -30,39 +30,12 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
-    let inputs = if args.compose.is_empty() {
-        Inputs::Dockerfile(read_inputs(context, &args).await?.into())
-    } else {
-        let (project, bundle) = compose::read_project(&args, arguments(&args.arguments))?;
-        let files = interruptible(ProjectFiles::pack(|_| Ok(bundle))).await?;
-        if let Some(path) = &args.save_project {
-            fs::copy(&files.archive, path)
-                .map_err(|error| about(path.display(), &refused(error)))?;
-            let config = project.config();
-            return context.data(&json!({
-                "destination": project.destination(),
-                "working_dir": config.working_dir,
-                "variables": config.env,
-            }));
-        }
-        Inputs::Compose(read_compose(context, &args, project, files).await?.into())
-    };
-    let lease_reach = context.reach()?;
-    let reach = context.reach_for(CALL_TIMEOUT)?;
-    let lease = Lease::take(&lease_reach, LEASE).await?;
-    let cluster = Cluster {
-        reach: &reach,
-        lease: &lease,
-    };
-    let built = tokio::select! {
-        built = interruptible(inputs.build(cluster)) => built,
-        lost = lease.keep() => Err(lost),
-    };
-
-    // The lease ends after a failed build too, but the build's failure is the one to report.
-    let ended = lease.end().await;
-    let (snapshot, image) = built?;
-    ended?;
+    if let Some(path) = &args.save_project {
+        return save_project(context, &args, path).await;
+    }
+    let inputs = Inputs::read(context, &args).await?;
+    let (snapshot, image) =
+        with_cluster(context, async |cluster| inputs.build(cluster).await).await?;
 
     let name = snapshot.name.clone();
     let mut result = json!({"snapshot": SnapshotView::from(snapshot)});
@@ -79,13 +52,64 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     }
 }
 
+async fn save_project(context: &Context, args: &BuildArgs, path: &Path) -> Result<(), Failure> {
+    let (project, files) = pack_project(args).await?;
+    fs::copy(&files.archive, path).map_err(|error| about(path.display(), &refused(error)))?;
+    let config = project.config();
+    context.data(&json!({
+        "destination": project.destination(),
+        "working_dir": config.working_dir,
+        "variables": config.env,
+    }))
+}
+
+async fn pack_project(args: &BuildArgs) -> Result<(Project, ProjectFiles), Failure> {
+    let (project, bundle) = compose::read_project(args, arguments(&args.arguments))?;
+    Ok((
+        project,
+        interruptible(ProjectFiles::pack(|_| Ok(bundle))).await?,
+    ))
+}
+
+/// Runs `work` under a lease, which deletes its VMs at the end, also after an interruption.
+pub(super) async fn with_cluster<T>(
+    context: &Context,
+    work: impl AsyncFnOnce(Cluster<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let lease_reach = context.reach()?;
+    let reach = context.reach_for(CALL_TIMEOUT)?;
+    let lease = Lease::take(&lease_reach, LEASE).await?;
+    let cluster = Cluster {
+        reach: &reach,
+        lease: &lease,
+    };
+    let done = tokio::select! {
+        done = interruptible(work(cluster)) => done,
+        lost = lease.keep() => Err(lost),
+    };
+
+    // The lease ends after a failure too, but that failure is the one to report.
+    let ended = lease.end().await;
+    done.and_then(|done| ended.map(|()| done))
+}
+
 /// All that the options name. It is read before the cluster is changed.
-enum Inputs {
+pub(super) enum Inputs {
     Dockerfile(Box<DockerfileBuild>),
     Compose(Box<ComposeBuild>),
 }
 
 impl Inputs {
+    pub async fn read(context: &Context, args: &BuildArgs) -> Result<Self, Failure> {
+        if args.compose.is_empty() {
+            return Ok(Self::Dockerfile(read_inputs(context, args).await?.into()));
+        }
+        let (project, files) = pack_project(args).await?;
+        Ok(Self::Compose(
+            read_compose(context, args, project, files).await?.into(),
+        ))
+    }
+
     async fn build(&self, cluster: Cluster<'_>) -> Result<(Snapshot, Option<Image>), Failure> {
         match self {
             Self::Dockerfile(inputs) => {

@@ -23,7 +23,7 @@ use crate::{args::work::ExecArgs, context::Context, output::printable, talk::Tal
 
 pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
     if !args.fork.in_fork {
-        return run_in_vm(context, args).await;
+        return run_in_vm(context, &context.reach()?, args).await;
     }
 
     let reach = context.reach_for(CALL_TIMEOUT)?;
@@ -48,7 +48,7 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
 async fn run_and_compare(context: &Context, args: ExecArgs) -> Result<(), Failure> {
     let InForkArgs { diff, patch, .. } = args.fork;
     let after = args.vm.clone();
-    let outcome = run_in_vm(context, args).await;
+    let outcome = run_in_vm(context, &context.reach()?, args).await;
 
     if diff || patch {
         let request = DiffRequest {
@@ -77,17 +77,35 @@ async fn warn_if_member(reach: &Reach, source: &str) {
     }
 }
 
-async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure> {
+pub(super) async fn run_in_vm(
+    context: &Context,
+    reach: &Reach,
+    args: ExecArgs,
+) -> Result<(), Failure> {
+    if args.detach {
+        return detached::start(context, wrap(reach, args).await?).await;
+    }
+    attend(reach, start_of(context, reach, args).await?).await
+}
+
+/// Makes a command for a service into one for its VM.
+async fn wrap(reach: &Reach, mut args: ExecArgs) -> Result<ExecArgs, Failure> {
     // The VM's log must show the user's command, and not the scripts that wrap it.
     let label = (args.service.is_some() || args.detach).then(|| step_label(&args));
     if let Some(name) = args.service.take() {
-        let service = Service::find(&context.reach()?, &args.vm, name).await?;
+        let service = Service::find(reach, &args.vm, name).await?;
         args = service.exec(args);
     }
     args.env.extend(label);
-    if args.detach {
-        return detached::start(context, args).await;
-    }
+    Ok(args)
+}
+
+pub(super) async fn start_of(
+    context: &Context,
+    reach: &Reach,
+    args: ExecArgs,
+) -> Result<ExecStart, Failure> {
+    let args = wrap(reach, args).await?;
     let wants_terminal = args.terminal;
     if wants_terminal && !io::stdin().is_terminal() {
         return Err(Failure::usage(
@@ -98,7 +116,7 @@ async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure>
 
     // The guest enforces the limit. The call itself has none.
     let limit = context.global.timeout;
-    let start = ExecStart {
+    Ok(ExecStart {
         vm: args.vm,
         argv: args
             .command
@@ -119,8 +137,7 @@ async fn run_in_vm(context: &Context, mut args: ExecArgs) -> Result<(), Failure>
         timeout_ms: limit.map_or(0, |limit| limit.as_millis() as u64),
         input: args.interactive,
         ..ExecStart::default()
-    };
-    attend(context, start).await
+    })
 }
 
 fn step_label(args: &ExecArgs) -> (String, String) {
@@ -137,12 +154,11 @@ fn step_label(args: &ExecArgs) -> (String, String) {
 }
 
 /// Runs a program with this command's standard streams, and ends as it does.
-pub(super) async fn attend(context: &Context, start: ExecStart) -> Result<(), Failure> {
-    let reach = context.reach()?;
+pub(super) async fn attend(reach: &Reach, start: ExecStart) -> Result<(), Failure> {
     let has_terminal = start.terminal.is_some();
     let mut streams = Standard::new(start.input, has_terminal)?;
 
-    let (talk, opened) = Talk::start(&reach, &mut streams, start).await?;
+    let (talk, opened) = Talk::start(reach, &mut streams, start).await?;
     let raw = has_terminal.then(Raw::enter).transpose()?;
     let end = talk.until_end(opened).await;
     drop(raw);

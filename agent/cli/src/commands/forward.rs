@@ -12,21 +12,17 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, lookup_host},
     signal::ctrl_c,
-    sync::mpsc,
     task::LocalSet,
 };
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Streaming};
 
 use super::service::Service;
 use crate::{args::work::ForwardArgs, context::Context};
 use client::{
     failure::{Failure, FailureKind},
+    forward::{Opened, open},
     reach::Reach,
 };
 
-/// Number of requests to send ahead of the guest.
-const AHEAD: usize = 4;
 /// Bytes to read at once.
 const READ: usize = 32 << 10;
 
@@ -105,25 +101,7 @@ fn print_failure(peer: SocketAddr, failure: &Failure) {
     eprintln!("{line} (connection from {peer})");
 }
 
-pub(super) type Opened = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
-
-/// Connects to a port in a VM.
-pub(super) async fn open(reach: &Reach, target: &ForwardStart) -> Result<Opened, Failure> {
-    let opened = reach.call(async |attempt| {
-        let (sender, inputs) = mpsc::channel(AHEAD);
-        let first = ForwardRequest {
-            part: Some(In::Start(target.clone())),
-        };
-        // The channel is empty, so this cannot fail.
-        let _kept = sender.try_send(first);
-        let request = Request::new(ReceiverStream::new(inputs));
-        let answer = attempt.guests().forward(request).await?;
-        Ok(answer.map(|answers| (sender, answers)))
-    });
-    opened.await
-}
-
-async fn forward(
+pub(super) async fn forward(
     reach: Rc<Reach>,
     target: ForwardStart,
     connection: TcpStream,
@@ -131,7 +109,7 @@ async fn forward(
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
     let (from, to) = abortive::split(connection);
-    carry(open(&reach, &target).await?, from, to).await
+    carry(open(&reach, &target, None).await?, from, to).await
 }
 
 /// Carries one connection until both sides have closed it.

@@ -21,7 +21,7 @@ const SEAM_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn run(context: &Context, args: LogsArgs) -> Result<(), Failure> {
     if let Some(name) = args.service {
         let service = Service::find(&context.reach()?, &args.vm, name).await?;
-        return exec::attend(context, service.logs(args.follow)).await;
+        return exec::attend(&context.reach()?, service.logs(args.follow)).await;
     }
 
     let mut vm = Followed::of(context, &args.vm).await?;

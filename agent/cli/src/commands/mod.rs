@@ -12,6 +12,7 @@ mod checksum;
 pub mod console;
 pub mod copy;
 mod detached;
+mod dev;
 mod device;
 pub mod doctor;
 mod egress;
@@ -56,7 +57,15 @@ use std::io::{self, Write as _};
 use clap::Command;
 use client::failure::Failure;
 
-use crate::{args::CliCommand, client_only::needs_host, context::Context, map};
+use crate::{
+    args::{
+        CliCommand,
+        work::{CopySide, Remote},
+    },
+    client_only::needs_host,
+    context::Context,
+    map,
+};
 
 /// Runs a client command. `program` describes the command line, for completions and manual pages.
 ///
@@ -67,6 +76,10 @@ pub async fn execute(
     command: CliCommand,
     program: fn() -> Command,
 ) -> Result<(), Failure> {
+    if let Some(vm) = changed_vm(&command) {
+        dev::hold_if_own(&context, &vm).await?;
+    }
+
     match command {
         // The full program takes these before they get here.
         CliCommand::Run
@@ -103,6 +116,7 @@ pub async fn execute(
         CliCommand::Device(command) => device::run(&context, command).await,
         CliCommand::Vm(command) => vm::run(&context, command).await,
         CliCommand::Exec(args) => exec::run(&context, args).await,
+        CliCommand::Dev(args) => dev::run(&context, args).await,
         CliCommand::Map(args) => map::run(&context, *args).await,
         CliCommand::Maps(command) => maps::run(&context, command).await,
         CliCommand::Cp(args) => copy::run(&context, args).await,
@@ -148,5 +162,22 @@ pub async fn execute(
             clap_complete::generate(shell, &mut program(), "fpagent", &mut script);
             Ok(io::stdout().lock().write_all(&script)?)
         }
+    }
+}
+
+/// The VM whose files a command can change.
+fn changed_vm(command: &CliCommand) -> Option<String> {
+    match command {
+        CliCommand::Exec(args) if !args.fork.in_fork => Some(args.vm.clone()),
+        CliCommand::Console(args) => Some(args.vm.clone()),
+        CliCommand::SshServer(args) => args.host.split('.').next().map(str::to_owned),
+        CliCommand::Cp(args) => match CopySide::of(&args.destination) {
+            CopySide::In {
+                remote: Remote::Vm(vm),
+                ..
+            } => Some(vm),
+            _ => None,
+        },
+        _ => None,
     }
 }

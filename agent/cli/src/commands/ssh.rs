@@ -38,6 +38,7 @@ pub(crate) fn connect(context: &Context, args: SshArgs) -> Result<(), Failure> {
         .rsplit_once('@')
         .unwrap_or(("", &args.destination));
 
+    let vm = &crate::project::vm_name(vm).map_err(|problem| Failure::usage(problem, ""))?;
     let proxy = proxy_command(context, &quoted(vm)?)?;
     let (options, command) = args.arguments.split_at(count_options(&args.arguments));
 

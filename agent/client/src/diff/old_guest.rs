@@ -58,7 +58,7 @@ pub fn encode_request(request: &Request) -> io::Result<Vec<u8>> {
             last_applies(&commit.earlier),
             last_applies(&commit.applied),
         )),
-        Request::Mounts | Request::RecallLast | Request::Survey(_) => {
+        Request::Mounts | Request::RecallLast | Request::Survey(_) | Request::Mirror(_) => {
             Err(io::ErrorKind::Unsupported.into())
         }
     }

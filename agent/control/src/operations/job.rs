@@ -1,6 +1,6 @@
 //! An operation that runs on this node, and the steps that all kinds of operations share.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use common::{
     cluster::Cluster,
@@ -15,13 +15,13 @@ use domain::{
     OperationState, ReportChildren, Snapshot, State, Vm, features::RELEASE_0_8,
 };
 use os::failpoint;
-use qemu::hardware::Hardware;
+use qemu::{console::keep_before, hardware::Hardware};
 use storage::{
     Storage,
     snapshots::Integrity,
     transfer::{SnapshotPin, Until},
 };
-use tokio::time::Instant;
+use tokio::{task::spawn_blocking, time::Instant};
 use tokio_util::sync::CancellationToken;
 use vms::{
     Vms,
@@ -32,6 +32,7 @@ use vms::{
     network::Networks,
     pace,
     pool::Pool,
+    vm_name,
 };
 
 use super::phases::{Phase, Timeline};
@@ -165,6 +166,22 @@ impl<'a> Job<'a> {
     pub fn vm(&self) -> Result<&'a Vm, OperationError> {
         let id = self.operation.vm.ok_or(OperationError::NoVm)?;
         Ok(self.state.vms.get(&id).ok_or(OperationError::VmDeleted)?)
+    }
+
+    /// Places a VM's earlier console output before that of its new process `temporary`. A failure is only logged, because the VM
+    /// is stopped meanwhile.
+    pub async fn keep_console(&self, temporary: domain::VmId, output: Vec<u8>) {
+        let log = self
+            .services
+            .vms
+            .engine()
+            .layout
+            .vm(&vm_name(temporary))
+            .console_log();
+        let saved = spawn_blocking(move || keep_before(&log, &output)).await;
+        if let Err(error) = saved.map_err(io::Error::other).flatten() {
+            tracing::warn!(operation = %self.operation.id, %error, "the earlier console output of a VM is lost");
+        }
     }
 
     /// The child with this number, unless it was deleted.

@@ -3,23 +3,22 @@
 //! no process here has run as the VM, so a later agent discards the files. After it, the operation is always completed,
 //! if necessary by a later agent.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use common::host::admission::Need;
 use domain::{
     Arrive, CHILD_BYTES, ChildResult, Content, FileId, Power, SnapshotId, Vm, VmId, VmSource,
 };
 use os::failpoint;
-use qemu::{console::keep_before, hardware::Hardware};
+use qemu::hardware::Hardware;
 use storage::transfer::{MovedFiles, ReceivedFiles, Until};
-use tokio::{sync::mpsc, task::spawn_blocking, time::Instant};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use vms::{
     VmHandle,
     command::AfterLoad,
     errors::OperationError,
     launch::{self, Child},
-    vm_name,
 };
 
 use super::{
@@ -198,7 +197,9 @@ impl<'a> MoveTarget<'a> {
 
         self.job.enter(Phase::Report);
         let handle = loaded?;
-        self.save_console().await;
+        self.job
+            .keep_console(self.temporary, std::mem::take(&mut self.console))
+            .await;
         Ok(handle)
     }
 
@@ -249,18 +250,6 @@ impl<'a> MoveTarget<'a> {
             .load(&child, hardware, &backing, check, None)
             .await?
             .0)
-    }
-
-    /// Places the console output from the source before the output on this node. A failure is only logged, because the
-    /// VM is stopped meanwhile.
-    async fn save_console(&mut self) {
-        let layout = &self.job.services.vms.engine().layout;
-        let log = layout.vm(&vm_name(self.temporary)).console_log();
-        let output = std::mem::take(&mut self.console);
-        let saved = spawn_blocking(move || keep_before(&log, &output)).await;
-        if let Err(error) = saved.map_err(io::Error::other).flatten() {
-            tracing::warn!(operation = %self.job.operation.id, %error, "the console output of a VM from its old node is lost");
-        }
     }
 
     /// Records in the cluster that the VM lives here.

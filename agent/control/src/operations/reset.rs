@@ -200,6 +200,20 @@ impl<'a> Reset<'a> {
         self.job.enter(Phase::Stop);
         failpoint::reached("reset.loaded");
 
+        if self.vm.power == Power::Suspended {
+            let log = self
+                .job
+                .services
+                .vms
+                .engine()
+                .layout
+                .vm(&vms::vm_name(self.vm.id))
+                .console_log();
+            if let Ok(output) = qemu::console::read_log(&log) {
+                self.job.keep_console(self.temporary, output).await;
+            }
+        }
+
         // Without the old process, the reset can no longer be cancelled.
         if let Some(old) = self.job.services.vms.get(self.vm.id) {
             self.job.check_cancelled()?;

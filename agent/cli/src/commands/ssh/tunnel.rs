@@ -33,7 +33,7 @@ impl TunnelChannel {
     }
 
     async fn carry(self, reach: &Reach) -> Result<(), Failure> {
-        let opened = match forward::open(reach, &self.target).await {
+        let opened = match client::forward::open(reach, &self.target, None).await {
             Ok(opened) => opened,
             Err(failure) => {
                 self.reply.reject(ChannelOpenFailure::ConnectFailed).await;

@@ -1,0 +1,354 @@
+//! Keeps a directory of a VM equal to a worktree, for `fpagent dev`. [`tree::mirror`] describes the guest's side.
+//!
+//! A sync has two halves, and both measure from the guest's *base*, the state of the last sync:
+//!
+//! 1. [`Mirror::bring_back`] applies what the guest has changed, by the rules of any apply to this computer. The base then
+//!    takes the guest's versions.
+//! 2. [`Mirror::send`] writes whatever the worktree has that the base has not. It overwrites nothing but the base's versions.
+//!
+//! An undo of the VM returns to the end of a command, when its changes had not come back yet. They would come a second time,
+//! even if the user has deleted them since. So the worktree remembers which changes have returned from which base.
+
+mod link;
+mod worktree;
+
+use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _};
+
+use client::failure::Failure;
+use proto::v1::{ApplyOptions, ApplyResponse};
+use tree::{
+    Kind, Node, Reply, Request, git,
+    mirror::{self, Base, Listing, MirrorRequest, Revision, Status, Synced, Update, Verdicts},
+    names,
+};
+use ulid::Ulid;
+
+pub use self::{link::Link, worktree::Worktree};
+use crate::{
+    handle::{Handle, garbled, is_sane},
+    plan::{Fate, Plan},
+    source::Source,
+    target::Target,
+};
+
+/// Limit for the levels of new directories.
+const MAX_DEPTH: usize = 256;
+
+/// A mirror, as it was at the last look.
+pub struct Mirror<'a> {
+    link: Link,
+    worktree: &'a Worktree,
+    /// Its `changes` are those that are not dealt with yet.
+    pub status: Status,
+    base: Base,
+}
+
+impl<'a> Mirror<'a> {
+    /// Asks the guest what it has changed. See [`Verdicts::is_refreshed`].
+    pub async fn look(
+        link: Link,
+        worktree: &'a Worktree,
+        is_refreshed: bool,
+    ) -> Result<Self, Failure> {
+        let cached = {
+            let worktree = worktree.clone();
+            tokio::task::spawn_blocking(move || worktree.cached_base())
+        };
+        let status = status(&link, worktree, is_refreshed).await?;
+        let (token, mut base) = cached.await.map_err(|error| Failure::refused(error, ""))?;
+
+        if token != status.token {
+            base = match link.ask(&Request::Mirror(MirrorRequest::Base)).await? {
+                Reply::Base(base) if base.iter().all(|(path, one)| is_valid(path, &one.node)) => {
+                    base
+                }
+                _ => return Err(garbled()),
+            };
+            worktree.cache_base(status.token, &base)?;
+        }
+        Ok(Self {
+            link,
+            worktree,
+            status,
+            base,
+        })
+    }
+
+    /// Applies the guest's changes to the worktree. Those that conflict stay in `status`.
+    pub async fn bring_back(&mut self, options: ApplyOptions) -> Result<ApplyResponse, Failure> {
+        let returned = self.worktree.returned(self.status.token)?;
+        let mut update = Update::default();
+        let mut new = BTreeSet::new();
+        for (path, node) in &self.status.changes {
+            let is_own = self.base.get(path).is_some_and(|one| one.is_guests_own);
+            if returned.get(path).is_some_and(|old| old.is_like(node)) || is_own && !node.exists() {
+                update.entries.push(accepted(path, *node, false));
+            } else {
+                new.insert(path.clone());
+            }
+        }
+
+        let mut report = ApplyResponse::default();
+        if !new.is_empty() {
+            let plan = self.apply(&new, options).await?;
+            let mut settled = Listing::new();
+            for path in &new {
+                match plan.fate(path) {
+                    Fate::Pending => {}
+                    Fate::Ignored if !self.base.contains_key(path) => {
+                        update.ignored.push(path.clone())
+                    }
+                    Fate::Ignored | Fate::LeftOut => {
+                        update
+                            .entries
+                            .push(accepted(path, self.status.changes[path], true));
+                    }
+                    Fate::Applied(node) => {
+                        settled.insert(path.clone(), node);
+                        update.entries.push(accepted(path, node, false));
+                    }
+                }
+            }
+            self.worktree.note_returned(self.status.token, settled)?;
+            report = plan.report();
+        }
+
+        // After an undo, the base needs a new token even without entries: a command may make the same change again.
+        if !update.entries.is_empty() || !update.ignored.is_empty() || !returned.is_empty() {
+            self.update(update).await?;
+        }
+        Ok(report)
+    }
+
+    async fn apply(
+        &self,
+        paths: &BTreeSet<Vec<u8>>,
+        options: ApplyOptions,
+    ) -> Result<Plan, Failure> {
+        let mut before = Listing::new();
+        for path in paths.iter().flat_map(|path| names::with_ancestors(path)) {
+            let is_shared = |one: &&Synced| !one.is_guests_own;
+            let file = self.base.get(path).filter(is_shared).map(|one| one.node);
+            let has_entries = || mirror::below(&self.base, path).any(|(_, one)| is_shared(&one));
+            let directory = Node {
+                kind: Kind::Directory,
+                ..Node::default()
+            };
+            if let Some(node) = file.or_else(|| has_entries().then_some(directory)) {
+                before.insert(path.to_vec(), node);
+            }
+        }
+
+        // A directory's mode is not synced, so it must not look changed.
+        let guest = || Handle::Mirror(self.link.clone());
+        let directories = before.iter().filter(|(_, node)| node.is_directory());
+        let directories = Vec::from_iter(directories.map(|(path, _)| path.clone()));
+        for (path, node) in directories.iter().zip(guest().stat(&directories).await?) {
+            let usual = Node {
+                mode: 0o755,
+                ..before[path]
+            };
+            before.insert(path.clone(), if node.is_directory() { node } else { usual });
+        }
+
+        // The base knows all earlier syncs, so each apply has a record of its own, which serves only to take it back.
+        let id = Ulid::new();
+        let mut source = Source {
+            before: Handle::Recorded(Box::new(guest()), before),
+            after: guest(),
+            changed: paths.iter().map(|path| (path.clone(), false)).collect(),
+            root: b"/worktree".to_vec(),
+            name: self.link.vm.clone(),
+            vm: id.to_string(),
+            at: id.0,
+            ..Source::default()
+        };
+        let local = Handle::local(self.worktree.records.clone());
+        let mut target = Target::open(local, self.worktree.root.as_os_str().as_bytes()).await?;
+        let mut plan = Plan::new(&mut source, &mut target, options).await?;
+        plan.write(&mut source, &mut target.handle).await?;
+        Ok(plan)
+    }
+
+    /// Gives the guest the worktree's `files`. Returns false, and changes nothing, if that would overwrite work of the guest.
+    pub async fn send(&mut self, files: &Listing) -> Result<bool, Failure> {
+        let entries = self.revisions(files);
+        if entries
+            .iter()
+            .any(|one| self.status.changes.contains_key(&one.path))
+        {
+            return Ok(false);
+        }
+        Ok(entries.is_empty() || self.write(entries, None).await?)
+    }
+
+    /// Keeps the guest's changes from coming back. New files stay as its own, and the next sync overwrites the others.
+    pub async fn disown_changes(&mut self) -> Result<(), Failure> {
+        let is_own = |path| {
+            self.base
+                .get(path)
+                .is_none_or(|one: &Synced| one.is_guests_own)
+        };
+        let changes = self.status.changes.iter();
+        let entries =
+            Vec::from_iter(changes.map(|(path, node)| accepted(path, *node, is_own(path))));
+        if !entries.is_empty() {
+            self.update(Update {
+                entries,
+                ..Update::default()
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// The first sync of a guest that was just built from the files `built_from`. What the build has added stays the guest's own.
+    pub async fn adopt(&mut self, built_from: &Listing, notes: Vec<u8>) -> Result<bool, Failure> {
+        for (path, node) in std::mem::take(&mut self.status.changes) {
+            let is_guests_own = !built_from.contains_key(&path);
+            self.base.insert(
+                path,
+                Synced {
+                    node,
+                    is_guests_own,
+                },
+            );
+        }
+
+        // The guest does not have this base yet, so it also needs the paths that stay.
+        let mut entries = self.revisions(&self.worktree.list().await?);
+        let revised = BTreeSet::from_iter(entries.iter().map(|one| one.path.clone()));
+        let others = self
+            .base
+            .iter()
+            .filter(|(path, _)| !revised.contains(*path));
+        entries.extend(others.map(|(path, one)| accepted(path, one.node, one.is_guests_own)));
+        entries.sort_by(|one, other| one.path.cmp(&other.path));
+        self.write(entries, Some(notes)).await
+    }
+
+    /// Returns the changes that turn the base into `files`.
+    fn revisions(&self, files: &Listing) -> Vec<Revision> {
+        let revision = |path: &[u8], node: Node, old: Option<&Synced>| Revision {
+            replaces: Some(old.copied().unwrap_or_default().node),
+            ..accepted(path, node, false)
+        };
+        let changed = files.iter().filter_map(|(path, node)| {
+            let old = self.base.get(path);
+            let is_there = old.is_some_and(|old| !old.is_guests_own && old.node.is_like(node));
+            (!is_there).then(|| revision(path, *node, old))
+        });
+        let deleted = self
+            .base
+            .iter()
+            .filter(|(path, old)| !old.is_guests_own && !files.contains_key(*path));
+        let deleted = deleted.map(|(path, old)| revision(path, Node::default(), Some(old)));
+
+        let mut all = Vec::from_iter(changed.chain(deleted));
+        all.sort_by(|one, other| one.path.cmp(&other.path));
+        all
+    }
+
+    async fn write(
+        &mut self,
+        entries: Vec<Revision>,
+        notes: Option<Vec<u8>>,
+    ) -> Result<bool, Failure> {
+        let mut hashes = BTreeSet::new();
+        let needed = entries.iter().filter(
+            |Revision {
+                 synced, replaces, ..
+             }| {
+                let is_new = replaces.is_some_and(|old| !old.has_content_of(&synced.node));
+                is_new && synced.node.has_content() && hashes.insert(synced.node.hash)
+            },
+        );
+        let contents = Vec::from_iter(needed.map(|one| (one.path.as_slice(), one.synced.node)));
+
+        let mut local = Handle::local(self.worktree.records.clone());
+        local
+            .open(self.worktree.root.as_os_str().as_bytes())
+            .await?;
+        let mut guest = Handle::Mirror(self.link.clone());
+        let chunks = local.send_all_but_last(&contents, &mut guest).await?;
+        self.update(Update {
+            entries,
+            notes,
+            chunks,
+            ..Update::default()
+        })
+        .await
+    }
+
+    /// Returns false if the guest has refused the update, because it has changed one of the paths.
+    async fn update(&mut self, update: Update) -> Result<bool, Failure> {
+        let token = Ulid::new().0;
+        let (entries, ignored) = (update.entries.clone(), update.ignored.clone());
+        let request = Request::Mirror(MirrorRequest::Update(Update { token, ..update }));
+        match self.link.ask(&request).await? {
+            Reply::Edited(edited) if edited.is_empty() => {}
+            Reply::Edited(_) => return Ok(false),
+            _ => return Err(garbled()),
+        }
+
+        for path in entries.iter().map(|one| &one.path).chain(&ignored) {
+            self.status.changes.remove(path);
+        }
+        for revision in &entries {
+            mirror::revise(&mut self.base, revision);
+            self.status.needs_refresh |= revision.replaces.is_some();
+        }
+        self.status.token = token;
+        self.worktree.cache_base(token, &self.base)?;
+        Ok(true)
+    }
+}
+
+/// Makes `node` the base of a path, without writing it.
+fn accepted(path: &[u8], node: Node, is_guests_own: bool) -> Revision {
+    Revision {
+        path: path.to_vec(),
+        synced: Synced {
+            node,
+            is_guests_own,
+        },
+        replaces: None,
+    }
+}
+
+/// Repeats the question until Git has judged each new name. The guest enters only the directories that are not ignored.
+async fn status(link: &Link, worktree: &Worktree, is_refreshed: bool) -> Result<Status, Failure> {
+    let mut verdicts = Verdicts {
+        ignored: Vec::new(),
+        is_refreshed,
+    };
+    for _ in 0..MAX_DEPTH {
+        let request = Request::Mirror(MirrorRequest::Status(std::mem::take(&mut verdicts)));
+        let Reply::Status(status) = link.ask(&request).await? else {
+            return Err(garbled());
+        };
+        let is_name = |name: &Vec<u8>| names::is_valid(name.strip_suffix(b"/").unwrap_or(name));
+        if !status.unknown.iter().all(is_name)
+            || !status
+                .changes
+                .iter()
+                .all(|(path, node)| is_valid(path, node))
+        {
+            return Err(garbled());
+        }
+        if status.unknown.is_empty() {
+            return Ok(status);
+        }
+
+        let ignored = git::ignored(&worktree.root, &status.unknown, &status.rules)?;
+        verdicts.ignored = status.unknown.into_iter().zip(ignored).collect();
+    }
+    Err(Failure::refused(
+        format!("a program in {} keeps creating files", link.vm),
+        "let Git ignore their directory",
+    ))
+}
+
+fn is_valid(path: &[u8], node: &Node) -> bool {
+    names::is_valid(path) && is_sane(node) && (node.has_content() || !node.exists())
+}

@@ -1,0 +1,461 @@
+//! The VM of a worktree: its creation, its syncs, and its lifetime.
+//!
+//! The VM expires a week after its last sync. While it may have work that has not come back, it has no lifetime at all: each
+//! command removes the lifetime first, and only a sync that leaves nothing behind sets it again.
+
+use std::{
+    ffi::OsString,
+    fs::{self, File, TryLockError},
+    path::Path,
+    rc::Rc,
+    time::Duration,
+};
+
+use apply::mirror::{Link, Mirror};
+use client::{
+    ask, change,
+    failure::{Failure, FailureKind},
+    reach::Reach,
+};
+use proto::v1::{
+    ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, Keep, PowerAction, Reason, VmState,
+    WaitFor, WaitVmRequest, keep::HowLong, set_keep_request::Object,
+};
+use tokio::{join, time::sleep};
+use tree::mirror::Listing;
+
+use super::{
+    Dev,
+    snapshots::{self, Notes, Purpose},
+};
+use crate::{
+    args::work::ExecArgs,
+    context::Context,
+    output::printable,
+    project::{Identity, Inputs},
+    views::history::change_text,
+};
+
+const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// How long the state of a replaced machine is kept.
+const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
+const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
+/// How often a sync begins again because a file has changed under it.
+const ATTEMPTS: usize = 4;
+/// A file in the worktree's state, with the path of a build file that has come from the machine.
+pub(super) const UNREVIEWED: &str = "unreviewed";
+
+/// When the machine is replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    IfStale,
+    Fresh,
+    Rebuild,
+}
+
+pub(super) struct Machine<'a> {
+    dev: &'a Dev<'a>,
+    link: Link,
+    options: ApplyOptions,
+    /// Each running command has a shared lock on this file.
+    commands: File,
+    /// True if the last look has left no work behind in the machine.
+    is_clean: bool,
+    is_refreshed: bool,
+}
+
+impl<'a> Machine<'a> {
+    pub fn new(dev: &'a Dev<'a>, options: ApplyOptions) -> Result<Self, Failure> {
+        Ok(Self {
+            dev,
+            link: Link {
+                reach: Rc::new(dev.context.reach()?),
+                vm: dev.identity.vm.clone(),
+            },
+            options,
+            commands: File::create(dev.worktree.state.join("commands.lock"))?,
+            is_clean: false,
+            is_refreshed: false,
+        })
+    }
+
+    pub fn context(&self) -> &Context {
+        self.dev.context
+    }
+
+    pub fn reach(&self) -> &Rc<Reach> {
+        &self.link.reach
+    }
+
+    /// Brings the machine up to date.
+    pub async fn sync(&mut self, renewal: Renewal) -> Result<(), Failure> {
+        let _turn = self.take_turn().await?;
+        let prepared = self.prepare(renewal).await;
+        prepared.and(self.release().await)
+    }
+
+    /// Like [`Self::sync`], but keeps the machine until [`Self::finish`]. Returns the arguments that run `command`.
+    pub async fn begin_command(
+        &mut self,
+        renewal: Renewal,
+        subdirectory: &Path,
+        command: Vec<OsString>,
+    ) -> Result<ExecArgs, Failure> {
+        let _turn = self.take_turn().await?;
+        let notes = match self.prepare(renewal).await {
+            Ok(notes) => notes,
+            Err(failure) => {
+                let _the_first_failure_counts = self.release().await;
+                return Err(failure);
+            }
+        };
+        self.commands.lock_shared()?;
+        Ok(notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command))
+    }
+
+    /// Brings back what a command has changed.
+    pub async fn finish(&mut self) -> Result<(), Failure> {
+        let _turn = self.take_turn().await?;
+        self.commands.unlock()?;
+
+        // Most commands change nothing, so the lifetime is set without waiting for that answer.
+        self.is_clean = true;
+        let (looked, released) = join!(self.look(), self.release());
+        let mirror = match looked {
+            Ok(None) => return released,
+            Ok(Some(mirror)) if mirror.status.changes.is_empty() => return released,
+            looked => self.hold().await.and(looked)?,
+        };
+        self.bring_back(mirror).await?;
+        self.release().await
+    }
+
+    pub async fn remove(&mut self) -> Result<(), Failure> {
+        let _turn = self.take_turn().await?;
+        self.check_unused()?;
+        let vm = self.link.vm.clone();
+        let unreadable =
+            format!("`fpagent vm rm --force {vm}` deletes it with all that has not come back");
+        let mirror = self
+            .look()
+            .await
+            .map_err(|failure| failure.and(&unreadable))?;
+        if self.bring_back(mirror).await?.is_none() {
+            return self.context().say("this worktree has no machine");
+        }
+        self.delete().await?;
+        self.context().say(format_args!("{vm} deleted"))
+    }
+
+    async fn prepare(&mut self, mut renewal: Renewal) -> Result<Notes, Failure> {
+        self.is_clean = false;
+        let mut attempts = 0;
+        let mirror = loop {
+            attempts += 1;
+            let (mirror, files, held) = join!(self.look(), self.dev.worktree.list(), self.hold());
+            let (mirror, mut files) = (held.and(mirror)?, files?);
+            let has_changes = mirror
+                .as_ref()
+                .is_some_and(|mirror| !mirror.status.changes.is_empty());
+            let mirror = self.bring_back(mirror).await?;
+            if has_changes {
+                files = self.dev.worktree.list().await?;
+            }
+
+            let mut mirror = self.renew(mirror, &files, renewal).await?;
+            renewal = Renewal::IfStale;
+            match mirror.send(&files).await {
+                Ok(true) => break mirror,
+                Ok(false) if attempts < ATTEMPTS => self.is_clean = false,
+                Ok(false) => {
+                    self.is_clean = false;
+                    let problem =
+                        "a program in the machine keeps changing files that have changed here too";
+                    return Err(Failure::refused(problem, "stop it, or let Git ignore them"));
+                }
+                Err(_) if attempts < ATTEMPTS && self.dev.worktree.list().await? != files => {}
+                Err(failure) => return Err(failure),
+            }
+        };
+
+        let notes = Notes::of(&mirror)?;
+        if mirror.status.needs_refresh {
+            // A failure must not prevent the commands with which the user looks for its cause.
+            match notes.refresh(self.dev, &self.link).await {
+                Ok(()) => self.is_refreshed = true,
+                Err(failure) => eprintln!("fpagent: warning: {}", failure.message()),
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Returns the machine, after replacing it if it is missing or stale. A failed build leaves the old one.
+    async fn renew(
+        &mut self,
+        old: Option<Mirror<'a>>,
+        files: &Listing,
+        renewal: Renewal,
+    ) -> Result<Mirror<'a>, Failure> {
+        let inputs = self.dev.project()?.inputs(files)?;
+        let is_replaced = old.is_some();
+        if let Some(mirror) = old {
+            match changed_input(&Notes::of(&mirror)?.inputs, &inputs) {
+                None if renewal == Renewal::IfStale => return Ok(mirror),
+                None => {}
+                Some(path) => eprintln!(
+                    "==> {} has changed, so the machine is replaced",
+                    printable(path)
+                ),
+            }
+            self.check_unused()?;
+        }
+
+        let is_rebuilt = renewal == Renewal::Rebuild;
+        let warm = snapshots::warm(self.dev, files, Purpose::Worktree, is_rebuilt).await?;
+        if is_replaced {
+            // A build takes a while.
+            let mirror = self.look().await?;
+            self.bring_back(mirror).await?;
+            self.save().await?;
+            self.delete().await?;
+        }
+
+        let request = ForkRequest {
+            name: self.link.vm.clone(),
+            keep: Some(ttl(LIFETIME)),
+            sleep_after_ms: units::millis(SLEEP_AFTER),
+            checkpoints: Some(CheckpointPolicy {
+                enabled: true,
+                ..CheckpointPolicy::default()
+            }),
+            ..ForkRequest::default()
+        };
+        snapshots::fork(self.context(), &warm, request).await?;
+        self.is_refreshed = false;
+        let (mirror, held) = join!(self.look(), self.hold());
+        let mut mirror = held
+            .and(mirror)?
+            .ok_or_else(|| Failure::refused("the new machine was deleted", ""))?;
+        // What the entry point has written since the snapshot's last sync is no work of this worktree.
+        mirror.disown_changes().await?;
+        Ok(mirror)
+    }
+
+    /// Keeps the machine's state, which may be a database with the user's data.
+    async fn save(&self) -> Result<(), Failure> {
+        let vm = self.link.vm.clone();
+        let message = "before `fpagent dev` replaced it".to_owned();
+        let keep = Some(ttl(REPLACED_FOR));
+        let name = format!(
+            "{vm}-{}",
+            ulid::Ulid::new().to_string()[..10].to_lowercase()
+        );
+        let saved = change!(
+            self.reach(),
+            snapshots.create_snapshot,
+            CreateSnapshotRequest {
+                vm: vm,
+                name: name,
+                message: message,
+                keep: keep
+            }
+        )?;
+        eprintln!(
+            "==> for a day, `fpagent fork @{}` gives you the old machine",
+            saved.name
+        );
+        Ok(())
+    }
+
+    async fn delete(&self) -> Result<(), Failure> {
+        let vm = self.link.vm.clone();
+        change!(
+            self.reach(),
+            vms.delete_vm,
+            DeleteVmRequest {
+                vm: vm,
+                force: true
+            }
+        )
+        .map(drop)
+    }
+
+    /// Applies the machine's changes to the worktree, and prints them. Fails if some remain.
+    async fn bring_back(
+        &mut self,
+        mut mirror: Option<Mirror<'a>>,
+    ) -> Result<Option<Mirror<'a>>, Failure> {
+        self.is_clean = false;
+        let project = self.dev.project().ok();
+        let mut attempts = 0;
+        while let Some(one) = &mut mirror {
+            attempts += 1;
+            let directs_build = |path: &String| {
+                project
+                    .as_ref()
+                    .is_none_or(|project| project.directs_build(path))
+            };
+            if let Some(path) = one
+                .status
+                .changes
+                .keys()
+                .map(|path| tree::names::show(path))
+                .find(directs_build)
+            {
+                fs::write(self.dev.worktree.state.join(UNREVIEWED), path)?;
+            }
+
+            let report = match one.bring_back(self.options).await {
+                // The guest is not frozen, so a file may have changed while it was read.
+                Err(_) if attempts < ATTEMPTS => {
+                    mirror = self.look().await?;
+                    continue;
+                }
+                report => report?,
+            };
+            for change in report
+                .changes
+                .iter()
+                .filter(|change| change.action != "ignored")
+            {
+                eprintln!("{}", change_text(change));
+            }
+            if !one.status.changes.is_empty() {
+                let outcome = if report.written {
+                    "the rest was applied"
+                } else {
+                    "the worktree is unchanged"
+                };
+                return Err(Failure::refused(
+                    format!("the machine's changes conflict with yours, and {outcome}"),
+                    "run `fpagent dev` with --markers to resolve that here, or with --ours or --theirs to prefer a side",
+                ));
+            }
+            break;
+        }
+        self.is_clean = true;
+        Ok(mirror)
+    }
+
+    /// `None` if the machine does not exist. Starts a stopped one.
+    async fn look(&self) -> Result<Option<Mirror<'a>>, Failure> {
+        let look = || Mirror::look(self.link.clone(), &self.dev.worktree, self.is_refreshed);
+        match look().await {
+            Err(failure)
+                if !matches!(
+                    failure.kind,
+                    FailureKind::Unreachable | FailureKind::TimedOut
+                ) => {}
+            looked => return looked.map(Some),
+        }
+
+        let vm = || self.link.vm.clone();
+        match ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm() }) {
+            Err(failure) if failure.reason == Reason::NotFound => return Ok(None),
+            Ok(found) if found.state() == VmState::Stopped => {
+                eprintln!(
+                    "==> booting {}; --fresh would also start what the build has left running",
+                    found.name
+                );
+                change!(
+                    self.reach(),
+                    vms.set_vm_power,
+                    SetVmPowerRequest {
+                        vm: vm(),
+                        action: PowerAction::Start.into()
+                    }
+                )?;
+                ask!(
+                    self.reach(),
+                    vms.wait_vm,
+                    WaitVmRequest {
+                        vm: vm(),
+                        until: WaitFor::Ready.into(),
+                        port: 0
+                    }
+                )?;
+            }
+            found => drop(found?),
+        }
+        snapshots::start_mirror(&self.link, None).await?;
+        look().await.map(Some)
+    }
+
+    async fn hold(&self) -> Result<(), Failure> {
+        set_lifetime(self.reach(), &self.link.vm, None).await
+    }
+
+    async fn release(&self) -> Result<(), Failure> {
+        if !self.is_clean || self.check_unused().is_err() {
+            return Ok(());
+        }
+        set_lifetime(self.reach(), &self.link.vm, Some(ttl(LIFETIME))).await
+    }
+
+    fn check_unused(&self) -> Result<(), Failure> {
+        match self.commands.try_lock() {
+            Err(TryLockError::WouldBlock) => Err(Failure::refused(
+                "another `fpagent dev` is running a command in the machine",
+                "end it first",
+            )),
+            locked => Ok(locked
+                .map_err(std::io::Error::from)
+                .and_then(|()| self.commands.unlock())?),
+        }
+    }
+
+    /// Waits for the worktree's other syncs.
+    async fn take_turn(&self) -> Result<File, Failure> {
+        let file = File::create(self.dev.worktree.state.join("sync.lock"))?;
+        for attempt in 0u64.. {
+            match file.try_lock() {
+                Err(TryLockError::WouldBlock) => sleep(Duration::from_millis(20)).await,
+                locked => return Ok(locked.map(|()| file).map_err(std::io::Error::from)?),
+            }
+            if attempt == 100 {
+                eprintln!("==> waiting for another `fpagent dev` in this worktree");
+            }
+        }
+        unreachable!("the range has no end")
+    }
+}
+
+/// Keeps the VM of this worktree until its next sync, if a command that can change its files names it.
+pub async fn hold_if_own(context: &Context, vm: &str) -> Result<(), Failure> {
+    if vm.starts_with("dev-") && Identity::find().is_ok_and(|identity| identity.vm == vm) {
+        return set_lifetime(&context.reach()?, vm, None).await;
+    }
+    Ok(())
+}
+
+/// Does nothing if the VM is missing.
+pub(super) async fn set_lifetime(
+    reach: &Reach,
+    vm: &str,
+    keep: Option<Keep>,
+) -> Result<(), Failure> {
+    let object = Some(Object::Vm(vm.to_owned()));
+    match change!(
+        reach,
+        leases.set_keep,
+        SetKeepRequest {
+            object: object,
+            keep: keep
+        }
+    ) {
+        Err(failure) if failure.reason == Reason::NotFound => Ok(()),
+        set => set.map(drop),
+    }
+}
+
+pub(super) fn ttl(time: Duration) -> Keep {
+    Keep {
+        how_long: Some(HowLong::TtlMs(units::millis(time))),
+    }
+}
+
+fn changed_input<'i>(old: &'i Inputs, new: &'i Inputs) -> Option<&'i String> {
+    new.keys()
+        .chain(old.keys())
+        .find(|path| old.get(*path) != new.get(*path))
+}

@@ -1,0 +1,160 @@
+//! `fpagent dev`: gives each worktree a running machine with its files, and each test a fork of such a machine.
+//!
+//! ```text
+//! Dockerfile --> cold snapshot --> warm snapshot --> the VM of each worktree      (machine)
+//!                       '--------> snapshot with a worktree's files --> the VM of each test     (stack)
+//! ```
+//!
+//! [`snapshots`] builds the first three, which all worktrees of a repository share. [`apply::mirror`] syncs the files.
+
+mod machine;
+mod ports;
+mod snapshots;
+mod stack;
+
+use std::{
+    env,
+    ffi::OsString,
+    io::{self, IsTerminal as _},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use apply::mirror::Worktree;
+use client::failure::{Failure, FailureKind};
+use proto::v1::{ApplyOptions, Reason};
+use tokio::{
+    task::LocalSet,
+    time::{Instant, sleep},
+};
+
+pub(super) use self::machine::hold_if_own;
+use self::machine::{Machine, Renewal};
+use super::exec;
+use crate::{
+    args::dev::DevArgs,
+    context::Context,
+    project::{EXAMPLE, FILE, Identity, Project},
+    signals::interruptible,
+};
+
+/// The least pause between two looks at the worktree.
+const WATCH_PAUSE: Duration = Duration::from_millis(200);
+
+/// What all parts of the command work with.
+struct Dev<'a> {
+    context: &'a Context,
+    identity: Identity,
+    worktree: Worktree,
+}
+
+impl Dev<'_> {
+    /// The settings are read anew for each sync, because a sync may bring them back, and a change of branch may replace them.
+    fn project(&self) -> Result<Project, Failure> {
+        Project::read(&self.identity.root)
+    }
+}
+
+pub(super) async fn run(context: &Context, args: DevArgs) -> Result<(), Failure> {
+    let identity = Identity::find().inspect_err(|failure| {
+        if failure.reason == Reason::NotFound {
+            eprintln!("An example of {FILE}:\n\n{EXAMPLE}");
+        }
+    })?;
+    let here = env::current_dir()?;
+    let subdirectory =
+        PathBuf::from_iter(here.components().skip(identity.root.components().count()));
+    let worktree = Worktree {
+        root: identity.root.clone(),
+        state: identity.state.clone(),
+        records: super::apply::records()?,
+    };
+    let dev = Dev {
+        context,
+        identity,
+        worktree,
+    };
+    if let Some(snapshot) = args.stack {
+        return LocalSet::new().run_until(stack::run(&dev, snapshot)).await;
+    }
+
+    let options = ApplyOptions {
+        on_conflict: super::apply::on_conflict(args.markers, args.ours, args.theirs).into(),
+        ..ApplyOptions::default()
+    };
+    let mut machine = Machine::new(&dev, options)?;
+    let renewal = match args {
+        DevArgs { rm: true, .. } => return interruptible(machine.remove()).await,
+        DevArgs { rebuild: true, .. } => Renewal::Rebuild,
+        DevArgs { fresh: true, .. } => Renewal::Fresh,
+        _ => Renewal::IfStale,
+    };
+
+    if !args.command.is_empty() {
+        return run_command(&mut machine, renewal, &subdirectory, args.command).await;
+    }
+    if renewal != Renewal::IfStale || options != ApplyOptions::default() {
+        return interruptible(machine.sync(renewal)).await;
+    }
+    match LocalSet::new()
+        .run_until(interruptible(watch(&dev, &mut machine)))
+        .await
+    {
+        Err(failure) if matches!(failure.kind, FailureKind::Guest(_)) => machine.finish().await,
+        ended => ended,
+    }
+}
+
+async fn run_command(
+    machine: &mut Machine<'_>,
+    renewal: Renewal,
+    subdirectory: &Path,
+    command: Vec<OsString>,
+) -> Result<(), Failure> {
+    let mut program = interruptible(machine.begin_command(renewal, subdirectory, command)).await?;
+    program.interactive = true;
+    program.terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
+    let ran = exec::run_in_vm(machine.context(), machine.reach(), program).await;
+
+    // The changes of a command that has failed, or was interrupted, come back too.
+    match (ran, machine.finish().await) {
+        (Err(failure), Err(other)) => {
+            eprintln!("{}", other.line());
+            Err(failure)
+        }
+        (ran, finished) => ran.and(finished),
+    }
+}
+
+/// Serves the ports, and syncs whenever the worktree has changed. Ends only if the first sync fails.
+async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> {
+    let mut sent = dev.worktree.list().await?;
+    machine.sync(Renewal::IfStale).await?;
+
+    // Cookies ignore ports, so each machine needs a host name of its own.
+    let vm = &dev.identity.vm;
+    for (port, local) in ports::forward(machine.reach(), vm, &dev.project()?.settings.ports)? {
+        dev.context
+            .say(format_args!("port {port}: http://{vm}.localhost:{local}"))?;
+    }
+    eprintln!("sending changes to {vm}; Ctrl-C ends this");
+
+    loop {
+        let begun = Instant::now();
+        let listed = dev.worktree.list().await;
+        let pause = WATCH_PAUSE.max(begun.elapsed() * 5);
+        let synced = match listed {
+            Ok(files) if files == sent => Ok(()),
+            Ok(files) => machine.sync(Renewal::IfStale).await.map(|()| sent = files),
+            Err(failure) => Err(failure),
+        };
+        if let Err(failure) = synced {
+            eprintln!(
+                "{}\nfpagent: the machine is out of date, and the sync will be repeated",
+                failure.line()
+            );
+            sleep(25 * WATCH_PAUSE).await;
+        }
+        sleep(pause).await;
+    }
+}

@@ -1,0 +1,436 @@
+//! Builds the snapshots that the machines of worktrees and tests are forked from. They are in the cache of builds.
+//!
+//! The *cold* snapshot has all instructions and a mirror, but its entry point has not started. A *warm* one is a fork of it that
+//! has got a worktree's files, and has then started. So the servers of a test have never seen other code than that under test.
+
+use std::{
+    ffi::OsString,
+    fs,
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::Duration,
+};
+
+use apply::mirror::{Link, Mirror};
+use builder::{
+    cluster::{Cluster, new_name},
+    compose, dockerfile,
+    machine::{RunningVm, tool},
+    steps::{CacheOptions, cached},
+    work::{about, refused},
+};
+use clap::{Args as _, Command, FromArgMatches as _};
+use client::{ask, change, failure::Failure};
+use guest::{
+    container::{BUSYBOX, PROGRAM},
+    steps::LABEL,
+};
+use proto::v1::{ExecStart, ForkRequest, ForkedVm, WaitFor, WaitVmRequest};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tree::mirror::Listing;
+
+use super::{Dev, machine::UNREVIEWED};
+use crate::{
+    args::{build::BuildArgs, work::ExecArgs},
+    commands::{
+        build::{self, with_cluster},
+        exec,
+    },
+    context::Context,
+    output::printable,
+    project::{Inputs, Project, short_hash},
+};
+
+/// How long the snapshot of a worktree's files stays after its last test.
+pub(super) const STACK_TTL: Duration = Duration::from_secs(15 * 60);
+/// How long a fork waits for capacity.
+const QUEUE: Duration = Duration::from_secs(600);
+
+/// Runs the entry point, and again after each sync once it has ended. Otherwise a server that a typo crashes would stop the VM.
+const SUPERVISOR: &str = r#"journal=/var/lib/forkypig/mirror/journal
+while :; do
+    echo >/dev/shm/.fpdev-started
+    "$@"
+    echo "the entry point has ended with exit code $?, and starts again when files change" | "$0" tee /dev/shm/.fpdev-ended
+    until [ $journal -nt /dev/shm/.fpdev-started ]; do "$0" sleep 1; done
+    "$0" rm /dev/shm/.fpdev-ended
+done"#;
+const WAIT_UNTIL_ENDED: &str = r#"until [ -e /dev/shm/.fpdev-ended ]; do "$0" sleep 1; done"#;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Any worktree's files will do, since each machine gets its own afterwards.
+    Worktree,
+    Tests,
+}
+
+/// What a machine knows of its build.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Notes {
+    pub inputs: Inputs,
+    directory: PathBuf,
+    user: String,
+    has_entry_point: bool,
+    /// The command of `READY`, and its variables.
+    ready: Option<(Vec<String>, Vec<String>)>,
+    /// The program that makes the services of a Compose project see changed files.
+    refresh: Vec<String>,
+}
+
+impl Notes {
+    pub fn of(mirror: &Mirror<'_>) -> Result<Self, Failure> {
+        serde_json::from_slice(&mirror.status.notes)
+            .map_err(|error| about("the machine's notes", &refused(error)))
+    }
+
+    /// Describes a command that runs in the guest's copy of `subdirectory`.
+    pub fn program(
+        &self,
+        project: &Project,
+        vm: &str,
+        subdirectory: &Path,
+        command: Vec<OsString>,
+    ) -> ExecArgs {
+        let service = project
+            .settings
+            .service
+            .as_ref()
+            .map(|name| name.get_ref().clone());
+        let top = match (&service, &project.settings.dir) {
+            (None, _) => Some(self.directory.clone()),
+            (Some(_), dir) => dir.as_ref().map(|dir| dir.get_ref().into()),
+        };
+        ExecArgs {
+            vm: vm.to_owned(),
+            cwd: top.map(|top| top.join(subdirectory)),
+            user: Some(self.user.clone()).filter(|user| !user.is_empty()),
+            service,
+            command,
+            ..ExecArgs::default()
+        }
+    }
+
+    /// Runs the `refresh` of the settings, or else that of a Compose project. It belongs to the step of the next command.
+    pub async fn refresh(&self, dev: &Dev<'_>, link: &Link) -> Result<(), Failure> {
+        let project = dev.project()?;
+        let mut start = match &project.settings.refresh {
+            Some(script) => {
+                let words = ["sh", "-c", script].map(OsString::from).into();
+                let program = self.program(&project, &link.vm, "".as_ref(), words);
+                exec::start_of(dev.context, &link.reach, program).await?
+            }
+            None if self.refresh.is_empty() => return Ok(()),
+            None => ExecStart {
+                cwd: Default::default(),
+                ..tool(&Vec::from_iter(self.refresh.iter().map(String::as_str)))
+            },
+        };
+        start.env.insert(0, format!("{LABEL}=").into());
+        let ran = RunningVm::new(&link.reach, link.vm.clone())
+            .run(start)
+            .await;
+        ran.map_err(|failure| about("refresh", &failure))
+    }
+}
+
+/// Returns the id of a warm snapshot for the worktree with `files`. Builds what is missing, or with `is_rebuilt` all.
+pub(super) async fn warm(
+    dev: &Dev<'_>,
+    files: &Listing,
+    purpose: Purpose,
+    is_rebuilt: bool,
+) -> Result<String, Failure> {
+    let project = dev.project()?;
+    let args = build_args(&project, is_rebuilt)?;
+    let inputs = project.inputs(files)?;
+    let unreviewed = dev.worktree.state.join(UNREVIEWED);
+    if is_rebuilt && unreviewed.exists() {
+        fs::remove_file(&unreviewed)?;
+    }
+
+    with_cluster(dev.context, async |cluster| {
+        let mut cache = CacheOptions {
+            is_skipped: is_rebuilt,
+            ttl: args.cache_ttl,
+        };
+        let key = json!(["dev", dev.identity.repository, inputs]);
+        let cold = cached(cluster, cache, key, async || {
+            // A build file can name any file of this computer, and the guest may be hostile.
+            if let Ok(path) = fs::read_to_string(&unreviewed) {
+                return Err(Failure::refused(
+                    format!(
+                        "a build is due, and a program in the machine has changed {}",
+                        printable(&path)
+                    ),
+                    "check that change, and then run `fpagent dev --rebuild`",
+                ));
+            }
+            let notes = Notes {
+                inputs: inputs.clone(),
+                ..Notes::default()
+            };
+            build_cold(dev, cluster, &project, &args, files, notes).await
+        });
+        let cold = cold.await?;
+
+        let mut key = vec![json!(cold)];
+        if purpose == Purpose::Tests {
+            let versions = Vec::from_iter(
+                files
+                    .iter()
+                    .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash)),
+            );
+            key.push(json!(short_hash(&tree::encode(&versions)?)));
+            cache.ttl = STACK_TTL;
+        }
+        let starting = cached(cluster, cache, key.into(), async || {
+            let machine = cluster.fork(&cold, new_name()).await?;
+            start(dev, cluster, &machine, purpose, files, args.ready_timeout).await?;
+            Ok(machine)
+        });
+        starting.await
+    })
+    .await
+}
+
+fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Failure> {
+    let file = project.root.join(project.settings.build.get_ref());
+    let option = if project.is_compose() {
+        "--compose"
+    } else {
+        "--file"
+    };
+    let mut words = Vec::from([
+        option.into(),
+        file.into_os_string(),
+        project.root.clone().into(),
+    ]);
+    words.extend(["--name", "dev"].map(OsString::from));
+    let options = project.settings.options.as_ref();
+    words.extend(
+        options
+            .into_iter()
+            .flat_map(|options| options.get_ref())
+            .map(OsString::from),
+    );
+
+    let parsed =
+        BuildArgs::augment_args(Command::new("").no_binary_name(true)).try_get_matches_from(words);
+    let args = parsed
+        .and_then(|parsed| BuildArgs::from_arg_matches(&parsed))
+        .map_err(|error| {
+            let text = error.to_string();
+            let problem = text
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .trim_start_matches("error: ");
+            let failure = options.map_or_else(
+                || Failure::usage(problem, ""),
+                |options| project.mistake(options, problem),
+            );
+            failure.and("`fpagent image build --help` lists the options")
+        })?;
+    Ok(BuildArgs {
+        pull: args.pull || pulls,
+        ..args
+    })
+}
+
+/// Returns a VM in the state of the cold snapshot.
+async fn build_cold<'a>(
+    dev: &Dev<'_>,
+    cluster: Cluster<'a>,
+    project: &Project,
+    args: &BuildArgs,
+    files: &Listing,
+    mut notes: Notes,
+) -> Result<RunningVm<'a>, Failure> {
+    // A lease has one lock, which `cluster` needs for the cold snapshot. So the steps get another lease.
+    let machine = match build::Inputs::read(dev.context, args).await? {
+        build::Inputs::Compose(inputs) => {
+            let built = with_cluster(dev.context, async |steps| {
+                compose::build_cold(steps, &inputs).await
+            })
+            .await?;
+            notes.directory = inputs.project.folder().into();
+            notes.refresh = built.refresh;
+            cluster.fork(&built.snapshot, new_name()).await?
+        }
+        build::Inputs::Dockerfile(inputs) => {
+            let built = with_cluster(dev.context, async |steps| {
+                dockerfile::build_cold(steps, &inputs).await
+            });
+            let (snapshot, mut scope) = built.await?;
+            let dir = project.settings.dir.as_ref();
+            notes.directory = dir
+                .map_or(scope.config.folder(), |dir| dir.get_ref())
+                .into();
+            if notes.directory == Path::new("/") {
+                let problem = "the Dockerfile has no WORKDIR, so `dir` must say where the files go";
+                return Err(project.mistake(&project.settings.build, problem));
+            }
+            notes.user = scope.config.user.clone();
+            notes.ready = scope
+                .ready
+                .clone()
+                .map(|words| (words, scope.environment()));
+
+            let program = Vec::from_iter(scope.config.program().into_iter().map(str::to_owned));
+            notes.has_entry_point = !program.is_empty();
+            let must_be_first =
+                |first: &String| first.ends_with("/init") || first.ends_with("/systemd");
+            if program.first().is_some_and(|first| !must_be_first(first)) {
+                scope.config.entrypoint = [BUSYBOX, "sh", "-c", SUPERVISOR, BUSYBOX]
+                    .map(str::to_owned)
+                    .into();
+                scope.config.cmd = program;
+            }
+            let machine = cluster.fork(&snapshot, new_name()).await?;
+            dockerfile::store_config(&machine, &scope.config).await?;
+            machine
+        }
+    };
+
+    eprintln!("==> sending the worktree");
+    let link = link(dev, &machine)?;
+    start_mirror(&link, Some(&notes.directory)).await?;
+    let mut mirror = Mirror::look(link.clone(), &dev.worktree, false).await?;
+    check_sent(
+        mirror
+            .adopt(files, serde_json::to_vec(&notes).map_err(refused)?)
+            .await?,
+    )?;
+    // The server now reads its events, so that no fork has to.
+    Mirror::look(link, &dev.worktree, false).await?;
+    Ok(machine)
+}
+
+/// Gives a fork of the cold snapshot the worktree's files, and starts its servers.
+async fn start(
+    dev: &Dev<'_>,
+    cluster: Cluster<'_>,
+    machine: &RunningVm<'_>,
+    purpose: Purpose,
+    files: &Listing,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let project = dev.project()?;
+    let link = link(dev, machine)?;
+    let mut mirror = Mirror::look(link.clone(), &dev.worktree, false).await?;
+    mirror.disown_changes().await?;
+    check_sent(mirror.send(files).await?)?;
+    let notes = Notes::of(&mirror)?;
+
+    let starting = async {
+        if project.is_compose() {
+            compose::start(machine, timeout).await?;
+        } else if notes.has_entry_point || notes.ready.is_some() {
+            let mut ready = tool(&[BUSYBOX, "true"]);
+            if let Some((words, variables)) = &notes.ready {
+                ready.argv = words.iter().cloned().map(Into::into).collect();
+                ready.env = variables.iter().cloned().map(Into::into).collect();
+                ready.cwd = Default::default();
+                ready.user = notes.user.clone();
+            }
+            dockerfile::wait_until_ready(cluster, machine, ready, timeout).await?;
+        }
+
+        // A worktree's user may want to start a server with `fpagent dev` itself.
+        let reach = dev.context.reach_for(timeout)?;
+        for port in project
+            .settings
+            .ports
+            .iter()
+            .filter(|_| purpose == Purpose::Tests)
+        {
+            eprintln!("==> waiting for port {port}");
+            let request = WaitVmRequest {
+                vm: link.vm.clone(),
+                until: WaitFor::Port.into(),
+                port: port.get().into(),
+            };
+            ask!(reach, vms.wait_vm, request.clone())?;
+        }
+        Ok::<_, Failure>(())
+    };
+    tokio::select! {
+        biased;
+        started = starting => started?,
+        Ok(()) = machine.run(tool(&[BUSYBOX, "sh", "-c", WAIT_UNTIL_ENDED, BUSYBOX])) => {
+            machine.show_console().await?;
+            return Err(Failure::refused("the entry point has ended before it was ready", "its output is above"));
+        }
+    }
+
+    let mut is_refreshed = true;
+    if project.settings.refresh.is_some() {
+        let refreshed = notes.refresh(dev, &link).await;
+        is_refreshed = refreshed.is_ok();
+        // A worktree's machine repeats it, and then warns.
+        refreshed.or_else(|failure| (purpose == Purpose::Worktree).then_some(()).ok_or(failure))?;
+    }
+    Mirror::look(link, &dev.worktree, is_refreshed)
+        .await?
+        .disown_changes()
+        .await
+}
+
+fn link(dev: &Dev<'_>, machine: &RunningVm<'_>) -> Result<Link, Failure> {
+    Ok(Link {
+        reach: Rc::new(dev.context.reach()?),
+        vm: machine.id.clone(),
+    })
+}
+
+fn check_sent(is_sent: bool) -> Result<(), Failure> {
+    let problem = "a program of the build keeps changing files of the worktree";
+    is_sent
+        .then_some(())
+        .ok_or_else(|| Failure::refused(problem, "let Git ignore them"))
+}
+
+/// Starts the mirror's server, unless it runs. Only its first start needs the directory.
+pub(super) async fn start_mirror(link: &Link, directory: Option<&Path>) -> Result<(), Failure> {
+    let mut start = tool(&[PROGRAM, "mirror"]);
+    start
+        .argv
+        .extend(directory.map(|path| path.as_os_str().as_encoded_bytes().to_vec().into()));
+    start.env.push(format!("{LABEL}=").into());
+    RunningVm::new(&link.reach, link.vm.clone())
+        .run(start)
+        .await
+}
+
+/// Makes one fork of a snapshot. Waits if the cluster is full.
+pub(super) async fn fork(
+    context: &Context,
+    snapshot: &str,
+    request: ForkRequest,
+) -> Result<ForkedVm, Failure> {
+    let request = ForkRequest {
+        source: format!("@{snapshot}"),
+        count: 1,
+        queue_ms: units::millis(QUEUE),
+        request_id: ulid::Ulid::new().to_string(),
+        ..request
+    };
+    let reach = context.reach_queued(request.queue_ms)?;
+    let child = change!(reach, vms.fork, request)?
+        .children
+        .pop()
+        .unwrap_or_default();
+    if child.error.is_empty() {
+        return Ok(child);
+    }
+    let _it_expires_otherwise = change!(
+        reach,
+        vms.delete_vm,
+        DeleteVmRequest {
+            vm: child.id,
+            force: true
+        }
+    );
+    Err(Failure::refused(child.error, ""))
+}

@@ -1,0 +1,113 @@
+//! `fpagent dev --stack`: the machine of one test. The fixtures of the packages start this, so that they need no logic of their own.
+//!
+//! The VM lives as long as this command's standard input. If the test's runner is killed, the pipe closes. If this command is
+//! killed too, its lease ends.
+
+use std::{collections::BTreeMap, num::NonZeroU16, rc::Rc, time::Duration};
+
+use client::{change, failure::Failure};
+use proto::v1::{ForkRequest, set_serving_request::Change};
+use serde::Serialize;
+
+use super::{
+    Dev,
+    machine::{set_lifetime, ttl},
+    ports,
+    snapshots::{self, Purpose, STACK_TTL},
+};
+use crate::{commands::build::with_cluster, terminal};
+
+/// How long the machine of a failed test is kept.
+const KEPT_FOR: Duration = Duration::from_secs(3600);
+/// Many tests may fail at once, so their machines soon free their memory.
+const SLEEP_AFTER: Duration = Duration::from_secs(60);
+
+/// The line that tells a fixture about its machine.
+#[derive(Serialize)]
+struct Stack<'a> {
+    vm: &'a str,
+    snapshot: &'a str,
+    /// The address of the first port.
+    url: Option<String>,
+    /// The same as the guest sees it, for a browser that uses the proxy.
+    base_url: Option<String>,
+    proxy: String,
+    /// The local port of each port of the guest.
+    ports: BTreeMap<NonZeroU16, u16>,
+    /// What to tell the user if the machine is kept.
+    advice: String,
+}
+
+pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), Failure> {
+    let mut input = terminal::input();
+    let serving = with_cluster(dev.context, async |cluster| {
+        let starting = async {
+            let snapshot = match snapshot {
+                Some(snapshot) => snapshot,
+                None => {
+                    snapshots::warm(dev, &dev.worktree.list().await?, Purpose::Tests, false).await?
+                }
+            };
+            let request = ForkRequest {
+                name: format!(
+                    "test-{}",
+                    ulid::Ulid::new().to_string()[16..].to_lowercase()
+                ),
+                keep: Some(cluster.lease.keeps()),
+                labels: [("stack".to_owned(), dev.identity.vm.clone())].into(),
+                ..ForkRequest::default()
+            };
+            let (child, renewed) = tokio::join!(
+                snapshots::fork(dev.context, &snapshot, request),
+                cluster.keep(&snapshot, Some(STACK_TTL))
+            );
+            renewed.and(child).map(|child| (snapshot, child.name))
+        };
+        let (snapshot, vm) = tokio::select! {
+            started = starting => started?,
+            None = input.recv() => return Ok(()),
+        };
+
+        announce(dev, &vm, &snapshot)?;
+        if input
+            .recv()
+            .await
+            .transpose()?
+            .is_some_and(|line| line.starts_with(b"keep"))
+        {
+            set_lifetime(cluster.reach, &vm, Some(ttl(KEPT_FOR))).await?;
+            let change = Some(Change::SleepAfterMs(units::millis(SLEEP_AFTER)));
+            change!(
+                cluster.reach,
+                gateway.set_serving,
+                SetServingRequest {
+                    vm: vm,
+                    change: change
+                }
+            )?;
+        }
+        Ok(())
+    });
+    serving.await
+}
+
+fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
+    let reach = Rc::new(dev.context.reach()?);
+    let ports = ports::forward(&reach, vm, &dev.project()?.settings.ports)?;
+    let first = ports.first();
+
+    let mut advice =
+        format!("The machine {vm} is kept for an hour:\n  fpagent logs {vm}\n  fpagent ssh {vm}\n");
+    advice.extend(first.map(|(port, _)| format!("  fpagent forward {vm} {port}\n")));
+    let stack = Stack {
+        vm,
+        snapshot,
+        url: first.map(|(_, local)| format!("http://127.0.0.1:{local}")),
+        base_url: first.map(|(port, _)| format!("http://localhost:{port}")),
+        proxy: format!("socks5://127.0.0.1:{}", ports::proxy(&reach, vm)?),
+        ports: ports.iter().copied().collect(),
+        advice,
+    };
+    dev.context
+        .say(serde_json::to_string(&stack).map_err(std::io::Error::from)?)
+}

@@ -1,0 +1,91 @@
+//! `fpguest mirror`: starts the server for `fpagent dev`, which [`tree::mirror`] describes.
+
+use std::{
+    fs::{self, Permissions},
+    io::{self, Read as _, Write as _},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::{
+            fs::PermissionsExt as _,
+            net::{UnixListener, UnixStream},
+            process::CommandExt as _,
+        },
+    },
+    path::Path,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tree::{
+    LENGTH,
+    mirror::{SOCKET, STATE, Server},
+};
+
+/// The pause after each reading of events, so that a busy program's events are merged.
+const EVENT_PAUSE: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 200_000_000,
+};
+/// A client that is silent for this long has gone.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_WATCHES: &str = "/proc/sys/fs/inotify/max_user_watches";
+
+/// The first start in a guest names the directory. `serve` is the server itself, with its socket as standard input.
+pub fn run(words: &[String]) -> io::Result<()> {
+    let link = Path::new(STATE).join("directory");
+    match words {
+        [word] if word == "serve" => return serve(&fs::read_link(link)?),
+        [directory] => {
+            fs::create_dir_all(directory)?;
+            fs::create_dir_all(STATE)?;
+            fs::set_permissions(STATE, Permissions::from_mode(0o711))?;
+            std::os::unix::fs::symlink(directory, link)?;
+        }
+        _ if UnixStream::connect(SOCKET).is_ok() => return Ok(()),
+        _ => drop(fs::read_link(link)?),
+    }
+
+    // The kernel's default depends on the memory, and a small guest has fewer watches than a large project has directories.
+    fs::write(MAX_WATCHES, "1048576")?;
+    let _none_after_a_boot = fs::remove_file(SOCKET);
+    let listener = UnixListener::bind(SOCKET)?;
+    fs::set_permissions(SOCKET, Permissions::from_mode(0o600))?;
+    Command::new("/proc/self/exe")
+        .arg0("fpguest")
+        .args(["mirror", "serve"])
+        .stdin(OwnedFd::from(listener))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .spawn()
+        .map(drop)
+}
+
+fn serve(directory: &Path) -> io::Result<()> {
+    let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut server = Server::new(directory.into(), STATE.into())?;
+    loop {
+        let mut all = [listener.as_fd(), server.events()]
+            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+        rustix::io::retry_on_intr(|| poll(&mut all, None))?;
+        server.read_events()?;
+
+        let mut clients = [PollFd::new(&listener, PollFlags::IN)];
+        if rustix::io::retry_on_intr(|| poll(&mut clients, Some(&EVENT_PAUSE)))? > 0 {
+            let _the_client_repeats_it = answer(&mut server, listener.accept()?.0);
+        }
+    }
+}
+
+fn answer(server: &mut Server, mut client: UnixStream) -> io::Result<()> {
+    client.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+    client.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+    let mut length = [0; LENGTH];
+    client.read_exact(&mut length)?;
+    let mut request = vec![0; u32::from_le_bytes(length) as usize];
+    client.read_exact(&mut request)?;
+
+    let reply = server.answer(tree::decode(&request)?);
+    client.write_all(&tree::encode(&reply)?)
+}

@@ -1,0 +1,177 @@
+//! Answers the requests of `fpagent dev`, one at a time.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    os::fd::{AsFd as _, BorrowedFd},
+    path::PathBuf,
+};
+
+use super::{
+    MirrorRequest, Status, Update, Verdicts,
+    journal::Journal,
+    watch::Watch,
+    writes::{self, Planned},
+};
+use crate::{
+    Tree, commit,
+    git::IGNORE_FILE,
+    message::{Commit, Reply, Request},
+    names::{self, about},
+    record::Record,
+    root::Root,
+};
+
+pub struct Server {
+    directory: PathBuf,
+    /// Where contents wait for their commit.
+    records: PathBuf,
+    /// The contents that have arrived for the next update.
+    record: Option<Record>,
+    journal: Journal,
+    watch: Watch,
+    needs_refresh: bool,
+}
+
+impl Server {
+    /// Mirrors into `directory`, and keeps its own files in `state`.
+    pub fn new(directory: PathBuf, state: PathBuf) -> io::Result<Self> {
+        Ok(Self {
+            directory,
+            journal: Journal::open(&state)?,
+            records: state.join("records"),
+            record: None,
+            watch: Watch::new()?,
+            needs_refresh: false,
+        })
+    }
+
+    /// Becomes readable when [`Self::read_events`] has work. If too many events wait, the next status looks at all files.
+    pub fn events(&self) -> BorrowedFd<'_> {
+        self.watch.events.as_fd()
+    }
+
+    pub fn read_events(&mut self) -> io::Result<()> {
+        self.watch.read_events()
+    }
+
+    pub fn answer(&mut self, request: Request) -> Reply {
+        self.carry_out(request)
+            .unwrap_or_else(|error| Reply::Failed(error.to_string()))
+    }
+
+    fn carry_out(&mut self, request: Request) -> io::Result<Reply> {
+        let mut root = Root::open(&self.directory)
+            .map_err(|error| about(self.directory.as_os_str().as_encoded_bytes(), error))?;
+
+        Ok(match request {
+            Request::Mirror(MirrorRequest::Status(verdicts)) => {
+                Reply::Status(self.status(&mut root, verdicts)?)
+            }
+            Request::Mirror(MirrorRequest::Base) => Reply::Base(self.journal.base.clone()),
+            Request::Mirror(MirrorRequest::Update(update)) => {
+                Reply::Edited(self.update(&mut root, update)?)
+            }
+            Request::Read(pieces) => Reply::Bytes(self.journal.read(&mut root, &pieces)?.into()),
+            Request::Put(chunks) => {
+                let mut record = self.take_record(&mut root)?;
+                chunks.iter().try_for_each(|chunk| record.put(chunk))?;
+                self.record = Some(record);
+                Reply::Done
+            }
+            other => {
+                let mut tree = Tree::new(self.records.clone());
+                tree.root = Some(root);
+                tree.carry_out(other)?
+            }
+        })
+    }
+
+    fn take_record(&mut self, root: &mut Root) -> io::Result<Record> {
+        let load = || Record::load(&self.records, "", b"", root);
+        self.record.take().map_or_else(load, Ok)
+    }
+
+    fn status(&mut self, root: &mut Root, verdicts: Verdicts) -> io::Result<Status> {
+        // Each sync begins here, so these are the remains of an interrupted one.
+        self.record = None;
+        self.needs_refresh &= !verdicts.is_refreshed;
+        self.watch.add_verdicts(verdicts.ignored);
+
+        let mut status = Status {
+            token: self.journal.token,
+            notes: self.journal.notes.clone(),
+            needs_refresh: self.needs_refresh,
+            ..Status::default()
+        };
+        self.watch.examine(root, &self.journal.base, &mut status)?;
+
+        let unknown = status
+            .unknown
+            .iter()
+            .map(|name| name.strip_suffix(b"/").unwrap_or(name));
+        let directories = unknown
+            .flat_map(names::with_ancestors)
+            .map(|path| names::split(path).0);
+        for directory in BTreeSet::from_iter(directories) {
+            let path = names::join(directory, IGNORE_FILE.as_bytes());
+            let is_shared = self
+                .journal
+                .base
+                .get(&path)
+                .is_some_and(|one| !one.is_guests_own);
+            let node = root.node(&path)?;
+            if node.is_text && (!is_shared || status.changes.contains_key(&path)) {
+                root.read(
+                    &path,
+                    &(0..node.size),
+                    status.rules.entry(path.clone()).or_default(),
+                )?;
+            }
+        }
+        Ok(status)
+    }
+
+    fn update(&mut self, root: &mut Root, update: Update) -> io::Result<Vec<usize>> {
+        // The client repeats a request whose reply was lost.
+        if update.token == self.journal.token {
+            return Ok(Vec::new());
+        }
+        let mut record = self.take_record(root)?;
+        let is_dispensable =
+            |path: &[u8]| !self.journal.base.contains_key(path) && self.watch.is_ignored(path);
+        let writes = match writes::plan(root, &update.entries, is_dispensable)? {
+            Planned::Writes(writes) => writes,
+            Planned::Edited(indexes) => return Ok(indexes),
+        };
+
+        if !writes.is_empty() {
+            update
+                .chunks
+                .iter()
+                .try_for_each(|chunk| record.put(chunk))?;
+            self.needs_refresh = true;
+            let commit = Commit {
+                writes,
+                ..Commit::default()
+            };
+            root.forget_directories();
+            if !commit::run(root, &mut record, &commit, false)?.is_empty() {
+                return Ok(vec![0]);
+            }
+        }
+
+        for revision in &update.entries {
+            self.watch.suspect(&revision.path);
+            if names::split(&revision.path).1 == IGNORE_FILE.as_bytes() {
+                self.watch.forget_verdicts();
+            }
+        }
+        self.watch
+            .add_verdicts(update.ignored.into_iter().map(|path| (path, true)));
+        root.forget_directories();
+        self.journal
+            .append(root, update.token, update.entries, update.notes)?;
+        Ok(Vec::new())
+    }
+}

@@ -1,0 +1,174 @@
+//! Finds the paths that differ from the base, by looking only at those that inotify has named.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    io,
+    mem::{MaybeUninit, take},
+    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+};
+
+use rustix::{
+    fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags},
+    io::Errno,
+};
+
+use super::{Base, Status, below};
+use crate::{
+    message::{Kind, Node},
+    names::{self, about},
+    root::{Root, kind_of},
+};
+
+pub struct Watch {
+    pub events: OwnedFd,
+    /// The directory of each watch.
+    directories: BTreeMap<i32, Vec<u8>>,
+    watched: BTreeSet<Vec<u8>>,
+    /// The paths that may differ from the base. The empty path stands for all.
+    suspects: BTreeSet<Vec<u8>>,
+    /// Whether Git ignores a path that is not in the base. Those of directories end with `/`.
+    verdicts: BTreeMap<Vec<u8>, bool>,
+}
+
+impl Watch {
+    pub fn new() -> io::Result<Self> {
+        Ok(Self {
+            events: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?,
+            directories: BTreeMap::new(),
+            watched: BTreeSet::new(),
+            suspects: [Vec::new()].into(),
+            verdicts: BTreeMap::new(),
+        })
+    }
+
+    /// Empties the kernel's queue. An event is in it before the call that has caused it returns.
+    pub fn read_events(&mut self) -> io::Result<()> {
+        let mut buffer = [MaybeUninit::uninit(); 16 << 10];
+        let mut reader = Reader::new(&self.events, &mut buffer);
+        loop {
+            let event = match reader.next() {
+                Err(Errno::AGAIN) => return Ok(()),
+                event => event?,
+            };
+            if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+                self.suspects.insert(Vec::new());
+            } else if let Some(directory) = self.directories.get(&event.wd()) {
+                let name = event.file_name().map_or(&[][..], |name| name.to_bytes());
+                self.suspects.insert(names::join(directory, name));
+            }
+        }
+    }
+
+    pub fn add_verdicts(&mut self, verdicts: impl IntoIterator<Item = (Vec<u8>, bool)>) {
+        self.verdicts.extend(verdicts);
+    }
+
+    /// Must be called when the rules of Git may have changed.
+    pub fn forget_verdicts(&mut self) {
+        for (mut path, _) in take(&mut self.verdicts) {
+            path.pop_if(|last| *last == b'/');
+            self.suspects.insert(path);
+        }
+    }
+
+    /// True if Git ignores the file `path`, or a directory above it.
+    pub fn is_ignored(&self, path: &[u8]) -> bool {
+        let directories = names::with_ancestors(path).map(|part| [part, b"/"].concat());
+        let mut all = directories.chain([path.to_vec()]);
+        all.any(|name| self.verdicts.get(&name) == Some(&true))
+    }
+
+    /// Must be called when the base of `path` has changed. It may be in a directory that was ignored so far.
+    pub fn suspect(&mut self, path: &[u8]) {
+        let unwatched = names::with_ancestors(path).skip(1);
+        let top = unwatched
+            .filter(|part| !self.watched.contains(*part))
+            .last();
+        self.suspects.insert(top.unwrap_or(path).to_vec());
+    }
+
+    /// Adds the changes and the unknown paths to `status`. Both stay suspects.
+    pub fn examine(&mut self, root: &mut Root, base: &Base, status: &mut Status) -> io::Result<()> {
+        self.read_events()?;
+        let mut left = self.suspects.clone();
+        let mut kept = BTreeSet::new();
+
+        while let Some(path) = left.pop_first() {
+            if names::reserved_part(&path).is_some() {
+                continue;
+            }
+            let counts = (status.changes.len(), status.unknown.len());
+            match self.look_at(root, base, &path, status) {
+                Ok(next) => left.extend(next),
+                // A program has just removed it, so there is another event.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(about(&path, error)),
+            }
+            if counts != (status.changes.len(), status.unknown.len()) {
+                kept.insert(path);
+            }
+        }
+        self.suspects = kept;
+        Ok(())
+    }
+
+    /// Returns the paths below `path` that must be looked at too.
+    fn look_at(
+        &mut self,
+        root: &mut Root,
+        base: &Base,
+        path: &[u8],
+        status: &mut Status,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        let kind = if path.is_empty() {
+            Kind::Directory
+        } else {
+            root.entry(path)?
+                .map_or(Kind::Missing, |entry| kind_of(&entry.stat))
+        };
+        let synced = base.get(path).map(|synced| synced.node);
+        let mut next = Vec::from_iter(below(base, path).map(|(path, _)| path.clone()));
+
+        let (name, is_known) = match kind {
+            Kind::Directory => ([path, b"/"].concat(), path.is_empty() || !next.is_empty()),
+            Kind::File | Kind::Link => (path.to_vec(), synced.is_some()),
+            Kind::Missing | Kind::Special => (Vec::new(), true),
+        };
+        let verdict = self.verdicts.get(&name).copied();
+        if !is_known && verdict.is_none() {
+            status.unknown.push(name);
+        }
+        let counts = is_known || verdict == Some(false);
+
+        let mut node = Node::default();
+        if counts && kind == Kind::Directory {
+            // The watch comes first, so that no new entry can fall between the two.
+            self.watch(root, path)?;
+            next.extend(root.names(path)?.iter().map(|name| names::join(path, name)));
+        } else if counts && kind != Kind::Special {
+            node = root.node(path)?;
+        }
+        if !node.is_like(&synced.unwrap_or_default()) {
+            status.changes.insert(path.to_vec(), node);
+        }
+        Ok(next)
+    }
+
+    fn watch(&mut self, root: &Root, directory: &[u8]) -> io::Result<()> {
+        // A write through a mapping has no event until its file is closed.
+        let events = WatchFlags::MODIFY
+            | WatchFlags::CLOSE_WRITE
+            | WatchFlags::ATTRIB
+            | WatchFlags::CREATE
+            | WatchFlags::DELETE
+            | WatchFlags::MOVE
+            | WatchFlags::DELETE_SELF
+            | WatchFlags::MOVE_SELF;
+        let path = root.path().join(OsStr::from_bytes(directory));
+        let number = inotify::add_watch(&self.events, path, events | WatchFlags::DONT_FOLLOW)?;
+        self.directories.insert(number, directory.to_vec());
+        self.watched.insert(directory.to_vec());
+        Ok(())
+    }
+}

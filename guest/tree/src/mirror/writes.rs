@@ -1,0 +1,141 @@
+//! Completes the files of an update with their directories.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
+
+use super::Revision;
+use crate::{
+    message::{Change, Kind, Node},
+    names,
+    root::Root,
+};
+
+pub enum Planned {
+    Writes(Vec<Change>),
+    /// The indexes of the revisions whose paths the guest has changed since the client has looked.
+    Edited(Vec<usize>),
+}
+
+/// `is_dispensable` says whether a path may be overwritten whatever it has.
+pub fn plan(
+    root: &mut Root,
+    revisions: &[Revision],
+    is_dispensable: impl Fn(&[u8]) -> bool,
+) -> io::Result<Planned> {
+    let mut writes = Writes::default();
+    let mut edited = Vec::new();
+
+    for (
+        index,
+        Revision {
+            path,
+            synced,
+            replaces,
+        },
+    ) in revisions.iter().enumerate()
+    {
+        let Some(expected) = replaces else { continue };
+        let before = root.node(path)?;
+        let present = if before.has_content() {
+            before
+        } else {
+            Node::default()
+        };
+        if present.is_like(&synced.node) {
+            continue;
+        }
+        if !present.is_like(expected) && !is_dispensable(path) {
+            edited.push(index);
+        }
+
+        writes.add(path, before, like_git(synced.node, before));
+        if synced.node.exists() {
+            writes.clear_directory(root, path)?;
+            writes.create_directories(root, path)?;
+        }
+    }
+
+    if !edited.is_empty() {
+        return Ok(Planned::Edited(edited));
+    }
+    writes.remove_emptied(root)?;
+    Ok(Planned::Writes(writes.0.into_values().collect()))
+}
+
+/// A file that exists keeps its owner, and all of its permissions that Git does not record.
+fn like_git(mut new: Node, old: Node) -> Node {
+    new.mode &= 0o777;
+    if new.kind == Kind::File && old.kind == Kind::File {
+        let executable = if new.mode & 0o100 == 0 {
+            0
+        } else {
+            (old.mode & 0o444) >> 2
+        };
+        new.mode = old.mode & 0o666 | executable;
+    }
+    if new.exists() {
+        new.owner = old.owner;
+    }
+    new
+}
+
+#[derive(Default)]
+struct Writes(BTreeMap<Vec<u8>, Change>);
+
+impl Writes {
+    fn add(&mut self, path: &[u8], before: Node, after: Node) {
+        let change = Change {
+            path: path.to_vec(),
+            before,
+            after,
+            inherits_owner: !before.exists(),
+        };
+        self.0.insert(path.to_vec(), change);
+    }
+
+    /// Deletes the entries of a directory that a file replaces, also those that Git ignores.
+    fn clear_directory(&mut self, root: &mut Root, path: &[u8]) -> io::Result<()> {
+        for name in root.names(path)? {
+            let entry = names::join(path, &name);
+            self.add(&entry, root.node(&entry)?, Node::default());
+            self.clear_directory(root, &entry)?;
+        }
+        Ok(())
+    }
+
+    fn create_directories(&mut self, root: &mut Root, path: &[u8]) -> io::Result<()> {
+        for directory in names::with_ancestors(path).skip(1) {
+            if root.directory(directory)?.is_some() {
+                break;
+            }
+            let before = root.node(directory)?;
+            let after = Node {
+                kind: Kind::Directory,
+                mode: 0o755,
+                owner: before.owner,
+                ..Node::default()
+            };
+            self.add(directory, before, after);
+        }
+        Ok(())
+    }
+
+    fn remove_emptied(&mut self, root: &mut Root) -> io::Result<()> {
+        let deleted = self.0.values().filter(|change| !change.after.exists());
+        let above = deleted.flat_map(|change| names::with_ancestors(&change.path).skip(1));
+        let directories = BTreeSet::from_iter(above.map(<[u8]>::to_vec));
+
+        for directory in directories.iter().rev() {
+            let is_deleted = |name: &Vec<u8>| self.0.contains_key(&names::join(directory, name));
+            let is_emptied = !self.0.contains_key(directory)
+                && super::below(&self.0, directory).all(|(_, change)| !change.after.exists())
+                && root.names(directory)?.iter().all(is_deleted);
+            if is_emptied {
+                self.add(directory, root.node(directory)?, Node::default());
+            }
+        }
+        Ok(())
+    }
+}
