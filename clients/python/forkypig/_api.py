@@ -19,6 +19,7 @@ from grpclib.config import Configuration
 from grpclib.events import SendRequest, listen
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
+from . import _logins
 from ._results import Error
 from .v1 import (
     archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, lease_grpc, map_grpc, node_grpc, node_pb2,
@@ -79,13 +80,16 @@ class Api:
     def __init__(self, url: str, key: str) -> None:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ValueError(f"{url!r} is not a gateway's address, such as http://127.0.0.1:7480: set FORKYPIG_URL")
+            problem = f"{url!r} is not a gateway's address, such as http://127.0.0.1:7480"
+            raise ValueError(f"{problem}: set FORKYPIG_URL, or run `fpagent login`")
         if not key:
             raise ValueError("there is no API key: set FORKYPIG_KEY to the output of `fpagent key create`")
 
         self._tls = None
         if parts.scheme == "https":
             self._tls = ssl.create_default_context()
+            if authorities := _logins.saved(url).authorities:
+                self._tls.load_verify_locations(cadata=authorities)
             self._tls.set_alpn_protocols(["h2"])
         self.url, self.key = url, key
         self._host, self._port = parts.hostname, parts.port or (443 if self._tls else 80)

@@ -196,7 +196,7 @@ class Volume(_Object[aio.Volume]):
 
 
 class Cluster:
-    """A connection to the HTTP gateway of any node. The defaults are FORKYPIG_URL and FORKYPIG_KEY."""
+    """A connection to any node's HTTP gateway. It defaults to FORKYPIG_URL and FORKYPIG_KEY, or the saved login."""
 
     def __init__(self, url: str | None = None, key: str | None = None) -> None:
         self._inner = aio.Cluster(url, key)
@@ -206,6 +206,16 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @contextmanager
+    def lease(self, ttl: float = 60) -> Iterator[str]:
+        """Yields a lease for `fork`. Its forks are deleted with the block, or `ttl` after this program has died."""
+        leasing = self._inner.lease(ttl)
+        lease = _wait(leasing.__aenter__())
+        try:
+            yield lease
+        finally:
+            _wait(leasing.__aexit__(None, None, None))
 
     close = _plain(aio.Cluster.close)
     create = _wrapped(aio.Cluster.create, Vm)

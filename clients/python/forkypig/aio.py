@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol, Self
 
-from . import _apply, _archives, _egress, _images, _loopback, _projects, _rates, _streams, _volumes
+from . import _apply, _archives, _egress, _images, _logins, _loopback, _projects, _rates, _streams, _volumes
 from ._api import Api, call
 from ._egress import Egress
 from ._files import REPLACE_FILE
@@ -44,7 +44,7 @@ Mounts = Mapping[str, Identified | str]
 
 
 class Cluster:
-    """A connection to the HTTP gateway of any node. The defaults are FORKYPIG_URL and FORKYPIG_KEY."""
+    """A connection to any node's HTTP gateway. It defaults to FORKYPIG_URL and FORKYPIG_KEY, or the saved login."""
 
     def __init__(self, url: str | None = None, key: str | None = None) -> None:
         self._url = (url or os.environ.get("FORKYPIG_URL", "")).strip()
@@ -53,7 +53,11 @@ class Cluster:
     @cached_property
     def api(self) -> Api:
         """The generated clients, for calls that have no method here."""
-        return Api(self._url, self._key)
+        # A key without an address may be another cluster's, and a login may have more rights than an empty key.
+        if self._key or "FORKYPIG_KEY" in os.environ:
+            return Api(self._url, self._key)
+        login = _logins.saved(self._url)
+        return Api(self._url or login.url, login.key)
 
     async def __aenter__(self) -> Self:
         return self
@@ -92,6 +96,26 @@ class Cluster:
         vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name, _is_created=True)
         await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)
         return vm
+
+    @asynccontextmanager
+    async def lease(self, ttl: float = 60) -> AsyncIterator[str]:
+        """Yields a lease for `fork`. Its forks are deleted with the block, or `ttl` after this program has died."""
+        lease = (await call(self.api.leases.CreateLease, lease_pb2.CreateLeaseRequest(ttl_ms=_ms(ttl)))).id
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(ttl / 6)
+                try:
+                    await call(self.api.leases.RenewLease, lease_pb2.RenewLeaseRequest(lease=lease))
+                except Error as error:
+                    logging.getLogger("forkypig").warning("a lease could not be renewed: %s", error)
+
+        renewing = asyncio.create_task(renew())
+        try:
+            yield lease
+        finally:
+            renewing.cancel()
+            await call(self.api.leases.EndLease, lease_pb2.EndLeaseRequest(lease=lease))
 
     async def vm(self, name: str) -> Vm:
         """Finds a VM by its name or id."""
@@ -230,16 +254,21 @@ class Source(Object):
         sleep_after: float | None = None, settings: Mapping[str, str] | None = None,
         secrets: Mapping[str, str | bytes] | None = None, egress: Egress | None = None, boot_disk: bool = False,
         volumes: Mounts | None = None, inherit_volumes: bool = True, cpus: int = 0, memory_mib: int = 0,
-        disk_mib: int = 0, rates: Rates | None = None, checkpoints: bool | None = None,
+        disk_mib: int = 0, rates: Rates | None = None, checkpoints: bool | None = None, lease: str = "",
+        labels: Mapping[str, str] | None = None, queue: float | None = None,
     ) -> list[Vm]:
         """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret.
 
         With `boot_disk`, copies of a snapshot boot its disk, without its processes.
         `volumes` adds to those that the copies share with the source. `cpus` and `memory_mib` must be within the
-        source's maxima. `checkpoints` replaces the setting that the copies inherit.
+        source's maxima. `checkpoints` replaces the setting that the copies inherit. A `lease` from `Cluster.lease`
+        takes the place of `ttl`. If the cluster is full, the call waits for up to `queue` seconds.
         """
+        if lease and ttl is not None:
+            raise ValueError("lease and ttl exclude each other")
         request = vm_pb2.ForkRequest(
-            source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
+            source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, labels=labels,
+            keep=lease_pb2.Keep(lease=lease) if lease else _keep(ttl), queue_ms=_ms(queue),
             sleep_after_ms=_ms(sleep_after), settings=settings, egress=_egress.message(egress),
             secrets={key: _bytes(value) for key, value in (secrets or {}).items()}, boot_disk=boot_disk,
             volumes=_mounts(volumes), no_volumes=not inherit_volumes, cpus=cpus, memory_bytes=memory_mib << 20,

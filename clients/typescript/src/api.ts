@@ -49,9 +49,10 @@ export class Api {
   constructor(
     readonly url: URL,
     key: string,
+    authorities?: string,
   ) {
     this.#key = key;
-    this.#connection = new Connection(url, key);
+    this.#connection = new Connection(url, key, authorities);
     this.transport = createGrpcTransport({ baseUrl: this.#connection.authority, sessionManager: this.#connection });
   }
 

@@ -5,15 +5,18 @@ import { type Client, createClient } from "@connectrpc/connect";
 import { Api, type CallOptions } from "./api.js";
 import { ForkyPigError } from "./errors.js";
 import { ArchiveService } from "./gen/forkypig/v1/archive_pb.js";
+import { LeaseService } from "./gen/forkypig/v1/lease_pb.js";
 import { SnapshotService } from "./gen/forkypig/v1/snapshot_pb.js";
 import { VmService, WaitFor } from "./gen/forkypig/v1/vm_pb.js";
+import { Lease } from "./lease.js";
+import { savedLogin } from "./logins.js";
 import { Snapshot, START_DEADLINE_MS, Vm } from "./machines.js";
-import { type Egress, egressPolicy, keep, mebibytes, whole } from "./messages.js";
+import { type Egress, egressPolicy, keep, mebibytes, milliseconds, whole } from "./messages.js";
 
 export interface ClusterOptions {
-  /** The address of any node's HTTP gateway. By default, `FORKYPIG_URL`. */
+  /** The address of any node's HTTP gateway. By default, `FORKYPIG_URL`, or else that of `fpagent login`. */
   url?: string | URL;
-  /** From `fpagent key create`. By default, `FORKYPIG_KEY`. */
+  /** From `fpagent key create`. By default, `FORKYPIG_KEY`, or else that of the address's login. */
   key?: string;
 }
 
@@ -37,15 +40,19 @@ export class Cluster implements AsyncDisposable {
   readonly #api: Api;
 
   constructor(options: ClusterOptions = {}) {
-    const address = String(options.url ?? process.env.FORKYPIG_URL ?? "").trim();
+    const givenUrl = String(options.url ?? process.env.FORKYPIG_URL ?? "").trim();
+    const givenKey = options.key ?? process.env.FORKYPIG_KEY;
+    // A key without an address may be another cluster's.
+    const login = givenUrl || givenKey === undefined ? savedLogin(givenUrl) : undefined;
+    const address = givenUrl || (login?.url ?? "");
     const url = URL.canParse(address) ? new URL(address) : undefined;
     if (!url || !/^https?:$/.test(url.protocol) || url.username || url.search || url.hash) {
-      throw new TypeError("set FORKYPIG_URL to the address of a gateway, such as https://vms.example.net");
+      throw new TypeError("run `fpagent login`, or set FORKYPIG_URL to a gateway, such as https://vms.example.net");
     }
 
-    const key = (options.key ?? process.env.FORKYPIG_KEY ?? "").trim();
+    const key = (givenKey ?? login?.key ?? "").trim();
     if (!/^\w+$/.test(key)) throw new TypeError("set FORKYPIG_KEY to the output of `fpagent key create`");
-    this.#api = new Api(url, key);
+    this.#api = new Api(url, key, login?.authorities);
   }
 
   /** Closes the connection. The VMs continue to run. */
@@ -95,6 +102,13 @@ export class Cluster implements AsyncDisposable {
     const image = (await this.#api.list(ArchiveService.method.pullImage, { reference }, { signal })).at(-1)?.image;
     if (!image) throw new ForkyPigError("the agent has ended the import without a result", "UNAVAILABLE");
     return image.id;
+  }
+
+  /** Creates a lease for `fork`. If this program dies, the cluster deletes the lease's forks after `ttlMs`, by default a minute. */
+  async lease(options: CallOptions & { ttlMs?: number } = {}): Promise<Lease> {
+    const { ttlMs = 60_000 } = options;
+    const request = { ttlMs: milliseconds("ttlMs", ttlMs) };
+    return new Lease(this.#api, (await this.#api.call(LeaseService.method.createLease, request, options)).id, ttlMs);
   }
 
   /** Finds a VM by its name or id. */

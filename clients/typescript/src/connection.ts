@@ -31,6 +31,7 @@ export class Connection {
   constructor(
     private readonly url: URL,
     private readonly key: string,
+    private readonly authorities?: string,
   ) {}
 
   async request(
@@ -58,7 +59,8 @@ export class Connection {
     if (session?.isOpen) return session;
 
     // Another call may have reconnected meanwhile.
-    if (!this.#session || this.#session === known) this.#session = dial(this.url, this.key, this.authority);
+    if (!this.#session || this.#session === known)
+      this.#session = dial(this.url, this.key, this.authority, this.authorities);
     return this.#session;
   }
 }
@@ -140,7 +142,7 @@ class Session {
   }
 }
 
-async function dial(url: URL, key: string, authority: string): Promise<Session> {
+async function dial(url: URL, key: string, authority: string, authorities?: string): Promise<Session> {
   const proxy = proxyFor(url);
   if (proxy && !(/^https?:/i.test(proxy) && URL.canParse(proxy) && !/%(?![\da-f]{2})/i.test(proxy))) {
     const form = "http://USER:PASSWORD@HOST:PORT, with %25 for a percent sign";
@@ -152,6 +154,7 @@ async function dial(url: URL, key: string, authority: string): Promise<Session> 
   const webSocket = new WebSocket(`${url.href.replace(/\/+$/, "")}/grpc`, "forkypig.v1", {
     agent: proxy ? new HttpsProxyAgent(proxy, { signal: late.signal }) : undefined,
     headers: { authorization: `Bearer ${key}` },
+    ca: authorities,
     perMessageDeflate: false,
   });
 

@@ -17,6 +17,7 @@ import {
 import { SnapshotService } from "./gen/forkypig/v1/snapshot_pb.js";
 import { type Vm as VmInfo, VmService, WaitFor } from "./gen/forkypig/v1/vm_pb.js";
 import { REPLACE_FILE } from "./gen/replace-file.js";
+import type { Lease } from "./lease.js";
 import { type MapOptions, map } from "./map.js";
 import {
   bytes,
@@ -48,6 +49,11 @@ export interface ForkOptions extends CallOptions {
   spread?: boolean;
   /** The cluster deletes the forks after this time, even if this program has crashed. */
   ttlMs?: number;
+  /** In place of `ttlMs`, deletes the forks when the lease ends. */
+  lease?: Lease;
+  labels?: Record<string, string>;
+  /** How long to wait if the cluster is full. */
+  queueMs?: number;
   /** `fpguest get KEY` in a fork prints a setting or a secret. */
   settings?: Record<string, string>;
   secrets?: Record<string, string | Uint8Array>;
@@ -115,16 +121,19 @@ export abstract class Source implements AsyncDisposable {
   }
 
   async #fork(count: number, options: ForkOptions): Promise<Forks> {
-    const { name, node, spread, settings, secrets = {}, checkpoints, signal } = options;
+    const { name, node, spread, labels, lease, settings, secrets = {}, checkpoints, signal } = options;
+    if (lease && options.ttlMs !== undefined) throw new TypeError("lease and ttlMs exclude each other");
     const request = {
       source: this.reference,
       count: whole("count", count, 1),
       name,
       node,
       spread,
+      labels,
+      queueMs: milliseconds("queueMs", options.queueMs),
       settings,
       secrets: Object.fromEntries(Object.entries(secrets).map(([key, value]) => [key, bytes(value)])),
-      keep: keep(options.ttlMs),
+      keep: lease ? { howLong: { case: "lease" as const, value: lease.id } } : keep(options.ttlMs),
       egress: egressPolicy(options.egress),
       cpus: whole("cpus", options.cpus),
       memoryBytes: mebibytes("memoryMib", options.memoryMib),

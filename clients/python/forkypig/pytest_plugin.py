@@ -1,0 +1,74 @@
+"""The fixture `stack`: a fork of the project's running stack for each test. forkypig.toml describes the stack."""
+
+import json
+import os
+import subprocess
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+_SNAPSHOTS: dict[Path, str] = {}
+"""Each directory's tests keep the files with which the first of them ran."""
+_ADVICE = pytest.StashKey[str]()
+_HAS_FAILED = pytest.StashKey[bool]()
+
+
+@dataclass(frozen=True)
+class Stack:
+    """The machine of one test."""
+
+    vm: str
+    """Its name."""
+    url: str
+    """The first of its `ports`, as http://127.0.0.1:PORT."""
+    ports: dict[int, int]
+    """The port on 127.0.0.1 for each port of the machine."""
+    proxy: str
+    """A SOCKS proxy through which a browser sees the machine's own localhost."""
+    base_url: str
+    """The first of its `ports`, for such a browser."""
+
+    def run(self, *command: str) -> str:
+        """Runs a program in the machine, and returns its output. Raises CalledProcessError if it fails."""
+        return subprocess.check_output([_fpagent(), "exec", self.vm, "--", *command], text=True)
+
+
+def _fpagent() -> str:
+    return os.environ.get("FPAGENT") or "fpagent"
+
+
+@pytest.fixture
+def stack(request: pytest.FixtureRequest) -> Iterator[Stack]:
+    """A fork of the running stack, with the worktree's files. That of a failed test is kept for an hour."""
+    directory = request.path.parent
+    words = [_fpagent(), "dev", "--stack", *filter(None, [_SNAPSHOTS.get(directory)])]
+    try:
+        process = subprocess.Popen(words, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    except FileNotFoundError:
+        pytest.exit("the fixture `stack` needs the program fpagent: put it on the PATH, or set FPAGENT", 1)
+
+    # The machine ends with the program's input.
+    with process:
+        assert process.stdin and process.stdout
+        if not (line := process.stdout.readline()):
+            pytest.fail("fpagent could not start the stack; its output says why", pytrace=False)
+        found = json.loads(line)
+        _SNAPSHOTS[directory] = found["snapshot"]
+        request.node.stash[_ADVICE] = found["advice"]
+
+        ports = {int(port): local for port, local in found["ports"].items()}
+        yield Stack(found["vm"], found["url"], ports, found["proxy"], found["base_url"])
+        if request.node.stash.get(_HAS_FAILED, False):
+            process.stdin.write("keep\n")
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Says in the report of a failed test how to open its machine."""
+    report = yield
+    if report.failed and report.when != "teardown" and _ADVICE in item.stash:
+        item.stash[_HAS_FAILED] = True
+        report.sections.append(("stack", item.stash[_ADVICE]))
+    return report
