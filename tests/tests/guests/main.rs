@@ -12,6 +12,7 @@ mod container_trees;
 mod containers;
 mod debian;
 mod desktop;
+mod dev;
 mod disks;
 mod dockerfiles;
 mod doctor;

@@ -1,0 +1,89 @@
+"""The fixtures `stack`, with examples/notes."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+
+import pytest
+from conftest import IMAGES, OPTIONS, Worktree
+
+from support import REPOSITORY, data
+
+FAILING = """
+def test_fails(stack):
+    assert "uncommitted" not in stack.run("cat", "index.html")
+"""
+HANGING = """
+import os
+def test_is_killed(stack):
+    os.kill(os.getpid(), 9)
+"""
+VITEST = """
+import { expect } from "vitest";
+import { test } from "forkypig/vitest";
+for (const text of ["milk", "eggs", "fails"])
+  test.concurrent(text, async ({ stack }) => {
+    const page = await fetch(stack.url, { method: "POST", body: `text=${text.replace("fails", "other")}` });
+    expect(await page.text()).toContain(`<ul><li>${text}</li></ul>`);
+  }, 120_000);
+"""
+
+
+@pytest.fixture
+def notes(tmp_path):
+    tree = Worktree(shutil.copytree(REPOSITORY / "examples/notes", tmp_path / "notes"))
+    with open(tree / "forkypig.toml", "a") as settings:
+        print(f'options = [{OPTIONS}, "--build-arg", "BASE=docker-archive:{IMAGES}/python.tar"]', file=settings)
+    tree.sh("git init -q")
+    tree.commit()
+    return tree
+
+
+def run(tree, *words):
+    done = subprocess.run(words, cwd=tree.path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    print(done.stdout)
+    return done.stdout
+
+
+def machines():
+    return data("vm", "ls")["items"]
+
+
+def test_pytest_keeps_only_the_machine_of_a_failed_test(notes):
+    pytest = [sys.executable, "-m", "pytest", "-p", "forkypig.pytest_plugin", "--disable-plugin-autoload"]
+    assert "2 passed" in run(notes, *pytest) and not machines()
+
+    notes.sh("echo uncommitted >>index.html")
+    (notes / "tests/test_more.py").write_text(FAILING)
+    output = run(notes, *pytest)
+    [kept] = machines()
+    assert "1 failed, 2 passed" in output and f"fpagent ssh {kept['name']}" in output and kept["expires_at"]
+
+    (notes / "tests/test_more.py").write_text(HANGING)
+    run(notes, *pytest)
+    deadline = time.monotonic() + 30
+    while len(machines()) > 1:
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def test_playwright_and_vitest_give_each_test_its_own_stack(notes):
+    if "FP_TEST_WITHOUT_NODE" in os.environ:
+        pytest.skip("Node.js is missing")
+    package = REPOSITORY / "clients/typescript"
+    versions = json.loads((package / "package.json").read_text())["devDependencies"]
+    tools = " ".join(f"{name}@{versions[name]}" for name in ("@playwright/test", "vitest"))
+    (notes / "package.json").write_text('{"private": true, "type": "module"}')
+    notes.sh(f"npm install --silent --prefer-offline ../$(cd .. && npm pack --silent {package} | tail -n 1) {tools}")
+
+    options = {"timeout": 300_000, "use": {"launchOptions": {"executablePath": shutil.which("chromium")}}}
+    (notes / "playwright.config.js").write_text(f"export default {json.dumps(options)}")
+    assert "4 passed" in run(notes, "npx", "playwright", "test", "--workers", "4") and not machines()
+
+    (notes / "notes.test.js").write_text(VITEST)
+    output = run(notes, "npx", "vitest", "run", "--no-color", "notes.test.js")
+    [kept] = machines()
+    assert "1 failed | 2 passed" in output and f"fpagent ssh {kept['name']}" in output

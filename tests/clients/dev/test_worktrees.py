@@ -1,0 +1,97 @@
+"""`fpagent dev` in worktrees."""
+
+import signal
+import time
+
+import httpx
+
+from support import data
+
+
+def test_commands_see_the_worktree_and_their_changes_come_back(tree):
+    tree.sh("mkdir src; echo a >src/a; echo secret >.env; echo .env >>.gitignore; echo .env >>.dockerignore")
+    assert tree.dev("cat src/a made-by-build cache/old; [ ! -e .env ]; [ ! -e .git ]") == "a\nbuilt\nkept\n"
+    assert tree.sh("git status --short") == " M .dockerignore\n M .gitignore\n?? src/\n"
+    time_of_text = tree.dev("stat -c %y text")
+
+    # What was sent does not return, and neither does what Git ignores.
+    tree.sh("mv src lib; echo file >src")
+    tree.dev("[ -f src ]; mkdir -p new/deep .tool/v; echo b >new/deep/b; echo x >cache/x; echo '*' >.tool/.gitignore;"
+             "rm lib/a; exit 7", code=7)
+    assert tree.errors == "deleted   lib/a\nadded     new/deep/b\n"
+    tree.dev("echo later >.tool/v/state")
+    assert tree.errors == "" and not (tree / "cache").exists() and not (tree / ".tool").exists()
+    assert tree.dev("stat -c %y text") == time_of_text
+
+    tree.fp("apply", "--undo", ".")
+    assert (tree / "lib/a").exists() and tree.dev("cat lib/a; [ ! -e new ]") == "a\n"
+    assert type(tree)(tree / "lib").dev("pwd") == "/app/lib\n"
+
+    # Edits during a run merge, and a conflict changes nothing.
+    running = tree.pausing("sed -i s/1/guest/ text")
+    tree.sh("sed -i s/9/local/ text")
+    assert "merged    text" in running.communicate()[1]
+    assert tree.dev("sed -n '1p;9p' text") == "guest\nlocal\n"
+    running = tree.pausing("sed -i s/5/guest/ text; echo also >also")
+    tree.sh("sed -i s/5/local/ text")
+    assert "conflict  text" in running.communicate()[1] and running.returncode == 1
+    assert not (tree / "also").exists()
+    [vm] = data("vm", "ls")["items"]
+    assert not vm["expires_at"]
+    tree.fp("dev", "--rm", code=1)
+    assert tree.fp("dev", "--ours", "--", "sed", "-n", "5p", "text") == "local\n" and (tree / "also").exists()
+    assert data("vm", "ls")["items"][0]["expires_at"]
+
+    # An undo restores the machine, and never the user's files.
+    tree.dev("echo data >/database; echo migration >0001")
+    tree.dev("rm /database")
+    tree.sh("rm 0001")
+    tree.fp("undo", ".")
+    assert tree.dev("cat /database; [ ! -e 0001 ]; echo migration >0001") == "data\n" and (tree / "0001").exists()
+
+    # Work of other commands is kept until it has come back, also through sleep and a boot.
+    tree.fp("exec", ".", "--", "sh", "-c", "echo by-exec >by-exec; echo last words >/dev/console")
+    assert not data("vm", "ls")["items"][0]["expires_at"]
+    tree.fp("vm", "suspend", ".")
+    tree.fp("exec", ".", "--", "true")
+    assert "last words" in tree.fp("logs", ".")
+    tree.fp("vm", "stop", ".")
+    tree.fp("dev", "--rm")
+    assert (tree / "by-exec").exists() and not data("vm", "ls")["items"]
+
+
+def test_worktrees_share_a_build_until_a_dependency_changes(tree):
+    other = tree.add("other")
+    (other / "index.html").write_text("two\n")
+    watches = [one.start("dev") for one in (tree, other)]
+    try:
+        ports = [watch.stdout.readline().rpartition(":")[2].strip() for watch in watches]
+        assert [httpx.get(f"http://127.0.0.1:{port}").text for port in ports] == ["one\n", "two\n"]
+        (other / "index.html").write_text("three\n")
+        deadline = time.monotonic() + 60
+        while httpx.get(f"http://127.0.0.1:{ports[1]}").text != "three\n":
+            assert time.monotonic() < deadline
+    finally:
+        for watch in watches:
+            watch.send_signal(signal.SIGINT)
+    assert sum(watch.communicate()[1].count("sending the worktree") for watch in watches) == 1
+
+    # A failed build leaves the old machine.
+    tree.dev("echo data >/database")
+    tree.sh("echo RUN false >>Dockerfile")
+    tree.dev("true", code=1)
+    assert "Dockerfile has changed" in tree.errors and tree.fp("exec", ".", "--", "cat", "/database") == "data\n"
+    tree.sh("git checkout -q Dockerfile; echo flask >requirements.txt")
+    tree.dev("[ ! -e /database ]")
+    assert "requirements.txt has changed" in tree.errors and "gives you the old machine" in tree.errors
+
+    # The guest cannot direct a build on this computer.
+    tree.dev("echo ADD http://192.0.2.1/ /loot >>Dockerfile")
+    tree.dev("true", code=1)
+    assert "a program in the machine has changed Dockerfile" in tree.errors
+
+
+def test_a_missing_file_gets_an_example(tree):
+    (tree / "forkypig.toml").unlink()
+    tree.dev("true", code=2)
+    assert 'build = "Dockerfile"' in tree.errors
