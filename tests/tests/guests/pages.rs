@@ -93,9 +93,8 @@ fn network() -> anyhow::Result<()> {
 
 #[test]
 fn rates() -> anyhow::Result<()> {
-    Page::read("guides/rates.md")?
-        .run(&Cluster::with_image(1)?)
-        .map(drop)
+    let (_, page) = Page::read("guides/sizes.md")?.split("fpagent vm create web")?;
+    page.run(&Cluster::with_image(1)?).map(drop)
 }
 
 #[test]
@@ -340,7 +339,8 @@ fn suspending() -> anyhow::Result<()> {
 
 #[test]
 fn sizes() -> anyhow::Result<()> {
-    let printed = Page::read("guides/sizes.md")?.run(&Cluster::with_image(1)?)?;
+    let (page, _) = Page::read("guides/sizes.md")?.split("fpagent vm create web")?;
+    let printed = page.run(&Cluster::with_image(1)?)?;
     assert!(printed.lines().any(|line| line == "2"), "{printed}");
     Ok(())
 }
