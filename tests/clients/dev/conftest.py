@@ -11,6 +11,7 @@ from support import data, fp
 IMAGES = Path(os.environ["FP_IMAGES"])
 OPTIONS = '"--memory", "256M", "--disk", "1G"'
 DOCKERFILE = f"""FROM docker-archive:{IMAGES}/base.tar
+RUN busybox --install -s /usr/bin
 WORKDIR /app
 COPY . .
 RUN echo built >made-by-build && mkdir cache && echo kept >cache/old

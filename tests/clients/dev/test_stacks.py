@@ -14,7 +14,7 @@ from support import REPOSITORY, data
 
 FAILING = """
 def test_fails(stack):
-    assert "uncommitted" not in stack.run("cat", "index.html")
+    assert "uncommitted" not in stack.run("sh", "-c", "cat index.html")
 """
 HANGING = """
 import os
@@ -60,7 +60,7 @@ def test_pytest_keeps_only_the_machine_of_a_failed_test(notes):
     (notes / "tests/test_more.py").write_text(FAILING)
     output = run(notes, *pytest)
     [kept] = machines()
-    assert "1 failed, 2 passed" in output and f"fpagent ssh {kept['name']}" in output and kept["expires_at"]
+    assert "1 failed, 2 passed" in output and f"fpagent ssh {kept['name']}" in output and "expiresAt" in kept
 
     (notes / "tests/test_more.py").write_text(HANGING)
     run(notes, *pytest)

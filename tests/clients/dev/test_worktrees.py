@@ -37,10 +37,10 @@ def test_commands_see_the_worktree_and_their_changes_come_back(tree):
     assert "conflict  text" in running.communicate()[1] and running.returncode == 1
     assert not (tree / "also").exists()
     [vm] = data("vm", "ls")["items"]
-    assert not vm["expires_at"]
+    assert not vm.get("expiresAt")
     tree.fp("dev", "--rm", code=1)
     assert tree.fp("dev", "--ours", "--", "sed", "-n", "5p", "text") == "local\n" and (tree / "also").exists()
-    assert data("vm", "ls")["items"][0]["expires_at"]
+    assert data("vm", "ls")["items"][0].get("expiresAt")
 
     # An undo restores the machine, and never the user's files.
     tree.dev("echo data >/database; echo migration >0001")
@@ -51,7 +51,7 @@ def test_commands_see_the_worktree_and_their_changes_come_back(tree):
 
     # Work of other commands is kept until it has come back, also through sleep and a boot.
     tree.fp("exec", ".", "--", "sh", "-c", "echo by-exec >by-exec; echo last words >/dev/console")
-    assert not data("vm", "ls")["items"][0]["expires_at"]
+    assert not data("vm", "ls")["items"][0].get("expiresAt")
     tree.fp("vm", "suspend", ".")
     tree.fp("exec", ".", "--", "true")
     assert "last words" in tree.fp("logs", ".")

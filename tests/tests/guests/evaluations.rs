@@ -34,6 +34,11 @@ fn projects_reach_the_guest_as_compose_reads_them_in_place() -> anyhow::Result<(
 }
 
 #[test]
+fn a_compose_project_has_a_machine_for_its_worktree() -> anyhow::Result<()> {
+    pytest(&start(1)?, "frameworks/test_dev.py")
+}
+
+#[test]
 fn harbor_forks_warm_tasks() -> anyhow::Result<()> {
     let gateways = start(3)?;
     pytest(&gateways, "frameworks/test_harbor.py")

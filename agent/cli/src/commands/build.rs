@@ -83,8 +83,10 @@ pub(super) async fn with_cluster<T>(
         reach: &reach,
         lease: &lease,
     };
+    // A build's future is large, and an unoptimized program copies it on the stack at each level above.
+    let work = Box::pin(work(cluster));
     let done = tokio::select! {
-        done = interruptible(work(cluster)) => done,
+        done = interruptible(work) => done,
         lost = lease.keep() => Err(lost),
     };
 

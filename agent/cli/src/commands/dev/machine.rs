@@ -90,7 +90,7 @@ impl<'a> Machine<'a> {
     /// Brings the machine up to date.
     pub async fn sync(&mut self, renewal: Renewal) -> Result<(), Failure> {
         let _turn = self.take_turn().await?;
-        let prepared = self.prepare(renewal).await;
+        let prepared = Box::pin(self.prepare(renewal)).await;
         prepared.and(self.release().await)
     }
 
@@ -102,7 +102,7 @@ impl<'a> Machine<'a> {
         command: Vec<OsString>,
     ) -> Result<ExecArgs, Failure> {
         let _turn = self.take_turn().await?;
-        let notes = match self.prepare(renewal).await {
+        let notes = match Box::pin(self.prepare(renewal)).await {
             Ok(notes) => notes,
             Err(failure) => {
                 let _the_first_failure_counts = self.release().await;

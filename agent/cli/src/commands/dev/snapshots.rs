@@ -170,7 +170,7 @@ pub(super) async fn warm(
                 inputs: inputs.clone(),
                 ..Notes::default()
             };
-            build_cold(dev, cluster, &project, &args, files, notes).await
+            Box::pin(build_cold(dev, cluster, &project, &args, files, notes)).await
         });
         let cold = cold.await?;
 
