@@ -202,6 +202,18 @@ mod tests {
     }
 
     #[test]
+    fn help_lists_the_options_of_a_command_before_the_global_ones() {
+        let help = Cli::try_parse_from(["fpagent", "fork", "--help"]).unwrap_err();
+        let help = help.to_string();
+        let options = help.split("\n      --").skip(1);
+        let names = Vec::from_iter(options.filter_map(|text| text.split_whitespace().next()));
+        assert!(
+            names.ends_with(&["addr", "certs", "gateway", "timeout"]),
+            "{names:?}"
+        );
+    }
+
+    #[test]
     fn the_version_names_the_commit_if_it_is_known() {
         assert!(version(Some("abc1234")).contains(" (commit abc1234, stored format "));
         assert!(version(None).contains(" (commit unknown, stored format "));

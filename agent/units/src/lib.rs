@@ -118,11 +118,11 @@ pub fn parse_processors(text: &str) -> Result<u32, ParseError> {
     Ok(percent)
 }
 
-/// Formats a size for a table: `256M`, `1.5G`, `12K`, `300`.
+/// Formats a size for a table: `256M`, `1.5G`, `12K`, `300B`, `0`.
 pub fn show_size(bytes: u64) -> String {
-    let units = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')];
+    let units = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K'), (0, 'B')];
     let Some((shift, letter)) = units.into_iter().find(|&(shift, _)| bytes >= 1 << shift) else {
-        return bytes.to_string();
+        return "0".to_owned();
     };
     let tenths = (u128::from(bytes) * 10) >> shift;
     match tenths % 10 {
@@ -250,7 +250,7 @@ mod tests {
     fn what_is_shown() {
         let sizes = [
             (0, "0"),
-            (1023, "1023"),
+            (1023, "1023B"),
             (1 << 10, "1K"),
             (256 << 20, "256M"),
             (3 << 29, "1.5G"),

@@ -92,6 +92,8 @@ pub struct Cli {
 
 /// Global options, accepted by every command.
 #[derive(Debug, Clone, Args)]
+// Help lists a command's own options first.
+#[command(next_display_order = 900)]
 pub struct Global {
     /// Addresses of agents, comma-separated: unix:///PATH or https://HOST:PORT. The client tries
     /// them in order [default: the cluster of `fpagent login`, or unix:///run/fpagent/agent.sock].

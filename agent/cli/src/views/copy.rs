@@ -144,7 +144,7 @@ mod tests {
         };
         assert_eq!(
             view.line(),
-            "1 file copied, 0; 5 were there already (1 file)"
+            "1 file copied, 0; 5B were there already (1 file)"
         );
         assert_eq!(
             view.warnings(),
