@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures the figures of docs/benchmarks.md, or runs one benchmark.
+# Measures the figures of docs/benchmarks.md and docs/internals/measurements.md, or runs one benchmark.
 . "$(dirname "$0")/lib.sh"
 
 usage() {
@@ -7,7 +7,7 @@ usage() {
 usage: deploy/bench.sh [--only BENCHMARKS] [--again] [--quick] [--out DIR]
        deploy/bench.sh BENCHMARK [OPTION...] [--out DIR]
 
-Without a benchmark, measures all that docs/benchmarks.md shows, and writes its tables and the README's chart.
+Without a benchmark, measures all that the manual shows, and writes its tables and the README's chart.
 Builds the program as deploy/package.sh does, and waits before each benchmark until the machine is idle. After
 an interruption or a failure, the same command measures only what is missing. Needs root.
 
@@ -228,9 +228,11 @@ measure_page() { # BENCHMARK...
 
 publish() { # BENCHMARK MACHINE
     if [ ${#quick[@]} != 0 ] || [ -n "${FPAGENT:-}" ] || [ "$profile" != dist ]; then return; fi
-    python3 -B -m page publish "$repo/docs/benchmarks.md" "$out/$1.md" "$(product_version), as packaged" "$2"
+    local page
+    page=$(grep -l "<!-- bench.sh $1 " "$repo"/docs/{benchmarks,internals/measurements}.md)
+    python3 -B -m page publish "$page" "$out/$1.md" "$(product_version), as packaged" "$2"
     [ "$1" != kvm ] || cp "$out/kvm.svg" "$repo/docs/peers.svg"
-    say "wrote the table of $1 into docs/benchmarks.md"
+    say "wrote the table of $1 into ${page#"$repo/"}"
 }
 
 trap 'exit 130' INT TERM

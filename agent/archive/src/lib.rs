@@ -1,4 +1,4 @@
-//! The format in which snapshots leave a cluster. docs/archive-format.md defines it.
+//! The format in which snapshots leave a cluster. docs/internals/archive.md defines it.
 //!
 //! An archive is a sequence of [`record`]s: a [`manifest`], the [`part`]s of the snapshot's files, and an end. All
 //! readers here take hostile input.

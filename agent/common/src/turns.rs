@@ -213,9 +213,9 @@ mod tests {
             .take_while(|(is_served, _)| *is_served)
             .count();
         assert!((285..=310).contains(&served), "{served}");
-        assert!(outcomes[310..999].iter().all(|(is_served, _)| !is_served));
-        for (_, waited) in &outcomes[460..999] {
-            assert!(*waited <= limit / 2);
+        assert!(outcomes.iter().all(|(_, waited)| *waited <= limit));
+        for (is_served, waited) in &outcomes[460..999] {
+            assert!(!is_served && *waited <= limit / 2);
         }
         assert!(outcomes[999].0, "another owner has its own line");
     }

@@ -1,4 +1,4 @@
-//! The limits of the gateway. docs/guides/http.md lists them for users.
+//! The limits of the gateway. docs/internals/gateway.md lists them.
 
 use std::{num::NonZeroU32, time::Duration};
 

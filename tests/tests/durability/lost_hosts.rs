@@ -48,7 +48,7 @@ impl Sleepers {
     }
 }
 
-/// Prints the figures that docs/production.md uses.
+/// Prints the figures that docs/internals/simulation.md uses.
 fn print_costs(bucket: &TestBucket) -> anyhow::Result<()> {
     let objects = bucket.objects()?;
     let bytes: u64 = objects.iter().map(|object| object.bytes).sum();

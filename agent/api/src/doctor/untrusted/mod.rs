@@ -12,7 +12,7 @@ use common::host::kvm_modules;
 use control::node::Node;
 use proto::v1::HostCheck;
 
-/// Runs all checks. Reads files and looks at every VM, so it blocks. docs/production.md has a row for each check.
+/// Runs all checks. Reads files and looks at every VM, so it blocks.
 pub fn check(node: &Node) -> Vec<HostCheck> {
     let state = node.cluster.state();
     let now = node.cluster.now();
