@@ -26,7 +26,7 @@ const MAX_TEXT: usize = 16 << 20;
 /// Bytes of the console that are shown after a failure.
 const CONSOLE_BYTES: usize = 2000;
 
-/// Takes the standard output of a program.
+/// Takes the standard output of a program, or its standard error.
 pub type Output<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
 /// Describes one of our own programs, which runs as root.
@@ -128,8 +128,23 @@ impl<'a> RunningVm<'a> {
     ) -> Result<How, Failure> {
         let file = input.map(std::fs::File::open).transpose();
         let file = file.map_err(|error| Failure::refused(error, ""))?;
-        self.exec_with(start, file.map(tokio::fs::File::from_std), output)
+        self.exec_with(start, file.map(tokio::fs::File::from_std), output, &mut show)
             .await
+    }
+
+    /// Runs a program. Returns how it has ended, and its standard output followed by its standard error.
+    pub async fn exec_quietly(&self, start: ExecStart) -> Result<(How, Vec<u8>), Failure> {
+        let mut output = Vec::new();
+        let mut errors = Vec::new();
+        let how = self
+            .exec_with(
+                start,
+                None::<tokio::io::Empty>,
+                &mut |bytes| append_text(&mut output, bytes),
+                &mut |bytes| append_text(&mut errors, bytes),
+            )
+            .await?;
+        Ok((how, [output, errors].concat()))
     }
 
     /// Like [`Self::exec`], with any input.
@@ -138,6 +153,7 @@ impl<'a> RunningVm<'a> {
         mut start: ExecStart,
         input: Option<impl AsyncRead + Unpin>,
         output: Output<'_>,
+        errors: Output<'_>,
     ) -> Result<How, Failure> {
         start.vm = self.id.clone();
         start.input = input.is_some();
@@ -149,7 +165,7 @@ impl<'a> RunningVm<'a> {
                         output(&bytes).map_err(|error| Failure::refused(error, ""))?
                     }
                     Some(Out::Errors(bytes)) => {
-                        show(&bytes).map_err(|error| Failure::refused(error, ""))?
+                        errors(&bytes).map_err(|error| Failure::refused(error, ""))?
                     }
                     Some(Out::End(proto::v1::ExecEnd {
                         how: Some(how),

@@ -133,7 +133,7 @@ pub async fn wait_until_ready(
     ready: ExecStart,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    eprintln!("==> waiting until READY succeeds");
+    eprintln!("==> starting the entry point, and waiting until it is ready");
     let Err(failure) = warm_up(machine, ready, timeout).await else {
         return Ok(());
     };
@@ -163,21 +163,25 @@ async fn warm_up(
     repeat_until_success(machine, ready, timeout).await
 }
 
+/// Failures are expected at first, so only the output of the last one is shown.
 pub(crate) async fn repeat_until_success(
     machine: &RunningVm<'_>,
     mut ready: ExecStart,
     timeout: Duration,
 ) -> Result<(), Failure> {
     let begun = Instant::now();
+    let mut last_output = Vec::new();
     while let Some(left) = timeout.checked_sub(begun.elapsed()) {
         ready.timeout_ms = units::millis(left).max(1);
-        if let how @ (How::Code(0) | How::NotStarted(_)) =
-            machine.exec(ready.clone(), None, &mut show).await?
-        {
-            return check(how);
+        match machine.exec_quietly(ready.clone()).await? {
+            (how @ (How::Code(0) | How::NotStarted(_)), _) => return check(how),
+            (How::TimedOut(_), output) if output.is_empty() => {}
+            (_, output) => last_output = output,
         }
         tokio::time::sleep(READY_PAUSE).await;
     }
+
+    show(&last_output)?;
     let problem = format!("the command did not succeed within {} s", timeout.as_secs());
     Err(Failure::new(
         FailureKind::TimedOut,
