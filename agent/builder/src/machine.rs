@@ -128,8 +128,13 @@ impl<'a> RunningVm<'a> {
     ) -> Result<How, Failure> {
         let file = input.map(std::fs::File::open).transpose();
         let file = file.map_err(|error| Failure::refused(error, ""))?;
-        self.exec_with(start, file.map(tokio::fs::File::from_std), output, &mut show)
-            .await
+        self.exec_with(
+            start,
+            file.map(tokio::fs::File::from_std),
+            output,
+            &mut show,
+        )
+        .await
     }
 
     /// Runs a program. Returns how it has ended, and its standard output followed by its standard error.

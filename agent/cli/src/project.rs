@@ -10,6 +10,7 @@ use std::{
 
 use builder::work::{about, refused};
 use client::failure::Failure;
+use container::dockerfile::{Dockerfile, TransferSource, absolute};
 use proto::v1::Reason;
 use serde::Deserialize;
 use toml::Spanned;
@@ -63,6 +64,8 @@ pub struct Identity {
     /// The same for all worktrees of a repository.
     pub repository: String,
     pub state: PathBuf,
+    /// The state that all worktrees of the repository share.
+    pub shared_state: PathBuf,
 }
 
 /// What a warm snapshot was built from: a short hash for each file, and for the settings.
@@ -125,7 +128,22 @@ impl Identity {
             ),
             repository: short_hash(&repository),
             state,
+            shared_state: common.join("forkypig"),
         })
+    }
+
+    /// The files with ignore rules that apply to the whole worktree.
+    pub fn rule_files(&self) -> io::Result<Vec<PathBuf>> {
+        let mut files = vec![
+            self.shared_state.with_file_name("info/exclude"),
+            git::personal_ignore_file(&self.root)?,
+        ];
+        files.extend(
+            self.root
+                .ancestors()
+                .map(|above| above.join(git::IGNORE_FILE)),
+        );
+        Ok(files)
     }
 }
 
@@ -213,9 +231,46 @@ impl Project {
     /// True for a file that tells a build what to read on this computer.
     pub fn directs_build(&self, path: &str) -> bool {
         let name = names::split(path.as_bytes()).1;
+        let real = |path: &str| self.root.join(path).canonicalize().ok();
         path == FILE
-            || Path::new(self.settings.build.get_ref()).ends_with(path)
-            || self.is_compose() && (is_yaml(name) || name.starts_with(b".env"))
+            || name.ends_with(b".dockerignore")
+            || [FILE, self.settings.build.get_ref()].iter().any(|file| {
+                Path::new(file).ends_with(path)
+                    || real(file).is_some_and(|file| Some(file) == real(path))
+            })
+            || self.is_compose() && (is_yaml(name) || is_env_file(name))
+    }
+
+    /// Returns the sources of the Dockerfile's `COPY` and `ADD`, each with whether it goes to the place that the sync keeps up to date.
+    fn copied_sources(&self) -> Vec<(String, bool)> {
+        // The build reports a file that cannot be read.
+        let text = fs::read(self.root.join(self.settings.build.get_ref()))
+            .and_then(|bytes| text::decode(&bytes));
+        let Ok(Ok(file)) = text.map(|text| Dockerfile::parse(&text)) else {
+            return Vec::new();
+        };
+        let (transfers, folder) = file.local_transfers();
+        let dir = self.settings.dir.as_ref().map_or(&folder, Spanned::get_ref);
+
+        let mut sources = Vec::new();
+        for transfer in &transfers {
+            let destination = Path::new(&transfer.destination);
+            for source in &transfer.sources {
+                let TransferSource::Path(source) = source else {
+                    continue;
+                };
+                let source = absolute("/", source)[1..].to_owned();
+                let place = Path::new(dir).join(&source);
+                let is_synced = if transfer.keeps_parents {
+                    destination == Path::new(dir)
+                } else {
+                    destination == place
+                        || !self.root.join(&source).is_dir() && Some(destination) == place.parent()
+                };
+                sources.extend((!source.is_empty()).then_some((source, is_synced)));
+            }
+        }
+        sources
     }
 
     /// `files` are those of the worktree.
@@ -238,9 +293,27 @@ impl Project {
         )]);
 
         // Git may ignore these.
-        let mut named = vec![build.get_ref().as_str(), ".dockerignore"];
-        named.extend(self.is_compose().then_some(".env"));
+        let mut named = Vec::from([
+            build.get_ref().clone(),
+            ".dockerignore".to_owned(),
+            format!("{}.dockerignore", build.get_ref()),
+        ]);
+        if self.is_compose() {
+            let entries = fs::read_dir(&self.root).map_err(refused)?.flatten();
+            let files = entries.filter(|entry| {
+                is_env_file(entry.file_name().as_bytes()) && entry.path().is_file()
+            });
+            named.extend(files.flat_map(|entry| entry.file_name().into_string()));
+        }
+
         let mut patterns = Vec::new();
+        for (source, is_synced) in self.copied_sources() {
+            if !files.contains_key(source.as_bytes()) && self.root.join(&source).is_file() {
+                named.push(source);
+            } else if !is_synced && rebuild.is_none() {
+                patterns.extend(glob::Pattern::new(&source));
+            }
+        }
         for entry in rebuild.iter().flatten() {
             let path = entry
                 .get_ref()
@@ -250,13 +323,14 @@ impl Project {
                 glob::Pattern::new(path).map_err(|error| self.mistake(entry, error.msg))?;
             let is_file = self.root.join(path).is_file();
             if is_file {
-                named.push(path);
+                named.push(path.to_owned());
             } else if !files.keys().any(|file| matches(&pattern, file)) {
                 return Err(self.mistake(entry, &format!("the worktree has no file like {path}")));
             }
             patterns.extend((!is_file).then_some(pattern));
         }
-        for path in named {
+
+        for path in &named {
             match fs::read(self.root.join(path)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 bytes => {
@@ -269,10 +343,12 @@ impl Project {
         let usual = Vec::from_iter(DEPENDENCIES.split(' ').map(str::as_bytes));
         let is_compose = self.is_compose();
         for (path, node) in files {
-            let name = names::split(path).1;
+            let (directory, name) = names::split(path);
             let is_usual = || {
                 usual.contains(&name)
-                    || name.starts_with(b"requirements") && name.ends_with(b".txt")
+                    || name.ends_with(b".txt")
+                        && (name.starts_with(b"requirements")
+                            || names::split(directory).1 == b"requirements")
             };
             if rebuild.is_none() && is_usual()
                 || is_compose && (name.starts_with(b"Dockerfile") || name.ends_with(b".Dockerfile"))
@@ -288,6 +364,10 @@ impl Project {
 /// A pattern also matches all below a directory.
 fn matches(pattern: &glob::Pattern, path: &[u8]) -> bool {
     names::with_ancestors(path).any(|part| pattern.matches(&String::from_utf8_lossy(part)))
+}
+
+fn is_env_file(name: &[u8]) -> bool {
+    name.starts_with(b".env") || name.ends_with(b".env")
 }
 
 fn is_yaml(name: &[u8]) -> bool {
@@ -361,6 +441,25 @@ mod tests {
         assert_eq!(
             inputs("rebuild = ['*.py']"),
             "Cargo.toml app.py forkypig.toml"
+        );
+    }
+
+    #[test]
+    fn a_file_that_is_copied_out_of_the_synced_directory_rebuilds() {
+        let root = tempfile::tempdir().unwrap();
+        let dockerfile = "FROM a\nWORKDIR /app\nCOPY conf/site /etc/\nCOPY *.py ./\nCOPY src src\nCOPY lib .\nCOPY key .\nCOPY . /all";
+        fs::write(root.path().join("Dockerfile"), dockerfile).unwrap();
+        fs::write(root.path().join("key"), "Git ignores this").unwrap();
+        for directory in ["src", "lib"] {
+            fs::create_dir(root.path().join(directory)).unwrap();
+        }
+
+        let paths = ["conf/site", "app.py", "src/a", "lib/b", "other"];
+        let files = Listing::from_iter(paths.map(|path| (path.into(), Node::default())));
+        let project = Project::parse(root.path(), "build = 'Dockerfile'".to_owned()).unwrap();
+        assert_eq!(
+            Vec::from_iter(project.inputs(&files).unwrap().into_keys()),
+            ["Dockerfile", "conf/site", "forkypig.toml", "key", "lib/b"]
         );
     }
 }

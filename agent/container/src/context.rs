@@ -1,6 +1,7 @@
 //! The folder from which a build copies files, without those that its `.dockerignore` names.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, Permissions},
     io,
     os::unix::fs::{PermissionsExt as _, symlink},
@@ -23,6 +24,8 @@ pub struct Context {
     /// `root` without links. A node's worker cannot use this path, because it may not enter the folders above its own.
     real_root: PathBuf,
     ignore: Ignore,
+    /// If set, all other paths are excluded too.
+    only: Option<BTreeSet<PathBuf>>,
 }
 
 impl Context {
@@ -38,7 +41,21 @@ impl Context {
             root: root.to_owned(),
             real_root: real_path(root)?,
             ignore,
+            only: None,
         })
+    }
+
+    /// Excludes all but `paths`, which must contain the folders above each of them.
+    pub fn limited_to(self, paths: Option<BTreeSet<PathBuf>>) -> Self {
+        Self {
+            only: paths,
+            ..self
+        }
+    }
+
+    fn is_listed(&self, path: &Path) -> bool {
+        let path = path.strip_prefix(".").unwrap_or(path);
+        self.only.as_ref().is_none_or(|only| only.contains(path))
     }
 
     /// Returns the paths that match `source`. Only a source with wildcards may match nothing.
@@ -56,7 +73,14 @@ impl Context {
                 continue;
             }
             let path = path.strip_prefix(&self.root).map_err(io::Error::other)?;
-            if !self.ignore.ignores(path) || !self.below(path)?.is_empty() {
+            if !self.is_listed(path) && !source.contains(['*', '?', '[']) {
+                return Err(about(
+                    path,
+                    &invalid("Git ignores it, or it is empty, so the build does not get it"),
+                ));
+            }
+            if self.is_listed(path) && (!self.ignore.ignores(path) || !self.below(path)?.is_empty())
+            {
                 found.push(path.to_owned());
             }
         }
@@ -88,7 +112,9 @@ impl Context {
     /// Follows the links in a path. They must not lead to other files of the user.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         match real_path(&self.root.join(path))?.strip_prefix(&self.real_root) {
-            Ok(real) if real == path || !self.ignore.ignores(real) => Ok(real.to_owned()),
+            Ok(real) if real == path || self.is_listed(real) && !self.ignore.ignores(real) => {
+                Ok(real.to_owned())
+            }
             _ => Err(invalid(
                 "the link leads out of the directory of the build, or to an excluded file",
             )),
@@ -109,6 +135,7 @@ impl Context {
         let entries = fs::read_dir(self.absolute(path)).map_err(|error| about(path, &error))?;
         let children = entries.map(|entry| Ok(path.join(entry?.file_name())));
         let mut children = children.collect::<io::Result<Vec<_>>>()?;
+        children.retain(|child| self.is_listed(child));
         children.sort();
         for child in children {
             let below = self.below(&child)?;

@@ -4,7 +4,7 @@ import json
 import os
 import subprocess
 from collections.abc import Generator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -29,10 +29,11 @@ class Stack:
     """A SOCKS proxy through which a browser sees the machine's own localhost."""
     base_url: str
     """The first of its `ports`, for such a browser."""
+    _exec: list[str] = field(repr=False)
 
     def run(self, *command: str) -> str:
         """Runs a program in the machine, and returns its output. Raises CalledProcessError if it fails."""
-        return subprocess.check_output([_fpagent(), "exec", self.vm, "--", *command], text=True)
+        return subprocess.check_output([_fpagent(), *self._exec, *command], text=True)
 
 
 def _fpagent() -> str:
@@ -59,7 +60,7 @@ def stack(request: pytest.FixtureRequest) -> Iterator[Stack]:
         request.node.stash[_ADVICE] = found["advice"]
 
         ports = {int(port): local for port, local in found["ports"].items()}
-        yield Stack(found["vm"], found["url"], ports, found["proxy"], found["base_url"])
+        yield Stack(found["vm"], found["url"], ports, found["proxy"], found["base_url"], found["exec"])
         if request.node.stash.get(_HAS_FAILED, False):
             process.stdin.write("keep\n")
 

@@ -42,11 +42,11 @@ export async function withStack(cwd: string, test: (stack: Stack) => Promise<boo
   try {
     const { value: line } = await createInterface(program.stdout)[Symbol.asyncIterator]().next();
     if (!line) throw new ForkyPigError("fpagent could not start the stack; its output says why", "WORK_FAILED");
-    const { vm, url, ports, proxy, base_url: baseURL, advice, snapshot } = JSON.parse(line);
+    const { vm, url, ports, proxy, base_url: baseURL, exec, advice, snapshot } = JSON.parse(line);
     snapshots.set(cwd, snapshot);
 
     const run = async (...command: string[]) =>
-      (await promisify(execFile)(fpagent, ["exec", vm, "--", ...command], { maxBuffer: 1 << 30 })).stdout;
+      (await promisify(execFile)(fpagent, [...exec, ...command], { maxBuffer: 1 << 30 })).stdout;
     if (!(await test({ vm, url, ports, proxy, baseURL, run }))) {
       program.stdin.write("keep\n");
       console.error(advice);

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    env,
     ffi::{OsStr, OsString},
     fs,
     io::{self, Write as _},
@@ -114,20 +115,74 @@ fn ignored_in(
     Ok(matches.filter(|path| !tracked.contains(path)).collect())
 }
 
-/// Lists the paths below `directory` that Git tracks or does not ignore. A nested repository is one path.
-pub(crate) fn files(directory: &Path) -> io::Result<Vec<Vec<u8>>> {
-    let arguments = [
-        "ls-files",
-        "-z",
-        "--cached",
-        "--others",
-        "--exclude-standard",
-    ];
+/// Which paths [`files`] lists.
+#[derive(Clone, Copy)]
+pub enum Selection {
+    TrackedOrNotIgnored,
+    NeitherTrackedNorIgnored,
+    /// An ignored directory is one path.
+    Ignored,
+}
+
+/// Lists paths below `directory`. A nested repository is one path.
+pub fn files(directory: &Path, selection: Selection) -> io::Result<Vec<Vec<u8>>> {
+    let mut arguments = vec!["ls-files", "-z", "--others", "--exclude-standard"];
+    match selection {
+        Selection::TrackedOrNotIgnored => arguments.push("--cached"),
+        Selection::NeitherTrackedNorIgnored => {}
+        Selection::Ignored => arguments.extend(["--ignored", "--directory"]),
+    }
     let output = call(directory, &[], &arguments, b"")?;
     let paths = output
         .split(|byte| *byte == 0)
         .filter(|path| !path.is_empty());
-    Ok(paths.map(<[u8]>::to_vec).collect())
+    Ok(paths
+        .map(|path| path.strip_suffix(b"/").unwrap_or(path).to_vec())
+        .collect())
+}
+
+/// Returns the commit that is checked out, unless a file below `directory` differs from it.
+pub fn clean_commit(directory: &Path) -> io::Result<Option<String>> {
+    let status = [
+        "--no-optional-locks",
+        "status",
+        "--porcelain",
+        "--untracked-files=normal",
+        ".",
+    ];
+    if !call(directory, &[], &status, b"")?.is_empty() {
+        return Ok(None);
+    }
+    let output = call(
+        directory,
+        &[],
+        &["rev-parse", "--verify", "-q", "HEAD"],
+        b"",
+    )?;
+    let commit = String::from_utf8_lossy(&output);
+    Ok(commit.lines().next().map(str::to_owned))
+}
+
+/// True if `commit` is checked out, or is an ancestor of the one that is. False also if Git has deleted it.
+pub fn has_in_history(directory: &Path, commit: &str) -> bool {
+    let base = call(directory, &[], &["merge-base", commit, "HEAD"], b"");
+    base.is_ok_and(|base| base.trim_ascii() == commit.as_bytes())
+}
+
+/// Returns the user's own file of ignore rules, which need not exist.
+pub fn personal_ignore_file(directory: &Path) -> io::Result<PathBuf> {
+    let home = PathBuf::from(env::var_os("HOME").unwrap_or_default());
+    let config = env::var_os("XDG_CONFIG_HOME").map_or(home.join(".config"), PathBuf::from);
+    let set = call(
+        directory,
+        &[],
+        &["config", "--path", "core.excludesFile"],
+        b"",
+    )?;
+    Ok(match set.trim_ascii_end() {
+        [] => config.join("git/ignore"),
+        path => directory.join(OsStr::from_bytes(path)),
+    })
 }
 
 /// Where Git keeps its data for a directory of a worktree.

@@ -5,14 +5,16 @@ use std::{
     ffi::OsStr,
     io,
     os::unix::ffi::OsStrExt as _,
+    panic::resume_unwind,
     path::Path,
+    thread,
     time::{Duration, SystemTime},
 };
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    git,
+    git::{self, Selection},
     message::{Kind, MAX_BYTES, Node},
     mirror::Listing,
     names::{self, about},
@@ -29,8 +31,24 @@ type Stamp = (u64, u64, i64, u32);
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub struct Hashes(BTreeMap<Vec<u8>, (Stamp, Node)>);
 
-/// Returns the files and links below `directory`, also those of nested repositories, and the hashes for the next call.
-pub fn list(directory: &Path, known: &Hashes) -> io::Result<(Listing, Hashes)> {
+/// Returns the files and links below `directory`, and the hashes for the next call if they have changed. Enters nested
+/// repositories, but not other worktrees. `known` runs while Git lists the names.
+pub fn list(
+    directory: &Path,
+    known: impl FnOnce() -> Hashes + Send,
+) -> io::Result<(Listing, Option<Hashes>)> {
+    let names_in = |repository: &[u8]| {
+        let directory = directory.join(OsStr::from_bytes(repository));
+        git::files(&directory, Selection::TrackedOrNotIgnored)
+    };
+    let (top, known) = thread::scope(|scope| {
+        let known = scope.spawn(known);
+        (
+            names_in(b""),
+            known.join().unwrap_or_else(|panic| resume_unwind(panic)),
+        )
+    });
+
     let settled = SystemTime::now() - TIME_RESOLUTION;
     let settled = settled
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -39,22 +57,24 @@ pub fn list(directory: &Path, known: &Hashes) -> io::Result<(Listing, Hashes)> {
     let mut files = Vec::new();
     let mut hashes = Vec::new();
 
-    let mut repositories = vec![Vec::new()];
-    while let Some(repository) = repositories.pop() {
-        for name in git::files(&directory.join(OsStr::from_bytes(&repository)))? {
-            let path = names::join(&repository, name.strip_suffix(b"/").unwrap_or(&name));
-            let entry = root.entry(&path).map_err(|error| about(&path, error))?;
-            let Some(entry) = entry.filter(|_| names::reserved_part(&path).is_none()) else {
+    let mut repositories = vec![(Vec::new(), top?)];
+    while let Some((repository, names)) = repositories.pop() {
+        for name in names {
+            let path = names::join(&repository, &name);
+            let Some(entry) = root.entry(&path).map_err(|error| about(&path, error))? else {
                 continue;
             };
+            let cached = known.0.get(&path);
+            if cached.is_none() && names::reserved_part(&path).is_some() {
+                continue;
+            }
 
             let stat = &entry.stat;
             if kind_of(stat) == Kind::Directory {
-                let is_repository = directory
-                    .join(OsStr::from_bytes(&path))
-                    .join(".git")
-                    .exists();
-                repositories.extend(is_repository.then_some(path));
+                if is_nested_repository(&directory.join(OsStr::from_bytes(&path)))? {
+                    let names = names_in(&path)?;
+                    repositories.push((path, names));
+                }
                 continue;
             }
             let stamp = (
@@ -63,7 +83,7 @@ pub fn list(directory: &Path, known: &Hashes) -> io::Result<(Listing, Hashes)> {
                 stat.st_ctime,
                 stat.st_ctime_nsec as u32,
             );
-            let node = match known.0.get(&path).filter(|(old, _)| *old == stamp) {
+            let node = match cached.filter(|(old, _)| *old == stamp) {
                 Some((_, node)) => *node,
                 None => match entry.node() {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -82,8 +102,19 @@ pub fn list(directory: &Path, known: &Hashes) -> io::Result<(Listing, Hashes)> {
             files.extend(node.has_content().then_some((path, node)));
         }
     }
+
+    let hashes = Hashes(BTreeMap::from_iter(hashes));
     Ok((
         Listing::from_iter(files),
-        Hashes(BTreeMap::from_iter(hashes)),
+        (hashes != known).then_some(hashes),
     ))
+}
+
+/// False for a linked worktree, which some coding agents put inside the main one.
+fn is_nested_repository(directory: &Path) -> io::Result<bool> {
+    if !directory.join(".git").exists() {
+        return Ok(false);
+    }
+    let git::Directories { own, common, .. } = git::directories(directory)?;
+    Ok(own.canonicalize()? == common.canonicalize()?)
 }

@@ -1,11 +1,10 @@
 """`fpagent dev` in worktrees."""
 
 import signal
-import time
 
 import httpx
 
-from support import data
+from support import data, until
 
 
 def test_commands_see_the_worktree_and_their_changes_come_back(tree):
@@ -67,10 +66,11 @@ def test_worktrees_share_a_build_until_a_dependency_changes(tree):
     try:
         ports = [watch.stdout.readline().rpartition(":")[2].strip() for watch in watches]
         assert [httpx.get(f"http://127.0.0.1:{port}").text for port in ports] == ["one\n", "two\n"]
+        other.dev("true")
         (other / "index.html").write_text("three\n")
-        deadline = time.monotonic() + 60
-        while httpx.get(f"http://127.0.0.1:{ports[1]}").text != "three\n":
-            assert time.monotonic() < deadline
+        until(lambda: httpx.get(f"http://127.0.0.1:{ports[1]}").text == "three\n")
+        other.fp("undo", ".")
+        until(lambda: httpx.get(f"http://127.0.0.1:{ports[1]}").text == "three\n")
     finally:
         for watch in watches:
             watch.send_signal(signal.SIGINT)
@@ -89,6 +89,42 @@ def test_worktrees_share_a_build_until_a_dependency_changes(tree):
     tree.dev("echo ADD http://192.0.2.1/ /loot >>Dockerfile")
     tree.dev("true", code=1)
     assert "a program in the machine has changed Dockerfile" in tree.errors
+
+
+def test_no_work_is_lost_to_a_power_cut_a_new_machine_or_a_new_rule(tree):
+    tree.sh("echo RUN echo lock \\>deps.lock >>Dockerfile; echo out >>.git/info/exclude")
+    tree.dev("seq 100 >new; echo 1 >out; mkdir data; echo rows >data/db")
+    tree.fp("vm", "stop", "--force", ".")
+    tree.sh("echo data/ >>.gitignore; : >.git/info/exclude")
+    assert tree.dev("echo precious >out; echo lock >deps.lock; cat data/db") == "rows\n"
+    assert tree.sh("tail -n 1 new; cat out deps.lock") == "100\nprecious\nlock\n"
+
+    for _ in range(2):
+        tree.fp("dev", "--fresh", "--", "touch", "generated")
+        (tree / "generated").unlink()
+    tree.sh("mkdir empty")
+    assert type(tree)(tree / "empty").dev("pwd") == "/app/empty\n"
+
+
+def test_a_machine_gets_nothing_of_other_worktrees_and_nothing_that_git_ignores(tree):
+    tree.sh("""echo 'refresh = "cat index.html >>/migrated"' >>forkypig.toml; echo .env >>.gitignore; rm .dockerignore""")
+    tree.commit()
+    other = tree.add("shop/nested")
+    tree.sh("echo secret >.env; echo uncommitted >index.html")
+    assert tree.dev("cat /migrated; [ ! -e .env -a ! -e .git -a ! -e nested ]") == "uncommitted\n"
+    assert other.dev("cat /migrated") == "one\n"
+
+    # A later commit continues from the start of an earlier one.
+    other.fp("dev", "--rm")
+    other.sh("echo two >index.html")
+    other.commit()
+    assert other.dev("cat /migrated") == "one\ntwo\n"
+
+    tree.dev("sed -i /env/d .gitignore")
+    tree.dev("cat .env", code=1)
+    assert "so that your .env would be sent" in tree.errors
+    tree.sh("git add --intent-to-add .env")
+    assert tree.dev("cat .env") == "secret\n"
 
 
 def test_a_missing_file_gets_an_example(tree):

@@ -17,12 +17,13 @@ use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _};
 use client::failure::Failure;
 use proto::v1::{ApplyOptions, ApplyResponse};
 use tree::{
-    Kind, Node, Reply, Request, git,
+    IgnoreFiles, Kind, Node, Reply, Request, git,
     mirror::{self, Base, Listing, MirrorRequest, Revision, Status, Synced, Update, Verdicts},
     names,
 };
 use ulid::Ulid;
 
+use self::worktree::local;
 pub use self::{link::Link, worktree::Worktree};
 use crate::{
     handle::{Handle, garbled, is_sane},
@@ -44,17 +45,17 @@ pub struct Mirror<'a> {
 }
 
 impl<'a> Mirror<'a> {
-    /// Asks the guest what it has changed. See [`Verdicts::is_refreshed`].
+    /// Asks the guest what it has changed. See [`Verdicts::refreshed`].
     pub async fn look(
         link: Link,
         worktree: &'a Worktree,
-        is_refreshed: bool,
+        refreshed: Option<u128>,
     ) -> Result<Self, Failure> {
         let cached = {
             let worktree = worktree.clone();
             tokio::task::spawn_blocking(move || worktree.cached_base())
         };
-        let status = status(&link, worktree, is_refreshed).await?;
+        let status = status(&link, worktree, refreshed).await?;
         let (token, mut base) = cached.await.map_err(|error| Failure::refused(error, ""))?;
 
         if token != status.token {
@@ -90,6 +91,12 @@ impl<'a> Mirror<'a> {
 
         let mut report = ApplyResponse::default();
         if !new.is_empty() {
+            for (directory, name) in new.iter().map(|path| names::split(path)) {
+                if name.eq_ignore_ascii_case(git::IGNORE_FILE.as_bytes()) {
+                    self.worktree.note_ignored(directory).map_err(local)?;
+                }
+            }
+
             let plan = self.apply(&new, options).await?;
             let mut settled = Listing::new();
             for path in &new {
@@ -172,10 +179,10 @@ impl<'a> Mirror<'a> {
 
     /// Gives the guest the worktree's `files`. Returns false, and changes nothing, if that would overwrite work of the guest.
     pub async fn send(&mut self, files: &Listing) -> Result<bool, Failure> {
-        let entries = self.revisions(files);
+        let entries = self.revisions(files)?;
         if entries
             .iter()
-            .any(|one| self.status.changes.contains_key(&one.path))
+            .any(|one| one.replaces.is_some() && self.status.changes.contains_key(&one.path))
         {
             return Ok(false);
         }
@@ -216,7 +223,7 @@ impl<'a> Mirror<'a> {
         }
 
         // The guest does not have this base yet, so it also needs the paths that stay.
-        let mut entries = self.revisions(&self.worktree.list().await?);
+        let mut entries = self.revisions(&self.worktree.list().await?)?;
         let revised = BTreeSet::from_iter(entries.iter().map(|one| one.path.clone()));
         let others = self
             .base
@@ -228,7 +235,7 @@ impl<'a> Mirror<'a> {
     }
 
     /// Returns the changes that turn the base into `files`.
-    fn revisions(&self, files: &Listing) -> Vec<Revision> {
+    fn revisions(&self, files: &Listing) -> Result<Vec<Revision>, Failure> {
         let revision = |path: &[u8], node: Node, old: Option<&Synced>| Revision {
             replaces: Some(old.copied().unwrap_or_default().node),
             ..accepted(path, node, false)
@@ -238,15 +245,34 @@ impl<'a> Mirror<'a> {
             let is_there = old.is_some_and(|old| !old.is_guests_own && old.node.is_like(node));
             (!is_there).then(|| revision(path, *node, old))
         });
-        let deleted = self
+        let mut all = Vec::from_iter(changed);
+
+        let unlisted = self
             .base
             .iter()
             .filter(|(path, old)| !old.is_guests_own && !files.contains_key(*path));
-        let deleted = deleted.map(|(path, old)| revision(path, Node::default(), Some(old)));
+        let is_there = |path: &Vec<u8>| {
+            let found = self.worktree.absolute(path).symlink_metadata();
+            found.is_ok_and(|found| !found.is_dir())
+        };
+        let (present, deleted): (Vec<_>, Vec<_>) =
+            unlisted.map(|(path, _)| path.clone()).partition(is_there);
 
-        let mut all = Vec::from_iter(changed.chain(deleted));
+        // What Git has begun to ignore stays on both sides. It may be a live database.
+        let ignored =
+            git::ignored(&self.worktree.root, &present, &IgnoreFiles::new()).map_err(local)?;
+        let deleted = deleted.iter().map(|path| (path, false));
+        for (path, is_ignored) in present.iter().zip(ignored).chain(deleted) {
+            let old = &self.base[path];
+            all.push(if is_ignored {
+                accepted(path, old.node, true)
+            } else {
+                revision(path, Node::default(), Some(old))
+            });
+        }
+
         all.sort_by(|one, other| one.path.cmp(&other.path));
-        all
+        Ok(all)
     }
 
     async fn write(
@@ -317,13 +343,18 @@ fn accepted(path: &[u8], node: Node, is_guests_own: bool) -> Revision {
 }
 
 /// Repeats the question until Git has judged each new name. The guest enters only the directories that are not ignored.
-async fn status(link: &Link, worktree: &Worktree, is_refreshed: bool) -> Result<Status, Failure> {
+async fn status(
+    link: &Link,
+    worktree: &Worktree,
+    refreshed: Option<u128>,
+) -> Result<Status, Failure> {
     let mut verdicts = Verdicts {
         ignored: Vec::new(),
-        is_refreshed,
+        rules: worktree.rules_hash(),
+        refreshed,
     };
     for _ in 0..MAX_DEPTH {
-        let request = Request::Mirror(MirrorRequest::Status(std::mem::take(&mut verdicts)));
+        let request = Request::Mirror(MirrorRequest::Status(verdicts.clone()));
         let Reply::Status(status) = link.ask(&request).await? else {
             return Err(garbled());
         };
@@ -340,7 +371,8 @@ async fn status(link: &Link, worktree: &Worktree, is_refreshed: bool) -> Result<
             return Ok(status);
         }
 
-        let ignored = git::ignored(&worktree.root, &status.unknown, &status.rules)?;
+        let ignored =
+            git::ignored(&worktree.root, &status.unknown, &status.rules).map_err(local)?;
         verdicts.ignored = status.unknown.into_iter().zip(ignored).collect();
     }
     Err(Failure::refused(

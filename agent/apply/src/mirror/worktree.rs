@@ -4,20 +4,28 @@
 //! |---|---|
 //! | `hashes` | The [`Hashes`] of the files. Only a cache |
 //! | `base` | The guest's last base, with its token. Only a cache |
-//! | `returned-TOKEN` | The changes that have come back from a guest with this base |
+//! | `returned/TOKEN` | The changes that have come back from a guest with this base |
+//! | `ignored` | What Git ignored before a guest changed a `.gitignore`, until a sync has found that none of it is exposed |
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
     fs, io,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
 };
 
 use client::failure::Failure;
 use serde::{Serialize, de::DeserializeOwned};
 use tree::{
-    LENGTH,
+    Hash, LENGTH,
+    git::{self, Selection},
     mirror::{Base, Listing},
-    worktree::{self, Hashes},
+    names, worktree,
 };
+
+/// For each directory of a `.gitignore`, the ignored paths below it.
+type Ignored = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
 #[derive(Clone)]
 pub struct Worktree {
@@ -26,6 +34,8 @@ pub struct Worktree {
     pub state: PathBuf,
     /// See [`tree::Tree::new`].
     pub records: PathBuf,
+    /// The files with ignore rules that apply to the whole worktree.
+    pub rule_files: Vec<PathBuf>,
 }
 
 impl Worktree {
@@ -34,14 +44,80 @@ impl Worktree {
         let this = self.clone();
         let listing = tokio::task::spawn_blocking(move || {
             let path = this.state.join("hashes");
-            let known: Hashes = read(&path).unwrap_or_default();
-            let (files, hashes) = worktree::list(&this.root, &known)?;
-            if hashes != known {
+            let (files, hashes) = worktree::list(&this.root, || read(&path).unwrap_or_default())?;
+            if let Some(hashes) = hashes {
                 write(&path, &hashes)?;
             }
-            io::Result::Ok(files)
+            io::Result::Ok((files, this.find_exposed()?))
         });
-        Ok(listing.await.map_err(io::Error::other)??)
+
+        match listing
+            .await
+            .map_err(io::Error::other)
+            .flatten()
+            .map_err(local)?
+        {
+            (files, None) => Ok(files),
+            (_, Some(path)) => Err(Failure::refused(
+                format!(
+                    "a program in the machine has changed a .gitignore so that your {path} would be sent to it"
+                ),
+                "let Git ignore that again, or agree with `git add --intent-to-add`",
+            )),
+        }
+    }
+
+    /// Must be called before a guest's change of the `.gitignore` in `directory` is applied. The guest may be hostile.
+    pub(super) fn note_ignored(&self, directory: &[u8]) -> io::Result<()> {
+        if !self.absolute(directory).is_dir() {
+            return Ok(());
+        }
+        let path = self.state.join("ignored");
+        let mut all: Ignored = read_or_default(&path)?;
+        let ignored = git::files(&self.absolute(directory), Selection::Ignored)?;
+        all.entry(directory.to_vec()).or_default().extend(ignored);
+        write(&path, &all)
+    }
+
+    fn find_exposed(&self) -> io::Result<Option<String>> {
+        for (directory, ignored) in read_or_default::<Ignored>(&self.state.join("ignored"))? {
+            if !self.absolute(&directory).is_dir() {
+                continue;
+            }
+            let untracked = git::files(
+                &self.absolute(&directory),
+                Selection::NeitherTrackedNorIgnored,
+            )?;
+            let was_ignored =
+                |path: &&Vec<u8>| names::with_ancestors(path).any(|part| ignored.contains(part));
+            if let Some(path) = untracked.iter().find(was_ignored) {
+                return Ok(Some(names::show(&names::join(&directory, path))));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Ends the check for exposed files. A [`Self::list`] must have succeeded since changes last came back.
+    pub fn accept_rules(&self) -> Result<(), Failure> {
+        unless_missing(fs::remove_file(self.state.join("ignored"))).map_err(local)
+    }
+
+    /// Must be called for a new machine, which may begin with a token that the old one had.
+    pub fn forget_returned(&self) -> Result<(), Failure> {
+        unless_missing(fs::remove_dir_all(self.state.join("returned"))).map_err(local)
+    }
+
+    pub(super) fn rules_hash(&self) -> Hash {
+        let mut hasher = blake3::Hasher::new();
+        for file in &self.rule_files {
+            // Git skips a file that it cannot read, too.
+            hasher.update(&fs::read(file).unwrap_or_default());
+        }
+        hasher.finalize().into()
+    }
+
+    pub(super) fn absolute(&self, path: &[u8]) -> PathBuf {
+        self.root.join(OsStr::from_bytes(path))
     }
 
     pub(super) fn cached_base(&self) -> (u128, Base) {
@@ -53,21 +129,35 @@ impl Worktree {
     }
 
     pub(super) fn returned(&self, token: u128) -> io::Result<Listing> {
-        match read(&self.returned_path(token)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Listing::new()),
-            read => read,
-        }
+        read_or_default(&self.returned_path(token))
     }
 
     pub(super) fn note_returned(&self, token: u128, changes: Listing) -> io::Result<()> {
         let mut all = self.returned(token)?;
         all.extend(changes);
+        fs::create_dir_all(self.state.join("returned"))?;
         write(&self.returned_path(token), &all)
     }
 
     fn returned_path(&self, token: u128) -> PathBuf {
-        self.state.join(format!("returned-{token:x}"))
+        self.state.join(format!("returned/{token:x}"))
     }
+}
+
+/// For an error on this computer.
+pub(super) fn local(error: io::Error) -> Failure {
+    Failure::refused(error, "")
+}
+
+fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}
+
+fn read_or_default<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+    unless_missing(read(path))
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {

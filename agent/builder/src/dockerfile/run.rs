@@ -151,5 +151,9 @@ async fn write_secret(
     secret: &[u8],
 ) -> Result<(), Failure> {
     let write = tool(&[SCRIPT, "secret", &mount.target, &mount.owner, &mount.mode]);
-    check(machine.exec_with(write, Some(secret), &mut show, &mut show).await?)
+    check(
+        machine
+            .exec_with(write, Some(secret), &mut show, &mut show)
+            .await?,
+    )
 }

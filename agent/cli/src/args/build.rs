@@ -1,6 +1,6 @@
 //! Arguments of `image build`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use clap::Args;
 
@@ -45,6 +45,9 @@ pub struct TinyArg {
 /// Arguments of `image build`.
 #[derive(Debug, Args)]
 pub struct BuildArgs {
+    /// For `dev`: the only paths that the build gets of its directory, with the directories above them.
+    #[arg(skip)]
+    pub only: Option<BTreeSet<PathBuf>>,
     /// Directory with the files for COPY and ADD. With --compose, the directory that the VM gets [default there: that
     /// of the first file].
     #[arg(value_name = "DIR", required_unless_present = "compose")]

@@ -169,7 +169,7 @@ async fn read_inputs(context: &Context, args: &BuildArgs) -> Result<DockerfileBu
     };
 
     Ok(DockerfileBuild {
-        files: files(folder, &path)?.into(),
+        files: files(folder, &path)?.limited_to(args.only.clone()).into(),
         secrets: Secrets::read(&args.secrets)?,
         name: name(
             args,

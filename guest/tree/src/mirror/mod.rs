@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(target_os = "linux")]
 pub use self::server::Server;
-use crate::message::{Chunk, IgnoreFiles, Node};
+use crate::message::{Chunk, Hash, IgnoreFiles, Node};
 
 /// Where the server listens. Each connection carries one [`crate::Request`] and its reply.
 pub const SOCKET: &str = "/dev/.forkypig/mirror-1";
@@ -54,8 +54,10 @@ pub enum MirrorRequest {
 pub struct Verdicts {
     /// Names of [`Status::unknown`], each with whether Git ignores it.
     pub ignored: Vec<(Vec<u8>, bool)>,
-    /// Clears [`Status::needs_refresh`].
-    pub is_refreshed: bool,
+    /// A hash of the ignore rules that are not synced. Earlier verdicts end when it changes.
+    pub rules: Hash,
+    /// The token of the base that was last refreshed. If it is the present one, clears [`Status::needs_refresh`].
+    pub refreshed: Option<u128>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -70,7 +72,7 @@ pub struct Status {
     pub unknown: Vec<Vec<u8>>,
     /// The `.gitignore` files above those paths that the worktree lacks. Many tools put one into their cache.
     pub rules: IgnoreFiles,
-    /// The paths that differ from the base, as they are now.
+    /// The paths that differ from the base, as they are now. Also the guest's own files that a program has written again.
     pub changes: Listing,
 }
 

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs::File,
     io,
     os::fd::{AsFd as _, BorrowedFd},
     path::PathBuf,
@@ -16,7 +17,7 @@ use super::{
 use crate::{
     Tree, commit,
     git::IGNORE_FILE,
-    message::{Commit, Reply, Request},
+    message::{Commit, Hash, Reply, Request},
     names::{self, about},
     record::Record,
     root::Root,
@@ -31,6 +32,8 @@ pub struct Server {
     journal: Journal,
     watch: Watch,
     needs_refresh: bool,
+    /// See [`Verdicts::rules`].
+    rules: Hash,
 }
 
 impl Server {
@@ -42,7 +45,9 @@ impl Server {
             records: state.join("records"),
             record: None,
             watch: Watch::new()?,
-            needs_refresh: false,
+            // A boot may have interrupted it.
+            needs_refresh: true,
+            rules: Hash::default(),
         })
     }
 
@@ -95,7 +100,10 @@ impl Server {
     fn status(&mut self, root: &mut Root, verdicts: Verdicts) -> io::Result<Status> {
         // Each sync begins here, so these are the remains of an interrupted one.
         self.record = None;
-        self.needs_refresh &= !verdicts.is_refreshed;
+        self.needs_refresh &= verdicts.refreshed != Some(self.journal.token);
+        if std::mem::replace(&mut self.rules, verdicts.rules) != verdicts.rules {
+            self.watch.forget_verdicts();
+        }
         self.watch.add_verdicts(verdicts.ignored);
 
         let mut status = Status {
@@ -170,6 +178,11 @@ impl Server {
         self.watch
             .add_verdicts(update.ignored.into_iter().map(|path| (path, true)));
         root.forget_directories();
+
+        // The base must not be ahead of the disk. After a power cut, a damaged file would look like new work, and come back.
+        if update.entries.iter().any(|one| one.replaces.is_none()) {
+            rustix::fs::syncfs(File::open(&self.directory)?)?;
+        }
         self.journal
             .append(root, update.token, update.entries, update.notes)?;
         Ok(Vec::new())

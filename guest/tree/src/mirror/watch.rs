@@ -27,6 +27,8 @@ pub struct Watch {
     watched: BTreeSet<Vec<u8>>,
     /// The paths that may differ from the base. The empty path stands for all.
     suspects: BTreeSet<Vec<u8>>,
+    /// The suspects that a program has written, or has moved to their places.
+    written: BTreeSet<Vec<u8>>,
     /// Whether Git ignores a path that is not in the base. Those of directories end with `/`.
     verdicts: BTreeMap<Vec<u8>, bool>,
 }
@@ -38,6 +40,7 @@ impl Watch {
             directories: BTreeMap::new(),
             watched: BTreeSet::new(),
             suspects: [Vec::new()].into(),
+            written: BTreeSet::new(),
             verdicts: BTreeMap::new(),
         })
     }
@@ -55,7 +58,14 @@ impl Watch {
                 self.suspects.insert(Vec::new());
             } else if let Some(directory) = self.directories.get(&event.wd()) {
                 let name = event.file_name().map_or(&[][..], |name| name.to_bytes());
-                self.suspects.insert(names::join(directory, name));
+                let path = names::join(directory, name);
+                if event
+                    .events()
+                    .intersects(ReadFlags::MODIFY | ReadFlags::MOVED_TO)
+                {
+                    self.written.insert(path.clone());
+                }
+                self.suspects.insert(path);
             }
         }
     }
@@ -81,6 +91,7 @@ impl Watch {
 
     /// Must be called when the base of `path` has changed. It may be in a directory that was ignored so far.
     pub fn suspect(&mut self, path: &[u8]) {
+        self.written.remove(path);
         let unwatched = names::with_ancestors(path).skip(1);
         let top = unwatched
             .filter(|part| !self.watched.contains(*part))
@@ -109,6 +120,7 @@ impl Watch {
                 kept.insert(path);
             }
         }
+        self.written.retain(|path| kept.contains(path));
         self.suspects = kept;
         Ok(())
     }
@@ -149,7 +161,10 @@ impl Watch {
         } else if counts && kind != Kind::Special {
             node = root.node(path)?;
         }
-        if !node.is_like(&synced.unwrap_or_default()) {
+        // A user who repeats a step of the build expects its result, such as a lock file, even if it is the same.
+        let is_written_again =
+            self.written.contains(path) && base.get(path).is_some_and(|one| one.is_guests_own);
+        if is_written_again || !node.is_like(&synced.unwrap_or_default()) {
             status.changes.insert(path.to_vec(), node);
         }
         Ok(next)

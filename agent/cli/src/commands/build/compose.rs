@@ -70,7 +70,7 @@ pub(super) fn read_project(
             all,
             used: Variables::new(),
         },
-        sources: Sources::new(folder),
+        sources: Sources::new(folder, args.only.clone()),
     };
     add_project(&mut loader, &project)?;
     if !loader.shell.used.is_empty() {

@@ -22,7 +22,7 @@ use proto::v1::{
     WaitFor, WaitVmRequest, keep::HowLong, set_keep_request::Object,
 };
 use tokio::{join, time::sleep};
-use tree::mirror::Listing;
+use tree::mirror::{Listing, below};
 
 use super::{
     Dev,
@@ -61,7 +61,12 @@ pub(super) struct Machine<'a> {
     commands: File,
     /// True if the last look has left no work behind in the machine.
     is_clean: bool,
-    is_refreshed: bool,
+    /// The token of the base with which `refresh` has last succeeded.
+    refreshed: Option<u128>,
+    /// The files of the last sync, if it has succeeded, and what its machine was built from.
+    sent: Option<(Listing, Inputs)>,
+    /// The VM's process, when [`Self::is_stale`] last looked.
+    pid: u32,
 }
 
 impl<'a> Machine<'a> {
@@ -75,7 +80,9 @@ impl<'a> Machine<'a> {
             options,
             commands: File::create(dev.worktree.state.join("commands.lock"))?,
             is_clean: false,
-            is_refreshed: false,
+            refreshed: None,
+            sent: None,
+            pid: 0,
         })
     }
 
@@ -94,6 +101,21 @@ impl<'a> Machine<'a> {
         prepared.and(self.release().await)
     }
 
+    /// True if the worktree has changed since the last sync, or if the VM may have, by an undo. Does not wake the VM.
+    pub async fn is_stale(&mut self) -> Result<bool, Failure> {
+        let vm = self.link.vm.clone();
+        let (files, found) = join!(self.dev.worktree.list(), async {
+            ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm.clone() })
+        });
+        let files = files?;
+        let inputs = self.dev.project()?.inputs(&files)?;
+
+        // A VM that is asleep or deleted stays so until a file changes.
+        let pid = found.map_or(0, |found| found.pid);
+        let has_new_process = pid != 0 && std::mem::replace(&mut self.pid, pid) != pid;
+        Ok(has_new_process || self.sent != Some((files, inputs)))
+    }
+
     /// Like [`Self::sync`], but keeps the machine until [`Self::finish`]. Returns the arguments that run `command`.
     pub async fn begin_command(
         &mut self,
@@ -110,6 +132,12 @@ impl<'a> Machine<'a> {
             }
         };
         self.commands.lock_shared()?;
+
+        let directory = subdirectory.as_os_str().as_encoded_bytes();
+        let has_files = |(files, _): &(Listing, _)| below(files, directory).next().is_some();
+        if !self.sent.as_ref().is_some_and(has_files) {
+            notes.create_directory(&self.link, subdirectory).await?;
+        }
         Ok(notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command))
     }
 
@@ -149,10 +177,11 @@ impl<'a> Machine<'a> {
 
     async fn prepare(&mut self, mut renewal: Renewal) -> Result<Notes, Failure> {
         self.is_clean = false;
+        self.sent = None;
         let mut attempts = 0;
-        let mirror = loop {
+        let (mirror, files) = loop {
             attempts += 1;
-            let (mirror, files, held) = join!(self.look(), self.dev.worktree.list(), self.hold());
+            let (files, mirror, held) = join!(self.dev.worktree.list(), self.look(), self.hold());
             let (mirror, mut files) = (held.and(mirror)?, files?);
             let has_changes = mirror
                 .as_ref()
@@ -165,7 +194,7 @@ impl<'a> Machine<'a> {
             let mut mirror = self.renew(mirror, &files, renewal).await?;
             renewal = Renewal::IfStale;
             match mirror.send(&files).await {
-                Ok(true) => break mirror,
+                Ok(true) => break (mirror, files),
                 Ok(false) if attempts < ATTEMPTS => self.is_clean = false,
                 Ok(false) => {
                     self.is_clean = false;
@@ -178,11 +207,13 @@ impl<'a> Machine<'a> {
             }
         };
 
+        self.dev.worktree.accept_rules()?;
         let notes = Notes::of(&mirror)?;
+        self.sent = Some((files, notes.inputs.clone()));
         if mirror.status.needs_refresh {
             // A failure must not prevent the commands with which the user looks for its cause.
             match notes.refresh(self.dev, &self.link).await {
-                Ok(()) => self.is_refreshed = true,
+                Ok(()) => self.refreshed = Some(mirror.status.token),
                 Err(failure) => eprintln!("fpagent: warning: {}", failure.message()),
             }
         }
@@ -210,8 +241,7 @@ impl<'a> Machine<'a> {
             self.check_unused()?;
         }
 
-        let is_rebuilt = renewal == Renewal::Rebuild;
-        let warm = snapshots::warm(self.dev, files, Purpose::Worktree, is_rebuilt).await?;
+        let warm = snapshots::warm(self.dev, files, Purpose::Worktree, renewal).await?;
         if is_replaced {
             // A build takes a while.
             let mirror = self.look().await?;
@@ -230,8 +260,8 @@ impl<'a> Machine<'a> {
             }),
             ..ForkRequest::default()
         };
+        self.dev.worktree.forget_returned()?;
         snapshots::fork(self.context(), &warm, request).await?;
-        self.is_refreshed = false;
         let (mirror, held) = join!(self.look(), self.hold());
         let mut mirror = held
             .and(mirror)?
@@ -320,6 +350,9 @@ impl<'a> Machine<'a> {
             {
                 eprintln!("{}", change_text(change));
             }
+            for warning in &report.warnings {
+                eprintln!("fpagent: note: {}", printable(warning));
+            }
             if !one.status.changes.is_empty() {
                 let outcome = if report.written {
                     "the rest was applied"
@@ -339,7 +372,7 @@ impl<'a> Machine<'a> {
 
     /// `None` if the machine does not exist. Starts a stopped one.
     async fn look(&self) -> Result<Option<Mirror<'a>>, Failure> {
-        let look = || Mirror::look(self.link.clone(), &self.dev.worktree, self.is_refreshed);
+        let look = || Mirror::look(self.link.clone(), &self.dev.worktree, self.refreshed);
         match look().await {
             Err(failure)
                 if !matches!(

@@ -11,6 +11,7 @@ mod machine;
 mod ports;
 mod snapshots;
 mod stack;
+mod starts;
 
 use std::{
     env,
@@ -21,6 +22,7 @@ use std::{
 };
 
 use apply::mirror::Worktree;
+use builder::work::refused;
 use client::failure::{Failure, FailureKind};
 use proto::v1::{ApplyOptions, Reason};
 use tokio::{
@@ -68,6 +70,7 @@ pub(super) async fn run(context: &Context, args: DevArgs) -> Result<(), Failure>
         root: identity.root.clone(),
         state: identity.state.clone(),
         records: super::apply::records()?,
+        rule_files: identity.rule_files().map_err(refused)?,
     };
     let dev = Dev {
         context,
@@ -126,9 +129,8 @@ async fn run_command(
     }
 }
 
-/// Serves the ports, and syncs whenever the worktree has changed. Ends only if the first sync fails.
+/// Serves the ports, and syncs whenever the machine is out of date. Ends only if the first sync fails.
 async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> {
-    let mut sent = dev.worktree.list().await?;
     machine.sync(Renewal::IfStale).await?;
 
     // Cookies ignore ports, so each machine needs a host name of its own.
@@ -141,12 +143,11 @@ async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> 
 
     loop {
         let begun = Instant::now();
-        let listed = dev.worktree.list().await;
+        let is_stale = machine.is_stale().await;
         let pause = WATCH_PAUSE.max(begun.elapsed() * 5);
-        let synced = match listed {
-            Ok(files) if files == sent => Ok(()),
-            Ok(files) => machine.sync(Renewal::IfStale).await.map(|()| sent = files),
-            Err(failure) => Err(failure),
+        let synced = match is_stale {
+            Ok(true) => machine.sync(Renewal::IfStale).await,
+            other => other.map(drop),
         };
         if let Err(failure) = synced {
             eprintln!(

@@ -2,10 +2,15 @@
 //!
 //! The *cold* snapshot has all instructions and a mirror, but its entry point has not started. A *warm* one is a fork of it that
 //! has got a worktree's files, and has then started. So the servers of a test have never seen other code than that under test.
+//!
+//! A start may migrate a database, so worktrees cannot share just any warm snapshot. A worktree takes one that has started with its
+//! own files, or with exactly those of a commit in its history. That is like pulling while a server runs.
 
 use std::{
-    ffi::OsString,
+    collections::BTreeSet,
+    ffi::{OsStr, OsString},
     fs,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     rc::Rc,
     time::Duration,
@@ -25,12 +30,16 @@ use guest::{
     container::{BUSYBOX, PROGRAM},
     steps::LABEL,
 };
-use proto::v1::{ExecStart, ForkRequest, ForkedVm, WaitFor, WaitVmRequest};
+use proto::v1::{ExecStart, ForkRequest, ForkedVm, Reason, WaitFor, WaitVmRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tree::mirror::Listing;
+use tree::{git, mirror::Listing};
 
-use super::{Dev, machine::UNREVIEWED};
+use super::{
+    Dev,
+    machine::{Renewal, UNREVIEWED},
+    starts::Starts,
+};
 use crate::{
     args::{build::BuildArgs, work::ExecArgs},
     commands::{
@@ -58,9 +67,8 @@ while :; do
 done"#;
 const WAIT_UNTIL_ENDED: &str = r#"until [ -e /dev/shm/.fpdev-ended ]; do "$0" sleep 1; done"#;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 pub(super) enum Purpose {
-    /// Any worktree's files will do, since each machine gets its own afterwards.
     Worktree,
     Tests,
 }
@@ -111,6 +119,18 @@ impl Notes {
         }
     }
 
+    /// The sync creates only directories that have files.
+    pub async fn create_directory(&self, link: &Link, subdirectory: &Path) -> Result<(), Failure> {
+        let mut start = tool(&[BUSYBOX, "mkdir", "-p"]);
+        let path = self.directory.join(subdirectory).into_os_string();
+        start.argv.push(path.into_encoded_bytes().into());
+        start.user = self.user.clone();
+        start.env.push(format!("{LABEL}=").into());
+        RunningVm::new(&link.reach, link.vm.clone())
+            .run(start)
+            .await
+    }
+
     /// Runs the `refresh` of the settings, or else that of a Compose project. It belongs to the step of the next command.
     pub async fn refresh(&self, dev: &Dev<'_>, link: &Link) -> Result<(), Failure> {
         let project = dev.project()?;
@@ -134,16 +154,20 @@ impl Notes {
     }
 }
 
-/// Returns the id of a warm snapshot for the worktree with `files`. Builds what is missing, or with `is_rebuilt` all.
+/// Returns the id of a warm snapshot for the worktree with `files`. Builds what is missing, or what `renewal` asks for.
 pub(super) async fn warm(
     dev: &Dev<'_>,
     files: &Listing,
     purpose: Purpose,
-    is_rebuilt: bool,
+    renewal: Renewal,
 ) -> Result<String, Failure> {
+    let is_rebuilt = renewal == Renewal::Rebuild;
     let project = dev.project()?;
-    let args = build_args(&project, is_rebuilt)?;
     let inputs = project.inputs(files)?;
+    let args = BuildArgs {
+        only: Some(build_context(files, &inputs)),
+        ..build_args(&project, is_rebuilt)?
+    };
     let unreviewed = dev.worktree.state.join(UNREVIEWED);
     if is_rebuilt && unreviewed.exists() {
         fs::remove_file(&unreviewed)?;
@@ -174,24 +198,50 @@ pub(super) async fn warm(
         });
         let cold = cold.await?;
 
-        let mut key = vec![json!(cold)];
+        let starts = Starts::of(&dev.identity, &cold);
         if purpose == Purpose::Tests {
-            let versions = Vec::from_iter(
-                files
-                    .iter()
-                    .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash)),
-            );
-            key.push(json!(short_hash(&tree::encode(&versions)?)));
             cache.ttl = STACK_TTL;
+        } else if renewal == Renewal::IfStale {
+            for snapshot in starts.in_history() {
+                match cluster.keep(&snapshot, Some(cache.ttl)).await {
+                    Err(failure) if failure.reason == Reason::NotFound => {}
+                    kept => return kept.map(|()| snapshot),
+                }
+            }
         }
-        let starting = cached(cluster, cache, key.into(), async || {
+
+        let versions = Vec::from_iter(
+            files
+                .iter()
+                .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash)),
+        );
+        let key = json!([cold, purpose, short_hash(&tree::encode(&versions)?)]);
+        let starting = cached(cluster, cache, key, async || {
             let machine = cluster.fork(&cold, new_name()).await?;
             start(dev, cluster, &machine, purpose, files, args.ready_timeout).await?;
             Ok(machine)
         });
-        starting.await
+        let warm = starting.await?;
+
+        if purpose == Purpose::Worktree
+            && let Some(commit) = git::clean_commit(&project.root).map_err(refused)?
+            && dev.worktree.list().await? == *files
+        {
+            starts.add(&commit, &warm).map_err(refused)?;
+        }
+        Ok(warm)
     })
     .await
+}
+
+/// Other worktrees share the build, so it must not contain what Git ignores, unless its key covers that.
+fn build_context(files: &Listing, inputs: &Inputs) -> BTreeSet<PathBuf> {
+    let listed = files.keys().map(|path| Path::new(OsStr::from_bytes(path)));
+    let named = inputs
+        .keys()
+        .map(|path| Path::new(path.trim_start_matches("./")));
+    let paths = listed.chain(named).flat_map(Path::ancestors);
+    paths.map(Path::to_owned).collect()
 }
 
 fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Failure> {
@@ -296,14 +346,14 @@ async fn build_cold<'a>(
     eprintln!("==> sending the worktree");
     let link = link(dev, &machine)?;
     start_mirror(&link, Some(&notes.directory)).await?;
-    let mut mirror = Mirror::look(link.clone(), &dev.worktree, false).await?;
+    let mut mirror = Mirror::look(link.clone(), &dev.worktree, None).await?;
     check_sent(
         mirror
             .adopt(files, serde_json::to_vec(&notes).map_err(refused)?)
             .await?,
     )?;
     // The server now reads its events, so that no fork has to.
-    Mirror::look(link, &dev.worktree, false).await?;
+    Mirror::look(link, &dev.worktree, None).await?;
     Ok(machine)
 }
 
@@ -318,7 +368,7 @@ async fn start(
 ) -> Result<(), Failure> {
     let project = dev.project()?;
     let link = link(dev, machine)?;
-    let mut mirror = Mirror::look(link.clone(), &dev.worktree, false).await?;
+    let mut mirror = Mirror::look(link.clone(), &dev.worktree, None).await?;
     mirror.disown_changes().await?;
     check_sent(mirror.send(files).await?)?;
     let notes = Notes::of(&mirror)?;
@@ -364,14 +414,17 @@ async fn start(
         }
     }
 
-    let mut is_refreshed = true;
-    if project.settings.refresh.is_some() {
-        let refreshed = notes.refresh(dev, &link).await;
-        is_refreshed = refreshed.is_ok();
+    let mut refreshed = Some(mirror.status.token);
+    if project.settings.refresh.is_some()
+        && let Err(failure) = notes.refresh(dev, &link).await
+    {
+        if purpose == Purpose::Tests {
+            return Err(failure);
+        }
         // A worktree's machine repeats it, and then warns.
-        refreshed.or_else(|failure| (purpose == Purpose::Worktree).then_some(()).ok_or(failure))?;
+        refreshed = None;
     }
-    Mirror::look(link, &dev.worktree, is_refreshed)
+    Mirror::look(link, &dev.worktree, refreshed)
         .await?
         .disown_changes()
         .await

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::{
     Dev,
-    machine::{set_lifetime, ttl},
+    machine::{Renewal, set_lifetime, ttl},
     ports,
     snapshots::{self, Purpose, STACK_TTL},
 };
@@ -34,6 +34,8 @@ struct Stack<'a> {
     proxy: String,
     /// The local port of each port of the guest.
     ports: BTreeMap<NonZeroU16, u16>,
+    /// The arguments of `fpagent` that come before a program, to run it where `fpagent dev` would.
+    exec: Vec<&'a str>,
     /// What to tell the user if the machine is kept.
     advice: String,
 }
@@ -45,7 +47,13 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
             let snapshot = match snapshot {
                 Some(snapshot) => snapshot,
                 None => {
-                    snapshots::warm(dev, &dev.worktree.list().await?, Purpose::Tests, false).await?
+                    snapshots::warm(
+                        dev,
+                        &dev.worktree.list().await?,
+                        Purpose::Tests,
+                        Renewal::IfStale,
+                    )
+                    .await?
                 }
             };
             let request = ForkRequest {
@@ -93,8 +101,15 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
 
 fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
     let reach = Rc::new(dev.context.reach()?);
-    let ports = ports::forward(&reach, vm, &dev.project()?.settings.ports)?;
+    let settings = dev.project()?.settings;
+    let ports = ports::forward(&reach, vm, &settings.ports)?;
     let first = ports.first();
+
+    let mut exec = vec!["exec", vm];
+    for (option, value) in [("--cwd", &settings.dir), ("--service", &settings.service)] {
+        exec.extend(value.iter().flat_map(|value| [option, value.get_ref()]));
+    }
+    exec.push("--");
 
     let mut advice =
         format!("The machine {vm} is kept for an hour:\n  fpagent logs {vm}\n  fpagent ssh {vm}\n");
@@ -106,6 +121,7 @@ fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
         base_url: first.map(|(port, _)| format!("http://localhost:{port}")),
         proxy: format!("socks5://127.0.0.1:{}", ports::proxy(&reach, vm)?),
         ports: ports.iter().copied().collect(),
+        exec,
         advice,
     };
     dev.context

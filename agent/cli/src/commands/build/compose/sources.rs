@@ -24,6 +24,8 @@ const MAX_LINKS: usize = 40;
 #[derive(Default)]
 pub struct Sources {
     folder: PathBuf,
+    /// If set, a tree in `folder` brings only these paths along.
+    only: Option<BTreeSet<PathBuf>>,
     entries: BTreeSet<PathBuf>,
     absent: Vec<String>,
     /// Whether a path would lead elsewhere if the folder moved. All files then keep their paths in the guest.
@@ -31,9 +33,10 @@ pub struct Sources {
 }
 
 impl Sources {
-    pub fn new(folder: PathBuf) -> Self {
+    pub fn new(folder: PathBuf, only: Option<BTreeSet<PathBuf>>) -> Self {
         Self {
             folder,
+            only,
             ..Self::default()
         }
     }
@@ -76,7 +79,11 @@ impl Sources {
         if real.metadata()?.is_dir() {
             let below = Context::new(&real, ignore)?.below("".as_ref())?;
             let below = below.iter().map(|child| real.join(child));
-            self.entries.extend(below);
+            let is_wanted = |path: &PathBuf| match (&self.only, path.strip_prefix(&self.folder)) {
+                (Some(only), Ok(inside)) => only.contains(inside),
+                _ => true,
+            };
+            self.entries.extend(below.filter(is_wanted));
         } else if !real.is_file() {
             return Err(io::Error::other("only files and directories can be copied"));
         }
