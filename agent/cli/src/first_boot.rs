@@ -83,7 +83,8 @@ fn assignment(text: &str) -> Result<String, Failure> {
 fn text(path: &Path) -> Result<String, Failure> {
     let bytes = fs::File::open(path).and_then(|file| limited::read(file, MAX_FILE));
     let bytes = bytes.map_err(|error| unreadable(path, &error.to_string()))?;
-    decode(&bytes).map_err(|_| unreadable(path, "it is not text"))
+    let text = decode(&bytes).and_then(crate::text::check_lines);
+    text.map_err(|error| unreadable(path, &error.to_string()))
 }
 
 fn unreadable(path: &Path, problem: &str) -> Failure {

@@ -4,11 +4,13 @@ use std::io;
 
 use encoding_rs::{Encoding, UTF_8};
 
+const NOT_TEXT: &str = "it is not text in UTF-8 or UTF-16";
+
 /// Fails if the bytes are not text. UTF-32 would pass for UTF-16 with a NUL after each character.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     match UTF_8.decode(bytes) {
         (text, _, false) if !text.contains('\0') => Ok(text.replace("\r\n", "\n")),
-        _ => Err(io::Error::other("it is not text in UTF-8 or UTF-16")),
+        _ => Err(io::Error::other(NOT_TEXT)),
     }
 }
 
@@ -18,7 +20,11 @@ pub fn decode_lossy(bytes: &[u8]) -> String {
 }
 
 /// Refuses a text in which lines end with a carriage return alone: all lines, or a comment, which would hide the next line.
+/// Also refuses a NUL, which is what another encoding leaves.
 pub fn check_lines(text: String) -> io::Result<String> {
+    if text.contains('\0') {
+        return Err(io::Error::other(NOT_TEXT));
+    }
     let lines = text.trim_end();
     let hides_line = |line: &str| {
         line.split_once('#')
@@ -52,6 +58,7 @@ mod tests {
     #[test]
     fn utf_32_is_not_taken_for_utf_16() {
         assert!(decode(b"\xff\xfe\0\0a\0\0\0").is_err());
+        assert!(check_lines(decode_lossy(b"\xff\xfe\0\0a\0\0\0")).is_err());
         assert_eq!(decode(b"\xff\xfea\0").unwrap(), "a");
     }
 }
