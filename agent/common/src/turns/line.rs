@@ -100,10 +100,12 @@ impl Place {
         self.request.arrived.elapsed()
     }
 
-    /// The number of waiting requests of older jobs.
+    /// How many requests have arrived between the one that has waited longest and this one. A count of the waiting ones would be a
+    /// poor measure of progress: it also falls when one gives up, and rises when an older job continues.
     pub fn ahead(&self) -> u32 {
         let requests = self.line.0.lock();
-        requests.by_seniority.range(..self.request.rank()).count() as u32
+        let oldest = requests.by_number.keys().next();
+        oldest.map_or(0, |oldest| self.request.number.saturating_sub(*oldest)) as u32
     }
 }
 
