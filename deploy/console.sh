@@ -6,7 +6,7 @@ usage() {
     cat <<'USAGE'
 usage: deploy/console.sh readme|bench
 
-Starts a temporary cluster of three agents, and uses its web console with Chromium. Needs Node.js 20.18 or newer.
+Starts a temporary cluster of three agents, and uses its web console with Chromium. Needs Node.js 26 or newer.
 
   readme   writes the README's transcript and its screenshot, docs/console.png
   bench    measures the page's reaction time and memory with 1,000 VMs and 50 events a second; about 15 minutes
@@ -18,7 +18,7 @@ case "$*" in
     -h | --help) usage; exit 0 ;;
     *) usage >&2; exit 2 ;;
 esac
-has_node || die "install Node.js 20.18 or newer, with npm"
+has_node || die "install Node.js 26 or newer, with npm"
 "$repo/deploy/deps.sh" --test
 hash -r
 image=$repo/.local/image/tiny

@@ -130,7 +130,7 @@ has_kvm() { [ -e /dev/kvm ] && { [ -e /sys/module/kvm_intel ] || [ -e /sys/modul
 # Succeeds if this machine has npm, and a Node.js that E2B's TypeScript client accepts.
 has_node() {
     command -v npm >/dev/null && command -v node >/dev/null &&
-        printf 'v20.18\n%s\n' "$(node --version)" | sort --check=quiet --version-sort
+        printf 'v26\n%s\n' "$(node --version)" | sort --check=quiet --version-sort
 }
 
 has_static_busybox() { command -v busybox >/dev/null && ! ldd "$(command -v busybox)" >/dev/null 2>&1; }

@@ -36,7 +36,7 @@ lint_typescript() (
         npm run --silent check
         npm run --silent --prefix "$repo/clients/typescript" check
     else
-        say "skipped the checks of the web console and of the TypeScript package: they need Node.js 20.18 or newer, with npm"
+        say "skipped the checks of the web console and of the TypeScript package: they need Node.js 26 or newer, with npm"
     fi
 )
 

@@ -16,7 +16,7 @@ Makes the files of a release in DIR (default: target/release-files), and prints 
   fpagent-VERSION-client-x86_64-linux     the client-only programs (deploy/build-client.sh). That for macOS is left
   fpagent-VERSION-client-arm64-macos      out without micromamba or FPAGENT_MACOS
   forkypig-VERSION-py3-none-any.whl       the Python package
-  forkypig-VERSION.tgz                    the TypeScript package. Left out without Node.js 20.18 or newer
+  forkypig-VERSION.tgz                    the TypeScript package. Left out without Node.js 26 or newer
   SHA256SUMS                              their checksums, for `sha256sum --check`
 
 First installs missing packages (deploy/deps.sh). Run it on Debian 12, the oldest supported system: the agent
@@ -101,7 +101,7 @@ if has_node; then
     cp "$repo/LICENSE" "$repo/clients/typescript/"
     (cd "$repo/clients/typescript" && npm ci --ignore-scripts --loglevel error && npm pack --silent --pack-destination "$files") >&2
 else
-    leave_out "the TypeScript package, whose build needs Node.js 20.18 or newer, with npm"
+    leave_out "the TypeScript package, whose build needs Node.js 26 or newer, with npm"
 fi
 
 say "building the wheel"

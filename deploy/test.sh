@@ -276,7 +276,7 @@ else
     skip "the checks of released versions: the newest one's agent is missing (deploy/released.sh build)" 'test(/^upgrades::released::/)'
 fi
 if is_complete && ! has_node; then
-    skip "the TypeScript package and E2B's TypeScript client: they need Node.js 20.18 or newer, with npm"
+    skip "the TypeScript package and E2B's TypeScript client: they need Node.js 26 or newer, with npm"
     export FP_TEST_WITHOUT_NODE=1
 fi
 if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then

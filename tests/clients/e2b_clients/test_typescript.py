@@ -6,7 +6,7 @@ import table
 
 
 def test_typescript():
-    command = ["node", "--import", "tsx", "--test-reporter", "tap", Path(__file__).with_name("typescript.ts")]
+    command = ["node", "--test-reporter", "tap", Path(__file__).with_name("typescript.ts")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=400)
     print(done.stdout, done.stderr)
     assert done.returncode == 0

@@ -49,7 +49,7 @@ def node(tmp_path_factory):
         [packed] = project.glob("*.tgz")
 
     versions = json.loads((REPOSITORY / "tests/clients/package.json").read_text())["dependencies"]
-    tools = [f"{name}@{versions[name]}" for name in ("tsx", "typescript", "@modelcontextprotocol/client")]
+    tools = [f"{name}@{versions[name]}" for name in ("typescript", "@modelcontextprotocol/client")]
     subprocess.run(["npm", "install", "--silent", "--prefer-offline", packed, *tools], cwd=project, check=True)
 
     def run(source, *arguments, check_types=False):
@@ -57,7 +57,7 @@ def node(tmp_path_factory):
         if check_types:
             options = ["--strict", "--noEmit", "--module", "nodenext", "--target", "esnext"]
             subprocess.run(["npx", "tsc", *options, "main.mts"], cwd=project, check=True)
-        done = subprocess.run(["node", "--import", "tsx", "main.mts", *arguments], cwd=project, capture_output=True,
+        done = subprocess.run(["node", "main.mts", *arguments], cwd=project, capture_output=True,
                               text=True, timeout=600)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

@@ -1,7 +1,7 @@
 // Arranges VMs and named snapshots by their ancestry. Pure.
 
 import type { Api } from "../api/client";
-import { duration, pairs, size, word } from "../format";
+import { duration, pairs, size, word } from "../format.ts";
 
 export interface Branch {
   kind: "vm" | "snapshot" | "group";

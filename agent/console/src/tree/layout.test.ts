@@ -1,8 +1,8 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { test } from "node:test";
 import type { Api } from "../api/client";
-import { forest, search } from "./forest";
-import { layout } from "./layout";
+import { forest, search } from "./forest.ts";
+import { layout } from "./layout.ts";
 
 const id = (number: number): string => String(number).padStart(5, "0");
 const many = (length: number, parent: (at: number) => number): Map<string, Api["Vm"]> =>
