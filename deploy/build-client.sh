@@ -64,7 +64,7 @@ else
     frameworks=$CARGO_TARGET_DIR/frameworks
     write_framework "$frameworks" CoreFoundation core-foundation-sys
     write_framework "$frameworks" Security security-framework-sys
-    RUSTFLAGS="-L framework=$frameworks" cargo-zigbuild zigbuild "${build[@]}" --target $target >&2
+    RUSTFLAGS="-L framework=$frameworks" cargo-zigbuild zigbuild "${build[@]}" --ignore-rust-version --target $target >&2
 fi
 
 program=$out/fpagent-$(product_version)-client-$name

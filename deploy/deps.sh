@@ -20,11 +20,11 @@ Options:
            also install what deploy/test.sh needs without options: cargo-nextest, E2B's Python client (in
            .local/python), ip for network namespaces, strace to record disk writes, and a few small tools
   --lint   like --test-default, and what deploy/lint.sh needs: linters for shell scripts and Python and, if this
-           machine has Node.js 20.18 or newer, the tools of the web console and of the TypeScript package
+           machine has Node.js 26 or newer, the tools of the web console and of the TypeScript package
   --test   also install what all tests need: mmdebstrap for the Debian guest image and for hosts with other
            QEMU versions, GRUB and OVMF for cloud disks, skopeo, umoci and a registry (in .local/docker-registry)
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
-           gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
+           gateway with pip (in .local/python) and, if this machine has Node.js 26 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
            promtool in .local, for the alert rules and the dashboard, and nginx and Squid as proxies. If this
            machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local), and
@@ -278,7 +278,7 @@ install_frameworks() (
 )
 if [ "$with_all_tests" = 1 ]; then install_frameworks; fi
 if [ "$with_macos" = 1 ]; then
-    # conda-forge has no such library for the version in rust-toolchain.toml.
+    # The newest version for which conda-forge has that library. The client's crates must compile with it.
     install_from_conda_forge macos rustc --no-deps rust{,-std-x86_64-unknown-linux-gnu,-std-aarch64-apple-darwin}=1.96.0
     [ -x "$repo/.local/macos/bin/rustc" ] || die "a build for macOS needs micromamba"
     if [ ! -x "$repo/.local/zig/bin/cargo-zigbuild" ]; then

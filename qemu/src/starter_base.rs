@@ -12,7 +12,7 @@ const MARK: u128 = 0x57a2_7e2b_a5e1;
 
 /// Returns a new id for a base with this checksum.
 pub fn new_id(checksum: u32) -> u128 {
-    let time = Ulid::new().timestamp_ms();
+    let time = Ulid::generate().timestamp_ms();
     Ulid::from_parts(time, MARK << u32::BITS | u128::from(checksum)).0
 }
 
@@ -36,6 +36,6 @@ mod tests {
             assert_eq!(checksum(new_id(sum)), Some(sum));
             assert!(has_mark(&BaseName(Ulid(new_id(sum)).to_string())));
         }
-        assert_eq!(checksum(Ulid::new().0), None);
+        assert_eq!(checksum(Ulid::generate().0), None);
     }
 }

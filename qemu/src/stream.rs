@@ -112,7 +112,7 @@ impl Pages {
 
     /// Copies the content of pages, from `first` on. Fails unless all of them are stored.
     pub fn read(&self, first: u32, content: &mut [u8]) -> io::Result<()> {
-        for (page, content) in (first..).zip(content.chunks_exact_mut(PAGE)) {
+        for (page, content) in (first..).zip(content.as_chunks_mut::<PAGE>().0) {
             let place = self.places.get(&page).ok_or(io::ErrorKind::NotFound)?;
             content.copy_from_slice(&self.slots[place * SLOT + 8..(place + 1) * SLOT]);
         }
@@ -155,7 +155,9 @@ impl Pages {
             pages_by_place.insert(place, page);
         }
         self.slots
-            .chunks_exact_mut(SLOT)
+            .as_chunks_mut::<SLOT>()
+            .0
+            .iter_mut()
             .enumerate()
             .filter_map(|(place, slot)| Some((*pages_by_place.get(&place)?, &mut slot[8..])))
             .collect()

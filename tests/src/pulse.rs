@@ -77,7 +77,7 @@ pub fn memory_sum(vm: &Value) -> anyhow::Result<u32> {
 fn scan(vm: &Value) -> anyhow::Result<Scan> {
     let mut scan = Scan::default();
     read_memory(vm, |bytes| {
-        for page in bytes.chunks_exact(PAGE_SIZE) {
+        for page in bytes.as_chunks::<PAGE_SIZE>().0 {
             scan.page(page)
                 .map_err(|broken| anyhow::anyhow!("memory: {broken:?}"))?;
         }

@@ -144,7 +144,7 @@ pub(super) fn request_key<M: Message + Clone>(
     let mut body = body.clone();
     let id = std::mem::take(id(&mut body));
     let id = if id.is_empty() {
-        Ulid::new().to_string()
+        Ulid::generate().to_string()
     } else {
         id
     };
@@ -163,7 +163,7 @@ pub(super) fn request_key<M: Message + Clone>(
 /// Builds a key for a request that clients cannot repeat. The agent itself may repeat its proposal.
 pub(super) fn new_request_key() -> RequestKey {
     RequestKey {
-        id: Ulid::new().to_string(),
+        id: Ulid::generate().to_string(),
         body: [0; 32],
     }
 }

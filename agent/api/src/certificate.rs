@@ -73,7 +73,7 @@ pub(super) async fn issue_certificate(
     } else {
         request.owner.clone()
     };
-    let id = CertificateId(Ulid::new().0);
+    let id = CertificateId(Ulid::generate().0);
 
     // Sign a trial certificate before anything is recorded: a request with an invalid CSR then changes nothing.
     let authority = cluster.authority();

@@ -173,7 +173,7 @@ impl ClusterService for ClusterApi {
 
         let state = self.cluster.read(deadline).await?;
         let addresses = self.join_addresses(&state);
-        let id = Ulid::new();
+        let id = Ulid::generate();
         let authority = self.cluster.authority().fingerprint();
         let token = JoinToken::generate(id, authority, &addresses).map_err(internal)?;
         let key_hash = token.key_hash().map_err(internal)?;

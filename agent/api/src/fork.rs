@@ -199,7 +199,7 @@ fn shortlist(state: &State, by: &Actor, command: &Fork) -> Option<Vec<Candidate>
     for source in [&command.source, &loaded_source(state, by, command)] {
         nodes.insert(locate_source(state, by, source, all).ok()?.0);
     }
-    let random = |_| all[(Ulid::new().random() % all.len() as u128) as usize].node;
+    let random = |_| all[(Ulid::generate().random() % all.len() as u128) as usize].node;
     nodes.extend((0..OTHER_CANDIDATES).map(random));
 
     let few = Vec::from_iter(all.iter().copied().filter(|one| nodes.contains(&one.node)));
@@ -322,7 +322,7 @@ impl Forker {
         });
 
         Ok(Fork {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             source,
             count: request.count,
             name: Some(request.name.clone()).filter(|name| !name.is_empty()),
@@ -361,7 +361,7 @@ impl Forker {
             .unwrap_or_else(|_| command.placing.clone());
 
         let mut renewed = Fork {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             life: lifetime(&self.cluster, request.keep.as_ref())?,
             expires_at: self.coordinator.expiry(),
             placing,

@@ -58,7 +58,7 @@ impl GatewayService for GatewayApi {
             session: None,
         };
 
-        let id = CertificateId(Ulid::new().0);
+        let id = CertificateId(Ulid::generate().0);
         let command = CreateKey { id, record, hash }.into();
         let (id, record) = change_certificate(&self.cluster, &by, key, command, deadline).await?;
         Ok(convert::certificate(id, &record))
@@ -164,7 +164,7 @@ pub(super) fn serving(
             drops_memory: settings.drops_memory,
             host_mask: Some(settings.host_mask).filter(|mask| !mask.is_empty()),
             https_ports,
-            salt: Ulid::new().random(),
+            salt: Ulid::generate().random(),
             ..Sandbox::default()
         }),
         ..Serving::default()

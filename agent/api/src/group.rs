@@ -58,7 +58,7 @@ impl Groups {
 
         self.cluster.await_heartbeats(deadline).await?;
         let command = ForkGroup {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             count: request.count,
             name: Some(request.name).filter(|name| !name.is_empty()),
             mode,

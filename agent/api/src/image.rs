@@ -286,7 +286,7 @@ impl ImageApi {
         let firmware = files.boot_firmware();
 
         Ok(ImportImage {
-            id: ImageId(Ulid::new().0),
+            id: ImageId(Ulid::generate().0),
             name: header.name,
             kernel: files.kernel,
             initrd: files.initrd,

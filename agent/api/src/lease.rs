@@ -45,7 +45,7 @@ impl LeaseService for LeaseApi {
         let by = for_owner(by, &request.owner)?;
         let key = request_key(&request, |request| &mut request.request_id);
         let command = CreateLease {
-            id: LeaseId(Ulid::new().0),
+            id: LeaseId(Ulid::generate().0),
             ttl: request.ttl_ms,
         }
         .into();

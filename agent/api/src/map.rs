@@ -60,7 +60,7 @@ impl MapService for MapApi {
         let egress =
             super::vault::policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
 
-        let operation = OperationId::from_ulid(Ulid::new().0);
+        let operation = OperationId::from_ulid(Ulid::generate().0);
         let state = self.cluster.state();
         if !self.cluster.is_repeated(&by, &key)
             && let ForkSource::Vm(vm) = &source
@@ -82,7 +82,7 @@ impl MapService for MapApi {
         };
         self.cluster.await_heartbeats(deadline).await?;
         let command = StartMap {
-            id: MapId(Ulid::new().0),
+            id: MapId(Ulid::generate().0),
             name: Some(request.name.clone()).filter(|name| !name.is_empty()),
             asker,
             source,

@@ -216,7 +216,7 @@ impl ResizedSnapshots {
     async fn capture(&self, order: &Order, vm: &str, deadline: Instant) -> Result<(), ApiError> {
         let Size { cpus, memory_bytes } = order.size;
         let command = CreateSnapshot {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             vm: vm.to_owned(),
             name: None,
             mode: CaptureMode::Auto,
@@ -258,7 +258,7 @@ fn fork_request(order: &Order) -> ForkRequest {
         keep: Some(Keep {
             how_long: Some(lifetime),
         }),
-        request_id: Ulid::new().to_string(),
+        request_id: Ulid::generate().to_string(),
         ..ForkRequest::default()
     }
 }

@@ -106,7 +106,7 @@ impl SessionService for SessionApi {
         let (by, deadline) = asked(&request)?;
         let hash = key_hash(&request.get_ref().sha256)?;
 
-        let id = CertificateId(Ulid::new().0);
+        let id = CertificateId(Ulid::generate().0);
         let user = role(&request).and_then(requester);
         let record = self.link_record(id, &by.owner, user.as_ref());
         let key = request_key(request.get_ref(), |request| &mut request.request_id);

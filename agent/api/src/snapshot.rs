@@ -75,7 +75,7 @@ impl SnapshotService for SnapshotApi {
 
         let lifetime = lifetime(&self.cluster, request.keep.as_ref())?;
         let key = request_key(&request, |request| &mut request.request_id);
-        let operation = OperationId::from_ulid(Ulid::new().0);
+        let operation = OperationId::from_ulid(Ulid::generate().0);
         let mode = convert::capture_mode(request.mode());
         let state = self.cluster.state();
         if !self.cluster.is_repeated(&by, &key)

@@ -63,7 +63,7 @@ impl TemplateService for TemplateApi {
 
         let is_everywhere = request.all_nodes || self.settings.templates_on_all_nodes;
         let command = CreateBuild {
-            id: BuildId(Ulid::new().0),
+            id: BuildId(Ulid::generate().0),
             node: self.node_for(&by.owner, &request.template),
             spec: build_spec(request, requester, is_everywhere),
         };

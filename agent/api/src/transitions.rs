@@ -241,7 +241,7 @@ impl Transitions {
             Vec::new()
         };
         ResetVm {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             vm: vm.to_owned(),
             to: None,
             paused: false,
@@ -338,7 +338,7 @@ impl Transitions {
     ) -> Result<Vm, ApiError> {
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
-        let operation = OperationId::from_ulid(Ulid::new().0);
+        let operation = OperationId::from_ulid(Ulid::generate().0);
         if !self.cluster.is_repeated(by, &key)
             && let Ok(vm) = names::vm(&self.cluster.state(), by, &request.vm)
             && vm.ownership.is_ruled_by(by)
@@ -379,7 +379,7 @@ impl Transitions {
         let key = request_key(&request, |request| &mut request.request_id);
         self.cluster.await_heartbeats(deadline).await?;
         let command = MoveVm {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             vm: request.vm,
             node: Some(request.node).filter(|node| !node.is_empty()),
             candidates: self.cluster.candidates(self.host.room()),

@@ -475,7 +475,7 @@ impl VmApi {
                 .is_some_and(|first| first.installs_agent);
 
         let command = CreateVm {
-            id: VmId(Ulid::new().0),
+            id: VmId(Ulid::generate().0),
             name: request.name.clone(),
             image: request.image.clone(),
             node: Some(request.node.clone()).filter(|node| !node.is_empty()),

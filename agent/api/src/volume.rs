@@ -56,7 +56,7 @@ impl VolumeService for VolumeApi {
 
         self.cluster.await_heartbeats(deadline).await?;
         let command = CreateVolume {
-            id: VolumeId(Ulid::new().0),
+            id: VolumeId(Ulid::generate().0),
             placing: self.placing(&by, &request)?,
             limit_bytes: match request.limit_bytes {
                 0 if request.host_path.is_empty() => {

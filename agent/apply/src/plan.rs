@@ -348,7 +348,7 @@ impl Plan {
         }
 
         // With a preference for the source, the user accepts the deletion of what has moved out of sight.
-        let searched = Some(&selection).filter(|_| rules.on_conflict != OnConflict::Source);
+        let searched = (rules.on_conflict != OnConflict::Source).then_some(&selection);
         let mut texts = Texts {
             source,
             target: &mut target.handle,

@@ -69,7 +69,7 @@ pub async fn import_stack(
         let header = ImportImageHeader {
             name: name.to_owned(),
             cmdline: MARK.to_owned(),
-            request_id: Ulid::new().to_string(),
+            request_id: Ulid::generate().to_string(),
             ..ImportImageHeader::default()
         };
         eprintln!("    importing the image");

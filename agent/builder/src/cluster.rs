@@ -29,7 +29,7 @@ pub struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub async fn boot(self, mut request: v1::CreateVmRequest) -> Result<RunningVm<'a>, Failure> {
         request.name = new_name();
-        request.request_id = Ulid::new().to_string();
+        request.request_id = Ulid::generate().to_string();
         request.keep = Some(self.lease.keeps());
         request.wait = true;
         let created = self.reach.change(&request.request_id, async |attempt| {
@@ -341,7 +341,7 @@ pub fn last_vm(name: &str) -> String {
 }
 
 pub fn new_name() -> String {
-    format!("{PREFIX}{}", Ulid::new()).to_lowercase()
+    format!("{PREFIX}{}", Ulid::generate()).to_lowercase()
 }
 
 /// Returns the name under which later builds find the result of `inputs`.

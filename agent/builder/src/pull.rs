@@ -86,7 +86,7 @@ impl ImagePull<'_> {
         let header = ImportImageHeader {
             name,
             owner: self.owner.to_owned(),
-            request_id: Ulid::new().to_string(),
+            request_id: Ulid::generate().to_string(),
             ..ImportImageHeader::default()
         };
         let config = &container.image.config;
@@ -114,7 +114,7 @@ pub async fn find_or_import_cd(
 
     let header = ImportImageHeader {
         name: versions.free_name(&name),
-        request_id: Ulid::new().to_string(),
+        request_id: Ulid::generate().to_string(),
         ..header
     };
     eprintln!("importing the image {}", header.name);

@@ -152,7 +152,7 @@ fn random_id(directory: &Path) -> io::Result<Vec<u8>> {
     let link = directory.join("id");
     if !link.is_symlink() {
         fs::create_dir_all(directory)?;
-        let _another_was_first = std::os::unix::fs::symlink(Ulid::new().to_string(), &link);
+        let _another_was_first = std::os::unix::fs::symlink(Ulid::generate().to_string(), &link);
     }
     Ok(link.read_link()?.into_os_string().into_encoded_bytes())
 }

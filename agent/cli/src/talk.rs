@@ -116,7 +116,7 @@ impl<'a, P: Peer> Talk<'a, P> {
         mut start: ExecStart,
     ) -> Result<(Self, Opened), Failure> {
         // 80 of the 128 bits are random.
-        start.key = Ulid::new().to_bytes().to_vec().into();
+        start.key = Ulid::generate().to_bytes().to_vec().into();
         let talk = Self {
             reach,
             peer,

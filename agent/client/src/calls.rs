@@ -26,7 +26,7 @@ macro_rules! change {
         #[allow(clippy::needless_update)]
         let request = proto::v1::$kind {
             $($field: $value,)*
-            request_id: ulid::Ulid::new().to_string(),
+            request_id: ulid::Ulid::generate().to_string(),
             ..Default::default()
         };
         $crate::change!($reach, $service.$call, request)

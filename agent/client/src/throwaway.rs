@@ -41,7 +41,7 @@ pub fn request(
     effects: Effects,
     lease: &Lease<'_>,
 ) -> ForkRequest {
-    let request_id = Ulid::new().to_string();
+    let request_id = Ulid::generate().to_string();
     let no_egress = EgressPolicy {
         scope: EgressScope::None.into(),
         ..Default::default()

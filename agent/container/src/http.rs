@@ -81,6 +81,7 @@ impl DownloadError {
 
 /// Returns a client that trusts the authorities for `host`. It has no time limits: use [`send`] and [`chunk`].
 pub(crate) fn client(host: &str) -> io::Result<Client> {
+    #[expect(deprecated, reason = "see `rustls` in the workspace's Cargo.toml")]
     let _selected_earlier = rustls::crypto::ring::default_provider().install_default();
     let authorities = more_authorities(host)?
         .iter()

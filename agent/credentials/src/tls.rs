@@ -14,6 +14,7 @@ use crate::{TrustError, certificate::load_certificates, keys::Credentials};
 /// The application protocol of both sides.
 pub const ALPN_HTTP2: &[u8] = b"h2";
 
+#[expect(deprecated, reason = "see `rustls` in the workspace's Cargo.toml")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -10,7 +10,7 @@ use rcgen::{
 use ring::rand::{SystemRandom, generate};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    crypto::ring::default_provider,
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, pem::PemObject as _},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -64,8 +64,8 @@ pub fn authorities(pem: &str) -> io::Result<RootCertStore> {
 }
 
 pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(default_provider().into())
-        .with_safe_default_protocol_versions()?;
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
@@ -115,8 +115,8 @@ impl Interceptor {
     ) -> io::Result<server::TlsStream<S>> {
         let certificate = self.issue(name).map_err(io::Error::other)?;
         let key = PrivatePkcs8KeyDer::from(self.key.serialize_der());
-        let builder = ServerConfig::builder_with_provider(default_provider().into())
-            .with_safe_default_protocol_versions();
+        let builder =
+            ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let config = builder.and_then(|builder| {
             builder
                 .with_no_client_auth()
@@ -136,4 +136,9 @@ impl Interceptor {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         Ok(params.signed_by(&self.key, &self.issuer)?.into())
     }
+}
+
+#[expect(deprecated, reason = "see `rustls` in the workspace's Cargo.toml")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

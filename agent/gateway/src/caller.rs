@@ -97,7 +97,7 @@ macro_rules! change {
         async {
             let mut request = $request;
             if request.request_id.is_empty() {
-                request.request_id = ulid::Ulid::new().to_string();
+                request.request_id = ulid::Ulid::generate().to_string();
             }
             let attempt = || async { $client::new($caller.clone()).$method(request.clone()).await };
             $crate::agent::retry(attempt)

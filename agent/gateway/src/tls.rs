@@ -87,11 +87,10 @@ fn load([certificate, key]: &[PathBuf; 2]) -> Result<(TlsAcceptor, Millis), TlsE
     let private = PrivateKeyDer::from_pem_slice(&text(key)?)
         .map_err(|error| TlsError::Format(key.clone(), "unencrypted private key", error))?;
 
-    let mut config =
-        ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(chain, private)?;
+    let mut config = ServerConfig::builder_with_provider(credentials::tls::provider())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, private)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config).into(), end))
 }

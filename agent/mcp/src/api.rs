@@ -104,7 +104,7 @@ impl Api {
     pub async fn call(&self, method: &str, mut request: Value) -> Result<Value, Error> {
         let name = method.split_once('/').map_or(method, |(_, name)| name);
         if CHANGES.contains(&name) {
-            request["requestId"] = Ulid::new().to_string().into();
+            request["requestId"] = Ulid::generate().to_string().into();
         } else if !REPEATABLE.contains(&name) {
             return self.attempt(method, request).await;
         }

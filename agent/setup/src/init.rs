@@ -75,7 +75,7 @@ pub(crate) fn run(context: &Context, args: InitArgs) -> Result<(), Failure> {
     }
     check_free(&args.listen, "--listen")?;
 
-    let cluster = Ulid::new();
+    let cluster = Ulid::generate();
     let authority = Authority::create(cluster)?;
     let credentials = authority.issue_node(1, &args.name)?;
     let admin = authority.issue_admin("admin")?;

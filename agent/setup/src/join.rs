@@ -122,7 +122,7 @@ pub(super) fn unique_name() -> String {
     format!(
         "{:.56}-{:06x}",
         label.unwrap_or("node"),
-        Ulid::new().random() & 0xff_ffff
+        Ulid::generate().random() & 0xff_ffff
     )
 }
 
@@ -176,7 +176,7 @@ pub(super) async fn request_membership(
         features: domain::features::supported().iter().cloned().collect(),
         // A new id for each call: an earlier join may have been answered, and two nodes must not
         // get the same number.
-        request_id: Ulid::new().to_string(),
+        request_id: Ulid::generate().to_string(),
     };
 
     let answer = ask!(reach, join.join, request.clone()).map_err(|failure| match failure.kind {

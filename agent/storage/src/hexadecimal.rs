@@ -15,8 +15,10 @@ pub fn hex(bytes: &[u8]) -> String {
 pub fn unhex(text: &str) -> Option<[u8; 32]> {
     let digits: Vec<u8> = text.bytes().map(hex_digit).collect::<Option<_>>()?;
     let bytes: Vec<u8> = digits
-        .chunks_exact(2)
-        .map(|pair| pair[0] << 4 | pair[1])
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|[high, low]| high << 4 | low)
         .collect();
     (digits.len() == 64)
         .then(|| bytes.try_into().ok())

@@ -49,6 +49,7 @@ impl Service {
         credentials: &Credentials,
     ) -> Result<Self, BucketError> {
         // Fails only if the process has a provider already.
+        #[expect(deprecated, reason = "see `rustls` in the workspace's Cargo.toml")]
         let _installed = rustls::crypto::ring::default_provider().install_default();
 
         let mut builder = with_credentials(credentials)?

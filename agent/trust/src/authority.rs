@@ -98,7 +98,7 @@ impl Authority {
     /// Creates this authority's successor. Also returns a certificate for the successor's key that this authority
     /// signed (DER): with it, peers that trust only this authority also trust certificates of the successor.
     pub fn successor(&self) -> Result<(Self, CertificateDer<'static>), TrustError> {
-        let name = format!("Forky Pig authority {}", Ulid::new());
+        let name = format!("Forky Pig authority {}", Ulid::generate());
         let params = authority_params(self.cluster, &name)?;
         let key = KeyPair::generate()?;
         let certificate = params.self_signed(&key)?.der().clone();
@@ -204,7 +204,7 @@ impl Authority {
     pub fn issue_admin(&self, name: &str) -> Result<Credentials, TrustError> {
         let lifetime = std::time::Duration::from_secs(LEAF_DAYS as u64 * 24 * 3600);
         self.issue_user(UserCertificate {
-            id: Ulid::new(),
+            id: Ulid::generate(),
             name,
             owner: name,
             role: Role::Admin,

@@ -74,7 +74,7 @@ mod tests {
     fn a_certificate_is_renewed_when_its_end_is_near_and_stays_the_nodes() {
         let folder = tempfile::tempdir().unwrap();
         let data = DataDir::new(folder.path().join("data"));
-        let authority = Authority::create(Ulid::new()).unwrap();
+        let authority = Authority::create(Ulid::generate()).unwrap();
         let address = "127.0.0.1:7400".to_owned();
         let identity = Identity {
             cluster: authority.cluster(),

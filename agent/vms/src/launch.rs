@@ -243,7 +243,7 @@ pub fn on_disk(launch: Launch, disk: &[FileId]) -> Launch {
     let own = launch
         .layers
         .iter()
-        .map(|_| names::layer_name(Ulid::new().0));
+        .map(|_| names::layer_name(Ulid::generate().0));
     let layers = own
         .chain(disk.iter().copied().map(names::layer_name))
         .collect();
@@ -265,7 +265,7 @@ pub fn restore(
     let image = image(state, &child.spec)?;
     // Not named after the child, for which several nodes may prepare a process. The overlay of the one that runs becomes
     // a layer of snapshots, and may be fetched by a node that still has its unused one.
-    let own = names::layer_name(Ulid::new().0);
+    let own = names::layer_name(Ulid::generate().0);
     let layers = if child.spec.disk_bytes > 0 {
         std::iter::once(own).chain(below.iter().cloned()).collect()
     } else {

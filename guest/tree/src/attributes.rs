@@ -58,7 +58,8 @@ pub fn mode_without_list(file: &File, mut mode: u32) -> io::Result<u32> {
     for entry in value(file, ACCESS_LIST)?
         .get(4..)
         .unwrap_or_default()
-        .chunks_exact(8)
+        .as_chunks::<8>()
+        .0
     {
         let denied = !(u32::from(entry[2]) & mask) & 0o7;
         mode &= !match entry[0] {

@@ -77,8 +77,8 @@ fn select(
         let count = ENTRIES.min(pages - from);
         let part = &mut bytes[..count * 8];
         pagemap.read_exact_at(part, (first + from as u64) * 8)?;
-        for (i, entry) in part.chunks_exact(8).enumerate() {
-            if wanted(entry.try_into().map(u64::from_ne_bytes).unwrap_or(0)) {
+        for (i, entry) in part.as_chunks::<8>().0.iter().enumerate() {
+            if wanted(u64::from_ne_bytes(*entry)) {
                 let page = (from + i) as u32;
                 push(&mut runs, page..page + 1);
             }

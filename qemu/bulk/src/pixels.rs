@@ -17,7 +17,12 @@ impl Pixels<'_> {
     pub fn count_differences(&self, other: &Self) -> usize {
         let rows = self.rows().zip(other.rows());
         rows.filter(|(one, other)| one != other)
-            .flat_map(|(one, other)| one.chunks_exact(PIXEL).zip(other.chunks_exact(PIXEL)))
+            .flat_map(|(one, other)| {
+                one.as_chunks::<PIXEL>()
+                    .0
+                    .iter()
+                    .zip(other.as_chunks::<PIXEL>().0)
+            })
             .filter(|(one, other)| one != other)
             .count()
     }
@@ -44,7 +49,7 @@ impl Pixels<'_> {
         for row in rows.clone() {
             let first = row * self.width as usize + columns.start;
             let part = &self.bytes[first * PIXEL..(first + columns.len()) * PIXEL];
-            for pixel in part.chunks_exact(PIXEL) {
+            for pixel in part.as_chunks::<PIXEL>().0 {
                 sums[0] += usize::from(pixel[0]);
                 sums[1] += usize::from(pixel[1]);
                 sums[2] += usize::from(pixel[2]);

@@ -388,7 +388,7 @@ mod tests {
             for (number, (is_zero, cuts)) in layers.into_iter().enumerate() {
                 let (name, cuts) = (BaseName(format!("l{number}")), Vec::from_iter(cuts));
                 let (mut placed, mut next) = (Vec::new(), 0);
-                for run in cuts.chunks_exact(2).map(|pair| pair[0]..pair[1]) {
+                for run in cuts.as_chunks::<2>().0.iter().map(|&[start, end]| start..end) {
                     placed.push((run.clone(), next));
                     for page in run {
                         model[page as usize] = (!is_zero).then(|| (name.clone(), next));

@@ -238,9 +238,12 @@ fn number(bytes: &[u8]) -> u32 {
 
 /// Returns a message with those of `encodings` that are allowed.
 fn allowed_encodings(encodings: &[u8]) -> Vec<u8> {
-    let allowed: Vec<&[u8]> = encodings
-        .chunks_exact(4)
-        .filter(|encoding| is_allowed(number(encoding).cast_signed()))
+    let allowed: Vec<[u8; 4]> = encodings
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .copied()
+        .filter(|encoding| is_allowed(i32::from_be_bytes(*encoding)))
         .collect();
 
     let mut message = vec![SET_ENCODINGS, 0];

@@ -249,6 +249,7 @@ impl<A: App> RaftSnapshotBuilder<TypeConfig> for Builder<A> {
     }
 }
 
+#[expect(clippy::result_large_err, reason = "the error is openraft's")]
 async fn save(
     snapshots: &Arc<Snapshots>,
     meta: SnapshotMeta,

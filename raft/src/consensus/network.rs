@@ -126,6 +126,7 @@ impl Network {
 }
 
 impl Link {
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn append(
         &self,
         mut rpc: AppendEntriesRequest<TypeConfig>,

@@ -144,7 +144,7 @@ impl CutOff {
         let left = |left: usize| left.checked_sub(1);
         match self
             .left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, left)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, left)
         {
             Ok(_) => Ok(()),
             Err(_) => Err(LogError::io("written", std::io::Error::other("no disk"))),

@@ -173,11 +173,11 @@ impl Etcd {
         }
         drop(held);
         let members: Vec<Member> = (1..)
-            .zip(ports.chunks_exact(2))
-            .map(|(number, pair)| Member {
+            .zip(ports.as_chunks::<2>().0)
+            .map(|(number, &[client, peer])| Member {
                 name: format!("etcd{number}"),
-                client: pair[0],
-                peer: pair[1],
+                client,
+                peer,
             })
             .collect();
         let all: Vec<String> = members

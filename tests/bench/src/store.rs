@@ -34,7 +34,7 @@ pub fn run(quick: bool) -> anyhow::Result<()> {
     for look in 1..=SAMPLES {
         let left = AtomicU32::new(forks / SAMPLES);
         let take = || {
-            let taken = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            let taken = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             });
             taken.is_ok()

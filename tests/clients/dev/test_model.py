@@ -23,7 +23,8 @@ def edit(chance, top):
 
     def room(path):
         above = [path.rsplit("/", count)[0] for count in (2, 1) if count < path.count("/") - 1]
-        return "".join(f"[ -d '{part}' ] || rm -f '{part}'; " for part in above) + f"mkdir -p '{path.rsplit('/', 1)[0]}'"
+        removals = "".join(f"[ -d '{part}' ] || rm -f '{part}'; " for part in above)
+        return removals + f"mkdir -p '{path.rsplit('/', 1)[0]}'"
 
     return chance.choice([
         f"{room(one)}; rm -rf '{one}'; echo {chance.randrange(4)} >'{one}'",

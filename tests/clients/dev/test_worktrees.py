@@ -107,7 +107,8 @@ def test_no_work_is_lost_to_a_power_cut_a_new_machine_or_a_new_rule(tree):
 
 
 def test_a_machine_gets_nothing_of_other_worktrees_and_nothing_that_git_ignores(tree):
-    tree.sh("""echo 'refresh = "cat index.html >>/migrated"' >>forkypig.toml; echo .env >>.gitignore; rm .dockerignore""")
+    tree.sh("""echo 'refresh = "cat index.html >>/migrated"' >>forkypig.toml""")
+    tree.sh("echo .env >>.gitignore; rm .dockerignore")
     tree.commit()
     other = tree.add("shop/nested")
     tree.sh("echo secret >.env; echo uncommitted >index.html")

@@ -180,10 +180,10 @@ fn restore(world: &mut World, backup: &State) -> anyhow::Result<()> {
 
     let mut state = backup.clone();
     state.restore_backup(time::wall_clock().as_millis() as u64, Users::Revoke);
-    state.inherit_bucket(Ulid::new().random());
+    state.inherit_bucket(Ulid::generate().random());
     state.compare_with_log(&newest);
 
-    let incarnation = Ulid::new();
+    let incarnation = Ulid::generate();
     for host in world.hosts.values_mut().filter(|host| !host.is_gone) {
         host.kill_agent();
         host.follow(incarnation)?;

@@ -201,7 +201,7 @@ fn add_paused(world: &mut World, sender: &Sender, count: u32) -> anyhow::Result<
 
 /// Adds a paused sandbox of `node` that differs from `vm` in its names and its stream.
 fn add_copy(state: &mut State, vm: &Vm, snapshot: &Snapshot, node: NodeId) -> anyhow::Result<()> {
-    let operation = OperationId::from_ulid(Ulid::new().0);
+    let operation = OperationId::from_ulid(Ulid::generate().0);
     let mut vm = vm.clone();
     vm.id = operation.child(0);
     vm.name = format!("paused-{}", vm.id.to_string().to_lowercase());

@@ -126,7 +126,7 @@ fn substitute(world: &mut World, state: State, vm: VmId) -> anyhow::Result<()> {
 /// Adds a VM like `vm` to `node`, with checkpoints like `sample`. Each checkpoint adds a layer of memory and one of disk.
 fn add_copy(state: &mut State, vm: &Vm, sample: &Snapshot, node: NodeId) -> anyhow::Result<()> {
     let mut vm = vm.clone();
-    vm.id = OperationId::from_ulid(Ulid::new().0).child(0);
+    vm.id = OperationId::from_ulid(Ulid::generate().0).child(0);
     vm.name = format!("other-{}", vm.id.to_string().to_lowercase());
     vm.node = node;
     vm.last_capture = None;
@@ -135,7 +135,7 @@ fn add_copy(state: &mut State, vm: &Vm, sample: &Snapshot, node: NodeId) -> anyh
     let mut layers = Vec::new();
     for _ in 0..CHECKPOINTS {
         let mut snapshot = sample.clone();
-        snapshot.operation = OperationId::from_ulid(Ulid::new().0);
+        snapshot.operation = OperationId::from_ulid(Ulid::generate().0);
         snapshot.id = snapshot.operation.snapshot();
         snapshot.vm.vm = vm.id;
         snapshot.vm.name.clone_from(&vm.name);

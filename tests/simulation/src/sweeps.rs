@@ -206,7 +206,7 @@ pub fn space(world: &mut World) -> anyhow::Result<()> {
 fn cache_of_build(vm: &str) -> CreateSnapshot {
     let tomorrow = time::wall_clock().as_millis() as u64 + 86_400_000;
     CreateSnapshot {
-        operation: OperationId::from_ulid(Ulid::new().0),
+        operation: OperationId::from_ulid(Ulid::generate().0),
         vm: vm.to_owned(),
         name: Some(format!("{BUILD_PREFIX}step")),
         mode: CaptureMode::Auto,

@@ -222,7 +222,7 @@ fn the_authority_is_replaced_while_the_cluster_is_in_use() -> anyhow::Result<()>
         );
     }
     let loaded = Authority::load(
-        ulid::Ulid::new(),
+        ulid::Ulid::generate(),
         &cluster.node(1).data.join("certs/ca.pem"),
         &cluster.node(1).data.join("certs/ca.key.pem"),
     )?;

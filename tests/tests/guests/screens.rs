@@ -309,7 +309,7 @@ fn pointer_events(cluster: &Cluster, vm: &str) -> anyhow::Result<String> {
     let numbers: Result<Vec<i32>, _> = numbers.split_whitespace().map(str::parse).collect();
 
     let mut words = Vec::new();
-    for event in numbers?.chunks_exact(6) {
+    for event in numbers?.as_chunks::<6>().0 {
         let (kind, code, value) = (event[4] & 0xffff, event[4] >> 16, event[5]);
         match (kind, code) {
             (1, 0x110) => words.push(format!("left={value}")),

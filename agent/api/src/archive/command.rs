@@ -58,7 +58,7 @@ impl Draft {
 
     /// An image of one disk. The archive does not choose its name, because scripts trust the names of images.
     fn plain_image(&self, disk: Option<DiskBlob>) -> ImportImage {
-        let id = ImageId(Ulid::new().0);
+        let id = ImageId(Ulid::generate().0);
         ImportImage {
             id,
             name: format!("{:.50}-{}", self.name, &id.to_string().to_lowercase()[18..]),
@@ -111,7 +111,7 @@ impl Draft {
         }
 
         ImportSnapshot {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             name: self.name.clone(),
             spec,
             member: manifest.machine.member,
@@ -219,7 +219,7 @@ fn screen(device: &str) -> Option<Screen> {
 fn missing_volumes(manifest: &Manifest) -> domain::VolumeMounts {
     let mounts = manifest.volume_paths.iter().map(|path| {
         let mount = domain::VolumeMount {
-            volume: domain::VolumeId(Ulid::new().0),
+            volume: domain::VolumeId(Ulid::generate().0),
             is_read_only: true,
             is_missing: true,
         };

@@ -43,7 +43,7 @@ enum ForkError {
     #[error("this VM was deleted")]
     Deleted,
     #[error(transparent)]
-    Api(ApiError),
+    Api(Box<ApiError>),
 }
 
 /// Why a step that a guest has marked has no checkpoint.
@@ -229,7 +229,7 @@ impl GuestRequests {
         self.forker
             .fork(&by, request, Requester::Guest, now, deadline)
             .await
-            .map_err(ForkError::Api)
+            .map_err(|error| ForkError::Api(Box::new(error)))
     }
 
     /// Reports how each child ended, until all have ended or the guest stops listening.

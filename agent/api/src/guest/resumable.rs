@@ -97,7 +97,7 @@ pub(super) async fn open(
             .get(&found.vm)
             .map(|vm| run_of(vm)),
         resumable: Resumable::new(Side::Host),
-        key: Ulid::new().0,
+        key: Ulid::generate().0,
         begun: Instant::now(),
     };
     let opened = driver.resumable.link().open(&request);

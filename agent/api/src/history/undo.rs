@@ -191,7 +191,7 @@ impl Undoer {
         deadline: Instant,
     ) -> Result<SnapshotId, ApiError> {
         let command = SaveBeforeUndo {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             vm: vm.id.to_string(),
             expires_at: self.coordinator.expiry(),
             target,

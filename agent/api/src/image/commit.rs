@@ -172,7 +172,7 @@ impl Committer {
         ImportImage {
             is_layer: false,
             hardware,
-            id: ImageId(Ulid::new().0),
+            id: ImageId(Ulid::generate().0),
             name: name.to_owned(),
             kernel: image.kernel.clone(),
             initrd: image.initrd.clone(),

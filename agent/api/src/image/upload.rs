@@ -183,7 +183,7 @@ impl Uploads {
     }
 
     pub fn new_file(&self) -> Result<Incoming, ApiError> {
-        let name = format!("import-{}", Ulid::new());
+        let name = format!("import-{}", Ulid::generate());
         Incoming::begin(&self.vms.engine().layout, &name).map_err(write_failed)
     }
 

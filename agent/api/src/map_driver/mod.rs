@@ -103,7 +103,7 @@ async fn drive(node: Arc<Node>, calls: Within, id: MapId) {
 /// Claims a map for this node with a new lease. Returns `None` if that failed.
 async fn begin(node: &Node, id: MapId) -> Option<Arc<Map>> {
     let map = node.cluster.state().maps.get(&id).cloned()?;
-    let lease = LeaseId(Ulid::new().0);
+    let lease = LeaseId(Ulid::generate().0);
     let command = TakeMap {
         map: id,
         node: node.cluster.here(),

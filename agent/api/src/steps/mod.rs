@@ -60,7 +60,7 @@ from_node! {
 }
 
 pub fn new_id() -> StepId {
-    StepId(Ulid::new().0)
+    StepId(Ulid::generate().0)
 }
 
 /// The step of the program with this key. All calls that start or continue the program derive the same one.

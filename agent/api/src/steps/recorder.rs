@@ -51,7 +51,7 @@ impl Recorder {
     }
 
     async fn record(&self, vm: VmId, batch: &Batch) {
-        let operation = OperationId::from_ulid(Ulid::new().0);
+        let operation = OperationId::from_ulid(Ulid::generate().0);
         let mut command = RecordSteps {
             operation,
             vm,

@@ -96,7 +96,7 @@ impl StoreSetup {
 
     /// The upper half names the incarnation, by which the cluster recognizes its own claim after `store unset`.
     fn new_owner(&self) -> u128 {
-        (self.incarnation_mark() << 64) | u128::from(Ulid::new().0 as u64)
+        (self.incarnation_mark() << 64) | u128::from(Ulid::generate().0 as u64)
     }
 
     /// Random bits of the incarnation's ULID.
@@ -202,7 +202,7 @@ impl StoreSetup {
     }
 
     async fn probe(&self, objects: &Objects, settings: &BucketSettings) -> Result<(), ApiError> {
-        let id = Ulid::new();
+        let id = Ulid::generate();
         let folder = format!("{PROBES}/{id}");
         timeout(
             FIRST_WRITE_TIMEOUT,

@@ -52,7 +52,7 @@ impl Part {
         kind: FileType,
         target: Vec<u8>,
     ) -> Result<Self, ApiError> {
-        let place = beside(destination, Ulid::new().to_string().as_bytes());
+        let place = beside(destination, Ulid::generate().to_string().as_bytes());
         let mode = if kind.is_symlink() { 0o777 } else { MODE };
         let file = session
             .create(

@@ -159,7 +159,7 @@ impl<'a> Mirror<'a> {
         }
 
         // The base knows all earlier syncs, so each apply has a record of its own, which serves only to take it back.
-        let id = Ulid::new();
+        let id = Ulid::generate();
         let mut source = Source {
             before: Handle::Recorded(Box::new(guest()), before),
             after: guest(),
@@ -308,7 +308,7 @@ impl<'a> Mirror<'a> {
 
     /// Returns false if the guest has refused the update, because it has changed one of the paths.
     async fn update(&mut self, update: Update) -> Result<bool, Failure> {
-        let token = Ulid::new().0;
+        let token = Ulid::generate().0;
         let (entries, ignored) = (update.entries.clone(), update.ignored.clone());
         let request = Request::Mirror(MirrorRequest::Update(Update { token, ..update }));
         match self.link.ask(&request).await? {

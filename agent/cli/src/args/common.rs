@@ -37,7 +37,7 @@ impl Change {
     pub fn id(&self) -> String {
         self.request_id
             .clone()
-            .unwrap_or_else(|| Ulid::new().to_string())
+            .unwrap_or_else(|| Ulid::generate().to_string())
     }
 
     /// Returns the id of request number `index`, when one command sends `count` requests.

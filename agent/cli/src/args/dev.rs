@@ -19,7 +19,7 @@ back. `fpagent apply --undo .` takes them back. The exit code is the command's o
 
 #[derive(Debug, Args)]
 pub struct DevArgs {
-    /// Replace the machine with a new fork of the warm snapshot. Its changes to files come back first.
+    /// Replace the machine with a new fork of the warm snapshot, and start its entry point anew. Its changes to files come back first.
     #[arg(long, group = "machine")]
     pub fresh: bool,
     /// Like --fresh, but first build the warm snapshot again, with the newest base images.

@@ -1,6 +1,6 @@
 //! Tests of accepted and refused command lines.
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::CommandFactory as _;
 
 use super::{cluster::LabelChange, *};
 

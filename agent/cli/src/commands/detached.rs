@@ -52,7 +52,10 @@ struct Detached {
 }
 
 pub(super) async fn start(context: &Context, args: ExecArgs) -> Result<(), Failure> {
-    let log = format!("/tmp/exec-{}.log", Ulid::new().to_string().to_lowercase());
+    let log = format!(
+        "/tmp/exec-{}.log",
+        Ulid::generate().to_string().to_lowercase()
+    );
     let vm = args.vm.clone();
     let script = start_script(args, &log, context.global.timeout);
 

@@ -57,7 +57,7 @@ pub(super) async fn open(context: &Context, url: Option<String>) -> Result<(), F
     let key = api_key::new_key()?;
     let request = CreateLinkRequest {
         sha256: api_key::sha256(key.as_bytes()).to_vec().into(),
-        request_id: Ulid::new().to_string(),
+        request_id: Ulid::generate().to_string(),
     };
     ask!(reach, sessions.create_link, request.clone())?;
 
@@ -86,7 +86,7 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
                 ttl_seconds: ttl.as_secs().max(1),
                 sha256: api_key::sha256(key.as_bytes()).to_vec().into(),
                 owner: owner.unwrap_or_default(),
-                request_id: Ulid::new().to_string(),
+                request_id: Ulid::generate().to_string(),
             };
             let created = ask!(reach, gateway.create_key, request.clone())?;
             print_new_key(context, key, created.into(), e2b)

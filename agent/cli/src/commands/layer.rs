@@ -80,7 +80,7 @@ pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), 
         }
         LayerCommand::Rm { layer } => {
             image::get(&reach, layer.clone(), true).await?;
-            image::delete(context, layer, Ulid::new().to_string()).await
+            image::delete(context, layer, Ulid::generate().to_string()).await
         }
     }
 }
@@ -107,7 +107,7 @@ async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
     let header = ImportImageHeader {
         name: args.name,
         owner: args.owner.owner,
-        request_id: Ulid::new().to_string(),
+        request_id: Ulid::generate().to_string(),
         ..ImportImageHeader::default()
     };
     Ok(ImageView::from(upload::send(reach, &header, &[file]).await?).into())

@@ -38,7 +38,9 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
         reduce: args.reduce.unwrap_or_default(),
         name: args.name,
         kept_for_ms: args.keep_for.map_or(0, millis),
-        request_id: args.request_id.unwrap_or_else(|| Ulid::new().to_string()),
+        request_id: args
+            .request_id
+            .unwrap_or_else(|| Ulid::generate().to_string()),
     };
 
     let progress = Progress::spinner("starting the map in the cluster");

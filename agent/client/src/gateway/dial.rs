@@ -69,7 +69,7 @@ pub(super) async fn dial(
     let uri = url.to_string().parse().map_err(hyper::http::Error::from)?;
     let proxy = Matcher::builder()
         .all(proxy)
-        .build()
+        .build_lossy()
         .intercept(&uri)
         .ok_or_else(|| {
             DialError::refused(

@@ -43,7 +43,7 @@ pub(super) async fn open_websocket(
         .header(header::SEC_WEBSOCKET_PROTOCOL, websocket::PROTOCOL)
         .header(
             header::SEC_WEBSOCKET_KEY,
-            BASE64_STANDARD.encode(Ulid::new().to_bytes()),
+            BASE64_STANDARD.encode(Ulid::generate().to_bytes()),
         );
     let answer = exchange(stream, request).await?;
 

@@ -39,7 +39,10 @@ impl GatewayUrl {
             .any(|entry| {
                 let host = entry.strip_suffix(&port).unwrap_or(entry);
                 let host = host.trim_start_matches('*').trim_matches(['[', ']']);
-                let matcher = Matcher::builder().all("http://proxy").no(host).build();
+                let matcher = Matcher::builder()
+                    .all("http://proxy")
+                    .no(host)
+                    .build_lossy();
                 entry == "*"
                     || self
                         .to_string()

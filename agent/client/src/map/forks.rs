@@ -148,7 +148,7 @@ impl<'a> Forks<'a> {
             keep: Some(self.lease.keeps()),
             // A fork ends with its only step.
             checkpoints: Some(Default::default()),
-            request_id: Ulid::new().to_string(),
+            request_id: Ulid::generate().to_string(),
             ..self.template.clone()
         };
         let forked = change!(self.reach, vms.fork, request)?;
@@ -160,7 +160,7 @@ impl<'a> Forks<'a> {
         let request = DeleteVmRequest {
             vm: fork.id.clone(),
             force: true,
-            request_id: Ulid::new().to_string(),
+            request_id: Ulid::generate().to_string(),
         };
         let removed = change!(self.reach, vms.delete_vm, request);
         if let Err(failure) = removed {

@@ -28,7 +28,7 @@ impl<'a> Lease<'a> {
     pub async fn take(reach: &'a Reach, ttl: Duration) -> Result<Self, Failure> {
         let request = CreateLeaseRequest {
             ttl_ms: millis(ttl),
-            request_id: Ulid::new().to_string(),
+            request_id: Ulid::generate().to_string(),
             ..CreateLeaseRequest::default()
         };
         let taken = change!(reach, leases.create_lease, request)?;

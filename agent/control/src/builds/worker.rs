@@ -78,7 +78,7 @@ impl WorkerSetup {
         let control = UnixStream::from_std(control)?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
 
-        let password = Ulid::new().to_string();
+        let password = Ulid::generate().to_string();
         let launch = Launch {
             user: self.user,
             password: &password,

@@ -168,7 +168,7 @@ pub fn user_for(owner: &str, requester: Option<&Requester>) -> User {
         name: requester.map_or("(worker)", |user| &user.name).to_owned(),
         owner: owner.to_owned(),
         role: Role::Operator,
-        certificate: requester.map_or(CertificateId(Ulid::new().0), |user| user.certificate),
+        certificate: requester.map_or(CertificateId(Ulid::generate().0), |user| user.certificate),
         expires_at: requester.map_or(Millis::MAX, |user| user.expires_at),
     }
 }

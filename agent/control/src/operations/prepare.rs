@@ -326,7 +326,7 @@ impl Prepared {
 /// first may still reach the state.
 pub(super) fn fresh_file(operation: OperationId) -> FileId {
     // Start at a random number, because an earlier agent may have used ids for the same operation.
-    static COUNT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(Ulid::new().0 as u16));
+    static COUNT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(Ulid::generate().0 as u16));
     // Files take the ids from `FIRST` up to twice that. Lower ones are for the operation, its snapshot and its children.
     const FIRST: u16 = 0x4000;
     const _: () = assert!(2 + MAX_CHILDREN <= FIRST as u32 && 2 * FIRST as u128 <= DERIVED_IDS);

@@ -599,7 +599,7 @@ async fn carry_out(
 }
 
 fn command_for(node: &Node, step: DrainStep) -> domain::Command {
-    let operation = OperationId::from_ulid(Ulid::new().0);
+    let operation = OperationId::from_ulid(Ulid::generate().0);
     let expires_at = node.cluster.now() + MOVE_TIMEOUT;
     match step {
         DrainStep::Move(vm) => move_command(node, vm),
@@ -641,7 +641,7 @@ fn command_for(node: &Node, step: DrainStep) -> domain::Command {
 /// Moves a VM to the best other node.
 pub(super) fn move_command(node: &Node, vm: VmId) -> domain::Command {
     let command = MoveVm {
-        operation: OperationId::from_ulid(Ulid::new().0),
+        operation: OperationId::from_ulid(Ulid::generate().0),
         vm: vm.to_string(),
         node: None,
         candidates: node.candidates(),

@@ -255,7 +255,7 @@ pub async fn evict(node: &Arc<Node>, goal: Goal) -> Result<EvictionPlan, Evictio
 
     if let Some(command) = plan.command(node.cluster.here()) {
         let key = RequestKey {
-            id: Ulid::new().to_string(),
+            id: Ulid::generate().to_string(),
             body: [0; 32],
         };
         node.cluster

@@ -59,7 +59,7 @@ pub async fn run(node: Arc<Node>) {
 /// Starts a scheduled snapshot. Returns `false` if the cluster refused it, so that the next attempt must wait.
 async fn begin(node: &Node, vm: VmId) -> bool {
     let command = TakeScheduled {
-        operation: OperationId::from_ulid(Ulid::new().0),
+        operation: OperationId::from_ulid(Ulid::generate().0),
         vm,
         node: node.cluster.here(),
         candidates: node.candidates(),

@@ -248,7 +248,7 @@ async fn suspend(node: &Node, vm: &Vm, boots_on_resume: bool) {
     let command = SuspendVm {
         boots_on_resume,
         is_rescue: false,
-        operation: OperationId::from_ulid(Ulid::new().0),
+        operation: OperationId::from_ulid(Ulid::generate().0),
         vm: vm.id.to_string(),
         mode: CaptureMode::Auto,
         expires_at: node.cluster.now() + SUSPEND_TIMEOUT,

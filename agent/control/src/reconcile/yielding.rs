@@ -62,7 +62,7 @@ async fn meet(node: &Arc<Node>, demand: Demand) -> Result<(), EvictionError> {
         }
 
         let key = RequestKey {
-            id: Ulid::new().to_string(),
+            id: Ulid::generate().to_string(),
             body: [0; 32],
         };
         let command = ThinCheckpoints {

@@ -101,7 +101,7 @@ impl Fake {
         let folder = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let advertise = listener.local_addr().unwrap().to_string();
-        let cluster = Ulid::new();
+        let cluster = Ulid::generate();
         let authority = Authority::create(cluster).unwrap();
         let credentials = authority.issue_node(1, "host-a").unwrap();
         let certs = folder.path().join("certs");

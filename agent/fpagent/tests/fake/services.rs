@@ -301,8 +301,12 @@ impl cluster_service_server::ClusterService for Shared {
     ) -> Answer<CreateTokenResponse> {
         let internal = |error: trust::TrustError| Status::internal(error.to_string());
         let addresses = [self.https.clone()];
-        let token = JoinToken::generate(Ulid::new(), self.node.authority.fingerprint(), &addresses)
-            .map_err(internal)?;
+        let token = JoinToken::generate(
+            Ulid::generate(),
+            self.node.authority.fingerprint(),
+            &addresses,
+        )
+        .map_err(internal)?;
         self.tokens
             .0
             .lock()
@@ -395,7 +399,7 @@ impl join_service_server::JoinService for Shared {
         let request = request.into_inner();
         let authority = &self.node.authority;
         let shown = if lies {
-            Authority::create(Ulid::new())
+            Authority::create(Ulid::generate())
                 .unwrap()
                 .certificate()
                 .to_vec()

@@ -63,7 +63,7 @@ impl Team {
     /// The request id for the client's idempotency key, or a new one.
     pub fn request_id(&self) -> String {
         hex(&match self.idempotency_key.as_str() {
-            "" => sha256(&Ulid::new().to_bytes()),
+            "" => sha256(&Ulid::generate().to_bytes()),
             key => sha256(key.as_bytes()),
         })
     }

@@ -2,10 +2,10 @@
 
 use std::{io, sync::Arc};
 
+use credentials::tls::provider;
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 use tokio::time::timeout;
@@ -15,7 +15,7 @@ use crate::{limits, tunnel::Tunnel};
 
 pub async fn connect(tunnel: Tunnel) -> io::Result<TlsStream<Tunnel>> {
     // A configuration for each connection, so that no guest gets the session tickets of another.
-    let config = ClientConfig::builder_with_provider(default_provider().into())
+    let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
@@ -62,7 +62,7 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider()
+        provider()
             .signature_verification_algorithms
             .supported_schemes()
     }

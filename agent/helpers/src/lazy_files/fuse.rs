@@ -253,7 +253,14 @@ impl Filesystem for Folder {
         }
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        _flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         match self.0.files().shown.get_mut(&ino.0) {
             Some(shown) => {
                 shown.opens += 1;

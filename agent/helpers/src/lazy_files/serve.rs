@@ -32,6 +32,7 @@ const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// agent that started the process.
 pub fn run(data: &Path) -> anyhow::Result<()> {
     os::sys::spawn::forbid_core_dumps().context("cannot forbid core dumps")?;
+    let listener = given_listener().context("no listening socket was given")?;
     let folder = data.join(FOLDER);
     detach(&folder).context("cannot unmount the file system of an earlier server")?;
     DirBuilder::new()
@@ -53,11 +54,8 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
     let shared = Shared::default();
     let session = Session::new(Folder(shared.clone()), &folder, &config);
     let session = session.with_context(|| format!("cannot mount at {}", folder.display()))?;
-    let kernel = session
-        .spawn()
-        .context("cannot start to answer the kernel's requests")?;
+    let kernel = thread::spawn(move || session.run());
 
-    let listener = given_listener().context("no listening socket was given")?;
     let agents = shared.clone();
     let data = data.to_owned();
     let (departures, departed) = channel();
@@ -80,7 +78,7 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
         // An agent's connection closes only after this check, so that the agent can wait for the unmount.
         let connection = departed.recv_timeout(PAUSE).ok();
         has_had_agent |= connection.is_some();
-        if kernel.guard.is_finished() {
+        if kernel.is_finished() {
             anyhow::bail!("the file system was unmounted");
         }
 

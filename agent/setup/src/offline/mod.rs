@@ -154,7 +154,7 @@ impl StoppedNode {
         self.may_continue_alone(stored)?;
         let mut state = State::clone(&stored.app);
         state.recover(clock::of_host(), Users::Keep);
-        state.inherit_bucket(Ulid::new().random());
+        state.inherit_bucket(Ulid::generate().random());
         let after = Position {
             term: stored.term.max(stored.last.term),
             index: stored.last.index,
@@ -238,7 +238,7 @@ impl StoppedNode {
         let mut state = backup.state.clone();
         let now = clock::of_host();
         state.restore_backup(now, users);
-        state.inherit_bucket(Ulid::new().random());
+        state.inherit_bucket(Ulid::generate().random());
         state.put_replacement(now, known.map(|known| known.replacement));
         let me = self.identity.node;
         if !state.nodes.contains_key(&me) {
@@ -264,7 +264,7 @@ impl StoppedNode {
     /// Starts an incarnation with this node as the only voter. The log is written first; the incarnation takes effect
     /// when the identity is saved. After a failure in between, the new log is an unused folder.
     fn begin(&mut self, state: &State, after: Position) -> Result<Ulid, RecoveryError> {
-        let incarnation = Ulid::new();
+        let incarnation = Ulid::generate();
         let next = Identity {
             incarnation,
             ..self.identity.clone()
@@ -403,7 +403,7 @@ pub fn restore_new(
         identity: Identity {
             cluster: authority.cluster(),
             // A placeholder that no node uses. `begin` below starts the real incarnation.
-            incarnation: Ulid::new(),
+            incarnation: Ulid::generate(),
             node,
             name: new.name.clone(),
             listen: new.listen,

@@ -9,7 +9,7 @@ use super::*;
 
 /// Returns a backup of a new cluster with a user and a join token, and the cluster's authority.
 fn backup() -> (Backup, Authority) {
-    let cluster = Ulid::new();
+    let cluster = Ulid::generate();
     let authority = Authority::create(cluster).unwrap();
     let mut state = State::new();
     let commands = [
@@ -156,7 +156,7 @@ fn a_node_follows_with_an_empty_log_and_finds_its_own_again_when_it_goes_back() 
     let mut node = StoppedNode::open(data.clone()).unwrap();
     let first = node.identity.incarnation;
     let position = node.inspect().unwrap().last;
-    let other = Ulid::new();
+    let other = Ulid::generate();
     node.follow(other).unwrap();
     assert!(matches!(node.inspect(), Err(RecoveryError::NeverRan(_))));
     let again = node.follow(other).unwrap_err();

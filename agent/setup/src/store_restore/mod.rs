@@ -212,7 +212,7 @@ fn replace_settings(
         .map_err(|_| BucketError::NoRandomness)?;
     settings.is_read_only = is_trial;
     if !is_trial {
-        settings.owner = Ulid::new().0;
+        settings.owner = Ulid::generate().0;
     }
     Ok(settings.clone())
 }

@@ -24,7 +24,7 @@ pub fn key_of(file: FileName) -> Key {
 
 /// Returns a new id for a file of the given kind. The time and 40 random bits keep an archive from choosing it.
 pub fn new_id(kind: fn(FileId) -> FileName, key: Key) -> FileId {
-    Ulid::new().0 & !MASK | u128::from(key).wrapping_sub(offset(kind(0))) & MASK
+    Ulid::generate().0 & !MASK | u128::from(key).wrapping_sub(offset(kind(0))) & MASK
 }
 
 /// Files of different kinds may have the same id.

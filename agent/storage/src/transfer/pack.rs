@@ -284,7 +284,7 @@ mod tests {
             let from = sparse(&pages, size);
             let to = sparse(&[], size);
             let cuts: Vec<u64> = cuts.into_iter().collect();
-            let ranges: Vec<_> = cuts.chunks_exact(2).map(|pair| pair[0]..pair[1]).collect();
+            let ranges: Vec<_> = cuts.as_chunks::<2>().0.iter().map(|&[start, end]| start..end).collect();
             let mut reader = Reader::new(from.try_clone().unwrap(), ranges.clone()).unwrap();
             while let Some(next) = reader.remaining().first() {
                 let limit = next.start + step;

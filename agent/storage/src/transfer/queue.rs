@@ -166,7 +166,7 @@ mod tests {
             breaks in proptest::collection::vec(0..41 * SEGMENT, 0..20),
         ) {
             let cuts: Vec<u64> = cuts.into_iter().collect();
-            let ranges: Vec<_> = cuts.chunks_exact(2).map(|pair| pair[0]..pair[1]).collect();
+            let ranges: Vec<_> = cuts.as_chunks::<2>().0.iter().map(|&[start, end]| start..end).collect();
             let mut queue = Queue::of(&ranges);
             let (mut got, mut breaks) = (Vec::new(), breaks.into_iter());
             while let Some(segment) = queue.take() {

@@ -35,7 +35,7 @@ fn a_user_certificate_contains_the_owner() {
     let authority = Authority::create(Ulid::from_parts(1, 2)).unwrap();
     for owner in ["ann", "team"] {
         let issued = authority.issue_user(UserCertificate {
-            id: Ulid::new(),
+            id: Ulid::generate(),
             name: "ann",
             owner,
             role: Role::Operator,

@@ -109,7 +109,7 @@ impl Launcher {
         let _fetched = Box::pin(obtain).await?;
 
         let child = Child {
-            id: VmId(Ulid::new().0),
+            id: VmId(Ulid::generate().0),
             boot: 1,
             spec: snapshot.spec.clone(),
             owner: Some(owner.to_owned()),
@@ -205,7 +205,7 @@ impl Launcher {
         // A pause makes QEMU write its own caches.
         handle.tell(VmCommand::Pause).await?;
         handle.tell(VmCommand::Kill).await?;
-        let empty = layer_name(Ulid::new().0);
+        let empty = layer_name(Ulid::generate().0);
         let frozen = handle.ask(|done| VmCommand::FreezeDisk {
             layer: empty.clone(),
             disk_bytes,

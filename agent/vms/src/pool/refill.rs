@@ -185,7 +185,7 @@ impl Refill {
         let hardware =
             launch::snapshot_hardware(&snapshot.spec, content, &self.host.fitness.now())?;
         let child = Child {
-            id: VmId(Ulid::new().0),
+            id: VmId(Ulid::generate().0),
             boot: 1,
             spec: snapshot.spec.clone(),
             // Anybody with whom the snapshot is shared may get this fork.

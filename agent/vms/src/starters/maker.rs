@@ -75,7 +75,7 @@ impl Maker {
             disk: KERNEL_BYTES + profile.memory_bytes() / 64,
         })?;
 
-        let stream = names::stream_name(Ulid::new().0);
+        let stream = names::stream_name(Ulid::generate().0);
         let capture_pin = self.storage.pins.pin();
         capture_pin.add(&FileSet {
             bases: [stream.0.clone()].into(),
@@ -85,7 +85,7 @@ impl Maker {
         });
 
         // The handle reserves a user for the process, and deletes its folder.
-        let id = VmId(Ulid::new().0);
+        let id = VmId(Ulid::generate().0);
         let handle = self.vms.get_or_create(id, None)?;
         let launch = waiting_guest(id, profile, start, handle.place());
         let captured = CapturedStarter::make(

@@ -140,7 +140,7 @@ impl VmTask {
         let Some(machine) = &mut self.machine else {
             return;
         };
-        let name = names::layer_name(Ulid::new().0);
+        let name = names::layer_name(Ulid::generate().0);
         if let Err(error) = machine.continue_merge(name).await {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot merge layers of a VM's disk; \
              its chain is unchanged");
@@ -187,7 +187,10 @@ impl VmTask {
         let Some(machine) = &mut self.machine else {
             return;
         };
-        if let Err(error) = machine.copy_early(names::base_name(Ulid::new().0)).await {
+        if let Err(error) = machine
+            .copy_early(names::base_name(Ulid::generate().0))
+            .await
+        {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot copy a VM's memory in advance; \
              its next fork does it");
             if let CaptureError::Machine(error) = &error {

@@ -122,7 +122,7 @@ impl SharedFolder {
         mount.sync_all()?;
 
         let mut marker = tempfile::NamedTempFile::new_in(&self.root)?;
-        writeln!(marker, "{}", Ulid::new())?;
+        writeln!(marker, "{}", Ulid::generate())?;
         marker.as_file().sync_all()?;
         match marker.persist_noclobber(self.root.join(MARKER)) {
             Err(failed) if failed.error.kind() != io::ErrorKind::AlreadyExists => Err(failed.error),

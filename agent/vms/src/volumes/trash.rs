@@ -32,7 +32,7 @@ impl Trash {
         }
 
         self.create()?;
-        let aside = self.0.join(Ulid::new().to_string());
+        let aside = self.0.join(Ulid::generate().to_string());
         match fs::rename(tree, &aside) {
             Ok(()) => volume::remove(&aside),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

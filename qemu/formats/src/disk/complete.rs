@@ -137,8 +137,10 @@ pub(super) fn check_qcow2(
 
     let l1 = read(file, length, header.be64(40)?, l1_bytes)?;
     let mut tables: Vec<u64> = l1
-        .chunks_exact(8)
-        .map(|entry| number(entry) & OFFSET_MASK)
+        .as_chunks::<8>()
+        .0
+        .iter()
+        .map(|entry| u64::from_be_bytes(*entry) & OFFSET_MASK)
         .collect();
     tables.sort_unstable();
     tables.dedup();
@@ -230,14 +232,21 @@ pub(super) fn check_vmdk(
         tables.saturating_mul(4),
     )?;
 
-    let mut tables: Vec<u64> = directory.chunks_exact(4).map(sector_position).collect();
+    let mut tables: Vec<u64> = directory
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(sector_position)
+        .collect();
     tables.sort_unstable();
     tables.dedup();
     for table in tables.into_iter().filter(|table| *table != 0) {
         let table = read(file, length, table, entries * 4)?;
         // 1 stands for a grain of zeros.
         for grain in table
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .map(sector_position)
             .filter(|grain| *grain > SECTOR)
         {
@@ -248,12 +257,8 @@ pub(super) fn check_vmdk(
 }
 
 /// Converts an entry of a VMDK table, the little-endian number of a sector, to a position in the file.
-fn sector_position(entry: &[u8]) -> u64 {
-    let number = entry
-        .iter()
-        .rev()
-        .fold(0, |number, byte| number << 8 | u64::from(*byte));
-    number * SECTOR
+fn sector_position(entry: &[u8; 4]) -> u64 {
+    u64::from(u32::from_le_bytes(*entry)) * SECTOR
 }
 
 /// Returns the value of a setting in the description of a VMDK disk: `name=value` or `name="value"`.

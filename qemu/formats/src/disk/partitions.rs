@@ -51,11 +51,11 @@ fn partitions(head: &[u8]) -> Option<Vec<Partition>> {
     if head.get(510..512)? != b"\x55\xaa" {
         return None;
     }
-    let entries: Vec<&[u8]> = head[446..510].chunks_exact(16).collect();
+    let (entries, _) = head[446..510].as_chunks::<16>();
     if entries.iter().any(|entry| entry[4] == PROTECTIVE) {
         return gpt(head);
     }
-    let used = entries.into_iter().filter(|entry| entry[4] != 0);
+    let used = entries.iter().filter(|entry| entry[4] != 0);
     used.map(|entry| {
         let sectors = le32(entry, 8)? + le32(entry, 12)?;
         Some(Partition {

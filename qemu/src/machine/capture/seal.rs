@@ -84,7 +84,7 @@ fn name_sealed_memory(
     shared: &Arc<SharedMemory>,
     holes: &[Range<u32>],
 ) -> Result<MemoryMap, CaptureError> {
-    let name = BaseName(Ulid::new().to_string());
+    let name = BaseName(Ulid::generate().to_string());
     let mut map = MemoryMap::of_base(name.clone(), vm.record.memory_pages());
     map.zero(holes);
 

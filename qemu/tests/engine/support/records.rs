@@ -34,7 +34,7 @@ pub fn in_memory(memory: &MainMemory) -> anyhow::Result<Histories> {
     let mut buffer = vec![0; 1 << 20];
     for at in (0..memory.len()).step_by(buffer.len()) {
         memory.read(at, &mut buffer)?;
-        for page in buffer.chunks_exact(PAGE_SIZE) {
+        for page in buffer.as_chunks::<PAGE_SIZE>().0 {
             scan.page(page).context("memory")?;
         }
     }

@@ -20,7 +20,7 @@ const DISK: u64 = 2 << 30;
 impl FakeHost {
     /// Adds `vms` VMs and reports them as running. Boots a VM, forks it up to 999 times, and continues with the next.
     pub async fn add_vms(&self, vms: u32) -> anyhow::Result<()> {
-        let image = ImageId(Ulid::new().0);
+        let image = ImageId(Ulid::generate().0);
         let blob = |byte: u8, size_bytes| Blob {
             sha256: [byte; 32],
             size_bytes,
@@ -73,7 +73,7 @@ impl FakeHost {
     }
 
     async fn boot(&self, name: &str) -> anyhow::Result<()> {
-        let id = VmId(Ulid::new().0);
+        let id = VmId(Ulid::generate().0);
         self.commit(
             CreateVm {
                 node: Some(self.id.to_string()),
@@ -111,7 +111,7 @@ impl FakeHost {
 
     /// Commits a fork. The host must then call [`FakeHost::complete_fork`].
     pub async fn fork(&self, vm: &str, count: u32) -> anyhow::Result<OperationId> {
-        let operation = OperationId::from_ulid(Ulid::new().0);
+        let operation = OperationId::from_ulid(Ulid::generate().0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
         self.commit(
             Fork {

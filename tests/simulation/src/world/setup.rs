@@ -94,7 +94,7 @@ impl World {
                 view: Arc::default(),
             },
             surroundings,
-            authority: Authority::create(Ulid::new())?,
+            authority: Authority::create(Ulid::generate())?,
             indexes: BTreeMap::new(),
             is_restoring: false,
             has_lost_permanent_node: false,
@@ -157,7 +157,7 @@ impl World {
 
     fn token(&self, key_hash: [u8; 32]) -> CreateToken {
         CreateToken {
-            id: TokenId(Ulid::new().0),
+            id: TokenId(Ulid::generate().0),
             key_hash,
             expires_at: in_an_hour(),
             authority: self.authority.fingerprint(),
@@ -238,7 +238,7 @@ impl World {
         };
 
         let image = ImportImage {
-            id: ImageId(Ulid::new().0),
+            id: ImageId(Ulid::generate().0),
             name: name.to_owned(),
             kernel: Some(blob("kernel")?),
             initrd: None,
@@ -271,7 +271,7 @@ impl World {
             return;
         };
         let step = RecordSteps {
-            operation: OperationId::from_ulid(Ulid::new().0),
+            operation: OperationId::from_ulid(Ulid::generate().0),
             vm: vm.id,
             boot: vm.boot,
             steps: vec![Step::new(

@@ -10,10 +10,10 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use credentials::tls::provider;
 use harness::cluster::{Cluster, TIMEOUT};
 use rustls::{
     ServerConfig, ServerConnection,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
@@ -90,7 +90,7 @@ impl ClientCertVerifier for AcceptAnyClient {
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        ring::default_provider()
+        provider()
             .signature_verification_algorithms
             .supported_schemes()
     }
@@ -127,7 +127,7 @@ type Connections = mpsc::Receiver<io::Result<usize>>;
 
 /// Terminates TLS with the given certificate, and records how each handshake went and how much clients sent afterwards.
 fn intercept(listener: TcpListener, (chain, key): Identity) -> anyhow::Result<Connections> {
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(AcceptAnyClient))
         .with_single_cert(chain, key)?;

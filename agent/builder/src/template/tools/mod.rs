@@ -233,7 +233,7 @@ impl ToolsImport<'_> {
         let header = ImportImageHeader {
             name,
             cmdline: MARK.to_owned(),
-            request_id: Ulid::new().to_string(),
+            request_id: Ulid::generate().to_string(),
             ..ImportImageHeader::default()
         };
         Container::empty()?

@@ -121,7 +121,7 @@ impl Parent<'_> {
             count,
             node: self.node.to_owned(),
             keep: Some(self.lease.keeps()),
-            request_id: ulid::Ulid::new().to_string(),
+            request_id: ulid::Ulid::generate().to_string(),
             ..Default::default()
         };
         Sample::take(self.reach, request).await

@@ -278,7 +278,7 @@ impl<'a> Machine<'a> {
         let keep = Some(ttl(REPLACED_FOR));
         let name = format!(
             "{vm}-{}",
-            ulid::Ulid::new().to_string()[..10].to_lowercase()
+            ulid::Ulid::generate().to_string()[..10].to_lowercase()
         );
         let saved = change!(
             self.reach(),

@@ -466,7 +466,7 @@ pub(super) async fn fork(
         source: format!("@{snapshot}"),
         count: 1,
         queue_ms: units::millis(QUEUE),
-        request_id: ulid::Ulid::new().to_string(),
+        request_id: ulid::Ulid::generate().to_string(),
         ..request
     };
     let reach = context.reach_queued(request.queue_ms)?;

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, num::NonZeroU16, rc::Rc, time::Duration};
 use client::{change, failure::Failure};
 use proto::v1::{ForkRequest, set_serving_request::Change};
 use serde::Serialize;
+use tokio::task::LocalSet;
 
 use super::{
     Dev,
@@ -59,7 +60,7 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
             let request = ForkRequest {
                 name: format!(
                     "test-{}",
-                    ulid::Ulid::new().to_string()[16..].to_lowercase()
+                    ulid::Ulid::generate().to_string()[16..].to_lowercase()
                 ),
                 keep: Some(cluster.lease.keeps()),
                 labels: [("stack".to_owned(), dev.identity.vm.clone())].into(),
@@ -76,13 +77,14 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
             None = input.recv() => return Ok(()),
         };
 
-        announce(dev, &vm, &snapshot)?;
-        if input
-            .recv()
-            .await
-            .transpose()?
-            .is_some_and(|line| line.starts_with(b"keep"))
-        {
+        // The connections end before the machine, so that its deletion causes no errors in them.
+        let verdict = LocalSet::new()
+            .run_until(async {
+                announce(dev, &vm, &snapshot)?;
+                Ok::<_, Failure>(input.recv().await.transpose()?)
+            })
+            .await?;
+        if verdict.is_some_and(|line| line.starts_with(b"keep")) {
             set_lifetime(cluster.reach, &vm, Some(ttl(KEPT_FOR))).await?;
             let change = Some(Change::SleepAfterMs(units::millis(SLEEP_AFTER)));
             change!(

@@ -168,7 +168,7 @@ impl<'a> Session<'a> {
                 .latest()
                 .await?
                 .backups
-                .next_id(self.cluster.now(), Ulid::new().random());
+                .next_id(self.cluster.now(), Ulid::generate().random());
             propose(
                 self.cluster,
                 BeginBackup {

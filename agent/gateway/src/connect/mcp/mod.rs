@@ -70,7 +70,8 @@ async fn answer_caller(
     match (&*message.method, &*session) {
         ("initialize", _) => {
             let mut answer = serve(caller, api, request).await;
-            let session = HeaderValue::from_str(&Ulid::new().to_string()).map_err(body::invalid)?;
+            let session =
+                HeaderValue::from_str(&Ulid::generate().to_string()).map_err(body::invalid)?;
             answer.headers_mut().insert(SESSION, session);
             Ok(answer)
         }

@@ -148,7 +148,7 @@ proptest! {
         chunk in 1usize..2000,
     ) {
         let cuts: Vec<u64> = cuts.into_iter().collect();
-        let ranges: Vec<_> = cuts.chunks_exact(2).map(|pair| pair[0]..pair[1]).collect();
+        let ranges: Vec<_> = cuts.as_chunks::<2>().0.iter().map(|&[start, end]| start..end).collect();
         round_trip(bytes, &ranges, Limits { chunk, inline: chunk / 2 });
     }
 }

@@ -83,10 +83,10 @@ impl UploadJob {
         let uploads: UploadIds = self
             .files
             .iter()
-            .map(|file| (file.name.in_bucket(), UploadId(Ulid::new().0)))
+            .map(|file| (file.name.in_bucket(), UploadId(Ulid::generate().0)))
             .collect();
         let key = RequestKey {
-            id: Ulid::new().to_string(),
+            id: Ulid::generate().to_string(),
             body: [0; 32],
         };
         let command = BeginUploads {

@@ -24,7 +24,7 @@ pub(super) type Wire = BufReader<Connection>;
 pub(super) async fn synchronize(wire: &mut Wire) -> io::Result<()> {
     let mut timeouts = SYNC_TIMEOUTS.start();
     loop {
-        let id = (Ulid::new().0 as u32) >> 1;
+        let id = (Ulid::generate().0 as u32) >> 1;
         let ask = json!({"execute": "guest-sync-delimited", "arguments": {"id": id}});
         wire.write_all(&[DELIMITER]).await?;
         wire.write_all(format!("{ask}\n").as_bytes()).await?;

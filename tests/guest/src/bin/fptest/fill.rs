@@ -55,10 +55,16 @@ pub fn run(options: &Fill) -> io::Result<()> {
 
 /// Writes a page that differs from all others and cannot be compressed well.
 fn write(memory: &mut LockedPages, index: usize, stamp: &mut u64) {
-    for (place, word) in memory.page(index).chunks_exact_mut(8).enumerate() {
+    for (place, word) in memory
+        .page(index)
+        .as_chunks_mut::<8>()
+        .0
+        .iter_mut()
+        .enumerate()
+    {
         *stamp = stamp
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(place as u64 | 1);
-        word.copy_from_slice(&stamp.to_le_bytes());
+        *word = stamp.to_le_bytes();
     }
 }
