@@ -1,7 +1,7 @@
 //! Checks what Cargo compiles for the README's two commands.
 
 use std::{
-    collections::BTreeSet, ffi::OsString, fs, os::unix::fs::PermissionsExt as _, process::Command,
+    collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _, path::PathBuf, process::Command,
 };
 
 use crate::repository;
@@ -59,7 +59,7 @@ fn the_tests_enable_no_further_features_in_the_agent() {
 
 /// Returns the units of a build, each with the hash of its settings. Cargo creates a directory for each before it compiles
 /// the first, so the compiler here answers only Cargo's questions about itself.
-fn units(options: &[&str]) -> BTreeSet<OsString> {
+fn units(options: &[&str]) -> BTreeSet<PathBuf> {
     let target = tempfile::tempdir().unwrap();
     let compiler = target.path().join("compiler");
     fs::write(
@@ -78,9 +78,15 @@ fn units(options: &[&str]) -> BTreeSet<OsString> {
         .output()
         .unwrap();
 
-    let directories = fs::read_dir(target.path().join("debug/.fingerprint")).unwrap();
-    directories
-        .map(|entry| entry.unwrap().file_name())
+    let build = target.path().join("debug/build");
+    let entries = |directory: PathBuf| {
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    entries(build.clone())
+        .flat_map(entries)
+        .map(|unit| unit.strip_prefix(&build).unwrap().to_owned())
         .collect()
 }
 
