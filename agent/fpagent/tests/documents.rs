@@ -5,7 +5,7 @@
     reason = "a panic in a test is a failure with a place"
 )]
 
-use std::{fs, path::Path};
+use std::{env, fs, path::Path, process::Command};
 
 /// Words that end a command in a shell.
 const ENDS: [&str; 7] = ["&&", "||", "|", ";", "<", ">", ">>"];
@@ -40,6 +40,18 @@ fn every_documented_command_is_accepted() {
         pages.extend(entries.map(|entry| entry.unwrap().path()));
     }
     pages.retain(|page| page.extension().is_some_and(|ending| ending == "md"));
+    // `.` names a VM only in a project.
+    let project = tempfile::tempdir().unwrap();
+    env::set_current_dir(&project).unwrap();
+    fs::write("forkypig.toml", "").unwrap();
+    assert!(
+        Command::new("git")
+            .args(["init", "-q"])
+            .status()
+            .unwrap()
+            .success()
+    );
+
     let mut count = 0;
     let mut wrong = Vec::new();
     let mut program = setup::program();

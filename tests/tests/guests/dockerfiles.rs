@@ -75,7 +75,7 @@ fn a_build_is_warm_and_repeats_only_what_changed() -> anyhow::Result<()> {
     let second =
         build(format!("\u{feff}{DOCKERFILE}{READY}\nRUN echo one >last").replace('\n', "\r\n"))?;
     second.success()?;
-    assert_eq!(second.err.matches("unchanged").count(), 8, "{}", second.err);
+    assert_eq!(second.err.matches("unchanged").count(), 6, "{}", second.err);
     fp("fork @app --name warm")?;
     let pages = "wget -qO- http://127.0.0.1/last http://127.0.0.1:81/sub/link";
     assert_eq!(words("warm", pages)?, "one page");

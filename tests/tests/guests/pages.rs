@@ -18,6 +18,7 @@ const WEB: &str = "fpagent vm create web --image tiny --node node1 --wait";
 fn every_guide_has_a_test() -> anyhow::Result<()> {
     let tests = concat!(
         include_str!("pages.rs"),
+        include_str!("../../clients/dev/test_worktrees.py"),
         include_str!("../../clients/frameworks/test_guide.py"),
         include_str!("../../clients/laptop/conftest.py"),
         include_str!("../cluster/kills/devices.rs")

@@ -301,7 +301,8 @@ mod tests {
         assert_eq!(port_pair("0:22"), pair("127.0.0.1:0", 22));
         assert_eq!(port_pair("0.0.0.0:1:2"), pair("0.0.0.0:1", 2));
         assert_eq!(port_pair("[::1]:1:2"), pair("[::1]:1", 2));
-        for text in ["80", "a:80", "80:0", "80:70000", "80:", ":80"] {
+        assert_eq!(port_pair("80"), pair("127.0.0.1:80", 80));
+        for text in ["0", "a:80", "80:0", "80:70000", "80:", ":80"] {
             assert!(port_pair(text).is_err(), "{text}");
         }
     }

@@ -9,10 +9,10 @@ pub const RUN: &str = "checkpoints off, checkpoints on, exec, fork, image commit
     prune, run, snapshot create, snapshot export, snapshot import, snapshot tag, undo, vm create, vm move, vm pause, \
     vm reset, vm resize, vm restart, vm resume, vm sleep, vm start, vm stop, vm suspend";
 
-/// These can end, move or copy a guest, but need what the ledger lacks: a registry, a store, a group, a device, or a host
-/// that never returns. They use the mechanisms of the commands in [`RUN`], and have their own tests.
-const NEED_MORE: &str = "device reclaim, group fork, image build, node leave, pull, push, recover, restore, store restore, \
-    vm protect";
+/// These can end, move or copy a guest, but need what the ledger lacks: a registry, a store, a group, a device, a worktree, or
+/// a host that never returns. They use the mechanisms of the commands in [`RUN`], and have their own tests.
+const NEED_MORE: &str = "dev, device reclaim, group fork, image build, node leave, pull, push, recover, restore, \
+    store restore, vm protect";
 
 /// Users name with these what is to be deleted, now or later.
 const DELETE: &str = "group rm, image rm, keep, layer rm, layer unmount, lease end, maps cancel, maps rm, node rm, \

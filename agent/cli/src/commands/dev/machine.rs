@@ -25,7 +25,7 @@ use tokio::{join, time::sleep};
 use tree::mirror::{Listing, below};
 
 use super::{
-    Dev,
+    session::{Dev, Renewal, UNREVIEWED},
     snapshots::{self, Notes, Purpose},
 };
 use crate::{
@@ -42,16 +42,6 @@ const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
 const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How often a sync begins again because a file has changed under it.
 const ATTEMPTS: usize = 4;
-/// A file in the worktree's state, with the path of a build file that has come from the machine.
-pub(super) const UNREVIEWED: &str = "unreviewed";
-
-/// When the machine is replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Renewal {
-    IfStale,
-    Fresh,
-    Rebuild,
-}
 
 pub(super) struct Machine<'a> {
     dev: &'a Dev<'a>,

@@ -9,6 +9,7 @@
 
 mod machine;
 mod ports;
+mod session;
 mod snapshots;
 mod stack;
 mod starts;
@@ -31,31 +32,20 @@ use tokio::{
 };
 
 pub(super) use self::machine::hold_if_own;
-use self::machine::{Machine, Renewal};
+use self::{
+    machine::Machine,
+    session::{Dev, Renewal},
+};
 use super::exec;
 use crate::{
     args::dev::DevArgs,
     context::Context,
-    project::{EXAMPLE, FILE, Identity, Project},
+    project::{EXAMPLE, FILE, Identity},
     signals::interruptible,
 };
 
 /// The least pause between two looks at the worktree.
 const WATCH_PAUSE: Duration = Duration::from_millis(200);
-
-/// What all parts of the command work with.
-struct Dev<'a> {
-    context: &'a Context,
-    identity: Identity,
-    worktree: Worktree,
-}
-
-impl Dev<'_> {
-    /// The settings are read anew for each sync, because a sync may bring them back, and a change of branch may replace them.
-    fn project(&self) -> Result<Project, Failure> {
-        Project::read(&self.identity.root)
-    }
-}
 
 pub(super) async fn run(context: &Context, args: DevArgs) -> Result<(), Failure> {
     let identity = Identity::find().inspect_err(|failure| {

@@ -36,8 +36,7 @@ use serde_json::json;
 use tree::{git, mirror::Listing};
 
 use super::{
-    Dev,
-    machine::{Renewal, UNREVIEWED},
+    session::{Dev, Renewal, UNREVIEWED},
     starts::Starts,
 };
 use crate::{

@@ -11,9 +11,9 @@ use serde::Serialize;
 use tokio::task::LocalSet;
 
 use super::{
-    Dev,
-    machine::{Renewal, set_lifetime, ttl},
+    machine::{set_lifetime, ttl},
     ports,
+    session::{Dev, Renewal},
     snapshots::{self, Purpose, STACK_TTL},
 };
 use crate::{commands::build::with_cluster, terminal};
