@@ -3,10 +3,10 @@
 //!
 //! bincode does not support missing fields, so any change here requires a new version in [`domain::codec`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use openraft::{CommittedLeaderId, EmptyNode, EntryPayload, Membership};
+use openraft::{EmptyNode, EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 
 use crate::types::{self, Batch};
@@ -31,7 +31,7 @@ impl From<types::LogId> for LogId {
 
 impl From<LogId> for types::LogId {
     fn from(id: LogId) -> Self {
-        types::LogId::new(CommittedLeaderId::new(id.term, id.node), id.index)
+        types::log_id(id.term, id.node, id.index)
     }
 }
 
@@ -97,12 +97,7 @@ impl From<Membership<u64, EmptyNode>> for Members {
 
 impl From<Members> for Membership<u64, EmptyNode> {
     fn from(members: Members) -> Self {
-        let nodes: BTreeMap<u64, EmptyNode> = members
-            .nodes
-            .into_iter()
-            .map(|id| (id, EmptyNode {}))
-            .collect();
-        Membership::new(members.voters, nodes)
+        Membership::new_with_defaults(members.voters, members.nodes)
     }
 }
 
@@ -155,16 +150,22 @@ pub struct SnapshotMeta {
     last: Option<LogId>,
     members_since: Option<LogId>,
     members: Members,
+    /// Names the snapshot by its last entry. Released agents expect the field.
     id: String,
 }
 
 impl From<types::SnapshotMeta> for SnapshotMeta {
     fn from(meta: types::SnapshotMeta) -> Self {
+        let last = meta.last_log_id.map(LogId::from);
+        let id = match last {
+            Some(LogId { term, node, index }) => format!("T{term}-N{node}-{index}"),
+            None => "empty".into(),
+        };
         Self {
-            last: meta.last_log_id.map(Into::into),
+            last,
             members_since: meta.last_membership.log_id().map(Into::into),
             members: meta.last_membership.membership().clone().into(),
-            id: meta.snapshot_id,
+            id,
         }
     }
 }
@@ -177,7 +178,6 @@ impl From<SnapshotMeta> for types::SnapshotMeta {
                 meta.members_since.map(Into::into),
                 meta.members.into(),
             ),
-            snapshot_id: meta.id,
         }
     }
 }
@@ -191,8 +191,8 @@ mod tests {
     /// These bytes are already in use on disks and networks. Any change to them requires a new version in [`codec`].
     #[test]
     fn the_stored_forms_are_what_they_were() {
-        let id = types::LogId::new(CommittedLeaderId::new(3, 2), 300);
-        let members = Membership::new(
+        let id = types::log_id(3, 2, 300);
+        let members = Membership::new_with_defaults(
             vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 3])],
             BTreeSet::from([4]),
         );
@@ -206,8 +206,12 @@ mod tests {
         let meta = SnapshotMeta::from(types::SnapshotMeta {
             last_log_id: Some(id),
             last_membership: types::StoredMembership::new(None, members.clone()),
-            snapshot_id: "s".into(),
         });
+        assert_eq!(meta.id, "T3-N2-300");
+        let meta = SnapshotMeta {
+            id: "s".into(),
+            ..meta
+        };
         let cases = [
             (
                 codec::encode(&Vote::from(types::Vote::new_committed(9, 1))),
@@ -242,8 +246,9 @@ mod tests {
 
     #[test]
     fn what_is_stored_comes_back() {
-        let id = types::LogId::new(CommittedLeaderId::new(3, 2), 300);
-        let members = Membership::new(vec![BTreeSet::from([1, 2])], BTreeSet::from([4]));
+        let id = types::log_id(3, 2, 300);
+        let members =
+            Membership::new_with_defaults(vec![BTreeSet::from([1, 2])], BTreeSet::from([4]));
         for payload in [
             EntryPayload::Blank,
             EntryPayload::Normal(Batch(vec![Bytes::from_static(b"ab")])),
@@ -263,7 +268,6 @@ mod tests {
         let meta = types::SnapshotMeta {
             last_log_id: Some(id),
             last_membership: types::StoredMembership::new(Some(id), members),
-            snapshot_id: "s".into(),
         };
         let stored = SnapshotMeta::from(meta.clone());
         assert_eq!(types::SnapshotMeta::from(stored), meta);

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use domain::codec;
-use openraft::LogIdOptionExt as _;
+use openraft::{LogIdOptionExt as _, async_runtime::WatchReceiver as _};
 use parking_lot::Mutex;
 use proto::peer::ReadIndexRequest;
 use tokio::{
@@ -17,15 +17,13 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     health::{Health, Metrics, Status, is_leader, status},
+    machine::Raft,
     peers::{CallError, Peers},
     proposals::{self, Applied, Pending},
     reads,
     wire::ProposeReply,
 };
-use crate::{
-    log::{Durable, LogGuard},
-    types::Raft,
-};
+use crate::log::{Durable, LogGuard};
 
 /// Time limit for a request to the leader. A leader that has lost its majority refuses earlier.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
@@ -84,14 +82,14 @@ impl Core {
         Status {
             // More recent than the value in openraft's metrics.
             applied: *self.applied.borrow(),
-            ..status(&self.metrics().borrow(), self.health.is_fine())
+            ..status(&self.metrics().borrow_watched(), self.health.is_fine())
         }
     }
 
     /// Returns true if this node is not a voter any more, and this change is committed.
     pub(super) fn is_let_go(&self) -> bool {
         let metrics = self.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let votes = membership.membership().voter_ids().any(|id| id == self.id);
         let is_sure = metrics.last_applied.index() >= membership.log_id().index();
@@ -106,14 +104,14 @@ impl Core {
     }
 
     fn leader(&self) -> Option<u64> {
-        self.metrics().borrow().current_leader
+        self.metrics().borrow_watched().current_leader
     }
 
     /// Waits until `node` is no longer the leader, there is no majority, or this node stops.
     async fn unless_leads(&self, node: u64) {
         let mut metrics = self.metrics();
         tokio::select! {
-            _ = metrics.wait_for(|now| now.current_leader != Some(node)) => {}
+            _ = metrics.wait_until(|now| now.current_leader != Some(node)) => {}
             () = self.health.lost() => {}
             () = self.stop.cancelled() => {}
         }
@@ -136,7 +134,7 @@ impl Core {
 
     /// Proposes, if this node is the leader.
     pub(super) async fn propose_here(&self, proposal: Bytes) -> Attempt<Outcome> {
-        if !is_leader(&self.metrics().borrow()) {
+        if !is_leader(&self.metrics().borrow_watched()) {
             return Attempt::Again;
         }
         if self.health.is_lost() {

@@ -2,21 +2,21 @@
 //! started an election with a new term, it would depose a leader that all other nodes still hear. It therefore asks the
 //! other voters first, and becomes a candidate only if a majority hears no leader either.
 //!
-//! This is the part of Raft's pre-vote (section 9.6 of Ongaro's dissertation) that openraft 0.9 lacks. The vote itself
-//! compares the logs.
+//! This is a part of Raft's pre-vote (section 9.6 of Ongaro's dissertation). The vote itself compares the logs.
+//! openraft's own pre-vote stays off, because agents of release 0.7 do not know its message.
 //!
 //! openraft's own elections stay disabled until this task enables them, and are disabled again when the voters hear a leader.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
 use proto::peer::HearLeaderRequest;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{health::Health, peers::Peers};
+use super::{health::Health, machine::Raft, peers::Peers};
 use crate::alone::Alone;
-use crate::types::Raft;
 
 /// Interval at which the task checks if a leader is heard, while none is.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,7 +39,10 @@ impl Elections {
         // A node that has just started has not heard from a leader yet.
         let mut allowed = self.none_is_heard().await;
         loop {
-            self.raft.runtime_config().elect(allowed);
+            // Setting the switch wakes openraft, even if the value is the same.
+            if self.raft.runtime_config().is_elect_enabled() != allowed {
+                self.raft.runtime_config().elect(allowed);
+            }
             let pause = match self.health.leader_heard_for() {
                 Some(left) if !allowed => left,
                 _ => POLL_INTERVAL,
@@ -58,7 +61,7 @@ impl Elections {
     async fn none_is_heard(&self) -> bool {
         let sets = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
             membership.get_joint_config().clone()
         };

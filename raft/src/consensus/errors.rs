@@ -1,7 +1,7 @@
 //! Errors of starting, proposing and reading.
 
 use super::{app::AppError, snapshots::SnapshotError};
-use crate::log::LogError;
+use crate::{log::LogError, types::TypeConfig};
 
 /// The node cannot start. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum StartError {
     #[error("the configuration of the consensus is invalid")]
     Config(#[source] Box<openraft::ConfigError>),
     #[error("the consensus did not start")]
-    Raft(#[source] Box<openraft::error::Fatal<u64>>),
+    Raft(#[source] Box<openraft::errors::Fatal<TypeConfig>>),
     /// A task panicked during the start.
     #[error("the start was interrupted")]
     Interrupted(#[source] tokio::task::JoinError),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::pending, sync::Arc};
 
 use bytes::Bytes;
 use domain::{Published, codec::PROPOSAL_LIMIT};
-use openraft::{EmptyNode, error::RaftError};
+use openraft::{EmptyNode, async_runtime::WatchReceiver as _, errors::RaftError};
 use os::backoff::Backoff;
 use proto::peer::raft_service_server::RaftServiceServer;
 use tokio::{
@@ -18,7 +18,7 @@ use super::{
     core::{Attempt, Core, Unreadable},
     errors::{InitializeError, ProposeError, Unavailable},
     health::Status,
-    machine::Substitute,
+    replica::Substitute,
     service::Service,
     wire::MESSAGE_LIMIT,
 };
@@ -221,7 +221,7 @@ impl<A: App> Handle<A> {
         let members = BTreeMap::from([(self.core.id, EmptyNode {})]);
         match self.core.raft.initialize(members).await {
             Ok(()) => Ok(()),
-            Err(RaftError::APIError(openraft::error::InitializeError::NotAllowed(_))) => Ok(()),
+            Err(RaftError::APIError(openraft::errors::InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(InitializeError(error.into())),
         }
     }

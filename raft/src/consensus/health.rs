@@ -3,8 +3,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{EmptyNode, RaftMetrics, ServerState};
-use os::ticks::IDLE_TICK;
+use openraft::{
+    Instant as _, RaftMetrics, ServerState, async_runtime::WatchReceiver as _,
+    type_config::alias::WatchReceiverOf,
+};
+use os::ticks::{IDLE_TICK, next_tick};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
@@ -12,14 +15,17 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::peers::Peers;
-use crate::{log::Durable, types::LogId};
+use super::{machine::Raft, peers::Peers};
+use crate::{
+    log::Durable,
+    types::{LogId, TypeConfig},
+};
 
 /// Interval at which the time since the last contact is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// openraft's metrics.
-pub(super) type Metrics = watch::Receiver<RaftMetrics<u64, EmptyNode>>;
+pub(super) type Metrics = WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 
 /// Status of the consensus, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,11 +81,6 @@ impl Health {
         }
     }
 
-    /// Reports that the leader was heard now.
-    pub(super) fn heard(&self) {
-        self.good_at(Instant::now());
-    }
-
     fn good_at(&self, at: Instant) {
         let mut last = self.last_good.lock();
         let mut since = self.good_since.lock();
@@ -131,12 +132,25 @@ impl Health {
 }
 
 /// Returns true if a node considers itself the leader.
-pub(super) fn is_leader(metrics: &RaftMetrics<u64, EmptyNode>) -> bool {
+pub(super) fn is_leader(metrics: &RaftMetrics<TypeConfig>) -> bool {
     metrics.state == ServerState::Leader && metrics.current_leader == Some(metrics.id)
 }
 
+/// Returns the time since the node last heard from its leader or, as the leader, from a majority. `metrics` must have
+/// just changed.
+fn contact_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
+    if !is_leader(metrics) {
+        return metrics.last_leader_contact.map(|at| at.elapsed());
+    }
+    // The only voter is its own majority, for which openraft records no answers.
+    if metrics.membership_config.voter_ids().eq([metrics.id]) {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|at| at.elapsed())
+}
+
 /// Derives the status from a node's metrics.
-pub(super) fn status(metrics: &RaftMetrics<u64, EmptyNode>, quorum_ok: bool) -> Status {
+pub(super) fn status(metrics: &RaftMetrics<TypeConfig>, quorum_ok: bool) -> Status {
     let membership = metrics.membership_config.membership();
     Status {
         node: metrics.id,
@@ -144,7 +158,7 @@ pub(super) fn status(metrics: &RaftMetrics<u64, EmptyNode>, quorum_ok: bool) -> 
         leader: metrics.current_leader,
         voters: membership.voter_ids().collect(),
         changing: membership.get_joint_config().len() > 1,
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         applied: metrics.last_applied.map_or(0, |id| id.index),
         last_log: metrics.last_log_index.unwrap_or(0),
         quorum_ok: quorum_ok && metrics.current_leader.is_some(),
@@ -153,12 +167,13 @@ pub(super) fn status(metrics: &RaftMetrics<u64, EmptyNode>, quorum_ok: bool) -> 
 
 /// Follows openraft's metrics until the node stops.
 pub(super) struct Observer {
+    pub(super) raft: Raft,
     pub(super) metrics: Metrics,
     pub(super) health: Arc<Health>,
     pub(super) peers: Arc<Peers>,
     pub(super) status: watch::Sender<Status>,
     pub(super) fatal: watch::Sender<Option<Arc<str>>>,
-    /// Reports to [`super::alone::Alone`].
+    /// Reports to [`crate::alone::Alone`].
     pub(super) alone: watch::Sender<bool>,
     /// Reports failures of the log.
     pub(super) durable: Durable,
@@ -182,29 +197,31 @@ impl Observer {
                 return;
             }
 
-            let limit = if *self.alone.borrow() {
-                IDLE_TICK * 2
-            } else {
-                POLL_INTERVAL
-            };
+            let is_alone = *self.alone.borrow();
             let changed = tokio::select! {
                 () = self.stop.cancelled() => return,
                 reason = self.durable.failed() => {
                     log_failure = Some(reason);
                     continue;
                 }
-                changed = tokio::time::timeout(limit, self.metrics.changed()) => changed,
+                changed = self.metrics.changed() => Some(changed),
+                () = sleep(POLL_INTERVAL), if !is_alone => None,
+                () = next_tick(IDLE_TICK), if is_alone => {
+                    // Setting the switch wakes openraft, which shows with new metrics that it still works.
+                    self.raft.runtime_config().tick(false);
+                    None
+                }
             };
-            if matches!(changed, Ok(Err(_))) && !self.stop.is_cancelled() {
+            if matches!(changed, Some(Err(_))) && !self.stop.is_cancelled() {
                 self.fatal
                     .send_replace(Some("the consensus ended unexpectedly".into()));
                 return;
             }
-            is_fresh = changed.is_ok();
+            is_fresh = changed.is_some();
         }
     }
 
-    /// Evaluates the metrics. `is_fresh` is true if they have just changed, so that the ages in them count from now.
+    /// Evaluates the metrics. `is_fresh` is true if they have just changed, which shows that openraft works.
     /// Returns the reason if openraft has failed.
     fn inspect(&mut self, published: &mut Option<StatusKey>, is_fresh: bool) -> Option<Arc<str>> {
         let metrics = self.metrics.borrow_and_update();
@@ -213,19 +230,21 @@ impl Observer {
         }
 
         let is_alone = is_leader(&metrics) && metrics.membership_config.nodes().count() == 1;
-        self.alone
-            .send_if_modified(|was| std::mem::replace(was, is_alone) != is_alone);
-
-        if is_leader(&metrics)
-            && let Some(age) = metrics.millis_since_quorum_ack
-            && is_fresh
+        if self
+            .alone
+            .send_if_modified(|was| std::mem::replace(was, is_alone) != is_alone)
         {
-            let age = Duration::from_millis(age);
-            if let Some(at) = Instant::now().checked_sub(age) {
-                // A node that is alone gets new metrics only at each idle tick, so its silence begins after that time.
-                self.health
-                    .good_at(if is_alone { at + IDLE_TICK } else { at });
-            }
+            // The timer of the heartbeats would wake the process, although there is no member to send them to.
+            self.raft.runtime_config().tick(!is_alone);
+        }
+
+        if is_fresh
+            && let Some(age) = contact_age(&metrics)
+            && let Some(at) = Instant::now().checked_sub(age)
+        {
+            // A node that is alone gets new metrics only at each idle tick, so its silence begins after that time.
+            self.health
+                .good_at(if is_alone { at + IDLE_TICK } else { at });
         }
 
         let now = StatusKey {

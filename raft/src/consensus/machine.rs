@@ -8,60 +8,45 @@ use std::{
 };
 
 use bytes::Bytes;
-use domain::Published;
+use futures::{Stream, TryStreamExt as _};
 use openraft::{
-    AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
-    storage::RaftStateMachine,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
 };
-use parking_lot::Mutex;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
-    app::{App, AppError, Members},
+    app::{App, AppError},
+    replica::{self, Encoder, Outlets, Replica},
     snapshots::Snapshots,
 };
 use crate::{
     log::Durable,
     types::{
-        Batch, Entry, LogId, Outcomes, SnapshotBytes, SnapshotMeta, StorageError, StoredMembership,
-        TypeConfig,
+        Batch, Entry, LogId, Outcomes, Snapshot, SnapshotBytes, SnapshotMeta, StorageError,
+        StoredMembership, TypeConfig,
     },
 };
 
 /// Interval at which writing a snapshot is retried while the disk is full.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Outputs of the state machine for the rest of the node.
-pub struct Outlets<A: App> {
-    /// The state after each applied batch.
-    pub published: watch::Receiver<Published<A::View>>,
-    /// The last applied index. Updated after `published`.
-    pub applied: watch::Receiver<u64>,
-    /// The nodes that belong to the cluster, according to the state.
-    pub members: watch::Receiver<Members>,
-    pub substitute: Substitute<A>,
-}
-
-/// A state that replaces the present one before the next entry is applied.
-pub type Substitute<A> = Arc<Mutex<Option<A>>>;
+/// The openraft instance.
+pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The state machine, as used by openraft.
-pub struct StateMachine<A: App> {
-    app: A,
-    substitute: Substitute<A>,
+pub struct StateMachine {
+    replica: Box<dyn Replica>,
     last: Option<LogId>,
     membership: StoredMembership,
     snapshots: Arc<Snapshots>,
     durable: Durable,
-    published: watch::Sender<Published<A::View>>,
-    applied: watch::Sender<u64>,
-    members: watch::Sender<Members>,
 }
 
-impl<A: App> StateMachine<A> {
+impl StateMachine {
     /// Creates the state machine from a snapshot, or from the application's default. It applies only entries that
     /// `durable` reports as on disk.
-    pub fn new(
+    pub fn new<A: App>(
         snapshots: Arc<Snapshots>,
         newest: Option<(SnapshotMeta, Bytes)>,
         durable: Durable,
@@ -71,35 +56,18 @@ impl<A: App> StateMachine<A> {
             None => (A::default(), None, StoredMembership::default()),
         };
 
-        let index = last.map_or(0, |id| id.index);
-        let (published, published_rx) = watch::channel(Published {
-            index,
-            view: app.view(),
-        });
-        let (applied, applied_rx) = watch::channel(index);
-        let (members, members_rx) = watch::channel(app.members());
-
+        let (replica, outlets) = replica::of(app, last.map_or(0, |id| id.index));
         let machine = Self {
-            app,
-            substitute: Arc::default(),
+            replica,
             last,
             membership,
             snapshots,
             durable,
-            published,
-            applied,
-            members,
-        };
-        let outlets = Outlets {
-            published: published_rx,
-            applied: applied_rx,
-            members: members_rx,
-            substitute: Arc::clone(&machine.substitute),
         };
         Ok((machine, outlets))
     }
 
-    fn apply_entry(&mut self, entry: Entry) -> Result<Outcomes, Inapplicable> {
+    fn apply_entry(&mut self, entry: Entry) -> Result<Outcomes, StorageError> {
         let id = entry.log_id;
         let outcomes = match entry.payload {
             EntryPayload::Blank => Outcomes::default(),
@@ -113,162 +81,131 @@ impl<A: App> StateMachine<A> {
         Ok(outcomes)
     }
 
-    fn apply_batch(&mut self, id: LogId, batch: &Batch) -> Result<Outcomes, Inapplicable> {
+    fn apply_batch(&mut self, id: LogId, batch: &Batch) -> Result<Outcomes, StorageError> {
         let mut outcomes = Vec::with_capacity(batch.0.len());
         for proposal in &batch.0 {
-            // Catch the panic, because openraft would not notice that its task has ended. The state is not used
-            // afterwards.
-            let outcome = catch_unwind(AssertUnwindSafe(|| self.app.apply(proposal)))
+            // Catch the panic, because openraft would notice only at the next entry that its task has ended. The state
+            // is not used afterwards.
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.replica.apply(proposal)))
                 .map_err(|_| "the application panicked".into())
                 .and_then(|applied| applied.map_err(|e| described(&e)))
-                .map_err(|reason| Inapplicable { id, reason })?;
+                .map_err(|reason| StorageError::other(format!("entry {id}: {reason}")))?;
             outcomes.push(outcome.into());
         }
         Ok(Outcomes(outcomes))
     }
 
     fn publish(&self) {
-        let index = self.last.map_or(0, |id| id.index);
-        self.published.send_replace(Published {
-            index,
-            view: self.app.view(),
-        });
-        let members = self.app.members();
-        self.members.send_if_modified(|before| {
-            let changed = *before != members;
-            *before = members;
-            changed
-        });
-        self.applied.send_replace(index);
+        self.replica.publish(self.last.map_or(0, |id| id.index));
     }
 }
 
-impl<A: App> RaftStateMachine<TypeConfig> for StateMachine<A> {
-    type SnapshotBuilder = Builder<A>;
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotBytes;
+    type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         Ok((self.last, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcomes>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> Result<(), StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, StorageError>> + Unpin + OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        if let Some(last) = entries.last() {
-            self.durable
-                .until(last.log_id.index)
-                .await
-                .map_err(|e| StorageIOError::write_logs(AnyError::new(&e)))?;
+        let entries: Vec<_> = entries.try_collect().await?;
+        if let Some((last, _)) = entries.last() {
+            self.durable.until(last.log_id.index).await?;
         }
-        if let Some(app) = self.substitute.lock().take() {
-            self.app = app;
+        self.replica.take_substitute();
+
+        let mut answers = Vec::new();
+        for (entry, responder) in entries {
+            let outcomes = self.apply_entry(entry)?;
+            answers.extend(responder.map(|responder| (responder, outcomes)));
         }
 
-        let outcomes = entries
-            .into_iter()
-            .map(|entry| self.apply_entry(entry))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|e| StorageIOError::apply(e.id, AnyError::error(e.reason)))?;
+        // Publish first, because a caller reads the state as soon as it has its answer.
         self.publish();
-        Ok(outcomes)
+        for (responder, outcomes) in answers {
+            responder.send(outcomes);
+        }
+        Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder<A> {
-        let id = match self.last {
-            Some(last) => last.to_string(),
-            None => "empty".into(),
-        };
+    async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             meta: SnapshotMeta {
                 last_log_id: self.last,
                 last_membership: self.membership.clone(),
-                snapshot_id: id,
             },
-            view: self.app.view(),
+            encoder: self.replica.encoder(),
             snapshots: Arc::clone(&self.snapshots),
         }
-    }
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotBytes>, StorageError> {
-        Ok(Box::default())
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: Box<SnapshotBytes>,
+        SnapshotBytes(state): SnapshotBytes,
     ) -> Result<(), StorageError> {
-        let SnapshotBytes(state) = *snapshot;
-        let app = A::restore(&state)
-            .map_err(|e| AnyError::error(described(&e)))
-            .map_err(|e| StorageIOError::read_snapshot(Some(meta.signature()), e))?;
+        // Restore first, because a saved snapshot that cannot be decoded would prevent the next start.
+        self.replica
+            .restore(&state)
+            .map_err(|e| StorageError::other(described(&e)))?;
         save(&self.snapshots, meta.clone(), state).await?;
-        self.app = app;
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.publish();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
         let snapshots = Arc::clone(&self.snapshots);
         let newest = spawn_blocking(move || snapshots.newest())
-            .await
-            .map_err(|e| StorageIOError::read_snapshot(None, AnyError::new(&e)))?
-            .map_err(|e| StorageIOError::read_snapshot(None, AnyError::new(&e)))?;
+            .await?
+            .map_err(|e| StorageError::other(described(&e)))?;
         Ok(newest.map(|(meta, state)| Snapshot {
             meta,
-            snapshot: Box::new(SnapshotBytes(state)),
+            snapshot: SnapshotBytes(state),
         }))
     }
 }
 
 /// Builds a snapshot while the state machine continues.
-pub struct Builder<A: App> {
+pub struct Builder {
     meta: SnapshotMeta,
-    view: A::View,
+    encoder: Encoder,
     snapshots: Arc<Snapshots>,
 }
 
-impl<A: App> RaftSnapshotBuilder<TypeConfig> for Builder<A> {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
-        let view = self.view.clone();
-        let state: Bytes = spawn_blocking(move || A::snapshot(&view))
-            .await
-            .map_err(|e| {
-                StorageIOError::write_snapshot(Some(self.meta.signature()), AnyError::new(&e))
-            })?
-            .into();
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    type SnapshotData = SnapshotBytes;
+
+    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+        let encoder = Arc::clone(&self.encoder);
+        let state = Bytes::from(spawn_blocking(move || encoder()).await?);
         save(&self.snapshots, self.meta.clone(), state.clone()).await?;
         Ok(Snapshot {
             meta: self.meta.clone(),
-            snapshot: Box::new(SnapshotBytes(state)),
+            snapshot: SnapshotBytes(state),
         })
     }
 }
 
-#[expect(clippy::result_large_err, reason = "the error is openraft's")]
 async fn save(
     snapshots: &Arc<Snapshots>,
     meta: SnapshotMeta,
     state: Bytes,
 ) -> Result<(), StorageError> {
-    let signature = meta.signature();
     let mut reported = false;
     loop {
         let snapshots = Arc::clone(snapshots);
         let meta = meta.clone();
         let state = state.clone();
-        let saved = spawn_blocking(move || snapshots.save(&meta, &state))
-            .await
-            .map_err(|e| AnyError::new(&e));
-
-        let failed = match saved {
-            Ok(Ok(())) => return Ok(()),
+        match spawn_blocking(move || snapshots.save(&meta, &state)).await? {
+            Ok(()) => return Ok(()),
             // Retry, because an error would stop openraft. Waiting loses nothing: the log still has all entries.
-            Ok(Err(error)) if error.is_full() => {
+            Err(error) if error.is_full() => {
                 if !reported {
                     tracing::error!(
                         "the disk is full: writing a snapshot of the state waits for space"
@@ -276,23 +213,14 @@ async fn save(
                     reported = true;
                 }
                 sleep(FULL_PAUSE).await;
-                continue;
             }
-            Ok(Err(error)) => AnyError::new(&error),
-            Err(error) => error,
-        };
-        return Err(StorageIOError::write_snapshot(Some(signature), failed).into());
+            Err(error) => return Err(StorageError::other(described(&error))),
+        }
     }
 }
 
-/// An entry that cannot be applied, and the reason.
-struct Inapplicable {
-    id: LogId,
-    reason: String,
-}
-
 /// Joins an error and its causes into one text, because openraft keeps only text.
-fn described(error: &AppError) -> String {
+fn described(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use openraft::{ChangeMembers, EmptyNode, LogIdOptionExt as _, RaftMetrics};
+use openraft::{
+    ChangeMembers, EmptyNode, LogIdOptionExt as _, RaftMetrics, async_runtime::WatchReceiver as _,
+};
 use os::ticks::next_tick;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -14,11 +16,12 @@ use tokio_util::sync::CancellationToken;
 use super::{
     app::Members,
     health::is_leader,
+    machine::Raft,
     peers::Peers,
     reads,
     voters::{self, Ids, Situation},
 };
-use crate::{alone::Alone, types::Raft};
+use crate::{alone::Alone, types::TypeConfig};
 
 /// Interval at which the membership is checked, in addition to checks after changes of the state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +60,7 @@ fn next_step(now: &Situation) -> Option<MembershipStep> {
         return None;
     }
 
-    // A leader that has removed itself still seems to lead for a moment, but openraft takes no more changes from it.
+    // A leader that has removed itself still leads for a moment. Further changes are left to its successor.
     if !now.voters.contains(&now.me) && !now.learners.contains(&now.me) {
         return None;
     }
@@ -85,7 +88,7 @@ fn next_step(now: &Situation) -> Option<MembershipStep> {
 }
 
 /// Returns true if a learner has almost all entries of the leader.
-fn is_caught_up(metrics: &RaftMetrics<u64, EmptyNode>, id: u64) -> bool {
+fn is_caught_up(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
     let matched = metrics
         .replication
         .as_ref()
@@ -197,18 +200,18 @@ impl Membership {
 
     fn next_step(&mut self) -> Option<MembershipStep> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         if !is_leader(&metrics) {
             return None;
         }
         next_step(&self.situation(&metrics))
     }
 
-    fn situation(&mut self, metrics: &RaftMetrics<u64, EmptyNode>) -> Situation {
+    fn situation(&mut self, metrics: &RaftMetrics<TypeConfig>) -> Situation {
         let membership = metrics.membership_config.membership();
         let configs = membership.get_joint_config();
         let members = self.members.borrow().clone();
-        let learners: Ids = membership.learner_ids().collect();
+        let learners: Ids = membership.non_write_voter_ids().collect();
         let leading_since = self.memory.leading_since(metrics.current_term);
 
         let mut live = Ids::new();

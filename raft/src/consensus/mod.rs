@@ -19,6 +19,7 @@ mod pace;
 mod peers;
 mod proposals;
 mod reads;
+mod replica;
 mod service;
 mod snapshots;
 #[cfg(test)]

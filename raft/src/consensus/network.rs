@@ -1,22 +1,26 @@
 //! Implements openraft's network: sends its requests to other members over gRPC.
+//!
+//! The protocol has no messages for openraft's pre-vote and leadership transfer. The trait's defaults send nothing.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use domain::codec;
-use futures::stream;
+use futures::{
+    FutureExt as _, Stream, StreamExt as _,
+    future::{BoxFuture, ready},
+    stream::{self, BoxStream},
+};
 use openraft::{
-    EmptyNode, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
-    error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable},
-    network::{Backoff, RPCOption, RPCTypes},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-    },
+    EmptyNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2,
+    errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
+    network::{Backoff, RPCOption, RPCTypes, stream_append_sequential},
+    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use proto::peer::SnapshotChunk;
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -27,17 +31,12 @@ use super::{
     wire,
 };
 use crate::{
-    log::{Durable, LogError},
-    types::{TypeConfig, Vote},
+    log::Durable,
+    types::{Snapshot, SnapshotBytes, TypeConfig, Vote},
 };
 
-/// Pause between attempts to reach an unreachable node. Shorter than an election timeout: a node that comes back must
-/// hear from its leader before it becomes a candidate.
+/// Pause between attempts to send entries or a snapshot to an unreachable node. Heartbeats continue meanwhile.
 const BACKOFF: Duration = Duration::from_millis(200);
-
-/// Longest time for which a message waits until its committed index is on this node's disk. Shorter than a heartbeat,
-/// so that other members do not treat a node with a slow disk as lost.
-const SOON: Duration = Duration::from_millis(30);
 
 /// Time limit for a node that takes no further chunk of a snapshot, and does not answer.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(60);
@@ -68,9 +67,17 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
                 peers: Arc::clone(&self.peers),
                 durable: self.durable.clone(),
             },
+            traffic: Traffic::Entries,
             pace: Pace::default(),
-            notices: Notices::default(),
+            paused_until: None,
             deferred: None,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &EmptyNode) -> Network {
+        Network {
+            traffic: Traffic::Heartbeats,
+            ..self.new_client(target, node).await
         }
     }
 }
@@ -78,10 +85,21 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 /// Sends requests to one other member, and decides when.
 pub(super) struct Network {
     link: Link,
+    traffic: Traffic,
     pace: Pace,
-    notices: Notices,
+    /// Set if the next message to a learner must wait.
+    paused_until: Option<Instant>,
     /// Sends a [notice](notices) unless another message comes first.
     deferred: Option<DropGuard>,
+}
+
+/// What a [`Network`] carries. openraft sends both kinds independently of each other.
+#[derive(PartialEq, Eq)]
+enum Traffic {
+    /// Entries and notices.
+    Entries,
+    /// Heartbeats, which also confirm reads.
+    Heartbeats,
 }
 
 #[derive(Clone)]
@@ -92,7 +110,10 @@ struct Link {
     durable: Durable,
 }
 
-type Failure = RPCError<u64, EmptyNode, RaftError<u64>>;
+type Failure = RPCError<TypeConfig>;
+
+/// The answer of a member to entries or a heartbeat.
+type Reply = Result<AppendResult<TypeConfig>, Failure>;
 
 impl Network {
     fn defer(&mut self, notice: AppendEntriesRequest<TypeConfig>, limit: Duration) {
@@ -103,13 +124,19 @@ impl Network {
         self.link.peers.spawn(async move {
             if timeout(notices::DELAY, replaced.cancelled()).await.is_err() {
                 // The next heartbeat repeats the index, and reports any problem.
-                let _may_fail = timeout(limit, link.append(notice, limit)).await;
+                let _may_fail = link.append(notice, limit).await;
             }
         });
     }
 
+    async fn finish_pause(&mut self) {
+        if let Some(until) = self.paused_until.take() {
+            sleep_until(until).await;
+        }
+    }
+
     /// Delays the next message if the member is a learner that gets many.
-    async fn keep_pace(&mut self) {
+    fn keep_pace(&mut self) {
         let learners = {
             let learners = self.link.peers.learners.lock();
             learners
@@ -117,28 +144,72 @@ impl Network {
                 .then_some(learners.len())
         };
         if let Some(learners) = learners {
-            let pause = self.pace.pause_after_message(Instant::now(), learners);
-            if !pause.is_zero() {
-                sleep(pause).await;
-            }
+            let now = Instant::now();
+            let pause = self.pace.pause_after_message(now, learners);
+            self.paused_until = (!pause.is_zero()).then(|| now + pause);
         }
     }
 }
 
+/// A sequence of entries and notices from openraft to one member.
+struct AppendStream<'a, S> {
+    network: &'a mut Network,
+    messages: S,
+    /// Starts anew with each stream, so that the first message is never deferred. openraft treats a stream without
+    /// any reply as failed.
+    notices: Notices,
+    /// Time limit for each message.
+    limit: Duration,
+    has_failed: bool,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<'_, S> {
+    /// Sends the next message that cannot be deferred. Returns `None` at the end of the stream.
+    async fn send_next(&mut self) -> Option<Reply> {
+        if self.has_failed {
+            return None;
+        }
+        // Pause before taking the message, because openraft fills it with all entries that exist by then.
+        self.network.finish_pause().await;
+
+        // A deferred notice gets no reply, because openraft confirms reads by the replies.
+        let mut message = self.messages.next().await?;
+        while self.can_defer(&message) {
+            self.network.defer(message, self.limit);
+            message = self.messages.next().await?;
+        }
+
+        self.network.deferred = None;
+        self.notices.note_sent(&message, Instant::now());
+        let position = Position::of(&message);
+        let reply = self.network.link.append(message, self.limit).await;
+        if matches!(reply, Ok(Ok(last)) if last == position.last) {
+            self.notices.note_accepted(position, Instant::now());
+        } else {
+            self.has_failed = true;
+        }
+
+        self.network.keep_pace();
+        Some(reply)
+    }
+
+    fn can_defer(&self, message: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let link = &self.network.link;
+        self.notices.can_defer(message, Instant::now()) && !link.peers.awaits_commits(link.target)
+    }
+}
+
 impl Link {
-    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
-    async fn append(
-        &self,
-        mut rpc: AppendEntriesRequest<TypeConfig>,
-        limit: Duration,
-    ) -> Result<AppendEntriesResponse<u64>, Failure> {
-        if self.peers.stands_aside(rpc.vote.leader_id().get_term()) {
+    async fn append(&self, rpc: AppendEntriesRequest<TypeConfig>, limit: Duration) -> Reply {
+        if self.peers.stands_aside(rpc.vote.leader_id.term) {
             return Err(Unreachable::new(&CallError::Aside).into());
         }
-        self.hide_unsynced_commit(&mut rpc)
-            .await
-            .map_err(|e| Unreachable::new(&e))?;
+        if self.durable.stands_still() {
+            return Err(Unreachable::new(&CallError::Stalled).into());
+        }
 
+        let prev = rpc.prev_log_id;
+        let last = Position::of(&rpc).last;
         let payload = codec::encode(&wire::Append::from(rpc));
         let reply: Result<wire::AppendReply, _> = self
             .peers
@@ -149,32 +220,13 @@ impl Link {
                 |mut client, message| async move { client.append_entries(message).await },
             )
             .await;
+        let mismatch = CallError::Mismatch { node: self.target };
         reply
-            .map(Into::into)
+            .and_then(|reply| reply.into_result(prev, last).ok_or(mismatch))
             .map_err(|e| self.failed(RPCTypes::AppendEntries, &e))
     }
 
-    /// Removes the committed index from a message if it is not on this node's disk yet, because openraft counts an
-    /// entry as stored here as soon as it is appended. If the leader's disk has stalled, sends no message at all, so
-    /// that another leader is elected.
-    async fn hide_unsynced_commit(
-        &self,
-        rpc: &mut AppendEntriesRequest<TypeConfig>,
-    ) -> Result<(), LogError> {
-        if self.durable.stands_still() {
-            self.durable.all().await?;
-        }
-        if let Some(committed) = rpc.leader_commit {
-            match timeout(SOON, self.durable.until(committed.index)).await {
-                Ok(reached) => reached?,
-                // A later message will contain the index.
-                Err(_) => rpc.leader_commit = None,
-            }
-        }
-        Ok(())
-    }
-
-    fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<u64> {
+    fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
         Timeout {
             action,
             id: self.me,
@@ -191,36 +243,57 @@ impl Link {
     }
 }
 
-impl RaftNetwork<TypeConfig> for Network {
+impl RaftNetworkV2<TypeConfig> for Network {
+    type SnapshotData = SnapshotBytes;
+
+    /// Sends a heartbeat.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, Failure> {
-        // This repeats the member's last answer. It never confirms a read: openraft creates a new `Network` for that.
-        let now = Instant::now();
-        if self.notices.can_defer(&rpc, now) && !self.link.peers.awaits_commits(self.link.target) {
-            self.defer(rpc, option.hard_ttl());
-            return Ok(AppendEntriesResponse::Success);
+    ) -> Reply {
+        // Each round of reads sends a heartbeat to every member, although only the voters count. A learner gets at most
+        // two in a heartbeat interval, and openraft merges those that it wants to send meanwhile.
+        let interval = option.hard_ttl();
+        self.finish_pause().await;
+        if self.link.peers.learners.lock().contains(&self.link.target) {
+            self.paused_until = Some(Instant::now() + interval / 2);
+        }
+        self.link.append(rpc, interval).await
+    }
+
+    /// Sends one message at a time, until one of them is not accepted.
+    fn stream_append<'s, S>(
+        &'s mut self,
+        messages: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Reply>, Failure>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        if self.traffic == Traffic::Heartbeats {
+            return stream_append_sequential(self, messages, option);
         }
 
-        self.deferred = None;
-        self.notices.note_sent(&rpc, now);
-        let position = Position::of(&rpc);
-        let reply = self.link.append(rpc, option.hard_ttl()).await;
-        if let Ok(AppendEntriesResponse::Success) = reply {
-            self.notices.note_accepted(position, Instant::now());
-        }
-
-        self.keep_pace().await;
-        reply
+        let stream = AppendStream {
+            network: self,
+            messages,
+            notices: Notices::default(),
+            limit: option.hard_ttl(),
+            has_failed: false,
+        };
+        let replies = stream::unfold(stream, |mut stream| async move {
+            let reply = stream.send_next().await?;
+            Some((reply, stream))
+        });
+        ready(Ok(replies.boxed())).boxed()
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, Failure> {
+    ) -> Result<VoteResponse<TypeConfig>, Failure> {
         let payload = codec::encode(&wire::AskVote::from(rpc));
         let reply: Result<wire::VoteReply, _> = self
             .link
@@ -240,10 +313,10 @@ impl RaftNetwork<TypeConfig> for Network {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<TypeConfig>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let progress = Arc::new(Notify::new());
         let taken = Arc::clone(&progress);
         let chunks = chunks(
@@ -282,8 +355,8 @@ impl RaftNetwork<TypeConfig> for Network {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
 }
 
@@ -292,7 +365,7 @@ fn chunks(
     cluster_id: &str,
     target: u64,
     vote: Vote,
-    snapshot: Snapshot<TypeConfig>,
+    snapshot: Snapshot,
 ) -> impl Iterator<Item = SnapshotChunk> + Send + 'static {
     let state = snapshot.snapshot.0;
     let header = codec::encode(&wire::SnapshotHeader {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use openraft::SnapshotPolicy;
+use openraft::{SnapshotPolicy, async_runtime::WatchReceiver as _, errors::RaftError};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, watch},
@@ -21,18 +21,19 @@ use super::{
     errors::StartError,
     handle::Handle,
     health::{Health, Observer, status},
-    machine::{Outlets, StateMachine},
+    machine::{Raft, StateMachine},
     membership::{Membership, TermMemory},
     network::Factory,
     peers::{Dialer, Peers},
     proposals::{self, Batcher},
     reads::{self, Rounds},
+    replica::Outlets,
     snapshots::Snapshots,
 };
 use crate::{
     alone::Alone,
     log::{Durable, Identity, LogBackend, LogError, LogGuard, LogStore, sled::SledBackend},
-    types::{LogId, Raft},
+    types::LogId,
 };
 
 /// Name of the log's folder in a member's folder.
@@ -97,6 +98,9 @@ impl Config {
             max_in_snapshot_log_to_keep: self.keep_entries,
             // Elections stay disabled until the other members were asked: see `elections`.
             enable_elect: false,
+            enable_pre_vote: Some(false),
+            // A restarted leader would otherwise campaign without asking, and could depose its successor.
+            enable_leader_restore: Some(false),
             replication_lag_threshold: self.snapshot_every.saturating_mul(2),
             ..openraft::Config::default()
         }
@@ -113,7 +117,7 @@ fn millis(time: Duration) -> u64 {
 struct Opened<A: App> {
     log: LogStore,
     guard: LogGuard,
-    machine: StateMachine<A>,
+    machine: StateMachine,
     outlets: Outlets<A>,
 }
 
@@ -127,12 +131,11 @@ fn open<A: App, B: LogBackend>(
     };
     let logs = config.dir.join(LOG);
     let backend = engine(&logs, config.create)?;
-    let (mut log, guard) = LogStore::open(backend, &identity)?;
+    let (log, guard) = LogStore::open(backend, &identity)?;
 
     let (snapshots, newest) = open_snapshots(&config.dir.join(SNAPSHOTS), config.create)?;
     let included = newest.as_ref().and_then(|(meta, _)| meta.last_log_id);
     check_gap(log.purged(), included)?;
-    log.purge_only_behind(snapshots.saved());
 
     let (machine, outlets) = StateMachine::new(Arc::new(snapshots), newest, log.durable())
         .map_err(StartError::Restore)?;
@@ -196,7 +199,6 @@ pub async fn start_on<A: App, B: LogBackend>(
     ));
 
     let durable = opened.log.durable();
-    let (alone_tx, alone) = Alone::channel();
     let start = Raft::new(
         config.node_id,
         for_openraft,
@@ -204,12 +206,14 @@ pub async fn start_on<A: App, B: LogBackend>(
         opened.log,
         opened.machine,
     );
-    let raft = alone.clone().scope(start).await;
-    let raft = raft.map_err(|e| StartError::Raft(Box::new(e)))?;
+    let raft = start.await.map_err(|error| match error {
+        RaftError::APIError(error) => StartError::Config(Box::new(error)),
+        RaftError::Fatal(error) => StartError::Raft(Box::new(error)),
+    })?;
 
     Ok(assemble(
         &config,
-        (raft, alone_tx, alone),
+        raft,
         peers,
         opened.outlets,
         (opened.guard, durable),
@@ -221,7 +225,7 @@ pub async fn start_on<A: App, B: LogBackend>(
 /// Starts the tasks around openraft.
 fn assemble<A: App>(
     config: &Config,
-    (raft, alone_tx, alone): (Raft, watch::Sender<bool>, Alone),
+    raft: Raft,
     peers: Arc<Peers>,
     outlets: Outlets<A>,
     (guard, durable): (LogGuard, Durable),
@@ -234,9 +238,11 @@ fn assemble<A: App>(
         config.election.1 * 2,
         config.timeout,
     ));
-    let (status_tx, status_rx) = watch::channel(status(&raft.metrics().borrow(), false));
+    let (status_tx, status_rx) = watch::channel(status(&raft.metrics().borrow_watched(), false));
     let (fatal_tx, fatal_rx) = watch::channel(None);
+    let (alone_tx, alone) = Alone::channel();
     let observer = Observer {
+        raft: raft.clone(),
         metrics: raft.metrics(),
         health: Arc::clone(&health),
         peers: Arc::clone(&peers),

@@ -1,6 +1,6 @@
 //! Decides when a new commit index travels with the next entries instead of in a message of its own. Pure.
 //!
-//! After each commit, openraft sends every member an empty message with the new index: a *notice*. It sends a member one
+//! After each commit, openraft sends every member an empty message with the new index: a *notice*. A member gets one
 //! message at a time, so in a run of writes the notices double the messages, and each write waits for one.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::types::{LogId, TypeConfig, Vote};
 /// How long a notice waits for the next entries.
 pub(super) const DELAY: Duration = Duration::from_millis(2);
 
-/// Follows the messages to one member.
+/// Follows one stream of messages to a member.
 #[derive(Debug, Default)]
 pub(super) struct Notices {
     /// Set if the member has accepted the last message that was sent.
@@ -26,7 +26,7 @@ pub(super) struct Notices {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Position {
     vote: Vote,
-    last: Option<LogId>,
+    pub last: Option<LogId>,
 }
 
 #[derive(Debug)]
@@ -72,13 +72,13 @@ impl Notices {
 mod tests {
     use std::ops::Range;
 
-    use openraft::{CommittedLeaderId, entry::RaftEntry as _};
+    use openraft::entry::RaftEntry as _;
 
     use super::*;
-    use crate::types::Entry;
+    use crate::types::{Entry, log_id};
 
     fn message(term: u64, entries: Range<u64>) -> AppendEntriesRequest<TypeConfig> {
-        let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+        let id = |index| log_id(1, 1, index);
         AppendEntriesRequest {
             vote: Vote::new_committed(term, 1),
             prev_log_id: Some(id(entries.start - 1)),

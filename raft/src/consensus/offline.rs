@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use openraft::{CommittedLeaderId, EmptyNode, EntryPayload, Membership};
+use openraft::{EmptyNode, EntryPayload, Membership};
 
 use super::{
     app::App,
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     log::{Contents, Identity, LogBackend, LogError, begin_after, read_after, sled::SledBackend},
-    types::{Entry, LogId, SnapshotMeta, StoredMembership},
+    types::{Entry, LogId, SnapshotMeta, StoredMembership, log_id},
 };
 
 /// A position in a log. Of two nodes in the same cluster, the one with the greater position has all committed entries
@@ -89,7 +89,7 @@ pub fn inspect<A: App>(dir: &Path, identity: &Identity) -> Result<StoredMember<A
             .map_or(0, |committed| committed.index),
         term: contents.vote.map_or(0, |vote| vote.leader_id.term),
         voters: members.voter_ids().collect(),
-        learners: members.learner_ids().collect(),
+        learners: members.non_write_voter_ids().collect(),
     })
 }
 
@@ -136,13 +136,11 @@ pub fn begin_on<B: LogBackend>(
     engine: impl FnOnce(&Path) -> Result<B, LogError>,
 ) -> Result<(), BeginError> {
     let me = identity.node_id;
-    let leader = CommittedLeaderId::new(after.term + 1, me);
-    let last = LogId::new(leader, after.index + 1);
-    let only_me = Membership::new(vec![BTreeSet::from([me])], None);
+    let last = log_id(after.term + 1, me, after.index + 1);
+    let only_me = Membership::new_with_defaults(vec![BTreeSet::from([me])], []);
     let meta = SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), only_me),
-        snapshot_id: last.to_string(),
     };
 
     let log = engine(&dir.join(LOG))?;

@@ -1,7 +1,7 @@
 //! Limits the leader's messages to learners, so that its work does not grow with entries times nodes.
 //!
-//! openraft sends a member one message at a time, with all that is new. A pause after a message therefore collects more
-//! entries for the next one. Commits need only the voters, which are never paced.
+//! A member gets one message with entries at a time, with all that is new. A pause after a message therefore collects
+//! more entries for the next one. Commits need only the voters, which are never paced.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// Each learner adds this much to the interval between two messages to any of them: all together get 2,000 a second.
 const INTERVAL_PER_LEARNER: Duration = Duration::from_micros(500);
-/// The pause counts towards the message's time limit, which is a heartbeat.
+/// Bounds how far a learner lags behind in a large cluster.
 const LONGEST_INTERVAL: Duration = Duration::from_millis(50);
 /// This many messages need no pause after a quiet time. That is enough for the entries of one fork.
 const BURST: u32 = 8;

@@ -70,6 +70,11 @@ pub(super) enum CallError {
     /// Nothing was sent, so that another leader is elected.
     #[error("this leader has stepped aside")]
     Aside,
+    /// Nothing was sent, so that another leader is elected.
+    #[error("the disk of this leader has stalled")]
+    Stalled,
+    #[error("node {node}'s response does not fit the request")]
+    Mismatch { node: u64 },
     /// The time limit was exceeded.
     #[error("node {node} did not answer within {limit:?}")]
     Timeout { node: u64, limit: Duration },

@@ -1,13 +1,18 @@
-//! Combines proposals into log entries on the leader, because openraft writes and syncs one entry at a time.
+//! Combines proposals into log entries on the leader, because each entry costs every member a record in its log.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use openraft::error::ClientWriteError;
+use openraft::{
+    async_runtime::WatchReceiver as _,
+    errors::{ClientWriteError, ForwardReason},
+    impls::ProgressResponder,
+    raft::ClientWriteResult,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::health::is_leader;
-use crate::types::{Batch, Raft};
+use super::{health::is_leader, machine::Raft};
+use crate::types::{Batch, TypeConfig};
 
 /// Maximum number of waiting proposals.
 pub(super) const QUEUE: usize = 1024;
@@ -112,25 +117,51 @@ async fn write(raft: Raft, batch: Vec<Pending>) {
 
 async fn commit(raft: &Raft, proposals: Vec<Bytes>) -> Result<(u64, Vec<Bytes>), Refused> {
     let mut metrics = raft.metrics();
-    let term = metrics.borrow().current_term;
-    let answer = raft
-        .client_write_ff(Batch(proposals))
-        .await
-        .map_err(|_| Refused::Stopped)?;
-    // Also wait for the end of the leadership, because openraft never answers for an entry that was replaced by a
-    // snapshot.
-    let deposed = metrics.wait_for(|now| now.current_term != term || !is_leader(now));
+    let term = metrics.borrow_watched().current_term;
+    // Also wait for the end of the leadership. openraft answers only when it learns what has become of the entry, which
+    // a removed node never does.
+    let deposed = metrics.wait_until(|now| now.current_term != term || !is_leader(now));
     let answer = tokio::select! {
         biased;
-        answer = answer => answer.map_err(|_| Refused::Stopped)?,
+        answer = submit(raft, Batch(proposals)) => answer?,
         _ = deposed => return Err(Refused::NotLeader),
     };
     match answer {
         Ok(written) => Ok((written.log_id.index, written.data.0)),
-        Err(ClientWriteError::ForwardToLeader(_)) => Err(Refused::NotLeader),
-        Err(ClientWriteError::ChangeMembershipError(error)) => {
-            tracing::error!(%error, "openraft treated a proposal as a change of the membership");
+        Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)) => {
+            Err(Refused::NotLeader)
+        }
+        Err(
+            error @ (ClientWriteError::ChangeMembershipError(_)
+            | ClientWriteError::PreconditionFailed(_)),
+        ) => {
+            tracing::error!(%error, "openraft refused a proposal for a reason that cannot apply to it");
             Err(Refused::Stopped)
+        }
+    }
+}
+
+/// Gives an entry to openraft and returns its answer.
+///
+/// openraft appends nothing while no majority has answered within an election timeout. That is so just after an
+/// election, and after the host was busy, so the entry waits for the majority's next answer.
+async fn submit(raft: &Raft, batch: Batch) -> Result<ClientWriteResult<TypeConfig>, Refused> {
+    let mut metrics = raft.metrics();
+    loop {
+        let acked = metrics.borrow_watched().last_quorum_acked;
+        let (responder, answer) = ProgressResponder::complete_only();
+        raft.client_write_ff(batch.clone(), Some(responder))
+            .await
+            .map_err(|_| Refused::Stopped)?;
+
+        match answer.await.map_err(|_| Refused::Stopped)? {
+            Err(ClientWriteError::ForwardToLeader(refusal))
+                if refusal.reason == ForwardReason::LeaseExpired =>
+            {
+                let renewed = metrics.wait_until(|now| now.last_quorum_acked != acked);
+                renewed.await.map_err(|_| Refused::Stopped)?;
+            }
+            answer => return Ok(answer),
         }
     }
 }

@@ -3,20 +3,23 @@
 
 use std::time::Duration;
 
-use openraft::error::{CheckIsLeaderError, RaftError};
+use openraft::{
+    ReadPolicy,
+    async_runtime::WatchReceiver as _,
+    errors::{LinearizableReadError, RaftError},
+};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
-use super::health::is_leader;
-use crate::types::Raft;
+use super::{health::is_leader, machine::Raft};
 
 /// Maximum number of waiting reads.
 pub(super) const QUEUE: usize = 1024;
 
-/// Time limit for a round. openraft allows each member one heartbeat interval.
+/// Time limit for a round. openraft itself waits for a majority for the longest election timeout.
 const ROUND_LIMIT: Duration = Duration::from_secs(1);
 
 /// A round returned no index.
@@ -64,15 +67,16 @@ impl Rounds {
 }
 
 async fn round(raft: &Raft) -> Result<u64, Refused> {
-    if !is_leader(&raft.metrics().borrow()) {
+    if !is_leader(&raft.metrics().borrow_watched()) {
         return Err(Refused::NotLeader);
     }
-    match timeout(ROUND_LIMIT, raft.get_read_log_id()).await {
-        Ok(Ok((id, _applied))) => Ok(id.map_or(0, |id| id.index)),
-        Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => {
+    // `ReadIndex` counts only answers to messages that are sent from now on, so it does not depend on clocks.
+    match timeout(ROUND_LIMIT, raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
+        Ok(Ok((id, _applied))) => Ok(id.index()),
+        Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
             Err(Refused::NotLeader)
         }
-        Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) | Err(_) => {
+        Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
             Err(Refused::NoQuorum)
         }
         Ok(Err(RaftError::Fatal(_))) => Err(Refused::Stopped),

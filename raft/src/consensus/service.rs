@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use domain::codec;
-use openraft::{
-    Snapshot,
-    raft::{AppendEntriesResponse, SnapshotResponse},
-};
+use openraft::raft::SnapshotResponse;
 use proto::peer::{
     HearLeaderRequest, HearLeaderResponse, RaftMessage, ReadIndexRequest, ReadIndexResponse,
     SnapshotChunk, raft_service_server::RaftService,
@@ -19,7 +16,7 @@ use super::{
     core::{Attempt, Core, NO_QUORUM, Unreadable},
     wire::{self, ProposeReply},
 };
-use crate::types::{SnapshotBytes, TypeConfig, Vote};
+use crate::types::{Snapshot, SnapshotBytes, Vote};
 
 /// Id of the calling member. The server derives it from the caller's certificate and stores it in the request's
 /// extensions. A member may speak only for itself.
@@ -95,11 +92,11 @@ impl RaftService for Service {
             .append_entries(append.into())
             .await
             .map_err(Self::ended)?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            self.0.health.heard();
+        // openraft has waited until the message's entries are on disk, but a heartbeat has none. A member whose disk
+        // has stalled must be silent, because it cannot help to commit anything.
+        if self.0.durable.stands_still() {
+            self.0.durable.all().await.map_err(Self::ended)?;
         }
-        // The response confirms that all previous entries are on this node's disk.
-        self.0.durable.all().await.map_err(Self::ended)?;
         Ok(Self::reply(codec::encode(&wire::AppendReply::from(
             response,
         ))))
@@ -134,17 +131,14 @@ impl RaftService for Service {
             SnapshotResponse::new(own_vote)
         } else {
             let state = receive(&mut chunks, first.data, &header).await?;
-            let snapshot = Snapshot::<TypeConfig> {
+            let snapshot = Snapshot {
                 meta: header.meta.into(),
-                snapshot: Box::new(SnapshotBytes(state)),
+                snapshot: SnapshotBytes(state),
             };
             let installed = self.0.raft.install_full_snapshot(vote, snapshot).await;
             installed.map_err(Self::ended)?
         };
 
-        if response.vote <= vote {
-            self.0.health.heard();
-        }
         Ok(Self::reply(codec::encode(&wire::SnapshotReply {
             vote: response.vote.into(),
         })))

@@ -14,7 +14,6 @@ use std::{
 use bytes::Bytes;
 use domain::codec;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
 
 use crate::{
     records,
@@ -62,7 +61,6 @@ impl SnapshotError {
 pub struct Snapshots {
     dir: PathBuf,
     newest: Mutex<Option<(SnapshotMeta, PathBuf)>>,
-    saved: watch::Sender<Option<LogId>>,
 }
 
 impl Snapshots {
@@ -101,7 +99,6 @@ impl Snapshots {
 
         let snapshots = Self {
             dir: dir.to_owned(),
-            saved: watch::Sender::new(newest.as_ref().and_then(|(meta, ..)| meta.last_log_id)),
             newest: Mutex::new(
                 newest
                     .as_ref()
@@ -133,17 +130,11 @@ impl Snapshots {
             .and_then(|dir| dir.sync_all())
             .map_err(failed)?;
 
-        self.saved.send_replace(meta.last_log_id);
         let before = newest.replace((meta.clone(), path.clone()));
         match before {
             Some((_, old)) if old != path => remove(&old),
             _ => Ok(()),
         }
-    }
-
-    /// Watches the last entry that a snapshot on the device includes.
-    pub fn saved(&self) -> watch::Receiver<Option<LogId>> {
-        self.saved.subscribe()
     }
 
     /// Returns the newest snapshot. Blocks.
@@ -246,15 +237,13 @@ fn split_body(body: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::types::log_id;
 
     fn meta(index: u64) -> SnapshotMeta {
         SnapshotMeta {
-            last_log_id: Some(LogId::new(CommittedLeaderId::new(3, 1), index)),
+            last_log_id: Some(log_id(3, 1, index)),
             last_membership: crate::types::StoredMembership::default(),
-            snapshot_id: format!("at {index}"),
         }
     }
 

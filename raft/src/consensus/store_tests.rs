@@ -2,7 +2,10 @@
 
 use std::{path::Path, sync::Arc};
 
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::{
+    StorageError,
+    testing::log::{StoreBuilder, Suite},
+};
 use tempfile::TempDir;
 
 use super::{
@@ -12,7 +15,7 @@ use super::{
 };
 use crate::{
     log::{Durable, Identity, LogGuard, LogStore, sled::SledBackend},
-    types::{StorageError, TypeConfig},
+    types::TypeConfig,
 };
 
 /// A state machine that counts proposals.
@@ -60,21 +63,22 @@ fn open_log(dir: &Path, create: bool) -> (LogStore, LogGuard) {
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine<Counter>, (LogGuard, TempDir)> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, (LogGuard, TempDir)> for Builder {
     async fn build(
         &self,
-    ) -> Result<((LogGuard, TempDir), LogStore, StateMachine<Counter>), StorageError> {
+    ) -> Result<((LogGuard, TempDir), LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (log, guard) = open_log(dir.path(), true);
         log.allow_gaps();
         let (snapshots, newest) = Snapshots::open(&dir.path().join("snapshots")).unwrap();
         let (machine, _) =
-            StateMachine::new(Arc::new(snapshots), newest, Durable::of_everything()).unwrap();
+            StateMachine::new::<Counter>(Arc::new(snapshots), newest, Durable::of_everything())
+                .unwrap();
         Ok(((guard, dir), log, machine))
     }
 }
 
-#[test]
-fn the_stores_pass_openrafts_suite() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_stores_pass_openrafts_suite() {
+    Suite::test_all(Builder).await.unwrap();
 }

@@ -1,12 +1,12 @@
 //! Messages between members, encoded by [`domain::codec`]. Used by both ends of the transport.
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     records::{Entry, LogId, SnapshotMeta, Vote},
-    types::TypeConfig,
+    types::{self, TypeConfig},
 };
 
 /// Largest message in bytes.
@@ -66,24 +66,33 @@ pub enum AppendReply {
     HigherVote(Vote),
 }
 
-impl From<AppendEntriesResponse<u64>> for AppendReply {
-    fn from(response: AppendEntriesResponse<u64>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(id) => Self::Partial(id.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl From<AppendResult<TypeConfig>> for AppendReply {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            // openraft accepts all entries of a message, or none.
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendReply> for AppendEntriesResponse<u64> {
-    fn from(reply: AppendReply) -> Self {
-        match reply {
-            AppendReply::Success => Self::Success,
-            AppendReply::Partial(id) => Self::PartialSuccess(id.map(Into::into)),
-            AppendReply::Conflict => Self::Conflict,
-            AppendReply::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl AppendReply {
+    /// Interprets the reply to a message whose entries follow `prev` and end at `last`. Both are equal for a message
+    /// without entries. Returns `None` if the reply is impossible for such a message.
+    pub fn into_result(
+        self,
+        prev: Option<types::LogId>,
+        last: Option<types::LogId>,
+    ) -> Option<AppendResult<TypeConfig>> {
+        match self {
+            Self::Success => Some(Ok(last)),
+            Self::Partial(accepted) => {
+                let accepted = accepted.map(Into::into);
+                (prev..=last).contains(&accepted).then_some(Ok(accepted))
+            }
+            Self::Conflict => prev.map(|log_id| Err(AppendError::Conflict { log_id, hint: None })),
+            Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote.into()))),
         }
     }
 }
@@ -102,8 +111,8 @@ impl AskVote {
     }
 }
 
-impl From<VoteRequest<u64>> for AskVote {
-    fn from(request: VoteRequest<u64>) -> Self {
+impl From<VoteRequest<TypeConfig>> for AskVote {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
         Self {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
@@ -111,7 +120,7 @@ impl From<VoteRequest<u64>> for AskVote {
     }
 }
 
-impl From<AskVote> for VoteRequest<u64> {
+impl From<AskVote> for VoteRequest<TypeConfig> {
     fn from(ask: AskVote) -> Self {
         Self::new(ask.vote.into(), ask.last.map(Into::into))
     }
@@ -125,8 +134,8 @@ pub struct VoteReply {
     last: Option<LogId>,
 }
 
-impl From<VoteResponse<u64>> for VoteReply {
-    fn from(response: VoteResponse<u64>) -> Self {
+impl From<VoteResponse<TypeConfig>> for VoteReply {
+    fn from(response: VoteResponse<TypeConfig>) -> Self {
         Self {
             vote: response.vote.into(),
             granted: response.vote_granted,
@@ -135,7 +144,7 @@ impl From<VoteResponse<u64>> for VoteReply {
     }
 }
 
-impl From<VoteReply> for VoteResponse<u64> {
+impl From<VoteReply> for VoteResponse<TypeConfig> {
     fn from(reply: VoteReply) -> Self {
         Self {
             vote: reply.vote.into(),
@@ -187,4 +196,23 @@ pub enum ProposeReply {
     },
     /// The node is the leader but cannot decode the proposal.
     Unreadable,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_must_fit_its_message() {
+        let id = |index| Some(types::log_id(1, 1, index));
+        let partial = |index| AppendReply::Partial(id(index).map(Into::into));
+        assert_eq!(
+            AppendReply::Success.into_result(id(3), id(5)),
+            Some(Ok(id(5)))
+        );
+        assert_eq!(partial(4).into_result(id(3), id(5)), Some(Ok(id(4))));
+        assert_eq!(partial(2).into_result(id(3), id(5)), None);
+        assert_eq!(partial(6).into_result(id(3), id(5)), None);
+        assert_eq!(AppendReply::Conflict.into_result(None, id(5)), None);
+    }
 }

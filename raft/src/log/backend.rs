@@ -159,5 +159,12 @@ impl LogError {
     }
 }
 
+impl From<LogError> for std::io::Error {
+    /// Includes the causes in the message, because openraft keeps only text.
+    fn from(error: LogError) -> Self {
+        Self::other(error.chain())
+    }
+}
+
 /// The storage engine. `None` after the log was closed.
 pub(super) type SharedBackend = Arc<RwLock<Option<Box<dyn LogBackend>>>>;

@@ -59,7 +59,7 @@ impl Contents {
         let committed: Option<records::LogId> = get(backend, Key::Committed)?;
         let purged: Option<records::LogId> = get(backend, Key::Purged)?;
         let mut found = Self {
-            vote: vote.map(|vote| without_leadership(vote.into(), identity.node_id)),
+            vote: vote.map(Into::into),
             committed: committed.map(Into::into),
             purged: purged.map(Into::into),
             last: purged.map(Into::into),
@@ -170,19 +170,6 @@ pub fn begin_after(
         vote: Some(vote),
     };
     mark.write(backend)
-}
-
-/// Converts a leader's own vote into a candidate's vote, so that no node is leader when it starts. Otherwise openraft
-/// would resume the leadership in the same term, and answer reads by the committed index on its disk, which may be
-/// older than one it has already reported.
-///
-/// This breaks no promise: no other node has a vote with the same term and node.
-fn without_leadership(vote: Vote, me: u64) -> Vote {
-    if vote.leader_id.node_id == me {
-        Vote::new(vote.leader_id.term, me)
-    } else {
-        vote
-    }
 }
 
 /// Reads and checks a single value.

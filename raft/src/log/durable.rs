@@ -1,9 +1,9 @@
 //! Tracks how much of the log is on disk, and keeps the records that are not.
 //!
-//! openraft treats an appended entry as stored on its own node, and sends it to the other members, as soon as it can be
-//! read. The node's disk and the other members thus work in parallel (Ongaro's dissertation, section 10.2.1). An entry
-//! can therefore be committed before it is on this node's own disk. For safety, the node must wait for [`Durable`]
-//! before it applies an entry, or tells another member that the entry is committed or stored here.
+//! openraft sends an appended entry to the other members as soon as it can be read. The leader's disk and the other
+//! members thus work in parallel (Ongaro's dissertation, section 10.2.1). A node counts towards a majority only after
+//! its sync, so a committed entry is on a majority of the disks, but not necessarily on this node's. The state machine
+//! waits for [`Durable`], so that the state is never ahead of the node's own log.
 
 use std::{
     collections::BTreeMap,
@@ -90,6 +90,11 @@ impl Tail {
             range,
             removals: self.removals,
         }
+    }
+
+    /// Returns the index after the last record.
+    pub(super) fn end(&self) -> u64 {
+        self.all.end
     }
 
     pub(super) fn removals(&self) -> u64 {

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
@@ -25,6 +26,7 @@ use super::{
     durable::{Durable, Progress, Tail},
     mark::Marker,
 };
+use crate::types::TypeConfig;
 
 /// Number of parts of purged records that are removed between two other jobs.
 const REMOVE_STEP: usize = 256;
@@ -49,10 +51,8 @@ pub(super) enum Write {
 }
 
 enum Job {
-    /// Appends framed records. The caller does not wait: see [`Durable`]. The mark is the point that the log reaches
-    /// with these records.
-    Append(Vec<(u64, Bytes)>, Mark),
-    Write(Write, Mark, Waiting),
+    /// Makes a change and syncs it.
+    Change(PendingChange),
     /// The committed index has changed.
     Committed,
     Stop,
@@ -139,12 +139,21 @@ impl Writer {
         &self.durable
     }
 
-    /// Appends records, with which the log reaches `mark`. They can be read when this returns. They are on the device
-    /// when [`Durable`] says so.
-    pub(super) fn append(&self, records: Vec<(u64, Bytes)>, mark: Mark) -> Result<(), LogError> {
+    /// Appends records, with which the log reaches `mark`. They can be read when this returns. `callback` is called
+    /// when they are on the device.
+    pub(super) fn append(
+        &self,
+        records: Vec<(u64, Bytes)>,
+        mark: Mark,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), LogError> {
         self.durable.check()?;
         self.lock_tail().append(&records);
-        self.send(Job::Append(records, mark))
+        self.send(Job::Change(PendingChange {
+            change: Change::Append(records),
+            mark,
+            done: Waiting::Callback(callback),
+        }))
     }
 
     /// Makes a change, with which the log reaches `mark`. Returns when the change is on the device.
@@ -155,7 +164,11 @@ impl Writer {
             Write::Put(..) => {}
         }
         let (done, result) = oneshot::channel();
-        self.send(Job::Write(write, mark, done))?;
+        self.send(Job::Change(PendingChange {
+            change: Change::Other(write),
+            mark,
+            done: Waiting::Caller(done),
+        }))?;
         result.await.map_err(|_| LogError::Closed)?
     }
 
@@ -222,11 +235,24 @@ struct Batch {
 struct PendingChange {
     change: Change,
     mark: Mark,
-    done: Option<Waiting>,
+    done: Waiting,
 }
 
 /// Sends the result of a change to its caller.
-type Waiting = oneshot::Sender<Result<(), LogError>>;
+enum Waiting {
+    Caller(oneshot::Sender<Result<(), LogError>>),
+    Callback(IOFlushed<TypeConfig>),
+}
+
+impl Waiting {
+    fn send(self, result: Result<(), LogError>) {
+        match self {
+            // openraft drops the receiver when it shuts down.
+            Self::Caller(caller) => drop(caller.send(result)),
+            Self::Callback(callback) => callback.io_completed(result.map_err(Into::into)),
+        }
+    }
+}
 
 enum Change {
     Append(Vec<(u64, Bytes)>),
@@ -250,16 +276,7 @@ impl PendingChange {
 impl Batch {
     fn add(&mut self, job: Job) {
         match job {
-            Job::Append(records, mark) => self.changes.push(PendingChange {
-                change: Change::Append(records),
-                mark,
-                done: None,
-            }),
-            Job::Write(write, mark, done) => self.changes.push(PendingChange {
-                change: Change::Other(write),
-                mark,
-                done: Some(done),
-            }),
+            Job::Change(change) => self.changes.push(change),
             Job::Committed => {}
             Job::Stop => self.stop = true,
         }
@@ -405,7 +422,7 @@ impl Thread {
 
     /// Sends the result of a write to the callers that wait for its changes.
     fn answer(&self, changes: Vec<PendingChange>, mut result: Result<(), LogError>) {
-        for done in changes.into_iter().filter_map(|pending| pending.done) {
+        for pending in changes {
             let outcome = match &self.poison {
                 None => Ok(()),
                 // The first caller receives the actual error, the others that an earlier write failed.
@@ -414,8 +431,7 @@ impl Thread {
                     std::mem::replace(&mut result, poisoned)
                 }
             };
-            // openraft drops the receiver when it shuts down.
-            let _ = done.send(outcome);
+            pending.done.send(outcome);
         }
     }
 

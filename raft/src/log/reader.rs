@@ -1,4 +1,4 @@
-//! Reads log entries for openraft's replication tasks. Checks every record that it returns.
+//! Reads log entries and the vote for openraft. Checks every record that it returns.
 
 use std::{
     fmt::Debug,
@@ -10,15 +10,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use openraft::{AnyError, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
 
 use super::{LogError, backend::SharedBackend, contents, durable::View, io::Writer};
-use crate::types::{Entry, StorageError, TypeConfig};
+use crate::types::{Entry, StorageError, TypeConfig, Vote};
 
 /// Largest size in bytes of the entries sent to another member at once. A single larger entry is still sent.
 const READ_LIMIT: usize = 4 << 20;
 
-/// Reads entries. Used by openraft's replication tasks.
+/// Reads entries. Used by openraft's replication tasks and its state machine worker.
 #[derive(Clone)]
 pub struct LogReader(Arc<Shared>);
 
@@ -27,15 +28,26 @@ struct Shared {
     /// True if gaps between entries are errors. Only openraft's test suite turns this off, because it creates gaps.
     strict: AtomicBool,
     writer: Writer,
+    /// The last vote that is on disk.
+    vote: Mutex<Option<Vote>>,
 }
 
 impl LogReader {
-    pub(super) fn new(backend: SharedBackend, writer: Writer) -> Self {
+    pub(super) fn new(backend: SharedBackend, writer: Writer, vote: Option<Vote>) -> Self {
         Self(Arc::new(Shared {
             backend,
             strict: AtomicBool::new(true),
             writer,
+            vote: Mutex::new(vote),
         }))
+    }
+
+    pub(super) fn vote(&self) -> Option<Vote> {
+        *self.0.vote.lock()
+    }
+
+    pub(super) fn set_vote(&self, vote: Vote) {
+        *self.0.vote.lock() = Some(vote);
     }
 
     pub(super) fn writer(&self) -> &Writer {
@@ -144,8 +156,11 @@ impl RaftLogReader<TypeConfig> for LogReader {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(&(start..end), usize::MAX)
-            .map_err(|e| read_failed(&e))
+        self.read(&(start..end), usize::MAX).map_err(Into::into)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+        Ok(self.vote())
     }
 
     async fn limited_get_log_entries(
@@ -153,11 +168,6 @@ impl RaftLogReader<TypeConfig> for LogReader {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.read(&(start..end), READ_LIMIT)
-            .map_err(|e| read_failed(&e))
+        self.read(&(start..end), READ_LIMIT).map_err(Into::into)
     }
-}
-
-pub(super) fn read_failed(error: &LogError) -> StorageError {
-    StorageIOError::read_logs(AnyError::new(error)).into()
 }

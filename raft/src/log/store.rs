@@ -6,11 +6,10 @@ use std::{fmt::Debug, ops::RangeBounds, sync::Arc, thread::JoinHandle};
 use bytes::Bytes;
 use domain::codec;
 use openraft::{
-    AnyError, LogState, OptionalSend, RaftLogReader, StorageIOError,
-    storage::{LogFlushed, RaftLogStorage},
+    LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::RwLock;
-use tokio::sync::watch;
 
 use super::{
     Contents, Durable, Identity, Key, LogBackend, LogError, LogReader, Mark,
@@ -18,7 +17,6 @@ use super::{
     contents::framed,
     frame,
     io::{Write, Writer},
-    reader::read_failed,
 };
 use crate::{
     records,
@@ -28,13 +26,10 @@ use crate::{
 /// The log, as used by openraft's core.
 pub struct LogStore {
     reader: LogReader,
-    vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     /// The last entry, or the last purged entry if the log is empty.
     last: Option<LogId>,
-    /// See [`Self::purge_only_behind`].
-    snapshot: Option<watch::Receiver<Option<LogId>>>,
 }
 
 impl LogStore {
@@ -59,12 +54,10 @@ impl LogStore {
             .map_err(|e| LogError::io("opened", e))?;
 
         let store = Self {
-            reader: LogReader::new(Arc::clone(&backend), writer.clone()),
-            vote: found.vote,
+            reader: LogReader::new(Arc::clone(&backend), writer.clone(), found.vote),
             committed: found.committed,
             purged: found.purged,
             last: found.last,
-            snapshot: None,
         };
         let guard = LogGuard {
             backend,
@@ -72,12 +65,6 @@ impl LogStore {
             thread,
         };
         Ok((store, guard))
-    }
-
-    /// Makes each purge wait until `snapshot` includes its entries. openraft purges the log while it still installs the
-    /// leader's snapshot, so a crash could otherwise leave neither.
-    pub fn purge_only_behind(&mut self, snapshot: watch::Receiver<Option<LogId>>) {
-        self.snapshot = Some(snapshot);
     }
 
     /// Accepts entries with gaps between them.
@@ -94,7 +81,7 @@ impl LogStore {
     pub(super) fn mark(&self) -> Mark {
         Mark {
             last: self.last,
-            vote: self.vote,
+            vote: self.reader.vote(),
         }
     }
 
@@ -149,6 +136,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> Result<Vec<Entry>, StorageError> {
         self.reader.try_get_log_entries(range).await
     }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+        self.reader.read_vote().await
+    }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
@@ -173,38 +164,29 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         self.writer()
             .write(Write::Put(Key::Vote, record), mark)
-            .await
-            .map_err(|e| StorageIOError::write_vote(AnyError::new(&e)))?;
-        self.vote = Some(*vote);
+            .await?;
+        self.reader.set_vote(*vote);
         Ok(())
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.vote)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         self.committed = committed;
-        match committed {
-            Some(id) => self
-                .writer()
-                .committed(id.index, framed(&records::LogId::from(id)))
-                .map_err(|e| write_failed(&e)),
-            None => Ok(()),
+        if let Some(id) = committed {
+            let record = framed(&records::LogId::from(id));
+            self.writer().committed(id.index, record)?;
         }
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         Ok(self.committed)
     }
 
-    // openraft's core does nothing else until the callback is called; it does not even send the entries to other
-    // members. The callback is therefore called as soon as the entries can be read. Everything that requires them to be
-    // on disk waits separately: see `durable`.
+    /// Returns when the entries can be read. The log's thread calls `callback` when they are on disk.
     async fn append<I>(
         &mut self,
         entries: I,
-        callback: LogFlushed<TypeConfig>,
+        callback: IOFlushed<TypeConfig>,
     ) -> Result<(), StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
@@ -218,8 +200,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 && id.index != before.index + 1
                 && self.reader.is_strict()
             {
-                let error = AnyError::error(format!("entry {id} does not follow {before}"));
-                return Err(StorageIOError::write_logs(error).into());
+                let problem = format!("entry {id} does not follow {before}");
+                return Err(StorageError::other(problem));
             }
             let record = frame::frame(id.index, &codec::encode(&records::Entry::from(entry)));
             records.push((id.index, Bytes::from(record)));
@@ -230,25 +212,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             last,
             ..self.mark()
         };
-        match self.writer().append(records, mark) {
-            Ok(()) => {
-                self.last = last;
-                callback.log_io_completed(Ok(()));
-                Ok(())
-            }
-            Err(error) => {
-                callback.log_io_completed(Err(std::io::Error::other(error.chain())));
-                Err(write_failed(&error))
-            }
-        }
+        self.writer().append(records, mark, callback)?;
+        self.last = last;
+        Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let before = match log_id.index.checked_sub(1) {
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> Result<(), StorageError> {
+        let from = kept.next_index().min(self.writer().lock_tail().end());
+        let before = match from.checked_sub(1) {
             Some(index) => self
                 .reader
-                .read(&(index..log_id.index), usize::MAX)
-                .map_err(|e| read_failed(&e))?
+                .read(&(index..from), usize::MAX)?
                 .pop()
                 .map(|entry| entry.log_id),
             None => None,
@@ -257,24 +231,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             last: before.or(self.purged),
             ..self.mark()
         };
-        self.writer()
-            .write(Write::Truncate(log_id.index), mark)
-            .await
-            .map_err(|e| write_failed(&e))?;
+        self.writer().write(Write::Truncate(from), mark).await?;
         self.last = mark.last;
         Ok(())
     }
 
+    /// openraft calls this only after a snapshot with these entries has been saved, so a crash cannot lose both.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        if let Some(snapshot) = &mut self.snapshot {
-            let saved =
-                snapshot.wait_for(|last| last.is_some_and(|last| last.index >= log_id.index));
-            if saved.await.is_err() {
-                let problem = AnyError::error("the leader's snapshot could not be installed");
-                return Err(StorageIOError::write_logs(problem).into());
-            }
-        }
-
         let record = framed(&records::LogId::from(log_id));
         let last = self.last.filter(|id| id.index >= log_id.index);
         let mark = Mark {
@@ -283,14 +246,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         self.writer()
             .write(Write::Purge(log_id.index, record), mark)
-            .await
-            .map_err(|e| write_failed(&e))?;
+            .await?;
         self.purged = Some(log_id);
         self.last = mark.last;
         Ok(())
     }
-}
-
-fn write_failed(error: &LogError) -> StorageError {
-    StorageIOError::write_logs(AnyError::new(error)).into()
 }

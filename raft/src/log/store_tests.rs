@@ -9,7 +9,11 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use domain::codec;
 use futures::FutureExt as _;
-use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader as _, storage::RaftLogStorage as _};
+use openraft::{
+    EntryPayload, RaftLogReader as _,
+    storage::{IOFlushed, RaftLogStorage as _, RaftLogStorageExt as _},
+    type_config::TypeConfigExt as _,
+};
 use tempfile::TempDir;
 
 use self::disk::{Disk, Faulty, Mood};
@@ -18,7 +22,7 @@ use super::{
 };
 use crate::{
     records,
-    types::{Batch, Entry, LogId, StorageError, Vote},
+    types::{Batch, Entry, LogId, StorageError, TypeConfig, Vote, log_id},
 };
 
 #[path = "../../tests/consensus/support/disk.rs"]
@@ -32,7 +36,7 @@ fn identity() -> Identity {
 }
 
 fn id(index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(2, 7), index)
+    log_id(2, 7, index)
 }
 
 fn entry(index: u64) -> Entry {
@@ -47,7 +51,7 @@ fn open(dir: &Path, create: bool) -> Result<(LogStore, LogGuard), LogError> {
     LogStore::open(SledBackend::open(dir, create)?, &identity())
 }
 
-/// Appends entries as the store does, but without openraft's callback, which only openraft can create.
+/// Appends entries as the store does, but does not check their order.
 fn put(log: &LogStore, entries: impl IntoIterator<Item = u64>) {
     let records: Vec<_> = entries
         .into_iter()
@@ -57,7 +61,9 @@ fn put(log: &LogStore, entries: impl IntoIterator<Item = u64>) {
         last: records.last().map(|(index, _)| id(*index)),
         ..log.mark()
     };
-    store::writer(log).append(records, mark).unwrap();
+    store::writer(log)
+        .append(records, mark, IOFlushed::noop())
+        .unwrap();
 }
 
 fn framed(entry: &Entry) -> (u64, Bytes) {
@@ -98,7 +104,7 @@ async fn what_was_written_is_there_after_reopening() {
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(2, 7)));
         let entries = log.try_get_log_entries(..).await.unwrap();
         assert_eq!(entries, (0..10).map(entry).collect::<Vec<_>>());
-        log.truncate(id(8)).await.unwrap();
+        log.truncate_after(Some(id(7))).await.unwrap();
         log.save_committed(Some(id(6))).await.unwrap();
         log.purge(id(3)).await.unwrap();
         drop(guard);
@@ -117,20 +123,26 @@ async fn what_was_written_is_there_after_reopening() {
 }
 
 #[tokio::test]
-async fn who_led_leads_no_more_after_a_restart() {
+async fn the_callback_of_an_append_waits_for_the_sync() {
     let (_dir, path) = written().await;
-    for (saved, found) in [
-        (Vote::new_committed(3, 7), Vote::new(3, 7)),
-        // A vote for another node stays unchanged.
-        (Vote::new_committed(4, 8), Vote::new_committed(4, 8)),
-        (Vote::new(5, 8), Vote::new(5, 8)),
-    ] {
-        let (mut log, guard) = open(&path, false).unwrap();
-        log.save_vote(&saved).await.unwrap();
-        drop((log, guard));
-        let (mut log, _guard) = open(&path, false).unwrap();
-        assert_eq!(log.read_vote().await.unwrap(), Some(found));
-    }
+    let disk = Arc::new(Disk::default());
+    let backend = Faulty::open(&path, false, &disk).unwrap();
+    let (mut log, _guard) = LogStore::open(backend, &identity()).unwrap();
+
+    disk.asked();
+    disk.set(Mood::StandsStill);
+    let (done, mut flushed) = TypeConfig::oneshot();
+    let appended = log.append([entry(10)], IOFlushed::signal(done)).await;
+    let early = (&mut flushed).now_or_never();
+    disk.set(Mood::Works);
+    appended.unwrap();
+    assert!(early.is_none());
+    flushed.await.unwrap().unwrap();
+    assert_eq!(disk.asked()[..2], ["append", "sync"]);
+
+    disk.set(Mood::Fails);
+    let failed = log.blocking_append([entry(11)]).await.unwrap_err();
+    assert!(failed.to_string().contains("no disk"), "{failed}");
 }
 
 #[tokio::test]
@@ -208,7 +220,7 @@ async fn an_end_that_fell_back_is_recognised() {
     let (_dir, path) = written().await;
     let backend = SledBackend::open(&path, false).unwrap();
     let older = Entry {
-        log_id: LogId::new(CommittedLeaderId::new(1, 7), 9),
+        log_id: log_id(1, 7, 9),
         ..entry(9)
     };
     backend.truncate(9).unwrap();
@@ -273,7 +285,7 @@ async fn the_mark_follows_what_is_on_disk_and_leads_what_is_removed() {
     log.save_vote(&Vote::new(3, 8)).await.unwrap();
     assert_eq!(disk.asked(), ["put", "sync", "mark"]);
     // The mark stops naming records before they are removed.
-    log.truncate(id(5)).await.unwrap();
+    log.truncate_after(Some(id(4))).await.unwrap();
     assert_eq!(disk.asked()[..3], ["mark", "truncate", "sync"]);
     drop((log, guard));
     let mark = Mark {
@@ -295,7 +307,7 @@ async fn the_mark_follows_what_is_on_disk_and_leads_what_is_removed() {
     disk.set(Mood::StandsStill);
     put(&log, 7..9);
     disk.asked();
-    let truncated = log.truncate(id(8));
+    let truncated = log.truncate_after(Some(id(7)));
     disk.set(Mood::Works);
     truncated.await.unwrap();
     let asked = disk.asked();
@@ -353,7 +365,7 @@ async fn a_mark_that_cannot_be_written_ends_all_writing() {
     };
     assert!(failed.to_string().contains("no disk"), "{failed}");
     disk.set(Mood::Works);
-    let failed = log.truncate(id(5)).await.unwrap_err();
+    let failed = log.truncate_after(Some(id(4))).await.unwrap_err();
     assert!(failed.to_string().contains("must be restarted"), "{failed}");
 }
 
@@ -412,7 +424,7 @@ async fn after_a_failed_sync_nothing_is_written() {
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(2, 7)));
     // A disk that works again may still have lost earlier writes.
     disk.set(Mood::Works);
-    let failed = log.truncate(id(5)).await.unwrap_err();
+    let failed = log.truncate_after(Some(id(4))).await.unwrap_err();
     assert!(failed.to_string().contains("must be restarted"), "{failed}");
     let failed = log.durable().all().await.unwrap_err();
     assert!(failed.to_string().contains("no disk"), "{failed}");
@@ -449,7 +461,7 @@ async fn what_is_appended_can_be_read_before_it_is_on_disk() {
     disk.set(Mood::Works);
     durable.all().await.unwrap();
     assert!(durable.until(13).now_or_never().is_some());
-    log.truncate(id(12)).await.unwrap();
+    log.truncate_after(Some(id(11))).await.unwrap();
     assert!(durable.until(11).now_or_never().is_some());
     assert!(durable.until(12).now_or_never().is_none());
     put(&log, 12..13);
@@ -458,22 +470,4 @@ async fn what_is_appended_can_be_read_before_it_is_on_disk() {
     let (mut log, _guard) = open(&path, false).unwrap();
     let entries = log.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, (0..13).map(entry).collect::<Vec<_>>());
-}
-
-#[tokio::test]
-async fn entries_are_purged_only_when_their_snapshot_is_saved() {
-    let (_dir, path) = written().await;
-    let (mut log, _guard) = open(&path, false).unwrap();
-    let before = log.purged();
-
-    // The installation of a snapshot fails.
-    log.purge_only_behind(tokio::sync::watch::channel(Some(id(8))).1);
-    assert!(log.purge(id(9)).await.is_err());
-    assert_eq!(log.purged(), before);
-
-    let (saved, snapshot) = tokio::sync::watch::channel(None);
-    log.purge_only_behind(snapshot);
-    let (purged, _) = tokio::join!(log.purge(id(9)), async { saved.send_replace(Some(id(9))) });
-    purged.unwrap();
-    assert_eq!(log.purged(), Some(id(9)));
 }

@@ -44,18 +44,18 @@ fn holds(cluster: &Cluster, id: u64, text: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_leaders_disk_does_not_have_is_done_nowhere() {
+async fn what_the_leader_has_not_on_its_disk_does_not_count() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, without_elections).await;
+        let mut cluster = Cluster::of(3, without_elections).await;
         let leader = cluster.leader(1, &[]).await;
+        cluster.stop(leader % 3 + 1).await;
         let (term, last) = (
             cluster.handle(leader).status().term,
             cluster.handle(leader).status().last_log,
         );
         cluster.set_disk(leader, Mood::StandsStill);
         let proposed = propose(&cluster, leader, "held");
-        // The other members have the entry on their disks. openraft therefore counts a majority, together with the
-        // leader, whose disk does not have it.
+        // The leader sends the entry before its own sync, so the entry is in two logs of three, but on one disk.
         for id in cluster.ids() {
             until_longer(&cluster, id, last).await;
         }
@@ -101,6 +101,30 @@ async fn what_a_follower_has_not_on_its_disk_does_not_count() {
         assert!(!proposed.is_finished());
         assert!(!holds(&cluster, leader, "held"));
         cluster.set_disk(others[1], Mood::Works);
+        proposed.await.unwrap().unwrap();
+        cluster.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_whose_disks_stand_still_are_no_majority() {
+    within(LIMIT, async {
+        let cluster = Cluster::of(3, usual_config).await;
+        let leader = cluster.leader(1, &[]).await;
+        let mut followers = cluster.ids();
+        followers.remove(&leader);
+        for id in &followers {
+            cluster.set_disk(*id, Mood::StandsStill);
+        }
+        let proposed = propose(&cluster, leader, "held");
+        cluster
+            .until_status(leader, "no majority", |status| !status.quorum_ok)
+            .await;
+
+        for id in followers {
+            cluster.set_disk(id, Mood::Works);
+        }
         proposed.await.unwrap().unwrap();
         cluster.end().await;
     })

@@ -15,12 +15,12 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{
-    CommittedLeaderId, EntryPayload, RaftLogReader as _,
+    EntryPayload, RaftLogReader as _,
     storage::{RaftLogStorage as _, RaftLogStorageExt as _},
 };
 use raft::{
     log::{Identity, LogError, LogGuard, LogStore, Mark, sled::SledBackend},
-    types::{Batch, Entry, LogId, Vote},
+    types::{Batch, Entry, LogId, Vote, log_id},
 };
 
 use crate::support::device::{Device, Luck, REPORTS, random};
@@ -48,7 +48,7 @@ struct Held {
 
 impl Held {
     async fn by(log: &mut LogStore) -> Self {
-        let vote = log.read_vote().await.unwrap().unwrap_or_default();
+        let vote = log.read_vote().await.unwrap().unwrap_or(Vote::new(0, 0));
         let state = log.get_log_state().await.unwrap();
         Self {
             vote: (vote.leader_id.term, vote.leader_id.node_id),
@@ -99,7 +99,7 @@ async fn is_recorded() {
     for change in 1..=CHANGES {
         let log = &mut opened.0;
         let held = Held::by(log).await;
-        let id = |index| LogId::new(CommittedLeaderId::new(held.vote.0, held.vote.1), index);
+        let id = |index| log_id(held.vote.0, held.vote.1, index);
         let what = match random(12) {
             _ if change % CLOSED == 0 => "close",
             0 => "vote",
@@ -120,7 +120,7 @@ async fn is_recorded() {
                 let vote = Vote::new(held.vote.0 + 1, 1);
                 log.save_vote(&vote).await.unwrap();
                 let from = held.last.1 - random(4);
-                log.truncate(id(from)).await.unwrap();
+                log.truncate_after(Some(id(from - 1))).await.unwrap();
             }
             "purge" => {
                 let entries = log.limited_get_log_entries(held.purged + 20, u64::MAX);

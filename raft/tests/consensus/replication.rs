@@ -285,3 +285,66 @@ async fn a_leader_that_steps_aside_follows_its_successor() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_leader_does_not_resume_its_term() {
+    within(LIMIT, async {
+        let mut cluster = Cluster::of(3, usual_config).await;
+        let leader = cluster.leader(1, &[]).await;
+        let term = cluster.handle(leader).status().term;
+        for id in cluster.ids() {
+            cluster.stop(id).await;
+        }
+
+        // Without a majority that hears no leader, it neither leads nor campaigns.
+        cluster.start(leader, false).await;
+        let handle = cluster.handle(leader);
+        assert_eq!(handle.confirm_leading().await, None);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!((handle.status().leader, handle.status().term), (None, term));
+
+        cluster.start(leader % 3 + 1, false).await;
+        cluster.write(leader, "afterwards").await;
+        assert!(handle.status().term > term);
+        cluster.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proposal_on_the_leader_outlasts_a_short_loss_of_the_majority() {
+    within(LIMIT, async {
+        let mut cluster = Cluster::of(3, usual_config).await;
+        let leader = cluster.leader(1, &[]).await;
+        for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+            cluster.stop(id).await;
+        }
+        cluster
+            .until_status(leader, "no majority", |status| !status.quorum_ok)
+            .await;
+
+        let handle = cluster.handle(leader);
+        let write = handle.propose_leading(cluster.ask("waits"));
+        let (write, ()) = tokio::join!(write, cluster.start(leader % 3 + 1, false));
+        write.unwrap();
+        cluster.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_only_voter_keeps_its_majority() {
+    within(LIMIT, async {
+        let cluster = Cluster::of_one(impatient).await;
+        let handle = cluster.handle(1);
+        // Node 2 becomes a learner that never answers.
+        for members in [&[1][..], &[1, 2]] {
+            cluster.set_members(1, members).await;
+            sleep(Duration::from_secs(4)).await;
+            assert!(handle.status().quorum_ok, "{members:?}");
+            cluster.write(1, "after a pause").await;
+        }
+        cluster.end().await;
+    })
+    .await;
+}

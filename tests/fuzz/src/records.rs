@@ -152,7 +152,7 @@ pub fn peers(bytes: &[u8]) {
     let record = record(&mut input);
     match kind {
         0 => drop(one::<Append>(&record).map(openraft::raft::AppendEntriesRequest::from)),
-        1 => drop(one::<AppendReply>(&record).map(openraft::raft::AppendEntriesResponse::from)),
+        1 => drop(one::<AppendReply>(&record).map(|reply| reply.into_result(None, None))),
         2 => drop(one::<AskVote>(&record).map(openraft::raft::VoteRequest::from)),
         3 => drop(one::<VoteReply>(&record).map(openraft::raft::VoteResponse::from)),
         4 => drop(
