@@ -1,10 +1,31 @@
 """`fpagent dev` in worktrees."""
 
+import re
+import shlex
 import signal
 
 import httpx
+from conftest import DOCKERFILE, OPTIONS
 
-from support import data, until
+from support import REPOSITORY, data, until
+
+
+def test_the_guide(tree):
+    """A shell script stands in for Django, and a file outside the project for its database."""
+    page = (REPOSITORY / "docs/guides/worktrees.md").read_text()
+    settings, session = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)[:2]
+    (tree / "forkypig.toml").write_text(f"{settings}options = [{OPTIONS}]\n")
+    (tree / "Dockerfile.dev").write_text(DOCKERFILE + "RUN printf '#!/bin/sh\\n. ./$1' >/bin/python && chmod +x /bin/python")
+    (tree / "manage.py").write_text("""mkdir -p catalog/migrations
+        if [ $2 = migrate ]; then ls catalog/migrations >/database; else touch catalog/migrations/0028_isbn.py; fi""")
+
+    printed, databases = "", []
+    for command in re.findall(r"^\$ fpagent (.*)", session, re.MULTILINE):
+        tree.fp(*shlex.split(command))
+        printed += tree.errors
+        databases.append(tree.fp("cp", ".:/database", "-"))
+    assert all(line in printed for line in session.splitlines() if not line.startswith("$"))
+    assert databases == ["", "0028_isbn.py\n", ""]
 
 
 def test_commands_see_the_worktree_and_their_changes_come_back(tree):

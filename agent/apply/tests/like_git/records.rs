@@ -33,7 +33,7 @@ fn history() -> Triple {
 fn directory(triple: &Triple) -> PathBuf {
     let [from, to] = [&triple.source, &triple.target].map(|path| &path.as_os_str().as_bytes()[1..]);
     let name = blake3::hash(&[b"tree-1".as_slice(), b"source ", from, to].join(&0));
-    trees::records(&triple.target).join(name.to_hex())
+    trees::records(&triple.target).join(name.to_hex().as_str())
 }
 
 #[test]
