@@ -12,7 +12,7 @@ use crate::{
     args::guest::{SecretArg, SecretFrom},
     args::vm::FirstBootArgs,
     limited, secrets,
-    text::decode,
+    text::{decode, decode_script},
 };
 
 /// Largest file, in bytes. The cluster's limit for all settings together is far lower.
@@ -83,7 +83,7 @@ fn assignment(text: &str) -> Result<String, Failure> {
 fn text(path: &Path) -> Result<String, Failure> {
     let bytes = fs::File::open(path).and_then(|file| limited::read(file, MAX_FILE));
     let bytes = bytes.map_err(|error| unreadable(path, &error.to_string()))?;
-    let text = decode(&bytes).and_then(crate::text::check_lines);
+    let text = decode_script(&bytes).and_then(crate::text::check_lines);
     text.map_err(|error| unreadable(path, &error.to_string()))
 }
 
@@ -169,17 +169,20 @@ fn password(from: &SecretFrom) -> Result<String, Failure> {
         key: KEY.to_owned(),
         from: from.clone(),
     }])?;
-    let typed = &read[KEY];
+    let typed = decode(&read[KEY])
+        .map_err(|error| Failure::refused(format!("the password cannot be read: {error}"), ""))?;
     // Editors end a file with a line break, which nobody can type into a password.
-    let password = typed.strip_suffix(b"\n").unwrap_or(typed);
-    let password = password.strip_suffix(b"\r").unwrap_or(password);
+    let password = typed.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(Failure::refused(
             "the password is empty",
             "write it into the file",
         ));
     }
-    let hashed = ShaCrypt::default().hash_password(password);
+
+    // These 12 bytes become 16 characters. crypt(3) cuts a longer salt, and then no password matches.
+    let salt = &ulid::Ulid::generate().to_bytes()[4..];
+    let hashed = ShaCrypt::default().hash_password_with_salt(password.as_bytes(), salt);
     hashed
         .map(|hash| hash.as_str().to_owned())
         .map_err(|error| Failure::refused(format!("the password cannot be hashed: {error}"), ""))
@@ -210,7 +213,7 @@ mod tests {
             password: Some(SecretFrom::File(file(
                 folder.path(),
                 "password",
-                b"hunter2\r\n",
+                b"\xef\xbb\xbfhunter2\r\n",
             ))),
             user_data: Some(file(folder.path(), "data", data.as_bytes())),
             ..FirstBootArgs::default()
@@ -227,6 +230,7 @@ mod tests {
             first.password.as_str(),
         );
         assert!(checked.is_ok(), "{}", first.password);
+        assert_eq!(first.password.rsplit('$').nth(1).unwrap().len(), 16);
         assert_eq!(read(&FirstBootArgs::default()).unwrap(), None);
     }
 

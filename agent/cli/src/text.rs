@@ -1,6 +1,6 @@
 //! Decodes text files: UTF-8, or UTF-16 with a byte order mark. The mark is dropped, and `\r\n` becomes `\n`.
 
-use std::io;
+use std::{borrow::Cow, io};
 
 use encoding_rs::{Encoding, UTF_8};
 
@@ -8,8 +8,21 @@ const NOT_TEXT: &str = "it is not text in UTF-8 or UTF-16";
 
 /// Fails if the bytes are not text. UTF-32 would pass for UTF-16 with a NUL after each character.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
+    Ok(decode_verbatim(bytes)?.replace("\r\n", "\n"))
+}
+
+/// Like [`decode`], but keeps each `\r\n` if the first line ends with `\n` alone: a script may have them as data.
+pub fn decode_script(bytes: &[u8]) -> io::Result<String> {
+    let text = decode_verbatim(bytes)?;
+    match text.split_once('\n') {
+        Some((first, _)) if first.ends_with('\r') => Ok(text.replace("\r\n", "\n")),
+        _ => Ok(text.into_owned()),
+    }
+}
+
+fn decode_verbatim(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
     match UTF_8.decode(bytes) {
-        (text, _, false) if !text.contains('\0') => Ok(text.replace("\r\n", "\n")),
+        (text, _, false) if !text.contains('\0') => Ok(text),
         _ => Err(io::Error::other(NOT_TEXT)),
     }
 }
@@ -53,6 +66,15 @@ mod tests {
         assert!(!check(b"# comment\rkey = 1\r") && !check(b"# comment\rkey = 1\n"));
         assert!(!check(b"a = 1\n# comment\rkey = 1\nb = 2\n"));
         assert!(check(b"key = 1\r") && check(b"a\r\nb\r\n") && check(b"a\nsed 's/\r//'\n"));
+    }
+
+    #[test]
+    fn a_script_keeps_the_carriage_returns_of_its_data() {
+        assert_eq!(
+            decode_script(b"cat <<E\nOK\r\nE\n").unwrap(),
+            "cat <<E\nOK\r\nE\n"
+        );
+        assert_eq!(decode_script(b"a\r\nb\nc\r\n").unwrap(), "a\nb\nc\n");
     }
 
     #[test]
