@@ -10,8 +10,6 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::mirror::{Base, MirrorRequest, Status};
-
 /// The argument of `fpguest tree`. It changes with the messages. [`Applied`] and [`Commit`] are also stored: see `record`.
 pub const PROTOCOL: &str = "tree-2";
 /// Limit for all contents of one apply, bytes.
@@ -274,4 +272,75 @@ pub fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
 /// Decodes a message without its length.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     bincode::deserialize(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+// The messages of a mirror.
+
+/// Files and links, by their paths.
+pub type Listing = BTreeMap<Vec<u8>, Node>;
+pub type Base = BTreeMap<Vec<u8>, Synced>;
+
+/// What a path had at the last sync.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Synced {
+    pub node: Node,
+    /// True if the worktree is not meant to have it: the build has created it, or it may not be applied.
+    pub is_guests_own: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum MirrorRequest {
+    Status(Verdicts),
+    Base,
+    /// Answers with [`crate::Reply::Edited`].
+    Update(Update),
+}
+
+/// What the client has found out since the last [`Status`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Verdicts {
+    /// Names of [`Status::unknown`], each with whether Git ignores it.
+    pub ignored: Vec<(Vec<u8>, bool)>,
+    /// A hash of the ignore rules that are not synced. Earlier verdicts end when it changes.
+    pub rules: Hash,
+    /// The token of the base that was last refreshed. If it is the present one, clears [`Status::needs_refresh`].
+    pub refreshed: Option<u128>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Status {
+    /// Identifies the base. Each update sets a new one.
+    pub token: u128,
+    /// What the client has stored with the first update.
+    pub notes: Vec<u8>,
+    /// True if an update has written files since the last refresh.
+    pub needs_refresh: bool,
+    /// The paths that are not in the base, and have no verdict. Those of directories end with `/`.
+    pub unknown: Vec<Vec<u8>>,
+    /// The `.gitignore` files above those paths that the worktree lacks. Many tools put one into their cache.
+    pub rules: IgnoreFiles,
+    /// The paths that differ from the base, as they are now. Also the guest's own files that a program has written again.
+    pub changes: Listing,
+}
+
+/// Changes the base, and the files with it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Update {
+    pub token: u128,
+    /// In the order of their paths.
+    pub entries: Vec<Revision>,
+    /// Further paths that Git ignores.
+    pub ignored: Vec<Vec<u8>>,
+    pub notes: Option<Vec<u8>>,
+    /// The last contents. Earlier ones have come with [`crate::Request::Put`].
+    pub chunks: Vec<Chunk>,
+}
+
+/// The new base of one path.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Revision {
+    pub path: Vec<u8>,
+    pub synced: Synced,
+    /// If set, the path is written too, provided that it still has this version.
+    pub replaces: Option<Node>,
 }
