@@ -28,7 +28,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::service::Service;
+use super::{copy_check::unconfirmed, service::Service};
 use crate::{
     args::work::{CopySide, CpArgs, Remote, name_at},
     context::Context,
@@ -133,7 +133,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Copies a local path. Needs a second call if the receiver has refused files by their size and time alone.
+    /// Copies a local path. Needs a second call if the receiver has skipped a changed file by its size and time.
     async fn upload(
         &self,
         path: PathBuf,
@@ -144,7 +144,10 @@ impl Transfer<'_> {
         let first = copy(Source::Path(path.clone())).await?;
         let mut view = CopyView::from(&*first);
 
-        let unchecked = first.take_unchecked();
+        let mut unchecked = first.take_unchecked();
+        if !unchecked.is_empty() && matches!(remote, Remote::Vm(_)) {
+            unchecked = unconfirmed(&self.context.reach()?, start, &path, unchecked).await?;
+        }
         if !unchecked.is_empty() {
             let second = CopyView::from(&*copy(Source::Again(path, unchecked)).await?);
             view.files += second.files;
