@@ -2,7 +2,9 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs, io,
+    env,
+    ffi::OsStr,
+    fs, io,
     num::NonZeroU16,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
@@ -14,7 +16,7 @@ use container::dockerfile::{Dockerfile, TransferSource, absolute};
 use proto::v1::Reason;
 use serde::Deserialize;
 use toml::Spanned;
-use tree::{git, mirror::Listing, names};
+use tree::{Kind, git, mirror::Listing, names};
 use ulid::Ulid;
 
 use crate::text;
@@ -28,9 +30,10 @@ ports = [8000]
 # options = ["--memory", "4G"]
 "#;
 
-/// Unless `rebuild` is set, a change of a file with one of these names rebuilds.
-const DEPENDENCIES: &str = "bun.lock Cargo.lock composer.lock Gemfile.lock go.sum gradle.lockfile mix.lock package-lock.json \
-    package.json packages.lock.json Pipfile.lock pnpm-lock.yaml poetry.lock pom.xml pyproject.toml uv.lock yarn.lock";
+/// A change of a file with one of these names rebuilds.
+const DEPENDENCIES: &str = "build.gradle build.gradle.kts bun.lock Cargo.lock Cargo.toml composer.json composer.lock \
+    environment.yml Gemfile Gemfile.lock go.mod go.sum gradle.lockfile mix.exs mix.lock package-lock.json package.json \
+    packages.lock.json Pipfile Pipfile.lock pnpm-lock.yaml poetry.lock pom.xml pyproject.toml setup.cfg setup.py uv.lock yarn.lock";
 
 /// The content of `forkypig.toml`.
 #[derive(Debug, Deserialize)]
@@ -94,13 +97,9 @@ impl Identity {
             )
         })?;
 
-        // A copy of the repository has the same random ids, but another path.
-        let state = own
-            .join("forkypig")
-            .join(short_hash(root.as_os_str().as_bytes()));
-        let worktree = [&random_id(&state)?, root.as_os_str().as_bytes()].concat();
+        let state = state_directory(&own.join("forkypig"), &prefix, root)?;
         let repository = [
-            &random_id(&common.join("forkypig"))?,
+            remembered(&common.join("forkypig/id"), Ulid::generate().to_string())?.as_bytes(),
             prefix.as_os_str().as_bytes(),
         ]
         .concat();
@@ -119,13 +118,11 @@ impl Identity {
         )
         .join("-");
         name.truncate(30);
+        let id = short_hash(&Ulid::generate().to_bytes());
+        let name = format!("{}-{id:.8}", name.trim_end_matches('-'));
         Ok(Self {
             root: root.to_owned(),
-            vm: format!(
-                "{}-{:.8}",
-                name.trim_end_matches('-'),
-                short_hash(&worktree)
-            ),
+            vm: remembered(&state.join("vm"), name)?,
             repository: short_hash(&repository),
             state,
             shared_state: common.join("forkypig"),
@@ -147,14 +144,34 @@ impl Identity {
     }
 }
 
-/// Reads the id in `directory`, or creates it. Commands that do so at once get the same.
-fn random_id(directory: &Path) -> io::Result<Vec<u8>> {
-    let link = directory.join("id");
-    if !link.is_symlink() {
-        fs::create_dir_all(directory)?;
-        let _another_was_first = std::os::unix::fs::symlink(Ulid::generate().to_string(), &link);
+/// Returns the directory in `states` for the project at `root`. A copy of the repository gets another, and a move keeps it.
+fn state_directory(states: &Path, prefix: &Path, root: &Path) -> io::Result<PathBuf> {
+    let hash = |path: &Path| short_hash(path.as_os_str().as_bytes());
+    let states = states.join(hash(prefix));
+    let state = states.join(hash(root));
+    if state.exists() {
+        return Ok(state);
     }
-    Ok(link.read_link()?.into_os_string().into_encoded_bytes())
+
+    fs::create_dir_all(&states)?;
+    for other in fs::read_dir(&states)?.flatten().map(|entry| entry.path()) {
+        let link = other.join("root");
+        if link.is_symlink() && !link.try_exists()? && fs::rename(&other, &state).is_ok() {
+            fs::remove_file(state.join("root"))?;
+            break;
+        }
+    }
+    remembered(&state.join("root"), root)?;
+    Ok(state)
+}
+
+/// Returns the text of the link at `path`, and creates it with `first` if it is missing. Commands that do so at once get the same.
+fn remembered(path: &Path, first: impl AsRef<Path>) -> io::Result<String> {
+    if !path.is_symlink() {
+        fs::create_dir_all(path.with_file_name(""))?;
+        let _another_was_first = std::os::unix::fs::symlink(first, path);
+    }
+    Ok(path.read_link()?.to_string_lossy().into_owned())
 }
 
 pub fn short_hash(bytes: &[u8]) -> String {
@@ -267,7 +284,7 @@ impl Project {
                     destination == place
                         || !self.root.join(&source).is_dir() && Some(destination) == place.parent()
                 };
-                sources.extend((!source.is_empty()).then_some((source, is_synced)));
+                sources.push((source, is_synced));
             }
         }
         sources
@@ -310,8 +327,10 @@ impl Project {
         for (source, is_synced) in self.copied_sources() {
             if !files.contains_key(source.as_bytes()) && self.root.join(&source).is_file() {
                 named.push(source);
-            } else if !is_synced && rebuild.is_none() {
+            } else if !is_synced && !source.is_empty() {
                 patterns.extend(glob::Pattern::new(&source));
+            } else if !is_synced && rebuild.is_none() {
+                patterns.extend(glob::Pattern::new("*"));
             }
         }
         for entry in rebuild.iter().flatten() {
@@ -350,11 +369,17 @@ impl Project {
                         && (name.starts_with(b"requirements")
                             || names::split(directory).1 == b"requirements")
             };
-            if rebuild.is_none() && is_usual()
+            if is_usual()
                 || is_compose && (name.starts_with(b"Dockerfile") || name.ends_with(b".Dockerfile"))
                 || patterns.iter().any(|pattern| matches(pattern, path))
             {
-                inputs.insert(names::show(path), short_hash(&node.hash));
+                // A build reads what a link leads to.
+                let target = (node.kind == Kind::Link)
+                    .then(|| fs::read(self.root.join(OsStr::from_bytes(path))));
+                let target = target.and_then(Result::ok).unwrap_or_default();
+                let version =
+                    [&node.hash[..], &[u8::from(node.mode & 0o100 != 0)], &target].concat();
+                inputs.insert(names::show(path), short_hash(&version));
             }
         }
         Ok(inputs)
@@ -418,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_dependencies_rebuild_unless_others_are_named() {
+    fn the_usual_dependencies_and_the_named_ones_rebuild() {
         let paths = [
             "web/package.json",
             "requirements-dev.txt",
@@ -436,11 +461,11 @@ mod tests {
         );
         assert_eq!(
             inputs("rebuild = ['./db/']"),
-            "Cargo.toml db/migrations/1.sql forkypig.toml"
+            "Cargo.toml db/migrations/1.sql forkypig.toml requirements-dev.txt web/package.json"
         );
         assert_eq!(
             inputs("rebuild = ['*.py']"),
-            "Cargo.toml app.py forkypig.toml"
+            "Cargo.toml app.py forkypig.toml requirements-dev.txt web/package.json"
         );
     }
 
@@ -457,6 +482,11 @@ mod tests {
         let paths = ["conf/site", "app.py", "src/a", "lib/b", "other"];
         let files = Listing::from_iter(paths.map(|path| (path.into(), Node::default())));
         let project = Project::parse(root.path(), "build = 'Dockerfile'".to_owned()).unwrap();
+        assert!(project.inputs(&files).unwrap().contains_key("other"));
+
+        // With `rebuild`, the user says which files matter to a copy of the whole project.
+        let project =
+            Project::parse(root.path(), "build = 'Dockerfile'\nrebuild = []".to_owned()).unwrap();
         assert_eq!(
             Vec::from_iter(project.inputs(&files).unwrap().into_keys()),
             ["Dockerfile", "conf/site", "forkypig.toml", "key", "lib/b"]

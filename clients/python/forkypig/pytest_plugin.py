@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-_SNAPSHOTS: dict[Path, str] = {}
+_SNAPSHOTS = pytest.StashKey[dict[Path, str]]()
 """Each directory's tests keep the files with which the first of them ran."""
 _ADVICE = pytest.StashKey[str]()
 _HAS_FAILED = pytest.StashKey[bool]()
@@ -44,7 +44,8 @@ def _fpagent() -> str:
 def stack(request: pytest.FixtureRequest) -> Iterator[Stack]:
     """A fork of the running stack, with the worktree's files. That of a failed test is kept for an hour."""
     directory = request.path.parent
-    words = [_fpagent(), "dev", "--stack", *filter(None, [_SNAPSHOTS.get(directory)])]
+    snapshots = request.config.stash.setdefault(_SNAPSHOTS, {})
+    words = [_fpagent(), "dev", "--stack", *filter(None, [snapshots.get(directory)])]
     try:
         process = subprocess.Popen(words, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     except FileNotFoundError:
@@ -56,7 +57,7 @@ def stack(request: pytest.FixtureRequest) -> Iterator[Stack]:
         if not (line := process.stdout.readline()):
             pytest.fail("fpagent could not start the stack; its output says why", pytrace=False)
         found = json.loads(line)
-        _SNAPSHOTS[directory] = found["snapshot"]
+        snapshots[directory] = found["snapshot"]
         request.node.stash[_ADVICE] = found["advice"]
 
         ports = {int(port): local for port, local in found["ports"].items()}

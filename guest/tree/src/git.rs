@@ -112,7 +112,11 @@ fn ignored_in(
     let tracked = run(work_tree.path(), &options, &["ls-files", "-z"], b"")?;
     let tracked = BTreeSet::from_iter(tracked.iter().map(|path| top.join(path)));
     let matches = matches.iter().map(|path| top.join(path));
-    Ok(matches.filter(|path| !tracked.contains(path)).collect())
+    let has_tracked = |path: &PathBuf| {
+        let next = tracked.range::<PathBuf, _>(path..).next();
+        next.is_some_and(|next| next.starts_with(path))
+    };
+    Ok(matches.filter(|path| !has_tracked(path)).collect())
 }
 
 /// Which paths [`files`] lists.
@@ -148,11 +152,19 @@ pub fn clean_commit(directory: &Path) -> io::Result<Option<String>> {
         "status",
         "--porcelain",
         "--untracked-files=normal",
+        "--ignore-submodules=none",
         ".",
     ];
     if !call(directory, &[], &status, b"")?.is_empty() {
         return Ok(None);
     }
+    // The status leaves out files that are marked as unchanged, or as skipped.
+    let marks = call(directory, &[], &["ls-files", "-v", "-z"], b"")?;
+    let mut entries = marks.split(|byte| *byte == 0);
+    if entries.any(|entry| !matches!(entry, [] | [b'H', ..])) {
+        return Ok(None);
+    }
+
     let output = call(
         directory,
         &[],
@@ -161,6 +173,23 @@ pub fn clean_commit(directory: &Path) -> io::Result<Option<String>> {
     )?;
     let commit = String::from_utf8_lossy(&output);
     Ok(commit.lines().next().map(str::to_owned))
+}
+
+/// True if the repository at `directory` declares a submodule at `path`.
+pub fn is_submodule(directory: &Path, path: &[u8]) -> io::Result<bool> {
+    let arguments = [
+        "config",
+        "-z",
+        "--file",
+        ".gitmodules",
+        "--get-regexp",
+        r"\.path$",
+    ];
+    let entry = [b"\n", path].concat();
+    let output = call(directory, &[], &arguments, b"")?;
+    Ok(output
+        .split(|byte| *byte == 0)
+        .any(|one| one.ends_with(&entry)))
 }
 
 /// True if `commit` is checked out, or is an ancestor of the one that is. False also if Git has deleted it.

@@ -74,6 +74,16 @@ pub fn list(
                 if is_nested_repository(&directory.join(OsStr::from_bytes(&path)))? {
                     let names = names_in(&path)?;
                     repositories.push((path, names));
+                } else if !root.names(&path)?.is_empty()
+                    && !directory
+                        .join(OsStr::from_bytes(&path))
+                        .join(".git")
+                        .exists()
+                    && git::is_submodule(&directory.join(OsStr::from_bytes(&repository)), &name)?
+                {
+                    let problem = "Git lists no files in a submodule that is not initialized: move them away, and run \
+                                   `git submodule update --init`";
+                    return Err(about(&path, io::Error::other(problem)));
                 }
                 continue;
             }

@@ -149,6 +149,84 @@ def test_a_machine_gets_nothing_of_other_worktrees_and_nothing_that_git_ignores(
     assert tree.dev("cat .env") == "secret\n"
 
 
+def test_commands_that_overlap_lose_no_edit_and_keep_the_machine(tree):
+    running = tree.start("dev", "--", "sh", "-ec", "cp text /old; echo read; read line; sed s/1/guest/ /old >text")
+    assert running.stdout.readline() == "read\n"
+    tree.sh("sed -i s/9/local/ text; sed -i s/one/two/ index.html")
+    tree.dev("sed -i s/two/three/ index.html")
+    running.communicate("\n")
+    assert tree.sh("sed -n '1p;9p' text; cat index.html") == "guest\nlocal\nthree\n"
+
+    running = tree.start("exec", "-i", ".", "--", "sh", "-c", "echo waiting; read line; echo late >late")
+    assert running.stdout.readline() == "waiting\n"
+    tree.dev("true")
+    running.communicate("\n")
+    [vm] = data("vm", "ls")["items"]
+    assert not vm.get("expiresAt")
+
+    # The machine follows a worktree that is moved, and is kept for a command from elsewhere.
+    moved = type(tree)(tree.path.rename(tree.path.with_name("moved")))
+    assert moved.dev("cat late") == "late\n"
+    type(tree)(tree.path.parent).fp("exec", vm["name"], "--", "touch", "more")
+    assert [one.get("expiresAt") for one in data("vm", "ls")["items"]] in ([None], [""])
+
+
+def test_an_undo_keeps_what_requests_have_stored(tree):
+    tree.dev("mkdir cgi-bin; printf '#!/bin/sh\\necho row >/database; echo\\n' >cgi-bin/add; chmod +x cgi-bin/add")
+    watch = tree.start("dev")
+    httpx.get(f"http://127.0.0.1:{watch.stdout.readline().rpartition(':')[2].strip()}/cgi-bin/add")
+    watch.send_signal(signal.SIGINT)
+    watch.communicate()
+    tree.dev("echo migrated >>/database")
+    tree.fp("undo", ".")
+    assert tree.dev("cat /database") == "row\n"
+
+
+def test_ignore_rules_hide_no_work(tree):
+    tree.sh("mkdir dist sub; echo v1 >dist/app.js; echo dist/ >>.gitignore; git add -f dist; echo '*.csv' >sub/.gitignore")
+    tree.dev("rm -r dist; echo results >sub/r.csv")
+    tree.dev("mkdir dist; echo v2 >dist/app.js")
+    tree.sh(": >sub/.gitignore")
+    tree.dev("true")
+    assert tree.sh("cat dist/app.js sub/r.csv") == "v2\nresults\n"
+
+    # The pattern `cache/` does not match a link.
+    tree.sh("ln -s ../shared cache")
+    tree.dev("true", code=1)
+    assert "files that only the machine has" in tree.errors
+    tree.sh("rm cache; echo private >text; chmod 600 text")
+    tree.dev("cat cache/old >>text")
+    assert tree.sh("stat -c %a text; cat text") == "600\nprivate\nkept\n"
+
+    tree.sh("echo index.html >>.gitignore; git rm -q --cached index.html")
+    tree.dev("echo precious >>index.html")
+    tree.sh("sed -i /index/d .gitignore")
+    assert tree.fp("dev", "--theirs", "--", "cat", "index.html") == "one\nprecious\n"
+
+
+def test_a_build_is_never_stale_and_shares_no_private_file(tree):
+    (tree / "Dockerfile").write_text(DOCKERFILE + "COPY . /srv\n")
+    for text in ["one", "two"]:
+        tree.sh(f"echo {text} >index.html")
+        assert tree.dev("cat /srv/index.html") == f"{text}\n"
+
+    (tree / "Dockerfile").write_text(DOCKERFILE)
+    tree.sh("""echo 'refresh = "cat index.html >>/migrated"' >>forkypig.toml; echo secret >.env""")
+    tree.dev("true")
+    tree.sh("echo .env >>.gitignore")
+    tree.commit()
+    tree.sh("git update-index --skip-worktree index.html; echo private >index.html")
+    tree.fp("dev", "--fresh")
+    other = tree.add("other")
+    other.sh("echo own >.env")
+    assert other.dev("cat /migrated; [ ! -e .env ]") == "two\n"
+
+    other.sh("git update-index --add --cacheinfo 160000,$(git rev-parse HEAD),lib")
+    other.sh("git config -f .gitmodules submodule.lib.path lib; mkdir lib; echo unseen >lib/file")
+    other.dev("true", code=1)
+    assert "git submodule update --init" in other.errors
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)

@@ -10,6 +10,7 @@
 //! even if the user has deleted them since. So the worktree remembers which changes have returned from which base.
 
 mod link;
+mod overtaken;
 mod worktree;
 
 use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _};
@@ -42,6 +43,8 @@ pub struct Mirror<'a> {
     /// Its `changes` are those that are not dealt with yet.
     pub status: Status,
     base: Base,
+    /// True if the guest is a new fork of a snapshot that other worktrees share.
+    is_new: bool,
 }
 
 impl<'a> Mirror<'a> {
@@ -72,6 +75,7 @@ impl<'a> Mirror<'a> {
             worktree,
             status,
             base,
+            is_new: false,
         })
     }
 
@@ -102,10 +106,14 @@ impl<'a> Mirror<'a> {
             for path in &new {
                 match plan.fate(path) {
                     Fate::Pending => {}
-                    Fate::Ignored if !self.base.contains_key(path) => {
-                        update.ignored.push(path.clone())
+                    // Without a base, it counts as new work if Git ever stops ignoring it.
+                    Fate::Ignored => {
+                        if self.base.contains_key(path) {
+                            update.entries.push(accepted(path, Node::default(), false));
+                        }
+                        update.ignored.push(path.clone());
                     }
-                    Fate::Ignored | Fate::LeftOut => {
+                    Fate::LeftOut => {
                         update
                             .entries
                             .push(accepted(path, self.status.changes[path], true));
@@ -115,6 +123,14 @@ impl<'a> Mirror<'a> {
                         update.entries.push(accepted(path, node, false));
                     }
                 }
+            }
+            let mut earlier = self.worktree.overtaken()?;
+            if earlier
+                .extract_if(.., |path, _| settled.contains_key(path))
+                .count()
+                > 0
+            {
+                self.worktree.note_overtaken(&earlier)?;
             }
             self.worktree.note_returned(self.status.token, settled)?;
             report = plan.report();
@@ -146,8 +162,21 @@ impl<'a> Mirror<'a> {
             }
         }
 
-        // A directory's mode is not synced, so it must not look changed.
         let guest = || Handle::Mirror(self.link.clone());
+        let mut earlier = self.worktree.overtaken()?;
+        for path in paths {
+            let (Some(base), result) = (before.get_mut(path), &self.status.changes[path]) else {
+                continue;
+            };
+            if let Some(mut versions) = earlier.remove(path) {
+                versions.push(*base);
+                *base = overtaken::origin(&mut guest(), path, result, &versions).await?;
+            }
+            // The guest's file may have permissions that the user has since removed. They are no change.
+            base.mode |= result.mode & if base.mode & 0o100 == 0 { 0o666 } else { 0o777 };
+        }
+
+        // A directory's mode is not synced, so it must not look changed.
         let directories = before.iter().filter(|(_, node)| node.is_directory());
         let directories = Vec::from_iter(directories.map(|(path, _)| path.clone()));
         for (path, node) in directories.iter().zip(guest().stat(&directories).await?) {
@@ -189,8 +218,26 @@ impl<'a> Mirror<'a> {
         Ok(entries.is_empty() || self.write(entries, None).await?)
     }
 
-    /// Keeps the guest's changes from coming back. New files stay as its own, and the next sync overwrites the others.
+    /// Must be called before `files` are sent while a command is running.
+    pub fn remember_versions(&self, files: &Listing) -> Result<(), Failure> {
+        let mut earlier = self.worktree.overtaken()?;
+        for (path, node) in files {
+            if let Some(old) = self
+                .base
+                .get(path)
+                .filter(|old| !old.is_guests_own && !old.node.is_like(node))
+            {
+                let versions = earlier.entry(path.clone()).or_default();
+                versions.push(old.node);
+                versions.drain(..versions.len().saturating_sub(overtaken::VERSIONS));
+            }
+        }
+        Ok(self.worktree.note_overtaken(&earlier)?)
+    }
+
+    /// Keeps the changes of a new guest from coming back. New files stay as its own, and the next sync overwrites the others.
     pub async fn disown_changes(&mut self) -> Result<(), Failure> {
+        self.is_new = true;
         let is_own = |path| {
             self.base
                 .get(path)
@@ -258,13 +305,14 @@ impl<'a> Mirror<'a> {
         let (present, deleted): (Vec<_>, Vec<_>) =
             unlisted.map(|(path, _)| path.clone()).partition(is_there);
 
-        // What Git has begun to ignore stays on both sides. It may be a live database.
+        // What Git has begun to ignore stays on both sides. It may be a live database. But a new guest has another
+        // worktree's version.
         let ignored =
             git::ignored(&self.worktree.root, &present, &IgnoreFiles::new()).map_err(local)?;
         let deleted = deleted.iter().map(|path| (path, false));
         for (path, is_ignored) in present.iter().zip(ignored).chain(deleted) {
             let old = &self.base[path];
-            all.push(if is_ignored {
+            all.push(if is_ignored && !self.is_new {
                 accepted(path, old.node, true)
             } else {
                 revision(path, Node::default(), Some(old))
@@ -328,6 +376,11 @@ impl<'a> Mirror<'a> {
         self.worktree.cache_base(token, &self.base)?;
         Ok(true)
     }
+}
+
+/// Returns [`Status::notes`], which is cheaper than a [`Mirror::look`].
+pub async fn notes(link: &Link, worktree: &Worktree) -> Result<Vec<u8>, Failure> {
+    Ok(status(link, worktree, None).await?.notes)
 }
 
 /// Makes `node` the base of a path, without writing it.

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `hashes` | The [`Hashes`] of the files. Only a cache |
 //! | `base` | The guest's last base, with its token. Only a cache |
+//! | `rules` | The paths of the `.gitignore` files. Only a cache |
+//! | `overtaken` | The versions that syncs have replaced while a command was running |
 //! | `returned/TOKEN` | The changes that have come back from a guest with this base |
 //! | `ignored` | What Git ignored before a guest changed a `.gitignore`, until a sync has found that none of it is exposed |
 
@@ -18,7 +20,7 @@ use std::{
 use client::failure::Failure;
 use serde::{Serialize, de::DeserializeOwned};
 use tree::{
-    Hash, LENGTH,
+    Hash, LENGTH, Node,
     git::{self, Selection},
     mirror::{Base, Listing},
     names, worktree,
@@ -26,6 +28,9 @@ use tree::{
 
 /// For each directory of a `.gitignore`, the ignored paths below it.
 type Ignored = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
+
+/// For each path, its earlier versions, the oldest first.
+pub(super) type Versions = BTreeMap<Vec<u8>, Vec<Node>>;
 
 #[derive(Clone)]
 pub struct Worktree {
@@ -47,6 +52,12 @@ impl Worktree {
             let (files, hashes) = worktree::list(&this.root, || read(&path).unwrap_or_default())?;
             if let Some(hashes) = hashes {
                 write(&path, &hashes)?;
+            }
+
+            let is_rules = |path: &&Vec<u8>| names::split(path).1 == git::IGNORE_FILE.as_bytes();
+            let rules = Vec::from_iter(files.keys().filter(is_rules).cloned());
+            if rules != this.listed_rules() {
+                write(&this.state.join("rules"), &rules)?;
             }
             io::Result::Ok((files, this.find_exposed()?))
         });
@@ -109,11 +120,32 @@ impl Worktree {
 
     pub(super) fn rules_hash(&self) -> Hash {
         let mut hasher = blake3::Hasher::new();
-        for file in &self.rule_files {
+        let listed = self
+            .listed_rules()
+            .into_iter()
+            .map(|path| self.absolute(&path));
+        for file in self.rule_files.iter().cloned().chain(listed) {
             // Git skips a file that it cannot read, too.
             hasher.update(&fs::read(file).unwrap_or_default());
         }
         hasher.finalize().into()
+    }
+
+    fn listed_rules(&self) -> Vec<Vec<u8>> {
+        read(&self.state.join("rules")).unwrap_or_default()
+    }
+
+    pub(super) fn overtaken(&self) -> io::Result<Versions> {
+        read_or_default(&self.state.join("overtaken"))
+    }
+
+    pub(super) fn note_overtaken(&self, versions: &Versions) -> io::Result<()> {
+        write(&self.state.join("overtaken"), versions)
+    }
+
+    /// Must be called when no command is running, and all changes have come back.
+    pub fn forget_overtaken(&self) -> Result<(), Failure> {
+        unless_missing(fs::remove_file(self.state.join("overtaken"))).map_err(local)
     }
 
     pub(super) fn absolute(&self, path: &[u8]) -> PathBuf {

@@ -11,6 +11,7 @@ pub mod cert;
 mod checksum;
 pub mod console;
 pub mod copy;
+mod copy_check;
 mod detached;
 mod dev;
 mod device;
@@ -76,9 +77,11 @@ pub async fn execute(
     command: CliCommand,
     program: fn() -> Command,
 ) -> Result<(), Failure> {
-    if let Some(vm) = changed_vm(&command) {
-        dev::hold_if_own(&context, &vm).await?;
-    }
+    let _worktrees_lock = match (changed_vm(&command), &command) {
+        (Some(vm), _) => dev::hold(&context, &vm).await?,
+        (None, CliCommand::Forward(args)) => dev::note_requests(&args.vm)?,
+        (None, _) => None,
+    };
 
     match command {
         // The full program takes these before they get here.
@@ -170,6 +173,7 @@ fn changed_vm(command: &CliCommand) -> Option<String> {
     match command {
         CliCommand::Exec(args) if !args.fork.in_fork => Some(args.vm.clone()),
         CliCommand::Console(args) => Some(args.vm.clone()),
+        CliCommand::Undo(args) if args.redo => Some(args.vm.clone()),
         CliCommand::SshServer(args) => args.host.split('.').next().map(str::to_owned),
         CliCommand::Cp(args) => match CopySide::of(&args.destination) {
             CopySide::In {

@@ -158,8 +158,11 @@ impl Watch {
             // The watch comes first, so that no new entry can fall between the two.
             self.watch(root, path)?;
             next.extend(root.names(path)?.iter().map(|name| names::join(path, name)));
-        } else if counts && kind != Kind::Special {
-            node = root.node(path)?;
+        } else {
+            self.forget_watches(path);
+            if counts && kind != Kind::Special {
+                node = root.node(path)?;
+            }
         }
         // A user who repeats a step of the build expects its result, such as a lock file, even if it is the same.
         let is_written_again =
@@ -168,6 +171,14 @@ impl Watch {
             status.changes.insert(path.to_vec(), node);
         }
         Ok(next)
+    }
+
+    /// A directory that was here may have been deleted, and its watch with it.
+    fn forget_watches(&mut self, path: &[u8]) {
+        if self.watched.remove(path) {
+            let start = [path, b"/"].concat();
+            self.watched.retain(|other| !other.starts_with(&start));
+        }
     }
 
     fn watch(&mut self, root: &Root, directory: &[u8]) -> io::Result<()> {

@@ -52,7 +52,18 @@ pub fn plan(
 
         writes.add(path, before, like_git(synced.node, before));
         if synced.node.exists() {
-            writes.clear_directory(root, path)?;
+            // Like Git, a sync deletes the ignored files of a directory only together with its other files.
+            let is_below = |other: &Revision| {
+                other
+                    .path
+                    .strip_prefix(&path[..])
+                    .is_some_and(|rest| rest.starts_with(b"/"))
+            };
+            if writes.clear_directory(root, path)? && !revisions.iter().any(is_below) {
+                let problem = "it would replace a directory with files that only the machine has; let Git ignore it, or \
+                               delete that directory with `fpagent exec`";
+                return Err(names::about(path, io::Error::other(problem)));
+            }
             writes.create_directories(root, path)?;
         }
     }
@@ -95,14 +106,16 @@ impl Writes {
         self.0.insert(path.to_vec(), change);
     }
 
-    /// Deletes the entries of a directory that a file replaces, also those that Git ignores.
-    fn clear_directory(&mut self, root: &mut Root, path: &[u8]) -> io::Result<()> {
+    /// Deletes the entries of a directory that a file replaces. Returns true if there are files among them.
+    fn clear_directory(&mut self, root: &mut Root, path: &[u8]) -> io::Result<bool> {
+        let mut has_files = false;
         for name in root.names(path)? {
             let entry = names::join(path, &name);
-            self.add(&entry, root.node(&entry)?, Node::default());
-            self.clear_directory(root, &entry)?;
+            let node = root.node(&entry)?;
+            self.add(&entry, node, Node::default());
+            has_files |= self.clear_directory(root, &entry)? || node.has_content();
         }
-        Ok(())
+        Ok(has_files)
     }
 
     fn create_directories(&mut self, root: &mut Root, path: &[u8]) -> io::Result<()> {

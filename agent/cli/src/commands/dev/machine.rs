@@ -12,27 +12,27 @@ use std::{
 };
 
 use apply::mirror::{Link, Mirror};
+use builder::machine::{RunningVm, tool};
 use client::{
     ask, change,
     failure::{Failure, FailureKind},
     reach::Reach,
 };
+use guest::{container::BUSYBOX, steps::LABEL};
 use proto::v1::{
-    ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, Keep, PowerAction, Reason, VmState,
-    WaitFor, WaitVmRequest, keep::HowLong, set_keep_request::Object,
+    ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, PowerAction, Reason, VmState,
+    WaitFor, WaitVmRequest,
 };
 use tokio::{join, time::sleep};
 use tree::mirror::{Listing, below};
 
 use super::{
+    lifetime::{COMMANDS, MACHINE_LABEL, PORTS, set_lifetime, ttl},
     session::{Dev, Renewal, UNREVIEWED},
     snapshots::{self, Notes, Purpose},
 };
 use crate::{
-    args::work::ExecArgs,
-    context::Context,
-    output::printable,
-    project::{Identity, Inputs},
+    args::work::ExecArgs, context::Context, output::printable, project::Inputs,
     views::history::change_text,
 };
 
@@ -47,7 +47,7 @@ pub(super) struct Machine<'a> {
     dev: &'a Dev<'a>,
     link: Link,
     options: ApplyOptions,
-    /// Each running command has a shared lock on this file.
+    /// See [`COMMANDS`].
     commands: File,
     /// True if the last look has left no work behind in the machine.
     is_clean: bool,
@@ -68,7 +68,7 @@ impl<'a> Machine<'a> {
                 vm: dev.identity.vm.clone(),
             },
             options,
-            commands: File::create(dev.worktree.state.join("commands.lock"))?,
+            commands: File::create(dev.worktree.state.join(COMMANDS))?,
             is_clean: false,
             refreshed: None,
             sent: None,
@@ -122,6 +122,7 @@ impl<'a> Machine<'a> {
             }
         };
         self.commands.lock_shared()?;
+        self.save_requests().await?;
 
         let directory = subdirectory.as_os_str().as_encoded_bytes();
         let has_files = |(files, _): &(Listing, _)| below(files, directory).next().is_some();
@@ -131,19 +132,32 @@ impl<'a> Machine<'a> {
         Ok(notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command))
     }
 
+    /// Makes the requests to the ports a step of their own, so that an undo of the next command keeps what they have stored.
+    async fn save_requests(&self) -> Result<(), Failure> {
+        let path = self.dev.worktree.state.join(PORTS);
+        let Ok(file) = File::open(&path) else {
+            return Ok(());
+        };
+        let mut start = tool(&[BUSYBOX, "true"]);
+        start
+            .env
+            .push(format!("{LABEL}=(requests to the ports)").into());
+        RunningVm::new(self.reach(), self.link.vm.clone())
+            .run(start)
+            .await?;
+        if file.try_lock().is_ok() {
+            fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+
     /// Brings back what a command has changed.
     pub async fn finish(&mut self) -> Result<(), Failure> {
         let _turn = self.take_turn().await?;
         self.commands.unlock()?;
 
-        // Most commands change nothing, so the lifetime is set without waiting for that answer.
-        self.is_clean = true;
-        let (looked, released) = join!(self.look(), self.release());
-        let mirror = match looked {
-            Ok(None) => return released,
-            Ok(Some(mirror)) if mirror.status.changes.is_empty() => return released,
-            looked => self.hold().await.and(looked)?,
-        };
+        let mirror = self.look().await?;
+        let mirror = mirror.filter(|mirror| !mirror.status.changes.is_empty());
         self.bring_back(mirror).await?;
         self.release().await
     }
@@ -181,8 +195,13 @@ impl<'a> Machine<'a> {
                 files = self.dev.worktree.list().await?;
             }
 
-            let mut mirror = self.renew(mirror, &files, renewal).await?;
+            let mut mirror = self.renew(mirror, &mut files, renewal).await?;
             renewal = Renewal::IfStale;
+            if self.check_unused().is_err() {
+                mirror.remember_versions(&files)?;
+            } else {
+                self.dev.worktree.forget_overtaken()?;
+            }
             match mirror.send(&files).await {
                 Ok(true) => break (mirror, files),
                 Ok(false) if attempts < ATTEMPTS => self.is_clean = false,
@@ -214,7 +233,7 @@ impl<'a> Machine<'a> {
     async fn renew(
         &mut self,
         old: Option<Mirror<'a>>,
-        files: &Listing,
+        files: &mut Listing,
         renewal: Renewal,
     ) -> Result<Mirror<'a>, Failure> {
         let inputs = self.dev.project()?.inputs(files)?;
@@ -236,12 +255,14 @@ impl<'a> Machine<'a> {
             // A build takes a while.
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
+            *files = self.dev.worktree.list().await?;
             self.save().await?;
             self.delete().await?;
         }
 
         let request = ForkRequest {
             name: self.link.vm.clone(),
+            labels: [(MACHINE_LABEL.to_owned(), self.link.vm.clone())].into(),
             keep: Some(ttl(LIFETIME)),
             sleep_after_ms: units::millis(SLEEP_AFTER),
             checkpoints: Some(CheckpointPolicy {
@@ -418,7 +439,7 @@ impl<'a> Machine<'a> {
     fn check_unused(&self) -> Result<(), Failure> {
         match self.commands.try_lock() {
             Err(TryLockError::WouldBlock) => Err(Failure::refused(
-                "another `fpagent dev` is running a command in the machine",
+                "another command is running in the machine",
                 "end it first",
             )),
             locked => Ok(locked
@@ -440,40 +461,6 @@ impl<'a> Machine<'a> {
             }
         }
         unreachable!("the range has no end")
-    }
-}
-
-/// Keeps the VM of this worktree until its next sync, if a command that can change its files names it.
-pub async fn hold_if_own(context: &Context, vm: &str) -> Result<(), Failure> {
-    if vm.starts_with("dev-") && Identity::find().is_ok_and(|identity| identity.vm == vm) {
-        return set_lifetime(&context.reach()?, vm, None).await;
-    }
-    Ok(())
-}
-
-/// Does nothing if the VM is missing.
-pub(super) async fn set_lifetime(
-    reach: &Reach,
-    vm: &str,
-    keep: Option<Keep>,
-) -> Result<(), Failure> {
-    let object = Some(Object::Vm(vm.to_owned()));
-    match change!(
-        reach,
-        leases.set_keep,
-        SetKeepRequest {
-            object: object,
-            keep: keep
-        }
-    ) {
-        Err(failure) if failure.reason == Reason::NotFound => Ok(()),
-        set => set.map(drop),
-    }
-}
-
-pub(super) fn ttl(time: Duration) -> Keep {
-    Keep {
-        how_long: Some(HowLong::TtlMs(units::millis(time))),
     }
 }
 

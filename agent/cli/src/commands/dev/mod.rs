@@ -7,6 +7,7 @@
 //!
 //! [`snapshots`] builds the first three, which all worktrees of a repository share. [`apply::mirror`] syncs the files.
 
+mod lifetime;
 mod machine;
 mod ports;
 mod session;
@@ -31,7 +32,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub(super) use self::machine::hold_if_own;
+pub(super) use self::lifetime::{hold, note_requests};
 use self::{
     machine::Machine,
     session::{Dev, Renewal},
@@ -125,6 +126,7 @@ async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> 
 
     // Cookies ignore ports, so each machine needs a host name of its own.
     let vm = &dev.identity.vm;
+    let _serving = note_requests(vm)?;
     for (port, local) in ports::forward(machine.reach(), vm, &dev.project()?.settings.ports)? {
         dev.context
             .say(format_args!("port {port}: http://{vm}.localhost:{local}"))?;

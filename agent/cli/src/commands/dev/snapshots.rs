@@ -87,8 +87,11 @@ pub(super) struct Notes {
 
 impl Notes {
     pub fn of(mirror: &Mirror<'_>) -> Result<Self, Failure> {
-        serde_json::from_slice(&mirror.status.notes)
-            .map_err(|error| about("the machine's notes", &refused(error)))
+        Self::parse(&mirror.status.notes)
+    }
+
+    pub fn parse(notes: &[u8]) -> Result<Self, Failure> {
+        serde_json::from_slice(notes).map_err(|error| about("the machine's notes", &refused(error)))
     }
 
     /// Describes a command that runs in the guest's copy of `subdirectory`.
@@ -197,7 +200,10 @@ pub(super) async fn warm(
         });
         let cold = cold.await?;
 
-        let starts = Starts::of(&dev.identity, &cold);
+        // Git may ignore the file of the settings.
+        let (ports, refresh) = (&project.settings.ports, &project.settings.refresh);
+        let settings = short_hash(json!([cold, refresh]).to_string().as_bytes());
+        let starts = Starts::of(&dev.identity, &settings);
         if purpose == Purpose::Tests {
             cache.ttl = STACK_TTL;
         } else if renewal == Renewal::IfStale {
@@ -214,7 +220,13 @@ pub(super) async fn warm(
                 .iter()
                 .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash)),
         );
-        let key = json!([cold, purpose, short_hash(&tree::encode(&versions)?)]);
+        let key = json!([
+            cold,
+            purpose,
+            short_hash(&tree::encode(&versions)?),
+            ports,
+            refresh
+        ]);
         let starting = cached(cluster, cache, key, async || {
             let machine = cluster.fork(&cold, new_name()).await?;
             start(dev, cluster, &machine, purpose, files, args.ready_timeout).await?;

@@ -5,16 +5,17 @@
 
 use std::{collections::BTreeMap, num::NonZeroU16, rc::Rc, time::Duration};
 
+use apply::mirror::{self, Link};
 use client::{change, failure::Failure};
 use proto::v1::{ForkRequest, set_serving_request::Change};
 use serde::Serialize;
 use tokio::task::LocalSet;
 
 use super::{
-    machine::{set_lifetime, ttl},
+    lifetime::{set_lifetime, ttl},
     ports,
     session::{Dev, Renewal},
-    snapshots::{self, Purpose, STACK_TTL},
+    snapshots::{self, Notes, Purpose, STACK_TTL},
 };
 use crate::{commands::build::with_cluster, terminal};
 
@@ -36,7 +37,7 @@ struct Stack<'a> {
     /// The local port of each port of the guest.
     ports: BTreeMap<NonZeroU16, u16>,
     /// The arguments of `fpagent` that come before a program, to run it where `fpagent dev` would.
-    exec: Vec<&'a str>,
+    exec: Vec<String>,
     /// What to tell the user if the machine is kept.
     advice: String,
 }
@@ -80,7 +81,7 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
         // The connections end before the machine, so that its deletion causes no errors in them.
         let verdict = LocalSet::new()
             .run_until(async {
-                announce(dev, &vm, &snapshot)?;
+                announce(dev, &vm, &snapshot).await?;
                 Ok::<_, Failure>(input.recv().await.transpose()?)
             })
             .await?;
@@ -101,17 +102,28 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
     serving.await
 }
 
-fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
+async fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
     let reach = Rc::new(dev.context.reach()?);
-    let settings = dev.project()?.settings;
-    let ports = ports::forward(&reach, vm, &settings.ports)?;
+    let project = dev.project()?;
+    let ports = ports::forward(&reach, vm, &project.settings.ports)?;
     let first = ports.first();
 
-    let mut exec = vec!["exec", vm];
-    for (option, value) in [("--cwd", &settings.dir), ("--service", &settings.service)] {
-        exec.extend(value.iter().flat_map(|value| [option, value.get_ref()]));
+    let link = Link {
+        reach: Rc::clone(&reach),
+        vm: vm.to_owned(),
+    };
+    let notes = Notes::parse(&mirror::notes(&link, &dev.worktree).await?)?;
+    let program = notes.program(&project, vm, "".as_ref(), Vec::new());
+    let cwd = program.cwd.map(|path| path.to_string_lossy().into_owned());
+    let mut exec = vec!["exec".to_owned(), vm.to_owned()];
+    for (option, value) in [
+        ("cwd", cwd),
+        ("service", program.service),
+        ("user", program.user),
+    ] {
+        exec.extend(value.map(|value| format!("--{option}={value}")));
     }
-    exec.push("--");
+    exec.push("--".to_owned());
 
     let mut advice =
         format!("The machine {vm} is kept for an hour:\n  fpagent logs {vm}\n  fpagent ssh {vm}\n");

@@ -13,7 +13,7 @@ use crate::project::Identity;
 /// How many of the newest starts are compared with the worktree's history.
 const CANDIDATES: usize = 20;
 
-/// The starts of one cold snapshot. Only a cache.
+/// The starts of one cold snapshot with one `refresh`. Only a cache.
 pub(super) struct Starts<'a> {
     root: &'a Path,
     /// Has a line with a commit and a snapshot for each start.
@@ -21,10 +21,10 @@ pub(super) struct Starts<'a> {
 }
 
 impl<'a> Starts<'a> {
-    pub fn of(identity: &'a Identity, cold: &str) -> Self {
+    pub fn of(identity: &'a Identity, key: &str) -> Self {
         Self {
             root: &identity.root,
-            file: identity.shared_state.join(format!("starts-{cold}")),
+            file: identity.shared_state.join(format!("starts-{key}")),
         }
     }
 
