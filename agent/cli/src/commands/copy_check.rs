@@ -76,3 +76,47 @@ fn expected_line(source: &Path, file: &[u8]) -> io::Result<Vec<u8>> {
     );
     Ok([sum.as_bytes(), b"  ", &name].concat())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, process::Command};
+
+    use super::*;
+
+    #[test]
+    fn the_script_prints_the_expected_line_only_for_an_equal_file() {
+        let root = tempfile::tempdir().unwrap();
+        let (here, there) = (root.path().join("here"), root.path().join("there"));
+        for (directory, text) in [(&here, "new"), (&there.join("site"), "old")] {
+            fs::create_dir_all(directory).unwrap();
+            fs::write(directory.join("equal"), "equal").unwrap();
+            fs::write(directory.join("other"), text).unwrap();
+        }
+
+        let confirms = |source: &Path, file: &str, destination: &Path, name: &str| {
+            let script = format!("printf './{file}\\0' | ({SCRIPT})");
+            let mut shell = Command::new("sh");
+            let output = shell
+                .args(["-c", &script])
+                .arg(destination)
+                .arg(name)
+                .output();
+            output.unwrap().stdout.trim_ascii_end()
+                == expected_line(source, file.as_bytes()).unwrap()
+        };
+        assert!(confirms(&here, "equal", &there, "site"));
+        assert!(!confirms(&here, "other", &there, "site"));
+        assert!(confirms(
+            &here.join("equal"),
+            "",
+            &there.join("site/equal"),
+            "equal"
+        ));
+        assert!(!confirms(
+            &here.join("other"),
+            "",
+            &there.join("site"),
+            "other"
+        ));
+    }
+}
