@@ -15,7 +15,8 @@ def test_the_guide(tree):
     page = (REPOSITORY / "docs/guides/worktrees.md").read_text()
     settings, session = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)[:2]
     (tree / "forkypig.toml").write_text(f"{settings}options = [{OPTIONS}]\n")
-    (tree / "Dockerfile.dev").write_text(DOCKERFILE + "RUN printf '#!/bin/sh\\n. ./$1' >/bin/python && chmod +x /bin/python")
+    python = "RUN printf '#!/bin/sh\\n. ./$1' >/bin/python && chmod +x /bin/python"
+    (tree / "Dockerfile.dev").write_text(DOCKERFILE + python)
     (tree / "manage.py").write_text("""mkdir -p catalog/migrations
         if [ $2 = migrate ]; then ls catalog/migrations >/database; else touch catalog/migrations/0028_isbn.py; fi""")
 
@@ -183,7 +184,8 @@ def test_an_undo_keeps_what_requests_have_stored(tree):
 
 
 def test_ignore_rules_hide_no_work(tree):
-    tree.sh("mkdir dist sub; echo v1 >dist/app.js; echo dist/ >>.gitignore; git add -f dist; echo '*.csv' >sub/.gitignore")
+    tree.sh("mkdir dist sub; echo v1 >dist/app.js; echo dist/ >>.gitignore; git add -f dist")
+    tree.sh("echo '*.csv' >sub/.gitignore")
     tree.dev("rm -r dist; echo results >sub/r.csv")
     tree.dev("mkdir dist; echo v2 >dist/app.js")
     tree.sh(": >sub/.gitignore")
