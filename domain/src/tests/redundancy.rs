@@ -283,6 +283,15 @@ fn a_copy_goes_to_the_files_unless_that_node_fails() {
 }
 
 #[test]
+fn a_holder_of_a_snapshot_is_chosen_to_fetch_its_image() {
+    let mut asleep = Asleep::sandbox();
+    asleep.hold(asleep.snapshot, 3);
+    let state = &asleep.world.state;
+    let chosen = state.node_for_copy(asleep.snapshot, &online(1..=3), &CopyHints::default(), 0);
+    assert_eq!(chosen, Ok(3));
+}
+
+#[test]
 fn copies_spread_over_equal_nodes() {
     let Asleep { mut world, .. } = Asleep::sandbox();
     let mut counts = [0; 4];

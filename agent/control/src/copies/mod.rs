@@ -125,10 +125,6 @@ impl Planner<'_> {
         due.extend(self.to_nodes.take_due(&state));
 
         for attempt in due {
-            debug_assert!(
-                !matches!(attempt.holder, Holder::Node(target) if target == self.node.cluster.here()),
-                "a copy goes to another node"
-            );
             let node = Arc::clone(self.node);
             self.attempts
                 .spawn(async move { (attempt, copy(&node, attempt).await) });

@@ -277,7 +277,8 @@ fn priority(state: &State, object: Holding) -> Priority {
     }
 }
 
-/// Lets `target` fetch an object, and waits until the state lists it as a holder.
+/// Lets `target` fetch an object, and waits until the state lists it as a holder. That is this node itself if it has a
+/// snapshot, but lacks its image.
 pub async fn copy(node: &Node, object: Holding, target: NodeId) -> Outcome {
     // Users wait for operations, and nobody waits for this copy.
     node.storage
