@@ -1,22 +1,18 @@
 //! A worktree with a `forkypig.toml`: its settings, and the name of its VM.
 
 use std::{
-    collections::BTreeMap,
-    env,
-    ffi::OsStr,
-    fs, io,
+    env, fs, io,
     num::NonZeroU16,
-    os::unix::ffi::OsStrExt as _,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
 };
 
 use builder::work::{about, refused};
 use client::failure::Failure;
-use container::dockerfile::{Dockerfile, TransferSource, absolute};
 use proto::v1::Reason;
 use serde::Deserialize;
 use toml::Spanned;
-use tree::{Kind, git, mirror::Listing, names};
+use tree::{git, names};
 use ulid::Ulid;
 
 use crate::text;
@@ -29,11 +25,6 @@ ports = [8000]
 # refresh = "python manage.py migrate"
 # options = ["--memory", "4G"]
 "#;
-
-/// A change of a file with one of these names rebuilds.
-const DEPENDENCIES: &str = "build.gradle build.gradle.kts bun.lock Cargo.lock Cargo.toml composer.json composer.lock \
-    environment.yml Gemfile Gemfile.lock go.mod go.sum gradle.lockfile mix.exs mix.lock package-lock.json package.json \
-    packages.lock.json Pipfile Pipfile.lock pnpm-lock.yaml poetry.lock pom.xml pyproject.toml setup.cfg setup.py uv.lock yarn.lock";
 
 /// The content of `forkypig.toml`.
 #[derive(Debug, Deserialize)]
@@ -70,9 +61,6 @@ pub struct Identity {
     /// The state that all worktrees of the repository share.
     pub shared_state: PathBuf,
 }
-
-/// What a warm snapshot was built from: a short hash for each file, and for the settings.
-pub type Inputs = BTreeMap<String, String>;
 
 impl Identity {
     /// Finds the worktree of the current directory.
@@ -154,13 +142,21 @@ fn state_directory(states: &Path, prefix: &Path, root: &Path) -> io::Result<Path
     }
 
     fs::create_dir_all(&states)?;
+    let inode = |path: &Path| path.metadata().map(|found| found.ino().to_string());
+    let own = inode(root)?;
     for other in fs::read_dir(&states)?.flatten().map(|entry| entry.path()) {
-        let link = other.join("root");
-        if link.is_symlink() && !link.try_exists()? && fs::rename(&other, &state).is_ok() {
+        // The snapshot of a file system has the same numbers, so the old place must have lost the directory.
+        let has_moved_here = other
+            .join("inode")
+            .read_link()
+            .is_ok_and(|number| number == Path::new(&own))
+            && !inode(&other.join("root")).is_ok_and(|number| number == own);
+        if has_moved_here && fs::rename(&other, &state).is_ok() {
             fs::remove_file(state.join("root"))?;
             break;
         }
     }
+    remembered(&state.join("inode"), own)?;
     remembered(&state.join("root"), root)?;
     Ok(state)
 }
@@ -257,141 +253,9 @@ impl Project {
             })
             || self.is_compose() && (is_yaml(name) || is_env_file(name))
     }
-
-    /// Returns the sources of the Dockerfile's `COPY` and `ADD`, each with whether it goes to the place that the sync keeps up to date.
-    fn copied_sources(&self) -> Vec<(String, bool)> {
-        // The build reports a file that cannot be read.
-        let text = fs::read(self.root.join(self.settings.build.get_ref()))
-            .and_then(|bytes| text::decode(&bytes));
-        let Ok(Ok(file)) = text.map(|text| Dockerfile::parse(&text)) else {
-            return Vec::new();
-        };
-        let (transfers, folder) = file.local_transfers();
-        let dir = self.settings.dir.as_ref().map_or(&folder, Spanned::get_ref);
-
-        let mut sources = Vec::new();
-        for transfer in &transfers {
-            let destination = Path::new(&transfer.destination);
-            for source in &transfer.sources {
-                let TransferSource::Path(source) = source else {
-                    continue;
-                };
-                let source = absolute("/", source)[1..].to_owned();
-                let place = Path::new(dir).join(&source);
-                let is_synced = if transfer.keeps_parents {
-                    destination == Path::new(dir)
-                } else {
-                    destination == place
-                        || !self.root.join(&source).is_dir() && Some(destination) == place.parent()
-                };
-                sources.push((source, is_synced));
-            }
-        }
-        sources
-    }
-
-    /// `files` are those of the worktree.
-    pub fn inputs(&self, files: &Listing) -> Result<Inputs, Failure> {
-        let Settings {
-            build,
-            dir,
-            rebuild,
-            options,
-            ..
-        } = &self.settings;
-        let settings = (
-            build.get_ref(),
-            dir.as_ref().map(Spanned::get_ref),
-            options.as_ref().map(Spanned::get_ref),
-        );
-        let mut inputs = Inputs::from([(
-            FILE.to_owned(),
-            short_hash(format!("{settings:?}").as_bytes()),
-        )]);
-
-        // Git may ignore these.
-        let mut named = Vec::from([
-            build.get_ref().clone(),
-            ".dockerignore".to_owned(),
-            format!("{}.dockerignore", build.get_ref()),
-        ]);
-        if self.is_compose() {
-            let entries = fs::read_dir(&self.root).map_err(refused)?.flatten();
-            let files = entries.filter(|entry| {
-                is_env_file(entry.file_name().as_bytes()) && entry.path().is_file()
-            });
-            named.extend(files.flat_map(|entry| entry.file_name().into_string()));
-        }
-
-        let mut patterns = Vec::new();
-        for (source, is_synced) in self.copied_sources() {
-            if !files.contains_key(source.as_bytes()) && self.root.join(&source).is_file() {
-                named.push(source);
-            } else if !is_synced && !source.is_empty() {
-                patterns.extend(glob::Pattern::new(&source));
-            } else if !is_synced && rebuild.is_none() {
-                patterns.extend(glob::Pattern::new("*"));
-            }
-        }
-        for entry in rebuild.iter().flatten() {
-            let path = entry
-                .get_ref()
-                .trim_start_matches("./")
-                .trim_end_matches('/');
-            let pattern =
-                glob::Pattern::new(path).map_err(|error| self.mistake(entry, error.msg))?;
-            let is_file = self.root.join(path).is_file();
-            if is_file {
-                named.push(path.to_owned());
-            } else if !files.keys().any(|file| matches(&pattern, file)) {
-                return Err(self.mistake(entry, &format!("the worktree has no file like {path}")));
-            }
-            patterns.extend((!is_file).then_some(pattern));
-        }
-
-        for path in &named {
-            match fs::read(self.root.join(path)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                bytes => {
-                    let bytes = bytes.map_err(|error| about(path, &refused(error)))?;
-                    inputs.insert(path.to_owned(), short_hash(&bytes));
-                }
-            }
-        }
-
-        let usual = Vec::from_iter(DEPENDENCIES.split(' ').map(str::as_bytes));
-        let is_compose = self.is_compose();
-        for (path, node) in files {
-            let (directory, name) = names::split(path);
-            let is_usual = || {
-                usual.contains(&name)
-                    || name.ends_with(b".txt")
-                        && (name.starts_with(b"requirements")
-                            || names::split(directory).1 == b"requirements")
-            };
-            if is_usual()
-                || is_compose && (name.starts_with(b"Dockerfile") || name.ends_with(b".Dockerfile"))
-                || patterns.iter().any(|pattern| matches(pattern, path))
-            {
-                // A build reads what a link leads to.
-                let target = (node.kind == Kind::Link)
-                    .then(|| fs::read(self.root.join(OsStr::from_bytes(path))));
-                let target = target.and_then(Result::ok).unwrap_or_default();
-                let version =
-                    [&node.hash[..], &[u8::from(node.mode & 0o100 != 0)], &target].concat();
-                inputs.insert(names::show(path), short_hash(&version));
-            }
-        }
-        Ok(inputs)
-    }
 }
 
-/// A pattern also matches all below a directory.
-fn matches(pattern: &glob::Pattern, path: &[u8]) -> bool {
-    names::with_ancestors(path).any(|part| pattern.matches(&String::from_utf8_lossy(part)))
-}
-
-fn is_env_file(name: &[u8]) -> bool {
+pub fn is_env_file(name: &[u8]) -> bool {
     name.starts_with(b".env") || name.ends_with(b".env")
 }
 
@@ -411,8 +275,6 @@ fn mistake(text: &str, offset: usize, problem: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use tree::Node;
-
     use super::*;
 
     fn parse(text: &str) -> Result<Project, Failure> {
@@ -427,69 +289,15 @@ mod tests {
             ("ports = 80", "sequence"),
             ("dir = 'app'", "absolute"),
             ("service = 'web'", "only a Compose project"),
-            ("rebuild = ['requirments.txt']", "no file like"),
             ("refresh = \"make", "string"),
         ] {
             let project = parse(&format!("build = 'Cargo.toml'\n{second_line}\n"));
-            let failure = project
-                .and_then(|project| project.inputs(&Listing::new()))
-                .unwrap_err();
+            let failure = project.err().unwrap();
             let message = failure.message();
             assert!(
                 message.starts_with("forkypig.toml, line 2: ") && message.contains(words),
                 "{message}"
             );
         }
-    }
-
-    #[test]
-    fn the_usual_dependencies_and_the_named_ones_rebuild() {
-        let paths = [
-            "web/package.json",
-            "requirements-dev.txt",
-            "db/migrations/1.sql",
-            "app.py",
-        ];
-        let files = Listing::from_iter(paths.map(|path| (path.into(), Node::default())));
-        let inputs = |more: &str| {
-            let project = parse(&format!("build = 'Cargo.toml'\n{more}")).unwrap();
-            Vec::from_iter(project.inputs(&files).unwrap().into_keys()).join(" ")
-        };
-        assert_eq!(
-            inputs(""),
-            "Cargo.toml forkypig.toml requirements-dev.txt web/package.json"
-        );
-        assert_eq!(
-            inputs("rebuild = ['./db/']"),
-            "Cargo.toml db/migrations/1.sql forkypig.toml requirements-dev.txt web/package.json"
-        );
-        assert_eq!(
-            inputs("rebuild = ['*.py']"),
-            "Cargo.toml app.py forkypig.toml requirements-dev.txt web/package.json"
-        );
-    }
-
-    #[test]
-    fn a_file_that_is_copied_out_of_the_synced_directory_rebuilds() {
-        let root = tempfile::tempdir().unwrap();
-        let dockerfile = "FROM a\nWORKDIR /app\nCOPY conf/site /etc/\nCOPY *.py ./\nCOPY src src\nCOPY lib .\nCOPY key .\nCOPY . /all";
-        fs::write(root.path().join("Dockerfile"), dockerfile).unwrap();
-        fs::write(root.path().join("key"), "Git ignores this").unwrap();
-        for directory in ["src", "lib"] {
-            fs::create_dir(root.path().join(directory)).unwrap();
-        }
-
-        let paths = ["conf/site", "app.py", "src/a", "lib/b", "other"];
-        let files = Listing::from_iter(paths.map(|path| (path.into(), Node::default())));
-        let project = Project::parse(root.path(), "build = 'Dockerfile'".to_owned()).unwrap();
-        assert!(project.inputs(&files).unwrap().contains_key("other"));
-
-        // With `rebuild`, the user says which files matter to a copy of the whole project.
-        let project =
-            Project::parse(root.path(), "build = 'Dockerfile'\nrebuild = []".to_owned()).unwrap();
-        assert_eq!(
-            Vec::from_iter(project.inputs(&files).unwrap().into_keys()),
-            ["Dockerfile", "conf/site", "forkypig.toml", "key", "lib/b"]
-        );
     }
 }

@@ -166,21 +166,49 @@ def test_commands_that_overlap_lose_no_edit_and_keep_the_machine(tree):
     assert not vm.get("expiresAt")
 
     # The machine follows a worktree that is moved, and is kept for a command from elsewhere.
+    tree.sh("cp -a . ../copy")
     moved = type(tree)(tree.path.rename(tree.path.with_name("moved")))
+    assert "has no machine" in type(tree)(tree.path.with_name("copy")).fp("dev", "--rm")
+    tree.path.mkdir()
     assert moved.dev("cat late") == "late\n"
     type(tree)(tree.path.parent).fp("exec", vm["name"], "--", "touch", "more")
     assert [one.get("expiresAt") for one in data("vm", "ls")["items"]] in ([None], [""])
+
+
+def test_only_what_a_command_can_have_read_is_the_base_of_its_changes(tree):
+    tree.sh("echo \"host = 'old'\" >a.py")
+    formatter = tree.start("dev", "--", "sh", "-ec", "cp a.py /a; echo read; read line; tr \"'\" '\"' </a >a.py")
+    assert formatter.stdout.readline() == "read\n"
+    tree.sh("sed -i s/old/new/ a.py; echo unused >>index.html")
+    tree.dev("sed -i /unused/d index.html")
+    assert "conflict  a.py" in formatter.communicate("\n")[1]
+    assert tree.sh("cat a.py index.html") == "host = 'new'\none\n"
+    tree.fp("dev", "--ours")
+
+    # Nothing says when a program that `exec` runs has read the file, even if it was started elsewhere and by the VM's id.
+    [vm] = data("vm", "ls")["items"]
+    script = "cp text /old; echo read; read line; sed s/1/guest/ /old >text"
+    running = type(tree)(tree.path.parent).start("exec", "-i", vm["id"], "--", "sh", "-ec", script)
+    assert running.stdout.readline() == "read\n"
+    tree.sh("sed -i s/9/local/ text")
+    tree.dev("true")
+    running.communicate("\n")
+    tree.dev("true", code=1)
+    assert "conflict  text" in tree.errors and tree.sh("tail -n 1 text") == "local\n"
 
 
 def test_an_undo_keeps_what_requests_have_stored(tree):
     tree.dev("mkdir cgi-bin; printf '#!/bin/sh\\necho row >/database; echo\\n' >cgi-bin/add; chmod +x cgi-bin/add")
     watch = tree.start("dev")
     httpx.get(f"http://127.0.0.1:{watch.stdout.readline().rpartition(':')[2].strip()}/cgi-bin/add")
-    watch.send_signal(signal.SIGINT)
-    watch.communicate()
-    tree.dev("echo migrated >>/database")
-    tree.fp("undo", ".")
-    assert tree.dev("cat /database") == "row\n"
+    try:
+        tree.fp("exec", ".", "--", "sh", "-c", "echo first >>/database")
+        tree.dev("echo second >>/database")
+        tree.fp("undo", ".", "2")
+        assert tree.dev("cat /database") == "row\n"
+    finally:
+        watch.send_signal(signal.SIGINT)
+        watch.communicate()
 
 
 def test_ignore_rules_hide_no_work(tree):
@@ -191,6 +219,13 @@ def test_ignore_rules_hide_no_work(tree):
     tree.sh(": >sub/.gitignore")
     tree.dev("true")
     assert tree.sh("cat dist/app.js sub/r.csv") == "v2\nresults\n"
+
+    tree.sh("echo out/ >>.gitignore")
+    tree.dev("mkdir out; echo 1 >out/a")
+    tree.sh("mkdir out; echo 1 >out/a; git add -f out")
+    tree.dev("rm -r out")
+    tree.dev("mkdir out; echo 2 >out/a")
+    assert tree.sh("cat out/a") == "2\n"
 
     # The pattern `cache/` does not match a link.
     tree.sh("ln -s ../shared cache")

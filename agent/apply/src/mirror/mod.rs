@@ -13,7 +13,7 @@ mod link;
 mod overtaken;
 mod worktree;
 
-use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _};
+use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, time::SystemTime};
 
 use client::failure::Failure;
 use proto::v1::{ApplyOptions, ApplyResponse};
@@ -24,8 +24,8 @@ use tree::{
 };
 use ulid::Ulid;
 
-use self::worktree::local;
-pub use self::{link::Link, worktree::Worktree};
+pub use self::{link::Link, overtaken::Writer, worktree::Worktree};
+use self::{overtaken::Version, worktree::local};
 use crate::{
     handle::{Handle, garbled, is_sane},
     plan::{Fate, Plan},
@@ -80,7 +80,11 @@ impl<'a> Mirror<'a> {
     }
 
     /// Applies the guest's changes to the worktree. Those that conflict stay in `status`.
-    pub async fn bring_back(&mut self, options: ApplyOptions) -> Result<ApplyResponse, Failure> {
+    pub async fn bring_back(
+        &mut self,
+        options: ApplyOptions,
+        writer: Writer,
+    ) -> Result<ApplyResponse, Failure> {
         let returned = self.worktree.returned(self.status.token)?;
         let mut update = Update::default();
         let mut new = BTreeSet::new();
@@ -101,7 +105,7 @@ impl<'a> Mirror<'a> {
                 }
             }
 
-            let plan = self.apply(&new, options).await?;
+            let plan = self.apply(&new, options, writer).await?;
             let mut settled = Listing::new();
             for path in &new {
                 match plan.fate(path) {
@@ -124,14 +128,6 @@ impl<'a> Mirror<'a> {
                     }
                 }
             }
-            let mut earlier = self.worktree.overtaken()?;
-            if earlier
-                .extract_if(.., |path, _| settled.contains_key(path))
-                .count()
-                > 0
-            {
-                self.worktree.note_overtaken(&earlier)?;
-            }
             self.worktree.note_returned(self.status.token, settled)?;
             report = plan.report();
         }
@@ -147,6 +143,7 @@ impl<'a> Mirror<'a> {
         &self,
         paths: &BTreeSet<Vec<u8>>,
         options: ApplyOptions,
+        writer: Writer,
     ) -> Result<Plan, Failure> {
         let mut before = Listing::new();
         for path in paths.iter().flat_map(|path| names::with_ancestors(path)) {
@@ -163,17 +160,18 @@ impl<'a> Mirror<'a> {
         }
 
         let guest = || Handle::Mirror(self.link.clone());
-        let mut earlier = self.worktree.overtaken()?;
+        let earlier = self.worktree.overtaken()?;
         for path in paths {
-            let (Some(base), result) = (before.get_mut(path), &self.status.changes[path]) else {
-                continue;
-            };
-            if let Some(mut versions) = earlier.remove(path) {
-                versions.push(*base);
-                *base = overtaken::origin(&mut guest(), path, result, &versions).await?;
+            let result = &self.status.changes[path];
+            let mut base = before.remove(path).unwrap_or_default();
+            if let Some(earlier) = earlier.get(path) {
+                base = overtaken::base(&mut guest(), path, result, base, earlier, writer).await?;
             }
-            // The guest's file may have permissions that the user has since removed. They are no change.
-            base.mode |= result.mode & if base.mode & 0o100 == 0 { 0o666 } else { 0o777 };
+            if base.exists() {
+                // The guest's file may have permissions that the user has since removed. They are no change.
+                base.mode |= result.mode & if base.mode & 0o100 == 0 { 0o666 } else { 0o777 };
+                before.insert(path.clone(), base);
+            }
         }
 
         // A directory's mode is not synced, so it must not look changed.
@@ -221,15 +219,21 @@ impl<'a> Mirror<'a> {
     /// Must be called before `files` are sent while a command is running.
     pub fn remember_versions(&self, files: &Listing) -> Result<(), Failure> {
         let mut earlier = self.worktree.overtaken()?;
-        for (path, node) in files {
-            if let Some(old) = self
-                .base
-                .get(path)
-                .filter(|old| !old.is_guests_own && !old.node.is_like(node))
-            {
+        let replaced_at = SystemTime::now();
+        for (
+            path,
+            &Synced {
+                node,
+                is_guests_own,
+            },
+        ) in &self.base
+        {
+            if !is_guests_own && !files.get(path).is_some_and(|new| new.is_like(&node)) {
                 let versions = earlier.entry(path.clone()).or_default();
-                versions.push(old.node);
-                versions.drain(..versions.len().saturating_sub(overtaken::VERSIONS));
+                if versions.len() == overtaken::VERSIONS {
+                    versions.remove(1);
+                }
+                versions.push(Version { node, replaced_at });
             }
         }
         Ok(self.worktree.note_overtaken(&earlier)?)

@@ -20,17 +20,19 @@ use std::{
 use client::failure::Failure;
 use serde::{Serialize, de::DeserializeOwned};
 use tree::{
-    Hash, LENGTH, Node,
+    Hash, LENGTH,
     git::{self, Selection},
     mirror::{Base, Listing},
     names, worktree,
 };
 
+use super::overtaken::Version;
+
 /// For each directory of a `.gitignore`, the ignored paths below it.
 type Ignored = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
 /// For each path, its earlier versions, the oldest first.
-pub(super) type Versions = BTreeMap<Vec<u8>, Vec<Node>>;
+pub(super) type Versions = BTreeMap<Vec<u8>, Vec<Version>>;
 
 #[derive(Clone)]
 pub struct Worktree {

@@ -236,7 +236,7 @@ fn files(folder: &Path, dockerfile: &Path) -> Result<container::context::Context
         .map_err(|error| about(folder.display(), &refused(error)))
 }
 
-fn arguments(assignments: &[String]) -> Variables {
+pub(super) fn arguments(assignments: &[String]) -> Variables {
     assignments
         .iter()
         .filter_map(|text| match text.split_once('=') {

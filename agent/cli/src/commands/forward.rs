@@ -14,8 +14,9 @@ use tokio::{
     signal::ctrl_c,
     task::LocalSet,
 };
+use tokio_util::io::InspectReader;
 
-use super::service::Service;
+use super::{service::Service, worktree_vm::request_marker};
 use crate::{args::work::ForwardArgs, context::Context};
 use client::{
     failure::{Failure, FailureKind},
@@ -109,6 +110,7 @@ pub(super) async fn forward(
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
     let (from, to) = abortive::split(connection);
+    let from = InspectReader::new(from, request_marker(&target.vm));
     carry(open(&reach, &target, None).await?, from, to).await
 }
 

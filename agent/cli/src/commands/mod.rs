@@ -52,6 +52,7 @@ pub mod vm;
 mod vnc;
 mod volume;
 pub mod wait;
+mod worktree_vm;
 
 use std::io::{self, Write as _};
 
@@ -77,10 +78,14 @@ pub async fn execute(
     command: CliCommand,
     program: fn() -> Command,
 ) -> Result<(), Failure> {
-    let _worktrees_lock = match (changed_vm(&command), &command) {
-        (Some(vm), _) => dev::hold(&context, &vm).await?,
-        (None, CliCommand::Forward(args)) => dev::note_requests(&args.vm)?,
-        (None, _) => None,
+    if let CliCommand::Undo(args) = &command
+        && args.redo
+    {
+        worktree_vm::keep_for_sync(&context, &args.vm).await?;
+    }
+    let _worktrees_lock = match changed_vm(&command) {
+        Some(vm) => worktree_vm::hold(&context, &vm).await?,
+        None => None,
     };
 
     match command {
@@ -173,7 +178,6 @@ fn changed_vm(command: &CliCommand) -> Option<String> {
     match command {
         CliCommand::Exec(args) if !args.fork.in_fork => Some(args.vm.clone()),
         CliCommand::Console(args) => Some(args.vm.clone()),
-        CliCommand::Undo(args) if args.redo => Some(args.vm.clone()),
         CliCommand::SshServer(args) => args.host.split('.').next().map(str::to_owned),
         CliCommand::Cp(args) => match CopySide::of(&args.destination) {
             CopySide::In {

@@ -4,11 +4,13 @@ mod lines;
 mod mount;
 mod parse;
 mod scope;
+mod sources;
 mod words;
 
 pub use self::{
     mount::{Mount, MountKind},
     scope::{Action, Run, Scope, Variables, absolute, expand},
+    sources::{LocalSource, local_sources},
 };
 
 /// A Dockerfile. Its variables are not replaced yet.

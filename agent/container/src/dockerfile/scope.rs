@@ -366,34 +366,3 @@ fn is_ours(platform: &str) -> bool {
     let architecture = rest.split('/').next().unwrap_or_default();
     ["", "linux", "amd64", "x86_64", "x86-64"].contains(&architecture)
 }
-
-impl Dockerfile {
-    /// Returns the transfers from the build's folder, and the last working directory. Assumes that base images set nothing, and
-    /// skips what only a build could evaluate.
-    pub fn local_transfers(&self) -> (Vec<Transfer>, String) {
-        let mut transfers = Vec::new();
-        let mut scopes: Vec<Scope> = Vec::new();
-        let Ok(global) = Scope::global(self, Variables::new()) else {
-            return (transfers, "/".to_owned());
-        };
-
-        for (index, stage) in self.stages.iter().enumerate() {
-            let base = global
-                .base_of(stage)
-                .ok()
-                .and_then(|name| self.stage(&name, index));
-            let mut scope = match base {
-                Some(base) => scopes[base].inherited(),
-                None => global.for_image(Default::default()),
-            };
-            for instruction in &stage.instructions {
-                if let Ok(Action::Copy(transfer)) = scope.apply(instruction) {
-                    transfers.extend(transfer.from.is_none().then_some(transfer));
-                }
-            }
-            scopes.push(scope);
-        }
-        let folder = scopes.last().map_or("/", |scope| scope.config.folder());
-        (transfers, folder.to_owned())
-    }
-}

@@ -92,6 +92,12 @@ impl Watch {
     /// Must be called when the base of `path` has changed. It may be in a directory that was ignored so far.
     pub fn suspect(&mut self, path: &[u8]) {
         self.written.remove(path);
+        // Git ignores no directory with a tracked file.
+        for directory in names::with_ancestors(path).skip(1) {
+            self.verdicts.remove(&[directory, b"/"].concat());
+        }
+        self.verdicts.remove(path);
+
         let unwatched = names::with_ancestors(path).skip(1);
         let top = unwatched
             .filter(|part| !self.watched.contains(*part))

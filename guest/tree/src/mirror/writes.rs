@@ -52,14 +52,12 @@ pub fn plan(
 
         writes.add(path, before, like_git(synced.node, before));
         if synced.node.exists() {
-            // Like Git, a sync deletes the ignored files of a directory only together with its other files.
-            let is_below = |other: &Revision| {
-                other
-                    .path
-                    .strip_prefix(&path[..])
-                    .is_some_and(|rest| rest.starts_with(b"/"))
+            let is_synced = |file: &Vec<u8>| {
+                revisions
+                    .binary_search_by(|other| other.path.cmp(file))
+                    .is_ok()
             };
-            if writes.clear_directory(root, path)? && !revisions.iter().any(is_below) {
+            if !writes.clear_directory(root, path)?.iter().all(is_synced) {
                 let problem = "it would replace a directory with files that only the machine has; let Git ignore it, or \
                                delete that directory with `fpagent exec`";
                 return Err(names::about(path, io::Error::other(problem)));
@@ -106,16 +104,17 @@ impl Writes {
         self.0.insert(path.to_vec(), change);
     }
 
-    /// Deletes the entries of a directory that a file replaces. Returns true if there are files among them.
-    fn clear_directory(&mut self, root: &mut Root, path: &[u8]) -> io::Result<bool> {
-        let mut has_files = false;
+    /// Deletes the entries of a directory that a file replaces. Returns the files among them.
+    fn clear_directory(&mut self, root: &mut Root, path: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        let mut files = Vec::new();
         for name in root.names(path)? {
             let entry = names::join(path, &name);
             let node = root.node(&entry)?;
             self.add(&entry, node, Node::default());
-            has_files |= self.clear_directory(root, &entry)? || node.has_content();
+            files.extend(self.clear_directory(root, &entry)?);
+            files.extend(node.has_content().then_some(entry));
         }
-        Ok(has_files)
+        Ok(files)
     }
 
     fn create_directories(&mut self, root: &mut Root, path: &[u8]) -> io::Result<()> {

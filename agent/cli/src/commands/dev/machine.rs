@@ -8,17 +8,15 @@ use std::{
     fs::{self, File, TryLockError},
     path::Path,
     rc::Rc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
-use apply::mirror::{Link, Mirror};
-use builder::machine::{RunningVm, tool};
+use apply::mirror::{Link, Mirror, Writer};
 use client::{
     ask, change,
     failure::{Failure, FailureKind},
     reach::Reach,
 };
-use guest::{container::BUSYBOX, steps::LABEL};
 use proto::v1::{
     ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, PowerAction, Reason, VmState,
     WaitFor, WaitVmRequest,
@@ -27,12 +25,15 @@ use tokio::{join, time::sleep};
 use tree::mirror::{Listing, below};
 
 use super::{
-    lifetime::{COMMANDS, MACHINE_LABEL, PORTS, set_lifetime, ttl},
+    inputs::{self, Inputs},
     session::{Dev, Renewal, UNREVIEWED},
     snapshots::{self, Notes, Purpose},
 };
 use crate::{
-    args::work::ExecArgs, context::Context, output::printable, project::Inputs,
+    args::work::ExecArgs,
+    commands::worktree_vm::{COMMANDS, MACHINE_LABEL, save_requests, set_lifetime, ttl},
+    context::Context,
+    output::printable,
     views::history::change_text,
 };
 
@@ -57,6 +58,7 @@ pub(super) struct Machine<'a> {
     sent: Option<(Listing, Inputs)>,
     /// The VM's process, when [`Self::is_stale`] last looked.
     pid: u32,
+    writer: Writer,
 }
 
 impl<'a> Machine<'a> {
@@ -73,6 +75,7 @@ impl<'a> Machine<'a> {
             refreshed: None,
             sent: None,
             pid: 0,
+            writer: Writer::Unknown,
         })
     }
 
@@ -98,7 +101,7 @@ impl<'a> Machine<'a> {
             ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm.clone() })
         });
         let files = files?;
-        let inputs = self.dev.project()?.inputs(&files)?;
+        let inputs = inputs::of(&self.dev.project()?, &files)?;
 
         // A VM that is asleep or deleted stays so until a file changes.
         let pid = found.map_or(0, |found| found.pid);
@@ -122,7 +125,8 @@ impl<'a> Machine<'a> {
             }
         };
         self.commands.lock_shared()?;
-        self.save_requests().await?;
+        self.writer = Writer::Command(SystemTime::now());
+        save_requests(self.reach(), &self.link.vm).await?;
 
         let directory = subdirectory.as_os_str().as_encoded_bytes();
         let has_files = |(files, _): &(Listing, _)| below(files, directory).next().is_some();
@@ -130,25 +134,6 @@ impl<'a> Machine<'a> {
             notes.create_directory(&self.link, subdirectory).await?;
         }
         Ok(notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command))
-    }
-
-    /// Makes the requests to the ports a step of their own, so that an undo of the next command keeps what they have stored.
-    async fn save_requests(&self) -> Result<(), Failure> {
-        let path = self.dev.worktree.state.join(PORTS);
-        let Ok(file) = File::open(&path) else {
-            return Ok(());
-        };
-        let mut start = tool(&[BUSYBOX, "true"]);
-        start
-            .env
-            .push(format!("{LABEL}=(requests to the ports)").into());
-        RunningVm::new(self.reach(), self.link.vm.clone())
-            .run(start)
-            .await?;
-        if file.try_lock().is_ok() {
-            fs::remove_file(path)?;
-        }
-        Ok(())
     }
 
     /// Brings back what a command has changed.
@@ -236,7 +221,7 @@ impl<'a> Machine<'a> {
         files: &mut Listing,
         renewal: Renewal,
     ) -> Result<Mirror<'a>, Failure> {
-        let inputs = self.dev.project()?.inputs(files)?;
+        let inputs = inputs::of(&self.dev.project()?, files)?;
         let is_replaced = old.is_some();
         if let Some(mirror) = old {
             match changed_input(&Notes::of(&mirror)?.inputs, &inputs) {
@@ -346,7 +331,7 @@ impl<'a> Machine<'a> {
                 fs::write(self.dev.worktree.state.join(UNREVIEWED), path)?;
             }
 
-            let report = match one.bring_back(self.options).await {
+            let report = match one.bring_back(self.options, self.writer).await {
                 // The guest is not frozen, so a file may have changed while it was read.
                 Err(_) if attempts < ATTEMPTS => {
                     mirror = self.look().await?;

@@ -7,7 +7,7 @@
 //!
 //! [`snapshots`] builds the first three, which all worktrees of a repository share. [`apply::mirror`] syncs the files.
 
-mod lifetime;
+mod inputs;
 mod machine;
 mod ports;
 mod session;
@@ -32,12 +32,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub(super) use self::lifetime::{hold, note_requests};
 use self::{
     machine::Machine,
     session::{Dev, Renewal},
 };
-use super::exec;
+use super::{exec, worktree_vm};
 use crate::{
     args::dev::DevArgs,
     context::Context,
@@ -54,6 +53,7 @@ pub(super) async fn run(context: &Context, args: DevArgs) -> Result<(), Failure>
             eprintln!("An example of {FILE}:\n\n{EXAMPLE}");
         }
     })?;
+    worktree_vm::register(&identity)?;
     let here = env::current_dir()?;
     let subdirectory =
         PathBuf::from_iter(here.components().skip(identity.root.components().count()));
@@ -126,7 +126,6 @@ async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> 
 
     // Cookies ignore ports, so each machine needs a host name of its own.
     let vm = &dev.identity.vm;
-    let _serving = note_requests(vm)?;
     for (port, local) in ports::forward(machine.reach(), vm, &dev.project()?.settings.ports)? {
         dev.context
             .say(format_args!("port {port}: http://{vm}.localhost:{local}"))?;

@@ -24,7 +24,6 @@ use builder::{
     steps::{CacheOptions, cached},
     work::{about, refused},
 };
-use clap::{Args as _, Command, FromArgMatches as _};
 use client::{ask, change, failure::Failure};
 use guest::{
     container::{BUSYBOX, PROGRAM},
@@ -36,6 +35,7 @@ use serde_json::json;
 use tree::{git, mirror::Listing};
 
 use super::{
+    inputs::{self, Inputs, build_args},
     session::{Dev, Renewal, UNREVIEWED},
     starts::Starts,
 };
@@ -47,7 +47,7 @@ use crate::{
     },
     context::Context,
     output::printable,
-    project::{Inputs, Project, short_hash},
+    project::{Project, short_hash},
 };
 
 /// How long the snapshot of a worktree's files stays after its last test.
@@ -165,7 +165,7 @@ pub(super) async fn warm(
 ) -> Result<String, Failure> {
     let is_rebuilt = renewal == Renewal::Rebuild;
     let project = dev.project()?;
-    let inputs = project.inputs(files)?;
+    let inputs = inputs::of(&project, files)?;
     let args = BuildArgs {
         only: Some(build_context(files, &inputs)),
         ..build_args(&project, is_rebuilt)?
@@ -253,50 +253,6 @@ fn build_context(files: &Listing, inputs: &Inputs) -> BTreeSet<PathBuf> {
         .map(|path| Path::new(path.trim_start_matches("./")));
     let paths = listed.chain(named).flat_map(Path::ancestors);
     paths.map(Path::to_owned).collect()
-}
-
-fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Failure> {
-    let file = project.root.join(project.settings.build.get_ref());
-    let option = if project.is_compose() {
-        "--compose"
-    } else {
-        "--file"
-    };
-    let mut words = Vec::from([
-        option.into(),
-        file.into_os_string(),
-        project.root.clone().into(),
-    ]);
-    words.extend(["--name", "dev"].map(OsString::from));
-    let options = project.settings.options.as_ref();
-    words.extend(
-        options
-            .into_iter()
-            .flat_map(|options| options.get_ref())
-            .map(OsString::from),
-    );
-
-    let parsed =
-        BuildArgs::augment_args(Command::new("").no_binary_name(true)).try_get_matches_from(words);
-    let args = parsed
-        .and_then(|parsed| BuildArgs::from_arg_matches(&parsed))
-        .map_err(|error| {
-            let text = error.to_string();
-            let problem = text
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .trim_start_matches("error: ");
-            let failure = options.map_or_else(
-                || Failure::usage(problem, ""),
-                |options| project.mistake(options, problem),
-            );
-            failure.and("`fpagent image build --help` lists the options")
-        })?;
-    Ok(BuildArgs {
-        pull: args.pull || pulls,
-        ..args
-    })
 }
 
 /// Returns a VM in the state of the cold snapshot.

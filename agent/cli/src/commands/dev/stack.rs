@@ -12,12 +12,17 @@ use serde::Serialize;
 use tokio::task::LocalSet;
 
 use super::{
-    lifetime::{set_lifetime, ttl},
     ports,
     session::{Dev, Renewal},
     snapshots::{self, Notes, Purpose, STACK_TTL},
 };
-use crate::{commands::build::with_cluster, terminal};
+use crate::{
+    commands::{
+        build::with_cluster,
+        worktree_vm::{set_lifetime, ttl},
+    },
+    terminal,
+};
 
 /// How long the machine of a failed test is kept.
 const KEPT_FOR: Duration = Duration::from_secs(3600);

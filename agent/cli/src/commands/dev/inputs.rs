@@ -1,0 +1,341 @@
+//! Decides which files and settings a build depends on. When one of them changes, the machine is replaced.
+
+use std::{
+    collections::BTreeMap,
+    ffi::{OsStr, OsString},
+    fs, io,
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
+};
+
+use builder::work::{about, refused};
+use clap::{Args as _, Command, FromArgMatches as _};
+use client::failure::Failure;
+use container::dockerfile::{Dockerfile, LocalSource, local_sources};
+use toml::Spanned;
+use tree::{Kind, mirror::Listing, names};
+
+use crate::{
+    args::build::BuildArgs,
+    commands::build::arguments,
+    project::{FILE, Project, Settings, is_env_file, short_hash},
+    text,
+};
+
+/// A change of a file with one of these names rebuilds.
+const DEPENDENCIES: &str = "build.gradle build.gradle.kts bun.lock Cargo.lock Cargo.toml composer.json composer.lock \
+    environment.yml Gemfile Gemfile.lock go.mod go.sum gradle.lockfile mix.exs mix.lock package-lock.json package.json \
+    packages.lock.json Pipfile Pipfile.lock pnpm-lock.yaml poetry.lock pom.xml pyproject.toml setup.cfg setup.py uv.lock yarn.lock";
+
+/// What a warm snapshot was built from: a short hash for each file, and for the settings.
+pub type Inputs = BTreeMap<String, String>;
+
+/// `files` are those of the worktree.
+pub(super) fn of(project: &Project, files: &Listing) -> Result<Inputs, Failure> {
+    let Settings {
+        build,
+        dir,
+        rebuild,
+        options,
+        ..
+    } = &project.settings;
+    let settings = (
+        build.get_ref(),
+        dir.as_ref().map(Spanned::get_ref),
+        options.as_ref().map(Spanned::get_ref),
+    );
+    let mut inputs = Inputs::from([(
+        FILE.to_owned(),
+        short_hash(format!("{settings:?}").as_bytes()),
+    )]);
+
+    // Git may ignore these.
+    let mut named = Vec::from([
+        build.get_ref().clone(),
+        ".dockerignore".to_owned(),
+        format!("{}.dockerignore", build.get_ref()),
+    ]);
+    if project.is_compose() {
+        let entries = fs::read_dir(&project.root).map_err(refused)?.flatten();
+        let files = entries
+            .filter(|entry| is_env_file(entry.file_name().as_bytes()) && entry.path().is_file());
+        named.extend(files.flat_map(|entry| entry.file_name().into_string()));
+    }
+
+    let mut patterns = Vec::new();
+    for (source, is_synced) in copied_sources(project)? {
+        if source.is_empty() {
+            let needs_all = !is_synced && rebuild.is_none();
+            patterns.extend(glob::Pattern::new("*").ok().filter(|_| needs_all));
+            continue;
+        }
+        named.extend(unlisted_files(project, &source, files));
+        if !is_synced {
+            let real = project
+                .root
+                .join(&source)
+                .canonicalize()
+                .unwrap_or_default();
+            let real = real.strip_prefix(&project.root).ok().and_then(Path::to_str);
+            patterns.extend(
+                real.into_iter()
+                    .chain([source.as_str()])
+                    .flat_map(glob::Pattern::new),
+            );
+        }
+    }
+    for entry in rebuild.iter().flatten() {
+        let path = entry
+            .get_ref()
+            .trim_start_matches("./")
+            .trim_end_matches('/');
+        let pattern =
+            glob::Pattern::new(path).map_err(|error| project.mistake(entry, error.msg))?;
+        let is_file = project.root.join(path).is_file();
+        if is_file {
+            named.push(path.to_owned());
+        } else if !files.keys().any(|file| matches(&pattern, file)) {
+            return Err(project.mistake(entry, &format!("the worktree has no file like {path}")));
+        }
+        patterns.extend((!is_file).then_some(pattern));
+    }
+
+    for path in &named {
+        match fs::read(project.root.join(path)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            bytes => {
+                let bytes = bytes.map_err(|error| about(path, &refused(error)))?;
+                inputs.insert(path.to_owned(), short_hash(&bytes));
+            }
+        }
+    }
+
+    let usual = Vec::from_iter(DEPENDENCIES.split(' ').map(str::as_bytes));
+    let is_compose = project.is_compose();
+    for (path, node) in files {
+        let (directory, name) = names::split(path);
+        let is_usual = || {
+            usual.contains(&name)
+                || name.ends_with(b".txt")
+                    && (name.starts_with(b"requirements")
+                        || names::split(directory).1 == b"requirements")
+        };
+        if is_usual()
+            || is_compose && (name.starts_with(b"Dockerfile") || name.ends_with(b".Dockerfile"))
+            || patterns.iter().any(|pattern| matches(pattern, path))
+        {
+            // A build reads what a link leads to.
+            let target = (node.kind == Kind::Link)
+                .then(|| fs::read(project.root.join(OsStr::from_bytes(path))));
+            let target = target.and_then(Result::ok).unwrap_or_default();
+            let version = [&node.hash[..], &[u8::from(node.mode & 0o100 != 0)], &target].concat();
+            inputs.insert(names::show(path), short_hash(&version));
+        }
+    }
+    Ok(inputs)
+}
+
+/// Returns what the Dockerfile reads of the worktree, each path with whether the sync keeps all its effects up to date.
+fn copied_sources(project: &Project) -> Result<Vec<(String, bool)>, Failure> {
+    // The build reports a file that cannot be read.
+    let text = fs::read(project.root.join(project.settings.build.get_ref()))
+        .and_then(|bytes| text::decode(&bytes));
+    let Ok(Ok(file)) = text.map(|text| Dockerfile::parse(&text)) else {
+        return Ok(Vec::new());
+    };
+    let args = build_args(project, false)?;
+    let (sources, folder) =
+        local_sources(&file, arguments(&args.arguments), args.target.as_deref())
+            .unwrap_or_default();
+    let dir = Path::new(
+        project
+            .settings
+            .dir
+            .as_ref()
+            .map_or(&folder, Spanned::get_ref),
+    );
+
+    let is_synced = |source: &LocalSource| {
+        let Some(destination) = source.destination.as_ref().map(Path::new) else {
+            return false;
+        };
+        let place = dir.join(&source.path);
+        let is_directory = project.root.join(&source.path).is_dir();
+        if source.is_copied_early && !is_directory {
+            false
+        } else if source.keeps_parents {
+            destination == dir
+        } else {
+            destination == place || !is_directory && Some(destination) == place.parent()
+        }
+    };
+    Ok(sources
+        .iter()
+        .map(|source| (source.path.clone(), is_synced(source)))
+        .collect())
+}
+
+/// Returns the files that `source` names although Git ignores them. A lone `*` names none in particular.
+fn unlisted_files(project: &Project, source: &str, files: &Listing) -> Vec<String> {
+    let root = glob::Pattern::escape(&project.root.to_string_lossy());
+    let found = glob::glob(&format!("{root}/{source}"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    found
+        .filter(|path| path.is_file() && !source.rsplit('/').next().is_some_and(|name| name == "*"))
+        .filter_map(|path| Some(path.strip_prefix(&project.root).ok()?.to_str()?.to_owned()))
+        .filter(|path| !files.contains_key(path.as_bytes()))
+        .collect()
+}
+
+/// A pattern also matches all below a directory.
+fn matches(pattern: &glob::Pattern, path: &[u8]) -> bool {
+    names::with_ancestors(path).any(|part| pattern.matches(&String::from_utf8_lossy(part)))
+}
+
+pub(super) fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Failure> {
+    let file = project.root.join(project.settings.build.get_ref());
+    let option = if project.is_compose() {
+        "--compose"
+    } else {
+        "--file"
+    };
+    let mut words = Vec::from([
+        option.into(),
+        file.into_os_string(),
+        project.root.clone().into(),
+    ]);
+    words.extend(["--name", "dev"].map(OsString::from));
+    let options = project.settings.options.as_ref();
+    words.extend(
+        options
+            .into_iter()
+            .flat_map(|options| options.get_ref())
+            .map(OsString::from),
+    );
+
+    let parsed =
+        BuildArgs::augment_args(Command::new("").no_binary_name(true)).try_get_matches_from(words);
+    let args = parsed
+        .and_then(|parsed| BuildArgs::from_arg_matches(&parsed))
+        .map_err(|error| {
+            let text = error.to_string();
+            let problem = text
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .trim_start_matches("error: ");
+            let failure = options.map_or_else(
+                || Failure::usage(problem, ""),
+                |options| project.mistake(options, problem),
+            );
+            failure.and("`fpagent image build --help` lists the options")
+        })?;
+    Ok(BuildArgs {
+        pull: args.pull || pulls,
+        ..args
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tree::Node;
+
+    use super::*;
+
+    /// Returns the inputs other than the build's own files. Git lists all files except `.env` and `key`.
+    fn inputs(dockerfile: &str, settings: &str) -> Result<String, Failure> {
+        let folder = tempfile::tempdir()?;
+        let root = folder.path().canonicalize()?;
+        let listed = [
+            "app.py",
+            "conf/dev",
+            "conf/prod",
+            "deps.in",
+            "src/a",
+            "web/package.json",
+        ];
+        for path in listed
+            .iter()
+            .chain(&[".env", "key"])
+            .map(|path| root.join(path))
+        {
+            fs::create_dir_all(path.with_file_name(""))?;
+            fs::write(path, "")?;
+        }
+        std::os::unix::fs::symlink("src", root.join("link"))?;
+        fs::write(
+            root.join("Dockerfile"),
+            format!("FROM a AS first\nWORKDIR /app\n{dockerfile}"),
+        )?;
+        fs::write(root.join(FILE), format!("build = 'Dockerfile'\n{settings}"))?;
+
+        let files = Listing::from_iter(listed.map(|path| (path.into(), Node::default())));
+        let mut paths = Vec::from_iter(of(&Project::read(&root)?, &files)?.into_keys());
+        let is_always_there =
+            |path: &String| ["Dockerfile", FILE, "web/package.json"].contains(&path.as_str());
+        assert_eq!(
+            paths.extract_if(.., |path| is_always_there(path)).count(),
+            3
+        );
+        Ok(paths.join(" "))
+    }
+
+    #[test]
+    fn whatever_a_sync_cannot_update_rebuilds() {
+        let all = "app.py conf/dev conf/prod deps.in src/a";
+        for (dockerfile, settings, expected) in [
+            ("COPY . .\nRUN make", "", ""),
+            ("COPY *.py ./\nCOPY src src\nCOPY * ./", "", ""),
+            ("COPY . .", "rebuild = ['./src/', '*.py']", "app.py src/a"),
+            (
+                "COPY conf/dev /etc/\nCOPY src .",
+                "rebuild = []",
+                "conf/dev src/a",
+            ),
+            ("COPY key .env* ./", "", ".env key"),
+            ("COPY link /srv", "", "src/a"),
+            ("COPY . /srv", "", all),
+            ("COPY . /srv", "rebuild = ['src']", "src/a"),
+            ("COPY deps.in .\nRUN install\nCOPY . .", "", "deps.in"),
+            (
+                "RUN --mount=type=bind,source=deps.in,target=/d install",
+                "",
+                "deps.in",
+            ),
+            (
+                "ARG E=prod\nCOPY conf/$E /etc/c",
+                "options = ['--build-arg', 'E=dev']",
+                "conf/dev",
+            ),
+            (
+                "COPY src src\nFROM a\nWORKDIR /app\nCOPY --from=first /app/src /srv",
+                "",
+                "src/a",
+            ),
+            (
+                "COPY . .\nFROM a\nCOPY . /srv",
+                "options = ['--target', 'first']",
+                "",
+            ),
+            ("COPY . /srv\nFROM a\nWORKDIR /app\nCOPY . .", "", ""),
+        ] {
+            assert_eq!(
+                inputs(dockerfile, settings).unwrap(),
+                expected,
+                "{dockerfile}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_pattern_without_files_names_its_line() {
+        let failure = inputs("", "rebuild = ['requirments.txt']").unwrap_err();
+        assert!(
+            failure
+                .message()
+                .starts_with("forkypig.toml, line 2: the worktree has no file like")
+        );
+    }
+}

@@ -1,0 +1,133 @@
+//! What all commands must do for the machines of `fpagent dev`: keep them while they may have work, and save what requests have
+//! stored before a step. They find a worktree's state by its machine's name, from any directory.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::symlink,
+    path::PathBuf,
+    time::Duration,
+};
+
+use builder::machine::{RunningVm, tool};
+use client::{ask, change, failure::Failure, reach::Reach};
+use guest::{container::BUSYBOX, steps::LABEL};
+use proto::v1::{GetVmRequest, Keep, Reason, keep::HowLong, set_keep_request::Object};
+use ulid::Ulid;
+
+use super::apply::records;
+use crate::{context::Context, project::Identity};
+
+/// A file in the worktree's state. Each running command has a shared lock on it.
+pub(super) const COMMANDS: &str = "commands.lock";
+/// A file in the worktree's state. It exists if a port has got a request since the last step.
+const REQUESTS: &str = "requests";
+/// A label of the machines of worktrees. Its value is the machine's name, which tells it from its forks.
+pub(super) const MACHINE_LABEL: &str = "dev";
+
+/// Has a link to the state of each worktree, named after its machine.
+fn links() -> Result<PathBuf, Failure> {
+    Ok(records()?.with_file_name("machines"))
+}
+
+fn state_of(vm: &str) -> Option<PathBuf> {
+    let link = links().ok()?.join(vm);
+    (vm.starts_with("dev-") && link.exists()).then_some(link)
+}
+
+/// Lets other commands find the state of a worktree.
+pub(super) fn register(identity: &Identity) -> Result<(), Failure> {
+    let link = links()?.join(&identity.vm);
+    if link.read_link().is_ok_and(|state| state == identity.state) {
+        return Ok(());
+    }
+    let new = link.with_extension(Ulid::generate().to_string());
+    fs::create_dir_all(links()?)?;
+    symlink(&identity.state, &new)?;
+    Ok(fs::rename(new, link)?)
+}
+
+/// If `vm` is the machine of a worktree, keeps it until the first sync after the result is dropped.
+pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Failure> {
+    let may_be_id = Ulid::from_string(vm).is_ok() && links().is_ok_and(|links| links.exists());
+    if !vm.starts_with("dev-") && !may_be_id {
+        return Ok(None);
+    }
+
+    let reach = context.reach()?;
+    let mut vm = vm.to_owned();
+    if state_of(&vm).is_none() {
+        // The command itself reports a VM that cannot be found.
+        match ask!(reach, vms.get_vm, GetVmRequest { vm: vm.clone() }) {
+            Ok(found) if found.labels.get(MACHINE_LABEL) == Some(&found.name) => vm = found.name,
+            _ => return Ok(None),
+        }
+    }
+
+    let lock = state_of(&vm)
+        .map(|state| File::create(state.join(COMMANDS)))
+        .transpose()?;
+    lock.as_ref().map_or(Ok(()), File::lock_shared)?;
+    set_lifetime(&reach, &vm, None).await?;
+    save_requests(&reach, &vm).await?;
+    Ok(lock)
+}
+
+/// Like [`hold`] for a command that is no step, and that can make the machine have work again.
+pub(super) async fn keep_for_sync(context: &Context, vm: &str) -> Result<(), Failure> {
+    match state_of(vm) {
+        Some(_) => set_lifetime(&context.reach()?, vm, None).await,
+        None => Ok(()),
+    }
+}
+
+/// Returns a function that must be called with each piece of data that goes to a port of `vm`.
+pub(super) fn request_marker(vm: &str) -> impl Fn(&[u8]) + use<> {
+    let marker = state_of(vm).map(|state| state.join(REQUESTS));
+    move |data| {
+        if let Some(marker) = marker.as_ref().filter(|_| !data.is_empty()) {
+            let _the_worktree_may_be_gone = File::create(marker);
+        }
+    }
+}
+
+/// Makes the requests to the ports a step of their own, so that an undo of the next command keeps what they have stored.
+pub(super) async fn save_requests(reach: &Reach, vm: &str) -> Result<(), Failure> {
+    match state_of(vm).map(|state| fs::remove_file(state.join(REQUESTS))) {
+        Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        Some(Ok(())) => {
+            let mut start = tool(&[BUSYBOX, "true"]);
+            start
+                .env
+                .push(format!("{LABEL}=(requests to the ports)").into());
+            RunningVm::new(reach, vm.to_owned()).run(start).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Does nothing if the VM is missing.
+pub(super) async fn set_lifetime(
+    reach: &Reach,
+    vm: &str,
+    keep: Option<Keep>,
+) -> Result<(), Failure> {
+    let object = Some(Object::Vm(vm.to_owned()));
+    match change!(
+        reach,
+        leases.set_keep,
+        SetKeepRequest {
+            object: object,
+            keep: keep
+        }
+    ) {
+        Err(failure) if failure.reason == Reason::NotFound => Ok(()),
+        set => set.map(drop),
+    }
+}
+
+pub(super) fn ttl(time: Duration) -> Keep {
+    Keep {
+        how_long: Some(HowLong::TtlMs(units::millis(time))),
+    }
+}
