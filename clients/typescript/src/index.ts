@@ -1,5 +1,7 @@
 /** Forks, undoes and maps running virtual machines of a Forky Pig cluster. Begin with {@link Cluster}. */
 
+/// <reference types="node" preserve="true" />
+
 export type { CallOptions } from "./api.js";
 export type { ApplyOptions } from "./apply.js";
 export { Cluster, type ClusterOptions, type CreateOptions } from "./cluster.js";
