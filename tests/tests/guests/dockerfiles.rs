@@ -94,6 +94,29 @@ fn a_build_is_warm_and_repeats_only_what_changed() -> anyhow::Result<()> {
         assert_eq!(words(vm, "wget -qO- http://127.0.0.1/last")?, last);
     }
 
+    // Builds of one name wait for each other, and one without changes keeps the result.
+    fp("vm rm --force cold")?;
+    let result = || anyhow::Ok(node.json(&["snapshot", "show", "app"])?["id"].clone());
+    let old = result()?;
+    fs::write(
+        folder.join("app/Dockerfile"),
+        format!("{DOCKERFILE}{READY}"),
+    )?;
+    let again = || {
+        image(
+            &cluster,
+            "build app --memory 256M --disk 1G --build-arg WORD=given",
+        )?
+        .success()
+    };
+    std::thread::scope(|scope| {
+        let other = scope.spawn(again);
+        again().and(other.join().unwrap())
+    })?;
+    let new = result()?;
+    again()?;
+    assert!(new != old && result()? == new);
+
     fp("snapshot create warm mine")?;
     image(&cluster, "build app -t mine")?.refused(&["was not made by a build"])
 }

@@ -21,7 +21,7 @@ use self::{docker::script, images::Images, model::Model};
 use crate::{
     base,
     cluster::{Cluster, last_vm, new_name},
-    dockerfile::{check_name, repeat_until_success, store_config},
+    dockerfile::{check_name, lock_result, repeat_until_success, store_config},
     machine::{RunningVm, check, show, tool},
     steps::{CacheOptions, Steps, VmOptions},
     tiny::Tiny,
@@ -118,6 +118,9 @@ pub async fn build(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<Snapsh
     let name = &inputs.name;
     check_name(cluster, name).await?;
     let last_step = build_warm(cluster, inputs).await?;
+    if let Some(snapshot) = lock_result(cluster, name, &last_step).await? {
+        return Ok(snapshot);
+    }
 
     let machine = cluster.fork(&last_step, last_vm(name)).await?;
     let warm = cluster.capture(&machine).await?;

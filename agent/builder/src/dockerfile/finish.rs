@@ -7,13 +7,13 @@ use client::{
     progress::Progress,
 };
 use guest::container::{BUSYBOX, CONFIG, Config};
-use proto::v1::{ExecStart, Image, Snapshot, exec_end::How};
+use proto::v1::{ExecStart, Image, Snapshot, SnapshotState, exec_end::How};
 use serde_json::json;
 
 use super::stage::Built;
 use crate::{
     base::{self, is_built},
-    cluster::{Cluster, PREFIX, last_vm},
+    cluster::{Cluster, PREFIX, cache_name, last_vm},
     machine::{RunningVm, check, program, show, tool},
     work::{about, refused},
 };
@@ -44,18 +44,49 @@ pub(crate) async fn check_name(cluster: Cluster<'_>, name: &str) -> Result<(), F
     Err(Failure::refused(problem, "choose another name with -t"))
 }
 
+/// Waits for other builds of `name`, and locks them out until the lease ends. Returns the snapshot of that name if it is
+/// the result of `last_step` already.
+pub(crate) async fn lock_result(
+    cluster: Cluster<'_>,
+    name: &str,
+    last_step: &str,
+) -> Result<Option<Snapshot>, Failure> {
+    cluster.lock(&cache_name(&json!(last_vm(name)))).await?;
+    check_name(cluster, name).await?;
+    match cluster.snapshot(name).await? {
+        Some(found)
+            if found.parent == last_step
+                && found.state() == SnapshotState::Ready
+                && cluster.suits(&found).await? =>
+        {
+            Ok(Some(found))
+        }
+        _ => Ok(None),
+    }
+}
+
 pub(super) async fn finish(
     cluster: Cluster<'_>,
     built: Built<'_>,
     name: &str,
     timeout: Duration,
 ) -> Result<(Snapshot, Image), Failure> {
-    let Built { scope, steps } = built;
-    let machine = cluster.fork(&steps.end().await?, last_vm(name)).await?;
-    store_config(&machine, &scope.config).await?;
-
     // The image gets the disk as it is before the entry point has run.
-    let cold = cluster.capture(&machine).await?;
+    let Built { scope, mut steps } = built;
+    let inputs = json!(["result", scope.config, scope.ready]);
+    let storing = steps.step(inputs, async |machine| {
+        store_config(machine, &scope.config).await
+    });
+    storing.await?;
+    let cold = steps.end().await?;
+
+    if let Some(snapshot) = lock_result(cluster, name, &cold).await?
+        && let Some(image) = cluster.image(name).await?
+    {
+        return Ok((snapshot, image));
+    }
+
+    let machine = cluster.fork(&cold, last_vm(name)).await?;
     match &scope.ready {
         None => {
             machine
@@ -77,8 +108,9 @@ pub(super) async fn finish(
             .await
             .map_err(|failure| failure.and(hint))?;
     }
-    let image = cluster.commit(&cold, name).await?;
+    // The image comes last, so that an interrupted build never leaves one beside the snapshot of another.
     let snapshot = cluster.name(&warm, name, None).await?;
+    let image = cluster.commit(&cold, name).await?;
     base::remove_unused(cluster).await?;
     Ok((snapshot, image))
 }

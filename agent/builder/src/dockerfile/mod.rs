@@ -11,7 +11,7 @@ use client::failure::Failure;
 use container::dockerfile::Scope;
 use proto::v1::{Image, Snapshot};
 
-pub(crate) use self::finish::{check_name, repeat_until_success};
+pub(crate) use self::finish::{check_name, lock_result, repeat_until_success};
 use self::stage::Stages;
 pub use self::{
     finish::{store_config, wait_until_ready},

@@ -8,6 +8,7 @@ use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
     forward_response::Part as Out,
 };
+use serde_json::json;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, lookup_host},
@@ -46,10 +47,18 @@ pub(crate) async fn run(context: &Context, args: ForwardArgs) -> Result<(), Fail
             Failure::refused(format!("cannot listen on {}: {error}", pair.local), hint)
         })?;
         let address = listener.local_addr()?;
-        context.say(format_args!(
-            "forwarding {address} to port {} of {}; Ctrl-C ends it",
-            pair.guest, args.vm
-        ))?;
+        let forwarding = json!({
+            "vm": args.vm,
+            "address": address,
+            "localPort": address.port(),
+            "guestPort": pair.guest,
+        });
+        context.stream([forwarding].into_iter(), |_| {
+            format!(
+                "forwarding {address} to port {} of {}; Ctrl-C ends it",
+                pair.guest, args.vm
+            )
+        })?;
 
         let reach = Rc::clone(&reach);
         let target = ForwardStart {
