@@ -129,7 +129,7 @@ test('create', async () => {
   assert.deepEqual((await sandbox.getInfo()).metadata, { job: '1' })
   assert((await sandbox.isRunning()) && (await Sandbox.kill(sandbox.sandboxId)) && !(await sandbox.isRunning()))
   await assert.rejects(sandbox.connect(), e2b.SandboxNotFoundError)
-  await assert.rejects(sandbox.commands.run('true'), e2b.SandboxNotFoundError)
+  await assert.rejects(sandbox.commands.run('true'), e2b.SandboxNotRunningError)
   await assert.rejects(Sandbox.create({ apiKey: 'e2b_0000' }), e2b.AuthenticationError)
 })
 

@@ -66,7 +66,7 @@ def test_a_project_is_built_once_and_its_services_are_reached(tmp_path):
         return built.stderr
 
     build()
-    assert build().count("unchanged") == 4
+    assert build().count("unchanged") == 3
 
     fp("fork", "@shop", "--name", "v", "--node", "node2")
     try:
