@@ -177,7 +177,8 @@ def test_commands_that_overlap_lose_no_edit_and_keep_the_machine(tree):
 
 def test_only_what_a_command_can_have_read_is_the_base_of_its_changes(tree):
     tree.sh("echo \"host = 'old'\" >a.py")
-    formatter = tree.start("dev", "--", "sh", "-ec", "cp a.py /a; echo read; read line; tr \"'\" '\"' </a >a.py")
+    script = "cp a.py /a; echo read; read line; tr \"'\" '\"' </a >a.py"
+    formatter = tree.start("dev", "--", "sh", "-ec", script)
     assert formatter.stdout.readline() == "read\n"
     tree.sh("sed -i s/old/new/ a.py; echo unused >>index.html")
     tree.dev("sed -i /unused/d index.html")
@@ -185,7 +186,7 @@ def test_only_what_a_command_can_have_read_is_the_base_of_its_changes(tree):
     assert tree.sh("cat a.py index.html") == "host = 'new'\none\n"
     tree.fp("dev", "--ours")
 
-    # Nothing says when a program that `exec` runs has read the file, even if it was started elsewhere and by the VM's id.
+    # Nothing says when `exec` has read the file. It is also noticed from elsewhere, and by the VM's id.
     [vm] = data("vm", "ls")["items"]
     script = "cp text /old; echo read; read line; sed s/1/guest/ /old >text"
     running = type(tree)(tree.path.parent).start("exec", "-i", vm["id"], "--", "sh", "-ec", script)

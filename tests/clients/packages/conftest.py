@@ -57,8 +57,8 @@ def node(tmp_path_factory):
         if check_types:
             options = ["--strict", "--noEmit", "--module", "nodenext", "--target", "esnext"]
             subprocess.run(["npx", "tsc", *options, "main.mts"], cwd=project, check=True)
-        done = subprocess.run(["node", "--test-reporter", "tap", "main.mts", *arguments], cwd=project, capture_output=True,
-                              text=True, timeout=600)
+        done = subprocess.run(["node", "--test-reporter", "tap", "main.mts", *arguments], cwd=project,
+                              capture_output=True, text=True, timeout=600)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
