@@ -7,9 +7,10 @@
 //!
 //! There is no authentication, because the channel has no third party. The cipher is BLAKE3's output stream.
 
-use std::{hint::black_box, io};
+use std::hint::black_box;
 
 use curve25519_dalek::MontgomeryPoint;
+#[cfg(target_os = "linux")]
 use rustix::rand::{GetRandomFlags, getrandom};
 use zeroize::{Zeroize as _, Zeroizing};
 
@@ -22,7 +23,8 @@ const STACK_WORDS: usize = 8 << 10;
 pub struct OneTimeKey(Box<Zeroizing<[u8; 32]>>);
 
 impl OneTimeKey {
-    pub fn generate() -> io::Result<Self> {
+    #[cfg(target_os = "linux")]
+    pub fn generate() -> std::io::Result<Self> {
         let mut key = Box::new(Zeroizing::new([0; 32]));
         // The kernel never cuts a request of this size short.
         getrandom(&mut key[..], GetRandomFlags::empty())?;
