@@ -1,5 +1,6 @@
 """`fpagent dev` in worktrees."""
 
+import json
 import re
 import shlex
 import signal
@@ -210,6 +211,17 @@ def test_an_undo_keeps_what_requests_have_stored(tree):
     finally:
         watch.send_signal(signal.SIGINT)
         watch.communicate()
+
+
+def test_a_forwarded_port_keeps_the_machine_until_the_next_sync(tree):
+    tree.dev("true")
+    forward = tree.start("forward", ".", "0:8000", "-o", "json")
+    try:
+        assert httpx.get(f"http://127.0.0.1:{json.loads(forward.stdout.readline())['localPort']}").text == "one\n"
+    finally:
+        forward.send_signal(signal.SIGINT)
+        forward.communicate()
+    assert not data("vm", "ls")["items"][0].get("expiresAt")
 
 
 def test_ignore_rules_hide_no_work(tree):

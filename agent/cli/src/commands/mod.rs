@@ -78,10 +78,12 @@ pub async fn execute(
     command: CliCommand,
     program: fn() -> Command,
 ) -> Result<(), Failure> {
-    if let CliCommand::Undo(args) = &command
-        && args.redo
-    {
-        worktree_vm::keep_for_sync(&context, &args.vm).await?;
+    match &command {
+        CliCommand::Undo(args) if args.redo => {
+            worktree_vm::keep_for_sync(&context, &args.vm).await?
+        }
+        CliCommand::Forward(args) => worktree_vm::keep_for_sync(&context, &args.vm).await?,
+        _ => {}
     }
     let _worktrees_lock = match changed_vm(&command) {
         Some(vm) => worktree_vm::hold(&context, &vm).await?,

@@ -3,7 +3,6 @@
 
 use std::{
     fs::{self, File},
-    io,
     os::unix::fs::symlink,
     path::PathBuf,
     time::Duration,
@@ -73,7 +72,7 @@ pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Fa
     Ok(lock)
 }
 
-/// Like [`hold`] for a command that is no step, and that can make the machine have work again.
+/// Keeps the machine of a worktree until its next sync. For commands that can change its files without running a program.
 pub(super) async fn keep_for_sync(context: &Context, vm: &str) -> Result<(), Failure> {
     match state_of(vm) {
         Some(_) => set_lifetime(&context.reach()?, vm, None).await,
@@ -93,17 +92,22 @@ pub(super) fn request_marker(vm: &str) -> impl Fn(&[u8]) + use<> {
 
 /// Makes the requests to the ports a step of their own, so that an undo of the next command keeps what they have stored.
 pub(super) async fn save_requests(reach: &Reach, vm: &str) -> Result<(), Failure> {
-    match state_of(vm).map(|state| fs::remove_file(state.join(REQUESTS))) {
-        Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
-        Some(Ok(())) => {
-            let mut start = tool(&[BUSYBOX, "true"]);
-            start
-                .env
-                .push(format!("{LABEL}=(requests to the ports)").into());
-            RunningVm::new(reach, vm.to_owned()).run(start).await
-        }
-        _ => Ok(()),
+    let marker = state_of(vm).map(|state| state.join(REQUESTS));
+    let Some(marker) = marker.filter(|marker| marker.exists()) else {
+        return Ok(());
+    };
+
+    // A request during the step creates the marker again.
+    let _another_command_was_first = fs::remove_file(&marker);
+    let mut start = tool(&[BUSYBOX, "true"]);
+    start
+        .env
+        .push(format!("{LABEL}=(requests to the ports)").into());
+    let saved = RunningVm::new(reach, vm.to_owned()).run(start).await;
+    if saved.is_err() {
+        File::create(marker)?;
     }
+    saved
 }
 
 /// Does nothing if the VM is missing.
