@@ -13,7 +13,7 @@ use clap::{Args as _, Command, FromArgMatches as _};
 use client::failure::Failure;
 use container::dockerfile::{Dockerfile, LocalSource, local_sources};
 use toml::Spanned;
-use tree::{Kind, mirror::Listing, names};
+use tree::{Kind, Node, mirror::Listing, names};
 
 use crate::{
     args::build::BuildArgs,
@@ -30,77 +30,24 @@ const DEPENDENCIES: &str = "build.gradle build.gradle.kts bun.lock Cargo.lock Ca
 /// What a warm snapshot was built from: a short hash for each file, and for the settings.
 pub type Inputs = BTreeMap<String, String>;
 
-/// `files` are those of the worktree.
+/// The files that the settings and the Dockerfile make inputs.
+#[derive(Default)]
+struct Selection {
+    /// These are read from the disk, because Git may ignore them.
+    named: Vec<String>,
+    /// These select among the files that Git lists.
+    patterns: Vec<glob::Pattern>,
+}
+
+/// Returns the present inputs of the project's build. `files` are those of the worktree.
 pub(super) fn of(project: &Project, files: &Listing) -> Result<Inputs, Failure> {
-    let Settings {
-        build,
-        dir,
-        rebuild,
-        options,
-        ..
-    } = &project.settings;
-    let settings = (
-        build.get_ref(),
-        dir.as_ref().map(Spanned::get_ref),
-        options.as_ref().map(Spanned::get_ref),
-    );
-    let mut inputs = Inputs::from([(
-        FILE.to_owned(),
-        short_hash(format!("{settings:?}").as_bytes()),
-    )]);
+    let mut selection = Selection::default();
+    selection.add_build_files(project)?;
+    selection.add_copied(project, files)?;
+    selection.add_rebuild_setting(project, files)?;
 
-    // Git may ignore these.
-    let mut named = Vec::from([
-        build.get_ref().clone(),
-        ".dockerignore".to_owned(),
-        format!("{}.dockerignore", build.get_ref()),
-    ]);
-    if project.is_compose() {
-        let entries = fs::read_dir(&project.root).map_err(refused)?.flatten();
-        let files = entries
-            .filter(|entry| is_env_file(entry.file_name().as_bytes()) && entry.path().is_file());
-        named.extend(files.flat_map(|entry| entry.file_name().into_string()));
-    }
-
-    let mut patterns = Vec::new();
-    for (source, is_synced) in copied_sources(project)? {
-        if source.is_empty() {
-            let needs_all = !is_synced && rebuild.is_none();
-            patterns.extend(glob::Pattern::new("*").ok().filter(|_| needs_all));
-            continue;
-        }
-        named.extend(unlisted_files(project, &source, files));
-        if !is_synced {
-            let real = project
-                .root
-                .join(&source)
-                .canonicalize()
-                .unwrap_or_default();
-            let real = real.strip_prefix(&project.root).ok().and_then(Path::to_str);
-            patterns.extend(
-                real.into_iter()
-                    .chain([source.as_str()])
-                    .flat_map(glob::Pattern::new),
-            );
-        }
-    }
-    for entry in rebuild.iter().flatten() {
-        let path = entry
-            .get_ref()
-            .trim_start_matches("./")
-            .trim_end_matches('/');
-        let pattern =
-            glob::Pattern::new(path).map_err(|error| project.mistake(entry, error.msg))?;
-        let is_file = project.root.join(path).is_file();
-        if is_file {
-            named.push(path.to_owned());
-        } else if !files.keys().any(|file| matches(&pattern, file)) {
-            return Err(project.mistake(entry, &format!("the worktree has no file like {path}")));
-        }
-        patterns.extend((!is_file).then_some(pattern));
-    }
-
-    for path in &named {
+    let mut inputs = Inputs::from([(FILE.to_owned(), settings_hash(&project.settings))]);
+    for path in &selection.named {
         match fs::read(project.root.join(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             bytes => {
@@ -113,26 +60,112 @@ pub(super) fn of(project: &Project, files: &Listing) -> Result<Inputs, Failure> 
     let usual = Vec::from_iter(DEPENDENCIES.split(' ').map(str::as_bytes));
     let is_compose = project.is_compose();
     for (path, node) in files {
-        let (directory, name) = names::split(path);
-        let is_usual = || {
-            usual.contains(&name)
-                || name.ends_with(b".txt")
-                    && (name.starts_with(b"requirements")
-                        || names::split(directory).1 == b"requirements")
-        };
-        if is_usual()
+        let name = names::split(path).1;
+        if usual.contains(&name)
+            || is_python_requirements(path)
             || is_compose && (name.starts_with(b"Dockerfile") || name.ends_with(b".Dockerfile"))
-            || patterns.iter().any(|pattern| matches(pattern, path))
+            || selection
+                .patterns
+                .iter()
+                .any(|pattern| matches(pattern, path))
         {
-            // A build reads what a link leads to.
-            let target = (node.kind == Kind::Link)
-                .then(|| fs::read(project.root.join(OsStr::from_bytes(path))));
-            let target = target.and_then(Result::ok).unwrap_or_default();
-            let version = [&node.hash[..], &[u8::from(node.mode & 0o100 != 0)], &target].concat();
-            inputs.insert(names::show(path), short_hash(&version));
+            inputs.insert(names::show(path), version_hash(project, path, node));
         }
     }
     Ok(inputs)
+}
+
+impl Selection {
+    fn add_build_files(&mut self, project: &Project) -> Result<(), Failure> {
+        let build = project.settings.build.get_ref();
+        self.named.extend([
+            build.clone(),
+            ".dockerignore".to_owned(),
+            format!("{build}.dockerignore"),
+        ]);
+        if project.is_compose() {
+            let entries = fs::read_dir(&project.root).map_err(refused)?.flatten();
+            let files = entries.filter(|entry| {
+                is_env_file(entry.file_name().as_bytes()) && entry.path().is_file()
+            });
+            self.named
+                .extend(files.flat_map(|entry| entry.file_name().into_string()));
+        }
+        Ok(())
+    }
+
+    fn add_copied(&mut self, project: &Project, files: &Listing) -> Result<(), Failure> {
+        for (source, is_synced) in copied_sources(project)? {
+            // With `rebuild`, the user says which files matter to a copy of the whole project.
+            if source.is_empty() {
+                if !is_synced && project.settings.rebuild.is_none() {
+                    self.patterns.extend(glob::Pattern::new("*"));
+                }
+                continue;
+            }
+
+            self.named.extend(unlisted_files(project, &source, files));
+            if !is_synced {
+                self.patterns.extend(glob::Pattern::new(&source));
+
+                // The source may be a link to a directory of the project.
+                let real = project
+                    .root
+                    .join(&source)
+                    .canonicalize()
+                    .unwrap_or_default();
+                let real = real.strip_prefix(&project.root).ok().and_then(Path::to_str);
+                self.patterns
+                    .extend(real.into_iter().flat_map(glob::Pattern::new));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_rebuild_setting(&mut self, project: &Project, files: &Listing) -> Result<(), Failure> {
+        for entry in project.settings.rebuild.iter().flatten() {
+            let path = entry
+                .get_ref()
+                .trim_start_matches("./")
+                .trim_end_matches('/');
+            let pattern =
+                glob::Pattern::new(path).map_err(|error| project.mistake(entry, error.msg))?;
+            if project.root.join(path).is_file() {
+                self.named.push(path.to_owned());
+            } else if files.keys().any(|file| matches(&pattern, file)) {
+                self.patterns.push(pattern);
+            } else {
+                return Err(
+                    project.mistake(entry, &format!("the worktree has no file like {path}"))
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Covers only the settings that affect a build.
+fn settings_hash(settings: &Settings) -> String {
+    let values = (
+        settings.build.get_ref(),
+        settings.dir.as_ref().map(Spanned::get_ref),
+        settings.options.as_ref().map(Spanned::get_ref),
+    );
+    short_hash(format!("{values:?}").as_bytes())
+}
+
+/// Covers a file's content, whether it is executable, and the content that a link leads to.
+fn version_hash(project: &Project, path: &[u8], node: &Node) -> String {
+    let target =
+        (node.kind == Kind::Link).then(|| fs::read(project.root.join(OsStr::from_bytes(path))));
+    let target = target.and_then(Result::ok).unwrap_or_default();
+    short_hash(&[&node.hash[..], &[u8::from(node.mode & 0o100 != 0)], &target].concat())
+}
+
+fn is_python_requirements(path: &[u8]) -> bool {
+    let (directory, name) = names::split(path);
+    name.ends_with(b".txt")
+        && (name.starts_with(b"requirements") || names::split(directory).1 == b"requirements")
 }
 
 /// Returns what the Dockerfile reads of the worktree, each path with whether the sync keeps all its effects up to date.
@@ -240,8 +273,6 @@ pub(super) fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Fa
 
 #[cfg(test)]
 mod tests {
-    use tree::Node;
-
     use super::*;
 
     /// Returns the inputs other than the build's own files. Git lists all files except `.env` and `key`.
