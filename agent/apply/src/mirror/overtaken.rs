@@ -52,7 +52,7 @@ pub(super) async fn base(
 
     let origin = closest(guest, path, result, &versions).await?;
     Ok(match writer {
-        // It may just as well have taken back the edit on purpose. Without a base, the user decides.
+        // The program may have reverted the edit on purpose. A missing base makes this a conflict, so the user decides.
         Writer::Unknown if result.exists() && !origin.is_like(&synced) => Node::default(),
         _ => origin,
     })
