@@ -1,4 +1,8 @@
 //! Limits how much work of one kind runs on this node at once, so that the first requests of a burst finish early.
+//!
+//! A node cannot know what a new job will ask of it, but each job asks for one thing at a time. So a job may begin if the line
+//! would serve one request of each older job within [`LONGEST_BACKLOG`]. Its later requests then wait about that long once they
+//! are overdue, and none of them needs to be refused.
 
 mod line;
 
@@ -20,6 +24,10 @@ const BREAK: Duration = Duration::from_millis(500);
 /// How often a break checks whether it is still of use.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// After this wait, a request that cannot be refused comes before those of older jobs.
+const OVERDUE: Duration = Duration::from_secs(15);
+/// Clients give a call 60 s. That leaves time for [`OVERDUE`], and for requests that cost three times the average.
+const LONGEST_BACKLOG: Duration = Duration::from_secs(15);
 /// How long a request watches its line before it predicts its wait. A shorter time would judge by one slow turn.
 const PREDICT_AFTER: Duration = Duration::from_secs(5);
 
@@ -89,21 +97,23 @@ impl Turns {
 
     /// Like [`Self::take`], but the request also waits for `gate` once it is the first of its owner and a turn is free.
     pub async fn take_after(&self, by: Requester<'_>, gate: impl Future<Output = ()>) -> Turn {
-        self.take_from(&self.join(by), gate).await
+        self.take_from(&self.join(by, OVERDUE), gate).await
     }
 
-    /// Like [`Self::take_after`], but gives up after `limit`, or as soon as the line moves much too slowly for that.
+    /// Like [`Self::take_after`], for the first request of a job. Gives up after `limit`, or once the line is too long for one
+    /// more job. Until shortly before the limit, it lets older jobs finish.
     pub async fn take_within(
         &self,
         by: Requester<'_>,
         gate: impl Future<Output = ()>,
         limit: Duration,
     ) -> Result<Turn, TooLate> {
-        let place = self.join(by);
+        let due_in = limit.saturating_sub(LONGEST_BACKLOG);
+        let place = self.join(by, due_in);
         tokio::select! {
             biased;
             turn = self.take_from(&place, gate) => Ok(turn),
-            too_late = watch(&place, limit) => Err(too_late),
+            too_late = watch(&place, due_in, limit) => Err(too_late),
         }
     }
 
@@ -141,27 +151,26 @@ impl Turns {
         *self.full_since.lock() = Some(Instant::now());
     }
 
-    fn join(&self, by: Requester<'_>) -> Place {
+    fn join(&self, by: Requester<'_>, due_in: Duration) -> Place {
         let mut owners = self.owners.lock();
         owners.retain(|_, line| Arc::strong_count(line) > 1);
         let line = owners.entry(by.owner.to_owned()).or_default();
-        line.join(by.seniority)
+        line.join(by.seniority, due_in)
     }
 }
 
-/// Returns when a request cannot get its turn within `limit`.
-async fn watch(place: &Place, limit: Duration) -> TooLate {
-    let first_ahead = place.ahead();
+/// Returns when a job that is overdue after `due_in` cannot begin within `limit`.
+async fn watch(place: &Place, due_in: Duration, limit: Duration) -> TooLate {
     loop {
         sleep(PREDICT_AFTER / 5).await;
-        let (ahead, waited) = (place.ahead(), place.waited());
-        let expected = waited + waited * ahead / (first_ahead - ahead).max(1);
+        let waited = place.waited();
+        let backlog = place.backlog();
 
-        // An early prediction may rest on a stall, so it must be further beyond the limit. A late one is still too high, because
-        // an overdue request comes first.
-        let margin = 1.5 * (limit / 2).div_duration_f64(waited).max(1.0).powi(2);
-        if waited >= limit || waited >= PREDICT_AFTER && expected > limit.mul_f64(margin) {
-            return TooLate(expected);
+        // The line may shrink until the request is overdue, so an earlier prediction must be further beyond the limit.
+        let margin = due_in.div_duration_f64(waited).max(1.0);
+        let is_hopeless = waited >= PREDICT_AFTER && backlog > LONGEST_BACKLOG.mul_f64(margin);
+        if waited >= limit || is_hopeless {
+            return TooLate(waited.max(due_in) + backlog);
         }
     }
 }
@@ -243,8 +252,62 @@ mod tests {
         .await;
 
         // In the order of the requests, no job would end before 36 s.
-        assert!(ends[0].0 <= 3 && ends[20].0 <= 24, "{ends:?}");
-        assert!(ends.iter().all(|(_, wait)| *wait <= 31), "{ends:?}");
+        assert!(ends[0].0 <= 3 && ends[20].0 <= 26, "{ends:?}");
+        assert!(ends.iter().all(|(_, wait)| *wait <= 18), "{ends:?}");
+    }
+
+    /// Runs a job whose steps cost `steps` milliseconds. Returns its longest wait.
+    async fn job(turns: &Turns, steps: &[u64]) -> Result<Duration, TooLate> {
+        let born = Instant::now();
+        let limit = Duration::from_secs(50);
+        let mut turn = turns.take_within("a".into(), async {}, limit).await?;
+        let mut longest_wait = born.elapsed();
+
+        for (number, cost) in steps.iter().enumerate() {
+            if number > 0 {
+                let by = Requester {
+                    owner: "a",
+                    seniority: born.elapsed(),
+                };
+                let asked = Instant::now();
+                drop(turn);
+                // The client needs a moment for its next request.
+                sleep(Duration::from_millis(20)).await;
+                turn = turns.take_after(by, async {}).await;
+                longest_wait = longest_wait.max(asked.elapsed());
+            }
+            sleep(Duration::from_millis(*cost)).await;
+        }
+        Ok(longest_wait)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_is_refused_at_its_beginning_or_never_waits_too_long() {
+        // An episode of a training run on a fast and on a slow host, and a job that consists of one command.
+        let fast = [40, 230, 80, 85, 65, 70];
+        let slow = [70, 400, 140, 150, 115, 125];
+        let cases: [(&[u64], u64, usize); 5] = [
+            (&fast, 100, 100),
+            (&slow, 100, 100),
+            (&fast, 300, 180),
+            (&slow, 1000, 100),
+            (&[40, 1500], 300, 40),
+        ];
+
+        for (steps, jobs, least_served) in cases {
+            let turns = Turns::new(1, LONGEST_TURN);
+            // The last jobs arrive when the first ones have filled the line.
+            let outcomes = join_all((0..jobs).map(async |number| {
+                sleep(Duration::from_millis(3000 * number / jobs)).await;
+                job(&turns, steps).await
+            }))
+            .await;
+
+            let waits = Vec::from_iter(outcomes.into_iter().flatten());
+            let longest = waits.iter().max().unwrap();
+            assert!(waits.len() >= least_served, "{steps:?}: {}", waits.len());
+            assert!(longest.as_secs() < 55, "{steps:?}: {longest:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
