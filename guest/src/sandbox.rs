@@ -220,6 +220,10 @@ pub enum What {
     Write {
         path: String,
         metadata: Pairs,
+        /// Asks the guest to take further files in this call, each as a message with its path and then its data, until
+        /// [`PayloadKind::Done`]. It agrees with an empty message after its first answer. Older agents end the call instead.
+        #[serde(default)]
+        takes_more: bool,
     },
     /// Joins files into one, and deletes them.
     Compose {

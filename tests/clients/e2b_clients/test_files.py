@@ -25,6 +25,22 @@ def test_read_write(box):
     assert written[3].path == "/tmp/many/ä3"
 
 
+def test_many_files(box):
+    """`files.write_files`: in their order, until one fails"""
+    large = random.Random(2).randbytes(700_000)
+    files = [{"path": f"/tmp/lot/{n % 7}/{n}", "data": f"{n}\n"} for n in range(1000)]
+    files[500:500] = [{"path": "/tmp/lot/twice", "data": data} for data in (b"first", large, b"", b"last")]
+    files.insert(700, {"path": "/tmp/lot/large", "data": large})
+    assert [one.path for one in box.files.write_files(files)] == [one["path"] for one in files]
+    assert box.commands.run("cat /tmp/lot/*/* | sort -n").stdout == "".join(f"{n}\n" for n in range(1000))
+    assert box.files.read("/tmp/lot/twice") == "last"
+    assert box.files.read("/tmp/lot/large", format="bytes") == large
+
+    with pytest.raises(e2b.InvalidArgumentException, match="/tmp/lot"):
+        box.files.write_files([{"path": f"/tmp/{name}", "data": "x"} for name in ("one", "two", "lot", "never")])
+    assert [box.files.exists(f"/tmp/{name}") for name in ("two", "never")] == [True, False]
+
+
 def test_entries(box):
     """`files.make_dir`, `list`, `exists`, `get_info`, `rename`, `remove`"""
     files = box.files

@@ -4,10 +4,14 @@ use std::{io, pin::pin};
 
 use bytes::Bytes;
 use domain::VmId;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, channel::mpsc, stream};
+use futures::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    channel::mpsc,
+    stream::{self, BoxStream},
+};
 use guest::sandbox::{ByteRange, FilePart, Frame, Pairs, PayloadKind, What};
 use hyper::{HeaderMap, StatusCode, header};
-use multer::Multipart;
+use multer::{Field, Multipart};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -183,10 +187,16 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
+    fn path(&self, name_in_form: Option<&str>) -> Result<String, Status> {
+        Ok(self.path.or(name_in_form).ok_or_else(no_path)?.to_owned())
+    }
+
     fn request(&self, name_in_form: Option<&str>) -> Result<What, Status> {
         Ok(What::Write {
-            path: self.path.or(name_in_form).ok_or_else(no_path)?.to_owned(),
+            path: self.path(name_in_form)?,
             metadata: self.metadata.clone(),
+            // The clients name the path in the address if there is only one file.
+            takes_more: self.path.is_none(),
         })
     }
 
@@ -231,37 +241,32 @@ impl Upload<'_> {
     }
 
     async fn write_file(&self, content: Content) -> Result<Value, Status> {
-        let call = self.open(self.request(None)?).await?;
+        let mut call = self.open(self.request(None)?).await?;
         entry(&call.upload(content.map_err(invalid)).await?)
     }
 
     /// Writes each part named `file` of a multipart form.
     async fn write_form(&self, content: Content, boundary: String) -> Result<Vec<Value>, Status> {
-        let (parser, input) = mpsc::unbounded();
-        let mut parts = Multipart::new(input, boundary);
-        let mut feeder = Feeder { content, parser };
-
+        let mut form = Form::new(content, boundary);
         let mut written = Vec::new();
         let mut batch = None;
-        while let Some(part) = feeder.complete(parts.next_field()).await? {
-            if written.len() == MAX_FILES {
-                return Err(invalid(format_args!(
-                    "only the first {MAX_FILES} files were written"
-                )));
+        while let Some(part) = form.next_file().await? {
+            let what = self.request(part.file_name())?;
+            let mut call = match self.path {
+                Some(_) => self.open(what).await?,
+                None => self.open_in_batch(what, &mut batch).await?,
+            };
+            written.push(entry(&call.upload(form.data_of(part)).await?)?);
+
+            if self.path.is_none() && call.next().await?.is_some() {
+                written.extend(self.write_rest(&mut form, call).await?);
+                break;
             }
-            if part.name() == Some("file") {
-                // The clients name the path in the address if there is only one file.
-                let what = self.request(part.file_name())?;
-                let call = match self.path {
-                    Some(_) => self.open(what).await?,
-                    None => self.open_in_batch(what, &mut batch).await?,
-                };
-                let data = stream::try_unfold((part, &mut feeder), |(mut part, feeder)| async {
-                    let chunk = feeder.complete(part.chunk()).await?;
-                    Ok(chunk.map(|bytes| (bytes, (part, feeder))))
-                });
-                written.push(entry(&call.upload(data.boxed()).await?)?);
-            }
+        }
+        if form.has_too_many_files {
+            return Err(invalid(format_args!(
+                "only the first {MAX_FILES} files were written"
+            )));
         }
 
         // Any answer ends the step, and does so before the client can begin its next one.
@@ -272,6 +277,19 @@ impl Upload<'_> {
             batch.call.ask("root", what).await?.answer().await?;
         }
         Ok(written)
+    }
+
+    /// Sends the remaining files of a form in one call, without a round trip for each.
+    async fn write_rest(&self, form: &mut Form, mut call: Call) -> Result<Vec<Value>, Status> {
+        let answers = call.upload_all(MAX_FILES, async |sender| {
+            while let Some(part) = sender.wait_for(form.next_file()).await? {
+                let path = self.path(part.file_name())?;
+                sender.put(Frame::json(PayloadKind::Message, &path)?).await;
+                sender.send_data(form.data_of(part)).await?;
+            }
+            Ok(())
+        });
+        answers.await?.iter().map(|answer| entry(answer)).collect()
     }
 }
 
@@ -297,6 +315,46 @@ pub async fn compose(caller: &Caller, vm: VmId, request: Compose) -> Result<Answ
     };
     let mut call = Call::open(caller, vm, &request.username.unwrap_or_default(), what).await?;
     Ok(answer::json(StatusCode::OK, &entry(&call.answer().await?)?))
+}
+
+/// The files of a multipart form.
+struct Form {
+    parts: Multipart<'static>,
+    feeder: Feeder,
+    files: usize,
+    has_too_many_files: bool,
+}
+
+impl Form {
+    fn new(content: Content, boundary: String) -> Self {
+        let (parser, input) = mpsc::unbounded();
+        Self {
+            parts: Multipart::new(input, boundary),
+            feeder: Feeder { content, parser },
+            files: 0,
+            has_too_many_files: false,
+        }
+    }
+
+    /// Returns `None` at the end, and after [`MAX_FILES`].
+    async fn next_file(&mut self) -> Result<Option<Field<'static>>, Status> {
+        while let Some(part) = self.feeder.complete(self.parts.next_field()).await? {
+            if part.name() == Some("file") {
+                self.files += 1;
+                self.has_too_many_files = self.files > MAX_FILES;
+                return Ok((!self.has_too_many_files).then_some(part));
+            }
+        }
+        Ok(None)
+    }
+
+    fn data_of(&mut self, part: Field<'static>) -> BoxStream<'_, Result<Bytes, Status>> {
+        let data = stream::try_unfold((part, &mut self.feeder), |(mut part, feeder)| async {
+            let chunk = feeder.complete(part.chunk()).await?;
+            Ok(chunk.map(|bytes| (bytes, (part, feeder))))
+        });
+        data.boxed()
+    }
 }
 
 /// Gives the multipart parser input only when it needs more. By itself, it would buffer all input that is ready, and

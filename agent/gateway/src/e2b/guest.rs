@@ -1,10 +1,13 @@
 //! Calls the sandbox service of a guest: see [`guest::sandbox`]. Its answers may be hostile.
 
-use std::{io, pin::pin};
+use std::{future::pending, io, pin::pin};
 
 use bytes::{Bytes, BytesMut};
 use domain::VmId;
-use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
+use futures::{
+    FutureExt as _, SinkExt as _, Stream, StreamExt as _, TryStreamExt as _,
+    stream::{SplitSink, SplitStream},
+};
 use guest::channel::abilities::TooOld;
 use guest::sandbox::{self, Failure, Frame, PayloadKind, Selector, What};
 use serde::{Serialize, de::DeserializeOwned};
@@ -113,31 +116,95 @@ impl Call {
 
     /// Sends data, and returns the answer. A refusal ends the upload early.
     pub async fn upload(
-        self,
+        &mut self,
         data: impl Stream<Item = Result<Bytes, Status>>,
     ) -> Result<Bytes, Status> {
-        let (mut to, mut from) = self.0.split();
+        let (mut sender, mut answers) = self.split();
         let sending = async {
-            let mut data = pin!(data);
-            while let Some(bytes) = data.try_next().await? {
-                for piece in bytes.chunks(PIECE) {
-                    if to
-                        .send(Frame(PayloadKind::Data, bytes.slice_ref(piece)))
-                        .await
-                        .is_err()
-                    {
-                        return Ok(());
-                    }
-                }
-            }
-            // If sending fails, the answer says why.
-            let _sent = to.send(Frame::DONE).await;
+            sender.send_data(data).await?;
+            sender.flush().await;
             Ok(())
         };
         tokio::select! {
             Err(status) = sending => Err(status),
-            answer = from.next() => only(answer),
+            answer = answers.next() => only(answer),
         }
+    }
+
+    /// Runs `send`, which may send any number of uploads without waiting. Returns their answers, of which there may be `most`.
+    pub async fn upload_all(
+        &mut self,
+        most: usize,
+        send: impl AsyncFnOnce(&mut Sender<'_>) -> Result<(), Status>,
+    ) -> Result<Vec<Bytes>, Status> {
+        let (mut sender, mut frames) = self.split();
+        let sending = async {
+            send(&mut sender).await?;
+            sender.put(Frame::DONE).await;
+            sender.flush().await;
+            Ok(())
+        };
+        let receiving = async {
+            let mut answers = Vec::new();
+            while let Some(Frame(_, answer)) = checked(frames.next().await)? {
+                if answers.len() == most || answer.len() > PIECE {
+                    return Err(Status::internal("the guest's answer is too long"));
+                }
+                answers.push(answer);
+            }
+            Ok(answers)
+        };
+        tokio::select! {
+            Err(status) = sending => Err(status),
+            answers = receiving => answers,
+        }
+    }
+
+    fn split(&mut self) -> (Sender<'_>, SplitStream<&mut Framed<Tunnel, Frames>>) {
+        let (to, from) = (&mut self.0).split();
+        (Sender(to), from)
+    }
+}
+
+/// The direction of a call that leads to the guest. If sending fails, the guest's answer says why, so the sender just waits for it.
+pub struct Sender<'a>(SplitSink<&'a mut Framed<Tunnel, Frames>, Frame>);
+
+impl Sender<'_> {
+    /// Adds a frame to those that are sent together.
+    pub async fn put(&mut self, frame: Frame) {
+        if self.0.feed(frame).await.is_err() {
+            pending().await
+        }
+    }
+
+    /// Sends the data of an upload, and marks its end.
+    pub async fn send_data(
+        &mut self,
+        data: impl Stream<Item = Result<Bytes, Status>>,
+    ) -> Result<(), Status> {
+        let mut data = pin!(data);
+        while let Some(bytes) = self.wait_for(data.try_next()).await? {
+            for piece in bytes.chunks(PIECE) {
+                self.put(Frame(PayloadKind::Data, bytes.slice_ref(piece)))
+                    .await;
+            }
+        }
+        self.put(Frame::DONE).await;
+        Ok(())
+    }
+
+    /// Waits for more input. If that takes time, the guest first gets the frames so far.
+    pub async fn wait_for<T>(&mut self, input: impl Future<Output = T>) -> T {
+        let mut input = pin!(input);
+        if let Some(ready) = input.as_mut().now_or_never() {
+            return ready;
+        }
+        self.flush().await;
+        input.await
+    }
+
+    async fn flush(&mut self) {
+        let _sent = self.0.flush().await;
     }
 }
 

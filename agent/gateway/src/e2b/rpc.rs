@@ -130,11 +130,11 @@ impl Rpc<'_> {
             }
             CallKind::Unary => self.open(self.method, &first).await?.answer().await,
             CallKind::Input => {
-                let call = self.open("Input", &first).await?;
+                let mut call = self.open("Input", &first).await?;
                 call.upload(stream::iter([input(&first)])).await
             }
             CallKind::InputStream => {
-                let call = self.open("Input", &first["start"]).await?;
+                let mut call = self.open("Input", &first["start"]).await?;
                 let data = requests.and_then(|message| ready(input(&message["data"])));
                 call.upload(data).await
             }

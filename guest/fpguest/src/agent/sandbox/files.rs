@@ -2,9 +2,10 @@
 
 use std::{
     fs,
-    io::{self, Read as _, Seek as _, SeekFrom},
+    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
+    sync::Arc,
     time::SystemTime,
 };
 
@@ -19,7 +20,8 @@ use rustix::{
 use serde_json::{Value, json};
 use tokio::{
     fs::File,
-    io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _, BufWriter},
+    io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _},
+    task::coop::consume_budget,
 };
 
 use super::{
@@ -87,29 +89,61 @@ async fn send(
     Ok(())
 }
 
-/// Writes a file. The content arrives in a partial file, so a failed or interrupted upload leaves the old one.
-pub async fn write(
-    account: Account,
-    path: PathBuf,
-    metadata: Pairs,
-    talk: &mut Talk,
-    offload: &Offload,
-) -> io::Result<Value> {
-    let destination = path.clone();
-    let (file, partial) = offload.run(move || begin(&account, &destination)).await?;
-    let mut file = File::from_std(file);
+/// What all files of one call have in common.
+pub struct Upload {
+    pub account: Account,
+    pub metadata: Pairs,
+}
 
-    let received = receive(&mut file, &path, talk).await;
+impl Upload {
+    /// Writes a file. The content arrives in a partial file, so a failed or interrupted upload leaves the old one.
+    pub async fn write(
+        self: &Arc<Self>,
+        path: &str,
+        talk: &mut Talk,
+        offload: &Offload,
+    ) -> io::Result<Value> {
+        let path = self.account.path(path);
+        let upload = Arc::clone(self);
+        let destination = path.clone();
+        let (file, partial) = offload
+            .run(move || begin(&upload.account, &destination))
+            .await?;
+        let mut file = File::from_std(file);
 
-    // Closing can wait for a volume, also after a failure.
-    let file = file.into_std().await;
-    offload
-        .run(move || {
-            let installed = received.and_then(|()| install(&file, &partial, &path, &metadata));
-            let _may_be_renamed = fs::remove_file(&partial);
-            installed.map(|()| written(&path, &metadata))
-        })
-        .await
+        let rest = receive(&mut file, &path, talk).await;
+
+        // Closing can wait for a volume, also after a failure.
+        let mut file = file.into_std().await;
+        let upload = Arc::clone(self);
+        offload
+            .run(move || {
+                let received = rest.and_then(|rest| file.write_all(&rest).map_err(at(&path)));
+                let installed =
+                    received.and_then(|()| install(&file, &partial, &path, &upload.metadata));
+                let _may_be_renamed = fs::remove_file(&partial);
+                installed.map(|()| written(&path, &upload.metadata))
+            })
+            .await
+    }
+
+    /// Writes the further files of a call in their order, until one fails.
+    pub async fn write_more(
+        self: &Arc<Self>,
+        talk: &mut Talk,
+        offload: &Offload,
+    ) -> io::Result<()> {
+        talk.tell(&json!({})).await?;
+        while let Some(message) = talk.data().await? {
+            let path: String = serde_json::from_slice(&message)?;
+            let written = self.write(&path, talk, offload).await?;
+            talk.tell(&written).await?;
+
+            // Small files that have arrived already never wait, and would keep the agent from its other streams.
+            consume_budget().await;
+        }
+        Ok(())
+    }
 }
 
 /// Creates the partial file for `path`.
@@ -137,12 +171,18 @@ fn begin(account: &Account, path: &Path) -> io::Result<(fs::File, PathBuf)> {
     Ok((file, partial))
 }
 
-async fn receive(file: &mut File, path: &Path, talk: &mut Talk) -> io::Result<()> {
-    let mut file = BufWriter::with_capacity(PIECE, file);
+/// Writes the whole pieces of an upload, and returns the rest. A small file thus needs no other thread.
+async fn receive(file: &mut File, path: &Path, talk: &mut Talk) -> io::Result<Vec<u8>> {
+    let mut piece = Vec::new();
     while let Some(bytes) = talk.data().await? {
-        file.write_all(&bytes).await.map_err(at(path))?;
+        piece.extend_from_slice(&bytes);
+        if piece.len() >= PIECE {
+            file.write_all(&piece).await.map_err(at(path))?;
+            piece.clear();
+        }
     }
-    file.flush().await.map_err(at(path))
+    file.flush().await.map_err(at(path))?;
+    Ok(piece)
 }
 
 /// Gives `path` the content of a complete partial file.

@@ -112,9 +112,18 @@ impl Service {
             What::Read { path, range } => {
                 return Ok(files::read(&account.path(&path), range, talk, offload).await?);
             }
-            What::Write { path, metadata } => {
-                let path = account.path(&path);
-                files::write(account, path, metadata, talk, offload).await?
+            What::Write {
+                path,
+                metadata,
+                takes_more,
+            } => {
+                let upload = Arc::new(files::Upload { account, metadata });
+                let written = upload.write(&path, talk, offload).await?;
+                if takes_more {
+                    talk.tell(&written).await?;
+                    return Ok(upload.write_more(talk, offload).await?);
+                }
+                written
             }
             What::Compose {
                 sources,
