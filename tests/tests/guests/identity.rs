@@ -257,6 +257,32 @@ fn a_fork_never_keeps_or_gets_back_its_parents_ssh_host_key() -> anyhow::Result<
     Ok(())
 }
 
+#[test]
+fn the_vms_of_a_committed_image_get_their_own_ssh_host_keys() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("parent", &[])])?;
+    let install = "mkdir -p /etc/ssh; echo shared >/etc/ssh/ssh_host_rsa_key";
+    shell(&cluster, 1, "parent", install)?;
+    for words in [
+        "snapshot create parent golden",
+        "image commit golden parent@golden",
+        "vm create copy --image golden --no-egress --wait",
+    ] {
+        cluster
+            .node(1)
+            .fp(&Vec::from_iter(words.split(' ')))?
+            .success()?;
+    }
+
+    ready(&cluster, 1, "copy")?;
+    let own = shell(&cluster, 1, "copy", "cat /etc/ssh/ssh_host_*_key")?;
+    assert!(
+        own.contains("PRIVATE KEY") && !own.contains("shared"),
+        "{own}"
+    );
+    Ok(())
+}
+
 /// The error of a failed hook is reported. The parent's `--unready` policy decides whether the fork is paused.
 #[test]
 fn a_failed_hook_is_reported_and_pauses_the_fork_if_requested() -> anyhow::Result<()> {

@@ -29,7 +29,8 @@ use self::network::{
 pub use self::root::temporary;
 pub use self::{
     follow_up::{
-        claim_disk, keep_hostname, owns_disk, set_host_keys, sync_host_keys, wants_host_keys,
+        claim_disk, has_inherited_disk, keep_hostname, owns_disk, set_host_keys, sync_host_keys,
+        wants_host_keys,
     },
     root::Root,
 };

@@ -416,11 +416,19 @@ fn recall_identity(agent: &Agent, identity: &Identity) {
 fn prepare_follow_up(agent: &Arc<Agent>, identity: Arc<Identity>) {
     let (sender, receiver) = oneshot::channel();
     let mut me = agent.me();
-    me.wants_host_keys |= identity.origin() == Origin::Fork;
+    me.wants_host_keys |=
+        identity.origin() == Origin::Fork || boots_inherited_keys(agent, &identity);
     me.settle = Some(sender);
     drop(me);
 
     tokio::spawn(settle(Arc::clone(agent), identity, receiver));
+}
+
+/// True if the VM has booted with SSH host keys on another VM's disk, and cloud-init does not replace them.
+fn boots_inherited_keys(agent: &Agent, identity: &Identity) -> bool {
+    identity::has_inherited_disk(&agent.root, &identity.fork_id)
+        && identity::wants_host_keys(&agent.root)
+        && !first_boot::has_cloud_init(&agent.root, &identity.fork_id)
 }
 
 /// Runs the follow-up steps of an identity when the host asks for them, and reports the result.

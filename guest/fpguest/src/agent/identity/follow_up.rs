@@ -101,6 +101,11 @@ pub fn owns_disk(root: &Root, vm: &str) -> bool {
     fs::read(root.file(DISK_OWNER)).is_ok_and(|owner| owner == vm.as_bytes())
 }
 
+/// True if another VM has set the disk up, as in an image that was committed or built.
+pub fn has_inherited_disk(root: &Root, vm: &str) -> bool {
+    fs::read(root.file(DISK_OWNER)).is_ok_and(|owner| owner != vm.as_bytes())
+}
+
 /// Records that the SSH host keys on the disk are this VM's, including those that it gets later.
 pub fn claim_disk(root: &Root, vm: &str) -> io::Result<()> {
     let path = root.file(DISK_OWNER);
