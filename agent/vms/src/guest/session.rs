@@ -267,6 +267,13 @@ async fn session(
         settled,
         "a guest's agent answers"
     );
+    // The state forgets the settings of a first boot once the VM counts as running, which the guest's answer can cause.
+    let first_boot = greeting.known.first_boot.as_ref();
+    let has_settings = first_boot.is_some_and(|first| *first != Default::default());
+    if !settled && has_settings {
+        request_settle(&link, wants_keys, &greeting.known);
+    }
+
     let clock = Arc::new(Clock::just_notified());
     let session = Session {
         link: link.clone(),
@@ -282,7 +289,7 @@ async fn session(
         // These tasks run for the whole session.
         () = async {
             tokio::join!(clock.keep(&link), async {
-                if !settled {
+                if !settled && !has_settings {
                     pending_identities.is_over().await;
                     request_settle(&link, wants_keys, &greeting.known);
                 }

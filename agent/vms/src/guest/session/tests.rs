@@ -152,6 +152,40 @@ async fn a_guest_is_greeted_again_until_it_answers_and_is_told_the_time() {
 }
 
 #[tokio::test]
+async fn the_settings_of_a_first_boot_wait_for_no_other_guest() {
+    let pending = PendingIdentities::default();
+    let _slow_fork = pending.one();
+    let (guest, ends) = Guest::new(pending);
+    let _task = tokio::spawn(run(ends, mpsc::channel(4).0));
+    let mut fake = connect(&guest).await;
+
+    let first_boot = Some(guest::channel::message::FirstBoot {
+        ssh_keys: vec!["key".to_owned()],
+        ..Default::default()
+    });
+    guest.introduce(Introduction {
+        first_boot: first_boot.clone(),
+        ..identity("vm.1")
+    });
+    fake.welcome(|_| ()).await;
+
+    let settle = async {
+        loop {
+            let frame = fake.frame().await;
+            if frame.kind == FrameKind::Note
+                && let Some(note::What::Settle(settle)) = Note::decode(frame.payload).unwrap().what
+            {
+                return settle;
+            }
+        }
+    };
+    assert_eq!(
+        timeout(TIMEOUT, settle).await.unwrap().first_boot,
+        first_boot
+    );
+}
+
+#[tokio::test]
 async fn what_is_left_of_a_parents_session_is_passed_over() {
     let (host, mut fake) = host().await;
     host.guest.introduce(identity("vm.1"));
