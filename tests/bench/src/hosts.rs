@@ -321,7 +321,8 @@ impl Hosts {
             what: "Sent for that fork",
             value: median(&bytes)?,
             unit: "MiB",
-            baseline: f64::from(WRITTEN_KIB) / 1024.0,
+            // The parent also writes before the local fork in between.
+            baseline: 2.0 * f64::from(WRITTEN_KIB) / 1024.0,
             beside: "written since the earlier fork",
         }
         .print()
