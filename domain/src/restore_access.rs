@@ -1,11 +1,12 @@
-//! Keeps a restored backup from opening what was closed after it: the networks and ports of guests, and users' keys.
+//! Keeps a restored backup from opening what was closed after it: the networks and ports of guests, shares, and
+//! users' keys.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    Network, State,
+    Actor, Network, State,
     egress::{Policy, Rule, Scope},
-    owners::{EVERYONE, Ownership},
+    owners::{EVERYONE, Owned, Ownership},
 };
 
 fn closed(policy: &Policy) -> Arc<Policy> {
@@ -18,6 +19,12 @@ fn closed(policy: &Policy) -> Arc<Policy> {
 
 fn is_closed(policy: &Policy) -> bool {
     policy.deny.contains(&Rule::ANY)
+}
+
+fn name_if_shared<T: Owned>(object: &T) -> Option<String> {
+    let ownership = object.ownership();
+    let is_shared = ownership.everyone || !ownership.shared_with.is_empty();
+    is_shared.then(|| format!("{} {}", T::KIND, object.name_for(&Actor::cluster())))
 }
 
 impl State {
@@ -46,20 +53,37 @@ impl State {
     /// Takes the policies, limits, exposed ports, shares and revocations of a `newer` state.
     pub(crate) fn keep_newer_access(&mut self, newer: &State) {
         self.egress_limits.clone_from(&newer.egress_limits);
+        self.take_shares(newer);
 
+        for logged in newer.vms.values() {
+            self.vms.change(&logged.id, |vm| {
+                vm.spec.set_egress_policy(logged.spec.egress_policy());
+                Arc::make_mut(&mut vm.serving).exposed = logged.serving.exposed.clone();
+            });
+        }
+        for (id, certificate) in &mut self.certificates {
+            let revoked_at = newer
+                .certificates
+                .get(id)
+                .and_then(|logged| logged.revoked_at);
+            certificate.revoked_at = certificate.revoked_at.or(revoked_at);
+        }
+    }
+
+    /// Ends all shares, since any of them may have been withdrawn.
+    pub fn withdraw_shares(&mut self) {
+        self.take_shares(&State::default());
+    }
+
+    fn take_shares(&mut self, newer: &State) {
         // An object that the newer state lacks was deleted, so it is shared with nobody.
         let sharing = |own: &Ownership, logged: Option<&Ownership>| {
             logged.cloned().unwrap_or_else(|| Ownership::of(&own.owner))
         };
         for id in Vec::from_iter(self.vms.values().map(|one| one.id)) {
-            let logged = newer.vms.get(&id);
-            self.vms.change(&id, |vm| {
-                vm.ownership = sharing(&vm.ownership, logged.map(|one| &one.ownership));
-                if let Some(logged) = logged {
-                    vm.spec.set_egress_policy(logged.spec.egress_policy());
-                    Arc::make_mut(&mut vm.serving).exposed = logged.serving.exposed.clone();
-                }
-            });
+            let logged = newer.vms.get(&id).map(|one| &one.ownership);
+            self.vms
+                .change(&id, |own| own.ownership = sharing(&own.ownership, logged));
         }
         for id in Vec::from_iter(self.snapshots.values().map(|one| one.id)) {
             let logged = newer.snapshots.get(&id).map(|one| &one.ownership);
@@ -79,13 +103,35 @@ impl State {
                 own.writers = logged.map(|one| one.writers.clone()).unwrap_or_default();
             });
         }
-        for (id, certificate) in &mut self.certificates {
-            let revoked_at = newer
-                .certificates
-                .get(id)
-                .and_then(|logged| logged.revoked_at);
-            certificate.revoked_at = certificate.revoked_at.or(revoked_at);
-        }
+    }
+
+    /// Names the objects that are shared in this backup, but not in the `restored` state that was made of it.
+    pub fn ended_shares(&self, restored: &State) -> Vec<String> {
+        let shared = self.shared_objects();
+        let kept = restored.shared_objects();
+        Vec::from_iter(shared.difference(&kept).map(|object| {
+            format!("{object} may have been unshared after the backup, and is private now: `fpagent share` it again")
+        }))
+    }
+
+    fn shared_objects(&self) -> BTreeSet<String> {
+        let vms = self.vms.values().filter_map(|one| name_if_shared(&**one));
+        vms.chain(
+            self.snapshots
+                .values()
+                .filter_map(|one| name_if_shared(&**one)),
+        )
+        .chain(
+            self.images
+                .values()
+                .filter_map(|one| name_if_shared(&**one)),
+        )
+        .chain(
+            self.volumes
+                .values()
+                .filter_map(|one| name_if_shared(&**one)),
+        )
+        .collect()
     }
 
     /// Says whose networks deny everything, and how to open them.
@@ -107,7 +153,9 @@ impl State {
             .filter(|vm| is_closed(&vm.spec.egress_policy()));
         let count = vms.count();
         if !lines.is_empty() {
-            lines.push("exposed ports need a key again: reopen them with `fpagent vm expose`, and repeat any later `unshare`".to_owned());
+            lines.push(
+                "exposed ports need a key again: reopen them with `fpagent vm expose`".to_owned(),
+            );
         }
         if count > 0 {
             lines.push(format!(

@@ -37,7 +37,7 @@ pub enum Users {
     /// They stay valid as recorded in the state. Certificates that were revoked after the restored state are valid
     /// again.
     Keep,
-    /// All are revoked.
+    /// All are revoked. A backup also loses its shares.
     Revoke,
 }
 
@@ -137,6 +137,9 @@ impl State {
     pub fn restore_backup(&mut self, now: Millis, users: Users) {
         self.review_mut().restored_at = Some(now);
         self.recover(now, users);
+        if users == Users::Revoke {
+            self.withdraw_shares();
+        }
 
         let open = self
             .operations

@@ -112,6 +112,7 @@ impl State {
         }
         conflicts.extend(restored.kept_beyond(&Actor::cluster(), Millis::MAX));
         conflicts.extend(restored.closed_networks());
+        conflicts.extend(self.ended_shares(restored));
         conflicts
     }
 

@@ -146,6 +146,33 @@ fn a_restore_opens_no_network() {
 }
 
 #[test]
+fn a_restore_revives_no_share() {
+    let mut world = world();
+    let id = world.find("a").id;
+    world
+        .state
+        .vms
+        .change(&id, |vm| vm.ownership.everyone = true);
+    let backup = world.state.clone();
+
+    let mut restored = backup.clone();
+    restored.restore_backup(world.now, Users::Revoke);
+    assert!(!restored.vms[&id].ownership.everyone);
+    let conflicts = backup.conflicts_with_restored(&restored);
+    assert!(
+        conflicts
+            .iter()
+            .any(|line| line.contains("a may have been unshared")),
+        "{conflicts:?}"
+    );
+
+    // A newer log knows that the share still holds.
+    restored.compare_with_log(&world.state);
+    assert!(restored.vms[&id].ownership.everyone);
+    assert!(backup.ended_shares(&restored).is_empty());
+}
+
+#[test]
 fn the_default_limit_spares_the_local_owner_and_owners_with_their_own() {
     let mut world = world();
     for (owner, scope) in [(EVERYONE, Scope::None), ("bob", Scope::All)] {

@@ -120,9 +120,10 @@ pub struct RestoreArgs {
     /// a remaining node. Only for a new node.
     #[arg(long, value_name = "DIR", requires = "name")]
     pub authority: Option<PathBuf>,
-    /// Keep user certificates valid that were valid at the time of the backup.
+    /// Keep the user certificates and the shares that were valid at the time of the backup.
     ///
-    /// By default all of them are revoked, because the backup does not contain later revocations.
+    /// By default all of them are revoked, because the backup does not contain later revocations. A node whose own log is newer
+    /// than the backup takes the shares from there.
     #[arg(long)]
     pub keep_certificates: bool,
     /// Keep the egress policies, limits and exposed ports of the backup.

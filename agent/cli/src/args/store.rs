@@ -170,7 +170,7 @@ pub struct StoreRestoreArgs {
     /// Address at which other nodes reach the new agent [default: the address of --listen].
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Keep the certificates and API keys of users valid, although the backup lacks later revocations.
+    /// Keep the certificates, API keys and shares of users, although the backup lacks later revocations.
     #[arg(long)]
     pub keep_certificates: bool,
     /// Revoke all certificates and API keys of users, which is the default.

@@ -106,6 +106,9 @@ async fn restore(
 
     let mut rebuilt = backup.state.clone();
     node.add_to(&mut rebuilt, clock::of_host())?;
+    if !args.keep_certificates {
+        rebuilt.withdraw_shares();
+    }
     let source = StoredBackupView::new(catalog.cluster, id, catalog.backups[&id]);
     let mut view = RebuiltView::new(source, &backup.state, &rebuilt);
     if !args.yes && !args.trial {

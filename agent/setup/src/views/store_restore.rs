@@ -52,7 +52,7 @@ pub struct RebuiltView {
     snapshots: usize,
     vms: usize,
     losses: Vec<Loss>,
-    /// Whose networks are closed, and how to open them.
+    /// Which networks and shares are closed, and how to open them.
     closed: Vec<String>,
 }
 
@@ -74,7 +74,7 @@ impl RebuiltView {
             snapshots: 0,
             vms: after.vms.len(),
             losses: Vec::new(),
-            closed: after.closed_networks(),
+            closed: [after.closed_networks(), before.ended_shares(after)].concat(),
         };
 
         for image in before.images.values() {
