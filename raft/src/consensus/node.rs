@@ -92,6 +92,11 @@ impl Config {
         openraft::Config {
             cluster_name: self.cluster_id.clone(),
             heartbeat_interval: millis(self.heartbeat),
+            // Entries prove as much as a heartbeat. A member that has just accepted some gets none, which still leaves half of
+            // the margin before an election.
+            heartbeat_min_interval: Some(millis(
+                self.election.0.saturating_sub(self.heartbeat) / 2,
+            )),
             election_timeout_min: millis(self.election.0),
             election_timeout_max: millis(self.election.1),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
