@@ -72,6 +72,8 @@ pub fn run(nodes: u64, sandboxes: u32, span: Duration) -> anyhow::Result<World> 
 pub fn burst(nodes: u64, count: u32) -> anyhow::Result<World> {
     let mut world = World::found(nodes, Size::Large, vec!["--ready-forks=0".to_owned()])?;
     let sender = world.patient_sender();
+    // Each node learns with its next heartbeat that the last one is online.
+    world.run_for(Duration::from_secs(2))?;
     create_template(&mut world, &sender, nodes as u32)?;
     world.wait_for_rest()?;
 
