@@ -49,6 +49,7 @@ impl Gateways {
             .current_dir(repository().join("tests/clients"))
             .env("FPAGENT", fpagent::binary())
             .env("FPAGENT_ADDR", self.cluster.node(1).address())
+            .env("XDG_STATE_HOME", self.cluster.folder().join("state"))
             .env("FP_GATEWAYS", self.addresses.join(" "))
             .env("FP_DATA_DIR", &self.cluster.node(1).data);
         command

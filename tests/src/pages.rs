@@ -99,6 +99,7 @@ impl Page {
             .env("FPAGENT_ADDR", cluster.node(1).address())
             .env("FPAGENT_GUEST", Image::Tiny.folder())
             .env_remove("FPAGENT_CERTS")
+            .env_remove("XDG_STATE_HOME")
             .stdin(Stdio::null())
             .output()?;
         let answer = fpagent::Answer::from(output);

@@ -48,6 +48,8 @@ impl Examples {
 fn the_best_attempt_wins() -> anyhow::Result<()> {
     let examples = Examples::start("tiny", Image::Tiny)?;
     let printed = examples.run(&["best_of_n.py"])?;
+    let records = examples.gateways.cluster.folder().join("state/forkypig");
+    assert!(records.exists(), "the apply has its record elsewhere");
     assert!(
         printed.ends_with("merged largest\n#!/bin/sh -e\n\nsort -n | tail -n 1\n"),
         "{printed}"
