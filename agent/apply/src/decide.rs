@@ -31,6 +31,8 @@ pub struct Entry {
     pub is_withheld: bool,
     /// True if the user's preference for the target has dropped a change of the source.
     pub is_overruled: bool,
+    /// True if the user's preference for the source has dropped a change of the target.
+    pub discards_target: bool,
     /// True if the source seems to have dropped a change that it had received from the target.
     pub may_drop_work: bool,
 }
@@ -198,7 +200,10 @@ impl Entry {
     /// Settles a conflict that markers cannot show.
     fn choose_side(&mut self, conflict: Conflict, rules: Rules) {
         match rules.on_conflict {
-            OnConflict::Source => self.take_source(rules),
+            OnConflict::Source => {
+                self.take_source(rules);
+                self.discards_target = true;
+            }
             OnConflict::Target => self.is_overruled = true,
             OnConflict::Unspecified | OnConflict::Markers => self.withhold(conflict),
         }
@@ -206,11 +211,11 @@ impl Entry {
 
     /// Lets only the user decide that the source takes the target's own work away. Call this when `result` is complete.
     pub fn protect_work(&mut self, rules: Rules) {
-        if !self.may_drop_work
-            || self.is_withheld
-            || self.result == self.target.leaf()
-            || rules.on_conflict == OnConflict::Source
-        {
+        if !self.may_drop_work || self.is_withheld || self.result == self.target.leaf() {
+            return;
+        }
+        if rules.on_conflict == OnConflict::Source {
+            self.discards_target = true;
             return;
         }
         self.merged = None;

@@ -803,6 +803,9 @@ fn describe(path: &[u8], entry: &Entry) -> FileChange {
 
     let detail = match entry.conflict {
         Some(conflict) => conflict.reason().to_owned(),
+        None if entry.discards_target => {
+            "the target's conflicting changes are discarded".to_owned()
+        }
         None if entry.is_overruled => "the target wins its conflict".to_owned(),
         None if target.kind == result.kind && target.owner != result.owner => {
             let [old, new] = [target, result]

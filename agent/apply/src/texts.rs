@@ -232,7 +232,7 @@ impl Texts<'_> {
             _ if !merged.has_conflict => {}
             OnConflict::Unspecified | OnConflict::Markers => entry.conflict = Some(Conflict::Lines),
             OnConflict::Target => entry.is_overruled = true,
-            OnConflict::Source => {}
+            OnConflict::Source => entry.discards_target = true,
         }
         entry.result.size = merged.text.len() as u64;
         entry.result.hash = blake3::hash(&merged.text).into();

@@ -277,6 +277,14 @@ def test_a_build_is_never_stale_and_shares_no_private_file(tree):
     assert "git submodule update --init" in other.errors
 
 
+def test_theirs_says_what_it_discards(tree):
+    running = tree.pausing("sed -i s/5/guest/ text; rm index.html; echo also >also")
+    tree.sh("sed -i s/5/local/ text; echo local >index.html")
+    running.communicate()
+    tree.fp("dev", "--theirs")
+    assert [line.split()[1] for line in tree.errors.splitlines() if "discarded" in line] == ["index.html", "text"]
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)
