@@ -3,7 +3,7 @@
 import json
 import os
 import subprocess
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -11,6 +11,7 @@ import pytest
 
 _SNAPSHOTS = pytest.StashKey[dict[Path, str]]()
 """Each directory's tests keep the files with which the first of them ran."""
+_PROCESS = pytest.StashKey[subprocess.Popen[str]]()
 _ADVICE = pytest.StashKey[str]()
 _HAS_FAILED = pytest.StashKey[bool]()
 
@@ -41,7 +42,7 @@ def _fpagent() -> str:
 
 
 @pytest.fixture
-def stack(request: pytest.FixtureRequest) -> Iterator[Stack]:
+def stack(request: pytest.FixtureRequest) -> Stack:
     """A fork of the running stack, with the worktree's files. That of a failed test is kept for an hour."""
     directory = request.path.parent
     snapshots = request.config.stash.setdefault(_SNAPSHOTS, {})
@@ -51,26 +52,28 @@ def stack(request: pytest.FixtureRequest) -> Iterator[Stack]:
     except FileNotFoundError:
         pytest.exit("the fixture `stack` needs the program fpagent: put it on the PATH, or set FPAGENT", 1)
 
-    # The machine ends with the program's input.
-    with process:
-        assert process.stdin and process.stdout
-        if not (line := process.stdout.readline()):
-            pytest.fail("fpagent could not start the stack; its output says why", pytrace=False)
-        found = json.loads(line)
-        snapshots[directory] = found["snapshot"]
-        request.node.stash[_ADVICE] = found["advice"]
+    # The machine ends with the program's input. It outlives this fixture, because a teardown can still fail.
+    request.node.stash[_PROCESS] = process
+    assert process.stdout
+    if not (line := process.stdout.readline()):
+        pytest.fail("fpagent could not start the stack; its output says why", pytrace=False)
+    found = json.loads(line)
+    snapshots[directory] = found["snapshot"]
+    request.node.stash[_ADVICE] = found["advice"]
 
-        ports = {int(port): local for port, local in found["ports"].items()}
-        yield Stack(found["vm"], found["url"], ports, found["proxy"], found["base_url"], found["exec"])
-        if request.node.stash.get(_HAS_FAILED, False):
-            process.stdin.write("keep\n")
+    ports = {int(port): local for port, local in found["ports"].items()}
+    return Stack(found["vm"], found["url"], ports, found["proxy"], found["base_url"], found["exec"])
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Says in the report of a failed test how to open its machine."""
+    """Says in the report of a failed test how to open its machine. After the last report, deletes or keeps that."""
     report = yield
-    if report.failed and report.when != "teardown" and _ADVICE in item.stash:
+    if report.failed and _ADVICE in item.stash:
         item.stash[_HAS_FAILED] = True
         report.sections.append(("stack", item.stash[_ADVICE]))
+    if report.when == "teardown" and _PROCESS in item.stash:
+        item.stash[_PROCESS].communicate("keep\n" if _HAS_FAILED in item.stash else "")
+        # A plugin may run the test again.
+        del item.stash[_PROCESS]
     return report

@@ -10,9 +10,20 @@ export type { Stack };
 beforeAll(() => withStack(dirname(expect.getState().testPath ?? ""), async () => true), 3_600_000);
 
 export const test: TestAPI<{ stack: Stack }> = base.extend<{ stack: Stack }>({
-  stack: ({ task }, use) =>
-    withStack(dirname(task.file.filepath), async (stack) => {
-      await use(stack);
+  // The machine outlives the fixture, because a teardown can still fail. Vitest then skips those of earlier fixtures.
+  stack: async ({ task, onTestFinished }, use) => {
+    const started = Promise.withResolvers<Stack>();
+    const finished = Promise.withResolvers<void>();
+    const ended: Promise<void> = withStack(dirname(task.file.filepath), async (stack) => {
+      started.resolve(stack);
+      onTestFinished(() => {
+        finished.resolve();
+        return ended;
+      }, 120_000);
+      await finished.promise;
       return task.result?.state !== "fail";
-    }),
+    });
+    ended.catch(started.reject);
+    await use(await started.promise);
+  },
 });

@@ -16,6 +16,15 @@ FAILING = """
 def test_fails(stack):
     assert "uncommitted" not in stack.run("sh", "-c", "cat index.html")
 """
+FAILING_TEARDOWN = """
+import pytest
+@pytest.fixture
+def checked(stack):
+    yield
+    stack.run("false")
+def test_passes(checked):
+    pass
+"""
 HANGING = """
 import os
 def test_is_killed(stack):
@@ -29,6 +38,21 @@ for (const text of ["milk", "eggs", "fails"])
     const page = await fetch(stack.url, { method: "POST", body: `text=${text.replace("fails", "other")}` });
     expect(await page.text()).toContain(`<ul><li>${text}</li></ul>`);
   }, 120_000);
+test.extend({
+  checked: async ({ stack }, use) => {
+    await use(stack);
+    await stack.run("false");
+  },
+})("teardown", ({ checked }) => {}, 120_000);
+"""
+PLAYWRIGHT = """
+import { test } from "forkypig/playwright";
+test.extend({
+  checked: async ({ stack }, use) => {
+    await use(stack);
+    await stack.run("false");
+  },
+})("teardown", ({ checked }) => {});
 """
 
 
@@ -62,10 +86,14 @@ def test_pytest_keeps_only_the_machine_of_a_failed_test(notes):
     [kept] = machines()
     assert "1 failed, 2 passed" in output and f"fpagent ssh {kept['name']}" in output and "expiresAt" in kept
 
+    (notes / "tests/test_more.py").write_text(FAILING_TEARDOWN)
+    output = run(notes, *pytest, "tests/test_more.py")
+    assert "1 passed, 1 error" in output and "fpagent ssh" in output and len(machines()) == 2
+
     (notes / "tests/test_more.py").write_text(HANGING)
     run(notes, *pytest)
     deadline = time.monotonic() + 30
-    while len(machines()) > 1:
+    while len(machines()) > 2:
         assert time.monotonic() < deadline
         time.sleep(0.1)
 
@@ -85,5 +113,8 @@ def test_playwright_and_vitest_give_each_test_its_own_stack(notes):
 
     (notes / "notes.test.js").write_text(VITEST)
     output = run(notes, "npx", "vitest", "run", "--no-color", "notes.test.js")
-    [kept] = machines()
-    assert "1 failed | 2 passed" in output and f"fpagent ssh {kept['name']}" in output
+    assert "2 failed | 2 passed" in output
+    assert [f"fpagent ssh {kept['name']}" in output for kept in machines()] == [True, True]
+
+    (notes / "tests/teardown.spec.ts").write_text(PLAYWRIGHT)
+    assert "1 failed" in run(notes, "npx", "playwright", "test", "teardown") and len(machines()) == 3
