@@ -285,6 +285,12 @@ def test_theirs_says_what_it_discards(tree):
     assert [line.split()[1] for line in tree.errors.splitlines() if "discarded" in line] == ["index.html", "text"]
 
 
+def test_the_files_belong_to_the_user_of_a_dockerfile_without_copy(tree):
+    (tree / "Dockerfile").write_text(DOCKERFILE.partition("COPY")[0] + "USER 1000:100\n")
+    tree.sh("mkdir src; echo a >src/a")
+    assert tree.dev("echo b >>src/a; touch new; stat -c %u:%g text src") == "1000:100\n1000:100\n"
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)

@@ -121,6 +121,23 @@ impl Notes {
         }
     }
 
+    /// A file that is sent gets the owner of its directory, and commands must be able to change it.
+    async fn give_directory_to_user(&self, machine: &RunningVm<'_>) -> Result<(), Failure> {
+        const SCRIPT: &str =
+            r#""$0" mkdir -p "$1" && if [ -O "$1" ]; then "$0" chown "$2" "$1"; fi"#;
+        if self.user.is_empty() {
+            return Ok(());
+        }
+        let (user, group) = machine.owner(&self.user).await?;
+        let directory = self.directory.to_string_lossy();
+        let owner = format!("{user}:{group}");
+        machine
+            .run(tool(&[
+                BUSYBOX, "sh", "-c", SCRIPT, BUSYBOX, &directory, &owner,
+            ]))
+            .await
+    }
+
     /// The sync creates only directories that have files.
     pub async fn create_directory(&self, link: &Link, subdirectory: &Path) -> Result<(), Failure> {
         let mut start = tool(&[BUSYBOX, "mkdir", "-p"]);
@@ -306,6 +323,7 @@ async fn build_cold<'a>(
             }
             let machine = cluster.fork(&snapshot, new_name()).await?;
             dockerfile::store_config(&machine, &scope.config).await?;
+            notes.give_directory_to_user(&machine).await?;
             machine
         }
     };
