@@ -155,9 +155,9 @@ def test_commands_that_overlap_lose_no_edit_and_keep_the_machine(tree):
     running = tree.start("dev", "--", "sh", "-ec", "cp text /old; echo read; read line; sed s/1/guest/ /old >text")
     assert running.stdout.readline() == "read\n"
     tree.sh("sed -i s/9/local/ text; sed -i s/one/two/ index.html")
-    tree.dev("sed -i s/two/three/ index.html")
+    tree.dev("echo three >>index.html")
     running.communicate("\n")
-    assert tree.sh("sed -n '1p;9p' text; cat index.html") == "guest\nlocal\nthree\n"
+    assert tree.sh("sed -n '1p;9p' text; cat index.html") == "guest\nlocal\ntwo\nthree\n"
 
     running = tree.start("exec", "-i", ".", "--", "sh", "-c", "echo waiting; read line; echo late >late")
     assert running.stdout.readline() == "waiting\n"
@@ -181,11 +181,16 @@ def test_only_what_a_command_can_have_read_is_the_base_of_its_changes(tree):
     script = "cp a.py /a; echo read; read line; tr \"'\" '\"' </a >a.py"
     formatter = tree.start("dev", "--", "sh", "-ec", script)
     assert formatter.stdout.readline() == "read\n"
-    tree.sh("sed -i s/old/new/ a.py; echo unused >>index.html")
-    tree.dev("sed -i /unused/d index.html")
+    tree.sh("sed -i s/old/new/ a.py")
+    tree.dev("true")
     assert "conflict  a.py" in formatter.communicate("\n")[1]
-    assert tree.sh("cat a.py index.html") == "host = 'new'\none\n"
+    assert tree.sh("cat a.py") == "host = 'new'\n"
     tree.fp("dev", "--ours")
+
+    # A command that runs alone may revert an edit.
+    tree.sh("echo unused >>index.html")
+    tree.dev("sed -i /unused/d index.html")
+    assert tree.sh("cat index.html") == "one\n"
 
     # Nothing says when `exec` has read the file. It is also noticed from elsewhere, and by the VM's id.
     [vm] = data("vm", "ls")["items"]
@@ -289,6 +294,23 @@ def test_the_files_belong_to_the_user_of_a_dockerfile_without_copy(tree):
     (tree / "Dockerfile").write_text(DOCKERFILE.partition("COPY")[0] + "USER 1000:100\n")
     tree.sh("mkdir src; echo a >src/a")
     assert tree.dev("echo b >>src/a; touch new; stat -c %u:%g text src") == "1000:100\n1000:100\n"
+
+
+def test_a_command_does_not_bring_back_a_slower_ones_write_over_an_edit(tree):
+    script = """cp text /old; echo read; read line
+        sed s/1/guest/ /old >text; echo guest >new; echo one >index.html; echo written; read line"""
+    slow = tree.start("dev", "--", "sh", "-ec", script)
+    assert slow.stdout.readline() == "read\n"
+    tree.sh("sed -i s/9/local/ text; echo my notes >new; rm index.html")
+    second = tree.pausing("true")
+    print(file=slow.stdin, flush=True)
+    assert slow.stdout.readline() == "written\n"
+    assert second.communicate()[1].count("conflict  ") == 3
+    assert tree.sh("tail -n 1 text; cat new; [ ! -e index.html ]") == "local\nmy notes\n"
+
+    assert "conflict  new" in slow.communicate("\n")[1]
+    tree.fp("dev", "--ours")
+    assert tree.sh("tail -n 1 text; cat new") == "local\nmy notes\n"
 
 
 def test_a_missing_file_gets_an_example(tree):

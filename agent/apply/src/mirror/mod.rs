@@ -220,16 +220,15 @@ impl<'a> Mirror<'a> {
     pub fn remember_versions(&self, files: &Listing) -> Result<(), Failure> {
         let mut earlier = self.worktree.overtaken()?;
         let replaced_at = SystemTime::now();
-        for (
+        for Revision {
             path,
-            &Synced {
-                node,
-                is_guests_own,
-            },
-        ) in &self.base
+            synced,
+            replaces,
+        } in self.revisions(files)?
         {
-            if !is_guests_own && !files.get(path).is_some_and(|new| new.is_like(&node)) {
-                let versions = earlier.entry(path.clone()).or_default();
+            // A new file that is empty has nothing to lose.
+            if let Some(node) = replaces.filter(|old| old.exists() || synced.node.size > 0) {
+                let versions = earlier.entry(path).or_default();
                 if versions.len() == overtaken::VERSIONS {
                     versions.remove(1);
                 }

@@ -2,27 +2,30 @@
 //!
 //! The command may have read the file before that sync, as a formatter does. Measured from the last sync, its result would then
 //! take back the user's edit. So the base is the version that the result resembles most.
+//!
+//! A command that has just ended cannot have read a version that was replaced before it began. If the result resembles such a
+//! version, either a slower command has written it, or this one has reverted the edit on purpose. Only the user knows which.
 
 use std::time::SystemTime;
 
 use client::failure::Failure;
 use serde::{Deserialize, Serialize};
 use similar::{Algorithm, DiffTag, capture_diff_slices};
-use tree::{Node, Place};
+use tree::{Hash, Node, Place};
 
 use crate::handle::Handle;
 
 /// How many versions of a file are remembered. The oldest is always among them.
 pub(super) const VERSIONS: usize = 32;
 
-/// A version of a file that a sync has replaced.
+/// A version of a file that a sync has replaced. It is missing if the sync has added the file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Version {
     pub node: Node,
     pub replaced_at: SystemTime,
 }
 
-/// Who has made the changes in the guest.
+/// Whose changes come back. Those of other programs may be among them.
 #[derive(Clone, Copy)]
 pub enum Writer {
     /// A command that began at this time, and has just ended.
@@ -40,21 +43,22 @@ pub(super) async fn base(
     earlier: &[Version],
     writer: Writer,
 ) -> Result<Node, Failure> {
-    let may_have_read = |version: &&Version| match writer {
-        Writer::Command(begun) => version.replaced_at > begun,
-        Writer::Unknown => synced.exists(),
-    };
-    let mut versions = Vec::from_iter(earlier.iter().filter(may_have_read).map(|one| one.node));
-    if versions.is_empty() {
-        return Ok(synced);
-    }
-    versions.push(synced);
-
+    let versions = Vec::from_iter(earlier.iter().map(|one| one.node).chain([synced]));
     let origin = closest(guest, path, result, &versions).await?;
-    Ok(match writer {
-        // The program may have reverted the edit on purpose. A missing base makes this a conflict, so the user decides.
-        Writer::Unknown if result.exists() && !origin.is_like(&synced) => Node::default(),
-        _ => origin,
+
+    let was_read = |version: &Version| matches!(writer, Writer::Command(begun) if version.replaced_at > begun && version.node == origin);
+    if origin.is_like(&synced) || !result.exists() || earlier.iter().any(was_read) {
+        return Ok(origin);
+    }
+    // A base that neither side has makes this a conflict. If the user has deleted the file, that takes another content.
+    Ok(if synced.exists() {
+        Node::default()
+    } else {
+        Node {
+            hash: Hash::default(),
+            is_text: false,
+            ..origin
+        }
     })
 }
 
@@ -66,8 +70,12 @@ async fn closest(
     versions: &[Node],
 ) -> Result<Node, Failure> {
     let mut best = ((usize::MAX, 0), versions[0]);
-    if !result.is_text || !versions.iter().all(|version| version.is_text) {
-        return Ok(best.1);
+    if !result.is_text || versions.iter().any(|one| one.exists() && !one.is_text) {
+        // Only a program that has seen the file can have deleted it.
+        let mut seen = versions
+            .iter()
+            .filter(|one| one.exists() || result.exists());
+        return Ok(seen.next().copied().unwrap_or_default());
     }
 
     let changed = || {
@@ -81,10 +89,13 @@ async fn closest(
         .await?
         .ok_or_else(changed)?;
     for version in versions {
-        let old = guest
-            .read(Place::Recorded(version.hash), version)
-            .await?
-            .ok_or_else(changed)?;
+        let mut old = Vec::new();
+        if version.exists() {
+            old = guest
+                .read(Place::Recorded(version.hash), version)
+                .await?
+                .ok_or_else(changed)?;
+        }
         let distance = (
             differences(words(&old), words(&text)),
             differences(lines(&old), lines(&text)),
