@@ -260,10 +260,11 @@ def test_ignore_rules_hide_no_work(tree):
 
 
 def test_a_build_is_never_stale_and_shares_no_private_file(tree):
-    (tree / "Dockerfile").write_text(DOCKERFILE + "COPY . /srv\n")
-    for text in ["one", "two"]:
-        tree.sh(f"echo {text} >index.html")
-        assert tree.dev("cat /srv/index.html") == f"{text}\n"
+    for instruction in ["COPY . /srv", "RUN mkdir -p /srv && cp index.html /srv"]:
+        (tree / "Dockerfile").write_text(DOCKERFILE + instruction)
+        for text in ["one", "two"]:
+            tree.sh(f"echo {text} >index.html")
+            assert tree.dev("cat /srv/index.html") == f"{text}\n"
 
     (tree / "Dockerfile").write_text(DOCKERFILE)
     tree.sh("""echo 'refresh = "cat index.html >>/migrated"' >>forkypig.toml; echo secret >.env""")

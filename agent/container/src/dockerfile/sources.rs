@@ -9,6 +9,10 @@ use super::{
     scope::{Action, Scope, Variables, absolute},
 };
 
+/// Commands whose results do not depend on the contents of the project's files.
+const SETUP_COMMANDS: &str = "addgroup adduser apk apt apt-get chgrp chmod chown echo groupadd \
+    mkdir printf rm set touch true useradd usermod";
+
 /// A path with wildcards that an instruction reads.
 #[derive(Debug, Clone)]
 pub struct LocalSource {
@@ -18,8 +22,8 @@ pub struct LocalSource {
     pub destination: Option<String>,
     /// `--parents`
     pub keeps_parents: bool,
-    /// True if a `RUN` and then another `COPY` follow. That is how a Dockerfile installs dependencies.
-    pub is_copied_early: bool,
+    /// True if a later `RUN` may have read the copy.
+    pub is_read: bool,
 }
 
 /// What a stage has done, together with those that it continues.
@@ -27,8 +31,6 @@ pub struct LocalSource {
 struct Survey {
     scope: Scope,
     sources: Vec<LocalSource>,
-    /// How many of the sources come before the last `RUN`.
-    before_run: usize,
     /// The stages that it takes files from.
     donors: BTreeSet<usize>,
 }
@@ -62,7 +64,6 @@ pub fn local_sources(
             None => Survey {
                 scope: global.for_image(Default::default()),
                 sources: Vec::new(),
-                before_run: 0,
                 donors: BTreeSet::new(),
             },
         };
@@ -99,9 +100,6 @@ impl Survey {
         match action {
             Action::Copy(transfer) if transfer.from.is_some() => donors.extend(transfer.from),
             Action::Copy(transfer) => {
-                for early in &mut self.sources[..self.before_run] {
-                    early.is_copied_early = true;
-                }
                 for source in &transfer.sources {
                     if let TransferSource::Path(path) = source {
                         self.add(
@@ -113,7 +111,11 @@ impl Survey {
                 }
             }
             Action::Run(run) => {
-                self.before_run = self.sources.len();
+                if may_read_files(&run.words) {
+                    self.sources
+                        .iter_mut()
+                        .for_each(|source| source.is_read = true);
+                }
                 for mount in run.mounts {
                     match mount.kind {
                         MountKind::Bind { from: None, source } => self.add(&source, None, false),
@@ -132,7 +134,27 @@ impl Survey {
             path: absolute("/", path)[1..].to_owned(),
             destination,
             keeps_parents,
-            is_copied_early: false,
+            is_read: false,
         });
     }
+}
+
+/// False only for a shell command that consists of [`SETUP_COMMANDS`].
+fn may_read_files(words: &[String]) -> bool {
+    let [_, option, script] = words else {
+        return true;
+    };
+    let is_setup = |command: &str| {
+        let name = command.split_whitespace().next().unwrap_or("true");
+        let lists_files = ["echo", "printf"].contains(&name) && command.contains('*');
+        SETUP_COMMANDS.split(' ').any(|known| known == name) && !lists_files
+    };
+    let names_input = ["<", ".apk", ".deb"]
+        .iter()
+        .any(|sign| script.contains(sign));
+    option != "-c"
+        || names_input
+        || !script
+            .split(['&', '|', ';', '(', ')', '`', '\n'])
+            .all(is_setup)
 }

@@ -69,7 +69,9 @@ pub(super) fn of(project: &Project, files: &Listing) -> Result<Inputs, Failure> 
                 .iter()
                 .any(|pattern| matches(pattern, path))
         {
-            inputs.insert(names::show(path), version_hash(project, path, node));
+            inputs
+                .entry(names::show(path))
+                .or_insert_with(|| version_hash(project, path, node));
         }
     }
     Ok(inputs)
@@ -194,7 +196,8 @@ fn copied_sources(project: &Project) -> Result<Vec<(String, bool)>, Failure> {
         };
         let place = dir.join(&source.path);
         let is_directory = project.root.join(&source.path).is_dir();
-        if source.is_copied_early && !is_directory {
+        // With `rebuild`, the user says which files of a directory matter to a `RUN`.
+        if source.is_read && (!is_directory || project.settings.rebuild.is_none()) {
             false
         } else if source.keeps_parents {
             destination == dir
@@ -317,7 +320,12 @@ mod tests {
     fn whatever_a_sync_cannot_update_rebuilds() {
         let all = "app.py conf/dev conf/prod deps.in src/a";
         for (dockerfile, settings, expected) in [
-            ("COPY . .\nRUN make", "", ""),
+            ("COPY . .\nRUN make", "", all),
+            ("COPY . .\nRUN make", "rebuild = ['src']", "src/a"),
+            ("COPY src src\nRUN make\nCOPY . .", "", "src/a"),
+            ("COPY app.py .\nRUN make", "rebuild = []", "app.py"),
+            ("COPY . .\nRUN mkdir log && chown -R app .", "", ""),
+            ("COPY . .\nRUN echo $(cat app.py) >/made", "", all),
             ("COPY *.py ./\nCOPY src src\nCOPY * ./", "", ""),
             ("COPY . .", "rebuild = ['./src/', '*.py']", "app.py src/a"),
             (

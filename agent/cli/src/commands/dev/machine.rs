@@ -228,7 +228,7 @@ impl<'a> Machine<'a> {
                 None if renewal == Renewal::IfStale => return Ok(mirror),
                 None => {}
                 Some(path) => eprintln!(
-                    "==> {} has changed, so the machine is replaced",
+                    "==> {} has changed, and the build depends on it, so the machine is replaced",
                     printable(path)
                 ),
             }
@@ -449,8 +449,11 @@ impl<'a> Machine<'a> {
     }
 }
 
+/// Prefers a file that both have, because a changed build file can turn many others into inputs.
 fn changed_input<'i>(old: &'i Inputs, new: &'i Inputs) -> Option<&'i String> {
-    new.keys()
+    let common = new.keys().filter(|path| old.contains_key(*path));
+    common
+        .chain(new.keys())
         .chain(old.keys())
         .find(|path| old.get(*path) != new.get(*path))
 }
