@@ -58,6 +58,12 @@ impl Context {
         self.only.as_ref().is_none_or(|only| only.contains(path))
     }
 
+    /// True if `.dockerignore` leaves out `path`, and all that may be below it.
+    pub fn excludes(&self, path: &Path) -> bool {
+        self.ignore.ignores(path)
+            && !(self.ignore.may_keep_below(path) && self.absolute(path).is_dir())
+    }
+
     /// Returns the paths that match `source`. Only a source with wildcards may match nothing.
     pub fn find(&self, source: &str) -> io::Result<Vec<PathBuf>> {
         let root = Pattern::escape(&self.root.to_string_lossy());

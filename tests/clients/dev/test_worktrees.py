@@ -314,6 +314,14 @@ def test_a_command_does_not_bring_back_a_slower_ones_write_over_an_edit(tree):
     assert tree.sh("tail -n 1 text; cat new") == "local\nmy notes\n"
 
 
+def test_the_copy_of_a_directory_has_its_ignored_files(tree):
+    (tree / "Dockerfile").write_text(DOCKERFILE + "COPY conf /etc/conf\n")
+    tree.sh("mkdir conf; touch conf/shared; echo conf/local >>.gitignore")
+    for text in ["one", "two"]:
+        tree.sh(f"echo {text} >conf/local")
+        assert tree.dev("cat /etc/conf/local") == f"{text}\n"
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)

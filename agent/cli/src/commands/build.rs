@@ -227,7 +227,10 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
         .map_err(|error| about(path.display(), &refused(error)))
 }
 
-fn files(folder: &Path, dockerfile: &Path) -> Result<container::context::Context, Failure> {
+pub(super) fn files(
+    folder: &Path,
+    dockerfile: &Path,
+) -> Result<container::context::Context, Failure> {
     let ignore = match read(&dockerfile.with_added_extension("dockerignore"))? {
         Some(own) => own,
         None => read(&folder.join(".dockerignore"))?.unwrap_or_default(),

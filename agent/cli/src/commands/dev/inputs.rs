@@ -17,7 +17,7 @@ use tree::{Kind, Node, mirror::Listing, names};
 
 use crate::{
     args::build::BuildArgs,
-    commands::build::arguments,
+    commands::build::{self, arguments},
     project::{FILE, Project, Settings, is_env_file, short_hash},
     text,
 };
@@ -26,6 +26,9 @@ use crate::{
 const DEPENDENCIES: &str = "build.gradle build.gradle.kts bun.lock Cargo.lock Cargo.toml composer.json composer.lock \
     environment.yml Gemfile Gemfile.lock go.mod go.sum gradle.lockfile mix.exs mix.lock package-lock.json package.json \
     packages.lock.json Pipfile Pipfile.lock pnpm-lock.yaml poetry.lock pom.xml pyproject.toml setup.cfg setup.py uv.lock yarn.lock";
+
+/// Tools keep changing these by themselves, so the `COPY` of a directory leaves them out if Git ignores them.
+const CACHES: &str = ".DS_Store .git .mypy_cache .pytest_cache .ruff_cache .venv __pycache__ node_modules .log .pyc .swp ~";
 
 /// What a warm snapshot was built from: a short hash for each file, and for the settings.
 pub type Inputs = BTreeMap<String, String>;
@@ -106,7 +109,7 @@ impl Selection {
                 continue;
             }
 
-            self.named.extend(unlisted_files(project, &source, files));
+            self.named.extend(unlisted_files(project, &source, files)?);
             if !is_synced {
                 self.patterns.extend(glob::Pattern::new(&source));
 
@@ -211,18 +214,55 @@ fn copied_sources(project: &Project) -> Result<Vec<(String, bool)>, Failure> {
         .collect())
 }
 
-/// Returns the files that `source` names although Git ignores them. A lone `*` names none in particular.
-fn unlisted_files(project: &Project, source: &str, files: &Listing) -> Vec<String> {
-    let root = glob::Pattern::escape(&project.root.to_string_lossy());
-    let found = glob::glob(&format!("{root}/{source}"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    found
-        .filter(|path| path.is_file() && !source.rsplit('/').next().is_some_and(|name| name == "*"))
-        .filter_map(|path| Some(path.strip_prefix(&project.root).ok()?.to_str()?.to_owned()))
-        .filter(|path| !files.contains_key(path.as_bytes()))
-        .collect()
+/// Returns the files that `source` names although Git ignores them, also below a directory. A lone `*` names none in particular.
+fn unlisted_files(
+    project: &Project,
+    source: &str,
+    files: &Listing,
+) -> Result<Vec<String>, Failure> {
+    if source.rsplit('/').next() == Some("*") {
+        return Ok(Vec::new());
+    }
+    let root = &project.root;
+    let context = build::files(root, &root.join(project.settings.build.get_ref()))?;
+    let pattern = format!(
+        "{}/{source}",
+        glob::Pattern::escape(&root.to_string_lossy())
+    );
+    let found = glob::glob(&pattern).into_iter().flatten().flatten();
+
+    // A program in the machine may have made a link, which must not expose the ignored files of its target.
+    let mut left = Vec::from_iter(found.filter(|path| {
+        path.with_file_name("")
+            .canonicalize()
+            .is_ok_and(|real| path.parent() == Some(&real))
+    }));
+    let mut unlisted = Vec::new();
+    while let Some(path) = left.pop() {
+        let Some(name) = path.strip_prefix(root).ok().and_then(Path::to_str) else {
+            continue;
+        };
+        if files.contains_key(name.as_bytes()) || context.excludes(name.as_ref()) {
+            continue;
+        }
+        if path.is_file() {
+            unlisted.push(name.to_owned());
+        } else if path.is_dir() && !path.is_symlink() {
+            let entries = fs::read_dir(&path).map_err(|error| about(name, &refused(error)))?;
+            let is_cache = |name: &OsStr| {
+                CACHES
+                    .split(' ')
+                    .any(|end| name.as_bytes().ends_with(end.as_bytes()))
+            };
+            left.extend(
+                entries
+                    .flatten()
+                    .filter(|entry| !is_cache(&entry.file_name()))
+                    .map(|entry| entry.path()),
+            );
+        }
+    }
+    Ok(unlisted)
 }
 
 /// A pattern also matches all below a directory.
@@ -278,7 +318,7 @@ pub(super) fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Fa
 mod tests {
     use super::*;
 
-    /// Returns the inputs other than the build's own files. Git lists all files except `.env` and `key`.
+    /// Returns the inputs other than the build's own files. Git ignores `.env`, `key` and all in `gen`.
     fn inputs(dockerfile: &str, settings: &str) -> Result<String, Failure> {
         let folder = tempfile::tempdir()?;
         let root = folder.path().canonicalize()?;
@@ -292,7 +332,7 @@ mod tests {
         ];
         for path in listed
             .iter()
-            .chain(&[".env", "key"])
+            .chain(&[".env", "key", "gen/a/b", "gen/a/b.pyc", "gen/private"])
             .map(|path| root.join(path))
         {
             fs::create_dir_all(path.with_file_name(""))?;
@@ -303,15 +343,18 @@ mod tests {
             root.join("Dockerfile"),
             format!("FROM a AS first\nWORKDIR /app\n{dockerfile}"),
         )?;
+        fs::write(root.join(".dockerignore"), "gen/private")?;
+        std::os::unix::fs::symlink("gen", root.join("to-gen"))?;
         fs::write(root.join(FILE), format!("build = 'Dockerfile'\n{settings}"))?;
 
         let files = Listing::from_iter(listed.map(|path| (path.into(), Node::default())));
         let mut paths = Vec::from_iter(of(&Project::read(&root)?, &files)?.into_keys());
-        let is_always_there =
-            |path: &String| ["Dockerfile", FILE, "web/package.json"].contains(&path.as_str());
+        let is_always_there = |path: &String| {
+            [".dockerignore", "Dockerfile", FILE, "web/package.json"].contains(&path.as_str())
+        };
         assert_eq!(
             paths.extract_if(.., |path| is_always_there(path)).count(),
-            3
+            4
         );
         Ok(paths.join(" "))
     }
@@ -334,6 +377,8 @@ mod tests {
                 "conf/dev src/a",
             ),
             ("COPY key .env* ./", "", ".env key"),
+            ("COPY gen gen", "", "gen/a/b"),
+            ("COPY to-gen gen", "", ""),
             ("COPY link /srv", "", "src/a"),
             ("COPY . /srv", "", all),
             ("COPY . /srv", "rebuild = ['src']", "src/a"),
