@@ -46,7 +46,7 @@ pub fn run(words: &[String]) -> io::Result<()> {
         _ => drop(fs::read_link(link)?),
     }
 
-    // The kernel's default depends on the memory, and a small guest has fewer watches than a large project has directories.
+    // The kernel's default depends on the memory, and a small guest has fewer watches than a large project has files.
     fs::write(MAX_WATCHES, "1048576")?;
     let _none_after_a_boot = fs::remove_file(SOCKET);
     let listener = UnixListener::bind(SOCKET)?;

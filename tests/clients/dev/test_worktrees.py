@@ -322,6 +322,19 @@ def test_the_copy_of_a_directory_has_its_ignored_files(tree):
         assert tree.dev("cat /etc/conf/local") == f"{text}\n"
 
 
+def test_hard_links_and_mounts_hide_no_write(tree):
+    tree.dev("ln text /link")
+    tree.dev("echo outside >>/link")
+    assert tree.sh("tail -n 1 text") == "outside\n"
+
+    tree.sh("mkdir out; echo kept >out/a")
+    tree.dev("mount -t tmpfs none cache; touch cache/ignored")
+    tree.dev("mount -t tmpfs none out; touch out/b", code=1)
+    assert "out: a mount cannot be synced" in tree.errors
+    tree.fp("exec", ".", "--", "umount", "/app/out")
+    assert tree.dev("cat out/a") == tree.sh("cat out/a") == "kept\n"
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)

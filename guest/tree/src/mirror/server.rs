@@ -40,11 +40,11 @@ impl Server {
     /// Mirrors into `directory`, and keeps its own files in `state`.
     pub fn new(directory: PathBuf, state: PathBuf) -> io::Result<Self> {
         Ok(Self {
+            watch: Watch::new(&directory)?,
             directory,
             journal: Journal::open(&state)?,
             records: state.join("records"),
             record: None,
-            watch: Watch::new()?,
             // A boot may have interrupted it.
             needs_refresh: true,
             rules: Hash::default(),

@@ -1,4 +1,7 @@
 //! Finds the paths that differ from the base, by looking only at those that inotify has named.
+//!
+//! Each file has a watch of its own, because its directory gets no event for a write through a hard link elsewhere. Mounts are
+//! refused unless Git ignores them: what they hide, or take along when they go, would look deleted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,6 +9,7 @@ use std::{
     io,
     mem::{MaybeUninit, take},
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    path::{Path, PathBuf},
 };
 
 use rustix::{
@@ -16,12 +20,26 @@ use rustix::{
 use super::{Base, Status, below};
 use crate::{
     message::{Kind, Node},
+    mounts,
     names::{self, about},
     root::{Root, kind_of},
 };
 
+/// A write through a mapping has no event until its file is closed.
+const WRITES: WatchFlags = WatchFlags::MODIFY
+    .union(WatchFlags::CLOSE_WRITE)
+    .union(WatchFlags::ATTRIB);
+
 pub struct Watch {
+    /// Without links.
+    top: PathBuf,
+    /// What was mounted on `top` at the start.
+    top_mount: Option<Vec<u8>>,
+    /// The mount points below `top`, at the last look.
+    mounts: BTreeSet<Vec<u8>>,
     pub events: OwnedFd,
+    /// The paths of each watched file.
+    files: BTreeMap<i32, BTreeSet<Vec<u8>>>,
     /// The directory of each watch.
     directories: BTreeMap<i32, Vec<u8>>,
     watched: BTreeSet<Vec<u8>>,
@@ -34,8 +52,13 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn new() -> io::Result<Self> {
+    pub fn new(directory: &Path) -> io::Result<Self> {
+        let top = directory.canonicalize()?;
         Ok(Self {
+            top_mount: mounts::read()?.remove(top.as_os_str().as_bytes()),
+            top,
+            mounts: BTreeSet::new(),
+            files: BTreeMap::new(),
             events: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?,
             directories: BTreeMap::new(),
             watched: BTreeSet::new(),
@@ -66,8 +89,27 @@ impl Watch {
                     self.written.insert(path.clone());
                 }
                 self.suspects.insert(path);
+            } else if event.events().contains(ReadFlags::IGNORED) {
+                self.files.remove(&event.wd());
+            } else if let Some(paths) = self.files.get(&event.wd()) {
+                self.suspects.extend(paths.iter().cloned());
             }
         }
+    }
+
+    fn read_mounts(&mut self) -> io::Result<()> {
+        let top = self.top.as_os_str().as_bytes();
+        let all = mounts::read()?;
+        if all.get(top) != self.top_mount.as_ref() {
+            let problem =
+                "a mount has replaced this directory; take that back with `fpagent undo .`";
+            return Err(about(top, io::Error::other(problem)));
+        }
+        self.mounts = below(&all, top)
+            .map(|(point, _)| point[top.len() + 1..].to_vec())
+            .collect();
+        self.suspects.extend(self.mounts.iter().cloned());
+        Ok(())
     }
 
     pub fn add_verdicts(&mut self, verdicts: impl IntoIterator<Item = (Vec<u8>, bool)>) {
@@ -108,6 +150,7 @@ impl Watch {
     /// Adds the changes and the unknown paths to `status`. Both stay suspects.
     pub fn examine(&mut self, root: &mut Root, base: &Base, status: &mut Status) -> io::Result<()> {
         self.read_events()?;
+        self.read_mounts()?;
         let mut left = self.suspects.clone();
         let mut kept = BTreeSet::new();
 
@@ -158,14 +201,23 @@ impl Watch {
             status.unknown.push(name);
         }
         let counts = is_known || verdict == Some(false);
+        if counts && self.mounts.contains(path) {
+            return Err(io::Error::other(
+                "a mount cannot be synced; let Git ignore it, or unmount it with `fpagent exec`",
+            ));
+        }
 
         let mut node = Node::default();
         if counts && kind == Kind::Directory {
             // The watch comes first, so that no new entry can fall between the two.
-            self.watch(root, path)?;
+            self.watch(path)?;
             next.extend(root.names(path)?.iter().map(|name| names::join(path, name)));
         } else {
             self.forget_watches(path);
+            if counts && kind == Kind::File {
+                let number = self.add_watch(path, WRITES)?;
+                self.files.entry(number).or_default().insert(path.to_vec());
+            }
             if counts && kind != Kind::Special {
                 node = root.node(path)?;
             }
@@ -187,20 +239,22 @@ impl Watch {
         }
     }
 
-    fn watch(&mut self, root: &Root, directory: &[u8]) -> io::Result<()> {
-        // A write through a mapping has no event until its file is closed.
-        let events = WatchFlags::MODIFY
-            | WatchFlags::CLOSE_WRITE
-            | WatchFlags::ATTRIB
+    fn watch(&mut self, directory: &[u8]) -> io::Result<()> {
+        let events = WRITES
             | WatchFlags::CREATE
             | WatchFlags::DELETE
             | WatchFlags::MOVE
             | WatchFlags::DELETE_SELF
             | WatchFlags::MOVE_SELF;
-        let path = root.path().join(OsStr::from_bytes(directory));
-        let number = inotify::add_watch(&self.events, path, events | WatchFlags::DONT_FOLLOW)?;
+        let number = self.add_watch(directory, events)?;
         self.directories.insert(number, directory.to_vec());
         self.watched.insert(directory.to_vec());
         Ok(())
+    }
+
+    fn add_watch(&self, path: &[u8], events: WatchFlags) -> io::Result<i32> {
+        let path = self.top.join(OsStr::from_bytes(path));
+        let flags = WatchFlags::DONT_FOLLOW | WatchFlags::MASK_ADD;
+        Ok(inotify::add_watch(&self.events, path, events | flags)?)
     }
 }
